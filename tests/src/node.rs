@@ -420,7 +420,7 @@ pub fn forged(device_id: &str, real: &Credential) -> Credential {
     let chain = vec![leaf.der, authority.der().to_vec()];
     let own = TrustBundle::new(trust.cluster_id(), domain, vec![root.der().to_vec()]).unwrap();
     let mut credential = Credential::new(&own, real.endpoints.clone(), &chain, &key).unwrap();
-    // It trusts the real cluster, so that the refusal can only come from the other side.
+    // Trust the real cluster, so that only the server can reject the handshake.
     credential.roots = real.roots.clone();
     credential
 }

@@ -1,9 +1,7 @@
-//! `palyra-bench dispatch`: from invoke to result on an idle cluster, with the node at another replica than the
-//! operator; beside what it is made of: two writes, one by a call and one in a session, and two ways to the node and
-//! back.
+//! `palyra-bench dispatch`: job latency from invoke to result on an idle cluster, with node and operator on different
+//! replicas. Also measures the parts: two writes (one by call, one in a session) and round trips to the node.
 //!
-//! What never lives here: load. Invariants: one thing happens at a time; all parts are measured in turn, each through
-//! the same replicas, so that what else the machine does strikes all alike.
+//! Only one operation runs at a time. All parts alternate on the same replicas, so machine noise affects them equally.
 
 use std::time::Duration;
 
@@ -25,30 +23,30 @@ use crate::versus::record::{Way, Writer};
 
 const REPLICAS: usize = 3;
 const WAIT: Duration = Duration::from_secs(30);
-/// The nodes that only answer heartbeats do so when asked, which may be seldom.
+/// Long timers, because the idle nodes send heartbeats only when measured, which may be seldom.
 const PATIENCE: &str = "[timers]\nheartbeat = \"60s\"\nheartbeat_timeout = \"3600s\"\n";
 
 /// Arguments of `palyra-bench dispatch`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Dispatches, one after the other
+    /// Number of jobs to run, one at a time
     #[arg(long, default_value = "1000", value_parser = clap::value_parser!(u32).range(6..=1_000_000))]
     count: u32,
 }
 
-/// What is at one replica.
+/// The clients connected to one replica.
 struct Seat {
     operator: Operator,
     /// The node that dispatches go to.
     device_id: String,
-    /// Writes as an operator's invoke does.
+    /// Writes by a call, like an operator's invoke.
     caller: Writer,
-    /// Writes as a node's result does.
+    /// Writes in a session, like a node's result.
     teller: Writer,
     session: Session,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("dispatch");
     let field = Field::open(u32::try_from(3 * REPLICAS)?, None, PATIENCE.parse()?).await?;
@@ -77,7 +75,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
 }
 
 impl Seat {
-    /// With two nodes that take no dispatches.
+    /// Connects the clients of `replica`. `nodes` are two identities that receive no jobs.
     async fn take(field: &Field, replica: u64, device_id: String, nodes: &[Identity]) -> Result<Seat> {
         let [first, second] = nodes else {
             bail!("two nodes are needed at each replica");
@@ -113,7 +111,7 @@ struct Figures {
     round_trip: Spread,
 }
 
-/// Each ordered pair of different replicas in turn: where the operator asks, and where the node is.
+/// Returns the operator's and the node's replica, cycling through all ordered pairs of different replicas.
 fn pair_of(turn: u32) -> (usize, usize) {
     let turn = turn as usize;
     let from = turn % REPLICAS;
@@ -184,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operator_and_node_are_never_at_one_replica_and_every_pair_has_its_turn() {
+    fn pairs_cover_all_distinct_replica_combinations() {
         let pairs: std::collections::BTreeSet<_> = (0..6).map(pair_of).collect();
         assert_eq!(pairs.len(), 6);
         assert!(pairs.iter().all(|(from, to)| from != to && *to < REPLICAS));

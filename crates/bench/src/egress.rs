@@ -1,7 +1,7 @@
-//! `egress`: the egress proxy beside tinyproxy, and beside no proxy at all.
+//! `palyra-bench egress`: compares the egress proxy with tinyproxy and with a direct connection.
 //!
-//! Invariants: all of it runs in a network namespace that has only a loopback device; each proxy is a process of its
-//! own with one allowed host; the contenders take turns, and each figure is the median of the rounds.
+//! Everything runs in a network namespace with only a loopback device. Each proxy is a separate process with one
+//! allowed host. The contenders alternate, and each figure is the median of the rounds.
 
 mod wire;
 
@@ -22,11 +22,11 @@ use crate::report::Report;
 use crate::usage::{Usage, allow_files};
 use wire::{Client, HOST};
 
-/// Tells the second run of this program that it is inside its namespace.
+/// Environment variable that marks the re-executed process inside the namespace.
 const INSIDE: &str = "PALYRA_BENCH_EGRESS_INSIDE";
 const PORT: u16 = 3128;
 const CONTENDERS: [&str; 3] = ["direct", "palyra", "tinyproxy"];
-/// The figures of a round, and whether more is better.
+/// The metrics of a round, and whether higher is better.
 const FIGURES: [(&str, bool); 10] = [
     ("kib_per_open_tunnel", false),
     ("latency_p50_us", false),
@@ -45,16 +45,16 @@ pub(crate) struct Args {
     /// Seconds of each measurement
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Turns of each contender
+    /// Number of rounds for each proxy
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Clients at a time
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     clients: u32,
     /// Open tunnels for the memory figure; tinyproxy's select() limits them
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=500))]
     tunnels: u32,
-    /// Be the proxy's process
+    /// Run as the proxy process
     #[arg(long, hide = true)]
     serve: bool,
 }
@@ -68,7 +68,7 @@ pub(crate) async fn run(args: Args) -> Result<Report> {
     tokio::task::spawn_blocking(move || compare(&args)).await?
 }
 
-/// Runs this program again in a new namespace, and returns only there.
+/// Re-executes this program in a new namespace. Returns `Ok` only inside the namespace.
 fn enter() -> Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(());
@@ -194,7 +194,7 @@ fn compare(args: &Args) -> Result<Report> {
     Ok(report)
 }
 
-/// The [`FIGURES`] of a newly started proxy, or of none.
+/// Measures the [`FIGURES`] of a newly started proxy, or of a direct connection.
 fn round(args: &Args, pid: Option<u32>, hello: &[u8]) -> Result<Vec<f64>> {
     let usage = || pid.map_or(Ok(Usage::default()), Usage::of);
     let client = || Client::new(pid.map(|_| PORT), hello);

@@ -1,8 +1,8 @@
-//! `palyra-bench heartbeat`: heartbeats of attached nodes, each answered before the next, beside the keep-alives of as
-//! many leases of etcd; and that they cost the log nothing.
+//! `palyra-bench heartbeat`: compares node heartbeats with etcd lease keep-alives, and checks that heartbeats write no
+//! log entries.
 //!
-//! What never lives here: a node's own pace, which is far slower. Invariants: each node and each holder of a lease has
-//! a connection and a stream of its own, as machines have, dealt to all replicas and members in turn.
+//! Each client sends the next heartbeat as soon as it gets a reply, much faster than a real node. Each has its own
+//! connection and stream, and the clients are spread over all replicas or members.
 
 use std::time::Duration;
 
@@ -19,30 +19,30 @@ use crate::versus::etcd::Etcd;
 use crate::versus::field::{Field, Peer};
 use crate::versus::{Shape, Target, tell_all};
 
-/// Ten times as many as etcd answers keep-alives.
+/// Target: ten times etcd's keep-alive rate.
 const WANTED: Target = Target {
     rate: 10.0,
     ..Target::NONE
 };
-/// Neither side may take a client for gone while it is the other's turn.
+/// Long timers, so that neither system expires its clients while the other is being measured.
 const PATIENCE: &str = "[timers]\nheartbeat = \"60s\"\nheartbeat_timeout = \"3600s\"\n";
 const TTL: i64 = 3_600;
-/// What a start and an attach leave to be done is over when nothing was written for so long.
+/// Startup and attach work counts as finished when the log has not grown for this long.
 const QUIET: Duration = Duration::from_secs(5);
-/// What is written after that is not theirs.
+/// Maximum wait for the log to stop growing.
 const SETTLE: Duration = Duration::from_secs(60);
 
 /// Arguments of `palyra-bench heartbeat`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A peer that gets the same load
+    /// System to compare with, under the same load
     #[arg(long, value_enum)]
     against: Option<Peer>,
     #[command(flatten)]
     shape: Shape,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("heartbeat");
     let most = args.shape.clients.iter().copied().max().unwrap_or(1);
@@ -58,7 +58,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         let before = at_rest(&field.cluster).await?;
         compared.push(field.compare(&args.shape, clients, &mut ours, theirs).await?);
         let after = position(&field.cluster).await?;
-        // Not before: that their sessions end is written down.
+        // Drop the sessions only now, because closing them writes log entries.
         drop(ours);
         entries += after.index - before.index;
         elections += after.term - before.term;
@@ -76,7 +76,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// How far the log is.
+/// The current term and index of the Raft log.
 struct Position {
     term: u64,
     index: u64,

@@ -1,6 +1,6 @@
-//! `palyra-bench lists`: how long the first page of a searched list takes in a large fleet, and the memory it costs.
+//! `palyra-bench lists`: latency and memory cost of the first page of a node search in a large fleet.
 //!
-//! Times are taken at a client on loopback, so they hold the server's time and a little more.
+//! A client on loopback measures the times, so they are slightly above the server's own.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,12 +19,12 @@ use crate::report::Report;
 use crate::spread::Spread;
 use crate::usage::Usage;
 
-/// The longest median of a first page.
+/// Maximum median latency of a first page.
 const FIRST_PAGE_MS: f64 = 50.0;
 /// How much a replica may grow over the second half of the searches.
 const GROWTH_MIB: u64 = 8;
 
-/// Text, selector, states, sort. Each query also counts, so each looks at every node.
+/// Text, selector, states and sort key. Each query also requests counts, so it scans every node.
 const QUERIES: [[&str; 4]; 5] = [
     ["", "label0,label1!=x", "offline,suspect", "name"],
     ["grown-7", "", "", "name"],
@@ -36,21 +36,21 @@ const QUERIES: [[&str; 4]; 5] = [
 /// Arguments of `palyra-bench lists`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many nodes are registered
+    /// Number of registered nodes
     #[arg(long, default_value = "100000", value_parser = clap::value_parser!(u64).range(100..=1_900_000))]
     nodes: u64,
-    /// A folder for the cluster, shared with `growth`, so that the next run need not make it
+    /// Directory that keeps the cluster for the next run. Can be shared with `growth`
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Nodes on a page
+    /// Number of nodes per page
     #[arg(long, default_value = "100", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     limit: u32,
-    /// How often each query is asked
+    /// Number of times to run each query
     #[arg(long, default_value = "40", value_parser = clap::value_parser!(u32).range(2..=10_000))]
     rounds: u32,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("lists");
     let mut grown = Grown::start(args.dir.as_deref(), args.nodes, &Settings::new()).await?;
@@ -115,7 +115,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// The time of one first page, and how many nodes match.
+/// Returns the latency of a query's first page, and the number of matching nodes.
 async fn first_page(client: &Client, query: [&str; 4], limit: u32) -> Result<(Duration, u64)> {
     let [text, selector, states, sort] = query.map(str::to_owned);
     let request = ListNodesRequest {

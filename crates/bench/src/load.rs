@@ -1,7 +1,7 @@
-//! Dispatches at a fixed rate, each measured from the moment at which the schedule wanted it.
+//! Submits jobs at a fixed rate, and measures each from its scheduled send time.
 //!
-//! What never lives here: which nodes and capabilities. Invariants: the schedule does not wait for answers; a
-//! dispatch whose fate is not known keeps its request id and is asked for again until it is.
+//! The load is open-loop: it does not wait for responses. A job with an unknown outcome is retried with the same
+//! request id.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// How often a dispatch is asked for again whose fate is not known.
+/// Maximum retries for a job with an unknown outcome.
 const UNKNOWN_TRIES: u32 = 10;
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// One dispatch to be made.
+/// A job to submit.
 #[derive(Debug, Clone)]
 pub(crate) struct Job {
-    /// The device.
+    /// The target node's device id.
     pub(crate) device_id: String,
-    /// What it is to do.
+    /// The capability to invoke.
     pub(crate) capability: String,
-    /// JSON.
+    /// The job's input, as JSON.
     pub(crate) payload: String,
-    /// Counted from acceptance.
+    /// The job's timeout, counted from its acceptance.
     pub(crate) deadline: Duration,
 }
 
 impl Job {
-    /// As a request that waits for the end, or for `wait`, whatever is first.
+    /// Builds a request that waits up to `wait` for the job to finish.
     #[allow(clippy::needless_update, reason = "the message grows")]
     pub(crate) fn request(&self, request_id: &str, wait: Duration) -> InvokeRequest {
         InvokeRequest {
@@ -44,18 +44,18 @@ impl Job {
     }
 }
 
-/// What became of a job.
+/// The outcome of a job.
 #[derive(Debug)]
 pub(crate) struct Done {
     /// The job's number in the schedule.
     pub(crate) number: usize,
     /// The job.
     pub(crate) job: Job,
-    /// Under which it was sent, each time.
+    /// The request id, the same for every retry.
     pub(crate) request_id: String,
-    /// From its place in the schedule to the answer.
+    /// Time from the scheduled send time to the response.
     pub(crate) took: Duration,
-    /// The dispatch, or why there is none.
+    /// The dispatch record, or the error.
     pub(crate) outcome: Result<DispatchInfo, palyra_client::Error>,
 }
 
@@ -65,13 +65,13 @@ impl Done {
         self.outcome.as_ref().map_or("-", |info| info.state.as_str())
     }
 
-    /// Whether the dispatch ended, in whatever way.
+    /// Returns whether the dispatch is in a final state.
     pub(crate) fn has_ended(&self) -> bool {
         ENDS.contains(&self.state())
     }
 }
 
-/// The states in which a dispatch stays.
+/// The final states of a dispatch.
 const ENDS: [&str; 6] = [
     "succeeded",
     "failed",
@@ -81,7 +81,7 @@ const ENDS: [&str; 6] = [
     "session_lost",
 ];
 
-/// Makes the jobs `per_second` times a second, and waits for all.
+/// Submits the jobs at `per_second`, and waits for all of them.
 pub(crate) async fn run(client: &Client, jobs: Vec<Job>, per_second: f64, wait: Duration) -> Vec<Done> {
     let mut jobs = jobs.into_iter();
     until(client, &CancellationToken::new(), per_second, wait, |_| {
@@ -90,8 +90,8 @@ pub(crate) async fn run(client: &Client, jobs: Vec<Job>, per_second: f64, wait: 
     .await
 }
 
-/// Makes the jobs that `next` names by their numbers, `per_second` times a second, until it names no more or `stop`
-/// is cancelled; then waits for all.
+/// Submits jobs from `next` at `per_second`, until it returns `None` or `stop` is cancelled. Then waits for all of
+/// them.
 pub(crate) async fn until(
     client: &Client,
     stop: &CancellationToken,
@@ -114,7 +114,7 @@ pub(crate) async fn until(
     done
 }
 
-/// When a job is due, counted from the first.
+/// Returns a job's send time, relative to the first job's.
 fn due_after(number: usize, per_second: f64) -> Duration {
     #[expect(
         clippy::cast_precision_loss,
@@ -126,7 +126,7 @@ fn due_after(number: usize, per_second: f64) -> Duration {
 async fn one(client: Client, number: usize, job: Job, due: Instant, wait: Duration) -> Done {
     let request_id = palyra_client::new_ulid();
     let mut done = ask(&client, number, job, request_id, wait).await;
-    // Under the same request id it is answered and not submitted again; the schedule's moment still counts.
+    // The same request id makes the retry idempotent. Latency still counts from the scheduled time.
     for _ in 0..UNKNOWN_TRIES {
         let settled = match &done.outcome {
             Ok(_) => done.has_ended(),
@@ -158,13 +158,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_schedule_is_fixed() {
+    fn jobs_are_due_at_fixed_intervals() {
         assert_eq!(due_after(0, 20.0), Duration::ZERO);
         assert_eq!(due_after(30, 20.0), Duration::from_millis(1_500));
     }
 
     #[test]
-    fn a_request_waits_and_has_its_deadline() {
+    fn request_carries_wait_and_deadline() {
         let job = Job {
             device_id: "d".to_owned(),
             capability: "echo".to_owned(),

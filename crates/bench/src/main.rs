@@ -1,9 +1,8 @@
-//! `palyra-bench`: load on real replicas, and the promises of the design measured.
+//! `palyra-bench`: puts load on real replicas and checks the design's performance targets, called promises.
 //!
-//! What lives here: arguments and exit codes. One module per workload; `palyra-testkit` starts `palyrad` processes,
-//! `sim` plays nodes, `report` says what was found. Invariants: what is measured is measured from outside, as
-//! operators, nodes and the kernel see it; exit code 0 when every promise was kept, 14 when one was not, 1 when the
-//! run itself failed.
+//! This file parses the arguments; each workload has its own module. `palyra-testkit` starts `palyrad`, `sim` simulates
+//! nodes, and `report` prints the results. All measurements are external, as operators, nodes and the kernel see them.
+//! The exit code is 0 if every promise was kept, 14 if not, and 1 if the run itself failed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod dispatch;
@@ -40,11 +39,11 @@ use clap::{Parser, Subcommand};
 
 use crate::report::{Format, Report};
 
-/// As `palyrad` has it: what a client costs is on both sides of a comparison.
+/// The same allocator as `palyrad`. The clients of both compared systems use it.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The exit code of a check that found problems, as `palyra` and `palyrad` have it.
+/// The exit code for a failed check, the same as in `palyra` and `palyrad`.
 const BROKEN: u8 = 14;
 
 const EXAMPLES: &str = "\
@@ -65,14 +64,14 @@ Examples:
 Exit codes:
   0 every promise was kept   1 the run failed   2 usage   14 a promise was not kept";
 
-/// Loads a cluster of real replicas and says which promises it kept.
+/// Benchmark a cluster of real replicas and report which targets it meets.
 #[derive(Debug, Parser)]
 #[command(name = "palyra-bench", version, about, after_help = EXAMPLES, disable_help_subcommand = true)]
 struct Cli {
-    /// How the answer is printed
+    /// Output format
     #[arg(short, long, value_enum, default_value = "table", global = true)]
     output: Format,
-    /// Leave the cluster's folder, with its logs, when the run ends
+    /// Keep the cluster's directory and logs after the run
     #[arg(long, global = true)]
     keep: bool,
     #[command(subcommand)]
@@ -81,41 +80,41 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Sessions of many nodes: cost while nothing happens, and what a lost replica or leader does to them
+    /// Measure the idle cost of many node sessions, and the effect of losing a replica or the leader
     Fleet(fleet::Args),
-    /// Real agents under steady dispatch through kills of replicas and leader transfers
+    /// Send jobs to real agents during replica kills and leader transfers
     Failover(failover::Args),
-    /// Revocations: from the command to the last socket, and what a certificate is worth after the answer
+    /// Measure how fast revocation closes a device's connections, and check that its certificate is rejected
     Revoke(revoke::Args),
-    /// A reader of the feed that hops between replicas under load, compared with the journal
+    /// Check that a feed reader that switches replicas under load gets every journal row once
     Feed(feed::Args),
-    /// Replicated changes of a node's record, beside etcd's puts
+    /// Measure replicated writes of a node record, compared with etcd puts
     Write(write::Args),
-    /// Looks at a node's record, beside etcd's gets
+    /// Measure reads of a node record, compared with etcd gets
     Read(read::ReadArgs),
-    /// Looks with a share of changes between them, beside etcd's gets and puts
+    /// Measure a mix of reads and writes, compared with etcd gets and puts
     Mixed(read::MixedArgs),
-    /// Heartbeats of attached nodes, beside the keep-alives of etcd's leases
+    /// Measure node heartbeats, compared with etcd lease keep-alives
     Heartbeat(heartbeat::Args),
-    /// How long no write is accepted after the leader was killed, or told to hand over; the same with etcd
+    /// Measure write downtime after a leader kill or transfer, compared with etcd
     Takeover(takeover::Args),
-    /// From invoke to result on an idle cluster, beside what it is made of
+    /// Measure job latency from invoke to result on an idle cluster, and its components
     Dispatch(dispatch::Args),
-    /// Pairings, from a new ticket to the certificate
+    /// Measure pairing, from ticket creation to the issued certificate
     Pair(pairing::Args),
-    /// What the number of registered nodes costs: writes, memory, and the start of a replica
+    /// Measure how the number of registered nodes affects writes, memory and replica startup
     Growth(growth::Args),
-    /// The first page of a filtered, sorted list in a large fleet: time and memory
+    /// Measure latency and memory for the first page of a filtered, sorted list in a large fleet
     Lists(lists::Args),
-    /// A replica that was away for long: how fast it is sent the state, and what that costs the writes beside it
+    /// Measure snapshot transfer to a lagging replica, and its effect on concurrent writes
     Snapshot(snapshot::Args),
-    /// Full write load for long, with frequent snapshots, a slow follower and one that keeps dying
+    /// Run full write load for a long time, with frequent snapshots, a slow follower and a crashing follower
     Soak(soak::Args),
-    /// All that we want to be beside a peer, measured one after the other and told in one table
+    /// Run the benchmarks for all performance targets and print one summary table
     Targets(targets::Args),
-    /// Competing leases through kills and pauses of replicas and of workers: who held what, and under which fence
+    /// Check leases and fencing tokens while replicas are killed or frozen and workers pause
     Lease(lease::Args),
-    /// Requests and tunnels through the egress proxy, beside tinyproxy
+    /// Measure requests and tunnels through the egress proxy, compared with tinyproxy
     Egress(egress::Args),
 }
 
@@ -131,7 +130,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let done = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
         let done = runtime.block_on(until_interrupted(cli));
-        // Nodes and connections that nobody waits for must not hold up the end.
+        // Do not let leftover node and connection tasks delay the exit.
         runtime.shutdown_background();
         done
     });
@@ -182,12 +181,12 @@ async fn run(cli: Cli) -> Result<Report> {
     }
 }
 
-/// Whether folders that a run makes for itself stay.
+/// Whether to keep the temporary directories after a run (`--keep`).
 #[derive(Debug, Clone, Copy)]
 struct Keep(bool);
 
 impl Keep {
-    /// Ends a cluster as the user wants it.
+    /// Stops a cluster, and keeps its directory if requested.
     async fn end(self, mut cluster: palyra_testkit::Cluster) -> Result<()> {
         if self.0 {
             let folder: PathBuf = cluster.keep();
@@ -197,7 +196,7 @@ impl Keep {
     }
 }
 
-/// Tells the person who waits how far it is; standard output is the answer's.
+/// Prints progress to stderr. Stdout is reserved for the report.
 fn say(text: &str) {
     eprintln!("{text}");
 }

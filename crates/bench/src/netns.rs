@@ -1,8 +1,7 @@
-//! Replicas in network namespaces of their own, joined by a bridge, one of which can be cut off by nftables.
+//! Puts replicas in separate network namespaces, joined by a bridge, so that nftables can partition one of them.
 //!
-//! What never lives here: replicas. Everything is inside namespaces of this process's own, which it enters by running
-//! itself once more under `unshare -n -m`; when it ends the kernel takes all of it away, and the machine's own
-//! network was never touched.
+//! The program first re-executes itself under `unshare -n -m`. The host's network is never changed, and the kernel
+//! removes everything when the process exits.
 
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;
@@ -15,12 +14,12 @@ use tokio::process::Command;
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Says to the second run of this program that it is inside.
+/// Environment variable that marks the re-executed process inside the namespaces.
 const INSIDE: &str = "PALYRA_BENCH_INSIDE";
 /// Addresses: the bridge has .254, replica N has .N.
 const SUBNET: &str = "10.77.0";
 
-/// Runs this program once more, inside of new namespaces. Comes back only when it is inside.
+/// Re-executes this program in new namespaces. Returns `Ok` only inside them.
 pub(crate) fn enter() -> Result<()> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(());
@@ -49,7 +48,7 @@ pub(crate) fn enter() -> Result<()> {
     Err(error).context("unshare does not start")
 }
 
-/// The namespaces, and what runs in them.
+/// A handle to the replicas' network namespaces.
 pub(crate) struct Net;
 
 fn name(id: u64) -> String {
@@ -57,10 +56,10 @@ fn name(id: u64) -> String {
 }
 
 impl Net {
-    /// Makes a bridge and `count` namespaces with an end of it each.
+    /// Creates a bridge and `count` namespaces connected to it.
     pub(crate) async fn build(count: u64) -> Result<Net> {
         let mut script = String::from("set -e\nip link set lo up\nmkdir -p /run/netns\n");
-        // A table of namespaces of our own: that of the machine stays as it is.
+        // Mount a private /run/netns, so that the host's stays unchanged.
         script += "mount -t tmpfs none /run/netns\n";
         script += &format!(
             "ip link add br0 type bridge\nip addr add {SUBNET}.254/24 dev br0\nip link set br0 up\n"
@@ -85,7 +84,7 @@ impl Net {
         (format!("{SUBNET}.{id}"), prefix.into())
     });
 
-    /// Cuts a replica off: nothing goes in or out any more, but what it says to itself.
+    /// Partitions a replica: drops all of its traffic except loopback.
     pub(crate) async fn cut(&self, id: u64) -> Result<()> {
         let chain = |hook: &str, way: &str| {
             format!(
@@ -100,7 +99,7 @@ impl Net {
         nft(id, &rules).await
     }
 
-    /// Joins it again.
+    /// Removes the replica's partition.
     pub(crate) async fn heal(&self, id: u64) -> Result<()> {
         nft(id, "delete table inet cut").await
     }
@@ -139,14 +138,14 @@ impl Net {
     }
 }
 
-/// Tasks on it run in one thread, and their sockets are of its namespace.
+/// A single-threaded runtime whose sockets belong to one network namespace.
 pub(crate) struct Inside {
     handle: Handle,
     _stop: DropGuard,
 }
 
 impl Inside {
-    /// Runs something inside, to its end.
+    /// Runs a future to completion inside the namespace.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

@@ -1,8 +1,7 @@
-//! `palyra-bench pair`: pairings, from a new ticket to the certificate: minted and approved by the operator, proved by
-//! the machine, each step as in life.
+//! `palyra-bench pair`: measures complete pairings, from ticket creation through approval to the certificate.
 //!
-//! What never lives here: the steps (see [`crate::sim::pair`]). Invariants: a machine that is being paired makes its
-//! own key and checks the server's proof, so what it costs the generator is in the figures, too.
+//! The steps are in [`crate::sim::pair`]. Each simulated machine generates its own key and verifies the server's proof,
+//! so the figures include that client-side cost.
 
 use std::time::Duration;
 
@@ -20,23 +19,23 @@ use crate::versus::{Compared, Side, Target, tell_all, tell_round};
 /// Arguments of `palyra-bench pair`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Machines that are paired at one time; several numbers make one measurement each
+    /// Number of concurrent pairings. A list gives one measurement per number
     #[arg(long, default_value = "1,16", value_delimiter = ',', value_parser = at_once())]
     clients: Vec<u32>,
-    /// Seconds of a round
+    /// Length of a round, in seconds
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Rounds
+    /// Number of rounds
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
 }
 
-/// Not more than there may be open tickets.
+/// Parses `--clients`, which may not exceed the limit on open tickets.
 fn at_once() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=i64::try_from(UNDER_WAY).unwrap_or(1))
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("pair");
     let cluster = Cluster::temporary(Settings::new()).await?;

@@ -1,7 +1,6 @@
-//! What the cluster said about its nodes, row by row of the journal, and which of it was not true.
+//! Reads node presence changes from the journal, and finds nodes that were wrongly reported as absent.
 //!
-//! What never lives here: what the nodes know of themselves. The journal holds every transition of a node that the
-//! cluster ever believed, whoever led, so that a node that was shown offline for a moment is found afterwards.
+//! The journal records every transition under every leader, so even a brief false report is found.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,20 +10,20 @@ use palyra_client::{Client, Step};
 use palyra_proto::journal::v1::{Cursor, Row, TailRequest};
 use tokio::time::{Instant, timeout_at};
 
-/// What one row says about one node.
+/// A journal row about one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seen {
-    /// The device.
+    /// The node's device id.
     pub(crate) device_id: String,
     /// The action: `node.attached`, `node.detached`…
     pub(crate) action: String,
     /// The replica that the row names: where the session is, or was; 0 when it names none.
     pub(crate) replica: u64,
-    /// Why, where the row says it.
+    /// The reason, if the row has one.
     pub(crate) reason: String,
-    /// What the node counts as from then on, where the row says it.
+    /// The node's new status, if the row has one.
     pub(crate) status: String,
-    /// When the leader took the entry, by its wall clock.
+    /// When the leader accepted the entry, by its wall clock.
     pub(crate) at_ms: u64,
 }
 
@@ -41,8 +40,7 @@ impl Seen {
         }
     }
 
-    /// Whether the row shows its node as anything but online. A session that a newer one took over, and one that its
-    /// replica sent away to another, are no such thing.
+    /// Returns whether the row marks the node as not online. A superseded or redirected session does not count.
     pub(crate) fn is_absence(&self) -> bool {
         match self.action.as_str() {
             "node.detached" => self.status != "online",
@@ -51,13 +49,13 @@ impl Seen {
         }
     }
 
-    /// Whether the node counts as offline from then on, not only as suspect.
+    /// Returns whether the row marks the node as offline, not merely suspect.
     fn is_offline(&self) -> bool {
         self.is_absence() && self.action != "node.suspect" && self.status != "suspect"
     }
 }
 
-/// Where the journal ends now.
+/// Returns the cursor at the current end of the journal.
 pub(crate) async fn end_of_journal(client: &Client) -> Result<Option<Cursor>> {
     let last = TailRequest {
         last: 1,
@@ -73,7 +71,7 @@ pub(crate) async fn end_of_journal(client: &Client) -> Result<Option<Cursor>> {
     }
 }
 
-/// All rows of nodes after `after` until the journal's end of now.
+/// Returns the rows with `action_prefix`, from `after` to the current end of the journal.
 pub(crate) async fn since(client: &Client, after: Option<Cursor>, action_prefix: &str) -> Result<Vec<Row>> {
     let request = TailRequest {
         after,
@@ -98,7 +96,7 @@ pub(crate) async fn since(client: &Client, after: Option<Cursor>, action_prefix:
     }
 }
 
-/// The rows about nodes among them.
+/// Selects the rows that are about nodes.
 pub(crate) fn about_nodes(rows: &[Row]) -> Vec<Seen> {
     rows.iter()
         .filter(|row| row.action.starts_with("node."))
@@ -106,18 +104,18 @@ pub(crate) fn about_nodes(rows: &[Row]) -> Vec<Seen> {
         .collect()
 }
 
-/// How the rows of a time of trouble are judged.
+/// The nodes that were reported as absent during a fault.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
     /// Nodes that were shown as suspect or worse and whose session was cut off by the fault.
     pub(crate) rightly: BTreeSet<String>,
-    /// Those of them that were shown as offline.
+    /// The nodes in `rightly` that were shown as offline.
     pub(crate) offline: BTreeSet<String>,
-    /// Nodes that were shown as suspect or worse and whose session went on: false alarms, and what the row says.
+    /// False alarms: nodes shown as suspect or worse although their session continued, with the row's details.
     pub(crate) falsely: BTreeMap<String, String>,
 }
 
-/// Judges rows: only the nodes in `struck` may have been shown as absent.
+/// Classifies absence reports. Only the nodes in `struck` may be reported as absent.
 pub(crate) fn judge(rows: &[Seen], ours: &BTreeSet<String>, struck: &BTreeSet<String>) -> Verdict {
     let mut verdict = Verdict::default();
     for row in rows
@@ -154,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_struck_may_be_shown_absent() {
+    fn absence_of_unaffected_node_is_false_alarm() {
         let set = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<BTreeSet<_>>();
         let rows = about_nodes(&[
             row("node.detached", "a", "suspect"),

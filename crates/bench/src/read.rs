@@ -1,8 +1,8 @@
-//! `palyra-bench read` and `palyra-bench mixed`: an operator's look at one node's record, beside etcd's get of as many
-//! bytes; alone, and with a share of writes between.
+//! `palyra-bench read` and `mixed`: compare reads of a node record with etcd gets of the same size, with or without
+//! writes.
 //!
-//! What never lives here: what a read or a write is (see [`crate::versus::record`]). Invariants: readers are dealt to
-//! all replicas and to all members, so that two of three ask a follower, unless `--at` has it otherwise.
+//! The operations are in [`crate::versus::record`]. Unless `--at` is given, readers are spread over all replicas or
+//! members, so two in three read from a follower.
 
 use anyhow::Result;
 use palyra_proto::common::v1::Consistency;
@@ -15,25 +15,25 @@ use crate::versus::field::{At, Field, Peer};
 use crate::versus::record::{Getter, Reader};
 use crate::versus::{Compared, Shape, Target, tell_all};
 
-/// What both workloads have.
+/// Arguments shared by `read` and `mixed`.
 #[derive(Debug, clap::Args)]
 struct Common {
-    /// A peer that gets the same load
+    /// System to compare with, under the same load
     #[arg(long, value_enum)]
     against: Option<Peer>,
-    /// Bytes of a record, and of etcd's value
+    /// Size of a node record and of etcd's value, in bytes
     #[arg(long, default_value = "256", value_parser = clap::value_parser!(u32).range(64..=512))]
     bytes: u32,
-    /// Answered by the asked replica alone, without a question to the others
+    /// Read from the contacted replica only, without a quorum check
     #[arg(long, conflicts_with = "linearizable")]
     local: bool,
-    /// Confirmed by a quorum; so it is unless `--local` is given
+    /// Confirm each read with a quorum. This is the default
     #[arg(long)]
     linearizable: bool,
-    /// Whom clients ask, on both sides alike
+    /// Which replicas or etcd members the clients connect to
     #[arg(long, value_enum, default_value = "all")]
     at: At,
-    /// A call for each look, not a stream of them
+    /// Use one call per read instead of a stream
     #[arg(long)]
     calls: bool,
     #[command(flatten)]
@@ -111,7 +111,7 @@ async fn both(workload: &str, args: &Common, reads: f64, target: Target, keep: K
 async fn one(args: &Common, reads: f64, clients: u32, field: &Field) -> Result<Compared> {
     let connections = args.shape.connections_of(clients);
     let (bytes, consistency) = (usize::try_from(args.bytes)?, args.consistency());
-    // Who only reads has no need of sessions; a node without one is the same record.
+    // Read-only clients need no session; the node's record is the same without one.
     let mut writers = field.writers(clients, connections, bytes, reads >= 1.0).await?;
     for first in writers.iter_mut().take(usize::try_from(connections)?) {
         first.once().await?;
@@ -148,12 +148,12 @@ struct Mixed<R, W> {
     write: W,
     /// The share of writes.
     writes: f64,
-    /// Rises by that share with each operation; each whole is a write.
+    /// Accumulates the write share on each operation. A write is due when it reaches 1.
     due: f64,
 }
 
 impl<R, W> Mixed<R, W> {
-    /// Clients are out of step, so that writes don't come all at once.
+    /// Creates a client. `number` staggers the clients, so that they do not all write at once.
     fn new(read: R, write: W, reads: f64, number: u32) -> Mixed<R, W> {
         Mixed {
             read,
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_share_of_writes_is_kept_whoever_begins() {
+    fn write_share_is_independent_of_client_number() {
         for (reads, wanted) in [(1.0, 0), (0.9, 100), (0.5, 500), (0.0, 1_000)] {
             for number in 0..10 {
                 let mut client = Mixed::new((), (), reads, number);

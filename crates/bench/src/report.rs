@@ -1,7 +1,6 @@
-//! What a run found: facts, tables and promises, for people and as one JSON object.
+//! The [`Report`] of a benchmark: figures, tables and pass/fail checks (promises), printed as text or JSON.
 //!
-//! What never lives here: how anything was measured. Invariants: a promise that was not kept is told in both
-//! forms and decides the exit code; figures that look bad are printed like the good ones.
+//! A failed check appears in both formats and sets the exit code. Bad figures are never omitted.
 
 use std::fmt::Write as _;
 
@@ -24,7 +23,7 @@ struct Table {
     rows: Vec<Vec<Value>>,
 }
 
-/// Something that must hold, and whether it did.
+/// A required condition, and whether it held.
 #[derive(Debug)]
 struct Promise {
     text: String,
@@ -32,7 +31,7 @@ struct Promise {
     found: String,
 }
 
-/// Everything that one command found.
+/// The results of one benchmark command.
 #[derive(Debug)]
 pub(crate) struct Report {
     command: String,
@@ -54,12 +53,12 @@ impl Report {
         }
     }
 
-    /// Adds a figure; `name` is snake_case and holds its unit.
+    /// Adds a figure. `name` is snake_case and includes the unit.
     pub(crate) fn fact(&mut self, name: &str, value: impl Into<Value>) {
         self.facts.push((name.to_owned(), value.into()));
     }
 
-    /// Begins a table, or finds the one that was begun under this name.
+    /// Appends a row to the named table, creating the table if needed.
     pub(crate) fn row(&mut self, table: &str, columns: &[&str], row: Vec<Value>) {
         debug_assert_eq!(
             columns.len(),
@@ -77,7 +76,7 @@ impl Report {
         });
     }
 
-    /// Adds a promise: what must hold, whether it did, and the figure that says so.
+    /// Adds a check: the required condition, whether it held, and the measured value.
     pub(crate) fn promise(&mut self, text: &str, kept: bool, found: impl Into<String>) {
         self.promises.push(Promise {
             text: text.to_owned(),
@@ -86,7 +85,7 @@ impl Report {
         });
     }
 
-    /// Takes in what another command promised and what came of it, as rows of one table, and its promises as own.
+    /// Merges the promises of another report into this one, and lists them in the `targets` table.
     pub(crate) fn take_in(&mut self, line: &str, other: Report) {
         for promise in other.promises {
             let verdict = if promise.kept { "met" } else { "missed" };
@@ -101,7 +100,7 @@ impl Report {
         }
     }
 
-    /// Adds a sentence that the reader of the figures must know.
+    /// Adds a note that helps to interpret the figures.
     pub(crate) fn note(&mut self, text: impl Into<String>) {
         self.notes.push(text.into());
     }
@@ -111,7 +110,7 @@ impl Report {
         self.promises.iter().all(|promise| promise.kept)
     }
 
-    /// The report in one of its forms, with a line feed at its end.
+    /// Renders the report in `format`, with a trailing newline.
     pub(crate) fn render(&self, format: Format) -> String {
         match format {
             Format::Table => self.render_table(),
@@ -157,7 +156,7 @@ impl Report {
 
     fn render_table(&self) -> String {
         let mut out = format!("{}\n", self.command);
-        // What has parts of its own is for programs; people get the same in tables.
+        // Nested values appear only in JSON; the text format shows the same data in tables.
         let plain = |(_, value): &&(String, Value)| !value.is_object() && !value.is_array();
         let facts: Vec<&(String, Value)> = self.facts.iter().filter(plain).collect();
         let width = facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
@@ -185,7 +184,7 @@ impl Report {
     }
 }
 
-/// A value as a cell: numbers as short as they are exact, texts without quotes, nothing as a dash.
+/// Formats a table cell: floats with two decimals, strings without quotes, null as a dash.
 fn shown(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
@@ -198,7 +197,7 @@ fn shown(value: &Value) -> String {
     }
 }
 
-/// Columns under their titles; the first is a name and stands left, figures stand right.
+/// Formats a table, with the first column left-aligned and the others right-aligned.
 fn aligned(columns: &[String], rows: &[Vec<Value>]) -> String {
     let cells: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(shown).collect()).collect();
     let widths: Vec<usize> = (0..columns.len())
@@ -247,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn one_broken_promise_is_told_in_both_forms() {
+    fn broken_promise_appears_in_table_and_json() {
         assert!(report(true).kept());
         let broken = report(false);
         assert!(!broken.kept());
@@ -262,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_a_table_become_objects() {
+    fn table_rows_become_json_objects() {
         let json: Value = serde_json::from_str(&report(true).render(Format::Json)).unwrap();
         assert_eq!(json["nodes"], 3);
         assert_eq!(json["rehome"][1]["after"], "leader kill");
@@ -270,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_line_up() {
+    fn table_columns_are_aligned() {
         let text = report(true).render(Format::Table);
         assert!(text.contains("  after        nodes  max_ms\n"), "{text}");
         assert!(text.contains("  kill             1   12.35\n"), "{text}");

@@ -1,9 +1,8 @@
-//! `palyra-bench snapshot`: a replica that was away for longer than the log is kept, and what its return costs.
+//! `palyra-bench snapshot`: measures how a replica catches up by snapshot, and the effect on concurrent writes.
 //!
-//! What never lives here: how a state of that size comes about (`growth::grown`). The order for each size: writes by a
-//! schedule with all replicas; one follower is killed, and the same writes go on until the log no longer holds what it
-//! lacks; it is started, and the same writes go on until it has caught up. Invariant: it counts as caught up when it
-//! has applied what the leader had applied at that moment.
+//! For each cluster size (`growth::grown`), writes run at a fixed rate throughout. One follower is killed, and
+//! restarted after the entries it lacks have been purged. It has caught up when it has applied what the leader had
+//! applied at that moment.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,18 +20,18 @@ use crate::spread::{self, Spread};
 use crate::versus::drive::round;
 use crate::{Keep, say};
 
-/// Entries between snapshots, and entries kept behind one.
+/// Log entries between snapshots, and entries kept after a snapshot.
 const EVERY: u64 = 1_000;
 const KEPT: u64 = 100;
-/// Pause between two looks at a replica that catches up.
+/// Poll interval while a replica catches up.
 const LOOK: Duration = Duration::from_millis(50);
-/// For the log to go, and for a replica to catch up.
+/// Timeout for the log to be purged, and for a replica to catch up.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// Arguments of `palyra-bench snapshot`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many nodes are registered: one cluster for each number
+    /// Numbers of registered nodes. One cluster is built for each number
     #[arg(
         long,
         default_value = "1000,100000",
@@ -40,18 +39,18 @@ pub(crate) struct Args {
         value_parser = clap::value_parser!(u64).range(100..=1_900_000)
     )]
     nodes: Vec<u64>,
-    /// A folder for the clusters, the same as for `growth`
+    /// Directory that keeps the clusters for the next run. Can be shared with `growth`
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Writes a second beside it
+    /// Background writes per second
     #[arg(long, default_value = "500", value_parser = clap::value_parser!(u32).range(10..=100_000))]
     rate: u32,
-    /// Seconds for which the writes are measured before anything happens
+    /// How long to measure writes before the follower is killed, in seconds
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("snapshot");
     report.fact("writes_per_s", args.rate);
@@ -133,14 +132,14 @@ async fn of(client: &Client, id: u64) -> Result<ReplicaStatus> {
     Ok(found)
 }
 
-/// Writes that go on while something else happens.
+/// Background writes at a fixed rate.
 struct Load {
     writers: Vec<NodeWriter>,
     rate: u32,
 }
 
 impl Load {
-    /// Writes in rounds of a second until `over` says so. Answers how long writes took.
+    /// Writes in one-second rounds until `over` returns true. Returns the write latencies.
     async fn until(
         &mut self,
         limit: Duration,

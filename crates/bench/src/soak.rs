@@ -1,9 +1,9 @@
-//! `palyra-bench soak`: full write load for long, with frequent snapshots, a slow follower and one that keeps dying.
+//! `palyra-bench soak`: full write load for a long time, with frequent snapshots, a slow follower and a crashing
+//! follower.
 //!
-//! It is the shape in which Raft's core once died under a process that lived on (openraft 2116). What never lives here:
-//! what a write is (`growth::clients`). Roles are dealt anew with each turn, after who leads: one follower is stopped
-//! and let go on in short turns, the other is killed and started again and again. Invariant: what is judged is what
-//! replicas say of themselves and what the kernel says of their processes.
+//! This load can stop the Raft core inside a process that keeps running (openraft 2116). In each turn, one follower is
+//! paused and resumed rapidly, and the other is killed and restarted. The checks use the replicas' own status and the
+//! kernel's process data.
 
 mod watch;
 
@@ -28,34 +28,34 @@ use crate::spread::{self, Spread};
 use crate::versus::drive::{self, round};
 use crate::{Keep, say};
 
-/// How long a slow follower stands still, and how long it runs in between: it gets a third of the time.
+/// How long the slow follower is stopped, and how long it runs in between (a third of the time).
 const STOPPED: Duration = Duration::from_millis(200);
 const RUNNING: Duration = Duration::from_millis(100);
-/// How long a killed replica is away, and how long it is left in peace after it is back: thousands of entries each.
+/// How long a killed replica stays down, and how long it then runs. Each spans thousands of entries.
 const AWAY: Duration = Duration::from_secs(2);
 const BACK: Duration = Duration::from_secs(3);
-/// The longest time without a write: an election and a client's way to another replica are in it.
+/// Longest allowed gap between writes. It includes an election and the client's failover.
 const SILENCE: Duration = Duration::from_secs(10);
-/// How much more memory a replica may hold in the second half than in the first.
+/// Maximum ratio of a replica's memory in the second half of the run to the first.
 const GROWTH: f64 = 1.2;
-/// For the replicas to be whole again at the end.
+/// Timeout for the replicas to recover at the end.
 const WHOLE: Duration = Duration::from_secs(120);
 
 /// Arguments of `palyra-bench soak`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How long, in seconds
+    /// Duration of the run, in seconds
     #[arg(long, default_value = "600", value_parser = crate::lease::parse_seconds)]
     time: u64,
-    /// Clients, each with one write at a time
+    /// Number of clients, each with one write in flight
     #[arg(long, default_value = "64", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     clients: u32,
-    /// Entries between two snapshots; half as many are kept behind one
+    /// Log entries between snapshots. Half as many are kept after a snapshot
     #[arg(long, default_value = "2000", value_parser = clap::value_parser!(u64).range(100..=1_000_000))]
     snapshot_every: u64,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let every = args.snapshot_every;
     let raft = format!(
@@ -91,15 +91,15 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// What became of the writes.
+/// The results of the writes.
 struct Written {
     spread: Spread,
     failed: u64,
-    /// The longest time in which none was accepted.
+    /// The longest gap between accepted writes.
     silence: Duration,
 }
 
-/// Writes as fast as answers come.
+/// Writes for `time`, with no rate limit.
 async fn write(writers: Vec<NodeWriter>, time: Duration) -> Result<Written> {
     let accepted = Arc::new(Accepted::since(Instant::now()));
     let noted = |writer| Noted {
@@ -111,12 +111,12 @@ async fn write(writers: Vec<NodeWriter>, time: Duration) -> Result<Written> {
     Ok(Written {
         spread: done.spread,
         failed: done.failed,
-        // The last one lasts until now.
+        // Include the gap from the last write until now.
         silence: accepted.another(),
     })
 }
 
-/// When a write was accepted last, whoever made it, and the longest time between two.
+/// The time of the last accepted write by any client, and the longest gap between writes.
 struct Accepted(Mutex<(Instant, Duration)>);
 
 impl Accepted {
@@ -124,7 +124,7 @@ impl Accepted {
         Accepted(Mutex::new((now, Duration::ZERO)))
     }
 
-    /// One more, now. Answers the longest time so far.
+    /// Records an accepted write. Returns the longest gap so far.
     fn another(&self) -> Duration {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -133,7 +133,7 @@ impl Accepted {
     }
 }
 
-/// A writer that tells when it was heard.
+/// A writer that records the time of each accepted write.
 struct Noted {
     writer: NodeWriter,
     accepted: Arc<Accepted>,
@@ -147,7 +147,7 @@ impl drive::Client for Noted {
     }
 }
 
-/// What was done to the replicas, and what they did by themselves.
+/// Counts of injected faults, and the replicas that exited unexpectedly.
 #[derive(Default)]
 struct Faults {
     kills: u64,
@@ -155,11 +155,11 @@ struct Faults {
     ended: Vec<String>,
 }
 
-/// Faults until the time is over, or a replica has ended by itself. All others run when it answers.
+/// Injects faults until `time` has passed or a replica exits unexpectedly. All other replicas are running on return.
 async fn faults(cluster: &mut Cluster, client: &Client, time: Duration) -> Result<Faults> {
     let (until, mut done) = (Instant::now() + time, Faults::default());
     while Instant::now() < until && done.ended.is_empty() {
-        // In an election none is known, and the next turn deals the roles again.
+        // No leader is known during an election. The next turn reassigns the roles.
         let leader = client.status().await.map_or(0, |status| status.leader_id);
         let followers: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
         let (Some(&slow), Some(&dying)) = (followers.first(), followers.last()) else {
@@ -190,7 +190,7 @@ async fn die(cluster: &mut Cluster, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Stops a process again and again; it runs when this answers how often.
+/// Pauses and resumes a process until `stop`, and leaves it running. Returns the number of pauses.
 async fn slow_down(pid: Pid, stop: CancellationToken) -> Result<u64> {
     let mut stops = 0;
     while !stop.is_cancelled() {
@@ -237,7 +237,7 @@ fn tell_ends(report: &mut Report, cluster: &Cluster, faults: &Faults) -> Result<
     Ok(())
 }
 
-/// The same state, and the same journal, everywhere.
+/// Checks that all replicas have the same state and journal.
 async fn agree(report: &mut Report, cluster: &Cluster, client: &Client) -> Result<()> {
     let until = Instant::now() + WHOLE;
     let last = loop {
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_longest_time_between_two_writes_is_kept_also_up_to_the_end() {
+    async fn longest_write_gap_includes_final_gap() {
         let accepted = Accepted::since(Instant::now());
         for pause in [10, 700, 20] {
             sleep(Duration::from_millis(pause)).await;

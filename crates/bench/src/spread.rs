@@ -1,15 +1,15 @@
-//! Distributions of durations: recorded in microseconds with three significant digits, told in milliseconds.
+//! Latency histograms ([`Spread`]), recorded in microseconds with three significant digits and reported in
+//! milliseconds.
 //!
-//! What never lives here: when a duration begins. Whoever works by a schedule records from the moment that the
-//! schedule names, not from the moment at which the generator got to it: otherwise a stall of the system under
-//! test hides the load that it held back.
+//! Under fixed-rate load, callers must measure from the scheduled time, not the actual send time. Otherwise a stall
+//! hides the requests that it delayed (coordinated omission).
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-/// The longest duration that is told apart; what takes longer counts as this.
+/// The histogram's upper bound. Longer durations are clamped to it.
 const LONGEST_US: u64 = 3_600_000_000;
 
 /// The columns that [`Spread::cells`] fills.
@@ -20,41 +20,41 @@ pub(crate) const COLUMNS: [&str; 4] = ["count", "p50_ms", "p99_ms", "max_ms"];
 pub(crate) struct Spread(Histogram<u64>);
 
 impl Spread {
-    /// An empty one.
+    /// Creates an empty distribution.
     pub(crate) fn new() -> Spread {
         let histogram = Histogram::new_with_bounds(1, LONGEST_US, 3);
         Spread(histogram.expect("the bounds are constants and in order"))
     }
 
-    /// Adds one.
+    /// Records one duration.
     pub(crate) fn record(&mut self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(LONGEST_US);
         self.0.saturating_record(us.clamp(1, LONGEST_US));
     }
 
-    /// Adds all of another.
+    /// Merges another distribution into this one.
     pub(crate) fn add(&mut self, other: &Spread) {
-        // Both have the same bounds, which is all that can be refused.
+        // Adding fails only if the bounds differ, and they are the same.
         let _ = self.0.add(&other.0);
     }
 
-    /// How many were recorded.
+    /// Returns the number of recorded durations.
     pub(crate) fn count(&self) -> u64 {
         self.0.len()
     }
 
-    /// The duration that the share `quantile` (0 to 1) of all is not above, in milliseconds; nothing without any.
+    /// Returns the `quantile` (0 to 1) in milliseconds, or `None` if empty.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         (self.count() > 0).then(|| ms(self.0.value_at_quantile(quantile)))
     }
 
-    /// The same in microseconds; 0 without any.
+    /// Returns the `quantile` in microseconds, or 0 if empty.
     pub(crate) fn quantile_us(&self, quantile: f64) -> f64 {
         self.quantile_ms(quantile)
             .map_or(0.0, |_| exact(self.0.value_at_quantile(quantile)))
     }
 
-    /// The longest, in milliseconds.
+    /// Returns the maximum in milliseconds, or `None` if empty.
     pub(crate) fn max_ms(&self) -> Option<f64> {
         (self.count() > 0).then(|| ms(self.0.max()))
     }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_of_what_was_recorded() {
+    fn quantiles_match_recorded_durations() {
         let spread: Spread = (1..=100).map(Duration::from_millis).collect();
         assert_eq!(spread.count(), 100);
         let near = |found: Option<f64>, wanted: f64| (found.unwrap() - wanted).abs() <= wanted / 500.0;
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_has_no_quantile() {
+    fn empty_distribution_has_no_quantiles() {
         assert_eq!(
             Spread::new().cells(),
             vec![json!(0), Value::Null, Value::Null, Value::Null]
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_counts_as_the_longest() {
+    fn overlong_duration_is_clamped() {
         let spread: Spread = [Duration::from_secs(10_000)].into_iter().collect();
         assert!(spread.max_ms().unwrap() >= 3_600_000.0);
     }

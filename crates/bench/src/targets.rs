@@ -1,7 +1,6 @@
-//! `palyra-bench targets`: all that we want to be, measured by one command and told in one table.
+//! `palyra-bench targets`: runs the benchmarks for all performance targets and prints one summary table.
 //!
-//! What never lives here: how anything is measured, and what is wanted of it. Both are the other commands' own; here
-//! they run one after the other, each on a cluster of its own.
+//! The benchmarks run one after another, each on its own cluster, and define their own targets.
 
 use std::path::PathBuf;
 
@@ -15,37 +14,37 @@ use crate::{Cli, Keep, say};
 /// Arguments of `palyra-bench targets`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A peer that gets the same load
+    /// System to compare with, under the same load
     #[arg(long, value_enum)]
     against: Option<Peer>,
-    /// Seconds of a round
+    /// Length of a round, in seconds
     #[arg(long, default_value = "10")]
     seconds: u64,
-    /// Rounds of each side
+    /// Number of rounds for each system
     #[arg(long, default_value = "3")]
     rounds: u32,
-    /// Leaders that are killed, and as many that are told to hand over
+    /// Number of leader kills, and of leader transfers
     #[arg(long, default_value = "20")]
     strikes: u32,
-    /// Devices that are revoked
+    /// Number of devices to revoke
     #[arg(long, default_value = "100")]
     revoked: u32,
-    /// Registered nodes; the largest number is compared with the smallest
+    /// Numbers of registered nodes. The largest cluster is compared with the smallest
     #[arg(long, default_value = "1000,100000")]
     nodes: String,
-    /// A folder for the clusters of so many nodes, so that the next run need not make them
+    /// Directory that keeps the `growth` clusters for the next run
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Seconds of the soak
+    /// Duration of the soak run, in seconds
     #[arg(long, default_value = "600")]
     soak: u64,
-    /// These commands alone, such as write,read
+    /// Run only these benchmarks, such as write,read
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
 }
 
 impl Args {
-    /// What is run, in words of the command line.
+    /// Returns the command-line arguments of each benchmark to run.
     fn lines(&self) -> Vec<Vec<String>> {
         let rounds = format!("--seconds {} --rounds {}", self.seconds, self.rounds);
         let beside = [
@@ -81,7 +80,7 @@ impl Args {
     }
 }
 
-/// Runs it.
+/// Runs the benchmarks.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut table = Report::new("targets");
     for words in args.lines() {
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_is_a_command_that_there_is() {
+    fn generated_command_lines_parse() {
         let all = lines("palyra-bench targets --against etcd --dir /tmp/x");
         assert_eq!(all.len(), 9);
         for words in &all {

@@ -1,6 +1,4 @@
-//! What a process costs, as the kernel counts it in `/proc`, and how many files this one may open.
-//!
-//! What never lives here: whose process it is.
+//! Reads a process's CPU and memory usage from `/proc`, and raises the open-file limit.
 
 use std::time::Duration;
 
@@ -8,22 +6,22 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
-/// Files beside the sessions: databases, logs, listeners, and connections that have ended and are not closed yet.
+/// File descriptors needed besides sessions: databases, logs, listeners and closing connections.
 const SPARE_FILES: u64 = 2_048;
 
-/// What a process has used until now.
+/// A process's CPU time so far and its current memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     /// Processor time, user and kernel.
     pub(crate) cpu: Duration,
     /// Resident memory, in KiB.
     pub(crate) resident_kib: u64,
-    /// Resident memory that is no file's, in KiB: heap and stacks.
+    /// Anonymous resident memory (heap and stacks), in KiB.
     pub(crate) anonymous_kib: u64,
 }
 
 impl Usage {
-    /// Of a live process.
+    /// Reads the usage of a running process.
     pub(crate) fn of(pid: u32) -> Result<Usage> {
         let read = |what: &str| {
             let path = format!("/proc/{pid}/{what}");
@@ -34,13 +32,13 @@ impl Usage {
             .with_context(|| format!("/proc/{pid} is not as this program expects it"))
     }
 
-    /// Of this process.
+    /// Reads the usage of this process.
     pub(crate) fn own() -> Result<Usage> {
         Usage::of(std::process::id())
     }
 
     fn parse(stat: &str, status: &str, ticks: u64) -> Option<Usage> {
-        // The second field is the name in parentheses, which may hold anything; what follows is counted from 3.
+        // Field 2 is the name in parentheses and may contain anything. The rest starts at field 3.
         let (_, rest) = stat.rsplit_once(") ")?;
         let field = |number: usize| rest.split(' ').nth(number - 3)?.parse::<u64>().ok();
         let used = field(14)? + field(15)?;
@@ -67,7 +65,7 @@ impl Usage {
 /// The columns that [`cells`] fills.
 pub(crate) const COLUMNS: [&str; 4] = ["process", "cpu_percent", "resident_mib", "anonymous_mib"];
 
-/// One process over a time of measurement.
+/// Returns a table row with one process's usage between two samples.
 pub(crate) fn cells(name: &str, before: &Usage, after: &Usage, wall: Duration) -> Vec<Value> {
     vec![
         json!(name),
@@ -82,7 +80,7 @@ fn ticks_per_second() -> Result<u64> {
     u64::try_from(ticks.unwrap_or(100)).context("clock ticks below zero")
 }
 
-/// Lets this process, and those that it starts, have `sessions` connections open beside everything else.
+/// Raises the open-file limit so that this process and its children can hold `sessions` connections.
 pub(crate) fn allow_files(sessions: u64) -> Result<u64> {
     let wanted = sessions.saturating_mul(2) + SPARE_FILES;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("the limit of open files")?;
@@ -111,7 +109,7 @@ mod tests {
     const STATUS: &str = "Name:\tpalyrad\nVmRSS:\t   20480 kB\nRssAnon:\t  10240 kB\nThreads:\t9\n";
 
     #[test]
-    fn a_name_with_parentheses_does_not_move_the_fields() {
+    fn stat_parsing_handles_parentheses_in_name() {
         let stat = "12 (a) b) S 1 12 12 0 -1 4194560 900 0 0 0 150 50 0 0 20 0 9 0 77 1 1";
         let usage = Usage::parse(stat, STATUS, 100).unwrap();
         assert_eq!(usage.cpu, Duration::from_secs(2));
@@ -121,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_of_the_time_between() {
+    fn cpu_percent_is_relative_to_elapsed_time() {
         let at = |ms| Usage {
             cpu: Duration::from_millis(ms),
             ..Usage::default()
@@ -131,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_there() {
+    fn own_usage_is_readable() {
         assert!(Usage::own().unwrap().resident_kib > 0);
     }
 }

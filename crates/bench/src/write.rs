@@ -1,10 +1,9 @@
-//! `palyra-bench write`: a small change to a node's record, replicated and on the disks of a quorum before it is
-//! answered; beside etcd's put of as many bytes.
+//! `palyra-bench write`: compares a small, durably replicated change of a node record with an etcd put of the same
+//! size.
 //!
-//! What never lives here: the clients (see [`crate::versus::record`]), rounds and ratios (see [`crate::versus`]).
-//! Invariants: connections are dealt to all replicas, so that two of three writes are forwarded to the leader, on both
-//! sides alike. Each side is used as its busy clients use it: a node registers in its session, of which it has one
-//! anyhow; a client of etcd calls, for there is no other way.
+//! The clients are in [`crate::versus::record`] and the rounds in [`crate::versus`]. In both systems, connections are
+//! spread over all members, so two in three writes are forwarded to the leader. Each system is used as a busy client
+//! would use it: nodes write within their session, and etcd clients make one call per write.
 
 use anyhow::Result;
 use palyra_testkit::Settings;
@@ -14,26 +13,26 @@ use crate::report::Report;
 use crate::versus::field::{Field, Peer};
 use crate::versus::{Compared, Shape, Target, tell_all};
 
-/// What we want to be.
+/// Target: three times etcd's throughput, at half its p99.
 const WANTED: Target = Target { rate: 3.0, p99: 0.5 };
 
 /// Arguments of `palyra-bench write`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A peer that gets the same load
+    /// System to compare with, under the same load
     #[arg(long, value_enum)]
     against: Option<Peer>,
-    /// Bytes of a record, and of etcd's value
+    /// Size of a node record and of etcd's value, in bytes
     #[arg(long, default_value = "256", value_parser = clap::value_parser!(u32).range(64..=512))]
     bytes: u32,
-    /// A call for each of our writes, in place of a message in the node's session
+    /// Use one call per write instead of the node's session
     #[arg(long)]
     calls: bool,
     #[command(flatten)]
     shape: Shape,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("write");
     let shape = &args.shape;
@@ -56,7 +55,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// All rounds with so many clients.
+/// Runs all rounds for one client count.
 async fn one(args: &Args, clients: u32, field: &Field) -> Result<Compared> {
     let connections = args.shape.connections_of(clients);
     let bytes = usize::try_from(args.bytes)?;

@@ -1,15 +1,14 @@
-//! The workloads over many nodes and long times, end to end, small and short: their promises about figures may break
-//! on a busy machine, those about what is right may not.
+//! Short end-to-end runs of the scale and soak benchmarks. Correctness checks must pass; performance targets may be
+//! missed on a busy machine.
 //!
-//! They need `palyrad`, `palyra` and `palyra-populate` beside the bench, as `cargo build --workspace --bins` leaves
-//! them.
+//! They need `palyrad`, `palyra` and `palyra-populate` next to the bench program: `cargo build --workspace --bins`.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Command;
 
 use serde_json::Value;
 
-/// Runs the bench to its end. Exit code 14 is a promise that was not kept.
+/// Runs the bench and returns its JSON report. Exit code 14 (a missed target) is allowed.
 fn report(arguments: &str) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_palyra-bench"));
     let output = command
@@ -28,7 +27,7 @@ fn report(arguments: &str) -> Value {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn states_of_different_sizes_are_made_measured_and_sent() {
+fn growth_and_snapshot_benchmarks_complete() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().display();
     let grown = report(&format!(
@@ -58,7 +57,7 @@ fn states_of_different_sizes_are_made_measured_and_sent() {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn a_short_soak_leaves_one_state() {
+fn short_soak_passes_correctness_checks() {
     let soaked = report("soak --time 8s --clients 8 --snapshot-every 200");
     let promises = soaked["promises"].as_array().unwrap();
     assert!(

@@ -1,7 +1,7 @@
-//! The bench itself, end to end and small: a fleet of fifty, and each workload that has a peer, on three real replicas,
-//! in seconds.
+//! Short end-to-end runs of the benchmarks on three real replicas: a fleet of fifty nodes, and each comparison
+//! workload.
 //!
-//! It needs `palyrad` and `palyra` beside its own program, as `cargo build --workspace --bins` leaves them.
+//! They need `palyrad` and `palyra` next to the bench program: `cargo build --workspace --bins`.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Command;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn a_small_fleet_is_measured_and_keeps_its_promises() {
+fn small_fleet_benchmark_meets_targets() {
     let report = bench("fleet --nodes 50 --steady 2 --no-faults", &[0]);
     assert_eq!(
         (&report["kept"], &report["nodes"]),
@@ -32,7 +32,7 @@ fn a_small_fleet_is_measured_and_keeps_its_promises() {
 }
 
 #[test]
-fn a_few_writes_are_measured() {
+fn write_benchmark_completes_without_failures() {
     let report = bench(
         "write --clients 4 --connections 2 --seconds 1 --warm-up 0 --rounds 2",
         &[0],
@@ -49,7 +49,7 @@ fn a_few_writes_are_measured() {
     assert_eq!(report["peer"], Value::Null);
 }
 
-/// What a workload found. Its promises are about time, which a busy machine may break.
+/// Runs a workload and returns its report. A missed target is allowed, because the machine may be busy.
 fn measured(arguments: &str) -> Value {
     bench(arguments, &[0, 14])
 }
@@ -71,7 +71,7 @@ fn bench(arguments: &str, codes: &[i32]) -> Value {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn clients_of_each_kind_are_answered_without_a_failure() {
+fn read_mixed_heartbeat_and_pair_complete_without_failures() {
     let round = "--seconds 1 --rounds 1";
     let shared = "--clients 3 --connections 3 --warm-up 0";
     for (workload, arguments) in [
@@ -91,7 +91,7 @@ fn clients_of_each_kind_are_answered_without_a_failure() {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn a_leader_is_killed_and_another_hands_over() {
+fn takeover_benchmark_measures_kill_and_transfer() {
     let report = measured("takeover --kills 1 --transfers 1");
     let silences = report["comparisons"].as_array().unwrap();
     assert_eq!(silences.len(), 2);
@@ -102,7 +102,7 @@ fn a_leader_is_killed_and_another_hands_over() {
 }
 
 #[test]
-fn a_dispatch_is_compared_with_its_parts() {
+fn dispatch_benchmark_reports_latency_components() {
     let report = measured("dispatch --count 6");
     let counts = report["took"].as_array().unwrap().iter().map(|row| &row["count"]);
     assert_eq!(counts.collect::<Vec<_>>(), [6, 6, 6, 6]);

@@ -1,4 +1,4 @@
-//! What a machine can do, by trying it.
+//! The features of this machine ([`Ability`]) that faults depend on, detected by trying them.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 use crate::inside::{self, Ground};
 use crate::net::filter::FILTERS;
 
-/// Something that nemeses and settings need.
+/// A prerequisite of a nemesis or setting.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
 )]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum Ability {
-    /// Network namespaces with a bridge, and rules of nftables in them.
+    /// Network namespaces with a bridge and nftables rules.
     Network,
     /// TAP devices.
     Tap,
     /// FUSE file systems.
     Fuse,
-    /// Limits of memory and processor time by control groups.
+    /// Memory and CPU limits through cgroups.
     Cgroups,
     /// Time namespaces.
     TimeNamespace,
@@ -29,20 +29,20 @@ pub enum Ability {
     Skew,
     /// The binary of an earlier release.
     OldBinary,
-    /// A daemon whose log can be kept short, so that a snapshot is needed soon.
+    /// A daemon that supports a short log, so that snapshots are needed soon.
     ShortLog,
-    /// Machines of the fleet: the workload has some.
+    /// The workload runs node machines.
     Hosts,
-    /// Replicas enough for a ring of majorities: five.
+    /// At least five replicas, as a ring of majorities needs.
     Ring,
 }
 
-/// Which of them there are, and why not the others.
+/// The abilities that are available, and the reason for each missing one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abilities(BTreeMap<Ability, Result<(), String>>);
 
 impl Abilities {
-    /// What a ground brings by itself; more is noted by whoever tries it.
+    /// Returns the abilities that `ground` provides. Other probes add to them later.
     #[must_use]
     pub fn of(ground: Ground) -> Abilities {
         let mut abilities = Abilities::default();
@@ -58,29 +58,29 @@ impl Abilities {
         abilities
     }
 
-    /// It is there.
+    /// Marks an ability as available.
     pub fn yes(&mut self, ability: Ability) {
         self.0.insert(ability, Ok(()));
     }
 
-    /// It is not.
+    /// Marks an ability as unavailable, with the reason.
     pub fn no(&mut self, ability: Ability, why: impl Into<String>) {
         self.0.insert(ability, Err(why.into()));
     }
 
-    /// Whether it is there.
+    /// Checks that an ability is available.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why it is unavailable.
     pub fn has(&self, ability: Ability) -> Result<(), String> {
         let unknown = || Err("nobody has tried it; see jepsen doctor".to_owned());
         self.0.get(&ability).cloned().unwrap_or_else(unknown)
     }
 
-    /// Whether all of them are there.
+    /// Checks that all of `needs` are available.
     ///
     /// # Errors
-    /// Which is not, and why.
+    /// The first missing ability, and the reason.
     pub fn have(&self, needs: &[Ability]) -> Result<(), String> {
         for need in needs {
             self.has(*need).map_err(|why| format!("it needs {need}: {why}"))?;

@@ -1,22 +1,22 @@
-//! Chance that a seed decides: the same numbers on every machine and with every version of a library.
+//! A seeded random number generator whose output does not depend on the machine or on library versions.
 //!
-//! Everything that a run draws (plan, targets, keys, operations) comes from here. Not for secrets.
+//! All random choices of a run (plan, targets, keys, operations) use it. It is not suitable for secrets.
 
-/// A stream of numbers (SplitMix64, Steele and others 2014).
+/// A random number generator (SplitMix64, Steele and others 2014).
 #[derive(Clone, Debug)]
 pub struct Chance(u64);
 
 impl Chance {
-    /// The stream of a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn of(seed: u64) -> Chance {
         Chance(seed)
     }
 
-    /// An own stream for something with a name, so that drawing more in one place changes nothing in another.
+    /// Creates an independent generator for `name`, so that extra draws in one component do not affect another.
     #[must_use]
     pub fn named(seed: u64, name: &str) -> Chance {
-        // FNV-1a; the first number of a stream is mixed well, so that near seeds are far apart.
+        // FNV-1a, then one SplitMix step, so that similar seeds give unrelated streams.
         let mixed = name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
@@ -33,28 +33,28 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0 to below `limit`; 0 when that is 0.
+    /// Returns a number in `0..limit`, or 0 if `limit` is 0.
     pub fn below(&mut self, limit: u64) -> u64 {
         let wide = u128::from(self.number()) * u128::from(limit);
         u64::try_from(wide >> 64).unwrap_or(0)
     }
 
-    /// A place in a list of that length.
+    /// Returns a random index into a list of this length.
     pub fn place(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).unwrap_or(0)
     }
 
-    /// From `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True that often in a hundred.
+    /// Returns true with a probability of `often` percent.
     pub fn percent(&mut self, often: u64) -> bool {
         self.below(100) < often
     }
 
-    /// One of a list.
+    /// Returns a random element of `list`.
     ///
     /// # Panics
     /// When the list is empty.
@@ -62,7 +62,7 @@ impl Chance {
         &list[self.place(list.len())]
     }
 
-    /// Puts a list into an order.
+    /// Shuffles a list in place.
     pub fn shuffle<T>(&mut self, list: &mut [T]) {
         for end in (1..list.len()).rev() {
             list.swap(end, self.place(end + 1));
@@ -75,17 +75,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_decides_and_a_name_makes_another_stream() {
+    fn stream_depends_on_seed_and_name() {
         let take = |mut chance: Chance| (0..8).map(|_| chance.number()).collect::<Vec<_>>();
         assert_eq!(take(Chance::of(7)), take(Chance::of(7)));
         assert_ne!(take(Chance::of(7)), take(Chance::of(8)));
         assert_ne!(take(Chance::named(7, "plan")), take(Chance::named(7, "keys")));
-        // The stream is part of what a seed means: it must not change.
+        // Recorded seeds depend on this sequence, so it must not change.
         assert_eq!(Chance::of(0).number(), 0xe220_a839_7b1d_cdaf);
     }
 
     #[test]
-    fn numbers_stay_in_their_bounds_and_reach_them() {
+    fn draws_cover_range_and_stay_within_it() {
         let mut chance = Chance::of(1);
         let drawn: Vec<u64> = (0..1_000).map(|_| chance.between(3, 6)).collect();
         assert_eq!((drawn.iter().min(), drawn.iter().max()), (Some(&3), Some(&6)));

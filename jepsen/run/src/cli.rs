@@ -1,7 +1,7 @@
 //! The command line of `jepsen`.
 //!
-//! Exit codes: 0 as it should be, 1 a property was violated, 2 nobody knows or too little was tested, 254 usage, 255
-//! the harness failed.
+//! Exit codes: 0 valid, 1 a property was violated, 2 unknown or too little tested, 254 usage error, 255 the harness
+//! failed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use crate::mutants::MutantsArgs;
 use crate::scenario::Level;
 use crate::target::Target;
 
-/// Wrong usage.
+/// Exit code for a usage error.
 pub const USAGE: u8 = 254;
-/// The harness failed.
+/// Exit code for a failure of the harness itself.
 pub const BROKEN: u8 = 255;
-/// Nobody knows.
+/// Exit code for an inconclusive result.
 const UNKNOWN: u8 = 2;
 
-/// Attacks a cluster of Palyra and says what it did wrong.
+/// Inject faults into a Palyra cluster and check its behaviour.
 ///
-/// Jepsen-style: histories, faults, and checkers that say valid, violated or unknown. It is not Kyle Kingsbury's
+/// Records histories in the style of Jepsen; checkers report valid, violated or unknown. This is not Kyle Kingsbury's
 /// Jepsen.
 #[derive(Debug, Parser)]
 #[command(name = "jepsen", version, after_help = AFTER)]
@@ -37,143 +37,144 @@ const AFTER: &str = "Exit codes: 0 valid, 1 a property was violated, 2 unknown o
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Say what this machine can do, and why not what it can't
+    /// Show which fault injection features this machine supports, and why others are missing
     Doctor(DoctorArgs),
-    /// List workloads, nemeses, scenarios, mutants
+    /// List workloads, nemeses (fault injectors), scenarios or mutants
     List(ListArgs),
     /// Run a workload on real processes under faults
     Run(Box<RunArgs>),
-    /// Run the regression of a bug with a name
+    /// Run named regression scenarios
     Scenario(ScenarioArgs),
-    /// Plant bugs in the product, one at a time: each must be caught by the check that is named with it
+    /// Enable deliberate bugs one at a time, and verify that the expected check catches each
     Mutants(MutantsArgs),
-    /// Simulate whole clusters, seed by seed: see jepsen sim --help
+    /// Run seeded simulations of whole clusters: see jepsen sim --help
     Sim(SimArgs),
-    /// Judge a run that is kept again, with today's checkers
+    /// Check a stored run again with the current checkers
     Check(CheckArgs),
-    /// Show runs in a browser on this machine
+    /// Serve stored runs to a local web browser
     Serve(ServeArgs),
-    /// What agents run in the workload dispatch: notes its begin and its end
+    /// The program that agents run in the dispatch workload. Records its own start and end
     #[command(hide = true)]
     Effect {
-        /// The file that it notes them in
+        /// File to append the records to
         #[arg(long)]
         ledger: PathBuf,
     },
 }
 
-/// Form of what is printed.
+/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Form {
-    /// Lines for people.
+    /// Human-readable text.
     Text,
     /// One JSON object.
     Json,
 }
 
-/// When data folders are kept.
+/// When to keep the data directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Keep {
     /// After each run.
     Always,
-    /// After one that did not pass.
+    /// Only after a run that did not pass.
     Fail,
 }
 
-/// What `jepsen run` takes.
+/// Arguments of `jepsen run`.
 #[derive(Clone, Debug, Args)]
 pub struct RunArgs {
-    /// What clients do: see jepsen list workloads
+    /// Workload to run: see jepsen list workloads
     #[arg(long, short)]
     pub workload: String,
-    /// What harms the cluster: see jepsen list nemeses; a group such as partition, usual for what the workload is made
-    /// for, or all
+    /// Faults to inject: see jepsen list nemeses. Also accepts a group such as partition, usual (the workload's
+    /// standard faults), or all
     #[arg(long, short, value_delimiter = ',')]
     pub nemesis: Vec<String>,
-    /// How long clients work: 60s, 5m
+    /// How long the workload runs, such as 60s or 5m
     #[arg(long, short, default_value = "60s", value_parser = duration)]
     pub time: Duration,
-    /// Decides operations and faults; drawn when absent. It does not decide how threads run: --plan repeats faults,
-    /// and only jepsen sim repeats everything
+    /// Seed for operations and faults. Default: random. Thread timing still varies: --plan repeats the faults, and only
+    /// jepsen sim is fully deterministic
     #[arg(long, short)]
     pub seed: Option<u64>,
-    /// Replicas
+    /// Number of replicas
     #[arg(long, short, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub replicas: u64,
-    /// Operations a second, of all clients together
+    /// Total operations per second over all clients
     #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub rate: u64,
-    /// Clients: a number, or 2n for two for each replica, which it is when absent, or what the workload needs if more
+    /// Number of clients, or 2n for two per replica. Default: 2n, or more if the workload needs them
     #[arg(long, short)]
     pub concurrency: Option<String>,
-    /// From one fault to the next, about; the workload's choice when absent, mostly 5s
+    /// Approximate time between faults. Default: set by the workload, usually 5s
     #[arg(long, value_parser = duration)]
     pub nemesis_interval: Option<Duration>,
-    /// Whom faults strike: one, minority, majority, all, leader, follower, r2; the nemesis's choice when absent
+    /// Replicas to target: one, minority, majority, all, leader, follower, or a name such as r2. Default: set by the
+    /// nemesis
     #[arg(long)]
     pub target: Option<Target>,
-    /// The network: bridge, tap, or auto for tap when a fault needs it
+    /// Network type: bridge, tap, or auto (tap if a fault needs it)
     #[arg(long, default_value = "auto")]
     pub fabric: String,
-    /// Give each replica's clock since boot another beginning, up to a month apart
+    /// Give each replica a different uptime, up to a month apart
     #[arg(long)]
     pub boot_offsets: bool,
-    /// Data folders: tmpfs, faultfs, dir, or auto for faultfs when a fault needs it
+    /// Storage for data directories: tmpfs, faultfs, dir, or auto (faultfs if a fault needs it)
     #[arg(long, default_value = "auto")]
     pub disk: String,
-    /// Folder of palyrad and palyra
+    /// Directory that contains palyrad and palyra
     #[arg(long, env = "PALYRA_BIN")]
     pub binary: Option<PathBuf>,
-    /// Folder of the same of an earlier release, for upgrade
+    /// Directory with palyrad and palyra of an earlier release, for upgrade tests
     #[arg(long, env = "PALYRA_OLD_BIN")]
     pub old_binary: Option<PathBuf>,
-    /// Apply this plan instead of drawing one
+    /// Replay the faults in this plan file instead of generating them
     #[arg(long)]
     pub plan: Option<PathBuf>,
-    /// When data folders are kept
+    /// When to keep the data directories
     #[arg(long, value_enum, default_value_t = Keep::Fail)]
     pub keep: Keep,
-    /// Where runs are kept
+    /// Directory in which runs are stored
     #[arg(long, default_value = "jepsen/store")]
     pub store: PathBuf,
-    /// The name that the run is kept under; the workload's when absent
+    /// Name under which to store the run. Default: the workload's name
     #[arg(long)]
     pub name: Option<String>,
-    /// Form of the answer
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Form::Text)]
     pub output: Form,
 }
 
-/// What `jepsen scenario` takes.
+/// Arguments of `jepsen scenario`.
 #[derive(Clone, Debug, Args)]
 pub struct ScenarioArgs {
-    /// Their names, see jepsen list scenarios; files that end in .toml; or all
+    /// Scenario names (see jepsen list scenarios), .toml files, or all
     #[arg(required = true)]
     pub names: Vec<String>,
-    /// Tell what they are about, and run nothing
+    /// Describe the scenarios without running them
     #[arg(long)]
     pub show: bool,
-    /// Only their stages of this level
+    /// Run only the stages of this level
     #[arg(long, value_enum)]
     pub level: Option<Level>,
-    /// Folder of palyrad and palyra
+    /// Directory that contains palyrad and palyra
     #[arg(long, env = "PALYRA_BIN")]
     pub binary: Option<PathBuf>,
-    /// Where runs are kept
+    /// Directory in which runs are stored
     #[arg(long, default_value = "jepsen/store")]
     pub store: PathBuf,
-    /// Form of the answer
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Form::Text)]
     pub output: Form,
 }
 
-/// What `jepsen doctor` takes.
+/// Arguments of `jepsen doctor`.
 #[derive(Clone, Debug, Args)]
 pub struct DoctorArgs {
-    /// Folder of palyrad and palyra
+    /// Directory that contains palyrad and palyra
     #[arg(long, env = "PALYRA_BIN")]
     pub binary: Option<PathBuf>,
-    /// Form of the answer
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Form::Text)]
     pub output: Form,
 }
@@ -181,28 +182,28 @@ pub struct DoctorArgs {
 /// What can be listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Listed {
-    /// What clients do.
+    /// Client workloads.
     Workloads,
-    /// What harms the cluster.
+    /// Fault injectors.
     Nemeses,
-    /// Bugs with a name.
+    /// Named regression tests.
     Scenarios,
-    /// Bugs that can be planted.
+    /// Deliberate bugs that test the checkers.
     Mutants,
 }
 
-/// What `jepsen list` takes.
+/// Arguments of `jepsen list`.
 #[derive(Clone, Debug, Args)]
 pub struct ListArgs {
-    /// Of what
+    /// The kind of item to list
     #[arg(value_enum)]
     pub what: Listed,
-    /// Form of the answer
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Form::Text)]
     pub output: Form,
 }
 
-/// What `jepsen sim` takes: whatever `jepsen-sim` does.
+/// Arguments of `jepsen sim`, which are passed on to `jepsen-sim`.
 #[derive(Clone, Debug, Args)]
 #[command(disable_help_flag = true)]
 pub struct SimArgs {
@@ -211,34 +212,34 @@ pub struct SimArgs {
     pub arguments: Vec<std::ffi::OsString>,
 }
 
-/// What `jepsen check` takes.
+/// Arguments of `jepsen check`.
 #[derive(Clone, Debug, Args)]
 pub struct CheckArgs {
-    /// Folder of the run
+    /// Directory of the stored run
     pub folder: PathBuf,
-    /// Only checks with this in their names
+    /// Run only the checks whose name contains this text
     #[arg(long)]
     pub only: Option<String>,
-    /// Form of the answer
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Form::Text)]
     pub output: Form,
 }
 
-/// What `jepsen serve` takes.
+/// Arguments of `jepsen serve`.
 #[derive(Clone, Debug, Args)]
 pub struct ServeArgs {
-    /// Where runs are kept
+    /// Directory in which runs are stored
     #[arg(default_value = "jepsen/store")]
     pub folder: PathBuf,
-    /// Port on 127.0.0.1; 0 takes a free one
+    /// Port on 127.0.0.1. 0 picks a free port
     #[arg(long, default_value_t = 7450)]
     pub port: u16,
 }
 
-/// Reads `90s`, `5m`, `500ms`, `2h`.
+/// Parses a duration such as `90s`, `5m`, `500ms` or `2h`.
 ///
 /// # Errors
-/// When it is no duration.
+/// When the text is not a duration between a millisecond and a week.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("{text:?} is no duration; write 500ms, 90s, 5m or 2h");
     let digits = text
@@ -261,7 +262,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| format!("{text:?} is not between a millisecond and a week"))
 }
 
-/// Runs the program. Answers its exit code.
+/// Runs the program and returns its exit code.
 #[must_use]
 pub fn main() -> u8 {
     let cli = match Cli::try_parse() {
@@ -295,7 +296,7 @@ pub fn main() -> u8 {
     })
 }
 
-/// What was asked for cannot happen on this machine, so that nobody would know afterwards.
+/// Error: this machine cannot run the requested test, so the result is unknown.
 #[derive(Debug)]
 pub struct Unable(pub String);
 
@@ -307,7 +308,7 @@ impl std::fmt::Display for Unable {
 
 impl std::error::Error for Unable {}
 
-/// An error that is the caller's.
+/// Error: the command line is invalid.
 #[derive(Debug)]
 pub struct Usage(pub String);
 
@@ -324,13 +325,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn clap_definition_is_valid() {
         use clap::CommandFactory as _;
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn durations_are_read() {
+    fn duration_parses_units_and_rejects_bad_input() {
         for (text, ms) in [
             ("500ms", 500),
             ("90s", 90_000),

@@ -1,8 +1,7 @@
-//! Wall clocks of replicas, moved by a library that is preloaded into their processes, and clocks since boot that
-//! start at another time.
+//! Shifts the replicas' wall clocks with a preloaded library, and their boot clocks with time namespaces.
 //!
-//! A replica has a page of memory that it shares with the harness (`jepsen/skew`). What is written there takes effect
-//! with its next look at the clock; only `CLOCK_REALTIME` moves. Never here: when and how far (`nemesis/clock.rs`).
+//! Each replica shares a memory page with the harness (`jepsen/skew`). A change takes effect at the next clock read,
+//! and affects only `CLOCK_REALTIME`. The faults that use this are in `nemesis/clock.rs`.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -16,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use crate::chance::Chance;
 use crate::cluster::Launch;
 
-/// The layout of the page: the library's own source, for linking the library would replace this program's clock.
+/// The shared page's layout, included as source because linking the library would replace this program's clock.
 #[allow(dead_code, unreachable_pub)]
 #[path = "../../skew/src/page.rs"]
 mod page;
@@ -24,15 +23,15 @@ mod page;
 pub use page::Setting;
 use page::{SEEN_AT, SETTING_AT, VARIABLE};
 
-/// What the library is called.
+/// File name of the clock library.
 pub const LIBRARY: &str = "libjepsen_skew.so";
-/// Clocks since boot are apart by up to this: a machine that was booted a month before another.
+/// Maximum offset between the replicas' boot clocks.
 const BOOTS_APART: Duration = Duration::from_secs(30 * 24 * 3_600);
 
-/// The library: next to this program, or where cargo leaves those that others depend on.
+/// Finds the clock library next to this program or in cargo's `deps` directory.
 ///
 /// # Errors
-/// When it is in neither place, with how to build it; or when the loader does not take it.
+/// When the library is missing or cannot be preloaded.
 pub fn library() -> Result<PathBuf> {
     let own = std::env::current_exe().context("where is this program?")?;
     let folders = own.ancestors().skip(1).take(2);
@@ -44,7 +43,7 @@ pub fn library() -> Result<PathBuf> {
     Ok(found)
 }
 
-/// Lets a program look at a clock that is a day ahead.
+/// Checks that the library works, by running `date` with the clock one day ahead.
 fn shifts(library: &Path) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let wall = Wall::create(&folder.path().join("page"))?;
@@ -70,10 +69,10 @@ fn shifts(library: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether a process can be given a clock since boot of its own.
+/// Checks that a process can get its own boot clock through a time namespace.
 ///
 /// # Errors
-/// Why not.
+/// The reason why it cannot.
 pub fn time_namespaces() -> Result<()> {
     let boot = |wrap: &[String]| -> Result<f64> {
         let mut command = Command::new(wrap.first().map_or("cat", String::as_str));
@@ -95,7 +94,7 @@ pub fn time_namespaces() -> Result<()> {
     };
     let offset = Duration::from_secs(100_000);
     let (here, there) = (boot(&[])?, boot(&offset_wrap(offset))?);
-    // Kernels before 6.3 move only children of the program that unshare becomes.
+    // Kernels before 6.3 apply the offset only to children of the program that unshare executes.
     ensure!(
         there > here + 50_000.0,
         "this kernel keeps the clock of a program that enters a time namespace by exec"
@@ -117,21 +116,21 @@ fn offset_wrap(offset: Duration) -> Vec<String> {
     words.map(str::to_owned).to_vec()
 }
 
-/// How far a replica's clocks since boot are ahead of the machine's: a seed's choice.
+/// Returns how far a replica's boot clock is ahead of the machine's, derived from the seed.
 #[must_use]
 pub fn boot_offset(seed: u64, id: u64) -> Duration {
     let mut chance = Chance::named(seed, &format!("boot/r{id}"));
     Duration::from_secs(chance.between(1, BOOTS_APART.as_secs()))
 }
 
-/// What a shim has told.
+/// Statistics that the clock library writes to the shared page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// How often it showed another time than the machine's.
+    /// Number of clock reads that returned a shifted time.
     pub reads: u64,
-    /// The last moment that it showed, in nanoseconds since the Unix epoch; 0 before the first.
+    /// The last time returned, in nanoseconds since the Unix epoch; 0 before the first.
     pub shown: i64,
-    /// Processes that have it.
+    /// Number of processes that loaded the library.
     pub processes: u64,
 }
 
@@ -142,7 +141,7 @@ pub struct Wall {
 }
 
 impl Wall {
-    /// Makes its page.
+    /// Creates the clock's shared page at `path`.
     ///
     /// # Errors
     /// When the file can't be written.
@@ -163,7 +162,7 @@ impl Wall {
         written.with_context(|| format!("cannot write {}", self.path.display()))
     }
 
-    /// What its process has told.
+    /// Reads the statistics from the shared page.
     ///
     /// # Errors
     /// When the page can't be read.
@@ -194,7 +193,8 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// With pages in a folder. Without a shim wall clocks stay true; without a seed clocks since boot do.
+    /// Keeps the shared pages in `folder`. Wall clocks can be shifted only with `shim`, and boot clocks only with
+    /// `boot_seed`.
     #[must_use]
     pub fn new(folder: &Path, shim: Option<PathBuf>, boot_seed: Option<u64>) -> Clocks {
         Clocks {
@@ -205,10 +205,10 @@ impl Clocks {
         }
     }
 
-    /// What a replica is started with for it.
+    /// Adds the clock settings to a replica's launch options.
     ///
     /// # Errors
-    /// When its page can't be made.
+    /// When the shared page can't be created.
     pub fn equip(&self, id: u64, launch: &mut Launch) -> Result<()> {
         if let Some(shim) = &self.shim {
             let wall = Wall::create(&self.folder.join(format!("r{id}.clock")))?;
@@ -239,7 +239,7 @@ impl Clocks {
         wall.with_context(|| format!("r{id} was started without {LIBRARY}"))
     }
 
-    /// Makes all wall clocks true.
+    /// Resets all wall clocks to the true time.
     ///
     /// # Errors
     /// When a page can't be written.
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boots_are_apart_and_the_seed_decides() {
+    fn boot_offsets_differ_and_are_deterministic() {
         let offsets: Vec<Duration> = (1..=5).map(|id| boot_offset(7, id)).collect();
         assert_eq!(offsets, (1..=5).map(|id| boot_offset(7, id)).collect::<Vec<_>>());
         let apart = offsets
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_made_set_and_read() {
+    fn clock_page_is_created_set_and_reset() {
         let folder = tempfile::tempdir().unwrap();
         let clocks = Clocks::new(folder.path(), Some(PathBuf::from("/lib/x.so")), Some(3));
         let mut launch = Launch::default();

@@ -1,10 +1,8 @@
-//! The replicas of a run: real processes of the real binary, each with its folder, its configuration and its seat in
-//! the network, and their first operator.
+//! The [`Cluster`] of a run: real `palyrad` processes, their directories and addresses, and the first operator.
 //!
-//! Never here: faults as a nemesis means them, which know when and whom; here is only what can be done to one replica.
-//! Invariants: a replica counts as started when it says that it serves; a process that ends without having been told
-//! to is noticed, written down and started again, as a service manager does, and judged unless somebody said that it
-//! might end.
+//! This module offers operations on single replicas; the nemeses choose targets and timing. A replica counts as started
+//! when it reports that it is serving. An unexpected exit is recorded and the replica is restarted. Such an exit is a
+//! violation unless a fault holds an [`Excuse`].
 
 mod bootstrap;
 mod launch;
@@ -32,28 +30,28 @@ pub use palyra_testkit::process::signal;
 pub use palyra_testkit::{Metrics, Programs};
 pub use watch::{Leader, Leaders, follow_leaders, mind};
 
-/// For an orderly end: the daemon's own limit is 8 s.
+/// Timeout for a graceful shutdown. The daemon's own limit is 8 s.
 const ORDERLY: Duration = Duration::from_secs(20);
 
-/// What a replica is doing, as far as the harness has a hand in it.
+/// A replica's state, as tracked by the harness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It was never started, or has been stopped on purpose.
+    /// Never started, or stopped on purpose.
     Down,
-    /// It runs.
+    /// Running.
     Up,
-    /// It is stopped where it stands.
+    /// Paused by SIGSTOP.
     Paused,
-    /// It ended by itself.
+    /// Exited unexpectedly.
     Ended,
-    /// It is no member any more.
+    /// Removed from the cluster.
     Removed,
-    /// It never was one: it did not join, and the next that does has its id and its seat.
+    /// Failed to join. The next replica to join reuses its id and address.
     Vacant,
 }
 
 impl State {
-    /// Whether the cluster counts it.
+    /// Returns whether a replica in this state is a cluster member.
     #[must_use]
     pub fn is_member(self) -> bool {
         !matches!(self, State::Removed | State::Vacant)
@@ -64,38 +62,38 @@ impl State {
 struct Member {
     state: State,
     child: Option<Process>,
-    /// How often it was started.
+    /// Number of times the replica was started.
     starts: u32,
     launch: Launch,
-    /// Nobody knows whether it was removed: [`Cluster::settled`] finds out.
+    /// A removal was requested and its outcome is unknown. [`Cluster::settled`] resolves it.
     doubted: bool,
-    /// Shared with an [`Excuse`] for each fault that may end it.
+    /// Cloned into an [`Excuse`] for each fault that may make the replica exit.
     excuses: Arc<()>,
 }
 
-/// As long as one is held, a fault is at work that may end a replica: its end is no violation.
+/// A guard held by a fault that may crash a replica. While it exists, an exit of that replica is not a violation.
 #[derive(Debug)]
 #[must_use = "a replica is excused for as long as this is held"]
 pub struct Excuse {
     _held: Arc<()>,
 }
 
-/// An end that nobody asked for.
+/// An unexpected exit of a replica.
 #[derive(Clone, Debug)]
 pub struct Ended {
     /// Nanoseconds since the run began.
     pub time: u64,
-    /// Of which replica.
+    /// The replica's id.
     pub replica: u64,
-    /// How, and its last words.
+    /// The exit status and the end of the log.
     pub how: String,
-    /// Whether a fault was at work that may end a process.
+    /// Whether an active fault allowed the exit.
     pub allowed: bool,
 }
 
 /// The replicas of a run.
 pub struct Cluster {
-    /// Folders of data; see [`crate::disk`].
+    /// Parent of the data directories; see [`crate::disk`].
     data: PathBuf,
     logs: PathBuf,
     programs: Programs,
@@ -105,16 +103,16 @@ pub struct Cluster {
     disks: Disks,
     network: Network,
     members: Mutex<BTreeMap<u64, Member>>,
-    /// One start or stop of a replica at a time.
+    /// Per-replica locks that serialise starts and stops.
     turns: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<()>>>>,
     ended: Mutex<Vec<Ended>>,
 }
 
-/// What a cluster is made of.
+/// The inputs of [`Cluster::new`].
 pub struct Parts {
-    /// Where data folders are made.
+    /// Parent of the data directories.
     pub data: PathBuf,
-    /// Where logs go.
+    /// Directory for the logs.
     pub logs: PathBuf,
     /// The binaries.
     pub programs: Programs,
@@ -122,14 +120,14 @@ pub struct Parts {
     pub settings: toml::Table,
     /// The network.
     pub net: Net,
-    /// Their clocks.
+    /// The replicas' clocks.
     pub clocks: Clocks,
-    /// What data folders are on.
+    /// The disks that hold the data directories.
     pub disks: Disks,
 }
 
 impl Cluster {
-    /// No replica yet; see [`Cluster::bootstrap`].
+    /// Creates a cluster with no replicas; see [`Cluster::bootstrap`].
     ///
     /// # Errors
     /// When no ports are free on loopback.
@@ -179,7 +177,7 @@ impl Cluster {
         present.map(|(id, _)| *id).collect()
     }
 
-    /// What a replica is doing.
+    /// Returns a replica's state.
     #[must_use]
     pub fn state(&self, id: u64) -> State {
         self.members()
@@ -195,55 +193,55 @@ impl Cluster {
         up.map(|(id, _)| *id).collect()
     }
 
-    /// Its process id, while it runs or is paused.
+    /// Returns a replica's process id, if it is running or paused.
     #[must_use]
     pub fn pid(&self, id: u64) -> Option<u32> {
         Some(self.members().get(&id)?.child.as_ref()?.pid)
     }
 
-    /// How often it was started.
+    /// Returns how many times a replica was started.
     #[must_use]
     pub fn starts(&self, id: u64) -> u32 {
         self.members().get(&id).map_or(0, |member| member.starts)
     }
 
-    /// Its data folder, in the folder of its disk: a new replica's folder must not be there, so it can't be a mount.
+    /// Returns a replica's data directory. It lies below the mount point, because it must not exist before a join.
     #[must_use]
     pub fn folder(&self, id: u64) -> PathBuf {
         self.disk_folder(id).join("data")
     }
 
-    /// The folder that its disk is, or would be, mounted on.
+    /// Returns the mount point of a replica's disk.
     #[must_use]
     pub fn disk_folder(&self, id: u64) -> PathBuf {
         self.data.join(format!("r{id}"))
     }
 
-    /// The folder that all data folders are in.
+    /// Returns the parent of all data directories.
     #[must_use]
     pub fn data(&self) -> &Path {
         &self.data
     }
 
-    /// What it logged, whole.
+    /// Returns a replica's whole log.
     #[must_use]
     pub fn log(&self, id: u64) -> String {
         process::read_log(&self.log_file(id))
     }
 
-    /// The file that it logs to.
+    /// Returns the path of a replica's log.
     #[must_use]
     pub fn log_file(&self, id: u64) -> PathBuf {
         self.logs.join(format!("r{id}.log"))
     }
 
-    /// The folder of logs.
+    /// Returns the log directory.
     #[must_use]
     pub fn logs(&self) -> &Path {
         &self.logs
     }
 
-    /// The disks below the data folders.
+    /// Returns the disks that hold the data directories.
     #[must_use]
     pub fn disks(&self) -> &Disks {
         &self.disks
@@ -263,7 +261,7 @@ impl Cluster {
         self.with(id, |member| change(&mut member.launch))
     }
 
-    /// Says that a fault is at work that may end a replica.
+    /// Allows a replica to exit for as long as the returned guard is held.
     ///
     /// # Errors
     /// When there is no such replica.
@@ -273,16 +271,16 @@ impl Cluster {
         })
     }
 
-    /// Ends that nobody asked for, so far.
+    /// Returns the unexpected exits so far.
     #[must_use]
     pub fn ended(&self) -> Vec<Ended> {
         self.ended.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Kills a replica with SIGKILL and waits until it is gone. Answers the process id that it had.
+    /// Kills a replica with SIGKILL and waits for its exit. Returns its process id.
     ///
     /// # Errors
-    /// When it does not run.
+    /// When the replica is not running.
     pub async fn kill(&self, id: u64) -> Result<u32> {
         let turn = self.turn(id);
         let _mine = turn.lock().await;
@@ -295,16 +293,16 @@ impl Cluster {
             .child
             .start_kill()
             .with_context(|| format!("r{id} can't be killed"))?;
-        // A process that waits for its disk ends only when it has its answer.
+        // A process that is blocked on disk I/O exits only after the I/O completes.
         self.disks.let_go(id);
         process.child.wait().await?;
         Ok(process.pid)
     }
 
-    /// Tells a replica to stop and waits until it has.
+    /// Stops a replica with SIGTERM and waits for its exit.
     ///
     /// # Errors
-    /// When it does not run, or does not end in good order.
+    /// When the replica is not running, or does not shut down cleanly.
     pub async fn terminate(&self, id: u64) -> Result<()> {
         let turn = self.turn(id);
         let _mine = turn.lock().await;
@@ -318,11 +316,11 @@ impl Cluster {
 
     fn take(&self, id: u64) -> Result<Process> {
         self.with(id, |member| {
-            // One that has just ended by itself is left to whoever minds them: nobody killed it.
+            // The process has exited unexpectedly. Leave it for `mind` to report.
             if let Some(Ok(Some(_))) = member.child.as_mut().map(Process::exited) {
                 return None;
             }
-            // Removed is for good; what has ended is nobody else's to start from here on.
+            // A removed replica stays removed. `Down` prevents an automatic restart.
             if member.state.is_member() {
                 member.state = State::Down;
             }
@@ -331,10 +329,10 @@ impl Cluster {
         .with_context(|| format!("r{id} does not run"))
     }
 
-    /// Stops a replica where it stands; its connections stay open.
+    /// Pauses a replica with SIGSTOP; its connections stay open. Returns its process id.
     ///
     /// # Errors
-    /// When it does not run.
+    /// When the replica is not running.
     pub fn pause(&self, id: u64) -> Result<u32> {
         self.with(id, |member| {
             let process = member.child.as_ref().filter(|_| member.state == State::Up);
@@ -345,7 +343,7 @@ impl Cluster {
         })?
     }
 
-    /// Has a paused replica go on. Nothing happens to one that is not paused.
+    /// Resumes a replica if it is paused.
     ///
     /// # Errors
     /// When the signal can't be sent.
@@ -359,7 +357,7 @@ impl Cluster {
         })?
     }
 
-    /// Whether the kernel has it stopped.
+    /// Returns whether the kernel shows the replica's process as stopped.
     #[must_use]
     pub fn is_stopped(&self, id: u64) -> bool {
         let Some(pid) = self.pid(id) else { return false };
@@ -372,7 +370,7 @@ impl Cluster {
     /// The first operator's credential.
     ///
     /// # Errors
-    /// Before the cluster is born.
+    /// When the cluster has not been bootstrapped.
     pub fn operator(&self) -> Result<Credential> {
         replica::operator(&self.operator_home())
     }
@@ -382,31 +380,31 @@ impl Cluster {
         door::identity(&self.operator()?)
     }
 
-    /// The folder of the first operator's contexts: `PALYRA_HOME`.
+    /// The directory of the first operator's contexts: `PALYRA_HOME`.
     #[must_use]
     pub fn operator_home(&self) -> PathBuf {
         self.data.join("operator")
     }
 
-    /// The product's client, as the first operator, of some replicas: for what a nemesis or a preparation does. What
-    /// goes into a history goes through [`Cluster::door`].
+    /// Returns a client of the given replicas as the first operator, for nemeses and setup. Operations that are
+    /// recorded in the history use [`Cluster::door`] instead.
     ///
     /// # Errors
-    /// Before the cluster is born.
+    /// When the cluster has not been bootstrapped.
     pub fn client(&self, ids: &[u64], within: Duration) -> Result<Client> {
         let addresses = ids.iter().map(|id| self.node_address(*id));
         Ok(replica::client(&self.operator()?, addresses)?.with_timeout(within))
     }
 
-    /// A client of all members.
+    /// Returns a client of all members.
     ///
     /// # Errors
-    /// Before the cluster is born.
+    /// When the cluster has not been bootstrapped.
     pub fn client_of_all(&self, within: Duration) -> Result<Client> {
         self.client(&self.replicas(), within)
     }
 
-    /// One way into one replica, as somebody.
+    /// Returns a client that is pinned to one replica and uses `identity`.
     #[must_use]
     pub fn door(&self, id: u64, identity: &Identity) -> Door {
         Door::new(&self.node_address(id), identity)
@@ -418,22 +416,22 @@ impl Cluster {
         self.network.replica(id, self.folder(id))
     }
 
-    /// Where nodes and operators reach it.
+    /// Returns a replica's address for nodes and operators.
     #[must_use]
     pub fn node_address(&self, id: u64) -> String {
         self.replica(id).address(1)
     }
 
-    /// Where machines enrol at it.
+    /// Returns a replica's enrolment address.
     #[must_use]
     pub fn enrol_address(&self, id: u64) -> String {
         self.replica(id).address(2)
     }
 
-    /// Its page of metrics, as it is now.
+    /// Fetches a replica's current metrics.
     ///
     /// # Errors
-    /// When it does not answer in time.
+    /// When the replica does not respond in time.
     pub async fn metrics(&self, id: u64) -> Result<Metrics> {
         Metrics::fetch(&self.replica(id).address(5))
             .await

@@ -1,4 +1,4 @@
-//! What each command of `jepsen` does.
+//! The subcommands of `jepsen`.
 
 pub mod check;
 pub mod doctor;

@@ -1,8 +1,8 @@
-//! The order of a run: birth, preparation, quiet, faults, quiet, everything whole again, last reads.
+//! Drives a run through its phases: preparation, a quiet period, faults, another quiet period, recovery and final
+//! reads.
 //!
-//! Invariants: every fault that was begun is ended before the final stage, whatever happens; the final stage lifts
-//! what may be left and waits, within bounds, until all replicas have applied the same; a trouble of the harness is
-//! an error, not a verdict.
+//! Every started fault is stopped before the final phase. That phase clears any remaining faults and waits, with a
+//! timeout, for the replicas to converge. A harness problem is an error, never a verdict.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,56 +20,56 @@ use crate::plan::Step;
 use crate::run::{Phase, Run};
 use crate::workloads::Workload;
 
-/// For all replicas to agree after everything was made whole: a snapshot may have to be sent.
+/// Timeout for the replicas to converge after recovery, which may need a snapshot transfer.
 const CONVERGE: Duration = Duration::from_secs(60);
-/// A client that has been told to end ends after the operation that it is at.
+/// Timeout for a client to finish its current operation after it is told to stop.
 const LAST_OPERATION: Duration = Duration::from_secs(40);
-/// A fault begins within this: a replica may have to be removed and another to join, or to start and be copied.
+/// Timeout for starting a fault, which may have to replace, restart or copy a replica.
 const BEGIN_OF_FAULT: Duration = Duration::from_secs(240);
-/// A fault that is to end may have to start several replicas.
+/// Timeout for stopping a fault, which may have to start several replicas.
 const END_OF_FAULT: Duration = Duration::from_secs(120);
-/// For the last reads of a workload: all of the journal, after half an hour of everything.
+/// Timeout for a workload's final reads, which may cover the whole journal of a half-hour run.
 const LAST_READS: Duration = Duration::from_secs(600);
-/// For the cluster to say who its members are, before all are restarted at the end.
+/// Timeout for the cluster to confirm its membership before the final restart.
 const DOUBTS: Duration = Duration::from_secs(10);
-/// How long a fault waits for somebody to lead, when it is to strike the leader.
+/// How long a fault that targets the leader waits for one to be elected.
 const LEADER: Duration = Duration::from_secs(3);
 
-/// A planned fault, and what became of it.
+/// A planned fault and its outcome.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Done {
-    /// As planned.
+    /// The step of the plan.
     pub step: Step,
-    /// Whom it struck.
+    /// The replicas that the fault targeted.
     pub targets: Vec<u64>,
-    /// Whether one of them led when it began.
+    /// Whether a target was the leader when the fault began.
     #[serde(default)]
     pub led: bool,
-    /// When it began and ended, in nanoseconds since the run began; equal when it was skipped.
+    /// When the fault began, in nanoseconds since the start of the run.
     pub began: u64,
-    /// See `began`.
+    /// When the fault ended. Equal to `began` if it was skipped.
     pub ended: u64,
-    /// Replicas that heard no quorum, or stood still, because of it.
+    /// Replicas that the fault paused or cut off from a quorum.
     #[serde(default)]
     pub isolated: Vec<u64>,
-    /// What became of it.
+    /// Whether the fault took effect.
     #[serde(flatten)]
     pub outcome: Outcome,
 }
 
-/// How it went.
+/// A summary of what happened in a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Course {
     /// All faults.
     pub faults: Vec<Done>,
-    /// Why the replicas did not come to agree; nothing when they did.
+    /// Why the replicas failed to converge, or `None` if they converged.
     pub diverged: Option<String>,
-    /// What the workload's procedure saw, or the step at which it failed.
+    /// The observations of the workload's procedure, or the step at which it failed.
     #[serde(default)]
     pub procedure: Option<Result<String, String>>,
-    /// Whether it was broken off.
+    /// Whether the run was interrupted.
     pub broken_off: bool,
-    /// The longest time by which the harness itself was late, in milliseconds.
+    /// The harness's worst scheduling delay, in milliseconds.
     pub late_ms: u64,
 }
 
@@ -155,8 +155,7 @@ async fn finish_clients(mut clients: JoinSet<Result<()>>) -> Result<()> {
     ended.with_context(|| format!("clients did not end within {} s", LAST_OPERATION.as_secs()))?
 }
 
-/// The workload's last reads. A cluster that did not become whole may never answer them: that is the verdict then, and
-/// what was not read is missing.
+/// Runs the workload's final reads. If the cluster failed to recover, a failed read is not a harness error.
 async fn last_reads(run: &Arc<Run>, workload: &dyn Workload, course: &mut Course) -> Result<()> {
     let read = tokio::select! {
         read = timeout(LAST_READS, workload.finish(run)) => read,
@@ -175,7 +174,7 @@ async fn last_reads(run: &Arc<Run>, workload: &dyn Workload, course: &mut Course
     }
 }
 
-/// How much later than asked for this process was woken, at worst: a starved machine makes false failovers.
+/// Measures this process's worst wake-up delay. An overloaded machine causes spurious failovers.
 async fn lateness(over: CancellationToken) -> u64 {
     let step = Duration::from_millis(100);
     let mut worst = Duration::ZERO;
@@ -209,7 +208,7 @@ async fn strike(run: &Arc<Run>, asked: Vec<Asked>, plan: Vec<Step>) -> Vec<Done>
     }
     let mut done = Vec::new();
     while let Some(ended) = steps.join_next().await {
-        // A nemesis that panicked has left no outcome; the floors miss it.
+        // A nemesis that panicked has no outcome, so the coverage check does not count it.
         done.extend(ended.ok());
     }
     done.sort_by_key(|done| done.step.number);
@@ -287,7 +286,7 @@ fn with(mut told: serde_json::Value, outcome: &str, why: &str) -> serde_json::Va
     told
 }
 
-/// Lifts everything, starts everyone, and waits until all have applied the same.
+/// Clears all faults, restarts all replicas, and waits until they converge.
 async fn make_whole(run: &Arc<Run>) -> Result<()> {
     run.net.heal().await?;
     run.cluster.clocks().heal()?;
@@ -295,9 +294,9 @@ async fn make_whole(run: &Arc<Run>) -> Result<()> {
     for id in run.cluster.replicas() {
         run.cluster.resume(id)?;
     }
-    // Who was removed after all, though nobody was told, is not to be started and asked.
+    // Resolve uncertain removals first, so that a removed replica is not restarted.
     drop(run.cluster.settled(DOUBTS).await);
-    // Whatever only lives in memory must not be what makes the last reads right.
+    // Restart every replica, so that the final reads cannot rely on state held only in memory.
     let restarts = run.cluster.replicas().into_iter().map(|id| async move {
         if matches!(run.cluster.state(id), State::Up) {
             run.cluster.terminate(id).await?;

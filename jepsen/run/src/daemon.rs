@@ -1,4 +1,4 @@
-//! What the daemon of a run can do and is told, by its settings.
+//! The `palyrad` settings for a run, and probes for the settings that the binary supports.
 
 use anyhow::{Context, Result};
 use palyra_testkit::replica::merge;
@@ -8,14 +8,13 @@ use crate::abilities::{Abilities, Ability};
 use crate::cli::Usage;
 use crate::run::Settings;
 
-/// A log that holds little: snapshots are made and sent in every run. A replica is sent one when it lacks so many
-/// entries.
+/// Settings for a short log, so that every run creates and sends snapshots.
 const SHORT_LOG: &str = "[raft]\nsnapshot_entries = 400\nlog_entries = 200\n";
 
-/// The settings of `palyrad.toml`: a short log where the daemon can have one, and what the workload needs, as TOML.
+/// Builds the `palyrad.toml` settings: a short log if supported, merged with the workload's TOML.
 ///
 /// # Errors
-/// When that is no TOML.
+/// When `workload` is not valid TOML.
 pub fn configuration(workload: &str, short_log: bool) -> Result<toml::Table> {
     let text = if short_log {
         SHORT_LOG
@@ -31,10 +30,10 @@ pub fn configuration(workload: &str, short_log: bool) -> Result<toml::Table> {
     Ok(table)
 }
 
-/// Finds out what the binaries can do. Answers whether the log can be kept short.
+/// Records the binaries' abilities. Returns whether the daemon supports a short log.
 ///
 /// # Errors
-/// [`Usage`] when an older binary was asked for that is not there; when the daemon does not start.
+/// [`Usage`] when the requested old binary is missing; otherwise when the daemon does not start.
 pub async fn attempt(abilities: &mut Abilities, programs: &Programs, settings: &Settings) -> Result<bool> {
     match &settings.old_binary {
         Some(folder) if folder.join("palyrad").is_file() => abilities.yes(Ability::OldBinary),
@@ -47,7 +46,7 @@ pub async fn attempt(abilities: &mut Abilities, programs: &Programs, settings: &
             "name the folder of an earlier release: --old-binary DIR",
         ),
     }
-    // A daemon that does not know the key names it in its refusal.
+    // A daemon that does not know the key names it in its error.
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("palyrad.toml");
     tokio::fs::write(&file, SHORT_LOG).await?;

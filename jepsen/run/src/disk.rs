@@ -1,9 +1,7 @@
-//! Where replicas keep their data, and the command of the disk below each.
+//! The storage that holds the replicas' data directories ([`Medium`], [`Disks`]).
 //!
-//! `--disk faultfs` mounts an own file system below each replica's folder, in memory; `tmpfs` is memory without
-//! one, and
-//! `dir` the disk that the run is kept on. Never here: faults as a nemesis means them. Invariant: what is mounted
-//! here lives in the run's own mount namespace, and ends with it.
+//! `--disk faultfs` mounts an in-memory, fault-injecting file system for each replica. `tmpfs` is plain memory, and
+//! `dir` is the run's directory on disk. All mounts live in the run's mount namespace and disappear with it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,23 +15,23 @@ use palyra_jepsen_faultfs::{FaultFs, Handle, Settings};
 use crate::abilities::{Abilities, Ability};
 use crate::inside::Ground;
 
-/// What the data folders are on.
+/// The kind of storage under the data directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Medium {
-    /// The file system that fails on command.
+    /// The fault-injecting file system.
     Faultfs,
     /// Memory.
     Tmpfs,
-    /// The disk that the run is kept on.
+    /// The run's directory in the store.
     Dir,
 }
 
 impl Medium {
-    /// What `--disk` means on this ground; `needed` says whether a nemesis that was asked for needs faultfs.
+    /// Resolves `--disk`. `needed` means that a requested nemesis needs faultfs.
     ///
     /// # Errors
-    /// When it is no medium, or none that is possible here.
+    /// When the value is unknown, or unavailable on this machine.
     pub fn choose(wanted: &str, ground: Ground, needed: bool) -> Result<Medium> {
         match wanted {
             "auto" if needed && ground.is_apart() => Ok(Medium::Faultfs),
@@ -51,11 +49,10 @@ impl Medium {
     }
 }
 
-/// Chooses what data folders are on, and notes whether they fail on command: by trying, in an empty folder of the
-/// run's own.
+/// Chooses the medium, and records whether faultfs works by mounting it in `scratch`.
 ///
 /// # Errors
-/// See [`Medium::choose`]; and when faultfs was asked for by name and can't be mounted.
+/// See [`Medium::choose`]; also when faultfs was requested explicitly and can't be mounted.
 pub fn choose(
     abilities: &mut Abilities,
     wanted: &str,
@@ -71,7 +68,7 @@ pub fn choose(
     let tried = std::fs::create_dir_all(scratch)
         .map_err(|error| format!("cannot make {}: {error}", scratch.display()))
         .and_then(|()| palyra_jepsen_faultfs::probe(scratch).map_err(|error| error.to_string()));
-    // A folder that stays is empty, and in the run's own.
+    // If removal fails, only an empty directory remains in the run's directory.
     drop(std::fs::remove_dir(scratch));
     match tried {
         Ok(()) => abilities.yes(Ability::Fuse),
@@ -92,7 +89,7 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// None yet; see [`Disks::make`].
+    /// Creates an empty set of disks; see [`Disks::make`].
     #[must_use]
     pub fn new(medium: Medium, seed: u64) -> Disks {
         Disks {
@@ -106,16 +103,16 @@ impl Disks {
         self.mounted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What data folders are on.
+    /// Returns the kind of storage in use.
     #[must_use]
     pub fn medium(&self) -> Medium {
         self.medium
     }
 
-    /// Makes the disk of a replica that has none.
+    /// Creates the disk of a new replica.
     ///
     /// # Errors
-    /// When it can't be made or mounted.
+    /// When it can't be created or mounted.
     pub fn make(&self, id: u64, folder: &Path) -> Result<()> {
         std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
         if self.medium == Medium::Faultfs {
@@ -128,10 +125,10 @@ impl Disks {
         Ok(())
     }
 
-    /// The command of a replica's disk.
+    /// Returns the handle that injects faults into a replica's disk.
     ///
     /// # Errors
-    /// When it is none that takes commands.
+    /// When the disk is not a faultfs.
     pub fn handle(&self, id: u64) -> Result<Handle> {
         let mounted = self.mounted();
         let disk = mounted.get(&id).with_context(|| {
@@ -143,14 +140,14 @@ impl Disks {
         Ok(disk.handle())
     }
 
-    /// Lets the requests of a process go on that wait for its disk; it can't be killed before.
+    /// Releases a replica's stalled disk requests. Its process cannot be killed until they complete.
     pub fn let_go(&self, id: u64) {
         if let Some(disk) = self.mounted().get(&id) {
             disk.handle().let_go();
         }
     }
 
-    /// Ends all faults of all disks.
+    /// Clears all faults on all disks.
     pub fn heal(&self) {
         for disk in self.mounted().values() {
             disk.handle().clear_all();
@@ -158,7 +155,7 @@ impl Disks {
     }
 }
 
-/// Writes a file of the harness's own into a replica's folder so that it survives what becomes of the disk.
+/// Writes and syncs a file in a replica's directory, so that it survives disk faults.
 ///
 /// # Errors
 /// From the operating system.
@@ -178,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_medium_is_chosen_by_what_is_asked_for_and_what_is_possible() {
+    fn medium_depends_on_request_and_machine() {
         let choose = |wanted, ground, needed| {
             Medium::choose(wanted, ground, needed).map_err(|error| error.to_string())
         };
@@ -195,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_without_commands_say_how_to_get_some() {
+    fn plain_disk_error_suggests_faultfs() {
         let folder = tempfile::tempdir().unwrap();
         let disks = Disks::new(Medium::Tmpfs, 1);
         disks.make(1, &folder.path().join("r1")).unwrap();

@@ -1,9 +1,8 @@
-//! One way into one replica: one try for each call, and what a failed one means for the history.
+//! [`Door`]: a client that is pinned to one replica and never retries, and the classification of its failures
+//! ([`Miss`]).
 //!
-//! The product's client tries again and elsewhere, as it should; a history needs to know of each try. So clients of the
-//! harness come in here: one connection, made when it is needed, one request, one answer or none.
-//! Invariant: `fail` is said only of what certainly had no effect: nothing was sent, or the replica itself refused
-//! it by a typed error that it knows the outcome of.
+//! The product's client retries and fails over, but a history must record every attempt. An operation is recorded as
+//! `fail` only if it certainly had no effect: nothing was sent, or the replica rejected it with a definite outcome.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -25,7 +24,7 @@ use tonic::{Response, Status};
 /// Timeout for each connect, register, attach and send of a simulated node.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_millis(3_500);
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Miss {
     /// No connection: nothing was sent.
@@ -34,16 +33,16 @@ pub enum Miss {
     /// The server refused this side's certificate.
     #[error("certificate refused: {0}")]
     Refused(String),
-    /// It was sent, and nothing came back.
+    /// The request was sent, but no response arrived.
     #[error("lost: {0}")]
     Lost(String),
-    /// The replica answered with an error.
+    /// The replica returned an error.
     #[error("{0}")]
     Answered(Error),
 }
 
 impl Miss {
-    /// What it means for the history. A read has no effect, whatever became of it.
+    /// Returns the history event for this failure. A failed read (`changes` is false) is always `fail`.
     #[must_use]
     pub fn kind(&self, changes: bool) -> Kind {
         if !changes {
@@ -53,13 +52,13 @@ impl Miss {
             Miss::NotSent(_) | Miss::Refused(_) => Kind::Fail,
             Miss::Lost(_) => Kind::Info,
             Miss::Answered(error) if error.unknown => Kind::Info,
-            // A defect may have struck before or after the effect.
+            // An internal error may have occurred before or after the change took effect.
             Miss::Answered(error) if matches!(error.class, Class::Unknown | Class::Internal) => Kind::Info,
             Miss::Answered(_) => Kind::Fail,
         }
     }
 
-    /// From a failure of a node's call.
+    /// Converts the failure of a node's call.
     #[must_use]
     pub fn of(failure: Failure) -> Miss {
         match failure {
@@ -81,7 +80,7 @@ impl Miss {
         }
     }
 
-    /// Whether the connection is of no more use.
+    /// Returns whether the connection must be reopened.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         !matches!(self, Miss::Answered(_))
@@ -99,7 +98,7 @@ pub(crate) fn identity(credential: &Credential) -> anyhow::Result<Identity> {
     Identity::load(credential, &SharedTrust::new(credential.trust()?), profile)
 }
 
-/// The way in. One connection at a time; clones share it.
+/// A client of one replica, without retries. It connects lazily, and clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Door {
     address: String,
@@ -108,7 +107,7 @@ pub struct Door {
 }
 
 impl Door {
-    /// To `host:port`, as somebody.
+    /// Creates a client of `host:port` that authenticates as `identity`.
     #[must_use]
     pub fn new(address: &str, identity: &Identity) -> Door {
         Door {
@@ -118,10 +117,10 @@ impl Door {
         }
     }
 
-    /// Makes one call, and nothing after `within`.
+    /// Makes one call, with the timeout `within`.
     ///
     /// # Errors
-    /// What is known about it.
+    /// A [`Miss`] that describes how far the call got.
     pub async fn call<T, F, Fut>(&self, within: Duration, send: F) -> Result<T, Miss>
     where
         F: FnOnce(Channel) -> Fut,
@@ -141,10 +140,10 @@ impl Door {
         Err(miss)
     }
 
-    /// A connection, the one that there is or a new one.
+    /// Returns the current connection, connecting first if needed.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Why the connection failed.
     pub async fn open(&self, until: Instant) -> Result<Channel, Miss> {
         let late = || Miss::NotSent("no connection in time".to_owned());
         let mut place = timeout_at(until, self.channel.lock()).await.map_err(|_| late())?;
@@ -156,7 +155,7 @@ impl Door {
         Ok(channel)
     }
 
-    /// Forgets the connection: the next call makes another.
+    /// Drops the connection. The next call reconnects.
     pub async fn close(&self) {
         *self.channel.lock().await = None;
     }
@@ -181,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_certainly_had_no_effect_is_a_failure() {
+    fn fail_is_recorded_only_when_effect_is_impossible() {
         let answered = |class: Class, unknown: bool| {
             let mut error = Error::new(class, "E0000", "x");
             error.unknown = unknown;

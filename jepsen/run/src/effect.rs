@@ -1,8 +1,8 @@
-//! `jepsen effect`: the program that real agents run in `dispatch`. It notes its begin before it does anything and
-//! its end as the last thing, each as one line of a ledger that many of it append to.
+//! `jepsen effect`: the program that real agents run in the `dispatch` workload. Its first and last actions each append
+//! a line to a shared ledger file.
 //!
-//! A line is `b JOB NANOSECONDS PID` or `e JOB NANOSECONDS PID`, by the machine's monotonic clock, which the
-//! harness's is too.
+//! A line is `b JOB NANOSECONDS PID` (begin) or `e JOB NANOSECONDS PID` (end), on the same monotonic clock as the
+//! harness's.
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -13,14 +13,14 @@ use nix::time::{ClockId, clock_gettime};
 
 use crate::record::Clock;
 
-/// One begin of a program, by the clock of the run.
+/// One execution of the program, timed by the run's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effect {
-    /// The dispatch.
+    /// The dispatch id.
     pub job: String,
-    /// When it began, in nanoseconds.
+    /// When the program started, in nanoseconds.
     pub from: u64,
-    /// When it ended; nothing when it was cut short.
+    /// When the program finished, or `None` if it was interrupted.
     pub to: Option<u64>,
 }
 
@@ -29,10 +29,10 @@ fn now() -> Result<i128> {
     Ok(i128::from(time.tv_sec()) * 1_000_000_000 + i128::from(time.tv_nsec()))
 }
 
-/// Runs it: JSON with `hold_ms` and `fails` on standard input.
+/// Runs the program. Reads JSON with `hold_ms` and `fails` from standard input.
 ///
 /// # Errors
-/// When the ledger can't be written, or it was asked to fail.
+/// When the ledger can't be written, or `fails` is true.
 pub fn main(ledger: &Path) -> Result<()> {
     let job = std::env::var("PALYRA_DISPATCH_ID").context("PALYRA_DISPATCH_ID is not set")?;
     note(ledger, "b", &job)?;
@@ -53,15 +53,15 @@ pub fn main(ledger: &Path) -> Result<()> {
 fn note(ledger: &Path, what: &str, job: &str) -> Result<()> {
     let line = format!("{what} {job} {} {}\n", now()?, std::process::id());
     let mut file = std::fs::File::options().append(true).create(true).open(ledger)?;
-    // One write of less than a page, appended: whole or not at all.
+    // A single append of less than a page is atomic.
     file.write_all(line.as_bytes())
         .with_context(|| format!("cannot write {}", ledger.display()))
 }
 
-/// Reads a ledger. `clock` is the run's, on the same machine.
+/// Parses a ledger. `clock` is the run's, on the same machine.
 ///
 /// # Errors
-/// When a line is not what it should be.
+/// When a line is malformed.
 pub fn parse(text: &str, clock: Clock) -> Result<Vec<Effect>> {
     let origin = now()? - i128::from(clock.nanos());
     read(text, origin)
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ledger_is_read_by_the_clock_of_the_run() {
+    fn ledger_times_are_converted_to_run_clock() {
         let effects = read("b j1 1100 7\nb j1 1150 8\ne j1 1200 7\n", 1_000).unwrap();
         let effect = |from, to| Effect {
             job: "j1".to_owned(),

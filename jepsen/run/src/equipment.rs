@@ -1,6 +1,6 @@
-//! What a run is equipped with, by what its faults need: the fabric of its network, and clocks that can be moved.
+//! Sets up the network fabric and the shiftable clocks that a run's faults need.
 //!
-//! What is not needed is left out: a run without faults of clocks has processes without a preloaded library.
+//! Unneeded parts are left out: without clock faults, no library is preloaded.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::net::bridge::Bridge;
 use crate::net::tap::Tap;
 use crate::run::Settings;
 
-/// What this machine and these settings allow, by trying it.
+/// Probes the abilities that this machine and these settings allow.
 #[must_use]
 pub fn abilities(ground: Ground, settings: &Settings) -> Abilities {
     let mut abilities = Abilities::of(ground);
@@ -37,7 +37,7 @@ pub fn abilities(ground: Ground, settings: &Settings) -> Abilities {
     abilities
 }
 
-/// Notes what a run of these settings, whose workload has so many machines, is large enough for.
+/// Records the abilities that depend on the number of replicas and of node machines (`hosts`).
 pub fn scene(abilities: &mut Abilities, settings: &Settings, hosts: u64) {
     if hosts > 0 {
         abilities.yes(Ability::Hosts);
@@ -71,10 +71,10 @@ fn needed(asked: &[Asked], ability: Ability) -> bool {
     asked.iter().any(|asked| asked.kind.needs.contains(&ability))
 }
 
-/// The fabric that was asked for; of itself the kernel's, or the harness's own when a fault needs that.
+/// Builds the requested fabric. `auto` is the kernel's bridge, unless a fault needs the TAP switch.
 ///
 /// # Errors
-/// [`Usage`] when there is no such fabric; when it can't be made.
+/// [`Usage`] for an unknown fabric; otherwise when it can't be built.
 pub async fn fabric(settings: &Settings, asked: &[Asked]) -> Result<Arc<dyn Fabric>> {
     let own = match settings.fabric.as_str() {
         "tap" => true,
@@ -89,10 +89,10 @@ pub async fn fabric(settings: &Settings, asked: &[Asked]) -> Result<Arc<dyn Fabr
     })
 }
 
-/// The clocks of the run's replicas; `folder` holds the pages of those that can be moved.
+/// Sets up the replicas' clocks. `folder` holds the shared pages of the shiftable ones.
 ///
 /// # Errors
-/// When `--boot-offsets` was asked for and can't be had.
+/// When `--boot-offsets` was requested but is not supported.
 pub fn clocks(settings: &Settings, asked: &[Asked], folder: &Path) -> Result<Clocks> {
     let library = if needed(asked, Ability::Skew) {
         clock::library().ok()

@@ -1,9 +1,8 @@
-//! Whether a run tested enough for its verdict to mean something.
+//! Coverage checks: did the run test enough for a pass to be meaningful?
 //!
-//! A run that exercised nothing must not pass. So each kind of operation must have succeeded often enough before,
-//! during and after faults; each nemesis that was asked for must have been installed, with evidence; and where
-//! leaders were struck, leadership must have changed. What is missed makes the verdict *unknown*, exit code 2, never
-//! *violated*.
+//! Each kind of operation must succeed often enough before, during and after faults. Each requested nemesis must take
+//! effect, with evidence. If faults targeted the leader, leadership must change. A missed minimum makes the verdict
+//! *unknown* (exit code 2), never *violated*.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +14,22 @@ use crate::nemesis::Outcome;
 use crate::run::Phase;
 use crate::target::Aim;
 
-/// So many operations of a kind must have succeeded in a phase that is long enough.
+/// Minimum number of successful operations of each kind in a full-length phase.
 const ENOUGH: u64 = 20;
-/// In a phase that is shorter, in proportion, but never fewer than [`LEAST`].
+/// Length of a full phase. Shorter phases need proportionally fewer operations, but at least [`LEAST`].
 const LONG_ENOUGH_NS: u64 = 8_000_000_000;
 const LEAST: u64 = 3;
 
-/// When a phase was, in nanoseconds.
+/// The time range of a phase, in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Its beginning.
+    /// Start of the phase.
     pub from: u64,
-    /// Its end.
+    /// End of the phase.
     pub to: u64,
 }
 
-/// The phases of a history that have ended.
+/// Returns the time ranges of the completed phases.
 #[must_use]
 pub fn phases(history: &History) -> BTreeMap<Phase, Span> {
     let mut open: Option<(Phase, u64)> = None;
@@ -46,7 +45,7 @@ pub fn phases(history: &History) -> BTreeMap<Phase, Span> {
     spans
 }
 
-/// The floor of a phase of that length.
+/// Returns the minimum number of successful operations for a phase of this length.
 #[must_use]
 pub fn floor(span: Span) -> u64 {
     let length = span.to.saturating_sub(span.from).min(LONG_ENOUGH_NS);
@@ -86,7 +85,7 @@ fn succeeded(history: &History, f: &str, span: Span) -> u64 {
         .count() as u64
 }
 
-/// Whether each nemesis that was asked for did something.
+/// Checks that each requested nemesis took effect at least once.
 #[must_use]
 pub fn faults(asked: &[String], done: &[Done]) -> Check {
     let mut missing = Vec::new();
@@ -113,7 +112,7 @@ pub fn faults(asked: &[String], done: &[Done]) -> Check {
     finish("coverage.faults", &missing, facts)
 }
 
-/// Whether leadership changed, when faults were to strike leaders for longer than an election takes.
+/// Checks that leadership changed, if a fault targeted the leader for longer than an election takes.
 #[must_use]
 pub fn leaders(history: &History, done: &[Done]) -> Option<Check> {
     let aimed = done.iter().filter(|done| {
@@ -168,7 +167,7 @@ mod tests {
 
     const SECOND: u64 = 1_000_000_000;
 
-    /// Ten seconds of each phase, with so many writes in each.
+    /// Builds a history with three ten-second phases and the given number of writes in each.
     fn history(writes: [u64; 3]) -> History {
         let mut recorder = Recorder::default();
         let process = recorder.process();
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_must_have_succeeded_in_each_phase() {
+    fn each_operation_kind_must_succeed_in_each_phase() {
         assert!(operations(&history([20, 20, 20]), &["write"]).holds());
         for few in [[19, 20, 20], [20, 19, 20], [20, 20, 0]] {
             assert!(!operations(&history(few), &["write"]).holds(), "{few:?}");
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn short_phases_have_lower_floors() {
+    fn short_phases_need_fewer_operations() {
         let of = |seconds: u64| {
             floor(Span {
                 from: 5,
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_must_have_happened() {
+    fn each_requested_nemesis_must_take_effect() {
         let asked = ["kill".to_owned()];
         let with = |outcome| faults(&asked, &[done("kill", Aim::Nobody, outcome)]);
         assert!(with(Outcome::Installed("pid".to_owned())).holds());
@@ -242,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_that_were_struck_must_have_been_followed() {
+    fn leader_fault_requires_leader_change() {
         let installed = || Outcome::Installed(String::new());
         let struck = [done("kill", Aim::Leader, installed())];
         assert!(!leaders(&history([1, 1, 1]), &struck).unwrap().holds());

@@ -1,12 +1,11 @@
-//! How the harness gets inside namespaces of its own, and how all that it started ends with it.
+//! Re-executes the harness in its own namespaces, so that everything it starts exits with it.
 //!
-//! The program runs itself once more under `unshare`: the outer process only waits, the inner one is the first
-//! process of a new process namespace. The outer one's death, however it comes, kills `unshare` (by `setpriv
-//! --pdeathsig`), that kills the inner one (`--kill-child`), and the kernel then ends every process of the namespace
-//! and takes mounts and networks away. A signal that asks the outer one to stop is passed on by closing the inner
-//! one's standard input.
+//! The outer process only waits. The inner process, started by `unshare`, is PID 1 of a new PID namespace. If the outer
+//! process dies, `unshare` is killed (`setpriv --pdeathsig`), which kills the inner process (`--kill-child`). The
+//! kernel then kills the namespace's other processes and removes its mounts and networks. The outer process forwards a
+//! stop signal by closing the inner one's standard input.
 //!
-//! Never here: what runs inside. Invariant: nothing outside is changed, not even a folder in `/run`.
+//! Nothing outside the namespaces is changed, not even in `/run`.
 
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -19,17 +18,17 @@ use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Says to the second run of this program where it is.
+/// Environment variable that passes the [`Ground`] to the inner process.
 const INSIDE: &str = "JEPSEN_INSIDE";
 
-/// How much of a machine a run has.
+/// The level of isolation and privilege that a run has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display, strum::EnumString)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Ground {
     /// Namespaces, as root.
     Root,
-    /// Namespaces of a user: no FUSE, no cgroups.
+    /// User namespaces: no FUSE, no cgroups.
     User,
     /// No namespaces: processes on loopback, without faults of network, disks and limits.
     Loopback,
@@ -42,7 +41,7 @@ impl Ground {
         self != Ground::Loopback
     }
 
-    /// What `unshare` is told for it.
+    /// Returns the `unshare` flags for this level.
     pub(crate) fn flags(self) -> &'static [&'static str] {
         const ROOT: &[&str] = &[
             "--net",
@@ -72,7 +71,7 @@ impl Ground {
     }
 }
 
-/// What this machine allows: the best ground, and why not a better one.
+/// Returns the best level that this machine allows, and why a better one is unavailable.
 #[must_use]
 pub fn best_ground() -> (Ground, Option<String>) {
     let wanted = if geteuid().is_root() {
@@ -109,7 +108,7 @@ fn try_ground(ground: Ground) -> Result<(), String> {
     }
 }
 
-/// Runs a script that tries something, as the last words of `command`. What it says first is why not.
+/// Runs a probe script under `command`. On failure, returns the first line of its stderr.
 pub(crate) fn attempt(mut command: Command, script: &str) -> Result<(), String> {
     command.args(["sh", "-ec", script]).env("PATH", path());
     command.stdin(Stdio::null()).stdout(Stdio::null());
@@ -126,20 +125,20 @@ pub(crate) fn attempt(mut command: Command, script: &str) -> Result<(), String> 
     }
 }
 
-/// Where programs are. Debian's users have no `/usr/sbin` in theirs, where `nft` is.
+/// Returns PATH plus the sbin directories, which hold `nft` and which Debian omits for normal users.
 fn path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/sbin");
     path
 }
 
-/// Where this process is already, when it is the inner one.
+/// Returns the current level if this is the inner process.
 #[must_use]
 pub fn here() -> Option<Ground> {
     std::env::var(INSIDE).ok()?.parse().ok()
 }
 
-/// Runs this program once more on `ground` and waits for it. Answers its exit code.
+/// Re-executes this program at the level `ground` and waits for it. Returns its exit code.
 ///
 /// # Errors
 /// When it can't be started.
@@ -154,7 +153,7 @@ pub fn enter(ground: Ground) -> Result<u8> {
     command.arg(own).args(std::env::args_os().skip(1));
     command.env(INSIDE, ground.to_string()).env("PATH", path());
     command.stdin(Stdio::piped());
-    // The death signal comes when the thread that spawned ends: this is the main one, and it waits below.
+    // The parent-death signal fires when the spawning thread exits, so spawn from the main thread.
     let mut child = command
         .spawn()
         .context("setpriv does not start: apt-get install util-linux")?;
@@ -172,11 +171,11 @@ pub fn enter(ground: Ground) -> Result<u8> {
     }
 }
 
-/// This program once more, for another run: it is told to end (SIGTERM) when this process ends, in whatever way.
-/// To be spawned by the main thread, for the kernel takes the end of the thread that spawned for that of its process.
+/// Builds a command that runs this program again and gets SIGTERM when this process exits. Spawn it from the main
+/// thread, because the signal fires when the spawning thread exits.
 ///
 /// # Errors
-/// When it is not known where this program is.
+/// When this program's path is unknown.
 pub fn again() -> Result<Command> {
     let own = std::env::current_exe().context("where is this program?")?;
     let mut command = Command::new("setpriv");
@@ -184,7 +183,7 @@ pub fn again() -> Result<Command> {
     Ok(command)
 }
 
-/// Holds the inner one's standard input open until this process is told to stop.
+/// Holds the inner process's standard input open until this process receives a stop signal.
 fn end_on_signal(alive: Option<std::process::ChildStdin>) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -202,7 +201,7 @@ fn end_on_signal(alive: Option<std::process::ChildStdin>) -> Result<()> {
             _ = hangup.recv() => {},
         }
         drop(hold);
-        // The second time it is meant at once: this process ends, and everything with it.
+        // A second signal exits at once, which kills everything else too.
         tokio::select! {
             _ = interrupt.recv() => {},
             _ = terminate.recv() => {},
@@ -212,18 +211,18 @@ fn end_on_signal(alive: Option<std::process::ChildStdin>) -> Result<()> {
     })
 }
 
-/// Of the inner process: cancelled when the outer one wants the run to end, or is gone.
+/// Returns a token that is cancelled when the outer process requests a stop or exits. For the inner process.
 #[must_use]
 pub fn asked_to_stop() -> CancellationToken {
     let token = CancellationToken::new();
     let told = token.clone();
     std::thread::spawn(move || {
         let mut nothing = [0u8; 1];
-        // Nobody writes to it: this returns when it is closed.
+        // Nothing writes to stdin, so this returns only when it is closed.
         while matches!(std::io::stdin().read(&mut nothing), Ok(1..)) {}
         told.cancel();
     });
-    // A terminal's interrupt comes to this process as well; the outer one decides.
+    // Ctrl-C reaches this process too. Ignore it and let the outer process decide.
     tokio::spawn(async {
         let handlers = [SignalKind::interrupt(), SignalKind::hangup()].map(signal);
         for mut handler in handlers.into_iter().flatten() {

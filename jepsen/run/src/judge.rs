@@ -1,4 +1,4 @@
-//! What is made of a run: the workload's checks, what must hold of any cluster, and whether enough was tested.
+//! Computes a run's [`Results`] from the workload's checks, the cluster-wide checks and the coverage checks.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::windows::{self, Gaps};
 /// The results of a run; `results.json`, and with `-o json` what is printed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Results {
-    /// Whether it was as it should be; nothing when nobody knows.
+    /// Whether all checks passed, or `None` if the result is unknown.
     pub valid: Option<bool>,
     /// The workload.
     pub workload: String,
@@ -24,23 +24,23 @@ pub struct Results {
     pub seed: u64,
     /// How long clients worked, in seconds.
     pub seconds: f64,
-    /// Operations.
+    /// Operation counts, by outcome.
     pub ops: Counts,
-    /// Faults.
+    /// Fault counts, by outcome.
     pub faults: Faults,
     /// How many leaders there were.
     pub leaders: usize,
     /// The longest time in which no change succeeded, in milliseconds.
     pub gap_max_ms: u64,
-    /// Such times by kind of fault.
+    /// Periods without a successful change, by kind of fault.
     pub gaps: BTreeMap<String, Gaps>,
-    /// The longest time by which the harness itself was late, in milliseconds.
+    /// The harness's worst scheduling delay, in milliseconds.
     pub late_ms: u64,
     /// Whether the machine was too busy for times to mean much.
     pub starved: bool,
     /// All checks.
     pub checks: Vec<Check>,
-    /// Where the run is kept.
+    /// The directory in which the run is stored.
     pub store: String,
     /// The command that applies the same faults again.
     pub replay: String,
@@ -49,31 +49,31 @@ pub struct Results {
 /// Operations by outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
-    /// All.
+    /// All operations.
     pub all: u64,
-    /// That took effect.
+    /// Operations that took effect.
     pub ok: u64,
-    /// That had none.
+    /// Operations that had no effect.
     pub fail: u64,
-    /// That nobody knows of.
+    /// Operations with an unknown outcome.
     pub info: u64,
 }
 
 /// Faults by outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Faults {
-    /// With evidence.
+    /// Faults with evidence that they took effect.
     pub installed: u64,
-    /// Not begun.
+    /// Faults that were not started.
     pub skipped: u64,
-    /// Begun, without evidence.
+    /// Faults that were started, with no evidence of an effect.
     pub indeterminate: u64,
 }
 
-/// The harness was late by more than this: elections may have come from that alone.
+/// A scheduling delay above this can cause elections on its own.
 const STARVED_MS: u64 = 200;
 
-/// Judges a run that is kept in `store`.
+/// Runs all checks on the run stored in `store`.
 #[must_use]
 pub fn judge(kept: &Kept, history: &History, store: &str) -> Results {
     let checks = checks(kept, history);
@@ -128,7 +128,7 @@ fn checks(kept: &Kept, history: &History) -> Vec<Check> {
     checks
 }
 
-/// The same operations and the same faults; how threads run is nobody's to repeat.
+/// Returns the command that repeats the same operations and faults. Thread timing is not reproduced.
 fn replay(kept: &Kept, store: &str) -> String {
     let asked = &kept.settings;
     let mut line = format!(
@@ -157,7 +157,7 @@ fn replay(kept: &Kept, store: &str) -> String {
     line
 }
 
-/// The checks of `palyra-jepsen-check`. A history that breaks its rules never comes here.
+/// Runs the checks of `palyra-jepsen-check`. The history has already been validated.
 fn workload_checks(kept: &Kept, history: &History) -> Vec<Check> {
     let facts = Facts {
         setting: kept.setting.clone(),
@@ -196,8 +196,8 @@ fn count_faults(kept: &Kept) -> Faults {
     faults
 }
 
-/// Nobody leads because it has led: who is started again has lost what it had in memory, and must be elected anew, in a
-/// later term. (Two replicas may lead in one term, one after the other: votes are ordered by term and replica.)
+/// Checks that a restarted replica leads only after a new election, in a later term. Two replicas may lead one term in
+/// succession, because votes are ordered by term and replica.
 fn leaders_are_elected(history: &History) -> Check {
     let mut first: BTreeMap<(u64, &str), &Event> = BTreeMap::new();
     let mut violations = Vec::new();
@@ -219,7 +219,7 @@ fn leaders_are_elected(history: &History) -> Check {
     Check::of("cluster.leaders-are-elected", violations).fact("leaders", first.len())
 }
 
-/// Each step of the workload's procedure did what the manual says.
+/// Checks that each step of the workload's procedure worked as documented.
 fn procedure(kept: &Kept, history: &History) -> Option<Check> {
     let name = "cluster.procedure";
     Some(match kept.course.procedure.clone()? {
@@ -238,7 +238,7 @@ fn procedure(kept: &Kept, history: &History) -> Option<Check> {
     })
 }
 
-/// No process ends but by a fault that may end it.
+/// Checks that no replica exited unless a fault allowed it.
 fn no_crash(kept: &Kept) -> Check {
     let crashed = kept.ended.iter().filter(|end| !end.allowed);
     let violations = crashed.map(|end| Violation {
@@ -249,7 +249,7 @@ fn no_crash(kept: &Kept) -> Check {
     Check::of("cluster.no-crash", violations.collect()).fact("ended", kept.ended.len())
 }
 
-/// After a write or a sync has failed nobody knows what is on the disk: a process must not go on.
+/// Checks that a replica exits after a failed write or sync, since the disk's contents are then unknown.
 fn ends_on_disk_errors(kept: &Kept, history: &History) -> Option<Check> {
     let asked = kept
         .nemeses
@@ -269,7 +269,7 @@ fn ends_on_disk_errors(kept: &Kept, history: &History) -> Option<Check> {
     asked.then(|| Check::of("cluster.ends-on-disk-errors", violations.collect()))
 }
 
-/// After everything was made whole all replicas come to agree.
+/// Checks that all replicas converged after the faults were cleared.
 fn converges(kept: &Kept, history: &History) -> Check {
     let end = history.events.last();
     let violations = kept.course.diverged.iter().map(|why| Violation {
@@ -281,7 +281,7 @@ fn converges(kept: &Kept, history: &History) -> Check {
 }
 
 impl Results {
-    /// Writes the results and all that is made of them for others to read: see `palyra_jepsen_check::export`.
+    /// Writes the results and derived reports; see `palyra_jepsen_check::export`.
     ///
     /// # Errors
     /// The first file that can't be written.
@@ -299,7 +299,7 @@ impl Results {
         Ok(export::write_all(folder, &title, history, &verdict, &results)?)
     }
 
-    /// What the process ends with.
+    /// Returns the process's exit code for these results.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self.valid {
@@ -309,7 +309,7 @@ impl Results {
         }
     }
 
-    /// The last line, for people and for scripts.
+    /// Returns the one-line summary, which scripts also read.
     #[must_use]
     pub fn line(&self) -> String {
         let word = match self.valid {
@@ -360,21 +360,21 @@ fn unknown(check: &Check) -> Option<String> {
     }
 }
 
-/// How many operations ended in which way so far, for a line of progress.
+/// Running counts of operation outcomes, for the progress display.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Glance {
-    /// Events that are counted.
+    /// Number of events counted so far.
     seen: usize,
-    /// Those that took effect.
+    /// Operations that took effect.
     pub ok: u64,
-    /// Those that had none.
+    /// Operations that had no effect.
     pub fail: u64,
-    /// Those of which nobody knows.
+    /// Operations with an unknown outcome.
     pub info: u64,
 }
 
 impl Glance {
-    /// Counts what is new. A history that was closed has nothing new.
+    /// Counts the events added since the last call.
     pub fn renew(&mut self, history: &History) {
         for event in history.events.get(self.seen..).unwrap_or_default() {
             self.seen += 1;
@@ -395,7 +395,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn who_leads_on_after_a_start_is_found() {
+    fn leading_same_term_after_restart_is_violation() {
         let judged = |leaders: &[(&str, u64, u64)]| {
             let mut recorder = Recorder::default();
             for (replica, term, start) in leaders {

@@ -1,12 +1,10 @@
-//! The fault harness on real processes: namespaces, replicas, clients, nemeses, verdicts. The binary is `jepsen`.
+//! The fault injection harness for real processes. Its binary is `jepsen`.
 //!
-//! `inside` enters namespaces, `cluster` starts replicas in them over a `net`work, `conduct` has a workload work
-//! while nemeses strike by `plan`, `store` keeps what happened and `judge` says what to make of it.
+//! `inside` enters namespaces, `cluster` starts replicas on a `net`work, and `conduct` runs a workload while nemeses
+//! (fault injectors) follow a `plan`. `store` saves the history, and `judge` checks it with `palyra-jepsen-check`.
 //!
-//! Never here: how a history is judged (`palyra-jepsen-check`), and anything of the product's inside: replicas are
-//! met over their sockets, as everybody meets them. Invariants: nothing outside of the run's own namespaces is
-//! changed; everything that was started ends with the harness, however it ends; a failure of the harness is exit
-//! code 255, never a verdict.
+//! The harness reaches replicas only through their sockets, and changes nothing outside its namespaces. Everything it
+//! starts exits with it. A harness failure gives exit code 255, never a verdict.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod abilities;

@@ -1,9 +1,7 @@
-//! Real machines of the fleet: `palyra node run` and `palyra worker run` in their own namespaces, started again
-//! when they die.
+//! Runs real agents (`palyra node run`, `palyra worker run`) in their own namespaces, with their output in log files.
 //!
-//! Never here: machines that the harness only plays ([`crate::workloads::fleet`]), and what agents are asked to
-//! do. Invariants: an agent that ends is started again after a moment, as a service manager does, until the run is
-//! over; what it says goes to a log.
+//! An agent that exits is restarted after a short delay, until the run is over. Simulated nodes are in
+//! [`crate::workloads::fleet`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,9 +20,9 @@ use crate::cluster::{Cluster, prefixed, signal};
 use crate::net::Seat;
 use crate::run::Run;
 
-/// From an agent's end to its next start.
+/// Delay before restarting an agent.
 const AGAIN: Duration = Duration::from_millis(700);
-/// For the pairing of a machine while the cluster is well.
+/// Timeout for pairing a machine with a healthy cluster.
 const PAIRING: Duration = Duration::from_secs(30);
 
 /// The agents of a run. Cheap to clone.
@@ -39,14 +37,14 @@ struct Agent {
     starts: u64,
 }
 
-/// A paired machine with a folder of its own.
+/// A paired machine with its own data directory.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    /// Its place in the network: `h1` is 1.
+    /// The machine's number in the network: 1 for `h1`.
     pub number: u64,
-    /// Its data folder.
+    /// The machine's data directory.
     pub folder: PathBuf,
-    /// Its device id.
+    /// The machine's device id.
     pub device: String,
 }
 
@@ -55,7 +53,7 @@ impl Machines {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A number that no machine has.
+    /// Reserves an unused machine number.
     fn reserve(&self) -> u64 {
         let mut agents = self.lock();
         let number = agents.keys().max().copied().unwrap_or(0) + 1;
@@ -63,7 +61,7 @@ impl Machines {
         number
     }
 
-    /// Numbers of the machines whose agents are looked after.
+    /// Returns the numbers of all supervised machines.
     #[must_use]
     pub fn numbers(&self) -> Vec<u64> {
         self.lock().keys().copied().collect()
@@ -75,10 +73,10 @@ impl Machines {
         self.lock().get(&number).map_or(0, |agent| agent.starts)
     }
 
-    /// Sends an agent a signal. Answers its process id.
+    /// Sends a signal to an agent. Returns its process id.
     ///
     /// # Errors
-    /// When it does not run.
+    /// When the agent is not running.
     pub fn signal(&self, number: u64, what: Signal) -> Result<u32> {
         let mut agents = self.lock();
         let agent = agents
@@ -96,12 +94,12 @@ impl Machines {
         Ok(pid)
     }
 
-    /// Has every agent go on that stands still.
+    /// Resumes all paused agents.
     pub fn resume_all(&self) {
         for number in self.numbers() {
             let paused = self.lock().get(&number).is_some_and(|agent| agent.paused);
             if paused {
-                // It may have ended meanwhile.
+                // The agent may have exited already.
                 drop(self.signal(number, Signal::SIGCONT));
             }
         }
@@ -115,7 +113,7 @@ impl Machines {
         }
     }
 
-    /// Runs an agent in its place, and again whenever it ends, until the end of the run.
+    /// Starts an agent in its namespace, and restarts it whenever it exits, until the run stops.
     ///
     /// # Errors
     /// When it can't be started the first time.
@@ -158,19 +156,19 @@ fn start(cluster: &Cluster, machine: &Machine, arguments: &[String]) -> Result<P
     Process::spawn(&mut command, &path)
 }
 
-/// Says which request an operator has to approve.
+/// Forwards the id of the pairing request that an operator must approve.
 struct Approver(mpsc::UnboundedSender<String>);
 
 impl PairUi for Approver {
     fn event(&self, event: PairEvent) {
         if let PairEvent::Proved { pairing_id, .. } = event {
-            // Whoever no longer listens has given up on it.
+            // The receiver may have given up.
             drop(self.0.send(pairing_id));
         }
     }
 }
 
-/// Pairs a machine by the product's own library, while nothing is harmed, and gives it the next seat.
+/// Pairs a new machine with the product's library and gives it the next address. Call it while no fault is active.
 ///
 /// # Errors
 /// When a step fails.
@@ -205,10 +203,10 @@ pub async fn enlist(run: &Run) -> Result<Machine> {
     })
 }
 
-/// A path as text.
+/// Converts a path to a string.
 ///
 /// # Errors
-/// When it is none.
+/// When the path is not UTF-8.
 pub fn text(path: &Path) -> Result<&str> {
     path.to_str()
         .with_context(|| format!("{} is not UTF-8", path.display()))

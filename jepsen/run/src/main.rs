@@ -1,4 +1,4 @@
-//! `jepsen`: attacks a cluster of real processes and says what it did wrong.
+//! `jepsen`: injects faults into a cluster of real processes and checks its behaviour.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,7 @@
-//! The network of a run: who has a place in it, what is wrong with which link, and a [`Fabric`] that makes it so.
+//! The network of a run: its endpoints ([`Seat`]), per-link fault [`Rule`]s, and the [`Fabric`] that applies them.
 //!
-//! A fault owns a *layer* of rules; layers add up, so that a partition and a loss can overlap and each is lifted alone.
-//! Never here: which rules a nemesis wants (`nemesis`), and how they are made true (`bridge`; `tap` is the other
-//! fabric). Invariants: a rule is about one direction; nothing but the namespaces of this run is touched.
+//! Each fault owns a [`Layer`] of rules. Layers combine, so faults can overlap and be removed independently. A rule
+//! applies to one direction. The fabrics are `bridge` and `tap`; both change only this run's namespaces.
 
 pub mod bridge;
 pub(crate) mod filter;
@@ -18,7 +17,7 @@ use palyra_jepsen_switch::Counters;
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-/// Who has an address.
+/// An endpoint in the test network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Seat {
     /// The harness itself: its clients.
@@ -30,7 +29,7 @@ pub enum Seat {
 }
 
 impl Seat {
-    /// Its address; all are of 10.77.0.0/16.
+    /// Returns the endpoint's address, within 10.77.0.0/16.
     #[must_use]
     pub fn address(self) -> String {
         match self {
@@ -40,7 +39,7 @@ impl Seat {
         }
     }
 
-    /// Whose address that is.
+    /// Returns the endpoint that has this address.
     #[must_use]
     pub fn at(address: &str) -> Option<Seat> {
         let (net, number) = address.strip_prefix("10.77.")?.split_once('.')?;
@@ -53,13 +52,13 @@ impl Seat {
         }
     }
 
-    /// The file of its namespace; the harness is in none of these.
+    /// Returns the path of the endpoint's network namespace, or `None` for the harness's clients.
     #[must_use]
     pub fn namespace(self) -> Option<String> {
         (self != Seat::Clients).then(|| format!("/run/netns/{self}"))
     }
 
-    /// What a command is run by to be in that place.
+    /// Returns the command prefix that runs a program in the endpoint's namespace.
     #[must_use]
     pub fn prefix(self) -> Vec<String> {
         match self.namespace() {
@@ -80,28 +79,28 @@ impl fmt::Display for Seat {
     }
 }
 
-/// What is wrong with one direction of one link. All zero: nothing.
+/// The faults on one direction of one link. All zero means a healthy link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
     /// Nothing passes.
     pub cut: bool,
-    /// So many of a hundred packets are lost.
+    /// Percentage of packets dropped.
     pub loss: u32,
-    /// TCP segments are answered by a reset.
+    /// TCP segments get a reset in reply.
     pub reset: bool,
-    /// Each frame takes so long (`tap` only, as all that follows).
+    /// Delay of each frame. This and the following fields need `tap`.
     pub delay_us: u64,
-    /// And up to so much longer, at random.
+    /// Maximum random extra delay.
     pub jitter_us: u64,
-    /// So many of a hundred frames overtake others.
+    /// Percentage of frames reordered.
     pub reorder: u32,
-    /// So many of a hundred come twice.
+    /// Percentage of frames duplicated.
     pub duplicate: u32,
-    /// So many of a hundred are damaged.
+    /// Percentage of frames corrupted.
     pub corrupt: u32,
-    /// Damaged frames get a checksum that is right.
+    /// Whether corrupted frames get a valid checksum.
     pub fix_checksum: bool,
-    /// At most so many bytes pass in a second; 0: any number.
+    /// Rate limit in bytes per second, or 0 for none.
     pub rate: u64,
 }
 
@@ -111,7 +110,7 @@ impl Rule {
         cut: true,
         ..Rule::NONE
     };
-    /// Nothing is wrong.
+    /// A healthy link.
     pub const NONE: Rule = Rule {
         cut: false,
         loss: 0,
@@ -125,7 +124,7 @@ impl Rule {
         rate: 0,
     };
 
-    /// Both rules on one link.
+    /// Combines two rules for the same link.
     #[must_use]
     pub fn and(self, other: Rule) -> Rule {
         let rate = match (self.rate, other.rate) {
@@ -147,28 +146,28 @@ impl Rule {
     }
 }
 
-/// A direction: from whom, to whom.
+/// One direction of a link: sender and receiver.
 pub type Way = (Seat, Seat);
 
 /// Rules by direction.
 pub type Rules = BTreeMap<Way, Rule>;
 
-/// What carries packets between seats.
+/// A virtual network that carries packets between endpoints.
 #[async_trait]
 pub trait Fabric: Send + Sync {
     /// `bridge` or `tap`.
     fn name(&self) -> &'static str;
 
-    /// Makes a seat's namespace, if it needs one, and gives it its address.
+    /// Creates an endpoint's namespace, if it needs one, and assigns its address.
     async fn attach(&self, seat: Seat) -> Result<()>;
 
-    /// Makes exactly these rules true; what is not in it is whole.
+    /// Replaces all rules with `rules`. Links that are not listed are healthy.
     async fn apply(&self, rules: &Rules) -> Result<()>;
 
-    /// Packets or frames that rules have struck, by direction, since the beginning.
+    /// Returns the total packets or frames that rules have affected, by direction.
     async fn struck(&self) -> Result<BTreeMap<Way, u64>>;
 
-    /// What became of the frames of each direction, since the beginning; empty where frames pass by themselves.
+    /// Returns frame counters by direction. Empty if the kernel forwards the frames.
     async fn frames(&self) -> Result<BTreeMap<Way, Counters>> {
         Ok(BTreeMap::new())
     }
@@ -187,7 +186,7 @@ struct Layers {
     layers: BTreeMap<u64, Rules>,
 }
 
-/// Rules that were put up together.
+/// The rules that one fault added.
 #[derive(Debug)]
 #[must_use = "a layer stays until it is lifted"]
 pub struct Layer {
@@ -197,7 +196,7 @@ pub struct Layer {
 }
 
 impl Net {
-    /// Over a fabric; without one there are only processes on loopback.
+    /// Creates a network on `fabric`, or on plain loopback without one.
     #[must_use]
     pub fn new(fabric: Option<Arc<dyn Fabric>>) -> Net {
         Net {
@@ -212,16 +211,16 @@ impl Net {
         self.fabric.as_ref().map_or("loopback", |fabric| fabric.name())
     }
 
-    /// Whether there is a fabric, so that links can be harmed.
+    /// Returns whether there is a fabric, which network faults need.
     #[must_use]
     pub fn is_there(&self) -> bool {
         self.fabric.is_some()
     }
 
-    /// Gives a seat a place.
+    /// Connects an endpoint to the network.
     ///
     /// # Errors
-    /// When the machine refuses.
+    /// When its namespace or interface can't be created.
     pub async fn attach(&self, seat: Seat) -> Result<()> {
         match &self.fabric {
             Some(fabric) => fabric
@@ -238,10 +237,10 @@ impl Net {
             .context("there are no links to harm on loopback; see jepsen doctor")
     }
 
-    /// Puts up rules beside those that there are.
+    /// Adds a layer of rules on top of the existing ones.
     ///
     /// # Errors
-    /// When they can't be made true.
+    /// When the rules can't be applied.
     pub async fn put(&self, rules: Rules) -> Result<Layer> {
         let fabric = self.fabric()?;
         let mut layers = self.layers.lock().await;
@@ -254,10 +253,10 @@ impl Net {
         Ok(Layer { number, ways, before })
     }
 
-    /// Lifts them. Answers how many packets were struck on their links meanwhile.
+    /// Removes a layer. Returns how many packets were affected on its links while it was active.
     ///
     /// # Errors
-    /// When the rest can't be made true.
+    /// When the remaining rules can't be applied.
     pub async fn lift(&self, layer: Layer) -> Result<u64> {
         let fabric = self.fabric()?;
         let mut layers = self.layers.lock().await;
@@ -272,7 +271,7 @@ impl Net {
         Ok(struck.sum())
     }
 
-    /// What became of the frames of each direction so far.
+    /// Returns the frame counters so far, by direction.
     ///
     /// # Errors
     /// When the fabric has failed.
@@ -280,10 +279,10 @@ impl Net {
         self.fabric()?.frames().await
     }
 
-    /// Lifts everything.
+    /// Removes all rules.
     ///
     /// # Errors
-    /// When the links can't be made whole.
+    /// When the fabric can't remove them.
     pub async fn heal(&self) -> Result<()> {
         let mut layers = self.layers.lock().await;
         layers.layers.clear();
@@ -305,7 +304,7 @@ impl Layers {
     }
 }
 
-/// Both directions between two groups get one rule.
+/// Returns `rule` for both directions of every link between two groups.
 #[must_use]
 pub fn between(ones: &[Seat], others: &[Seat], rule: Rule) -> Rules {
     let mut rules = Rules::new();
@@ -318,10 +317,10 @@ pub fn between(ones: &[Seat], others: &[Seat], rule: Rule) -> Rules {
     rules
 }
 
-/// Runs a program to its end, with something on its standard input. Answers what it printed.
+/// Runs a program with `input` on its standard input. Returns its output.
 ///
 /// # Errors
-/// When it does not start, or fails: with what it said.
+/// When it does not start, or fails. The error includes its stderr.
 pub async fn tool(program: &[&str], input: &str) -> Result<String> {
     use tokio::io::AsyncWriteExt as _;
     let (name, arguments) = program.split_first().context("no program")?;
@@ -350,7 +349,7 @@ pub async fn tool(program: &[&str], input: &str) -> Result<String> {
 mod tests {
     use super::*;
 
-    /// Remembers the rules, and counts ten packets on each link at each look.
+    /// A fake fabric that stores the rules, and adds ten packets per link each time its counters are read.
     #[derive(Default)]
     struct Paper(std::sync::Mutex<(Rules, BTreeMap<Way, u64>)>);
 
@@ -377,7 +376,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn layers_add_up_and_are_lifted_alone() {
+    async fn layers_combine_and_are_removed_independently() {
         let fabric = Arc::new(Paper::default());
         let net = Net::new(Some(Arc::clone(&fabric) as Arc<dyn Fabric>));
         let [one, two, three] = [1, 2, 3].map(Seat::Replica);
@@ -390,7 +389,7 @@ mod tests {
         };
         let loss = net.put(between(&[one], &[two], lossy)).await.unwrap();
         assert_eq!(rules()[&(one, two)], Rule { cut: true, ..lossy });
-        // Four links of the first layer, two looks since it was put up.
+        // Four links in the first layer, and two counter reads since it was added.
         assert_eq!(net.lift(cut).await.unwrap(), 80);
         assert_eq!(rules().len(), 2);
         assert_eq!(net.lift(loss).await.unwrap(), 20 * 2);
@@ -398,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_leads_back_to_its_seat() {
+    fn address_maps_back_to_endpoint() {
         for seat in [Seat::Clients, Seat::Replica(3), Seat::Host(12)] {
             assert_eq!(Seat::at(&seat.address()), Some(seat));
         }
@@ -409,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_meet_are_as_strict_as_either() {
+    fn combined_rule_takes_stricter_values() {
         let both = Rule {
             rate: 5,
             ..Rule::NONE
@@ -423,7 +422,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn loopback_has_no_links() {
+    async fn loopback_rejects_network_faults() {
         let error = Net::new(None).put(Rules::new()).await.unwrap_err();
         assert!(error.to_string().contains("doctor"));
     }

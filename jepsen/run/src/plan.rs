@@ -1,9 +1,7 @@
-//! The plan of a run: which fault begins when, strikes whom, and lasts how long. Drawn from the seed before anything
-//! runs.
+//! The fault plan of a run: each fault's start time, target and duration, generated before the run.
 //!
-//! A plan is data: one JSON object a line, `plan.jsonl`. `--plan` applies it again, to the same faults at the same
-//! moments; what the cluster does meanwhile is its own affair. Invariant: the same seed and settings give the same
-//! plan.
+//! The same seed and settings give the same plan. It is stored in `plan.jsonl`, one JSON object per line, and `--plan`
+//! replays the same faults at the same times.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,42 +13,42 @@ use crate::chance::Chance;
 use crate::nemesis::{Asked, Nemesis, Scene};
 use crate::target::{Aim, Target};
 
-/// A plan has at most so many steps.
+/// Maximum number of steps in a plan.
 const MAX_STEPS: usize = 20_000;
 
 /// One fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
-    /// Its number, from 1.
+    /// The step's number, from 1.
     pub number: u64,
-    /// When it begins, in milliseconds after faults begin.
+    /// Start time, in milliseconds after the fault phase begins.
     pub at_ms: u64,
-    /// How long it lasts.
+    /// The fault's duration.
     pub for_ms: u64,
-    /// What is done, as `--nemesis` has it.
+    /// The nemesis's name, as in `--nemesis`.
     pub nemesis: String,
-    /// To whom.
+    /// The replicas to target.
     pub aim: Aim,
-    /// What else was drawn, in the nemesis's own words.
+    /// Further random parameters, in a format that the nemesis defines.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub draw: String,
 }
 
-/// What a plan is drawn for.
+/// The inputs for generating a plan.
 #[derive(Clone, Debug)]
 pub struct Wish {
     /// The run's seed.
     pub seed: u64,
-    /// How long faults have.
+    /// Length of the fault phase.
     pub window: Duration,
-    /// From one beginning to the next, about.
+    /// Approximate time between the starts of two faults.
     pub interval: Duration,
-    /// Whom, when it is not the nemesis's own choice.
+    /// Overrides the nemesis's default target.
     pub target: Option<Target>,
 }
 
-/// Draws a plan in which each nemesis that was asked for comes at least once.
+/// Generates a plan that uses each requested nemesis at least once.
 #[must_use]
 pub fn draw(wish: &Wish, asked: &[Asked], scene: &Scene) -> Vec<Step> {
     let mut chance = Chance::named(wish.seed, "plan");
@@ -71,7 +69,7 @@ pub fn draw(wish: &Wish, asked: &[Asked], scene: &Scene) -> Vec<Step> {
         }
         let nemesis = &*asked[deck.pop().unwrap_or(0)].nemesis;
         let at_ms = place as u64 * period + chance.below(period / 5 + 1);
-        // Mostly one after the other; when there are several, sometimes one into the next.
+        // Faults are mostly sequential. With several nemeses, they sometimes overlap.
         let room = if asked.len() > 1 && chance.percent(25) {
             period * 8 / 5
         } else {
@@ -101,7 +99,7 @@ fn aim(wanted: Option<Target>, nemesis: &dyn Nemesis, chance: &mut Chance, scene
     if own.is_empty() {
         return Aim::Nobody;
     }
-    // Who can strike one kind of replica only does so, whatever was wished for all.
+    // A nemesis with only one kind of target ignores `--target`.
     let wanted = wanted.filter(|_| own.len() > 1 || own[0] == Target::One);
     let target = wanted.unwrap_or_else(|| *chance.one(own));
     target.draw(chance, &scene.replicas)
@@ -173,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_one_plan_and_another_seed_another() {
+    fn plan_is_determined_by_seed() {
         let names = ["kill", "pause", "partition"];
         assert_eq!(plan(7, &names, 60, None), plan(7, &names, 60, None));
         assert_ne!(plan(7, &names, 60, None), plan(8, &names, 60, None));
     }
 
     #[test]
-    fn each_nemesis_comes_and_no_fault_outlives_the_window() {
+    fn plan_uses_each_nemesis_within_fault_window() {
         for seed in 0..100 {
             for (names, window) in [
                 (vec!["kill"], 10),
@@ -207,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_kept_to() {
+    fn plan_respects_requested_target() {
         let steps = plan(3, &["kill", "pause"], 60, Some(Target::Leader));
         assert!(steps.len() >= 10 && steps.iter().all(|step| step.aim == Aim::Leader));
         let steps = plan(3, &["partition:halves"], 60, Some(Target::Leader));
@@ -219,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_read_as_it_was_written_and_a_wrong_line_is_named() {
+    fn plan_round_trips_and_error_names_bad_line() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("plan.jsonl");
         let steps = plan(5, &["all"], 60, None);

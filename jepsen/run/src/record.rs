@@ -1,8 +1,7 @@
-//! The run's one clock, and the history as it happens.
+//! The run's [`Clock`], and the [`Record`] to which clients append the history.
 //!
-//! Everything runs under one kernel, so one monotonic clock orders every event of a run, and real-time order needs no
-//! synchronisation of clocks. Invariants: an invocation is written before the request leaves, a completion after the
-//! answer has come; a process that ended in `info` is never used again.
+//! All processes share one kernel, so one monotonic clock orders every event. An invocation is recorded before the
+//! request is sent, and a completion after the response arrives. A process id is never reused after an `info` outcome.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,37 +10,37 @@ use palyra_jepsen_check::history::{Answer, Pending};
 use palyra_jepsen_check::{History, Kind, Recorder};
 use serde_json::Value;
 
-/// Nanoseconds since the run began.
+/// A monotonic clock that counts from the start of the run.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock(Instant);
 
 impl Clock {
-    /// Begins now.
+    /// Starts the clock.
     #[must_use]
     pub fn begin() -> Clock {
         Clock(Instant::now())
     }
 
-    /// Now.
+    /// Returns the nanoseconds since the run began.
     #[must_use]
     pub fn nanos(&self) -> u64 {
         u64::try_from(self.0.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Now, as a duration.
+    /// Returns the time since the run began.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.0.elapsed()
     }
 
-    /// The moment that lies so long after the beginning.
+    /// Returns the instant at `after` from the start of the run.
     #[must_use]
     pub fn at(&self, after: Duration) -> tokio::time::Instant {
         (self.0 + after).into()
     }
 }
 
-/// The history, shared by all who write it. Cheap to clone.
+/// A shared handle for writing the history. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Record {
     clock: Clock,
@@ -49,7 +48,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// An empty one.
+    /// Creates an empty history.
     #[must_use]
     pub fn new(clock: Clock) -> Record {
         Record {
@@ -58,7 +57,7 @@ impl Record {
         }
     }
 
-    /// The clock that its times are of.
+    /// Returns the clock that timestamps the events.
     #[must_use]
     pub fn clock(&self) -> Clock {
         self.clock
@@ -68,7 +67,7 @@ impl Record {
         self.recorder.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A client that writes down what it asks, one operation at a time.
+    /// Creates a client process, which records one operation at a time.
     #[must_use]
     pub fn process(&self) -> Process {
         Process {
@@ -77,20 +76,20 @@ impl Record {
         }
     }
 
-    /// The nemesis did something, or something happened that no client asked for.
+    /// Records an event that no client requested, such as a fault or a leader change.
     pub fn fault(&self, f: &str, value: Value) {
         let mut recorder = self.lock();
-        // Under the lock, so that times rise with the places.
+        // Read the clock under the lock, so that timestamps follow the event order.
         let now = self.clock.nanos();
         recorder.fault(now, f, value);
     }
 
-    /// Looks at what was written down so far. Who writes waits meanwhile.
+    /// Calls `look` with the history so far. Writers are blocked meanwhile.
     pub fn read<T>(&self, look: impl FnOnce(&History) -> T) -> T {
         look(self.lock().history())
     }
 
-    /// Ends the history. What is written later is in none.
+    /// Takes the finished history. Later events are not included.
     #[must_use]
     pub fn close(&self) -> History {
         std::mem::take(&mut *self.lock()).into_history()
@@ -104,12 +103,12 @@ pub struct Process {
     record: Record,
 }
 
-/// An operation that is under way. Dropped without an end it counts as unknown, and its process must not go on.
+/// An operation in flight. If it is dropped, its outcome is unknown and its process must not be used again.
 #[derive(Debug)]
 #[must_use = "an operation that is not ended counts as unknown"]
 pub struct Call(Pending);
 
-/// How an operation ended.
+/// The outcome of an operation.
 #[derive(Clone, Debug)]
 pub struct End {
     kind: Kind,
@@ -117,25 +116,25 @@ pub struct End {
 }
 
 impl End {
-    /// It took effect. Of a read: this is what it saw.
+    /// The operation took effect. For a read, `value` is the result.
     #[must_use]
     pub fn ok(value: Value) -> End {
         End::with(Kind::Ok, value, None)
     }
 
-    /// It had no effect and never will.
+    /// The operation had no effect and never will.
     #[must_use]
     pub fn fail(value: Value, why: impl Into<String>) -> End {
         End::with(Kind::Fail, value, Some(why.into()))
     }
 
-    /// Nobody knows.
+    /// The operation's outcome is unknown.
     #[must_use]
     pub fn info(value: Value, why: impl Into<String>) -> End {
         End::with(Kind::Info, value, Some(why.into()))
     }
 
-    /// What a call that failed comes to.
+    /// The outcome of a failed call, with the given `kind`.
     #[must_use]
     pub fn missed(kind: Kind, value: Value, why: impl Into<String>) -> End {
         End::with(kind, value, Some(why.into()))
@@ -150,14 +149,14 @@ impl End {
         End { kind, answer }
     }
 
-    /// The same, at a log index; 0 is none.
+    /// Sets the operation's log index. 0 means none.
     #[must_use]
     pub fn at(mut self, rev: u64) -> End {
         self.answer.rev = (rev != 0).then_some(rev);
         self
     }
 
-    /// Which of the three it is.
+    /// Returns whether the outcome is `ok`, `fail` or `info`.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
@@ -165,7 +164,7 @@ impl End {
 }
 
 impl Process {
-    /// A call goes out now, to a replica, with a request id when it is a change.
+    /// Records the start of a call to the replica `node`. `request` is the request id of a write.
     pub fn invoke(&mut self, f: &str, value: Value, node: Option<&str>, request: Option<&str>) -> Call {
         let mut recorder = self.record.lock();
         let now = self.record.clock.nanos();
@@ -173,7 +172,7 @@ impl Process {
         Call(recorder.invoke(now, self.id, f, value, node, request))
     }
 
-    /// It has ended. After an unknown end this becomes another process.
+    /// Records a call's outcome. After an unknown outcome, this process gets a new id.
     pub fn end(&mut self, call: Call, end: End) -> Kind {
         let mut recorder = self.record.lock();
         let now = self.record.clock.nanos();
@@ -184,13 +183,13 @@ impl Process {
         end.kind
     }
 
-    /// Another client in the same history.
+    /// Creates another process in the same history.
     #[must_use]
     pub fn another(&self) -> Process {
         self.record.process()
     }
 
-    /// Its number at present.
+    /// Returns the current process id.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
@@ -203,7 +202,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_process_is_never_used_again_after_an_unknown_end() {
+    fn process_id_changes_after_unknown_outcome() {
         let record = Record::new(Clock::begin());
         let mut process = record.process();
         let first = process.id();

@@ -1,6 +1,6 @@
-//! A run: what workloads and nemeses are given to work with.
+//! The [`Run`] state that workloads and nemeses share, and its [`Settings`].
 //!
-//! Never here: the order in which things happen (`conduct`) and what is made of it (`judge`).
+//! `conduct` drives the phases, and `judge` checks the result.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,46 +19,46 @@ use crate::net::Net;
 use crate::record::Record;
 use crate::target::Target;
 
-/// What a run was asked to be. Stored with it, so that it can be judged and done again.
+/// A run's settings. They are stored with the run, so that it can be checked again and replayed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Settings {
     /// The workload.
     pub workload: String,
     /// Names of nemeses, as asked for.
     pub nemeses: Vec<String>,
-    /// How long clients work, faults and the quiet before and after included.
+    /// How long the clients run, including the quiet periods before and after the faults.
     pub time: Duration,
-    /// Decides generators and plan.
+    /// The seed for the operations and the fault plan.
     pub seed: u64,
-    /// Replicas at the beginning.
+    /// Initial number of replicas.
     pub replicas: u64,
-    /// Operations a second, of all clients.
+    /// Total operations per second over all clients.
     pub rate: u64,
-    /// Clients.
+    /// Number of clients.
     pub concurrency: u64,
-    /// From one fault to the next, about.
+    /// Approximate time between faults.
     pub interval: Duration,
-    /// Whom faults strike, when it is not the nemesis's choice.
+    /// Overrides the nemeses' default targets.
     pub target: Option<String>,
     /// Network: `auto`, `bridge`, `tap`.
     pub fabric: String,
-    /// Whether each replica's clock since boot starts at another time.
+    /// Whether each replica gets a different boot clock offset.
     #[serde(default)]
     pub boot_offsets: bool,
-    /// Data folders: `auto`, `tmpfs`, `faultfs`, `dir`.
+    /// Storage for data directories: `auto`, `tmpfs`, `faultfs`, `dir`.
     pub disk: String,
-    /// Folder of the binaries.
+    /// Directory of the binaries.
     pub binary: Option<PathBuf>,
-    /// Folder of the binaries of an earlier release.
+    /// Directory of the binaries of an earlier release.
     pub old_binary: Option<PathBuf>,
-    /// A plan to apply instead of drawing one.
+    /// A plan file to replay instead of generating a plan.
     pub plan: Option<PathBuf>,
-    /// Data folders are kept: `fail` or `always`.
+    /// When to keep the data directories: `fail` or `always`.
     pub keep: String,
 }
 
 impl Settings {
-    /// How long it is quiet before faults begin, and again after they ended.
+    /// Returns the length of each quiet period, before and after the faults.
     #[must_use]
     pub fn quiet(&self) -> Duration {
         (self.time / 6)
@@ -66,40 +66,40 @@ impl Settings {
             .min(self.time / 3)
     }
 
-    /// How long there are faults.
+    /// Returns the length of the fault phase.
     #[must_use]
     pub fn window(&self) -> Duration {
         self.time.saturating_sub(2 * self.quiet())
     }
 
-    /// Whom faults strike.
+    /// Returns the parsed `--target`, if any.
     #[must_use]
     pub fn target(&self) -> Option<Target> {
         self.target.as_ref().and_then(|text| text.parse().ok())
     }
 }
 
-/// What is going on.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// The workload prepares; nothing of it is in the history.
+    /// Workload setup, which is not recorded in the history.
     Prepare,
-    /// Clients work, and nothing is harmed.
+    /// Clients run without faults.
     Before,
-    /// Faults.
+    /// Clients run while faults are injected.
     Faults,
     /// Faults have ended; clients go on.
     After,
-    /// Clients have ended. Everything is started and made whole; last reads.
+    /// Clients have stopped. All replicas are restarted, and the final reads run.
     Final,
-    /// It is over.
+    /// The run has finished.
     Over,
 }
 
-/// Everything about a run. Shared by clients, nemeses and watchers.
+/// The state of a run, shared by clients, nemeses and background tasks.
 pub struct Run {
-    /// What it was asked to be.
+    /// The run's settings.
     pub settings: Settings,
     /// The replicas.
     pub cluster: Arc<Cluster>,
@@ -107,24 +107,24 @@ pub struct Run {
     pub net: Net,
     /// The history.
     pub record: Record,
-    /// Who leads.
+    /// The leaders observed so far.
     pub leaders: Leaders,
-    /// What this machine can do.
+    /// The features available on this machine.
     pub abilities: Abilities,
-    /// Machines of the fleet: how many.
+    /// Number of node machines.
     pub host_count: u64,
-    /// Their agents, of those that are real.
+    /// The real agents on those machines.
     pub machines: Machines,
-    /// Cancelled when the run is to be broken off.
+    /// Cancelled to abort the run.
     pub stop: CancellationToken,
-    /// The journal's last reads are put off: a workload of many parts reads it once, after all of them.
+    /// Defers the final journal read, so that a combined workload reads it once, after all of its parts.
     pub journal_held: AtomicBool,
-    /// Held by whoever changes who is a member, and by whoever has ruined files of one: each alone leaves a quorum.
+    /// Held during membership changes and file corruption. Together, they could destroy the quorum.
     pub membership: Arc<tokio::sync::Mutex<()>>,
     phase: watch::Sender<Phase>,
 }
 
-/// What a [`Run`] is made of.
+/// The inputs of [`Run::new`].
 pub struct Ingredients {
     /// See [`Run::settings`].
     pub settings: Settings,
@@ -143,7 +143,7 @@ pub struct Ingredients {
 }
 
 impl Run {
-    /// One that prepares.
+    /// Creates a run in the `Prepare` phase.
     #[must_use]
     pub fn new(parts: Ingredients) -> Run {
         Run {
@@ -162,19 +162,19 @@ impl Run {
         }
     }
 
-    /// What is going on.
+    /// Returns the current phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
-    /// Whether clients are to work: their loops go on while this is so.
+    /// Returns whether clients should keep sending operations.
     #[must_use]
     pub fn is_loading(&self) -> bool {
         (Phase::Before..=Phase::After).contains(&self.phase()) && !self.stop.is_cancelled()
     }
 
-    /// Returns when clients are to end. For a client that waits for something: `select!` with this.
+    /// Completes when clients should stop. Use it in a `select!` with any long wait.
     pub async fn load_ended(&self) {
         let mut phase = self.phase.subscribe();
         tokio::select! {
@@ -188,14 +188,14 @@ impl Run {
         self.record.fault("phase", serde_json::json!({"phase": phase}));
     }
 
-    /// A client's own chance.
+    /// Returns a random number generator for the client `name`.
     #[must_use]
     pub fn chance(&self, name: &str) -> Chance {
         Chance::named(self.settings.seed, name)
     }
 
-    /// Waits before a client's next operation, so that all of them together come to the rate; less than asked for
-    /// when they are slow. `share` of the clients' rate is this client's: `1.0` when all do the same.
+    /// Sleeps for a random time before a client's next operation. The total rate matches the setting if operations are
+    /// fast.
     pub async fn pace(&self, chance: &mut Chance) {
         let mean_us = 1_000_000 * self.settings.concurrency.max(1) / self.settings.rate.max(1);
         let pause = Duration::from_micros(chance.between(0, 2 * mean_us));
@@ -205,7 +205,7 @@ impl Run {
         }
     }
 
-    /// A replica for a client's next operation: mostly the one that it was at, any one of the members otherwise.
+    /// Picks the replica for a client's next operation: usually `last`, otherwise a random member.
     #[must_use]
     pub fn pick(&self, chance: &mut Chance, last: Option<u64>) -> u64 {
         let members = self.cluster.replicas();
@@ -216,7 +216,7 @@ impl Run {
         }
     }
 
-    /// Numbers of the machines of the fleet.
+    /// Returns the numbers of the node machines.
     #[must_use]
     pub fn hosts(&self) -> Vec<u64> {
         (1..=self.host_count).collect()
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_of_any_length_has_quiet_and_faults() {
+    fn any_duration_has_quiet_and_fault_phases() {
         for seconds in [1, 6, 15, 60, 1_800] {
             let mut settings = settings_for_tests();
             settings.time = Duration::from_secs(seconds);

@@ -1,9 +1,8 @@
-//! Scenarios: bugs with a name. What went wrong somewhere, or in us, written down as the runs that would show it again.
+//! Scenarios: named regression tests for bugs found in Palyra or in other systems.
 //!
-//! A scenario is a TOML file in `jepsen/scenarios`; those are built into this program, and `jepsen scenario
-//! FILE.toml` takes any other. Here is the form of the file and the words of a command line that each of its stages
-//! comes to; `commands::scenario` runs them. Invariant: a key that is not known is an error that names it, so that no
-//! typing mistake weakens a regression.
+//! A scenario is a TOML file. Those in `jepsen/scenarios` are built in, and `jepsen scenario FILE.toml` loads others.
+//! This module defines the format and each stage's command line; `commands::scenario` runs them. Unknown keys are
+//! errors, so that a typo cannot weaken a test.
 
 use std::path::Path;
 
@@ -15,28 +14,28 @@ use crate::nemesis;
 use crate::target::Target;
 use crate::workloads;
 
-/// One of them.
+/// A regression test for one known bug.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// What it is called: the name of its file.
+    /// The scenario's name, taken from its file name.
     #[serde(skip)]
     pub name: String,
-    /// One line: what went wrong.
+    /// A one-line description of the bug.
     pub title: String,
-    /// Where that is told: an address, or a document of this repository.
+    /// Where the bug is described: a URL, or a document in this repository.
     pub source: String,
-    /// What happened, for people.
+    /// A longer account of the bug.
     pub story: String,
-    /// What stands against it here, and what would show that it does not.
+    /// How Palyra prevents the bug, and how a failure would show.
     pub ours: String,
-    /// Planted bugs that do the same to us: `jepsen mutants --only M4` shows that this would be found.
+    /// Ids of mutants that cause the same bug. `jepsen mutants --only M4` shows that it would be detected.
     #[serde(default)]
     pub mutants: Vec<String>,
-    /// Of a bug of ours: the commit that fixed it.
+    /// For a bug in Palyra, the commit that fixed it.
     #[serde(default)]
     pub fixed: Option<String>,
-    /// When it was last seen to happen to us: a commit, and how.
+    /// The last commit at which the bug was reproduced in Palyra, and how.
     #[serde(default)]
     pub reproduced: Option<String>,
     /// The runs, in this order.
@@ -54,48 +53,48 @@ pub enum Level {
     Run,
 }
 
-/// How a stage has to end.
+/// The expected outcome of a stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Expect {
     /// Every check holds.
     #[default]
     Valid,
-    /// A check is violated: of a binary that is known to have the bug.
+    /// A check is violated. For a binary that is known to have the bug.
     Violated,
 }
 
-/// One run. What is absent is left to the command's own default.
+/// One run of a scenario. Omitted keys use the command's defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Stage {
-    /// Where.
+    /// Whether to use the simulator or real processes.
     pub level: Level,
-    /// How it has to end.
+    /// The expected outcome.
     #[serde(default)]
     pub expect: Expect,
-    /// With `expect = "violated"`: the check that has to find it.
+    /// With `expect = "violated"`: the check that must fail.
     #[serde(default)]
     pub check: Option<String>,
-    /// What clients do.
+    /// The workload's name.
     #[serde(default)]
     pub workload: Option<String>,
     /// Simulation: seeds, `1..200`, both ends included.
     #[serde(default)]
     pub seeds: Option<String>,
-    /// Real processes: the seed of generators and plan.
+    /// Real processes: the seed for the operations and the fault plan.
     #[serde(default)]
     pub seed: Option<u64>,
-    /// Real processes: what harms them.
+    /// Real processes: the faults to inject.
     #[serde(default)]
     pub nemesis: Vec<String>,
-    /// Real processes: whom.
+    /// Real processes: the replicas to target.
     #[serde(default)]
     pub target: Option<String>,
-    /// Real processes: for how long.
+    /// Real processes: the duration of the run.
     #[serde(default)]
     pub time: Option<String>,
-    /// Real processes: from one fault to the next.
+    /// Real processes: the time between faults.
     #[serde(default)]
     pub interval: Option<String>,
     /// Real processes: how many replicas.
@@ -107,13 +106,13 @@ pub struct Stage {
     /// Real processes: clients, `6` or `2n`.
     #[serde(default)]
     pub concurrency: Option<String>,
-    /// Real processes: the network.
+    /// Real processes: the network fabric.
     #[serde(default)]
     pub fabric: Option<String>,
-    /// Real processes: where data is.
+    /// Real processes: the storage for data directories.
     #[serde(default)]
     pub disk: Option<String>,
-    /// Real processes: each replica's clock since boot starts at another time.
+    /// Real processes: whether each replica gets a different boot clock offset.
     #[serde(default)]
     pub boot_offsets: bool,
 }
@@ -172,18 +171,18 @@ built_in![
     "yugabyte-32875",
 ];
 
-/// All that are built in, by name.
+/// Returns all built-in scenarios, sorted by name.
 ///
 /// # Errors
-/// When one of them is wrong, which a test holds against.
+/// When one is invalid, which a test rules out.
 pub fn all() -> Result<Vec<Scenario>> {
     BUILT_IN.iter().map(|(name, text)| read(name, text)).collect()
 }
 
-/// The one that somebody means: a name, or a file that ends in `.toml`.
+/// Finds a built-in scenario by name, or loads a `.toml` file.
 ///
 /// # Errors
-/// When there is none, with those whose names are near; or when the file is wrong.
+/// When the name is unknown (the error suggests similar ones), or the file is invalid.
 pub fn find(wanted: &str) -> Result<Scenario> {
     if Path::new(wanted)
         .extension()
@@ -217,10 +216,10 @@ fn is_near(name: &str, wanted: &str) -> bool {
         .any(|word| word.len() > 2 && wanted.split('-').any(|other| other == word))
 }
 
-/// Reads a file.
+/// Parses and validates a scenario.
 ///
 /// # Errors
-/// What is wrong, with the name of the scenario, the stage and the key.
+/// When it is invalid. The error names the scenario, the stage and the key.
 pub fn read(name: &str, text: &str) -> Result<Scenario> {
     let mut scenario: Scenario = toml::from_str(text).with_context(|| format!("scenario {name}"))?;
     name.clone_into(&mut scenario.name);
@@ -247,7 +246,7 @@ pub fn read(name: &str, text: &str) -> Result<Scenario> {
 }
 
 impl Stage {
-    /// Whether it makes sense.
+    /// Validates the stage's keys.
     fn check(&self) -> Result<()> {
         ensure!(
             self.check.is_some() == (self.expect == Expect::Violated),
@@ -275,7 +274,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Keys that were given and mean nothing in the simulation.
+    /// Returns the keys that are set but apply only to real processes.
     fn run_only(&self) -> Vec<&'static str> {
         let given = [
             ("seed", self.seed.is_some()),
@@ -314,10 +313,10 @@ impl Stage {
         Ok(())
     }
 
-    /// Whether its workload and its nemeses are ones of this program.
+    /// Checks that the stage's workload and nemeses exist.
     ///
     /// # Errors
-    /// Which is not.
+    /// The first unknown name.
     pub fn check_names(&self) -> Result<()> {
         if let Some(workload) = self.workload.as_deref().filter(|_| self.level == Level::Run) {
             workloads::find(workload)?;
@@ -330,7 +329,7 @@ impl Stage {
         nemesis::parse(&names, |_| true).map(|_| ())
     }
 
-    /// What `jepsen run`, or `jepsen-sim`, is told for it.
+    /// Returns the stage's arguments for `jepsen run` or `jepsen-sim`.
     #[must_use]
     pub fn arguments(&self) -> Vec<String> {
         let mut words = Vec::new();
@@ -373,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scenario_is_sound_and_every_file_is_built_in() {
+    fn all_scenario_files_are_valid_and_built_in() {
         let scenarios = all().unwrap();
         assert!(scenarios.len() >= 20);
         let folder = Path::new(".").join("../scenarios");
@@ -401,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_of_this_repository_that_are_sources_exist() {
+    fn scenario_source_documents_exist() {
         let root = Path::new(".").join("../..");
         for scenario in all().unwrap() {
             let there = scenario.source.contains("://") || root.join(&scenario.source).is_file();
@@ -410,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_stage_error_names_problem() {
         let cases = [
             ("level = \"run\"", "a run needs a workload"),
             (
@@ -451,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_this_program_does_not_have_are_told() {
+    fn unknown_workload_or_nemesis_is_reported() {
         for (keys, why) in [
             ("workload = \"bank\"", "bank"),
             (
@@ -466,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_comes_to_the_words_of_a_command() {
+    fn stage_converts_to_command_arguments() {
         let keys = "level = \"run\"\nworkload = \"registry\"\nnemesis = [\"kill\", \"pause\"]\ntime = \"45s\"\n\
                     replicas = 5\ninterval = \"2s\"\nboot_offsets = true";
         let words = stage(keys).unwrap().stages[0].arguments().join(" ");
@@ -478,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_near_are_told() {
+    fn unknown_scenario_error_suggests_similar_names() {
         let error = find("etcd-1524").unwrap_err().to_string();
         assert!(
             error.contains("etcd-15247") && error.contains("jepsen list scenarios"),

@@ -1,15 +1,15 @@
-//! Where a run is kept: `STORE/NAME/UTC-SEED/`, with everything that judging it again needs.
+//! Stores each run in `STORE/NAME/UTC-SEED/`, with everything needed to check it again.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `run.json` | [`Kept`]: settings, faults and what became of them, what the cluster itself did |
+//! | `run.json` | [`Kept`]: settings, faults and their outcomes, unexpected exits |
 //! | `history.jsonl` | the history |
 //! | `plan.jsonl` | the plan, for `--plan` |
 //! | `results.json`, `results.edn`, `junit.xml` | the verdict |
 //! | `history.edn`, `independent/KEY/history.edn` | the history for Jepsen's own checkers |
-//! | `timeline.html` | the history for people |
-//! | `logs/` | what replicas, machines and fabric logged |
-//! | `data/` | data folders, of a run that failed |
+//! | `timeline.html` | the history as a web page |
+//! | `logs/` | logs of the replicas, machines and fabric |
+//! | `data/` | data directories, if the run failed |
 
 use std::path::{Path, PathBuf};
 
@@ -23,50 +23,50 @@ use crate::conduct::Course;
 use crate::inside::Ground;
 use crate::run::Settings;
 
-/// What is kept of a run besides its history.
+/// The stored metadata of a run (`run.json`).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Kept {
-    /// What it was asked to be.
+    /// The run's settings.
     pub settings: Settings,
-    /// The names that the nemeses came to.
+    /// The nemeses' names, with groups expanded.
     pub nemeses: Vec<String>,
-    /// Where it ran.
+    /// The run's level of isolation.
     pub ground: Ground,
-    /// Its network.
+    /// The network fabric's name.
     pub fabric: String,
-    /// How it went.
+    /// The run's faults and their outcomes.
     pub course: Course,
     /// Kinds of operations that must have succeeded.
     pub floors: Vec<String>,
-    /// What the checkers are told.
+    /// Facts that the workload passes to the checkers.
     pub facts: Facts,
-    /// What else they are told: times of faults and clocks.
+    /// Fault windows and clock information for the checkers.
     pub setting: Setting,
-    /// Ends of processes that nobody asked for.
+    /// Unexpected replica exits.
     pub ended: Vec<KeptEnd>,
-    /// When it began, for people.
+    /// The start time, as human-readable text.
     pub began: String,
     /// Version of the harness.
     pub version: String,
 }
 
-/// An end of a process that nobody asked for.
+/// An unexpected exit of a replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct KeptEnd {
     /// Nanoseconds since the run began.
     pub time: u64,
-    /// Which replica.
+    /// The replica's id.
     pub replica: u64,
-    /// How, and its last words.
+    /// The exit status and the end of the log.
     pub how: String,
-    /// Whether a fault was at work that may end a process.
+    /// Whether an active fault allowed the exit.
     pub allowed: bool,
 }
 
-/// Makes the folder of a new run. Its name says when and with which seed.
+/// Creates the directory of a new run, named after the time and the seed.
 ///
 /// # Errors
-/// When it can't be made, or is there already.
+/// When it can't be created, or already exists.
 pub fn make(store: &Path, name: &str, seed: u64) -> Result<PathBuf> {
     let now = OffsetDateTime::now_utc();
     let stamp = format!(
@@ -91,7 +91,7 @@ pub fn make(store: &Path, name: &str, seed: u64) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// Writes a value as JSON, for people too.
+/// Writes a value as pretty-printed JSON.
 ///
 /// # Errors
 /// When the file can't be written.
@@ -100,10 +100,10 @@ pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Reads what was kept of a run.
+/// Reads a stored run's metadata.
 ///
 /// # Errors
-/// When the folder is none of a run.
+/// When the directory does not hold a run.
 pub fn read(folder: &Path) -> Result<Kept> {
     let path = folder.join("run.json");
     let text = std::fs::read_to_string(&path)
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_is_none_of_a_run_is_refused() {
+    fn directory_without_run_json_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         assert!(
             read(folder.path())

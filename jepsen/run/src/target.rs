@@ -1,8 +1,8 @@
-//! Whom a fault strikes: as it is asked for ([`Target`]), and as it is drawn ([`Aim`]).
+//! Selects the replicas that a fault affects.
 //!
-//! `--target` takes a [`Target`]. A seed makes an [`Aim`] of it, which is what a plan holds: places among the members,
-//! or a role that whoever has it at that moment is struck for. The replicas themselves are known when the fault begins:
-//! in a run of half an hour all that it began with may have been replaced.
+//! `--target` gives a [`Target`]. The seed turns it into an [`Aim`] for the plan: positions among the members, or a
+//! role. The aim is resolved to replica ids only when the fault starts, because a long run may replace all of its
+//! replicas.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,47 +11,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::chance::Chance;
 
-/// Whom a fault is to strike.
+/// The kind of target requested for a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Target {
     /// Any one replica.
     One,
-    /// As many as may fail.
+    /// The largest minority of the replicas.
     Minority,
-    /// One more than may fail.
+    /// The smallest majority of the replicas.
     Majority,
-    /// All.
+    /// All replicas.
     All,
-    /// Who leads when the fault begins.
+    /// The leader at the time the fault starts.
     Leader,
-    /// One that does not lead then.
+    /// A follower at the time the fault starts.
     Follower,
-    /// The one at this place among the members, by their ids: r2 itself for as long as nobody was replaced.
+    /// The member at this position in id order. `r2` is replica 2 until a replica is replaced.
     #[strum(to_string = "r{0}")]
     Replica(u64),
 }
 
-/// Whom it strikes.
+/// The target of one planned fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Aim {
-    /// Nobody in particular.
+    /// No specific replica.
     Nobody,
-    /// Who leads then.
+    /// The leader at the time the fault starts.
     Leader,
-    /// The replica at that place among those that do not lead then.
+    /// The follower at this position when the fault starts.
     Follower(u64),
-    /// Those at these places among the members, from 1, by their ids.
+    /// The members at these positions in id order, counted from 1.
     These(Vec<u64>),
 }
 
 impl Target {
-    /// What can be asked for, for messages.
+    /// The valid values, for error messages.
     pub const GRAMMAR: &'static str =
         "one, minority, majority, all, leader, follower, or a replica such as r2";
 
-    /// Draws whom it strikes of `members`.
+    /// Chooses an aim among `members` at random.
     #[must_use]
     pub fn draw(self, chance: &mut Chance, members: &[u64]) -> Aim {
         let some = |chance: &mut Chance, count: usize| {
@@ -98,10 +98,10 @@ fn replica(text: &str) -> Option<u64> {
 }
 
 impl Aim {
-    /// The replicas that it strikes now.
+    /// Resolves the aim to current replica ids.
     ///
     /// # Errors
-    /// Why it strikes none.
+    /// Why no replica matches.
     pub fn resolve(&self, members: &[u64], leader: Option<u64>) -> Result<Vec<u64>, String> {
         let leads = || leader.ok_or_else(|| "nobody leads at the moment".to_owned());
         match self {
@@ -125,7 +125,7 @@ impl Aim {
     }
 }
 
-/// The members at these places, from 1, by their ids.
+/// Returns the members at the given positions in id order, counted from 1.
 #[must_use]
 pub(crate) fn at_places(places: &[u64], members: &[u64]) -> Vec<u64> {
     let mut sorted = members.to_vec();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_are_read_and_told() {
+    fn target_round_trips_and_rejects_bad_input() {
         for text in ["one", "minority", "majority", "all", "leader", "follower", "r2"] {
             assert_eq!(text.parse::<Target>().unwrap().to_string(), text);
         }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_draws_as_many_as_was_asked_for() {
+    fn target_draws_requested_number_of_replicas() {
         let count = |target, seed| match drawn(target, seed) {
             Aim::These(ids) => ids.len(),
             other => panic!("{other}"),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn roles_are_known_when_the_fault_begins() {
+    fn aim_resolves_against_current_leader_and_members() {
         assert_eq!(Aim::Leader.resolve(&FIVE, Some(4)), Ok(vec![4]));
         assert!(Aim::Leader.resolve(&FIVE, None).is_err());
         for place in 0..9 {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn aims_survive_a_plan() {
+    fn aim_round_trips_through_json() {
         for aim in [Aim::Nobody, Aim::Leader, Aim::Follower(3), Aim::These(vec![1, 5])] {
             let text = serde_json::to_string(&aim).unwrap();
             assert_eq!(serde_json::from_str::<Aim>(&text).unwrap(), aim);

@@ -1,8 +1,8 @@
-//! Unavailability: for how long nothing succeeded, in the whole run and around each fault.
+//! Measures write unavailability, over the whole run and around each fault.
 //!
-//! A gap is the time between two changes that succeeded one after the other, whoever made them. The gap of a fault
-//! is the longest that began while it was at work, or a little later if no other fault had begun by then: an outage
-//! belongs to what caused it, not to what came into it.
+//! A gap is the time between two consecutive successful writes by any clients. A fault's gap is the longest one that
+//! began during the fault, or shortly after it and before the next. So an outage is attributed to its cause, not to a
+//! later fault.
 
 use std::collections::BTreeMap;
 
@@ -15,21 +15,21 @@ use crate::floors::{self, Span};
 use crate::nemesis::Outcome;
 use crate::run::Phase;
 
-/// What a fault did may show a little after it ended.
+/// How long after a fault a new gap is still attributed to it.
 const AFTER_NS: u64 = 3_000_000_000;
 
 /// Gaps of one kind of fault, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gaps {
-    /// How many faults.
+    /// Number of faults.
     pub faults: usize,
-    /// Half of them had a gap no longer than about this.
+    /// The approximate median gap.
     pub median_ms: u64,
-    /// The longest.
+    /// The longest gap.
     pub worst_ms: u64,
 }
 
-/// Moments at which a change succeeded, while clients worked, from the beginning to the end of that.
+/// Returns the times of the successful writes, bracketed by the start and end of the load.
 fn successes(history: &History) -> Vec<u64> {
     let spans = floors::phases(history);
     let load = match (spans.get(&Phase::Before), spans.get(&Phase::After)) {
@@ -70,7 +70,7 @@ pub fn by_fault(history: &History, faults: &[Done]) -> BTreeMap<String, Gaps> {
         let done = faults.iter();
         done.filter(|done| matches!(done.outcome, Outcome::Installed(_)))
     };
-    // The last change before an outage succeeded some time before the fault that caused it: as long as is usual.
+    // The last write before an outage precedes its fault by up to the normal gap between writes.
     let first = installed().map(|done| done.began).min().unwrap_or(0);
     let quiet = all.windows(2).take_while(|pair| pair[1] <= first);
     let usual = quiet.map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
@@ -98,7 +98,7 @@ pub fn by_fault(history: &History, faults: &[Done]) -> BTreeMap<String, Gaps> {
     found.into_iter().map(|(name, list)| (name, gaps(list))).collect()
 }
 
-/// A leader that is struck costs more than a follower: apart, however it came to be struck.
+/// Labels a fault by its actual targets, since losing the leader costs more than losing a follower.
 fn kind_of(done: &Done) -> String {
     match (done.targets.len(), done.led) {
         (0, _) => String::new(),
@@ -120,7 +120,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn gaps_are_between_changes_and_belong_to_the_faults_that_caused_them() {
+    fn write_gaps_are_attributed_to_causing_fault() {
         let mut recorder = Recorder::default();
         let process = recorder.process();
         let ok = |recorder: &mut Recorder, at: u64, request: Option<&str>| {
@@ -158,13 +158,13 @@ mod tests {
             fault(2_150, 2_400, true),
             fault(5_000, 6_000, false),
         ];
-        // The first is followed too soon for the long gap to be its, and the last comes into that.
+        // The long gap belongs to the second fault: it began after the first, and before the third.
         let gaps = by_fault(history, &all);
         assert_eq!(
             (gaps["kill leader"].worst_ms, gaps["kill follower"].worst_ms),
             (6_850, 0)
         );
-        // Alone, the first has it: what a fault does may show a little later.
+        // Alone, the first fault gets the gap, because an effect may show shortly after a fault.
         let alone = &by_fault(history, &all[..1])["kill follower"];
         assert_eq!((alone.faults, alone.median_ms), (1, 6_900));
     }

@@ -1,5 +1,4 @@
-//! `jepsen mutants` against a simulation that is made up: who killed a mutant, who did not, and when the harness
-//! failed.
+//! Tests of `jepsen mutants` against a fake simulator: killed and surviving mutants, and harness failures.
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// A `jepsen-sim` that does what a script says once a bug is planted, and nothing before.
+/// Writes a fake `jepsen-sim` that runs `script` if a mutant is enabled, and otherwise succeeds.
 fn made_up(folder: &Path, script: &str) {
     let path = folder.join("jepsen-sim");
     let text = format!("#!/bin/sh\n[ \"$2\" = none ] && exit 0\n{script}\n");
@@ -16,7 +15,7 @@ fn made_up(folder: &Path, script: &str) {
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Exit code and the JSON object that it printed.
+/// Runs `jepsen mutants` with the fake simulator. Returns the exit code, JSON output and stderr.
 fn mutants(script: &str, words: &[&str]) -> (i32, Value, String) {
     let folder = tempfile::tempdir().unwrap();
     made_up(folder.path(), script);
@@ -36,7 +35,7 @@ fn mutants(script: &str, words: &[&str]) -> (i32, Value, String) {
 }
 
 #[test]
-fn a_mutant_is_killed_by_its_own_check_only() {
+fn mutant_is_killed_only_by_expected_check() {
     let own = "echo 'FAIL seed 3: FAIL x (1 problems) checks=watch.prefix seed=3'
         echo 'FAIL seed 7: FAIL x (2 problems) checks=watch.prefix,registry.real-time seed=7'
         exec sleep 600";
@@ -72,7 +71,7 @@ fn a_mutant_is_killed_by_its_own_check_only() {
 }
 
 #[test]
-fn a_failure_of_the_harness_is_no_verdict_and_wrong_words_are_told() {
+fn harness_failure_and_usage_error_give_no_verdict() {
     let (code, told, stderr) = mutants("echo broken >&2; exit 255", &[]);
     assert_eq!((code, told), (255, Value::Null));
     assert!(

@@ -1,7 +1,7 @@
-//! Short runs on real processes: one that passes, one that must not, and two whose harness ends before them.
+//! Short runs on real processes: one that passes, one that must not, and two in which the harness is killed.
 //!
-//! They need `palyrad` and `palyra` next to the tests' binaries or where `PALYRA_BIN` says, and namespaces for the
-//! last; where these are missing the test says so and does nothing.
+//! They need `palyrad` and `palyra` next to the test binaries or in `PALYRA_BIN`, and the last two need namespaces.
+//! Otherwise they report that they were skipped.
 #![allow(clippy::unwrap_used)]
 
 use std::io::Write;
@@ -22,12 +22,12 @@ fn jepsen(store: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Tells it past the capture of the test harness, so that it is counted.
+/// Reports a skip directly on stdout, bypassing output capture, so that it is counted.
 fn skipped(why: &str) {
     let _ = writeln!(std::io::stdout(), "skipped: jepsen run: {why}");
 }
 
-/// Whether there is something to run; told when not.
+/// Returns whether this machine can run the harness, and reports a skip if not.
 fn is_able() -> bool {
     let told = Command::new(env!("CARGO_BIN_EXE_jepsen"))
         .args(["doctor", "-o", "json"])
@@ -47,7 +47,7 @@ fn object(output: &Output) -> Value {
 }
 
 #[test]
-fn registers_hold_while_replicas_are_killed_and_nothing_is_believed_of_a_run_without_faults() {
+fn registry_passes_under_kills_and_faultless_run_is_unknown() {
     if !is_able() {
         return;
     }
@@ -58,7 +58,7 @@ fn registers_hold_while_replicas_are_killed_and_nothing_is_believed_of_a_run_wit
         output.unwrap()
     };
     let mut output = run("24s");
-    // On a busy machine too little comes about for a verdict, which is not a wrong one.
+    // On a busy machine, too few operations may succeed for a verdict. Retry with more time.
     if output.status.code() == Some(2) {
         output = run("60s");
     }
@@ -95,7 +95,7 @@ fn registers_hold_while_replicas_are_killed_and_nothing_is_believed_of_a_run_wit
 }
 
 #[test]
-fn nothing_is_left_of_a_run_whose_harness_ends_before_it() {
+fn killed_harness_leaves_no_processes_or_mounts() {
     let store = tempfile::tempdir().unwrap();
     let run = ["--nemesis", "pause", "--time", "60s", "--seed", "13"];
     ends_with(jepsen(store.path(), &run), store.path(), Signal::SIGKILL);
@@ -112,8 +112,7 @@ fn nothing_is_left_of_a_run_whose_harness_ends_before_it() {
     ends_with(scenario, store.path(), Signal::SIGTERM);
 }
 
-/// Starts a harness that keeps its run in `store`, sends it the signal when replicas serve, and waits until nothing
-/// of the run is left.
+/// Starts a harness with `store`, signals it once the replicas run, and checks that nothing of the run is left.
 fn ends_with(mut harness: Command, store: &Path, with: Signal) {
     if !is_able() {
         return;
@@ -133,7 +132,7 @@ fn ends_with(mut harness: Command, store: &Path, with: Signal) {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    // It is under way when replicas serve: the harness's inner process and they are in one namespace of processes.
+    // Wait until the replicas are running in the inner process's PID namespace.
     let inner = wait_for(|| inner_of(&mark));
     let namespace = std::fs::read_link(format!("/proc/{inner}/ns/pid")).unwrap();
     wait_for(|| (members_of(&namespace) >= 4).then_some(0));
@@ -147,7 +146,7 @@ fn ends_with(mut harness: Command, store: &Path, with: Signal) {
     );
 }
 
-/// Something that has to come to be, awaited for two minutes at most.
+/// Polls `look` until it returns a value. Panics after two minutes.
 fn wait_for(mut look: impl FnMut() -> Option<u32>) -> u32 {
     let until = Instant::now() + Duration::from_secs(120);
     loop {
@@ -166,7 +165,7 @@ fn processes() -> Vec<u32> {
         .collect()
 }
 
-/// The harness inside: it has our store among its arguments and another namespace of processes than we.
+/// Finds the harness's inner process: it has `mark` in its arguments and is in another PID namespace.
 fn inner_of(mark: &str) -> Option<u32> {
     let own = std::fs::read_link("/proc/self/ns/pid").unwrap();
     processes().into_iter().find(|pid| {

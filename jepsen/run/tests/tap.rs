@@ -1,6 +1,6 @@
-//! The harness's own fabric between real namespaces: rules of a run's links are felt by sockets, are counted where
-//! they were, and are gone when their layer is. The test runs itself once more under `unshare`; where that is not
-//! allowed it says that it is skipped.
+//! Tests the TAP fabric between real namespaces: link rules affect sockets, are counted, and stop with their layer.
+//!
+//! The test re-executes itself under `unshare`, and reports a skip if that is not allowed.
 #![allow(clippy::unwrap_used)]
 
 use std::fs::File;
@@ -15,8 +15,8 @@ use jepsen::net::{Net, Rule, Rules, Seat, between, tool};
 use nix::sched::{CloneFlags, setns};
 
 const INSIDE: &str = "JEPSEN_TAP_INSIDE";
-const TEST: &str = "rules_of_links_are_felt_counted_and_lifted";
-/// Only ever waited for by a test that fails.
+const TEST: &str = "link_rules_apply_are_counted_and_can_be_removed";
+/// A timeout that only a failing test reaches.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn inside() -> bool {
@@ -29,7 +29,7 @@ fn inside() -> bool {
         .args(["sh", "-c", "test -r /dev/net/tun && nft --version"])
         .output();
     if !allowed.is_ok_and(|output| output.status.success()) {
-        // Past the capture of the test harness, so that it is counted.
+        // Bypass output capture, so that the skip is counted.
         let why = "this machine allows no network namespaces, or has no /dev/net/tun or nft";
         let _ = writeln!(std::io::stdout(), "skipped: {TEST}: {why}");
         return false;
@@ -47,7 +47,7 @@ fn inside() -> bool {
     false
 }
 
-/// Does something in a seat, on a thread of its own.
+/// Runs `work` on a new thread inside an endpoint's namespace.
 fn within<T: Send + 'static>(
     seat: Seat,
     work: impl FnOnce() -> T + Send + 'static,
@@ -59,7 +59,7 @@ fn within<T: Send + 'static>(
     })
 }
 
-/// Answers each byte with itself, on any number of connections, for as long as the test lives.
+/// Starts an echo server in an endpoint's namespace, for the rest of the test.
 fn echo(seat: Seat) -> SocketAddr {
     let (bound, listening) = std::sync::mpsc::channel();
     within(seat, move || {
@@ -93,7 +93,7 @@ fn round_trip(stream: &mut TcpStream) -> std::io::Result<Duration> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_of_links_are_felt_counted_and_lifted() {
+async fn link_rules_apply_are_counted_and_can_be_removed() {
     if !inside() {
         return;
     }
@@ -122,10 +122,10 @@ async fn rules_of_links_are_felt_counted_and_lifted() {
     );
     assert!(net.lift(layer).await.unwrap() >= counted.slowed);
     println!("a round trip took {whole:?}, with 30 ms each way {slow:?}");
-    // What was under way keeps its delay; this one has none.
+    // Frames in flight keep their delay, so repeat until a round trip is fast.
     while round_trip(&mut stream).unwrap() >= Duration::from_millis(60) {}
 
-    // One direction: the answers to segments of the other one would be reset in turn.
+    // Reset one direction only, or the resets themselves would be rejected.
     let reset = Rule {
         reset: true,
         ..Rule::NONE
@@ -136,7 +136,7 @@ async fn rules_of_links_are_felt_counted_and_lifted() {
     assert!(net.lift(layer).await.unwrap() > 0, "and that was counted");
     round_trip(&mut connect(one, at)).unwrap();
 
-    // The harness itself is at the switch as well.
+    // The harness is connected to the switch too.
     let at = echo(one);
     let mut own = TcpStream::connect_timeout(&at, PATIENCE).unwrap();
     let layer = net.put(between(&[one], &[two], Rule::CUT)).await.unwrap();

@@ -1,7 +1,7 @@
-//! The servers and clients around a measured proxy, on blocking sockets so that they cost little but system calls.
+//! Servers and clients for the proxy benchmark. They use blocking sockets to keep their own CPU cost low.
 //!
-//! A tunnel begins with a real ClientHello, which the server answers with one byte. After one more byte from the
-//! client the server sends without end. Nothing is encrypted: a relay cannot tell, and the cores are the proxy's.
+//! A tunnel starts with a real ClientHello, and the server replies with one byte. After one more byte from the client,
+//! the server streams data forever. Nothing is encrypted: a relay cannot notice, and it saves CPU.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 
 /// The servers' address inside the namespace.
 pub(super) const HOST: &str = "10.77.0.1";
-/// A proxy that is silent for so long fails the run.
+/// The run fails if a proxy does not respond within this time.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 const BODY: usize = 1024;
 const MIB: usize = 1 << 20;

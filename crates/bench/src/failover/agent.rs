@@ -1,6 +1,6 @@
-//! A real agent, `palyra node run`, and the log that its programs write: what ran, and how often.
+//! Runs a real agent (`palyra node run`) and reads the log in which its programs record each execution.
 //!
-//! Invariants: the programs note their dispatch before anything else, so that a run that was cut off counts as one.
+//! A program logs its dispatch id first, so an interrupted execution is also counted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,20 +13,20 @@ use palyra_testkit::{Cluster, Process, pairing, retry, write_file};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-/// For an agent to be paired and online.
+/// Timeout for an agent to pair and come online.
 const ONLINE: Duration = Duration::from_secs(60);
 
-/// A program takes a moment, so that faults find some of them running.
+/// The job's program. It sleeps briefly, so that faults hit some running jobs.
 const PROGRAM: &str = "#!/bin/sh\nprintf '%s\\n' \"$PALYRA_DISPATCH_ID\" >>\"$BENCH_LOG\"\nsleep 0.2\ncat\n";
 
 /// The two capabilities.
 pub(super) const CAPABILITIES: [&str; 2] = ["bench.once", "bench.idempotent"];
 
-/// An agent with its folder.
+/// An agent process and its files.
 pub(super) struct Machine {
-    /// Its device id.
+    /// The agent's device id.
     pub(super) device_id: String,
-    /// Told by its owner's configuration.
+    /// The transport that the agent is configured to use.
     pub(super) transport: &'static str,
     log: PathBuf,
     agent: Process,
@@ -65,12 +65,12 @@ impl Machine {
         })
     }
 
-    /// Insists that the agent still runs.
+    /// Fails if the agent has exited.
     pub(super) fn check(&mut self) -> Result<()> {
         check(&mut self.agent)
     }
 
-    /// How often each dispatch was begun by a program.
+    /// Returns how many times the program started for each dispatch id.
     pub(super) fn runs(&self) -> Result<BTreeMap<String, u32>> {
         let text =
             std::fs::read_to_string(&self.log).with_context(|| format!("no {}", self.log.display()))?;
@@ -131,7 +131,7 @@ async fn online(client: &Client, name: &str) -> Result<NodeInfo> {
         .with_context(|| format!("{name} does not come online (see logs/{name}.log)"))
 }
 
-/// A node by name or id.
+/// Fetches a node by name or id.
 pub(super) async fn node(client: &Client, name: &str) -> Result<NodeInfo> {
     let request = GetNodeRequest {
         device_id: name.to_owned(),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_name_the_program_and_both_effects() {
+    fn capabilities_file_has_program_and_effects() {
         let table: toml::Table = capabilities_of(Path::new("/x/pro\"gram")).parse().unwrap();
         let all = table["capability"].as_array().unwrap();
         assert_eq!(all.len(), 2);

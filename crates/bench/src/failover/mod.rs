@@ -1,8 +1,8 @@
-//! Real agents under steady dispatch through kills of replicas and leader transfers.
+//! `palyra-bench failover`: sends jobs to real agents at a fixed rate during replica kills and leader transfers.
 //!
-//! What never lives here: forgiveness. Lost is a dispatch that was accepted and has no end; duplicated is a `once`
-//! program that its own log shows twice. Invariants: latency counts from the schedule; what the operator's client did
-//! not learn is asked for again under the same request id until it is known.
+//! A job is lost if it was accepted and never finished. It is duplicated if its `once` program logged two executions.
+//! Latency is measured from the scheduled send time. A request with an unknown outcome is retried with the same request
+//! id.
 
 mod agent;
 mod tally;
@@ -27,34 +27,34 @@ use tally::{Kill, Tally, reconnects};
 
 /// The deadline of each dispatch.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// How long the operator's client waits at a replica for the end.
+/// How long the client waits for a job's result in one call.
 const WAIT: Duration = Duration::from_secs(20);
-/// How long a killed replica is away.
+/// How long a killed replica stays down.
 const AWAY: Duration = Duration::from_millis(1_500);
-/// Between a cluster that is whole again and the next fault.
+/// Delay between the cluster's recovery and the next fault.
 const BREATH: Duration = Duration::from_millis(500);
 const WHOLE: Duration = Duration::from_secs(60);
-/// How long a new leader is looked for before the transfer is asked for again.
+/// How long to wait for the new leader before retrying the transfer.
 const LOOK: Duration = Duration::from_secs(2);
 
 /// Arguments of `palyra-bench failover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many times a replica is killed: in turn every other time, and the one that holds an agent's session
+    /// Number of replica kills. The target alternates between round robin and the replica of an agent's session
     #[arg(long, default_value = "50")]
     kills: u32,
-    /// How many times the leadership is handed over
+    /// Number of leader transfers
     #[arg(long, default_value = "50")]
     transfers: u32,
-    /// Dispatches a second, of each kind, to each agent
+    /// Jobs per second, for each capability and agent
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..=50))]
     rate: u32,
 }
 
-/// The transports whose agents take part.
+/// One agent runs for each of these transports.
 const TRANSPORTS: [&str; 2] = ["quic", "grpc"];
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut cluster = Cluster::temporary(Settings::new()).await?;
     let client = cluster.client()?;
@@ -108,7 +108,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// How each agent came back after the kills.
+/// Reports how each agent reconnected after the kills.
 fn tell_reconnects(report: &mut Report, machines: &[Machine], rows: &[Seen], kills: &[Kill]) {
     for machine in machines {
         let own: Vec<_> = rows
@@ -145,7 +145,7 @@ fn job(device_id: &str, capability: &str, number: usize) -> Job {
     }
 }
 
-/// Tables and promises of the dispatches.
+/// Adds the job counts and their checks to the report.
 fn judge(report: &mut Report, machines: &[Machine], done: Vec<(&str, &str, Vec<Done>)>) -> Result<()> {
     let runs: BTreeMap<&str, _> = machines
         .iter()
@@ -227,7 +227,7 @@ impl Faults<'_> {
         Ok((self.kills, self.elected))
     }
 
-    /// Every other time in turn, and otherwise the replica of an agent.
+    /// Picks the replica to kill: round robin in even rounds, an agent's replica in odd rounds.
     async fn victim(&self, cluster: &Cluster, round: u32) -> Result<u64> {
         let turn = usize::try_from(round / 2)?;
         let in_turn = cluster.ids()[turn % cluster.ids().len()];
@@ -239,7 +239,7 @@ impl Faults<'_> {
         Ok(if replica == 0 { in_turn } else { replica })
     }
 
-    /// Has a replica lead. The answer may be lost with the connection; what counts is who leads afterwards.
+    /// Transfers leadership to `to`. The response may be lost, so this polls the status to confirm.
     async fn hand_over(&self, to: u64) -> Result<()> {
         let until = Instant::now() + WHOLE;
         loop {

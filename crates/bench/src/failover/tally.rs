@@ -1,4 +1,4 @@
-//! What became of the dispatches to one agent, and how it came back after the kills: pure.
+//! Counts the job outcomes of one agent, and its reconnects after kills. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,25 +9,25 @@ use crate::load::Done;
 use crate::presence::Seen;
 use crate::spread::Spread;
 
-/// Dispatches of one kind.
+/// Outcome counts for the jobs of one capability.
 #[derive(Debug)]
 pub(super) struct Tally {
-    /// All that were sent.
+    /// Number of jobs submitted.
     pub(super) submitted: u64,
     succeeded: u64,
     session_lost: u64,
     ended_otherwise: u64,
     not_accepted: u64,
-    /// Accepted, and no end.
+    /// Jobs that were accepted but never finished.
     pub(super) lost: u64,
-    /// `once`, and begun more than once by the program's own log.
+    /// `once` jobs that the program's log shows as started more than once.
     pub(super) duplicated: u64,
-    /// Succeeded, but the program's log does not know them.
+    /// Jobs that succeeded but are missing from the program's log.
     pub(super) phantoms: u64,
     rerun: u64,
-    /// Of those that succeeded.
+    /// Latency of the successful jobs.
     pub(super) took: Spread,
-    /// Why some were not accepted.
+    /// Number of rejected jobs, by reason.
     pub(super) refusals: BTreeMap<String, u64>,
 }
 
@@ -44,7 +44,7 @@ impl Tally {
         "run_again",
     ];
 
-    /// Counts; `runs` is the program's log.
+    /// Counts the outcomes. `runs` holds the executions per dispatch id from the program's log.
     pub(super) fn of(all: &[Done], runs: &BTreeMap<String, u32>, once: bool) -> Tally {
         let mut tally = Tally {
             submitted: all.len() as u64,
@@ -72,7 +72,7 @@ impl Tally {
                 self.not_accepted += 1;
                 let why = format!("{} {:?}", error.code, error.class).to_lowercase();
                 *self.refusals.entry(why).or_default() += 1;
-                // Nobody knows whether it was accepted: that is as bad as lost.
+                // An unknown outcome counts as a lost job.
                 self.lost += u64::from(error.unknown);
                 return;
             }
@@ -97,7 +97,7 @@ impl Tally {
         }
     }
 
-    /// One row.
+    /// Returns the counts as a table row.
     pub(super) fn cells(&self) -> Vec<Value> {
         vec![
             json!(self.submitted),
@@ -112,28 +112,27 @@ impl Tally {
     }
 }
 
-/// A replica that was killed, and when, by the wall clock.
+/// A killed replica and the wall-clock time of the kill.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kill {
     pub(super) replica: u64,
     pub(super) at_ms: u64,
 }
 
-/// How an agent came back.
+/// Statistics on an agent's reconnects.
 #[derive(Debug)]
 pub(super) struct Reconnects {
-    /// Kills that hit the replica of its session.
+    /// Number of kills that hit the replica of the agent's session.
     pub(super) struck: u64,
-    /// Those after which it did not attach again before the next kill that hit it, or the end.
+    /// Number of those kills after which the agent never attached again.
     pub(super) never_back: u64,
-    /// From the kill to the entry that attached it.
+    /// Time from the kill to the log entry that reattached the agent.
     pub(super) took: Spread,
-    /// Attaches that no kill explains.
+    /// Number of attaches that no kill explains.
     pub(super) needless: u64,
 }
 
-/// Puts together when an agent attached (rows in the journal's order, from its start on) and when replicas were
-/// killed.
+/// Matches an agent's attaches with replica kills. `rows` are in journal order, from the agent's start.
 pub(super) fn reconnects(rows: &[Seen], kills: &[Kill]) -> Reconnects {
     let attaches: Vec<&Seen> = rows.iter().filter(|row| row.action == "node.attached").collect();
     let mut found = Reconnects {
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ran_twice_and_what_never_ended_is_found() {
+    fn tally_detects_duplicated_and_lost_jobs() {
         let all = [
             done("a", "succeeded"),
             done("b", "succeeded"),
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attach_is_explained_by_the_kill_of_its_replica_only() {
+    fn reconnect_is_attributed_only_to_kill_of_own_replica() {
         let attached = |replica, at_ms| Seen {
             device_id: "x".to_owned(),
             action: "node.attached".to_owned(),

@@ -1,20 +1,20 @@
-//! What a reader was told against what the journal holds: pure.
+//! Compares the rows that a feed reader received with the journal. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use palyra_proto::journal::v1::Row;
 
-/// A row, by its place and its link in the hash chain.
+/// A journal row, identified by its position and its hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Mark {
     /// Index and ordinal.
     pub(super) place: (u64, u32),
-    /// The row's hash: the same row on every replica, or another row.
+    /// The row's hash, which is the same on every replica.
     pub(super) hash: Vec<u8>,
 }
 
 impl Mark {
-    /// Of a row.
+    /// Returns the mark of `row`.
     pub(super) fn of(row: &Row) -> Mark {
         let cursor = row.cursor.unwrap_or_default();
         Mark {
@@ -24,20 +24,20 @@ impl Mark {
     }
 }
 
-/// What is wrong with what was told.
+/// Counts of the differences between the received rows and the journal.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Comparison {
-    /// In the journal, never told.
+    /// Rows that are in the journal but were never received.
     pub(super) missing: usize,
-    /// Told again.
+    /// Rows received more than once.
     pub(super) repeated: usize,
-    /// Told after a later one.
+    /// Rows received after a later row.
     pub(super) out_of_order: usize,
-    /// Told, and not in the journal, or with another content.
+    /// Received rows that are not in the journal, or differ from it.
     pub(super) foreign: usize,
 }
 
-/// Compares; both in the order in which they were told.
+/// Compares the received rows (`told`, in arrival order) with the journal.
 pub(super) fn compare(told: &[Mark], journal: &[Mark]) -> Comparison {
     let held: BTreeMap<(u64, u32), &Mark> = journal.iter().map(|mark| (mark.place, mark)).collect();
     let mut found = Comparison::default();
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_fault_is_found() {
+    fn comparison_detects_each_kind_of_difference() {
         let journal = marks(&[1, 2, 3, 4]);
         let none = Comparison::default();
         assert_eq!(compare(&marks(&[1, 2, 3, 4]), &journal), none);

@@ -1,6 +1,6 @@
-//! Many followers of the feed at once, each with a connection of its own, dealt to all replicas.
+//! Runs many feed subscribers at once, each with its own connection, spread over all replicas.
 //!
-//! Invariant: each is told every row once and in order, wherever its client had to go on.
+//! Each subscriber must receive every row once and in order, even if its client switches replicas.
 
 use std::time::Duration;
 
@@ -16,23 +16,23 @@ use super::{WAIT, WHOLE, place};
 use crate::report::Report;
 use crate::spread::{self, Spread};
 
-/// Those that follow.
+/// The running subscribers.
 pub(super) struct Followers {
     running: JoinSet<Result<Followed>>,
-    /// Where they are done.
+    /// The cursor at which the subscribers stop.
     end: watch::Sender<Option<Cursor>>,
 }
 
-/// What one was told.
+/// The rows that one subscriber received.
 #[derive(Default)]
 struct Followed {
-    /// Places of the rows, rising.
+    /// Positions of the rows, in ascending order.
     told: Vec<(u64, u32)>,
     delay: Spread,
 }
 
 impl Followers {
-    /// So many follow from `after` on.
+    /// Starts `count` subscribers at the cursor `after`.
     pub(super) fn start(cluster: &Cluster, count: u32, after: Option<Cursor>) -> Result<Followers> {
         let (end, _) = watch::channel(None);
         let mut running = JoinSet::new();
@@ -44,7 +44,7 @@ impl Followers {
         Ok(Followers { running, end })
     }
 
-    /// Waits until all have come to `end`, which lies so many rows behind where they began.
+    /// Waits until all subscribers reach `end`, which is `rows` rows after their start.
     pub(super) async fn finish(mut self, end: Cursor, rows: usize, report: &mut Report) -> Result<()> {
         let count = self.running.len();
         if count == 0 {
@@ -56,7 +56,7 @@ impl Followers {
             while let Some(done) = self.running.join_next().await {
                 let done = done.context("a follower has panicked")??;
                 delay.add(&done.delay);
-                // It may have heard of more before it was told where the end is.
+                // The subscriber may have read past `end` before it learned the value.
                 let told = done.told.iter().filter(|at| **at <= place(&end));
                 wrong += usize::from(told.count() != rows);
             }

@@ -1,7 +1,7 @@
-//! A reader of the feed that hops from replica to replica under load: every row once, in order.
+//! `palyra-bench feed`: checks that a reader that switches replicas under load gets every row once, in order.
 //!
-//! What never lives here: trust in the client library. It promises order by itself, so each hop begins anew with
-//! nothing but the last cursor, and what was told is compared with the journal afterwards, row by row, by hash.
+//! The client library enforces order itself, which could hide a server bug. So each switch (hop) opens a new feed from
+//! the last cursor, and the received rows are compared with the journal by hash.
 
 mod compare;
 mod followers;
@@ -26,34 +26,34 @@ use crate::{Keep, say};
 use compare::{Mark, compare};
 use followers::Followers;
 
-/// Nodes that are dispatched to.
+/// Number of nodes that receive jobs.
 const NODES: usize = 12;
-/// The most rows that one hop waits for before it goes on.
+/// Maximum number of rows to wait for before the next hop.
 const ROWS_PER_HOP: u64 = 16;
-/// A hop that is told nothing for so long goes on.
+/// The reader moves on if no row arrives within this time.
 const QUIET: Duration = Duration::from_secs(3);
 const WHOLE: Duration = Duration::from_secs(60);
-/// For the dispatches, and for the feed behind an outage.
+/// Timeout for jobs, and for the feed to resume after an outage.
 const WAIT: Duration = Duration::from_secs(20);
 
 /// Arguments of `palyra-bench feed`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How often the reader leaves a replica for another one
+    /// Number of times the reader switches to another replica
     #[arg(long, default_value = "200", value_parser = clap::value_parser!(u32).range(3..=100_000))]
     hops: u32,
-    /// On how many of the hops the replica that is read from is killed instead
+    /// Number of those switches that are forced by killing the reader's replica
     #[arg(long, default_value = "10")]
     kills: u32,
-    /// Dispatches a second meanwhile; each makes three rows
+    /// Jobs per second during the run. Each job writes three journal rows
     #[arg(long, default_value = "20", value_parser = clap::value_parser!(u32).range(1..=500))]
     rate: u32,
-    /// Others that follow the feed all the time, with a connection each
+    /// Number of additional feed subscribers, each with its own connection
     #[arg(long, default_value = "100", value_parser = clap::value_parser!(u32).range(0..=10_000))]
     followers: u32,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut cluster = Cluster::temporary(Settings::new()).await?;
     let fleet = fleet(&cluster).await?;
@@ -100,7 +100,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// The journal of each replica against what the reader was told.
+/// Compares each replica's journal with the rows that the reader received.
 async fn tell_comparison(
     report: &mut Report,
     cluster: &Cluster,
@@ -157,12 +157,12 @@ fn place(cursor: &Cursor) -> (u64, u32) {
     (cursor.index, cursor.ordinal)
 }
 
-/// What the reader has, from hop to hop: a cursor, and what it was told.
+/// The reader's state across hops: its cursor and the received rows.
 struct Reader {
     cursor: Option<Cursor>,
     told: Vec<Mark>,
     delay: Spread,
-    /// The replica that was killed, and the hop at which it comes back.
+    /// The killed replica, and the hop at which it restarts.
     killed: Vec<(u64, u32)>,
     moved: u64,
 }
@@ -182,7 +182,7 @@ impl Reader {
                 say(&format!("hop {hop} of {}", args.hops));
             }
             if kill {
-                // Over all replicas: the client has to go on elsewhere by itself, from the middle of a stream.
+                // Give the client all replicas: it must fail over by itself in mid-stream.
                 let ordered: Vec<u64> = std::iter::once(from)
                     .chain(up.into_iter().filter(|id| *id != from))
                     .collect();
@@ -210,7 +210,7 @@ impl Reader {
         Ok(())
     }
 
-    /// A new feed that knows the cursor and nothing else.
+    /// Opens a new feed at the current cursor.
     fn open(&self, client: &Client) -> palyra_client::Events {
         let request = StreamEventsRequest {
             after: self.cursor,
@@ -219,7 +219,7 @@ impl Reader {
         client.events(request, Some(WAIT))
     }
 
-    /// Reads at least so many rows, or until nothing comes.
+    /// Reads at least `wanted` rows, or stops when the feed is idle.
     async fn read(&mut self, events: &mut palyra_client::Events, wanted: u64) -> Result<()> {
         let mut got = 0;
         let mut until = Instant::now() + QUIET;
@@ -236,7 +236,7 @@ impl Reader {
                         self.moved += 1;
                         until = Instant::now() + QUIET;
                     }
-                    // An outage is over when the feed goes on, however long that takes.
+                    // Allow more time for the feed to resume after an outage.
                     Event::Lost { .. } => until = Instant::now() + WAIT,
                     Event::CaughtUp { .. } => {}
                     Event::Gap { first, .. } => {
@@ -258,7 +258,7 @@ impl Reader {
         }
     }
 
-    /// Reads what is left of the journal up to `end`.
+    /// Reads the rest of the journal up to `end`.
     async fn finish(&mut self, client: &Client, end: Cursor) -> Result<()> {
         let mut events = self.open(client);
         let until = Instant::now() + WHOLE;

@@ -1,8 +1,7 @@
-//! One fault after the other, each with all nodes attached: who had to move, how long it took, who was wrongly
-//! believed absent.
+//! Injects faults one at a time with all nodes attached. Measures reconnect times and false absence reports.
 //!
-//! Invariants: struck are the nodes whose session was at the replica that the fault hit, by their own account at that
-//! moment; the journal is read only after the longest time in which anybody could still be declared absent.
+//! A node counts as affected if, by its own record, its session was on the failed replica. The journal is read only
+//! after every timeout that could declare a node absent has passed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,16 +17,16 @@ use crate::spread::{self, Spread};
 
 /// Longer than any timeout after which a node or a replica is declared absent.
 const ALARMS: Duration = Duration::from_secs(20);
-/// For the nodes of a lost replica to be back.
+/// Timeout for the nodes of a lost replica to reconnect.
 const BACK: Duration = Duration::from_secs(300);
 
-/// What is done to the cluster.
+/// A fault to inject into the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::VariantArray)]
 enum Fault {
-    /// SIGKILL of a replica that does not lead.
+    /// SIGKILL of a follower.
     #[strum(to_string = "kill of a follower")]
     KillFollower,
-    /// Another replica leads.
+    /// Leadership transfer to another replica.
     #[strum(to_string = "leader transfer")]
     Transfer,
     /// SIGKILL of the leader.
@@ -39,7 +38,7 @@ enum Fault {
 }
 
 impl Run {
-    /// All of them.
+    /// Injects each kind of fault once.
     pub(super) async fn faults(&mut self) -> Result<()> {
         let mut falsely = 0;
         for fault in <Fault as strum::VariantArray>::VARIANTS.iter().copied() {
@@ -54,7 +53,7 @@ impl Run {
         Ok(())
     }
 
-    /// The replica that a fault hits: the one with the most sessions among those that it may hit.
+    /// Picks the fault's target: the eligible replica with the most sessions.
     async fn victim(&self, fault: Fault) -> Result<u64> {
         let leader = self.client.status().await?.leader_id;
         let may = |id: &u64| match fault {
@@ -67,7 +66,7 @@ impl Run {
         busiest.ok_or_else(|| anyhow!("no replica for the {fault}"))
     }
 
-    /// One fault; answers how many nodes were wrongly believed absent.
+    /// Injects one fault. Returns the number of nodes wrongly reported as absent.
     async fn fault(&mut self, fault: Fault) -> Result<usize> {
         let victim = self.victim(fault).await?;
         let all = self.fleet.device_ids.len();

@@ -1,8 +1,8 @@
-//! Sessions of many nodes: what they cost while nothing happens, and what a lost replica or leader does to them.
+//! `palyra-bench fleet`: the idle cost of many node sessions, and the effect of losing a replica or the leader.
 //!
-//! What never lives here: how nodes behave (`sim`). The order of a run: pair (or take from the folder), restart the
-//! replicas so that pairing has left nothing in their memory, measure them without sessions, attach all nodes,
-//! measure the quiet time, dispatch to some, then one fault after the other (`faults`).
+//! A run pairs the simulated nodes (`sim`) or loads their credentials, and restarts the replicas to clear their memory.
+//! It measures the replicas without sessions, attaches all nodes, measures the idle cluster, sends jobs to some nodes,
+//! and then injects faults (`faults`).
 
 mod faults;
 
@@ -24,41 +24,41 @@ use crate::spread::{self, Spread};
 use crate::usage::{self, Usage};
 use crate::{Keep, say};
 
-/// A healthy fleet of any size may cost at most so many log entries a second.
+/// Maximum log entries per second for a healthy fleet of any size.
 const ENTRIES_PER_SECOND: f64 = 5.0;
-/// Before figures are taken: what a start leaves to be done is over by then.
+/// Delay before measuring, so that startup work can finish.
 const SETTLE: Duration = Duration::from_secs(5);
-/// For all nodes to attach: thousands of handshakes on the cores that the replicas share with the generator.
+/// Timeout for all nodes to attach. Thousands of handshakes share the cores with the load generator.
 const ATTACH: Duration = Duration::from_secs(900);
-/// Nodes that are dispatched to, and how often a second.
+/// Number of nodes that receive a job, and the jobs per second.
 const REACHED: usize = 200;
 const REACHED_PER_SECOND: f64 = 20.0;
 
 /// Arguments of `palyra-bench fleet`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, default_value = "1000", value_parser = clap::value_parser!(u32).range(3..=50_000))]
     nodes: u32,
-    /// How long the quiet time is measured, in seconds
+    /// How long to measure the idle cluster, in seconds
     #[arg(long, default_value = "60", value_parser = clap::value_parser!(u64).range(1..=3_600))]
     steady: u64,
-    /// A folder for the cluster and the nodes' credentials, so that the next run need not pair (credentials last a day)
+    /// Directory that keeps the cluster and node credentials (valid for a day), so the next run can skip pairing
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// How nodes reach replicas
+    /// Transport that the nodes use to connect to replicas
     #[arg(long, value_enum, default_value = "grpc")]
     transport: Transport,
-    /// The servers' heartbeat interval, in seconds; without it palyrad's own
+    /// Heartbeat interval, in seconds. Default: that of palyrad
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     heartbeat: Option<u64>,
-    /// Only cost and reach; no faults
+    /// Measure only idle cost and job latency; inject no faults
     #[arg(long)]
     no_faults: bool,
 }
 
 impl Args {
-    /// What the replicas have to allow: every node comes from one address here.
+    /// Returns replica settings with raised connection limits, because all nodes share one address.
     fn settings(&self) -> Result<Settings> {
         let connections = u64::from(self.nodes) * 2 + 1_000;
         let quic = connections.min(100_000);
@@ -74,7 +74,7 @@ impl Args {
     }
 }
 
-/// A run under way.
+/// The state of a running benchmark.
 struct Run {
     cluster: Cluster,
     client: Client,
@@ -84,7 +84,7 @@ struct Run {
     report: Report,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let nodes = usize::try_from(args.nodes)?;
     let mut report = Report::new("fleet");
@@ -136,7 +136,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// A cluster whose processes know the nodes and hold nothing else, and the nodes' identities.
+/// Pairs the nodes and restarts the replicas to clear their memory. Returns the cluster and the identities.
 async fn prepare(args: &Args, nodes: usize, report: &mut Report) -> Result<(Cluster, Vec<Identity>)> {
     let mut cluster = Cluster::start(args.dir.as_deref(), Network::loopback()?, 3, args.settings()?).await?;
     say(&format!("a cluster of three runs in {}", cluster.dir().display()));
@@ -149,7 +149,7 @@ async fn prepare(args: &Args, nodes: usize, report: &mut Report) -> Result<(Clus
     Ok((cluster, identities))
 }
 
-/// What each replica uses now.
+/// Returns each replica's current resource usage.
 fn usages(cluster: &Cluster) -> Result<Vec<(u64, Usage)>> {
     cluster
         .pids()
@@ -159,7 +159,7 @@ fn usages(cluster: &Cluster) -> Result<Vec<(u64, Usage)>> {
 }
 
 impl Run {
-    /// The quiet time: entries, processor time, memory.
+    /// Measures log entries, CPU time and memory while the cluster is idle.
     async fn steady(&mut self, seconds: u64, bare: &[(u64, Usage)]) -> Result<()> {
         sleep(SETTLE).await;
         say(&format!("measuring {seconds} s in which nothing happens"));
@@ -200,7 +200,7 @@ impl Run {
         Ok(())
     }
 
-    /// What a session costs a replica in memory: what it has more than without sessions, over their number.
+    /// Reports memory per session: a replica's growth since it had no sessions, divided by its session count.
     fn memory(&mut self, bare: &[(u64, Usage)], now: &[(u64, Usage)]) {
         let columns = [
             "replica",
@@ -224,7 +224,7 @@ impl Run {
         }
     }
 
-    /// Dispatches to some nodes: their sessions are real.
+    /// Sends jobs to a sample of nodes, to check that their sessions work.
     async fn reach(&mut self) -> Result<()> {
         let all = &self.fleet.device_ids;
         let step = (all.len() / REACHED).max(1);

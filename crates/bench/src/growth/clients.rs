@@ -1,7 +1,7 @@
-//! Who writes to a cluster with many nodes: nodes that change their registration, and operators that dispatch to any.
+//! Clients for the growth benchmark: nodes that update their registration, and operators that submit jobs.
 //!
-//! What never lives here: when they do. Invariants: every write changes something; a client whose replica is gone
-//! goes on at another, and what it could not do counts as failed.
+//! Every write changes the state. A client whose replica is down switches to another, and its unfinished operation
+//! counts as failed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +17,17 @@ use tokio::time::sleep;
 use crate::versus::drive;
 use crate::versus::record::{registration, told};
 
-/// Bytes of labels of a registration.
+/// Size of a registration's labels, in bytes.
 const BYTES: usize = 256;
-/// Before a client tries again after a failure: a replica that is gone refuses thousands a second.
+/// Backoff after a failure. Without it, a dead replica would cause thousands of errors per second.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Deadline of a dispatch to a node that is not there: it must not outlive its round by much.
+/// Deadline of a job for an offline node. It is short so that jobs expire soon after their round.
 const DISPATCH_MS: u64 = 2_000;
 
 /// A node that changes its registration.
 pub(crate) struct NodeWriter {
     addresses: Arc<Vec<String>>,
-    /// Of the replica that it uses.
+    /// Index of the replica in use.
     at: usize,
     tls: Arc<ClientConfig>,
     connection: Option<Connection>,
@@ -37,7 +37,7 @@ pub(crate) struct NodeWriter {
 }
 
 impl NodeWriter {
-    /// Connects one for each identity, to all replicas in turn. `round` tells those of one run from earlier ones.
+    /// Connects one writer per identity, round robin over the replicas. `round` makes node names unique to this run.
     pub(crate) async fn all(
         cluster: &Cluster,
         identities: &[Identity],
@@ -99,8 +99,7 @@ impl drive::Client for NodeWriter {
     }
 }
 
-/// An operator that dispatches to one node after the other, each time to another. They are not connected: a dispatch
-/// waits in its queue until its time is over.
+/// An operator that submits each job to a different node. The nodes are offline, so jobs stay queued until they expire.
 pub(crate) struct Dispatcher {
     operator: Operator,
     nodes: Arc<Vec<String>>,
@@ -109,7 +108,7 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// So many, which share the nodes.
+    /// Creates `count` dispatchers that share the nodes.
     pub(crate) fn all(cluster: &Cluster, nodes: &Arc<Vec<String>>, count: usize) -> Result<Vec<Dispatcher>> {
         let ids = cluster.ids();
         let one = |at: usize| {

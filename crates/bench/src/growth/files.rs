@@ -1,6 +1,6 @@
-//! The files of a replica that does not run: how large they are, and how long it takes to read them once.
+//! Measures the size of a stopped replica's files, and the time to read them once.
 //!
-//! Invariant: what is timed comes from the disk, not from the memory that the kernel keeps of files.
+//! The timed reads come from the disk, not from the page cache.
 
 use std::fs::File;
 use std::io::Read;
@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
-/// Has the kernel forget what it keeps of the files in a folder.
+/// Evicts a directory's files from the page cache.
 pub(crate) fn forget(folder: &Path) -> Result<()> {
     for path in files(folder)? {
         let file = File::open(&path)?;
-        // What is not on the disk yet can't be forgotten.
+        // Dirty pages cannot be evicted.
         file.sync_all()?;
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
             .with_context(|| format!("the kernel keeps {}", path.display()))?;
@@ -22,7 +22,7 @@ pub(crate) fn forget(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads all files in a folder once. Answers how many bytes they have, and how long it took.
+/// Reads every file in a directory once. Returns the total bytes and the elapsed time.
 pub(crate) fn read(folder: &Path) -> Result<(u64, Duration)> {
     let (mut bytes, mut buffer) = (0, vec![0; 1024 * 1024]);
     let began = Instant::now();
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_bytes_of_a_folder_are_read() {
+    fn read_counts_bytes_of_all_files() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a"), vec![1; 3_000_000]).unwrap();
         std::fs::write(folder.path().join("b"), b"b").unwrap();

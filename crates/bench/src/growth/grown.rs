@@ -1,8 +1,8 @@
-//! A cluster of three whose state holds many nodes.
+//! Builds a three-replica cluster with many registered nodes ([`Grown`]).
 //!
-//! How it comes about: one replica is born and pairs a few nodes over the wire; `palyra-populate` gives its folder the
-//! others by the same commands, without the wire; two more replicas join and are sent the state. Invariant: a folder
-//! whose cluster is complete is taken as it is, so that a second run begins at once.
+//! One replica bootstraps and pairs a few nodes over the network. `palyra-populate` adds the other nodes directly to
+//! its data directory, with the same commands. Two more replicas then join and receive the state. A directory that
+//! holds a complete cluster is reused.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,30 +17,30 @@ use tokio::time::Instant;
 use crate::sim::pair::{identities, pair};
 use crate::{Keep, say};
 
-/// Nodes that are paired over the wire: those that write.
+/// Number of nodes paired over the network. These nodes send the writes.
 pub(crate) const WRITERS: usize = 64;
-/// For a replica to be sent the state and to get its vote.
+/// Timeout for a new replica to receive the state and become a voter.
 const JOIN: Duration = Duration::from_secs(900);
-/// In the cluster's folder, when it is complete: what the state holds, and how it got there.
+/// File that marks the cluster's directory as complete and describes its state.
 const TOLD: &str = "grown.json";
 
-/// The cluster, running.
+/// A running cluster with many registered nodes.
 pub(crate) struct Grown {
     /// How many nodes are registered.
     pub(crate) nodes: u64,
     /// The replicas.
     pub(crate) cluster: Cluster,
-    /// Of nodes that were paired over the wire.
+    /// Identities of the nodes paired over the network.
     pub(crate) identities: Vec<Identity>,
-    /// Device ids of others.
+    /// Device ids of a sample of the other nodes.
     pub(crate) sample: Arc<Vec<String>>,
-    /// What `palyra-populate` said of the state, and `join_seconds` of the last replica that joined.
+    /// The report of `palyra-populate`, plus `join_seconds` of the last replica that joined.
     pub(crate) told: Value,
 }
 
 impl Grown {
-    /// Starts the cluster of that size that `parent` holds, or makes it there; without a folder it is made in one that
-    /// goes when the run ends.
+    /// Starts the cluster of this size under `parent`, creating it if needed. Without `parent`, uses a temporary
+    /// directory.
     pub(crate) async fn start(parent: Option<&Path>, nodes: u64, settings: &Settings) -> Result<Grown> {
         let dir = parent.map(|parent| parent.join(nodes.to_string()));
         let known = dir
@@ -66,12 +66,12 @@ impl Grown {
         })
     }
 
-    /// A number that was told of the state.
+    /// Returns a number from the report of `palyra-populate`, or 0 if it is missing.
     pub(crate) fn told(&self, name: &str) -> f64 {
         self.told[name].as_f64().unwrap_or(0.0)
     }
 
-    /// Ends the replicas as the user wants it.
+    /// Stops the replicas, and keeps their directory if `keep` is set.
     pub(crate) async fn end(self, keep: Keep) -> Result<()> {
         keep.end(self.cluster).await
     }

@@ -1,6 +1,4 @@
-//! As many keys in etcd as there are nodes here.
-//!
-//! What never lives here: measuring.
+//! Fills etcd with one key for each node that Palyra has, for the growth benchmark.
 
 use anyhow::{Result, anyhow};
 use etcd_client::{KvClient, Txn, TxnOp};
@@ -8,16 +6,16 @@ use tokio::task::JoinSet;
 
 use crate::versus::etcd::Etcd;
 
-/// Writers that fill it at the same time, and keys of one transaction: etcd takes 128 at most.
+/// Concurrent writers, and keys per transaction (etcd allows at most 128).
 const WRITERS: u64 = 8;
 const BATCH: u64 = 100;
 
-/// The key of a number.
+/// Returns the key with the given number.
 pub(crate) fn key(number: u64) -> String {
     format!("nodes/{number:016}")
 }
 
-/// Puts the keys from `first` on, up to `end`, each with a value of so many bytes.
+/// Writes the keys `first..end`, each with a value of `bytes` bytes.
 pub(crate) async fn fill(etcd: &Etcd, first: u64, end: u64, bytes: usize) -> Result<()> {
     let mut running = JoinSet::new();
     for writer in 0..WRITERS {
@@ -52,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_in_order_and_values_have_their_size() {
+    fn keys_sort_numerically_and_values_have_requested_size() {
         assert!(key(9) < key(10) && key(99_999) < key(1_000_000));
         assert_eq!(value(7, 300).len(), 300);
     }

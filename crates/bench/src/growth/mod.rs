@@ -1,8 +1,8 @@
-//! `palyra-bench growth`: what the number of registered nodes costs: writes, memory, and the start of a replica.
+//! `palyra-bench growth`: how the number of registered nodes affects writes, memory and replica startup.
 //!
-//! What lives here: the order of a run, and what is promised. `grown` makes clusters of that size, `clients` write,
-//! `files` reads what a start has to read, `keys` fills the peer. Invariants: all sizes run at the same time and get
-//! their rounds in turn, so that what else the machine does strikes all; the load is a schedule, the same for all.
+//! `grown` builds the clusters, `clients` sends writes, `files` times a read of a replica's files, and `keys` fills
+//! etcd. All cluster sizes run at once and alternate rounds at the same fixed rate, so machine noise affects them
+//! equally.
 
 pub(crate) mod clients;
 mod files;
@@ -29,23 +29,23 @@ use crate::versus::record::Putter;
 use crate::versus::tell_round;
 use crate::{Keep, say};
 
-/// A write may cost so many times what it costs at the smallest size.
+/// Maximum cost of a write, as a multiple of its cost in the smallest cluster.
 const COST: f64 = 1.3;
-/// A replica may hold so many times the memory of a member of etcd.
+/// Maximum memory of a replica, as a multiple of an etcd member's.
 const MEMORY: f64 = 0.5;
-/// From this size on that is promised: below it, both hold little but themselves.
+/// The memory target applies from this many nodes. Below that, fixed overhead dominates.
 const MEMORY_FROM: u64 = 100_000;
-/// A start may take so many times as long as reading all files once, at the largest size.
+/// Maximum startup time in the largest cluster, as a multiple of the time to read all files once.
 const START: f64 = 10.0;
-/// How long nobody writes before a round, to know what the replicas use then.
+/// How long idle CPU usage is measured before a round.
 const QUIET: Duration = Duration::from_secs(2);
-/// After a round of dispatches: the last ones are over by then.
+/// Delay after a round of jobs, so that the last ones expire.
 const OVER: Duration = Duration::from_secs(3);
 
 /// Arguments of `palyra-bench growth`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How many nodes are registered: one cluster for each number
+    /// Numbers of registered nodes. One cluster is built for each number
     #[arg(
         long,
         default_value = "1000,100000",
@@ -53,24 +53,24 @@ pub(crate) struct Args {
         value_parser = clap::value_parser!(u64).range(100..=1_900_000)
     )]
     nodes: Vec<u64>,
-    /// A peer that keeps as many keys of the size of a node's record
+    /// System to compare with. It stores one key of the same size for each node record
     #[arg(long, value_enum)]
     against: Option<Peer>,
-    /// A folder for the clusters, so that the next run need not make them (credentials last a day)
+    /// Directory that keeps the clusters for the next run (credentials are valid for a day)
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Writes a second
+    /// Writes per second
     #[arg(long, default_value = "500", value_parser = clap::value_parser!(u32).range(10..=100_000))]
     rate: u32,
-    /// Seconds of a round
+    /// Length of a round, in seconds
     #[arg(long, default_value = "5", value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Rounds of each size
+    /// Number of rounds for each cluster size
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
 }
 
-/// One size under measurement.
+/// The cluster of one size, with its clients and measurements.
 struct Size {
     grown: Grown,
     writers: Vec<NodeWriter>,
@@ -79,17 +79,17 @@ struct Size {
     dispatch: Cost,
 }
 
-/// What writes of one kind cost, over all rounds.
+/// The cost of one kind of write, summed over all rounds.
 #[derive(Debug, Default)]
 struct Cost {
     ops: u64,
-    /// Processor time of all replicas together, without what they use while nobody writes.
+    /// CPU time of all replicas, minus their idle usage.
     cpu: Duration,
     spread: Spread,
 }
 
 impl Cost {
-    /// Of one write.
+    /// Returns the CPU time per write, in microseconds.
     #[expect(clippy::cast_precision_loss, reason = "counts of a run are exact in an f64")]
     fn cpu_us(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.ops.max(1) as f64
@@ -99,13 +99,13 @@ impl Cost {
         self.spread.quantile_ms(0.5).unwrap_or(f64::NAN)
     }
 
-    /// How many times as much it is as another, in processor time and in time.
+    /// Returns this cost as a multiple of `other`, for CPU time and median latency.
     fn over(&self, other: &Cost) -> [f64; 2] {
         [self.cpu_us() / other.cpu_us(), self.p50_ms() / other.p50_ms()]
     }
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("growth");
     let mut numbers = args.nodes.clone();
@@ -145,7 +145,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
 impl Size {
     async fn open(args: &Args, nodes: u64) -> Result<Size> {
         let mut grown = Grown::start(args.dir.as_deref(), nodes, &Settings::new()).await?;
-        // Nothing that making it has left is in their memory.
+        // Restart, so that memory used to build the cluster is not measured.
         grown.cluster.restart_all().await?;
         let round = format!("g{}-", std::process::id());
         Ok(Size {
@@ -188,7 +188,7 @@ impl Size {
         report.row("state", &columns, row);
     }
 
-    /// Registrations of the same few nodes, then dispatches to ever others.
+    /// Runs one round: registrations by the same few nodes, then jobs for a different node each time.
     async fn round(&mut self, args: &Args) -> Result<()> {
         say(&format!("a round with {} nodes", self.grown.nodes));
         let before = cpu(&self.grown)?;
@@ -204,7 +204,7 @@ impl Size {
         Ok(())
     }
 
-    /// Kills a follower and starts it again, with nothing of its files in memory.
+    /// Kills a follower and times its restart with a cold page cache.
     async fn restart(&mut self, report: &mut Report, largest: u64) -> Result<()> {
         let cluster = &mut self.grown.cluster;
         let leader = cluster.client()?.status().await?.leader_id;
@@ -249,7 +249,7 @@ impl Size {
 }
 
 impl Cost {
-    /// One round, and what the replicas used in it beyond `idle` a second. Hands the clients back.
+    /// Runs one round and records the replicas' CPU time above `idle` per second. Returns the clients.
     async fn take<C: Client>(
         &mut self,
         grown: &Grown,
@@ -316,7 +316,7 @@ fn tell_writes(report: &mut Report, sizes: &[Size]) {
     }
 }
 
-/// What a member of etcd holds with as many keys, for each size.
+/// Measures an etcd member's memory with one key per node, for each cluster size.
 async fn peer(args: &Args, sizes: &[Size], report: &mut Report) -> Result<Vec<Usage>> {
     let parent = sizes
         .first()
@@ -333,7 +333,7 @@ async fn peer(args: &Args, sizes: &[Size], report: &mut Report) -> Result<Vec<Us
         say(&format!("etcd: {} keys of {bytes} bytes", grown.nodes));
         keys::fill(&etcd, filled, grown.nodes, bytes).await?;
         filled = grown.nodes;
-        // As ours: started anew, and then loaded as long.
+        // Treat etcd like Palyra: restart it, then apply load for the same time.
         for member in 1..=3 {
             etcd.kill(member).await?;
             etcd.start_member(member)?;
@@ -357,7 +357,7 @@ async fn peer(args: &Args, sizes: &[Size], report: &mut Report) -> Result<Vec<Us
     Ok(found)
 }
 
-/// Bytes of a node's record, on average.
+/// Returns the average size of a node record, in bytes.
 fn record_bytes(told: &Value) -> usize {
     let mut tables = told["tables"].as_array().into_iter().flatten();
     let nodes = tables.find(|table| table["table"] == "nodes");
@@ -365,7 +365,7 @@ fn record_bytes(told: &Value) -> usize {
     usize::try_from(number("bytes") / number("keys").max(1)).unwrap_or(0)
 }
 
-/// The most that one of these processes holds.
+/// Returns the usage of the process with the most resident memory.
 fn most(pids: impl IntoIterator<Item = u32>) -> Result<Usage> {
     let all = pids.into_iter().map(Usage::of).collect::<Result<Vec<_>>>()?;
     let largest = all.into_iter().max_by_key(|usage| usage.resident_kib);
@@ -405,7 +405,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn costs_are_told_for_one_write_and_compared() {
+    fn cost_per_write_and_ratios_are_computed() {
         let cost = |ops, ms, each| Cost {
             ops,
             cpu: Duration::from_millis(ms),
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_a_record_is_that_of_nodes() {
+    fn record_size_is_average_of_nodes_table() {
         let table = |name: &str, keys, bytes| json!({"table": name, "keys": keys, "bytes": bytes});
         let told = json!({"tables": [table("devices", 1, 9), table("nodes", 2, 900)]});
         assert_eq!(record_bytes(&told), 450);

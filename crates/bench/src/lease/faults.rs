@@ -1,8 +1,6 @@
-//! What is done to replicas while leases compete.
+//! Injects replica faults while runs compete for leases. Workers inject their own pauses.
 //!
-//! What never lives here: what is done to workers (they do it to themselves). Invariants: never more than one
-//! replica is away at
-//! a time; a fault begins only in a cluster that is whole.
+//! At most one replica is down at a time, and a fault starts only after the cluster has recovered.
 
 use std::time::Duration;
 
@@ -14,11 +12,11 @@ use tokio::time::{Instant, sleep};
 use super::Run;
 use crate::say;
 
-/// How long a killed replica is away.
+/// How long a killed replica stays down.
 const AWAY: Duration = Duration::from_millis(1_500);
-/// How long one is frozen: longer than an election, and than its authority over sessions.
+/// How long a replica is frozen: longer than an election, and longer than its authority over sessions lasts.
 const FROZEN: Duration = Duration::from_secs(7);
-/// Between a cluster that is whole again and the next fault.
+/// Delay between the cluster's recovery and the next fault.
 const BREATH: Duration = Duration::from_secs(2);
 const WHOLE: Duration = Duration::from_secs(90);
 
@@ -37,7 +35,7 @@ enum Fault {
 }
 
 impl Run {
-    /// One after the other until the time is up.
+    /// Injects faults one at a time until `until`.
     pub(super) async fn faults(&mut self, kills: bool, pauses: bool, until: Instant) -> Result<()> {
         let mut faults = Vec::new();
         if kills {
@@ -91,7 +89,7 @@ impl Run {
                 sleep(FROZEN).await;
                 process.signal(Signal::SIGCONT)?;
             }
-            // Another leader may have been elected just then.
+            // Ignore errors: another leader may have just been elected.
             Fault::Transfer => drop(self.client.transfer_leader(victim).await),
         }
         self.cluster.settled(WHOLE).await?;

@@ -1,8 +1,6 @@
-//! What the journal says of leases, and whether it kept its promises.
+//! Checks the journal's lease rows, in log order, for violations of the lease guarantees.
 //!
-//! What never lives here: what workers believed (see `resource`). Invariant: every row of every lease is judged, in
-//! the order of
-//! the log.
+//! The workers' own view of their leases is checked in `resource`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,32 +9,32 @@ use palyra_proto::journal::v1::Row;
 
 use crate::spread::Spread;
 
-/// What was found.
+/// The result of checking the journal.
 #[derive(Debug, Default)]
 pub(crate) struct Verdict {
     /// Leases that were granted.
     pub(crate) granted: u64,
-    /// Of them ended without a word of the worker: at their deadlines.
+    /// Number of leases that ended at their deadline, without a report from the worker.
     pub(crate) passed: u64,
-    /// Why leases began to end.
+    /// Number of ending leases, by reason.
     pub(crate) reasons: BTreeMap<String, u64>,
-    /// Two leases of one slot, or of one run.
+    /// Violations: a slot or a run had two leases at once.
     pub(crate) double: Vec<String>,
-    /// A fence that was not higher than all before it.
+    /// Violations: a fencing token was not higher than all earlier ones.
     pub(crate) fences: Vec<String>,
-    /// A slot that was given back before its lease's deadline without a report that it is clean.
+    /// Violations: a slot was freed before its lease's deadline, without a cleanup report.
     pub(crate) early: Vec<String>,
-    /// From a deadline that passed to the free slot.
+    /// Time from a lease's deadline until its slot was free.
     pub(crate) freed: Spread,
-    /// Runs by the state that they ended in.
+    /// Number of runs, by final state.
     pub(crate) runs: BTreeMap<String, u64>,
-    /// Runs that ended twice.
+    /// Violations: a run finished twice.
     pub(crate) twice: Vec<String>,
-    /// How each lease began to end, and the fence that its run finished under.
+    /// The reason why each lease began to end, by lease id.
     ended: BTreeMap<String, String>,
 }
 
-/// Judges rows of `lease.` and `run.`. `deadlines` are those that the cluster keeps of ended leases: renewals have
+/// Checks the `lease.` and `run.` rows. `deadlines` holds the final deadlines of ended leases, because renewals write
 /// no rows.
 pub(crate) fn judge(rows: &[Row], deadlines: &BTreeMap<String, u64>) -> Verdict {
     let mut verdict = Verdict::default();
@@ -96,7 +94,7 @@ pub(crate) fn judge(rows: &[Row], deadlines: &BTreeMap<String, u64>) -> Verdict 
 
 impl Verdict {
     fn free(&mut self, row: &Row, deadline: Option<u64>) {
-        // Forgotten meanwhile: nothing can be said.
+        // The cluster has already dropped this lease, so its deadline is unknown.
         let Some(deadline) = deadline else { return };
         match row.at_ms.checked_sub(deadline) {
             Some(later) => self.freed.record(Duration::from_millis(later)),
@@ -111,7 +109,7 @@ impl Verdict {
         }
     }
 
-    /// Whether a result under this lease was taken although it had begun to end otherwise.
+    /// Returns whether the lease ended for a reason other than a result, which makes any result under it stale.
     pub(crate) fn was_stale(&self, lease_id: &str) -> bool {
         self.ended
             .get(lease_id)
@@ -147,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_one_after_the_other_are_held() {
+    fn sequential_leases_pass() {
         let rows = [
             granted("L1", "a", "r", "5"),
             row("lease.ending", "L1", 90, &[("reason", "expired")]),
@@ -166,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_is_found() {
+    fn each_lease_violation_is_detected() {
         let rows = [
             granted("L1", "a", "r", "5"),
             granted("L2", "b", "r", "5"),

@@ -1,8 +1,6 @@
-//! Runs for workers: each asked for, permitted, started, and followed to its end.
+//! Generates load for the lease benchmark: creates a grant for each run and starts the run.
 //!
-//! What never lives here: what became of their leases. Invariant: one whose start is not known keeps its request id
-//! and is asked
-//! for again until it is.
+//! A start with an unknown outcome is retried with the same request id.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,12 +22,12 @@ pub(crate) const TOOL: Tool = Tool {
     authority: "bench",
     session: "palyra-bench",
 };
-/// Starts that are under way at one time.
+/// Number of concurrent start requests.
 const UNDER_WAY: usize = 12;
-/// Between two tries.
+/// Delay between retries.
 const AGAIN: Duration = Duration::from_millis(300);
 
-/// The runs of a bench.
+/// The tasks that start the benchmark's runs.
 pub(crate) struct Load {
     /// Runs that were started.
     pub(crate) started: Arc<AtomicU64>,
@@ -37,18 +35,18 @@ pub(crate) struct Load {
     tasks: JoinSet<Result<()>>,
 }
 
-/// How runs are made.
+/// Parameters of the generated runs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Kind {
-    /// Longest time that one holds its slot, in milliseconds; the shortest is a fifth of it.
+    /// Maximum time that a run holds its slot, in milliseconds. The minimum is a fifth of this.
     pub(crate) hold_ms: u64,
-    /// Of its leases.
+    /// The lease TTL.
     pub(crate) ttl_ms: u64,
-    /// Of the run.
+    /// The run's timeout.
     pub(crate) timeout_ms: u64,
 }
 
-/// Asks until the answer is known.
+/// Retries a request until its outcome is known, for up to two minutes.
 async fn insist<T, F: Future<Output = Result<T, Error>>>(mut ask: impl FnMut() -> F) -> Result<T> {
     let until = Instant::now() + Duration::from_secs(120);
     loop {
@@ -92,7 +90,7 @@ pub(crate) async fn start(client: &Client, kind: Kind) -> Result<String> {
 }
 
 impl Load {
-    /// Starts `count` runs as fast as they are taken, so that leases compete.
+    /// Starts `count` runs as fast as the cluster accepts them, so that they compete for leases.
     pub(crate) fn begin(client: &Client, count: u64, kind: Kind) -> Load {
         let started = Arc::new(AtomicU64::new(0));
         let next = Arc::new(AtomicU64::new(0));
@@ -112,7 +110,7 @@ impl Load {
         Load { started, stop, tasks }
     }
 
-    /// Starts no more, and waits for what is under way.
+    /// Stops starting runs and waits for pending requests. Returns the number of runs started.
     pub(crate) async fn end(mut self) -> Result<u64> {
         self.stop.cancel();
         while let Some(ended) = self.tasks.join_next().await {

@@ -1,12 +1,9 @@
-//! Leases under faults: thousands of competing ones, replicas that are killed and frozen, workers that sleep longer
-//! than their
-//! leases and go on writing.
+//! `palyra-bench lease`: thousands of competing leases, while replicas are killed or frozen and workers pause past
+//! their deadlines and keep writing.
 //!
-//! What never lives here: what a worker does (`worker`), and what is right (`judge`, `resource`). The order of a
-//! run: a cluster,
-//! workers that attest, all slots leased and nothing else to do (what renewals cost), then competing runs under
-//! faults, then the
-//! rest of them in peace, then the judgement.
+//! The benchmark starts a cluster and attested workers (`worker`). It leases all slots to measure the cost of renewals,
+//! starts competing runs under faults, and lets the remaining runs finish without faults. Then `judge` and `resource`
+//! check the results.
 
 mod faults;
 mod judge;
@@ -40,47 +37,46 @@ use load::{Kind, Load, TOOL};
 use resource::Resource;
 use worker::{Shared, Worker};
 
-/// From a deadline that passed without a word to the free slot: an election, and the sweep of the new leader.
+/// Maximum time from lease expiry to a free slot. It allows for an election and the new leader's sweep.
 const FREE_BOUND: Duration = Duration::from_secs(10);
-/// Log entries a second that live leases may cost by their renewals, whatever their number: three replicas, four
-/// batches each.
+/// Maximum log entries per second for renewals of any number of leases: three replicas, four batches each.
 const RENEWAL_ENTRIES: f64 = 15.0;
-/// For all workers to be admitted, and for the last runs to end.
+/// Timeout for all workers to be admitted, and for the last runs to finish.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 /// Arguments of `palyra-bench lease`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How long competing runs are started under faults, in seconds
+    /// How long to start competing runs under faults, in seconds
     #[arg(long, default_value = "60", value_parser = parse_seconds)]
     time: u64,
-    /// How many workers
+    /// Number of workers
     #[arg(long, default_value = "30", value_parser = clap::value_parser!(u32).range(1..=5_000))]
     workers: u32,
-    /// Slots of each
+    /// Number of slots per worker
     #[arg(long, default_value = "4", value_parser = clap::value_parser!(u32).range(1..=64))]
     slots: u32,
-    /// How many runs are started at most
+    /// Maximum number of runs to start
     #[arg(long, default_value = "3000")]
     runs: u64,
-    /// Of the leases, in seconds
+    /// Lease TTL, in seconds
     #[arg(long, default_value = "5", value_parser = clap::value_parser!(u64).range(2..=60))]
     ttl: u64,
     /// Longest time that a run holds its slot, in milliseconds
     #[arg(long, default_value = "2500")]
     hold: u64,
-    /// How long all slots are held with nothing but renewals, in seconds; 0: that is not measured
+    /// How long to measure renewals with all slots leased, in seconds. 0 skips this phase
     #[arg(long, default_value = "15")]
     quiet: u64,
-    /// Kill replicas (SIGKILL), and hand the leadership over
+    /// Kill replicas (SIGKILL) and transfer leadership
     #[arg(long)]
     kill: bool,
-    /// Freeze replicas (SIGSTOP) for longer than an election, and have workers sleep longer than their leases
+    /// Freeze replicas (SIGSTOP) for longer than an election, and pause workers for longer than the lease TTL
     #[arg(long)]
     pause: bool,
 }
 
-/// A number of seconds, with or without an `s`.
+/// Parses a number of seconds, with an optional `s` suffix.
 pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     let number = text.strip_suffix('s').unwrap_or(text);
     number
@@ -90,7 +86,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("{text:?} is no number of seconds"))
 }
 
-/// A run under way.
+/// The state of a running benchmark.
 struct Run {
     cluster: Cluster,
     client: Client,
@@ -99,7 +95,7 @@ struct Run {
     ttl_ms: u64,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let limits = "[limits]\nconnections = 20000\nconnections_per_source = 20000\nhandshakes = 1024\n";
     let cluster = Cluster::temporary(limits.parse()?).await?;
@@ -148,7 +144,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// Pairs the workers, and lets them live.
+/// Pairs the workers and spawns a task for each.
 async fn workers(cluster: &Cluster, args: &Args, shared: &Arc<Shared>) -> Result<JoinSet<()>> {
     let count = usize::try_from(args.workers)?;
     say(&format!(
@@ -166,7 +162,7 @@ async fn workers(cluster: &Cluster, args: &Args, shared: &Arc<Shared>) -> Result
 }
 
 impl Run {
-    /// Waits until all workers may be given work.
+    /// Waits until all workers are admitted and available.
     async fn admitted(&self, wanted: u32) -> Result<()> {
         let wanted = u64::from(wanted);
         palyra_testkit::retry(PATIENCE, Duration::from_millis(200), || async {
@@ -186,12 +182,12 @@ impl Run {
         Ok(palyra_testkit::applied(&self.client.status().await?))
     }
 
-    /// All slots leased, and nothing but renewals: what they cost the log.
+    /// Leases all slots and measures the log entries that renewals alone produce.
     async fn quiet(&mut self, args: &Args) -> Result<()> {
         let slots = u64::from(args.workers) * u64::from(args.slots);
         let hold = args.quiet * 1_000 + 60_000;
         let kind = Kind {
-            // Between a fifth of it and all of it.
+            // A run holds its slot for at least a fifth of this.
             hold_ms: hold * 5,
             ttl_ms: self.ttl_ms,
             timeout_ms: hold * 6,
@@ -233,7 +229,7 @@ impl Run {
         self.cancel_all().await
     }
 
-    /// Takes back what is left, so that slots are free.
+    /// Cancels all open runs to free their slots.
     async fn cancel_all(&self) -> Result<()> {
         let request = palyra_proto::run::v1::ListRunsRequest {
             page: Some(Page {
@@ -257,7 +253,7 @@ impl Run {
                         id: run.id.clone(),
                         reason: "measured".to_owned(),
                     };
-                    // It may have ended meanwhile.
+                    // The run may have finished already.
                     let _ = self.client.cancel_run(cancel).await;
                 }
                 let next = page.page.unwrap_or_default().next;
@@ -273,7 +269,7 @@ impl Run {
         }
     }
 
-    /// Competing runs under faults, and the rest of them in peace.
+    /// Starts competing runs under faults, then lets the remaining runs finish without faults.
     async fn compete(&mut self, args: &Args) -> Result<()> {
         let kind = Kind {
             hold_ms: args.hold,
@@ -422,7 +418,7 @@ impl Run {
             &stale,
             &text,
         );
-        // Only with faults does anybody write late, or say nothing until a deadline is over.
+        // Late writes and missed deadlines occur only when faults are injected.
         let stale = self.shared.resource.counts().stale;
         if stale > 0 {
             self.report.promise(

@@ -1,8 +1,6 @@
-//! What leases protect: a resource of the bench's own that looks at fences, and remembers who held what.
+//! A simulated [`Resource`] that leases protect. It checks fencing tokens and records who held each lease.
 //!
-//! What never lives here: the control plane's opinion. Invariants: a write is taken only under a fence that is not
-//! lower than
-//! the highest that was seen for its run and for its slot; every try is counted.
+//! A write is rejected if its token is lower than the highest seen for its run or slot. Every attempt is counted.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,38 +8,38 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What is written to: a run's work, done in a slot of a worker.
+/// A lease holder: one run in one slot of a worker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder {
-    /// Device id.
+    /// The worker's device id.
     pub(crate) worker: String,
-    /// Of its slots.
+    /// The slot's index on the worker.
     pub(crate) slot: u32,
-    /// The run.
+    /// The run's id.
     pub(crate) run: String,
-    /// Under which it holds them.
+    /// The lease's fencing token.
     pub(crate) fence: u64,
 }
 
-/// A time in which somebody believed to hold a lease, by its own conservative clock.
+/// An interval in which a worker believed that it held a lease, by its own conservative clock.
 #[derive(Debug, Clone)]
 pub(crate) struct Held {
-    /// Who, what.
+    /// The worker, slot and run.
     pub(crate) holder: Holder,
-    /// From the receipt of the offer.
+    /// When the worker received the offer.
     pub(crate) from: Instant,
-    /// Until it stopped, or until its own deadline.
+    /// When the worker stopped the run or reached its local deadline.
     pub(crate) to: Instant,
 }
 
-/// What was tried.
+/// Counts of write attempts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// Writes that were taken.
+    /// Accepted writes from holders whose lease had not expired.
     pub(crate) taken: u64,
-    /// Writes of holders whose own time was over, under a fence that nobody had passed yet.
+    /// Writes after the holder's local deadline, accepted because no higher fencing token had been seen.
     pub(crate) late: u64,
-    /// Writes behind a higher fence: refused.
+    /// Writes rejected because a higher fencing token had been seen.
     pub(crate) stale: u64,
 }
 
@@ -51,11 +49,11 @@ struct Inner {
     slots: BTreeMap<(String, u32), u64>,
     counts: Counts,
     held: Vec<Held>,
-    /// Fences of writes that were taken, by run, in their order.
+    /// Fencing tokens of the accepted writes, by run, in write order.
     history: BTreeMap<String, Vec<u64>>,
 }
 
-/// The resource.
+/// A resource that rejects writes with stale fencing tokens.
 #[derive(Debug, Default)]
 pub(crate) struct Resource(Mutex<Inner>);
 
@@ -64,7 +62,7 @@ impl Resource {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes; `late` when the writer's own time is over and it writes all the same. Whether it was taken.
+    /// Attempts a write and returns whether it was accepted. `late` means the writer's local deadline has passed.
     pub(crate) fn write(&self, holder: &Holder, late: bool) -> bool {
         let mut inner = self.inner();
         let slot = (holder.worker.clone(), holder.slot);
@@ -88,17 +86,17 @@ impl Resource {
         true
     }
 
-    /// Remembers that somebody held something.
+    /// Records an interval in which a lease was held.
     pub(crate) fn held(&self, held: Held) {
         self.inner().held.push(held);
     }
 
-    /// What was tried.
+    /// Returns the counts of write attempts.
     pub(crate) fn counts(&self) -> Counts {
         self.inner().counts
     }
 
-    /// Pairs that held one slot, or one run, at one time, in words; and how many times were compared.
+    /// Describes each overlap of two holders on one slot or run. Also returns the number of intervals checked.
     pub(crate) fn overlaps(&self) -> (Vec<String>, usize) {
         let inner = self.inner();
         let mut found = Vec::new();
@@ -128,7 +126,7 @@ impl Resource {
         (found, inner.held.len())
     }
 
-    /// Runs in whose history a fence is lower than one before it: the resource would be broken itself.
+    /// Counts the runs whose accepted fencing tokens ever decreased, which would be a bug in the resource itself.
     pub(crate) fn went_back(&self) -> usize {
         let inner = self.inner();
         let back = |fences: &&Vec<u64>| fences.windows(2).any(|pair| pair[1] < pair[0]);
@@ -150,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_fence_is_refused_for_run_and_slot() {
+    fn lower_fencing_token_is_rejected_for_run_and_slot() {
         let resource = Resource::default();
         assert!(resource.write(&holder("a", "r", 5), false));
         assert!(resource.write(&holder("b", "r", 7), false));
@@ -169,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn two_at_one_time_are_found() {
+    fn overlapping_holders_are_detected() {
         let resource = Resource::default();
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);

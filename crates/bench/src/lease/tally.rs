@@ -1,6 +1,4 @@
-//! What happened to workers, counted.
-//!
-//! What never lives here: whether it was right.
+//! Event counters for the simulated workers of the lease benchmark.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -11,15 +9,15 @@ use std::sync::{Mutex, PoisonError};
 pub(crate) struct Tally {
     /// Leases that were offered.
     pub(crate) offers: AtomicU64,
-    /// Renewals that were asked for, one a lease.
+    /// Renewals requested, counted per lease.
     pub(crate) wishes: AtomicU64,
-    /// Renewals that were answered as done.
+    /// Renewals that the cluster confirmed.
     pub(crate) renewals: AtomicU64,
     /// Messages that were answered with "not decided".
     pub(crate) retries: AtomicU64,
     /// Workers that slept longer than their leases.
     pub(crate) pauses: AtomicU64,
-    /// Results that were reported under leases whose time was over.
+    /// Results reported under expired leases.
     pub(crate) stale: AtomicU64,
     words: Mutex<Words>,
 }
@@ -29,7 +27,7 @@ struct Words {
     troubles: BTreeMap<String, u64>,
     refusals: BTreeMap<(String, String), u64>,
     ends: BTreeMap<String, u64>,
-    /// Leases whose result was taken; whether it was reported after the lease's own time.
+    /// Leases whose result was accepted, and whether it was reported after the local deadline.
     finished: Vec<(String, bool)>,
 }
 
@@ -38,12 +36,12 @@ impl Tally {
         self.words.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Something went wrong with a session.
+    /// Counts a session failure.
     pub(crate) fn trouble(&self, kind: &str) {
         *self.words().troubles.entry(kind.to_owned()).or_default() += 1;
     }
 
-    /// The control plane refused something.
+    /// Counts a request that the cluster rejected.
     pub(crate) fn refused(&self, what: &str, code: &str) {
         let key = (what.to_owned(), code.to_owned());
         *self.words().refusals.entry(key).or_default() += 1;
@@ -54,22 +52,22 @@ impl Tally {
         *self.words().ends.entry(reason.to_owned()).or_default() += 1;
     }
 
-    /// A result was taken.
+    /// Records that the cluster accepted a result.
     pub(crate) fn finished(&self, lease_id: &str, stale: bool) {
         self.words().finished.push((lease_id.to_owned(), stale));
     }
 
-    /// Refusals by what was said and by code.
+    /// Returns the rejection counts, by message type and error code.
     pub(crate) fn refusals(&self) -> BTreeMap<(String, String), u64> {
         self.words().refusals.clone()
     }
 
-    /// Troubles by kind.
+    /// Returns the session failure counts, by kind.
     pub(crate) fn troubles(&self) -> BTreeMap<String, u64> {
         self.words().troubles.clone()
     }
 
-    /// Leases whose result was taken.
+    /// Returns the leases whose result was accepted, and whether each result was stale.
     pub(crate) fn taken(&self) -> Vec<(String, bool)> {
         self.words().finished.clone()
     }

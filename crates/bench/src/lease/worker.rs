@@ -1,10 +1,8 @@
-//! A simulated worker: real identity, real mutual TLS, real sessions; what it runs is a pause and some writes.
+//! A simulated worker with a real identity, mutual TLS and sessions. Its runs only wait and write to the resource.
 //!
-//! What never lives here: judging. Invariants: it holds a lease by its own clock, from the moment at which it sent
-//! the renewal
-//! that was answered, less a margin; a worker that is made to pause says and hears nothing meanwhile, writes on
-//! under its old
-//! fences, and says so afterwards: what a process does whose supervisor was asleep.
+//! The worker computes a lease's deadline on its own clock, from the time it sent the last confirmed renewal, minus a
+//! margin. During a pause it sends and receives nothing but keeps writing with its old fencing tokens, and it reports
+//! the results afterwards. This imitates a process whose supervisor was suspended.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,31 +25,31 @@ use super::tally::Tally;
 use crate::sim::below;
 use crate::sim::session::register;
 
-/// Subtracted from every lease: what a clock and a kill may cost.
+/// Subtracted from every lease, to allow for clock error and the time to kill a process.
 const MARGIN: Duration = Duration::from_millis(250);
-/// How often a worker looks at what it has.
+/// How often a worker checks its leases.
 const TICK: Duration = Duration::from_millis(50);
-/// A message whose answer was that nothing was decided, or none, is sent again.
+/// Delay before resending a message that got no reply, or an undecided one.
 const AGAIN: Duration = Duration::from_millis(800);
 const OUTGOING: usize = 256;
 
-/// What workers share.
+/// State shared by all workers.
 pub(crate) struct Shared {
     /// The replicas' addresses for nodes.
     pub(crate) addresses: Vec<String>,
-    /// What leases protect.
+    /// The resource that the leases protect.
     pub(crate) resource: Resource,
-    /// What happened.
+    /// Event counters.
     pub(crate) tally: Tally,
-    /// Whether workers are made to pause.
+    /// Whether worker pauses are enabled.
     pub(crate) pauses: AtomicBool,
     /// Workers that were admitted and are attached.
     pub(crate) ready: AtomicU64,
-    /// Of the leases, for pauses longer than them.
+    /// The lease TTL. Pauses last longer than this.
     pub(crate) ttl: Duration,
 }
 
-/// A lease that a worker has.
+/// A lease held by a worker.
 struct Lease {
     holder: Holder,
     stage: Stage,
@@ -60,21 +58,21 @@ struct Lease {
     done_at: Instant,
     ttl: Duration,
     renew_at: Instant,
-    /// Stopped: by its end, its deadline, or an order.
+    /// When the run stopped: it finished, reached its deadline, or was cancelled.
     stopped: Option<Instant>,
     request_id: String,
     said_at: Option<Instant>,
-    /// Its own time was over when it reported a result: what an honest worker never does.
+    /// Whether the result was reported after the local deadline, which a correct worker never does.
     stale: bool,
 }
 
-/// One worker, over all of its sessions.
+/// A worker's state, kept across sessions.
 pub(crate) struct Worker {
     pub(crate) identity: Identity,
     pub(crate) signer: Signer,
     pub(crate) seat: usize,
     leases: BTreeMap<String, Lease>,
-    /// Sequence of a renewal, when it was sent.
+    /// Send time of each renewal, by sequence number.
     renewals: BTreeMap<u64, Instant>,
     sequence: u64,
     requests: BTreeMap<String, (String, Stage)>,
@@ -84,7 +82,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// A worker that holds nothing.
+    /// Creates a worker with no leases.
     pub(crate) fn new(mut identity: Identity, signer: Signer, seat: usize) -> Worker {
         identity.profile.queue = OUTGOING;
         Worker {
@@ -100,7 +98,7 @@ impl Worker {
         }
     }
 
-    /// Lives until it is aborted.
+    /// Runs the worker, reconnecting as needed, until it is aborted or revoked.
     pub(crate) async fn live(mut self, shared: Arc<Shared>) {
         let mut at = self.seat % shared.addresses.len();
         let mut registered = false;
@@ -136,7 +134,7 @@ impl Worker {
         self.identity.attach(&connection).await
     }
 
-    /// One session: what it has is told first, then it is challenged, then it works.
+    /// Runs one session: reports the held leases, responds to the attestation challenge, then handles work.
     async fn serve(&mut self, session: &mut Session, shared: &Shared) -> Result<Infallible, End> {
         self.requests.clear();
         for lease in self.leases.values_mut() {
@@ -221,7 +219,7 @@ impl Worker {
             };
             if one.renewed {
                 shared.tally.renewals.fetch_add(1, Ordering::Relaxed);
-                // Only what is still held: time that was over does not come back.
+                // A renewal does not revive a lease that has already stopped.
                 if lease.stopped.is_none() {
                     lease.deadline = lease.deadline.max(sent + lease.ttl.saturating_sub(MARGIN));
                 }
@@ -286,7 +284,7 @@ impl Worker {
         }
     }
 
-    /// Works: writes, and stops what is over.
+    /// Writes to the resource for each running lease, and stops finished or expired runs.
     fn look(&mut self, shared: &Shared) {
         let now = Instant::now();
         for lease in self.leases.values_mut() {
@@ -308,7 +306,7 @@ impl Worker {
             .retain(|_, sent| sent.elapsed() < Duration::from_secs(60));
     }
 
-    /// Says what is to be said.
+    /// Sends the renewals and messages that are due.
     async fn speak(&mut self, session: &Session, shared: &Shared) -> Result<(), End> {
         let now = Instant::now();
         let mut renew = Vec::new();
@@ -349,7 +347,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Sleeps longer than its leases, while what it ran writes on; then reports results under the old fences.
+    /// If a pause is due, sleeps past the lease TTL while the runs keep writing, then reports stale results.
     async fn maybe_pause(&mut self, shared: &Shared) {
         if Instant::now() < self.pause_at {
             return;
@@ -391,7 +389,7 @@ impl Lease {
         self.said_at = None;
     }
 
-    /// It holds nothing any more, once.
+    /// Records that the lease is not held after `at`. Idempotent.
     fn stop(&mut self, shared: &Shared, at: Instant) {
         if self.stopped.is_some() {
             return;
@@ -406,7 +404,7 @@ impl Lease {
     }
 }
 
-/// When a worker pauses next: each one, about every three leases' lives.
+/// Returns a random delay until a worker's next pause: two to five lease TTLs.
 fn next_pause(ttl: Duration) -> Duration {
     ttl * 2 + ttl.mul_f64(0.001 * f64::from(u16::try_from(below(3_000)).unwrap_or(0)))
 }

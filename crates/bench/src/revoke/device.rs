@@ -1,4 +1,4 @@
-//! A device with its connections, and a revoked certificate that is tried again.
+//! A [`Device`] that holds open connections, and attempts to use its certificate after revocation.
 
 use std::time::Duration;
 
@@ -15,30 +15,30 @@ use crate::netns::Inside;
 use crate::sim::session::{Session, register};
 use crate::sim::watched::{Closed, dial, end_of};
 
-/// How often a QUIC connection is asked whether it is there, once its session has ended.
+/// How often to probe a QUIC connection after its session has closed.
 const LOOK: Duration = Duration::from_millis(1);
-/// For a try of a certificate at a replica.
+/// Timeout for one attempt to use a certificate at a replica.
 const TRY: Duration = Duration::from_secs(20);
 
-/// A device and everything that it has open.
+/// A device and its open connections.
 pub(super) struct Device {
-    /// Who it is.
+    /// The device's identity.
     pub(super) identity: Identity,
-    /// Its sockets at replicas that can be reached from everywhere.
+    /// The device's sockets to replicas that are not partitioned.
     pub(super) sockets: Sockets,
-    /// Its socket at the replica that is going to be cut off.
+    /// The device's socket to the replica that will be partitioned.
     pub(super) cut_off: Sockets,
-    /// When its session ended.
+    /// Signals when the device's session closed.
     pub(super) session: Sockets,
     tasks: Vec<AbortHandle>,
 }
 
-/// Things that end.
+/// Close notifications for a set of connections or sessions.
 #[derive(Default)]
 pub(super) struct Sockets(Vec<Closed>);
 
 impl Sockets {
-    /// Waits until all have ended. Answers when the last did.
+    /// Waits until all sockets have closed. Returns the time of the last close.
     pub(super) async fn last_end(&self) -> Instant {
         let mut last = None;
         for closed in &self.0 {
@@ -57,7 +57,7 @@ impl Drop for Device {
 }
 
 impl Device {
-    /// One that has nothing open.
+    /// Creates a device with no connections.
     pub(super) fn new(identity: Identity) -> Device {
         Device {
             identity,
@@ -68,14 +68,14 @@ impl Device {
         }
     }
 
-    /// Begins a session and lives in it; inside of a namespace when one is given, whose replica will be cut off.
+    /// Opens a session and keeps it alive. With `inside`, connects from the namespace of the replica to be partitioned.
     pub(super) async fn hold_session(&mut self, address: &str, inside: Option<&Inside>) -> Result<()> {
         let (identity, address) = (self.identity.clone(), address.to_owned());
         let begin = async move {
             let (connection, closed) = dial(&address, &identity.tls).await.map_err(End::lost)?;
             let session = Session::open(&connection, &identity).await?;
             let (tell, ended) = watch::channel(None);
-            // The connection outlives the session: its own end is looked for as well.
+            // Keep the connection after the session closes, so that its own close time is measured too.
             let living = tokio::spawn(async move {
                 session.live(0.5).await;
                 tell.send_replace(Some(Instant::now()));
@@ -97,7 +97,7 @@ impl Device {
         Ok(())
     }
 
-    /// Begins a session over QUIC and lives in it. Its connection counts as ended when nothing can be asked on it.
+    /// Opens a QUIC session and keeps it alive. The connection counts as closed when a health request finds it lost.
     pub(super) async fn hold_quic_session(&mut self, address: &str) -> Result<()> {
         let failed = || format!("no session over QUIC at {address}");
         let connection = self
@@ -126,7 +126,7 @@ impl Device {
         Ok(())
     }
 
-    /// Opens a connection and says nothing.
+    /// Opens an idle connection.
     pub(super) async fn hold_connection(&mut self, address: &str) -> Result<()> {
         let (connection, closed) = dial(address, &self.identity.tls)
             .await
@@ -151,14 +151,14 @@ async fn place<T: Send + 'static>(
     }
 }
 
-/// What came of a try.
+/// The outcome of an attempt to use a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Tried {
-    /// The replica served it.
+    /// The replica accepted the certificate.
     Accepted,
-    /// The replica refused it, for whatever reason that it names.
+    /// The replica rejected the certificate, with this reason.
     Refused(String),
-    /// There was nobody to ask.
+    /// The replica could not be reached.
     Unreachable(String),
 }
 
@@ -182,7 +182,7 @@ async fn calls(connection: &Connection, identity: &Identity) -> Tried {
     of_calls(registered, attached)
 }
 
-/// The same over gRPC, inside of a namespace when one is given.
+/// Tries to register and to attach with a certificate over gRPC, from the namespace `inside` if given.
 pub(super) async fn try_certificate(
     identity: &Identity,
     address: &str,
@@ -204,7 +204,7 @@ pub(super) async fn try_certificate(
     place(inside, work).await
 }
 
-/// A server that breaks the handshake off has refused; one that nobody listens for has not.
+/// Classifies a connect error: an aborted handshake is a rejection, and a missing listener is unreachable.
 fn of_dial(cause: &str) -> Tried {
     let absent = ["refused", "unreachable", "timed out", "within", "route"];
     if absent.iter().any(|word| cause.to_lowercase().contains(word)) {
@@ -213,7 +213,7 @@ fn of_dial(cause: &str) -> Tried {
     Tried::Refused(cause.to_owned())
 }
 
-/// Either call that is served is an acceptance.
+/// Classifies two call results: the certificate was accepted if either call succeeded.
 fn of_calls(registered: Result<(), End>, attached: Result<(), End>) -> Tried {
     match (registered, attached) {
         (Ok(()), _) | (_, Ok(())) => Tried::Accepted,
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_there_is_no_refusal() {
+    fn unreachable_replica_is_not_counted_as_rejection() {
         assert!(matches!(
             of_dial("Connection refused (os error 111)"),
             Tried::Unreachable(_)
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn one_call_that_is_served_is_an_acceptance() {
+    fn one_successful_call_counts_as_acceptance() {
         let refused = || Err(End::new(palyra_testkit::session::EndKind::Revoked, "E0304"));
         assert_eq!(of_calls(refused(), Ok(())), Tried::Accepted);
         assert_eq!(of_calls(Ok(()), refused()), Tried::Accepted);

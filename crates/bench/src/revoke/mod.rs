@@ -1,8 +1,8 @@
-//! Revocations, one after the other: from the command to the last socket of the device, and to the answer; and what a
-//! revoked certificate is worth afterwards, at each replica, also at one that is cut off from the others.
+//! `palyra-bench revoke`: measures the time from a revocation to its response, and to the close of the device's last
+//! socket. Then tries the revoked certificate at every replica, including a partitioned one.
 //!
-//! What never lives here: the device's good will. Invariants: a try at a replica that can't be reached is no refusal,
-//! and fails the run; a replica that is cut off is asked from inside its own network namespace.
+//! An unreachable replica does not count as a rejection; it fails the run. A partitioned replica is contacted from
+//! inside its own network namespace.
 
 mod device;
 
@@ -22,26 +22,26 @@ use crate::spread::{self, Spread};
 use crate::{Keep, say};
 use device::{Device, Tried, try_certificate, try_over_quic};
 
-/// How long an answer may wait for the enforcement: longer than the authority of a silent replica lasts.
+/// How long a revocation waits for enforcement. It exceeds the time that an unreachable replica keeps its authority.
 const ANSWER_WAIT_MS: u32 = 60_000;
-/// From the command to the last socket, 99 of 100 times, while all replicas are up.
+/// Target p99 from the command to the last closed socket, with all replicas up.
 const WANTED_MS: f64 = 20.0;
-/// For the sockets that are open still when the answer has come.
+/// Timeout for sockets that are still open after the response.
 const LATE: Duration = Duration::from_secs(10);
 const WHOLE: Duration = Duration::from_secs(60);
 
 /// Arguments of `palyra-bench revoke`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Devices that are revoked while all replicas are up
+    /// Number of devices to revoke while all replicas are up
     #[arg(long, default_value = "100")]
     count: u32,
-    /// Devices that are revoked while one replica is cut off by nftables in a network namespace of its own; needs root
+    /// Number of devices to revoke while one replica is partitioned with nftables. Needs root
     #[arg(long, default_value = "0")]
     pub(crate) partitioned: u32,
 }
 
-/// A run under way.
+/// The state of a running benchmark.
 struct Run {
     cluster: Cluster,
     client: Client,
@@ -49,7 +49,7 @@ struct Run {
     found: Found,
 }
 
-/// What all revocations of a run come to.
+/// Counts over all revocations of a run.
 #[derive(Default)]
 struct Found {
     accepted: u64,
@@ -58,7 +58,7 @@ struct Found {
     still_live: u64,
 }
 
-/// The times of one kind of revocation.
+/// Latencies of one kind of revocation.
 struct Times {
     to_last_socket: Spread,
     to_session_end: Spread,
@@ -94,7 +94,7 @@ impl Times {
     }
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let net = match args.partitioned {
         0 => None,
@@ -156,7 +156,7 @@ impl Run {
         self.identities.pop().context("more revocations than devices")
     }
 
-    /// All replicas are up; every other device has its session over QUIC.
+    /// Revokes `count` devices with all replicas up. Sessions alternate between gRPC and QUIC.
     async fn all_up(&mut self, count: u32, report: &mut Report) -> Result<()> {
         let (mut over_grpc, mut over_quic) = (Times::new(), Times::new());
         let ids = self.cluster.ids();
@@ -190,7 +190,7 @@ impl Run {
         report.fact("revoked_with_all_replicas_up", count);
         over_grpc.tell(report, "all up, session over gRPC");
         over_quic.tell(report, "all up, session over QUIC");
-        // One that stays open counts as long as it was waited for.
+        // A socket that stays open is recorded with the full timeout.
         let mut all = over_grpc.to_last_socket;
         all.add(&over_quic.to_last_socket);
         (0..self.found.still_open).for_each(|_| all.record(LATE));
@@ -203,7 +203,8 @@ impl Run {
         Ok(())
     }
 
-    /// One replica after the other is cut off; the device's session is there, and the device on its side of the cut.
+    /// Revokes `count` devices, each while it is partitioned together with its session's replica. The replicas take
+    /// turns.
     async fn partitioned(&mut self, count: u32, net: &Net, report: &mut Report) -> Result<()> {
         let mut times = Times::new();
         let ids = self.cluster.ids();
@@ -238,7 +239,7 @@ impl Run {
             for (id, tried) in tried {
                 self.judge(&device, id, tried?)?;
             }
-            // It was told nothing of the revocation while it was cut off; now it is.
+            // The partitioned replica learns of the revocation only now.
             if timeout(LATE, device.cut_off.last_end()).await.is_err() {
                 self.found.still_open += 1;
             }
@@ -248,7 +249,7 @@ impl Run {
         Ok(())
     }
 
-    /// Revokes a device. Answers how long the answer took.
+    /// Revokes a device. Returns the latency of the response.
     async fn revoke(&mut self, device: &Device, times: &mut Times) -> Result<Duration> {
         let request = RevokeDeviceRequest {
             device_id: device.identity.device_id.clone(),

@@ -1,7 +1,6 @@
-//! Where each simulated node is, for those who measure: written by the nodes, read at any time.
+//! The [`Board`] on which simulated nodes record the replica that they are attached to.
 //!
-//! What never lives here: what the cluster believes about the nodes, which is asked of the cluster. Times are
-//! microseconds since the board was made, so that one clock measures everything.
+//! This is the nodes' own view, not the cluster's. Times are microseconds since the board was created.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,18 +11,18 @@ use anyhow::{Result, bail};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// One node.
+/// The attach state of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Seat {
-    /// The replica that holds its session; 0 when none does.
+    /// The replica that holds the node's session, or 0 if none.
     replica: AtomicU64,
-    /// When it attached last.
+    /// When the node last attached.
     attached_us: AtomicU64,
-    /// How often it attached.
+    /// Number of times the node has attached.
     attaches: AtomicU64,
 }
 
-/// All nodes.
+/// The attach state of all simulated nodes.
 #[derive(Debug)]
 pub(crate) struct Board {
     began: Instant,
@@ -34,7 +33,7 @@ pub(crate) struct Board {
 }
 
 impl Board {
-    /// A board for so many nodes.
+    /// Creates a board for `nodes` nodes.
     pub(crate) fn new(nodes: usize) -> Board {
         Board {
             began: Instant::now(),
@@ -49,7 +48,7 @@ impl Board {
         u64::try_from(at.saturating_duration_since(self.began).as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// A node attached at a replica.
+    /// Records that a node attached to a replica.
     pub(crate) fn attached(&self, node: usize, replica: u64) {
         let seat = &self.seats[node];
         seat.attached_us.store(self.us(Instant::now()), Ordering::Relaxed);
@@ -60,7 +59,7 @@ impl Board {
         self.changed.notify_waiters();
     }
 
-    /// A node's session ended.
+    /// Records that a node's session closed.
     pub(crate) fn ended(&self, node: usize) {
         let seat = &self.seats[node];
         if seat.replica.swap(0, Ordering::Release) != 0 {
@@ -69,16 +68,16 @@ impl Board {
         self.changed.notify_waiters();
     }
 
-    /// Something went wrong with a node; told by kind and number at the end.
+    /// Counts a node error by kind, for the final report.
     pub(crate) fn trouble(&self, kind: &str) {
         let mut troubles = self.troubles.lock().unwrap_or_else(PoisonError::into_inner);
-        // Causes carry addresses and numbers; so many kinds are enough to see what is wrong.
+        // Messages contain addresses and numbers, so limit the number of distinct kinds.
         if troubles.len() < 64 || troubles.contains_key(kind) {
             *troubles.entry(kind.to_owned()).or_default() += 1;
         }
     }
 
-    /// Takes what went wrong since the last time, by kind.
+    /// Returns the error counts by kind, and resets them.
     pub(crate) fn take_troubles(&self) -> BTreeMap<String, u64> {
         std::mem::take(&mut *self.troubles.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -100,7 +99,7 @@ impl Board {
             .collect()
     }
 
-    /// How many sessions all nodes have begun.
+    /// Returns the total number of sessions that the nodes have opened.
     pub(crate) fn attaches(&self) -> u64 {
         self.seats
             .iter()
@@ -126,7 +125,7 @@ impl Board {
         }
     }
 
-    /// Waits until each of `nodes` has attached after `since`, then says how long each took.
+    /// Waits until each of `nodes` has attached after `since`. Returns how long each took.
     pub(crate) async fn rehomed(
         &self,
         nodes: &[usize],
@@ -150,7 +149,7 @@ impl Board {
                     within.as_secs()
                 );
             }
-            // One look at all of them costs as much for one change as for a thousand.
+            // Each check scans all nodes, so let changes accumulate.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -168,7 +167,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nodes_are_counted_once_wherever_they_are() {
+    async fn reattached_node_is_counted_once() {
         let board = Board::new(3);
         board.attached(0, 1);
         board.attached(1, 2);
@@ -182,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_back_when_it_attached_after_the_kill() {
+    async fn rehomed_requires_attach_after_kill() {
         let board = Board::new(2);
         board.attached(0, 1);
         board.attached(1, 2);
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn troubles_are_told_once() {
+    fn take_troubles_resets_counts() {
         let board = Board::new(1);
         board.trouble("E0501");
         board.trouble("E0501");

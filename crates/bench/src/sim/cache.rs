@@ -1,7 +1,7 @@
-//! Credentials of paired nodes, kept with the cluster's folder: one JSON document a line.
+//! A cache of paired nodes' credentials in the cluster's directory, with one JSON document per line.
 //!
-//! What never lives here: pairing. Invariants: the file is its owner's alone; a line that was cut off, or a
-//! certificate that is about to run out, counts as a node that is not there, and a new one is paired for it.
+//! Only the owner can read the file. Truncated lines and nearly expired certificates are skipped, and new nodes are
+//! paired instead.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,10 +11,10 @@ use anyhow::{Context, Result};
 use palyra_client::wall_ms;
 use palyra_pki::Credential;
 
-/// A certificate that does not live this long any more is of no use for a run: agents renew at half of a day.
+/// Minimum remaining lifetime for a cached certificate to last through a run.
 const LEFT_MS: u64 = 2 * 3_600_000;
 
-/// The credentials that are good at `now_ms`, at most `wanted`.
+/// Reads up to `wanted` credentials that are still usable at `now_ms`.
 pub(crate) fn read(path: &Path, wanted: usize, now_ms: u64) -> Result<Vec<Credential>> {
     let file = match std::fs::File::open(path) {
         Ok(file) => file,
@@ -31,11 +31,11 @@ pub(crate) fn read(path: &Path, wanted: usize, now_ms: u64) -> Result<Vec<Creden
     Ok(good.take(wanted).collect())
 }
 
-/// The file, for new credentials at its end.
+/// Appends credentials to the cache file.
 pub(crate) struct Writer(std::fs::File);
 
 impl Writer {
-    /// Opens it, or makes it.
+    /// Opens the file, creating it if needed.
     pub(crate) fn open(path: &Path) -> Result<Writer> {
         let file = std::fs::File::options()
             .append(true)
@@ -56,7 +56,7 @@ impl Writer {
     }
 }
 
-/// The same with the clock of now.
+/// Calls [`read`] with the current time.
 pub(crate) fn read_now(path: &Path, wanted: usize) -> Result<Vec<Credential>> {
     read(path, wanted, wall_ms())
 }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_kept_is_read_until_it_runs_out() {
+    fn cached_credentials_are_read_until_near_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nodes.jsonl");
         let now = wall_ms();

@@ -1,7 +1,7 @@
-//! Simulated nodes: real identities, real pairing, real mutual TLS and real sessions, without a machine each.
+//! Simulated nodes with real identities, pairing, mutual TLS and sessions, all in one process.
 //!
-//! What never lives here: what a workload does with them. What is simulated is the machine: the agent's folder,
-//! its programs and its ledger; what the cluster sees of a node is what it sees of an agent.
+//! Only the agent's data directory, programs and ledger are simulated. To the cluster, these nodes look like real
+//! agents.
 
 pub(crate) mod board;
 pub(crate) mod cache;

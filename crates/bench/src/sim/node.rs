@@ -1,9 +1,8 @@
-//! The life of a simulated node: which replica, when, and again, until it is revoked or the run ends.
+//! The reconnect loop of a simulated node, and the [`Fleet`] that runs many such nodes.
 //!
-//! What never lives here: what happens in a session. Invariants: the same rules as the agent's route: the replica
-//! that served last comes first, after a failure it comes last, and the pause before a try is drawn from zero to a
-//! ceiling that doubles from 100 ms to 5 s; only the first attach of all is throttled, so that what is measured
-//! after a fault is what a fleet does that nobody holds back.
+//! The rules are the agent's: try the last working replica first, move a failed one to the end, and back off with full
+//! jitter from 100 ms up to 5 s. Only each node's first attach is throttled, so reconnects after a fault are measured
+//! without a limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,27 +19,27 @@ use super::session::{Session, register};
 
 const FIRST_MS: u64 = 100;
 const LAST_MS: u64 = 5_000;
-/// A session that lived this long was a good one.
+/// A session that lasted this long resets the backoff.
 const STEADY: Duration = Duration::from_secs(5);
-/// First attaches that are under way at one time.
+/// Maximum number of concurrent first attaches.
 const RAMP: usize = 48;
 
-/// What the nodes of a fleet share.
+/// State shared by the nodes of a fleet.
 pub(crate) struct Shared {
-    /// Where they are.
+    /// The replica that each node is attached to.
     pub(crate) board: Board,
     /// The replicas' addresses for nodes.
     pub(crate) addresses: Vec<String>,
-    /// How they are reached.
+    /// The transport used to connect.
     pub(crate) transport: Transport,
     ramp: Semaphore,
 }
 
-/// The nodes of a fleet; they end when this is dropped.
+/// A set of running simulated nodes. Dropping it stops them.
 pub(crate) struct Fleet {
-    /// What they share.
+    /// State shared by the nodes.
     pub(crate) shared: Arc<Shared>,
-    /// Their device ids, by seat.
+    /// The nodes' device ids, by node index.
     pub(crate) device_ids: Vec<String>,
     _nodes: JoinSet<()>,
 }
@@ -76,7 +75,7 @@ impl Fleet {
         })
     }
 
-    /// Where its nodes are.
+    /// Returns the nodes' attach state.
     pub(crate) fn board(&self) -> &Board {
         &self.shared.board
     }
@@ -84,7 +83,7 @@ impl Fleet {
 
 async fn live(seat: usize, identity: Identity, shared: Arc<Shared>) {
     let mut route = Route::new(seat, shared.addresses.len());
-    // The first try of each takes its turn, and the permit goes with the attach.
+    // Throttle the first attach. The permit is released once the node has attached.
     let mut turn = shared.ramp.acquire().await.ok();
     let mut registered = false;
     loop {
@@ -106,7 +105,7 @@ async fn live(seat: usize, identity: Identity, shared: Arc<Shared>) {
             }
         };
         match (end.kind, end.retry) {
-            // The next try registers.
+            // Register on the next attempt.
             (EndKind::Unregistered, _) => registered = false,
             (EndKind::Revoked | EndKind::CertificateRejected, _) => break,
             (EndKind::Superseded, _) => {
@@ -138,7 +137,7 @@ async fn one_session(
     }
 }
 
-/// Which replica is next, and after which pause.
+/// Chooses the next replica and the backoff before connecting to it.
 #[derive(Debug)]
 struct Route {
     order: Vec<usize>,
@@ -148,7 +147,7 @@ struct Route {
 }
 
 impl Route {
-    /// Seats are dealt to the replicas in turn; the others follow in random order.
+    /// Assigns the first replica round robin by node index. The others follow in random order.
     fn new(seat: usize, replicas: usize) -> Route {
         let first = seat % replicas;
         let mut order: Vec<usize> = (0..replicas).filter(|replica| *replica != first).collect();
@@ -168,7 +167,7 @@ impl Route {
         self.order[0]
     }
 
-    /// A session ended that lived so long.
+    /// Records that a session closed after `lived`.
     fn ended(&mut self, lived: Duration) {
         self.flaps = if lived >= STEADY {
             0
@@ -179,7 +178,7 @@ impl Route {
         self.order.rotate_left(1);
     }
 
-    /// No session came of it.
+    /// Records a failed attempt to open a session.
     fn failed(&mut self) {
         self.failures = self.failures.saturating_add(1);
         self.order.rotate_left(1);
@@ -192,7 +191,7 @@ impl Route {
         }
     }
 
-    /// What the server said counts once; otherwise the pause is drawn.
+    /// Returns the next delay: the server's retry hint if there is one (used once), or else a random backoff.
     fn pause(&mut self) -> Duration {
         let ms = match self.told.take() {
             Some(pace) => pace
@@ -204,7 +203,7 @@ impl Route {
     }
 }
 
-/// Seats spread evenly over 0 to 1, neighbours far apart.
+/// Maps node indexes evenly onto 0..1, with neighbouring indexes far apart.
 #[expect(
     clippy::cast_precision_loss,
     reason = "a phase needs no more than a few digits"
@@ -218,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seats_are_dealt_evenly_and_failures_go_round() {
+    fn nodes_spread_evenly_and_rotate_replicas_on_failure() {
         let mut firsts = [0; 3];
         for seat in 0..30 {
             firsts[Route::new(seat, 3).first()] += 1;
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_grow_with_failures_in_a_row_and_a_good_session_ends_the_row() {
+    fn backoff_grows_with_failures_and_resets_after_steady_session() {
         let mut route = Route::new(0, 3);
         assert_eq!(route.ceiling_ms(), 0);
         let mut ceilings = Vec::new();
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_says_of_when_to_come_counts_once() {
+    fn server_retry_hint_is_used_once() {
         let mut route = Route::new(0, 3);
         route.told = Some(RetryAfter {
             after_ms: 40_000,
@@ -269,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn phases_are_spread() {
+    fn heartbeat_phases_are_evenly_spread() {
         let mut tenths = [0; 10];
         for seat in 0..1000 {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "0 to 9")]

@@ -1,8 +1,7 @@
-//! Pairing of many machines: a ticket for each, proved over the real enrol listener, approved by the operator,
-//! many at a time.
+//! Pairs many simulated machines concurrently, each with its own ticket, through the real enrolment listener.
 //!
-//! What never lives here: a short cut. Keys and signing requests are made here, the proof is that of
-//! docs/protocol/pairing.md, and a certificate is taken only from a server that proved that it knows the ticket.
+//! No step is skipped: each machine creates a key and a signing request, follows docs/design/protocol/pairing.md,
+//! and accepts a certificate only from a server that proved that it knows the ticket.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,9 +20,9 @@ use tokio::time::sleep;
 
 use super::cache;
 
-/// Pairings under way at one time; a cluster keeps twenty open tickets.
+/// Number of concurrent pairings. A cluster allows twenty open tickets.
 pub(crate) const UNDER_WAY: usize = 16;
-/// How often one node is tried: a connection may end, and a leader change.
+/// Attempts per node, since a connection may drop or the leader may change.
 const TRIES: u32 = 5;
 /// The timeouts are generous because the load generator shares its cores with the replicas.
 const PROFILE: Profile = Profile {
@@ -80,7 +79,7 @@ pub(crate) async fn pair(cluster: &Cluster, count: usize) -> Result<Vec<Credenti
     Ok(credentials)
 }
 
-/// Revokes the tickets that a run before left open when it was broken off: they would take the places of new ones.
+/// Revokes tickets left open by an interrupted run, because they count against the limit.
 async fn close_tickets(client: &Client) -> Result<()> {
     for code in client.list_codes(ListCodesRequest::default()).await?.codes {
         revoke_code(client, code.id).await?;

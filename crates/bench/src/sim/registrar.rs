@@ -1,7 +1,6 @@
-//! Many registrations at a time in one session: what a busy client uses in place of a call for each.
+//! Sends concurrent registrations within one session, as a busy client does instead of one call each.
 //!
-//! What never lives here: the session's life (see `session`). Invariants: an answer goes to who waits for it; when the
-//! session ends, everybody who waits hears of it.
+//! Replies are matched to callers by request id. When the session closes, every waiting caller gets an error.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,10 +11,10 @@ use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use tokio::sync::{mpsc, oneshot};
 
-/// Who waits for which answer, by request id; nothing once the session is over.
+/// The waiting callers, by request id. `None` after the session has closed.
 type Waiting = Option<HashMap<String, oneshot::Sender<wire::RegisterAnswer>>>;
 
-/// The session's end of it: hands answers out, and ends all waits when it is dropped.
+/// The session's half: delivers replies to callers, and fails all pending calls when dropped.
 #[derive(Debug)]
 pub(super) struct Answers(Arc<Mutex<Waiting>>);
 
@@ -36,7 +35,7 @@ impl Answers {
         Answers(Arc::new(Mutex::new(Some(HashMap::new()))))
     }
 
-    /// Somebody who asks, through `say`, and waits here.
+    /// Creates a [`Registrar`] that sends requests through `say` and gets its replies from here.
     pub(super) fn registrar(&self, device_id: &str, say: &mpsc::Sender<wire::NodeMessage>) -> Registrar {
         Registrar {
             device_id: device_id.to_owned(),
@@ -50,7 +49,7 @@ impl Answers {
             .as_mut()
             .and_then(|waiting| waiting.remove(&answer.request_id));
         if let Some(waiter) = waiter {
-            // Who gave up waits no longer.
+            // The caller may have given up.
             let _ = waiter.send(answer);
         }
     }

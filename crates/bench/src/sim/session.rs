@@ -1,8 +1,7 @@
-//! One session of a simulated node: attach, heartbeats at the server's interval, `echo`, and its end.
+//! One session of a simulated node: attaches, sends heartbeats at the server's interval, and serves `echo` jobs.
 //!
-//! What never lives here: which replica, and what comes after the end (see `node`). Invariants: as the agent's: the
-//! first message is Attach; a side that hears nothing for three intervals gives the session up; nothing waits
-//! without a limit.
+//! As in the real agent, the first message is Attach, three intervals without a message close the session, and every
+//! wait has a timeout. Reconnecting is in `node`.
 
 use palyra_client::Connection;
 use palyra_proto::node::v1 as wire;

@@ -1,7 +1,7 @@
-//! A connection whose end is seen the moment that the kernel tells it.
+//! A gRPC connection that records the moment when its byte stream closes.
 //!
-//! What never lives here: what is said on it. The connection is the agent's in everything else: mutual TLS, HTTP/2,
-//! the same signs of life. Nothing of HTTP/2 decides when it counts as closed: the end of the stream of bytes does.
+//! Otherwise it matches the agent's: mutual TLS, HTTP/2 and the same keep-alives. HTTP/2 state does not affect the
+//! recorded time.
 
 use std::io;
 use std::pin::Pin;
@@ -20,13 +20,13 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tonic::transport::Endpoint;
 
-/// For TCP, TLS and HTTP/2 together.
+/// Timeout for the TCP, TLS and HTTP/2 handshakes together.
 const CONNECT: Duration = Duration::from_secs(10);
 
-/// When a connection ended; nothing while it lives.
+/// When a connection closed, or `None` while it is open.
 pub(crate) type Closed = watch::Receiver<Option<Instant>>;
 
-/// The bytes of a connection, and what to tell when they end.
+/// A stream wrapper that publishes the time at which the stream closes.
 struct Watched<S> {
     inner: S,
     tell: watch::Sender<Option<Instant>>,
@@ -83,7 +83,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 }
 
-/// Connects to `address` (`host:port`, the host an IP address). The error is the cause, for people.
+/// Connects to `address` (`ip:port`). The error is a human-readable cause.
 pub(crate) async fn dial(address: &str, tls: &Arc<ClientConfig>) -> Result<(Connection, Closed), String> {
     let connecting = timeout(CONNECT, open(address, tls));
     connecting
@@ -122,7 +122,7 @@ async fn open(address: &str, tls: &Arc<ClientConfig>) -> Result<(Connection, Clo
     Ok((Connection::Grpc(channel), closed))
 }
 
-/// Waits until a connection has ended. Answers when that was.
+/// Waits until a connection has closed. Returns the time of the close.
 pub(crate) async fn end_of(closed: &Closed) -> Instant {
     let mut closed = closed.clone();
     loop {
@@ -141,7 +141,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn the_end_of_the_bytes_is_the_end() {
+    async fn end_of_stream_records_close_time_once() {
         let (ours, mut theirs) = tokio::io::duplex(64);
         let (tell, closed) = watch::channel(None);
         let mut watched = Watched { inner: ours, tell };

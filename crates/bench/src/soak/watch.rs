@@ -1,7 +1,7 @@
-//! What replicas say and hold while a soak runs: state hashes by index, and memory by process.
+//! Samples the replicas' state hashes and memory during a soak run.
 //!
-//! Invariants: two replicas that were ever seen at one index had the same hash there, or it is told; memory is judged
-//! of processes that lived through the whole time, the beginning left out, in which caches fill.
+//! Two different hashes at the same index are reported. Memory is checked only for processes that ran throughout,
+//! excluding the warm-up in which caches fill.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,27 +18,27 @@ use crate::usage::Usage;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Looks once a second.
+/// Samples the cluster once a second.
 pub(super) struct Watch {
     client: Client,
     dir: PathBuf,
     seen: Watched,
 }
 
-/// What was seen.
+/// The collected samples.
 #[derive(Debug, Default)]
 pub(super) struct Watched {
     looks: usize,
     hashes: BTreeMap<u64, String>,
-    /// Indexes at which more than one look found a replica.
+    /// Number of hash comparisons at an index that was already seen.
     compared: u64,
     differing: Vec<u64>,
-    /// Resident KiB at each look, by replica and process.
+    /// Resident KiB at each sample, by replica and process id.
     memory: BTreeMap<(u64, u32), Vec<u64>>,
 }
 
 impl Watch {
-    /// Of the cluster whose processes are noted in `dir`.
+    /// Creates a watch for the cluster whose pid files are in `dir`.
     pub(super) fn new(client: Client, dir: &Path) -> Watch {
         Watch {
             client: client.with_timeout(Duration::from_secs(2)),
@@ -47,7 +47,7 @@ impl Watch {
         }
     }
 
-    /// Until it is told to stop.
+    /// Collects samples until `stop` is cancelled.
     pub(super) async fn run(mut self, stop: CancellationToken) -> Watched {
         let mut ticks = interval(PERIOD);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -55,7 +55,7 @@ impl Watch {
             for id in 1..=3 {
                 let pid = std::fs::read_to_string(self.dir.join(format!("r{id}.pid")));
                 let pid = pid.ok().and_then(|pid| pid.parse::<u32>().ok());
-                // One that was killed a moment ago holds nothing.
+                // A process that was just killed has no usage to read.
                 if let Some((pid, Ok(usage))) = pid.map(|pid| (pid, Usage::of(pid))) {
                     self.seen
                         .memory
@@ -92,7 +92,7 @@ impl Watched {
         }
     }
 
-    /// Of each process that lived through it: median of the first and of the second half, in KiB.
+    /// Returns the median KiB in the first and second half, for each process that ran throughout.
     fn halves(&self) -> Vec<(u64, u64, u64)> {
         let whole = |samples: &&Vec<u64>| samples.len() * 10 >= self.looks * 9 && samples.len() >= 10;
         let lived = self.memory.iter().filter(|(_, samples)| whole(samples));
@@ -105,7 +105,7 @@ impl Watched {
             .collect()
     }
 
-    /// Puts it into the report; `growth` is how many times as much the second half may hold.
+    /// Adds the results to the report. `growth` is the allowed memory ratio of the second half to the first.
     pub(super) fn tell(&self, report: &mut Report, growth: f64) {
         let halves = self.halves();
         let mut most: f64 = 0.0;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_that_differs_at_one_index_is_told() {
+    fn hash_mismatch_at_same_index_is_reported() {
         let status = |told: &[(u64, &str)]| StatusResponse {
             replicas: told
                 .iter()
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_judged_of_processes_that_lived_through_it() {
+    fn memory_check_ignores_short_lived_processes() {
         let mut seen = Watched {
             looks: 100,
             ..Watched::default()

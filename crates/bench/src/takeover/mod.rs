@@ -1,9 +1,8 @@
-//! `palyra-bench takeover`: how long nobody's write is accepted after the leader was killed, and after it was told to
-//! hand over; the same done to etcd, in turn.
+//! `palyra-bench takeover`: measures write downtime after a leader kill or transfer, alternating with etcd.
 //!
-//! What never lives here: how either side is struck (see `sides`). Invariants: writes begin at every member that is up
-//! by a schedule that waits for nobody, so no client's patience or choice of a member is in the figures; a write counts
-//! when it began after the strike. Otherwise the answer to an old one would end the silence.
+//! Writes go to every live member at a fixed rate without waiting for responses, so client timeouts and member choice
+//! do not affect the result. Only writes that began after the fault count; otherwise a late response to an older write
+//! would hide the downtime.
 
 mod sides;
 
@@ -22,45 +21,45 @@ use crate::versus::field::{Field, Peer};
 use crate::versus::put_objects;
 use crate::{Keep, say};
 
-/// Between two writes, all members together.
+/// Interval between writes, over all members.
 const PERIOD: Duration = Duration::from_millis(5);
-/// For one write; later answers are of no use.
+/// Timeout for one write.
 const WRITE: Duration = Duration::from_secs(10);
-/// For writes to be accepted again.
+/// Timeout for writes to be accepted again.
 const BACK: Duration = Duration::from_secs(60);
-/// How long it is watched after writes were accepted again: a leader that stumbles has not taken over.
+/// How long to keep watching after writes resume, in case the new leader stalls.
 const AFTER: Duration = Duration::from_millis(500);
-/// Between two strikes, so that each finds a cluster at rest.
+/// Delay between faults, so that the cluster is stable before each.
 const REST: Duration = Duration::from_secs(1);
-/// Of etcd's silence after a kill.
+/// Maximum downtime after a kill, as a fraction of etcd's.
 const PART: f64 = 0.5;
-/// The longest silence that a transfer may bring.
+/// Maximum downtime for a leader transfer.
 const TRANSFER_MS: f64 = 100.0;
 
 /// Arguments of `palyra-bench takeover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A peer that is struck in the same way
+    /// System to compare with, under the same faults
     #[arg(long, value_enum)]
     against: Option<Peer>,
-    /// How many leaders are killed, of each side
+    /// Number of leader kills for each system
     #[arg(long, default_value = "20", value_parser = clap::value_parser!(u32).range(0..=1_000))]
     kills: u32,
-    /// How many leaders are told to hand over, of each side
+    /// Number of leader transfers for each system
     #[arg(long, default_value = "20", value_parser = clap::value_parser!(u32).range(0..=1_000))]
     transfers: u32,
 }
 
-/// What happens to a leader.
+/// A fault applied to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Strike {
     Kill,
     Transfer,
 }
 
-/// Something that a write is sent to.
+/// A client that sends writes to one member.
 trait Writer: Clone + Send + 'static {
-    /// One write, to its answer; `number` makes it another one.
+    /// Sends one write and waits for the response. `number` makes the write unique.
     fn write(self, number: u64) -> impl Future<Output = Result<()>> + Send;
 }
 
@@ -68,19 +67,19 @@ trait Writer: Clone + Send + 'static {
 trait System {
     type Writer: Writer;
     const NAME: &'static str;
-    /// The member that leads; all are up.
+    /// Returns the current leader. All members must be up.
     async fn leader(&self) -> Result<u16>;
-    /// A client of one member, connected.
+    /// Returns a client connected to one member.
     async fn writer(&self, member: u16) -> Result<Self::Writer>;
-    /// SIGKILL. Answers when that was.
+    /// Kills a member with SIGKILL. Returns the time of the kill.
     async fn kill(&mut self, member: u16) -> Result<Instant>;
-    /// Starts a member again, and waits until the system is whole.
+    /// Restarts a member, and waits until the system has recovered.
     async fn restart(&mut self, member: u16) -> Result<()>;
-    /// Has another member lead.
+    /// Transfers leadership to another member.
     async fn hand_over(&self, from: u16, to: u16) -> Result<()>;
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("takeover");
     let mut field = Field::open(3, args.against, Settings::new()).await?;
@@ -106,7 +105,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// Strikes a leader. Answers the longest time without an accepted write from then on.
+/// Kills the leader or transfers leadership. Returns the longest gap in accepted writes afterwards.
 async fn struck<S: System>(system: &mut S, strike: Strike, turn: u32) -> Result<Duration> {
     sleep(REST).await;
     let leader = system.leader().await?;
@@ -120,7 +119,7 @@ async fn struck<S: System>(system: &mut S, strike: Strike, turn: u32) -> Result<
         }
     }
     let mut watch = Watch::start(writers, (u64::from(turn) << 32) + 1);
-    // Long enough for the first answers, and every time another part of a heartbeat's interval.
+    // Wait for the first responses. The varying delay shifts the fault within the heartbeat interval.
     sleep(Duration::from_millis(100 + u64::from(turn * 37 % 100))).await;
     let at = match strike {
         Strike::Kill => system.kill(leader).await?,
@@ -147,10 +146,10 @@ async fn struck<S: System>(system: &mut S, strike: Strike, turn: u32) -> Result<
     Ok(silent)
 }
 
-/// When an accepted write began, and when it was answered.
+/// The start and response times of an accepted write.
 type Accepted = (Instant, Instant);
 
-/// Writes that go on whatever becomes of them; they end with this value.
+/// Sends writes at a fixed rate, regardless of their outcome, until dropped.
 struct Watch {
     accepted: mpsc::UnboundedReceiver<Accepted>,
     _writing: JoinSet<()>,
@@ -171,7 +170,7 @@ impl Watch {
                 under_way.spawn(async move {
                     let begun = Instant::now();
                     if let Ok(Ok(())) = timeout(WRITE, writer.write(number)).await {
-                        // The watch may be over.
+                        // The receiver may have been dropped.
                         let _ = tell.send((begun, Instant::now()));
                     }
                 });
@@ -183,7 +182,7 @@ impl Watch {
         }
     }
 
-    /// Watches until writes have been accepted for a while.
+    /// Waits until writes have resumed for a while. Returns the longest gap since `struck`.
     async fn silence_from(&mut self, struck: Instant) -> Result<Duration> {
         let mut ends = Vec::new();
         let mut until = Instant::now() + BACK;
@@ -199,14 +198,14 @@ impl Watch {
     }
 }
 
-/// The longest time without an accepted write, from the strike to the last one that was seen.
+/// Returns the longest gap in accepted writes, from the fault to the last observed write.
 fn silence(struck: Instant, mut ends: Vec<Instant>) -> Option<Duration> {
     ends.sort_unstable();
     let begins = std::iter::once(struck).chain(ends.iter().copied());
     begins.zip(&ends).map(|(from, to)| *to - from).max()
 }
 
-/// Puts one kind of strikes into the report; answers the object that says it all.
+/// Adds the results for one kind of fault to the report. Returns them as a JSON object.
 fn tell(report: &mut Report, strike: Strike, ours: &Spread, theirs: &Spread) -> Value {
     let (workload, what) = match strike {
         Strike::Kill => ("takeover", "kill of the leader"),
@@ -266,7 +265,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is_the_longest_wait_and_begins_with_the_strike() {
+    async fn downtime_is_longest_gap_since_fault() {
         let struck = Instant::now();
         let at = |ms| struck + Duration::from_millis(ms);
         assert_eq!(silence(struck, Vec::new()), None);
@@ -281,7 +280,7 @@ mod tests {
         );
     }
 
-    /// Takes no write for half a second, and answers late what was sent before that.
+    /// A fake system that rejects writes for half a second, and responds to each write after a delay.
     #[derive(Clone)]
     struct Stumbles(Instant);
 
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_counts_when_it_began_after_the_strike() {
+    async fn only_writes_begun_after_fault_count() {
         let began = Instant::now();
         let mut watch = Watch::start(vec![Stumbles(began), Stumbles(began)], 0);
         sleep(Duration::from_millis(100)).await;

@@ -1,4 +1,4 @@
-//! How each side's leader is found, killed, and told to hand over.
+//! Finds, kills and transfers the leader, in both Palyra and etcd.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::versus::etcd::Etcd;
 use crate::versus::field::connected;
 use crate::versus::record::{self, Putter, Way};
 
-/// For a cluster to be whole again.
+/// Timeout for a cluster to recover.
 const WHOLE: Duration = Duration::from_secs(60);
 const BYTES: usize = 256;
 
-/// Our replicas, and a node for each.
+/// The Palyra cluster, with one node identity per replica.
 pub(super) struct Palyra<'a> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) identities: &'a [Identity],
@@ -97,7 +97,7 @@ impl System for Etcd {
     async fn restart(&mut self, member: u16) -> Result<()> {
         self.start_member(member)?;
         self.ready().await?;
-        // A member that takes writes may still be fetching what it missed.
+        // A member that accepts writes may still be catching up.
         sleep(Duration::from_secs(1)).await;
         Ok(())
     }

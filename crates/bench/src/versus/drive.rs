@@ -1,9 +1,8 @@
-//! Load by many clients at once, each with one operation at a time.
+//! Drives load from many concurrent clients, each with one operation in flight.
 //!
-//! What never lives here: what an operation is. Invariants: with a rate, operations are due by a schedule that waits
-//! for nobody, and each is measured from the moment at which it was due: a stall counts for all that it held back.
-//! Without one, the next operation begins when the last one has ended, as clients without a schedule do, and a stall
-//! counts once for each client.
+//! With a rate, operations follow a fixed schedule and latency counts from the scheduled time, so a stall affects every
+//! operation that it delayed. Without a rate, each operation starts when the previous one finishes, so a stall counts
+//! once per client.
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,11 +16,11 @@ use crate::spread::Spread;
 
 /// One client of a system under test.
 pub(crate) trait Client: Send + 'static {
-    /// One operation, to its answer.
+    /// Performs one operation and waits for its response.
     fn once(&mut self) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Runs all clients for `warm_up` and then for `time`, which counts. Hands the clients back.
+/// Runs all clients for `warm_up`, then measures them for `time`. Returns the clients and the results.
 pub(crate) async fn round<C: Client>(
     clients: Vec<C>,
     (warm_up, time): (Duration, Duration),
@@ -105,7 +104,7 @@ impl Span {
 }
 
 impl Round {
-    /// What was due and had not begun when the round was over: the schedule asks for more than is done.
+    /// Counts operations that were due but had not started by the end of the round as failed.
     fn leave_undone(&mut self, late: Duration, period: Duration) {
         let missed = late.as_nanos() / period.as_nanos().max(1);
         self.failed += u64::try_from(missed).unwrap_or(u64::MAX).saturating_add(1);
@@ -113,8 +112,8 @@ impl Round {
             .get_or_insert("was due and had not begun when the round ended: the rate is too high".to_owned());
     }
 
-    /// One operation. It counts when it ended within the time that counts. Of what was under way when a round without a
-    /// schedule ended, the time counts and the rate does without it: what is held up must not be lost.
+    /// Runs and records one operation, unless it finishes during the warm-up. Without a fixed rate, an operation that
+    /// finishes after the round counts towards latency but not throughput, so that stalls stay visible.
     async fn take<C: Client>(&mut self, client: &mut C, due: Instant, span: &Span) {
         let answer = client.once().await;
         let now = Instant::now();
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn by_a_schedule_a_stall_counts_for_all_that_it_held_back() {
+    async fn fixed_rate_latency_includes_queueing_after_stall() {
         let times = (Duration::ZERO, Duration::from_secs(2));
         let (_, closed) = round(vec![Stalls(0)], times, None).await.unwrap();
         let (_, scheduled) = round(vec![Stalls(0)], times, Some(100)).await.unwrap();
@@ -164,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_rate_that_is_too_high_ends_with_its_round_and_says_what_was_left() {
+    async fn excessive_rate_stops_on_time_and_reports_missed_operations() {
         let times = (Duration::ZERO, Duration::from_secs(1));
         let began = Instant::now();
         let (_, counted) = round(vec![Stalls(200)], times, Some(10_000)).await.unwrap();
@@ -174,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_ends_before_the_round_does_not_count() {
+    async fn warm_up_operations_are_not_counted() {
         let times = (Duration::from_millis(500), Duration::from_millis(100));
         let (clients, counted) = round(vec![Stalls(200)], times, None).await.unwrap();
         assert_eq!(clients.len(), 1);

@@ -1,8 +1,7 @@
-//! The peer: three members of etcd with TLS between them and to their clients, each with a folder of its own.
+//! Runs a three-member etcd cluster ([`Etcd`]) for comparison, with its certificates and clients.
 //!
-//! What lives here: their certificates, processes and clients. Invariants: every connection is mutual TLS over P-256,
-//! as ours are; members end with this process, also when it is killed; nothing of etcd's settings is changed but where
-//! it listens and what it trusts.
+//! All connections use mutual TLS with P-256, like Palyra's. Only the listen and trust settings differ from etcd's
+//! defaults. The members exit with this process, even if it is killed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,11 +17,11 @@ use tokio::time::Instant;
 
 use super::papers::Papers;
 
-/// For three new members to elect a leader.
+/// Timeout for three new members to elect a leader.
 const READY: Duration = Duration::from_secs(60);
 const MEMBERS: u16 = 3;
 
-/// The members and their folder, which goes with this value.
+/// A running etcd cluster. Its directory is deleted on drop.
 pub(crate) struct Etcd {
     dir: tempfile::TempDir,
     ports: u16,
@@ -32,7 +31,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Starts three new members in a folder inside of `parent`.
+    /// Starts three new members in a directory under `parent`.
     pub(crate) async fn start(parent: &Path) -> Result<Etcd> {
         let version = version().await?;
         let dir = tempfile::Builder::new().prefix("etcd-").tempdir_in(parent)?;
@@ -51,7 +50,7 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// What it says of its version.
+    /// Returns etcd's version.
     pub(crate) fn version(&self) -> &str {
         &self.version
     }
@@ -68,7 +67,7 @@ impl Etcd {
         self.dir.path().join(name)
     }
 
-    /// Starts a member, again when it was killed.
+    /// Starts or restarts a member.
     pub(crate) fn start_member(&mut self, member: u16) -> Result<()> {
         let cluster: Vec<String> = (1..=MEMBERS)
             .map(|one| format!("m{one}={}", self.peer_url(one)))
@@ -117,13 +116,13 @@ impl Etcd {
         self.members.values().map(|member| member.pid).collect()
     }
 
-    /// Kills a member with SIGKILL. Answers when that was.
+    /// Kills a member with SIGKILL. Returns the time of the kill.
     pub(crate) async fn kill(&mut self, member: u16) -> Result<Instant> {
         let process = self.members.remove(&member);
         process.context("the member does not run")?.kill().await
     }
 
-    /// The member that leads.
+    /// Returns the current leader.
     pub(crate) async fn leader(&self) -> Result<u16> {
         for (member, id) in self.ids().await? {
             if self.client(member).await?.status().await?.leader() == id {
@@ -133,14 +132,14 @@ impl Etcd {
         bail!("no member of etcd leads")
     }
 
-    /// Has another member lead.
+    /// Transfers leadership to another member.
     pub(crate) async fn move_leader(&self, from: u16, to: u16) -> Result<()> {
         let id = self.ids().await?.get(&to).copied().context("no such member")?;
         self.client(from).await?.move_leader(id).await?;
         Ok(())
     }
 
-    /// What etcd itself calls the members.
+    /// Returns etcd's member ids, by member number.
     async fn ids(&self) -> Result<BTreeMap<u16, u64>> {
         let mut running = self.members.keys();
         let any = running.next().context("no member of etcd runs")?;
@@ -152,7 +151,7 @@ impl Etcd {
             .collect())
     }
 
-    /// Waits until every member takes writes.
+    /// Waits until every member accepts writes.
     pub(crate) async fn ready(&self) -> Result<()> {
         for member in 1..=MEMBERS {
             let log = self.file(&format!("m{member}.log"));
@@ -168,7 +167,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// A connection of its own to one member: `1` to `3`, and around.
+    /// Opens a new connection to member `number`. Numbers above 3 wrap around.
     pub(crate) async fn client(&self, number: u16) -> Result<Client> {
         let member = number.saturating_sub(1) % MEMBERS + 1;
         let read = |name: &str| std::fs::read(self.file(name));
@@ -181,7 +180,7 @@ impl Etcd {
         Ok(Client::connect([self.client_url(member)], Some(options)).await?)
     }
 
-    /// Ends the members.
+    /// Kills all members.
     pub(crate) async fn stop(mut self) -> Result<()> {
         for member in self.members.values_mut() {
             member.kill().await?;

@@ -1,8 +1,7 @@
-//! Both sides of a comparison, up and running: our replicas with paired nodes, and the peer's members.
+//! Runs both systems of a comparison ([`Field`]): Palyra with paired nodes, and optionally etcd.
 //!
-//! What never lives here: what one operation is. Invariants: connections are dealt to all replicas and to all members
-//! in turn, so that followers answer as many clients as leaders, on both sides alike, and a single client is with the
-//! leader; rounds alternate.
+//! In both, connections are spread round robin over the members, starting with the leader. The systems alternate
+//! rounds.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,26 +24,26 @@ use crate::sim::pair::identities;
 use crate::spread::Spread;
 use crate::{Keep, say};
 
-/// For the replicas to be whole.
+/// Timeout for the replicas to be healthy.
 const WHOLE: Duration = Duration::from_secs(60);
 const MEMBERS: u16 = 3;
 
-/// Whom we compare with.
+/// The system to compare with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Peer {
-    /// Three members with TLS, of the `etcd` on the path.
+    /// Three members with TLS, using the `etcd` in PATH.
     Etcd,
 }
 
-/// Whom clients are connected to, on both sides alike.
+/// The members that clients connect to, in both systems.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum At {
-    /// All in turn, the leader first.
+    /// All members round robin, starting with the leader.
     #[default]
     All,
-    /// Nobody but the leader.
+    /// Only the leader.
     Leader,
-    /// Nobody but followers.
+    /// Only followers.
     Followers,
 }
 
@@ -59,22 +58,22 @@ impl At {
     }
 }
 
-/// What a run drives.
+/// The running systems under test.
 pub(crate) struct Field {
-    /// Our replicas.
+    /// The Palyra cluster.
     pub(crate) cluster: Cluster,
-    /// Of the nodes that are paired with them.
+    /// Identities of the paired nodes.
     pub(crate) identities: Vec<Identity>,
-    /// The peer, when one was asked for.
+    /// The etcd cluster, if a comparison was requested.
     pub(crate) etcd: Option<Etcd>,
-    /// Where clients are.
+    /// The members that clients connect to.
     pub(crate) at: At,
-    /// What nodes' connections took.
+    /// Time taken to establish the nodes' connections.
     connected: Mutex<Spread>,
 }
 
 impl Field {
-    /// Starts three replicas, pairs so many nodes, and starts the peer.
+    /// Starts three replicas, pairs `nodes` nodes, and starts etcd if requested.
     pub(crate) async fn open(nodes: u32, against: Option<Peer>, settings: Settings) -> Result<Field> {
         let cluster = Cluster::temporary(settings).await?;
         say(&format!("pairing {nodes} nodes"));
@@ -92,14 +91,14 @@ impl Field {
         })
     }
 
-    /// Where the replicas serve that clients are dealt to.
+    /// Returns the addresses of the replicas that clients connect to.
     async fn addresses(&self) -> Result<Vec<String>> {
         let leader = u16::try_from(self.cluster.settled(WHOLE).await?.leader_id)?;
         let members = self.at.members(leader).into_iter();
         Ok(members.map(|id| self.cluster.node_address(id.into())).collect())
     }
 
-    /// Connections of nodes, each as its own, to all replicas in turn.
+    /// Opens `count` connections, each with its own node identity, round robin over the replicas.
     pub(crate) async fn as_nodes(&self, count: u32) -> Result<Vec<(Channel, &Identity)>> {
         let mut open = Vec::new();
         let addresses = self.addresses().await?;
@@ -117,7 +116,7 @@ impl Field {
         Ok(open)
     }
 
-    /// Connections of the first operator to all replicas in turn.
+    /// Opens `count` connections as the first operator, round robin over the replicas.
     pub(crate) async fn as_operator(&self, count: u32) -> Result<Vec<Channel>> {
         let (own, trust) = self.cluster.operator()?.for_tls()?;
         let tls = connect::mutual(trust, own, None)?;
@@ -129,7 +128,7 @@ impl Field {
         Ok(open)
     }
 
-    /// Clients that change nodes' registrations over so many connections, in sessions or by calls.
+    /// Creates clients that update node registrations over `connections` connections, in sessions or by calls.
     pub(crate) async fn writers(
         &self,
         clients: u32,
@@ -156,7 +155,7 @@ impl Field {
         Ok((0..clients).zip(open.iter().cycle()).map(writer).collect())
     }
 
-    /// Clients of the peer, if there is one, that put as many values under keys of their own.
+    /// Creates etcd clients that each put values under their own key. Returns `None` without etcd.
     pub(crate) async fn putters(
         &self,
         clients: u32,
@@ -178,7 +177,7 @@ impl Field {
         Ok(Some((0..clients).zip(open.iter().cycle()).map(putter).collect()))
     }
 
-    /// All rounds with so many clients, one of ours and one of the peer's at a time. Ours are there when it is over.
+    /// Runs all rounds for one client count, alternating between Palyra and etcd. `ours` stays connected afterwards.
     pub(crate) async fn compare<O: Client, T: Client>(
         &self,
         shape: &Shape,
@@ -208,7 +207,7 @@ impl Field {
         Ok(compared)
     }
 
-    /// Says on what it ran, and how far the comparison with the fewest clients is from that; ends both sides.
+    /// Reports the machine's limits beside the results with the fewest clients, then stops both systems.
     pub(crate) async fn close(self, report: &mut Report, compared: &[Compared], keep: Keep) -> Result<()> {
         if let Some(fewest) = compared.iter().min_by_key(|one| one.clients) {
             let connected = self.connected.lock().unwrap_or_else(PoisonError::into_inner);
@@ -231,7 +230,7 @@ impl Field {
     }
 }
 
-/// A connection with patience for a machine that is busy with a thousand others.
+/// Connects with a long timeout, because the machine may be opening a thousand other connections.
 pub(crate) async fn connected(address: &str, tls: &Arc<ClientConfig>) -> Result<Channel> {
     let options = ConnectOptions {
         connect_timeout: Duration::from_secs(20),

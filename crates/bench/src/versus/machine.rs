@@ -1,7 +1,4 @@
-//! What the machine itself allows, measured between the rounds: a write that is on disk, a way there and back over
-//! loopback, a TLS handshake.
-//!
-//! What never lives here: a system under test.
+//! Measures the machine's own limits between rounds: a durable write, a loopback round trip and a TLS handshake.
 
 use std::io::Write;
 use std::ops::DerefMut;
@@ -22,7 +19,7 @@ use crate::spread::Spread;
 
 const TURNS: usize = 300;
 const HANDSHAKES: usize = 50;
-/// What one entry with its record takes, about.
+/// Approximate size of one log entry with its record.
 const BYTES: usize = 512;
 
 /// Limits of this machine, as found in one run.
@@ -30,25 +27,25 @@ const BYTES: usize = 512;
 pub(crate) struct Machine {
     /// `fdatasync` after an append.
     syncs: Spread,
-    /// A message there and back over loopback.
+    /// Round-trip time of a message over loopback.
     round_trips: Spread,
     /// A whole mutual TLS handshake, with the work of both sides and no network.
     handshakes: Spread,
 }
 
-/// What is held against the limits, in microseconds.
+/// Palyra's results to compare with the machine's limits, in microseconds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ours {
-    /// Clients that worked at a time.
+    /// Number of concurrent clients.
     pub(crate) clients: u32,
-    /// One operation, median.
+    /// Median latency of one operation.
     pub(crate) operation_us: f64,
-    /// A new connection of a node, median.
+    /// Median time for a node to connect.
     pub(crate) connection_us: f64,
 }
 
 impl Machine {
-    /// Measures once more, on the disk of `folder`.
+    /// Takes another set of samples, using the disk that holds `folder`.
     pub(crate) async fn look(&mut self, folder: &Path) -> Result<()> {
         let folder = folder.to_owned();
         let (synced, shaken) =
@@ -59,12 +56,12 @@ impl Machine {
         Ok(())
     }
 
-    /// The least that a replicated write can take: it has to be on a disk here, and known there and back.
+    /// Returns the lower bound for a replicated write: one disk sync plus one round trip.
     pub(crate) fn floor_us(&self) -> f64 {
         self.syncs.quantile_us(0.5) + self.round_trips.quantile_us(0.5)
     }
 
-    /// Puts them into the report, with how far we are from each.
+    /// Adds the limits to the report, with Palyra's results as multiples of them.
     pub(crate) fn tell(&self, report: &mut Report, ours: Option<Ours>) {
         let operation = |ours: Ours| {
             (
@@ -119,7 +116,7 @@ fn handshakes() -> Result<Spread> {
     Ok(spread)
 }
 
-/// What one side has to say, told to the other.
+/// Moves pending TLS data from one side to the other.
 fn hand_over<A, B>(
     from: &mut impl DerefMut<Target = ConnectionCommon<A>>,
     to: &mut impl DerefMut<Target = ConnectionCommon<B>>,

@@ -1,10 +1,10 @@
-//! Palyra beside a peer: the same load on both, on one machine, in one run, one after the other and again.
+//! Compares Palyra with etcd under the same load, on the same machine, in alternating rounds.
 //!
-//! What lives here: rounds and what they come to. `field` starts both sides, `drive` makes the load, `record` is what
-//! both keep, `etcd` is the peer, `machine` measures what the machine itself allows. What never lives here: what one
-//! operation is (that is the workload's, such as [`crate::heartbeat`]). Invariants: both sides run at the same time on
-//! the same disk with TLS everywhere and answer nothing before a quorum has it on disk; rounds alternate, so that what
-//! else the machine does strikes both; figures are medians over rounds, and the spread of the ratio is told.
+//! `field` starts both systems, `drive` generates load, `record` defines the data, `etcd` runs etcd, and `machine`
+//! measures the hardware's limits. Each workload, such as [`crate::heartbeat`], defines its own operation.
+//!
+//! Both systems use the same disk and TLS everywhere, and acknowledge a write only when a quorum has it on disk.
+//! Figures are medians over rounds, and the range of the ratio is reported.
 
 pub(crate) mod drive;
 pub(crate) mod etcd;
@@ -25,35 +25,34 @@ use crate::say;
 use crate::spread::Spread;
 use machine::Machine;
 
-/// How long and how often.
+/// Load and duration arguments shared by the comparisons.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Shape {
-    /// Clients, each with one operation at a time; several numbers make one comparison each
+    /// Number of clients, each with one operation in flight. A list gives one comparison per number
     #[arg(long, default_value = "64", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) clients: Vec<u32>,
-    /// TLS connections that the clients share
+    /// Number of TLS connections that the clients share
     #[arg(long, default_value = "64", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) connections: u32,
-    /// Seconds of a round
+    /// Length of a round, in seconds
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=3_600))]
     pub(crate) seconds: u64,
-    /// Seconds before each round that don't count
+    /// Unmeasured warm-up before each round, in seconds
     #[arg(long, default_value = "2", value_parser = clap::value_parser!(u64).range(0..=3_600))]
     pub(crate) warm_up: u64,
-    /// Rounds of each side
+    /// Number of rounds for each system
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) rounds: u32,
-    /// Operations a second of all clients together, by a schedule that waits for nobody; as fast as answers come when
-    /// absent
+    /// Fixed total rate, in operations per second. Default: as fast as responses arrive
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) rate: Option<u32>,
-    /// Draw latency against load into this SVG file; give several numbers of clients
+    /// Plot latency against load in this SVG file. Give several numbers to --clients
     #[arg(long, value_name = "FILE")]
     pub(crate) plot: Option<PathBuf>,
 }
 
 impl Shape {
-    /// The time of a round, and of what comes before it.
+    /// Returns the warm-up and measurement durations of a round.
     pub(crate) fn times(&self) -> (Duration, Duration) {
         (
             Duration::from_secs(self.warm_up),
@@ -61,7 +60,7 @@ impl Shape {
         )
     }
 
-    /// What is wanted under this load: by a schedule both sides do as much as it asks for.
+    /// Returns the target for this load. A fixed rate makes the throughput target meaningless, so it is dropped.
     pub(crate) fn target(&self, wanted: Target) -> Target {
         match self.rate {
             Some(_) => Target { rate: 0.0, ..wanted },
@@ -69,7 +68,7 @@ impl Shape {
         }
     }
 
-    /// Draws what was asked for.
+    /// Writes the plot, if `--plot` was given.
     pub(crate) fn draw(&self, workload: &str, compared: &[Compared]) -> Result<()> {
         match &self.plot {
             Some(path) => plot::draw(path, workload, compared),
@@ -77,29 +76,29 @@ impl Shape {
         }
     }
 
-    /// Connections for as many clients as there ever are.
+    /// Returns the number of connections for the largest client count.
     pub(crate) fn most_connections(&self) -> u32 {
         self.connections_of(self.clients.iter().copied().max().unwrap_or(1))
     }
 
-    /// Connections for so many clients.
+    /// Returns the number of connections for `clients` clients.
     pub(crate) fn connections_of(&self, clients: u32) -> u32 {
         self.connections.min(clients)
     }
 }
 
-/// What one round of one side came to.
+/// The results of one round for one system.
 #[derive(Debug, Clone)]
 pub(crate) struct Round {
     /// Operations that succeeded.
     pub(crate) ops: u64,
-    /// Operations that did not.
+    /// Operations that failed.
     pub(crate) failed: u64,
     /// The first failure.
     pub(crate) why: Option<String>,
-    /// How long it took.
+    /// The measured duration of the round.
     pub(crate) time: Duration,
-    /// Of those that succeeded.
+    /// Latencies of the successful operations.
     pub(crate) spread: Spread,
 }
 
@@ -118,7 +117,7 @@ fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// Rounds of one side.
+/// All rounds of one system.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Side(Vec<Round>);
 
@@ -154,7 +153,7 @@ impl Side {
     }
 }
 
-/// Medians of a side.
+/// One system's medians over all rounds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Figures {
     pub(crate) ops_per_s: f64,
@@ -172,17 +171,17 @@ impl Figures {
     }
 }
 
-/// One comparison: this many clients, on both sides.
+/// The results of both systems for one client count.
 #[derive(Debug)]
 pub(crate) struct Compared {
     pub(crate) clients: u32,
     pub(crate) ours: Side,
     pub(crate) peer: Option<Side>,
-    /// What the machine allowed meanwhile.
+    /// The machine's limits, measured between these rounds.
     pub(crate) machine: Machine,
 }
 
-/// What is wanted of a comparison: at least so many times the peer's rate, at most such a part of its p99.
+/// A performance target: the minimum throughput and the maximum p99, each as a ratio to etcd's.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Target {
     pub(crate) rate: f64,
@@ -190,7 +189,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Nothing is promised.
+    /// No target.
     pub(crate) const NONE: Target = Target {
         rate: 0.0,
         p99: f64::INFINITY,
@@ -210,7 +209,7 @@ const COLUMNS: [&str; 9] = [
 ];
 
 impl Compared {
-    /// Puts rows into the report, and whether the target is met. Answers the object that says it all.
+    /// Adds this comparison and its target checks to the report. Returns the results as a JSON object.
     fn tell(&self, report: &mut Report, workload: &str, target: Target) -> Value {
         let ours = self.ours.figures();
         let mut object = json!({
@@ -242,7 +241,7 @@ impl Compared {
             let cells = [ratio.ops_per_s, ratio.p50_us, ratio.p99_us].map(|ratio| json!(hundredths(ratio)));
             self.row(report, "etcd", peer, cells);
             let (clients, Target { rate, p99 }) = (self.clients, target);
-            // What failed is in no rate and no time: neither side may win by it.
+            // Failed operations are not in the rates or latencies, so any failure fails the check.
             let failed = self.ours.failed() + peer.failed();
             let told = |text: String| match failed {
                 0 => text,
@@ -280,7 +279,7 @@ impl Compared {
         report.row("compared", &COLUMNS, cells);
     }
 
-    /// The lowest and the highest ratio of neighbouring rounds.
+    /// Returns the lowest and highest throughput ratio among the pairs of adjacent rounds.
     fn spread_of_ratio(&self, peer: &Side) -> (f64, f64) {
         let pairs = self.ours.0.iter().zip(&peer.0);
         let ratios = pairs.map(|(ours, theirs)| ours.ops_per_s() / theirs.ops_per_s());
@@ -297,7 +296,7 @@ pub(crate) fn tell_all(report: &mut Report, compared: &[Compared], workload: &st
     put_objects(report, objects);
 }
 
-/// What is for programs: one comparison is the object itself, several are a list.
+/// Adds results to the JSON output: one comparison at the top level, several as a list.
 pub(crate) fn put_objects(report: &mut Report, mut objects: Vec<Value>) {
     objects.iter_mut().for_each(Value::sort_all_objects);
     match (objects.len(), objects.pop()) {
@@ -311,7 +310,7 @@ pub(crate) fn put_objects(report: &mut Report, mut objects: Vec<Value>) {
     }
 }
 
-/// Tells of rounds that had failures: a rate of failures is no rate.
+/// Prints a round's results and its first failure. Fails if no operation succeeded.
 pub(crate) fn tell_round(side: &str, round: &Round) -> Result<()> {
     say(&format!(
         "{side}: {:.0} operations a second, p50 {:.0} us, p99 {:.0} us",
@@ -358,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_of_medians_and_their_spread_is_of_neighbours() {
+    fn ratio_uses_medians_and_range_uses_paired_rounds() {
         let compared = Compared {
             clients: 4,
             ours: Side(vec![round(300, 1), round(100, 1), round(900, 1)]),
@@ -377,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_is_missed_is_a_broken_promise() {
+    fn missed_target_fails_report() {
         let compared = Compared {
             clients: 1,
             ours: Side(vec![round(299, 3)]),
@@ -390,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_an_even_number_lies_between() {
+    fn median_of_even_count_is_midpoint() {
         assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
         assert_eq!(median(Vec::new()), 0.0);
     }

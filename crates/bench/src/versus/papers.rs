@@ -1,4 +1,4 @@
-//! An authority and one certificate of its own for all: servers, members and clients. Over P-256, as ours are.
+//! A P-256 CA and one certificate, shared by all servers and clients of a comparison.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-/// All of it in PEM.
+/// The CA certificate, the shared certificate and its key, in PEM.
 pub(super) struct Papers {
     pub(super) authority: String,
     pub(super) own: String,
@@ -22,7 +22,7 @@ pub(super) struct Papers {
 }
 
 impl Papers {
-    /// New ones, for this machine.
+    /// Generates a new CA and a certificate for localhost.
     pub(super) fn make() -> Result<Papers> {
         let authority_key = KeyPair::generate()?;
         let mut authority = CertificateParams::new(Vec::new())?;
@@ -44,7 +44,7 @@ impl Papers {
         })
     }
 
-    /// Both sides of mutual TLS 1.3 with them. Nothing is resumed: each handshake is whole.
+    /// Returns client and server configs for mutual TLS 1.3, with session resumption disabled.
     pub(super) fn configs(&self) -> Result<(Arc<ClientConfig>, Arc<ServerConfig>)> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.as_bytes())?)?;

@@ -1,7 +1,6 @@
-//! Latency against load, as a picture: one point for each number of clients, one line for each side and quantile.
+//! Plots latency against load: one point per client count, and one line per system and quantile.
 //!
-//! What never lives here: figures that are in no table. The latency's axis is logarithmic: both sides' lines are read
-//! off one picture, however far apart they are.
+//! The latency axis is logarithmic, so that both systems fit in one plot.
 
 use std::path::Path;
 
@@ -12,7 +11,7 @@ use super::{Compared, Side};
 
 const SIZE: (u32, u32) = (900, 560);
 
-/// One line of the picture.
+/// One line of the plot.
 struct Line {
     name: String,
     style: ShapeStyle,
@@ -103,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_side_has_a_line_for_each_quantile() {
+    fn plot_has_line_per_system_and_quantile() {
         let side = |ops| {
             let mut side = Side::default();
             side.add(Round {

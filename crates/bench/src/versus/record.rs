@@ -1,8 +1,6 @@
-//! The record that both sides keep: a node's registration here, a value of as many bytes under a key there; and the
-//! clients that write and read it.
+//! The data of a comparison (a node's registration, or an etcd value of the same size) and the clients that access it.
 //!
-//! What never lives here: how many clients there are. Invariants: each write changes something, so that none can be
-//! answered without the log; a read answers the whole record.
+//! Every write changes the data, so it must go through the log. Every read returns the whole record.
 
 use anyhow::{Result, anyhow, bail, ensure};
 use palyra_client::Connection;
@@ -22,10 +20,10 @@ use super::drive::Client;
 use crate::sim::registrar::Registrar;
 use crate::sim::session::Session;
 
-/// Labels that carry the bytes of a registration.
+/// Number of labels that hold a registration's payload.
 const LABELS: usize = 4;
 
-/// A registration that differs from all others of its node by who writes it and by the turn.
+/// Builds a registration that is unique for each `writer` and `turn`.
 pub(crate) fn registration(device_id: &str, writer: &str, turn: u64, bytes: usize) -> wire::RegisterRequest {
     let labels = (0..LABELS).map(|label| {
         let (key, value) = (format!("bench{label}"), format!("{writer}-{turn}-"));
@@ -41,28 +39,28 @@ pub(crate) fn registration(device_id: &str, writer: &str, turn: u64, bytes: usiz
     }
 }
 
-/// A failure in words.
+/// Converts a failure into a readable error.
 pub(crate) fn told(failure: Failure) -> anyhow::Error {
     anyhow!(describe(&failure))
 }
 
-/// How a node says what it is.
+/// How a node sends its registrations.
 #[derive(Clone)]
 pub(crate) enum Way {
     /// In its session, as a busy node does.
     Session(Registrar),
-    /// By a call of its own each time.
+    /// By a separate call each time.
     Call(Connection),
 }
 
 impl Way {
-    /// Registers the node and begins a session, which lives for as long as the run.
+    /// Registers the node and opens a session that lasts for the whole run.
     pub(crate) async fn session(channel: Channel, identity: &Identity) -> Result<Way> {
         let connection = Connection::Grpc(channel);
         let session = Session::open(&connection, identity).await?;
         let registrar = session.registrar();
         tokio::spawn(async move {
-            // Whoever registers in it hears of its end.
+            // Callers of the registrar get an error if the session closes.
             session.live(0.0).await;
             drop(connection);
         });
@@ -80,13 +78,13 @@ impl Way {
 /// A node that changes its registration.
 #[derive(Clone)]
 pub(crate) struct Writer {
-    /// How it tells.
+    /// How the registrations are sent.
     pub(crate) way: Way,
-    /// Whose registration it is.
+    /// The node's device id.
     pub(crate) device_id: String,
-    /// No other writer of the same node has it.
+    /// A name that is unique among this node's writers.
     pub(crate) name: String,
-    /// Of the labels.
+    /// Total size of the labels, in bytes.
     pub(crate) bytes: usize,
     /// Writes so far.
     pub(crate) turn: u64,
@@ -100,15 +98,15 @@ impl Client for Writer {
     }
 }
 
-/// An operator that looks at one node.
+/// An operator that reads one node's record.
 pub(crate) struct Reader {
     client: FleetServiceClient<Channel>,
-    /// Where it asks in place of a call for each look.
+    /// The stream used for reads, or `None` for one call per read.
     stream: Option<Looks>,
     request: wire::GetNodeRequest,
 }
 
-/// One stream of questions and its answers.
+/// A stream of read requests and their responses.
 struct Looks {
     ask: mpsc::Sender<wire::GetNodeRequest>,
     answers: Streaming<wire::GetNodesResponse>,
@@ -180,11 +178,11 @@ impl Client for Reader {
 /// A client of etcd that puts a value under a key.
 #[derive(Clone)]
 pub(crate) struct Putter {
-    /// Its connection.
+    /// The etcd connection.
     pub(crate) client: etcd_client::KvClient,
     /// The key.
     pub(crate) key: String,
-    /// Of the value.
+    /// Size of the value, in bytes.
     pub(crate) bytes: usize,
     /// Writes so far.
     pub(crate) turn: u64,
@@ -202,11 +200,11 @@ impl Client for Putter {
 /// A client of etcd that gets a key.
 #[derive(Clone)]
 pub(crate) struct Getter {
-    /// Its connection.
+    /// The etcd connection.
     pub(crate) client: etcd_client::KvClient,
     /// The key.
     pub(crate) key: String,
-    /// How sure it must be; etcd's own word is "serializable" for what we call local.
+    /// The read consistency. etcd calls a local read "serializable".
     pub(crate) consistency: Consistency,
 }
 
@@ -227,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_registration_is_another_of_the_size_that_was_asked_for() {
+    fn registrations_are_unique_and_have_requested_size() {
         let size = |request: &wire::RegisterRequest| {
             let labels = request.labels.iter();
             labels.map(|(key, value)| key.len() + value.len()).sum::<usize>()

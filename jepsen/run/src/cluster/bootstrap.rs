@@ -1,5 +1,4 @@
-//! How a cluster is born: the first replica makes it, the others join by token, each is started with this run's
-//! settings.
+//! Bootstraps a cluster and changes its membership: the first replica initialises it, and the others join by token.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,19 +15,19 @@ use super::launch::prefixed;
 use super::{Cluster, Member, State};
 use crate::net::Seat;
 
-/// For a call of the operator while the cluster is well.
+/// Timeout for an operator's call to a healthy cluster.
 const CALL: Duration = Duration::from_secs(20);
-/// For a replica to be admitted; its program tries several times.
+/// Timeout for a replica to join, including the program's own retries.
 const JOIN: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(50);
-/// Between two requests to remove a replica.
+/// Delay between attempts to remove a replica.
 const AGAIN: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Makes a cluster of `count` voters.
+    /// Creates a cluster of `count` voters.
     ///
     /// # Errors
-    /// When a step fails, with what its program said.
+    /// When a step fails, with the program's output.
     pub async fn bootstrap(&self, count: u64) -> Result<()> {
         self.enlist(1).await?;
         self.replica(1)
@@ -43,7 +42,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes a cluster of one new replica from the survivor's folder, and starts it. No replica may run.
+    /// Recovers a one-replica cluster from the survivor's data directory, and starts it. No replica may be running.
     pub(crate) async fn recover(&self, survivor: u64) -> Result<()> {
         let (former, id) = (self.replicas(), self.next_id());
         self.enlist(id).await?;
@@ -60,10 +59,10 @@ impl Cluster {
         self.start(id).await
     }
 
-    /// Has a replica join that was never a member, and starts it. Its id must be the one that the cluster gives next.
+    /// Joins and starts a new replica. `id` must be the next id that the cluster assigns.
     ///
     /// # Errors
-    /// When a step fails. One that joined and does not start is a member all the same.
+    /// When a step fails. A replica that joined but failed to start is still a member.
     pub async fn join(&self, id: u64) -> Result<()> {
         self.join_by(id, None).await
     }
@@ -100,8 +99,8 @@ impl Cluster {
         self.start(id).await
     }
 
-    /// After a join that nobody heard succeed: the cluster may have given the id away all the same, and then never
-    /// gives it again; otherwise the next to join has it.
+    /// Cleans up after a failed join. If the cluster admitted the replica anyway, its id is retired; otherwise the next
+    /// join reuses it.
     async fn give_up(&self, id: u64) -> Result<()> {
         self.strike_out(id)?;
         if !self.dismiss(id).await? {
@@ -110,8 +109,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has the cluster remove a replica that nobody will ever start, as its operator would. Answers whether the cluster
-    /// may have admitted it: without a leader nobody knows.
+    /// Removes a replica that will never start. Returns whether the cluster may have admitted it, which is assumed if
+    /// there is no leader.
     async fn dismiss(&self, id: u64) -> Result<bool> {
         let client = self.client_of_all(CALL)?;
         let until = Instant::now() + JOIN;
@@ -130,10 +129,10 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Asks the others to remove a replica until they answer, for so long at most.
+    /// Asks the other replicas to remove `id`, retrying for up to `within`.
     ///
     /// # Errors
-    /// The last refusal. It may have been removed all the same.
+    /// The last error. The replica may have been removed anyway.
     pub async fn remove(&self, id: u64, within: Duration) -> Result<()> {
         let members = self.replicas();
         let others: Vec<u64> = members.into_iter().filter(|other| *other != id).collect();
@@ -141,7 +140,7 @@ impl Cluster {
         let request = RemoveReplicaRequest {
             replica_id: id,
             force: true,
-            // One request, asked for until it is answered.
+            // All retries use the same request id.
             request_id: new_ulid(),
         };
         let remove = || async { Ok(client.remove_replica(request.clone()).await.map(drop)?) };
@@ -149,8 +148,7 @@ impl Cluster {
         removed.with_context(|| format!("r{id} can't be removed"))
     }
 
-    /// After a join that got another id than it has a seat for: an earlier one that was given up went through after
-    /// all. None of these ids is ever given again.
+    /// Retires the ids `id..=given`. A join gets an unexpected id if an abandoned join succeeded after all.
     async fn pass_over(&self, id: u64, given: u64) -> Result<()> {
         for passed in id..=given {
             if passed != id {
@@ -162,7 +160,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a replica its seat, without a folder yet.
+    /// Sets up a new replica's network, clocks and disk, but not its data directory.
     async fn enlist(&self, id: u64) -> Result<()> {
         if self.state(id) == State::Vacant {
             let folder = self.folder(id);
@@ -191,7 +189,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Marks a replica as removed; its process must have been ended.
+    /// Marks a replica as removed. Its process must have exited.
     ///
     /// # Errors
     /// When there is no such replica.
@@ -199,7 +197,7 @@ impl Cluster {
         self.with(id, |member| member.state = State::Removed)
     }
 
-    /// Takes [`Cluster::strike_out`] back.
+    /// Undoes [`Cluster::strike_out`].
     ///
     /// # Errors
     /// When there is no such replica.
@@ -207,7 +205,7 @@ impl Cluster {
         self.with(id, |member| member.state = State::Down)
     }
 
-    /// Says that a removal was asked for and nobody knows whether it was done.
+    /// Records that a replica's removal was requested and its outcome is unknown.
     ///
     /// # Errors
     /// When there is no such replica.
@@ -215,11 +213,11 @@ impl Cluster {
         self.with(id, |member| member.doubted = true)
     }
 
-    /// Strikes out those whose removal was in doubt and that the cluster does not name any more.
+    /// Marks replicas as removed if their removal was in doubt and the cluster does not list them.
     async fn end_doubts(&self, status: &StatusResponse) -> Result<()> {
         for id in unnamed(status, &self.replicas()) {
             if self.with(id, |member| member.doubted)? {
-                // It may have stopped by itself.
+                // The replica may have exited already.
                 drop(self.kill(id).await);
                 self.strike_out(id)?;
             }
@@ -236,22 +234,22 @@ impl Cluster {
     fn configure(&self, id: u64) -> Result<()> {
         let replica = self.replica(id);
         let mut config = replica.config_with(&self.settings)?;
-        // The harness looks at it from its own seat.
+        // The harness fetches metrics from outside the replica's namespace.
         let listen = config
             .entry("listen")
             .or_insert_with(|| toml::Table::new().into());
         if let Some(listen) = listen.as_table_mut() {
             listen.insert("metrics".to_owned(), replica.address(5).into());
         }
-        // The rest of the folder is the product's to make durable; this is the harness's.
+        // The harness wrote this file, so the harness must sync it. The product syncs the rest.
         crate::disk::write_durably(&replica.config_file(), &config.to_string())
     }
 
-    /// Waits until all replicas that run are voters, can be reached, agree on a leader and have applied what was
-    /// applied anywhere when this began.
+    /// Waits until there is a leader and all members are reachable voters that have caught up with the index applied at
+    /// the start of this call.
     ///
     /// # Errors
-    /// When that is not so within that time, with what is missing.
+    /// On timeout, with the unmet condition.
     pub async fn settled(&self, within: Duration) -> Result<StatusResponse> {
         let client = self.client_of_all(Duration::from_secs(3))?;
         let until = Instant::now() + within;
@@ -277,10 +275,10 @@ impl Cluster {
         }
     }
 
-    /// Runs a command of `palyra` as the first operator, from the clients' seat. Answers what it printed.
+    /// Runs a `palyra` command as the first operator, from the clients' namespace. Returns its output.
     ///
     /// # Errors
-    /// When it fails, with what it said.
+    /// When the command fails, with its error output.
     pub async fn palyra(&self, arguments: &[&str]) -> Result<String> {
         process::run(self.command(&self.programs.palyra, &[]).args(arguments)).await
     }
@@ -293,13 +291,13 @@ impl Cluster {
     }
 }
 
-/// Those that the cluster does not name; nobody while it does not know who leads.
+/// Returns the `members` that the status does not list. Returns none if there is no leader.
 fn unnamed(status: &StatusResponse, members: &[u64]) -> Vec<u64> {
     let named = |id: &u64| status.leader_id == 0 || status.replicas.iter().any(|replica| replica.id == *id);
     members.iter().copied().filter(|id| !named(id)).collect()
 }
 
-/// What is missing.
+/// Returns why the cluster has not settled, or `None` if it has.
 fn unsettled(status: &StatusResponse, members: &[u64], wanted: u64) -> Option<String> {
     if status.leader_id == 0 {
         return Some("there is no leader".to_owned());
@@ -327,7 +325,7 @@ mod tests {
     use palyra_proto::cluster::v1::ReplicaStatus;
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn unsettled_names_unmet_condition() {
         let replica = |id, status: &str, applied_index| ReplicaStatus {
             id,
             status: status.to_owned(),

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::{Cluster, State};
 
-/// For a replica to say that it serves: it replays its log before, on a machine that does many things.
+/// Timeout for a replica to start serving. It first replays its log, possibly on a busy machine.
 const READY: Duration = Duration::from_secs(60);
 
 /// How a replica is started, besides what its configuration says.
@@ -19,17 +19,17 @@ const READY: Duration = Duration::from_secs(60);
 pub struct Launch {
     /// Environment, for preloaded libraries and the like.
     pub environment: BTreeMap<String, OsString>,
-    /// Another binary than the run's.
+    /// A binary to use instead of the run's default.
     pub palyrad: Option<PathBuf>,
-    /// What it is run by, after its namespace was entered: `setarch -R`, `unshare --time`.
+    /// A wrapper command, run inside the replica's namespace: `setarch -R`, `unshare --time`.
     pub wrap: Vec<String>,
 }
 
 impl Cluster {
-    /// Starts a replica that does not run, and waits until it says that it serves.
+    /// Starts a stopped replica, and waits until it reports that it is serving.
     ///
     /// # Errors
-    /// When it runs, or does not serve in time: with its last words.
+    /// When it is already running, or does not serve in time. The error includes the end of its log.
     pub async fn start(&self, id: u64) -> Result<()> {
         let turn = self.turn(id);
         let _mine = turn.lock().await;
@@ -52,18 +52,18 @@ impl Cluster {
         Process::spawn_replica(&mut command, &replica.dir, &self.log_file(id), None)
     }
 
-    /// The end of its log, for messages.
+    /// Returns the end of a replica's log, for error messages.
     #[must_use]
     pub fn last_words(&self, id: u64) -> String {
         process::log_tail(&self.log_file(id))
     }
 }
 
-/// A command that is run by something, such as `nsenter`.
+/// Builds a command that runs `program` through a wrapper such as `nsenter`.
 #[must_use]
 pub fn prefixed(program: &Path, prefix: &[String]) -> Command {
-    // If this process ends in a way that no destructor sees, the kernel ends its children: outside of a process
-    // namespace there is nothing else that would.
+    // Have the kernel kill the child if this process dies without running destructors. Outside a PID namespace, nothing
+    // else would.
     let mut command = Command::new("setpriv");
     command
         .args(["--pdeathsig", "KILL", "--"])

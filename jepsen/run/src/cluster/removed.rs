@@ -1,4 +1,4 @@
-//! Replicas that are members no more, and ids that are never used again.
+//! Tracks removed replicas, whose ids are never reused.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::{Cluster, State};
 
 impl Cluster {
-    /// Those that were members once.
+    /// Returns the ids of the removed replicas.
     #[must_use]
     pub fn removed(&self) -> Vec<u64> {
         let members = self.members();
@@ -27,11 +27,11 @@ impl Cluster {
         vacant.map_or_else(|| last.map_or(1, |last| last + 1), |(id, _)| *id)
     }
 
-    /// Starts a removed replica from its old folder, outside of everything that is minded, and ends it after
-    /// `within`. Answers how it ended when it did so by itself.
+    /// Starts a removed replica from its old data directory, unsupervised, and kills it after `within`. Returns the
+    /// exit status and log tail if it exited earlier.
     ///
     /// # Errors
-    /// When it can't be started or ended.
+    /// When it can't be started or killed.
     pub async fn try_removed(&self, id: u64, within: Duration) -> Result<Option<String>> {
         let (mut process, _) = self.spawn(id)?;
         match timeout(within, process.child.wait()).await {

@@ -1,4 +1,4 @@
-//! Who watches a cluster while it is harmed: who leads, which process has ended, and what they say of each other.
+//! Background tasks that track the leader and detect unexpected replica exits during a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,29 +11,29 @@ use tokio_util::sync::CancellationToken;
 use super::{Cluster, Ended, Metrics, State};
 use crate::record::Record;
 
-/// How often each replica is asked: an election takes half a second.
+/// Poll interval for each replica. An election takes half a second.
 const LOOK: Duration = Duration::from_millis(150);
-/// A service manager waits before it starts what has ended.
+/// Delay before restarting a replica that exited, like a service manager's.
 const AGAIN: Duration = Duration::from_millis(1_000);
 
-/// Who leads, as the replicas themselves say.
+/// A leader, as reported by the replica itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leader {
     /// The replica.
     pub replica: u64,
-    /// In this term.
+    /// The Raft term in which the replica leads.
     pub term: u64,
 }
 
-/// What the watcher has seen. Cheap to clone.
+/// The leaders observed so far. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Leaders(Arc<Mutex<Seen>>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// By term: everyone who said that it leads in it, and as the how manieth process of its replica.
+    /// By term: each replica that claimed leadership, with its start count.
     claims: BTreeMap<u64, BTreeSet<(u64, u32)>>,
-    /// What each said last; empty when it does not answer.
+    /// The latest metrics of each replica that responds.
     last: BTreeMap<u64, Metrics>,
 }
 
@@ -42,7 +42,7 @@ impl Leaders {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Who leads in the newest term, unless it has stopped saying so.
+    /// Returns the replica that currently claims leadership in the highest term.
     #[must_use]
     pub fn now(&self) -> Option<Leader> {
         let seen = self.lock();
@@ -60,13 +60,13 @@ impl Leaders {
         self.lock().claims.len()
     }
 
-    /// What a replica said last; nothing when it does not answer.
+    /// Returns a replica's latest metrics, or `None` if it does not respond.
     #[must_use]
     pub fn last(&self, id: u64) -> Option<Metrics> {
         self.lock().last.get(&id).cloned()
     }
 
-    /// Waits until somebody leads, `within` at most.
+    /// Waits up to `within` for a leader.
     pub async fn wait(&self, within: Duration) -> Option<Leader> {
         let until = Instant::now() + within;
         loop {
@@ -78,13 +78,12 @@ impl Leaders {
         }
     }
 
-    /// Forgets those that are no members any more: what they said last must not count when nobody leads.
+    /// Forgets removed replicas, so that their last claim of leadership does not count.
     fn keep(&self, members: &[u64]) {
         self.lock().last.retain(|id, _| members.contains(id));
     }
 
-    /// Notes what a replica says that was started so often; answers whether it leads in a term in which this process
-    /// was not known to.
+    /// Records a replica's metrics. Returns a leader if this process claims leadership of its term for the first time.
     fn note(&self, id: u64, starts: u32, metrics: Option<Metrics>) -> Option<Leader> {
         let mut seen = self.lock();
         let Some(metrics) = metrics else {
@@ -98,7 +97,7 @@ impl Leaders {
     }
 }
 
-/// Asks each replica again and again who it is, and writes each new leader into the history.
+/// Polls each replica's role, and records each new leader in the history.
 pub async fn follow_leaders(
     cluster: Arc<Cluster>,
     leaders: Leaders,
@@ -110,7 +109,7 @@ pub async fn follow_leaders(
         leaders.keep(&members);
         let looks = members.into_iter().map(|id| {
             let cluster = &cluster;
-            // Counted before it is asked: an answer is never taken for that of a younger process.
+            // Read the start count first, so that a response is never attributed to a newer process.
             async move { (id, cluster.starts(id), cluster.metrics(id).await.ok()) }
         });
         for (id, starts, metrics) in futures::future::join_all(looks).await {
@@ -127,7 +126,7 @@ pub async fn follow_leaders(
     }
 }
 
-/// Notices processes that ended by themselves, writes that down, and starts them again.
+/// Records unexpected replica exits, and restarts those replicas.
 pub async fn mind(cluster: Arc<Cluster>, record: Record, stop: CancellationToken) {
     loop {
         for id in cluster.replicas() {
@@ -137,8 +136,8 @@ pub async fn mind(cluster: Arc<Cluster>, record: Record, stop: CancellationToken
                 let (cluster, stop) = (Arc::clone(&cluster), stop.clone());
                 tokio::spawn(async move {
                     sleep(AGAIN).await;
-                    // A nemesis may have taken it down, or started it, meanwhile. One that does not come up is found by
-                    // whoever waits for the cluster to be whole.
+                    // A nemesis may have stopped or started the replica meanwhile. A failed start is detected later, by
+                    // the wait for the cluster to settle.
                     if cluster.state(id) == State::Ended && !stop.is_cancelled() {
                         drop(cluster.start(id).await);
                     }
@@ -181,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_removed_while_it_led_leads_no_more() {
+    fn removed_replica_is_not_reported_as_leader() {
         let leaders = Leaders::default();
         let says = Metrics::parse("palyra_role{role=\"leader\"} 1\npalyra_raft_term 7\n");
         assert!(leaders.note(3, 1, Some(says)).is_some());

@@ -1,4 +1,4 @@
-//! `jepsen check`: a stored history, judged again with today's checkers.
+//! `jepsen check`: checks a stored history again with the current checkers.
 
 use anyhow::{Context, Result};
 use palyra_jepsen_check::{History, Verdict};
@@ -7,10 +7,10 @@ use super::run::tell;
 use crate::cli::{CheckArgs, Usage};
 use crate::{judge, store};
 
-/// Judges it.
+/// Runs the command and returns its exit code.
 ///
 /// # Errors
-/// When the folder is none of a run, or its history breaks its rules.
+/// When the directory does not hold a run, or its history is malformed.
 pub fn main(args: &CheckArgs) -> Result<u8> {
     let kept = store::read(&args.folder).map_err(|error| Usage(format!("{error:#}")))?;
     let history = History::load(&args.folder.join("history.jsonl"))?;

@@ -1,4 +1,4 @@
-//! `jepsen doctor`: what this machine can do, found out by doing it, with the reason for each no.
+//! `jepsen doctor`: tries each feature that faults need, and reports why any is unavailable.
 
 use std::process::Command;
 
@@ -11,16 +11,16 @@ use crate::cluster::Programs;
 use crate::inside::{self, Ground};
 use crate::net::filter::FILTERS;
 
-/// One ability.
+/// A test of one feature.
 struct Probe {
     name: &'static str,
-    /// What goes without it.
+    /// The faults and settings that need the feature.
     serves: &'static str,
-    /// Run inside namespaces, by `sh -ec`; it says why not on its standard error.
+    /// A script run by `sh -ec` inside namespaces. It explains a failure on stderr.
     script: &'static str,
 }
 
-/// Each is done in namespaces of its own and leaves nothing.
+/// The probes. Each runs in its own namespaces and leaves nothing behind.
 const PROBES: &[Probe] = &[
     Probe {
         name: "bridge",
@@ -68,10 +68,10 @@ const PROBES: &[Probe] = &[
     },
 ];
 
-/// Prints it. Exit code 2 when not even processes on loopback can be run.
+/// Prints the probe results. Returns exit code 2 if even a loopback cluster cannot run.
 ///
 /// # Errors
-/// When it can't be printed.
+/// When the results can't be printed.
 pub fn main(args: &DoctorArgs) -> Result<u8> {
     let (ground, reduced) = inside::best_ground();
     let mut rows = vec![(

@@ -1,4 +1,4 @@
-//! `jepsen list`: what there is.
+//! `jepsen list`: lists workloads, nemeses, scenarios or mutants.
 
 use anyhow::Result;
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::cli::{Form, ListArgs, Listed};
 use crate::{mutants, nemesis, scenario, workloads};
 
-/// Prints it.
+/// Prints the requested list.
 ///
 /// # Errors
 /// When it can't be printed.

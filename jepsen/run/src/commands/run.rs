@@ -26,12 +26,12 @@ use crate::store::{self, Kept, KeptEnd};
 use crate::workloads::{self, Workload};
 use crate::{daemon, equipment};
 
-/// Runs it, inside namespaces where there are any.
+/// Runs the workload, inside namespaces if available. Returns the exit code.
 ///
 /// # Errors
-/// [`Usage`] when it was asked for wrongly; otherwise the harness failed.
+/// [`Usage`] for invalid arguments; any other error is a harness failure.
 pub fn main(args: &RunArgs) -> Result<u8> {
-    // Before anything is entered: what is wrong with the words is told at once.
+    // Validate the arguments before entering the namespaces, to report errors at once.
     let workload: Arc<dyn Workload> = workloads::find(&args.workload).map_err(usage)?.into();
     let settings = settings(args, workload.as_ref())?;
     let (ground, reduced) = match inside::here() {
@@ -50,12 +50,12 @@ pub fn main(args: &RunArgs) -> Result<u8> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let results = runtime.block_on(whole(ground, settings, &workload, args))?;
     tell(&results, args.output)?;
-    // Tasks that still wait for something end with the process.
+    // Do not wait for leftover tasks; they stop when the process exits.
     runtime.shutdown_background();
     Ok(results.exit_code())
 }
 
-/// The programs that the cluster is born with.
+/// Returns the programs that the cluster is bootstrapped with.
 fn first_programs(settings: &Settings, workload: &dyn Workload) -> Result<Programs> {
     if !workload.begins_old() {
         return Programs::find(settings.binary.as_deref());
@@ -68,7 +68,7 @@ fn usage(error: anyhow::Error) -> anyhow::Error {
     Usage(format!("{error:#}")).into()
 }
 
-/// A number of clients as people write it: `6`, or `2n` for two for each replica.
+/// Parses a client count: `6`, or `2n` for two per replica.
 fn clients(text: &str, replicas: u64) -> Result<u64> {
     let (digits, each) = match text.strip_suffix('n') {
         Some(digits) => (digits, replicas),
@@ -149,7 +149,7 @@ async fn whole(
     let medium = medium(ground, &settings, &folder, &mut abilities)?;
     equipment::scene(&mut abilities, &settings, workload.hosts());
     let short_log = daemon::attempt(&mut abilities, &programs, &settings).await?;
-    // What was made of the folder until now says nothing.
+    // If planning fails, the run's directory holds nothing useful.
     let forget = |_: &anyhow::Error| drop(std::fs::remove_dir_all(&folder));
     let (asked, steps) = planned(&settings, &abilities, workload).inspect_err(forget)?;
     plan::write(&folder.join("plan.jsonl"), &steps)?;
@@ -200,7 +200,7 @@ async fn whole(
     Ok(results)
 }
 
-/// Keeps what happened, judges it, and writes down what is made of it.
+/// Saves the history, checks it, and writes the results.
 fn settle(history: &History, kept: &Kept, folder: &Path) -> Result<Results> {
     store::write_json(&folder.join("run.json"), kept)?;
     history.save(&folder.join("history.jsonl"))?;
@@ -210,7 +210,7 @@ fn settle(history: &History, kept: &Kept, folder: &Path) -> Result<Results> {
     Ok(results)
 }
 
-/// Chooses what data is on, and notes what that and the kernel's control groups make possible.
+/// Chooses the storage for data directories, and records the disk and cgroup abilities.
 fn medium(ground: Ground, settings: &Settings, folder: &Path, abilities: &mut Abilities) -> Result<Medium> {
     nemesis::limits::note(abilities);
     let needed = needs(settings, Ability::Fuse)?;
@@ -218,7 +218,7 @@ fn medium(ground: Ground, settings: &Settings, folder: &Path, abilities: &mut Ab
     disk::choose(abilities, &settings.disk, ground, needed, &scratch).map_err(usage)
 }
 
-/// The nemeses that were asked for, by their names in the plan when there is one.
+/// Returns the names of the requested nemeses, from the plan file if one was given.
 fn asked_for(settings: &Settings) -> Result<Vec<String>> {
     let Some(path) = &settings.plan else {
         return Ok(settings.nemeses.clone());
@@ -229,13 +229,13 @@ fn asked_for(settings: &Settings) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Whether a nemesis that was asked for needs this.
+/// Returns whether any requested nemesis needs `ability`.
 fn needs(settings: &Settings, ability: Ability) -> Result<bool> {
     let asked = nemesis::parse(&asked_for(settings)?, |_| true)?;
     Ok(asked.iter().any(|asked| asked.kind.needs.contains(&ability)))
 }
 
-/// A fault that cannot happen here is said before the run, and not after it.
+/// Fails before the run if this machine cannot inject a requested fault.
 fn check(asked: &[Asked], abilities: &Abilities) -> Result<()> {
     for Asked { kind, nemesis } in asked {
         let unable = |why| Unable(format!("{} cannot happen on this machine: {why}", nemesis.name()));
@@ -250,7 +250,7 @@ fn planned(
     workload: &Arc<dyn Workload>,
 ) -> Result<(Vec<Asked>, Vec<Step>)> {
     let can = |kind: &nemesis::Kind| {
-        // Among fewer every replica of a ring still hears all others.
+        // With fewer than five replicas, a ring would not cut any link.
         let fits = kind.name != "partition:ring" || settings.replicas >= 5;
         fits && abilities.have(kind.needs).is_ok()
     };
@@ -277,7 +277,7 @@ async fn network(ground: Ground, settings: &Settings, asked: &[Asked]) -> Result
     if !ground.is_apart() {
         return Ok(Net::new(None));
     }
-    // A /run of our own: namespaces and data are named there, and the machine's stays as it is.
+    // Mount a private /run for namespaces and data, so that the host's stays unchanged.
     crate::net::tool(&["mount", "-t", "tmpfs", "-o", "mode=755", "jepsen", "/run"], "").await?;
     Ok(Net::new(Some(equipment::fabric(settings, asked).await?)))
 }
@@ -319,7 +319,7 @@ fn keep(
             .into_iter()
             .map(|id| format!("r{id}"))
             .collect(),
-        // All replicas were restarted since clients ended, and agree: no request is under way.
+        // All replicas were restarted after the clients stopped, and they agree, so no request is in flight.
         settled: !course.broken_off && course.diverged.is_none(),
         ..Facts::default()
     };
@@ -340,7 +340,7 @@ fn keep(
     }
 }
 
-/// A history that breaks its own rules is the harness's failure: no verdict can be built on it.
+/// Fails if the history is malformed. That is a harness bug, and no verdict can be based on it.
 fn sound(history: &History) -> Result<()> {
     let problems = history.problems();
     match problems.first() {
@@ -352,7 +352,7 @@ fn sound(history: &History) -> Result<()> {
     }
 }
 
-/// When what was wrong, for checkers that have bounds.
+/// Returns the time windows of the faults, for checkers with time bounds.
 fn setting(run: &Run, course: &Course) -> Setting {
     let window = |done: &Done| Window {
         from: done.began,
@@ -386,7 +386,7 @@ fn setting(run: &Run, course: &Course) -> Setting {
     }
 }
 
-/// Ends the replicas, and keeps their data when that was asked for.
+/// Kills the replicas. Keeps their data if requested, or if the run did not pass.
 async fn end(run: &Run, results: &Results, data: &Path, folder: &Path) -> Result<()> {
     let stops = run
         .cluster
@@ -410,13 +410,13 @@ async fn end(run: &Run, results: &Results, data: &Path, folder: &Path) -> Result
 /// Prints the results.
 ///
 /// # Errors
-/// When they are no JSON.
+/// When they cannot be serialised as JSON.
 pub(crate) fn tell(results: &Results, form: Form) -> Result<()> {
     let text = match form {
         Form::Json => serde_json::to_string(results)?,
         Form::Text => checks(results) + &results.line(),
     };
-    // Who asked may be gone, as a scenario is that was told to stop; the store has it all.
+    // Ignore a closed stdout, as after a cancelled scenario. The store has the results.
     drop(writeln!(std::io::stdout(), "{text}"));
     Ok(())
 }
@@ -447,7 +447,7 @@ fn checks(results: &Results) -> String {
     text
 }
 
-/// One line that is written over and over.
+/// Keeps a one-line progress display up to date until `stop`.
 async fn progress(run: Arc<Run>, stop: CancellationToken) {
     let began = std::time::Instant::now();
     let mut glance = judge::Glance::default();
@@ -485,7 +485,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_that_cannot_happen_is_said_before_the_run() {
+    fn unsupported_fault_is_rejected_before_run() {
         let asked = nemesis::parse(&["kill".to_owned(), "partition:leader".to_owned()], |_| true).unwrap();
         let mut abilities = Abilities::default();
         abilities.no(Ability::Network, "there is no nft: apt-get install nftables");

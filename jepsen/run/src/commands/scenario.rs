@@ -1,7 +1,7 @@
-//! `jepsen scenario`: runs the stages of a scenario, each as a command of its own, and compares how they ended.
+//! `jepsen scenario`: runs the stages of a scenario and compares their outcomes with the expected ones.
 //!
-//! A stage runs in a process of its own because a run takes its process's namespaces with it. Exit codes add up: the
-//! first of a broken harness, a violated property, and too little tested is that of the scenario.
+//! Each stage is a separate process, because a run needs its own namespaces. The exit code is the worst of the stages':
+//! harness failure, then violation, then unknown.
 
 use std::collections::BTreeMap;
 use std::io::BufRead as _;
@@ -16,20 +16,20 @@ use crate::inside;
 use crate::judge::Results;
 use crate::scenario::{self, Expect, Level, Scenario, Stage};
 
-/// How a stage ended.
+/// The outcome of a stage.
 #[derive(Clone)]
 struct Ended {
     code: u8,
-    /// One line for people.
+    /// A human-readable summary.
     line: String,
     /// The object that the command printed; null when it printed none.
     object: Value,
 }
 
-/// What stages came to in this call, by their command: what two scenarios ask alike is run once.
+/// Cached stage outcomes, by command line, so that a stage shared by two scenarios runs once.
 type Known = BTreeMap<String, Ended>;
 
-/// Runs them.
+/// Runs the scenarios and returns the exit code.
 ///
 /// # Errors
 /// [`Usage`] when there is no such scenario; otherwise the harness failed.
@@ -58,7 +58,7 @@ pub fn main(args: &ScenarioArgs) -> Result<u8> {
     Ok(code)
 }
 
-/// The scenarios that are meant, each with a stage to run.
+/// Returns the requested scenarios that have at least one stage to run.
 fn chosen(args: &ScenarioArgs) -> Result<Vec<Scenario>> {
     let every = args.names.iter().any(|name| name == "all");
     let scenarios = if every {
@@ -96,7 +96,7 @@ fn stages<'a>(scenario: &'a Scenario, args: &ScenarioArgs) -> impl Iterator<Item
         .filter(move |stage| level.is_none_or(|level| level == stage.level))
 }
 
-/// Its exit code, and what there is to tell of it.
+/// Runs one scenario. Returns its exit code and JSON result.
 fn one(scenario: &Scenario, args: &ScenarioArgs, known: &mut Known) -> Result<(u8, Value)> {
     if args.output == Form::Text {
         println!("{}: {}\n{}\n", scenario.name, scenario.title, scenario.source);
@@ -142,7 +142,7 @@ fn one(scenario: &Scenario, args: &ScenarioArgs, known: &mut Known) -> Result<(u
     Ok((code, object))
 }
 
-/// Whether all was as expected; nothing when nobody knows.
+/// Converts an exit code to pass or fail, or `None` if the result is unknown.
 fn valid(code: u8) -> Option<bool> {
     match code {
         0 => Some(true),
@@ -159,7 +159,7 @@ fn verdict(valid: Option<bool>) -> &'static str {
     }
 }
 
-/// A broken harness says nothing about the others; a violation is worse than not knowing.
+/// Returns the most severe exit code: harness failure, usage error, violation, then unknown.
 fn worst(codes: &[u8]) -> u8 {
     let order = [BROKEN, crate::cli::USAGE, 1, 2];
     let found = order.into_iter().find(|code| codes.contains(code));
@@ -168,7 +168,7 @@ fn worst(codes: &[u8]) -> u8 {
         .unwrap_or(0)
 }
 
-/// The exit code that a stage comes to, given how it had to end.
+/// Returns a stage's exit code, by comparing its outcome with the expected one.
 fn judge(stage: &Stage, ended: &Ended) -> u8 {
     match (stage.expect, ended.code) {
         (Expect::Valid, code) => code,
@@ -176,7 +176,7 @@ fn judge(stage: &Stage, ended: &Ended) -> u8 {
             Some(check) if violates(&ended.object, check) => 0,
             _ => 1,
         },
-        // It was not found: the harness has become blind to it.
+        // The harness failed to detect the expected violation.
         (Expect::Violated, 0) => 1,
         (Expect::Violated, code) => code,
     }
@@ -200,7 +200,7 @@ fn command_line(stage: &Stage) -> String {
 fn run(scenario: &Scenario, stage: &Stage, args: &ScenarioArgs) -> Result<Ended> {
     let mut command = inside::again()?;
     match stage.level {
-        // Which becomes the simulation.
+        // `jepsen sim` replaces itself with the simulator.
         Level::Sim => {
             command.arg("sim");
         }
@@ -248,7 +248,7 @@ fn ended(level: Level, code: u8, lines: &[String]) -> Ended {
     Ended { code, line, object }
 }
 
-/// What seeds came to, and of each that failed how to see it again.
+/// Summarises a simulation's results, with a replay command for each failed seed.
 fn seeds_line(object: &Value) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut line = format!(
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_is_as_expected_or_not() {
+    fn stage_outcome_is_compared_with_expectation() {
         let valid = stage("level = \"sim\"\nseeds = \"1..2\"");
         for code in [0, 1, 2, 254, 255] {
             assert_eq!(judge(&valid, &end(code, Value::Null)), code);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_harness_outweighs_a_verdict_and_a_violation_not_knowing() {
+    fn harness_failure_outranks_violation_and_unknown() {
         assert_eq!(worst(&[0, 0]), 0);
         assert_eq!(worst(&[0, 2, 1]), 1);
         assert_eq!(worst(&[1, 255]), 255);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stage_printed_is_kept() {
+    fn stage_output_is_summarised() {
         let object = json!({
             "valid": false, "workload": "mix", "seed": "1..400", "ops": {"ok": 5, "fail": 2, "info": 1}, "faults": 3,
             "failures": [{"seed": 7, "what": "two leaders", "replay": "jepsen-sim --seed 7 --trace"}],

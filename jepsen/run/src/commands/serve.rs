@@ -1,7 +1,6 @@
-//! `jepsen serve`: a page on this machine that lists runs, with links to their files and timelines.
+//! `jepsen serve`: a local web page that lists stored runs, with links to their files and timelines.
 //!
-//! Invariants: it listens on loopback only; it serves files below the folder that it was given, and no others,
-//! whatever a request or a link says.
+//! The server listens only on loopback. It serves no file outside the given directory, even through a symlink.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -14,13 +13,13 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::cli::{ServeArgs, Usage};
 use crate::judge::Results;
 
-/// A request is at most so long.
+/// Maximum size of a request, in bytes.
 const MAX_REQUEST: usize = 8 << 10;
 
-/// Serves until it is ended.
+/// Serves requests until interrupted.
 ///
 /// # Errors
-/// When it can't listen.
+/// When the port cannot be bound.
 pub fn main(args: &ServeArgs) -> Result<u8> {
     let root = args.folder.canonicalize().map_err(|_| {
         Usage(format!(
@@ -42,7 +41,7 @@ pub fn main(args: &ServeArgs) -> Result<u8> {
                 accepted = listener.accept() => {
                     let (stream, _) = accepted?;
                     let root = Arc::clone(&root);
-                    // Who hangs up in the middle has seen enough.
+                    // Ignore errors, such as a client that disconnects early.
                     tokio::spawn(async move { drop(answer(stream, &root).await) });
                 }
                 _ = tokio::signal::ctrl_c() => return Ok(0),
@@ -107,7 +106,7 @@ fn page(root: &Path, path: &str) -> Page {
     }
 }
 
-/// The file that a path names, when it is below the root.
+/// Resolves a request path to a file, or returns `None` if it is missing or outside `root`.
 fn below(root: &Path, path: &str) -> Option<PathBuf> {
     let file = root.join(path.trim_start_matches('/')).canonicalize().ok()?;
     file.starts_with(root).then_some(file)
@@ -135,7 +134,7 @@ const STYLE: &str = "<!doctype html><html lang=en><meta charset=utf-8><meta name
     padding:.3rem .6rem;border-bottom:1px solid #8884}\
     .PASS{color:#2a8a3e}.FAIL{color:#d0342c;font-weight:600}.UNKNOWN{color:#b07800}</style>";
 
-/// All runs, the newest first.
+/// Renders the list of all runs, newest first.
 fn runs(root: &Path) -> String {
     let mut found: Vec<(String, Option<Results>)> = Vec::new();
     for name in folders(root) {
@@ -187,7 +186,7 @@ fn folders(of: &Path) -> Vec<String> {
     names
 }
 
-/// The files of a folder.
+/// Renders a directory listing.
 fn files(folder: &Path, path: &str) -> String {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let mut names: Vec<String> = entries
@@ -208,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_above_the_folder_is_served() {
+    fn files_outside_store_are_not_served() {
         let outside = tempfile::tempdir().unwrap();
         let root = outside.path().join("store");
         std::fs::create_dir_all(root.join("registry/1-7")).unwrap();
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn names_can_not_become_markup() {
+    fn file_names_are_html_escaped() {
         let root = tempfile::tempdir().unwrap();
         std::fs::write(root.path().join("<b>"), "").unwrap();
         assert!(files(root.path(), "/x").contains("&lt;b&gt;"));

@@ -1,5 +1,5 @@
-//! `jepsen sim`: the simulation is a program of its own, next to this one, because it replaces functions of C for
-//! the whole process.
+//! `jepsen sim`: runs `jepsen-sim`. The simulator is a separate program because it replaces libc functions
+//! process-wide.
 
 use std::os::unix::process::CommandExt as _;
 
@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cli::SimArgs;
 
-/// Becomes `jepsen-sim`.
+/// Replaces this process with `jepsen-sim`.
 ///
 /// # Errors
-/// When it is not there.
+/// When that program is missing or cannot start.
 pub fn main(args: &SimArgs) -> Result<u8> {
     let own = std::env::current_exe().context("where is this program?")?;
     let sim = own.with_file_name("jepsen-sim");

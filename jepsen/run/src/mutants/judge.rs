@@ -1,51 +1,51 @@
-//! What became of a mutant, from the checks that failed while it was planted.
+//! Decides whether a mutant was killed, from the checks that failed while it was enabled.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::table::{Mutant, NOTHING};
 
-/// What became of one.
+/// The outcome for one mutant.
 #[derive(Clone, Debug, PartialEq, Eq, strum::Display)]
 pub enum Fate {
-    /// Its check caught it.
+    /// The expected check caught the mutant.
     #[strum(to_string = "killed")]
     Killed,
-    /// Others did, its own check did not.
+    /// Only other checks caught the mutant.
     #[strum(to_string = "killed by another check")]
     ByAnother,
-    /// Nobody did.
+    /// No check caught the mutant.
     #[strum(to_string = "SURVIVED")]
     Survived,
 }
 
-/// One mutant, judged.
+/// The result of testing one mutant.
 #[derive(Clone, Debug)]
 pub struct Judged {
-    /// Which.
+    /// The mutant that was tested.
     pub mutant: Mutant,
-    /// What became of it.
+    /// Whether the mutant was caught.
     pub fate: Fate,
-    /// Seeds or runs until then.
+    /// Number of seeds or runs tried.
     pub tries: u64,
-    /// The seed in which its check failed, or any, when it was not its own.
+    /// The seed in which the expected check failed, or else one in which another check failed.
     pub seed: Option<u64>,
     /// Time that it took.
     pub took: Duration,
     /// How often each check failed.
     pub failed: BTreeMap<String, u64>,
-    /// Where the run is kept, or the words that replay it.
+    /// The stored run's directory, or the command that replays it.
     pub replay: Option<String>,
 }
 
 impl Judged {
-    /// Whether its own check caught it.
+    /// Returns whether the expected check caught the mutant.
     #[must_use]
     pub fn is_killed(&self) -> bool {
         self.fate == Fate::Killed
     }
 
-    /// The check that counts: its own when that failed, else the one that failed most often.
+    /// Returns the expected check if it failed, or else the check that failed most often.
     #[must_use]
     pub fn caught_by(&self) -> Option<&str> {
         let own = self
@@ -58,7 +58,7 @@ impl Judged {
     }
 }
 
-/// What is seen of a mutant while its seeds or runs come in.
+/// Collects a mutant's results as its seeds or runs finish.
 #[derive(Debug)]
 pub(super) struct Watch {
     mutant: Mutant,
@@ -83,12 +83,12 @@ impl Watch {
         }
     }
 
-    /// So many were tried.
+    /// Records the number of seeds or runs tried so far.
     pub(super) fn tried(&mut self, tries: u64) {
         self.tries = self.tries.max(tries);
     }
 
-    /// These checks failed in one of them. True once the mutant's own is among them.
+    /// Records the checks that failed for `seed`. Returns whether the expected check has failed by now.
     pub(super) fn failed(&mut self, seed: u64, checks: &[&str], replay: &str) -> bool {
         for check in checks.iter().filter(|check| !check.is_empty()) {
             *self.failed.entry((*check).to_owned()).or_default() += 1;
@@ -102,7 +102,7 @@ impl Watch {
         self.killed
     }
 
-    /// The harness itself refused the run as one that tests nothing.
+    /// Records that the harness rejected the run for lack of coverage.
     pub(super) fn refused(&mut self) {
         if self.mutant.checks.contains(&NOTHING) {
             self.killed = true;
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn only_its_own_check_kills_a_mutant() {
+    fn only_expected_check_kills_mutant() {
         let mut own = watch("vote-not-saved");
         let check = own.mutant.checks[0];
         assert!(!own.failed(3, &["sim.other"], "a"));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_tests_nothing_kills_the_blind_and_nobody_else() {
+    fn coverage_rejection_kills_only_no_fault_mutants() {
         let mut blind = watch("nothing-strikes");
         blind.refused();
         assert!(blind.end().is_killed());

@@ -1,18 +1,13 @@
-//! `jepsen mutants`: the harness put to the test. Bugs are planted in the product, one at a time, and each must be
-//! caught by the check that it is named with.
+//! `jepsen mutants`: tests the harness by enabling deliberate bugs (mutants) in the product, one at a time.
 //!
-//! A mutant that another check catches first is told as such and does not count as killed: the check that was
-//! written for it may be blind. One that nobody catches survives, and the command fails. Besides there are runs in
-//! which nothing strikes, which must be refused as runs that test nothing.
+//! Each mutant must be caught by its expected check. Being caught only by another check is reported, but does not count
+//! as a kill. Runs without any fault are tested too, and must be rejected for lack of coverage.
 //!
-//! To add one: put `if palyra_fault::planted("its-name") { … }` with a comment `// Planted: …` where the bug would
-//! be, give it a line in `table`, and run it: `jepsen mutants --only its-name`. When it survives, workload,
-//! nemesis or check is too weak.
+//! To add a mutant, put `if palyra_fault::planted("its-name") { … }` with a comment `// Planted: …` in the product, add
+//! a row to `table`, and run `jepsen mutants --only its-name`. If it survives, the workload, nemesis or check is too
+//! weak.
 //!
-//! Never here: what a bug does (it stands at its place in the product, behind `palyra_fault::planted`), and
-//! simulation and runs themselves, which are executed as anybody would. Invariants: the programs that carry bugs
-//! lie in a folder of their own, `planted`, never where somebody could take them for the product; a run that the
-//! harness failed is no verdict.
+//! Programs with mutants stay in their own `planted` directory. A harness failure is never counted as a verdict.
 
 mod build;
 mod judge;
@@ -34,39 +29,39 @@ pub use table::{Level, Mutant, mutants};
 
 use crate::cli::{Form, Usage, duration};
 
-/// What `jepsen mutants` takes.
+/// Arguments of `jepsen mutants`.
 #[derive(Clone, Debug, Args)]
 pub struct MutantsArgs {
-    /// Only these, by id or name: M6,flush-before-sync
+    /// Test only these mutants, by id or name, such as M6,flush-before-sync
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Only those of one level; all when absent
+    /// Test only the mutants of this level. Default: all levels
     #[arg(long, value_enum)]
     pub level: Option<Level>,
-    /// Seeds that a simulated one may live for
+    /// Maximum number of seeds for each simulated mutant
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub seeds: u64,
-    /// Seeds at a time
+    /// Number of seeds to run in parallel
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=256))]
     pub jobs: u64,
     /// How long one run on real processes lasts
     #[arg(long, default_value = "60s", value_parser = duration)]
     pub time: Duration,
-    /// Runs on real processes that one may live for
+    /// Maximum number of runs for each mutant on real processes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub tries: u64,
-    /// Folder of programs that were built with `--features planted`; built when absent
+    /// Directory of programs built with `--features planted`. Default: build them
     #[arg(long)]
     pub binary: Option<PathBuf>,
-    /// Form of the answer
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Form::Text)]
     pub output: Form,
 }
 
-/// Runs it. Answers the exit code: 1 when a mutant was not killed by its check.
+/// Tests the mutants. Returns exit code 1 if any was not killed by its expected check.
 ///
 /// # Errors
-/// [`Usage`] when it was asked for wrongly; otherwise the harness failed.
+/// [`Usage`] for invalid arguments; any other error is a harness failure.
 pub fn main(args: &MutantsArgs) -> Result<u8> {
     let chosen = chosen(args)?;
     let wants = |level: Level| chosen.iter().any(|mutant| mutant.level == level);

@@ -1,6 +1,6 @@
-//! Mutants of the egress proxy. Their check `module.name` is the test `module::name` of `crates/egress`.
+//! Tests mutants of the egress proxy. The check `module.name` is the test `module::name` in `crates/egress`.
 //!
-//! Invariant: a test that fails without the bug too gives no verdict.
+//! A test that also fails without the mutant is an error, not a kill.
 
 use std::process::Command;
 

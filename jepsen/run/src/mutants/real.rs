@@ -1,4 +1,4 @@
-//! Mutants in real processes: `jepsen run` with the bug planted in every `palyrad`, until its check fails.
+//! Tests a mutant on real processes: repeats `jepsen run` with it enabled in every `palyrad`, until its check fails.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::judge::{Judged, Watch};
 use super::table::{self, Mutant};
 use crate::inside;
 
-/// Runs it up to `--tries` times.
+/// Tests a mutant in up to `--tries` runs.
 pub(super) async fn run(mutant: &Mutant, programs: &Planted, args: &MutantsArgs) -> Result<Judged> {
     let Some(folder) = &programs.real else {
         bail!("palyrad with planted bugs was not looked for");
@@ -81,7 +81,7 @@ fn replay(mutant: &Mutant, seed: u64, args: &MutantsArgs, programs: &Path) -> St
     )
 }
 
-/// Names of the checks that a result says are violated.
+/// Returns the names of the violated checks in a run's JSON result.
 fn failed_checks(result: &Value) -> Vec<String> {
     let checks = result
         .get("checks")
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checks_that_are_violated_are_read() {
+    fn failed_checks_lists_only_violations() {
         let result = serde_json::json!({"valid": false, "checks": [
             {"name": "lease.exclusive", "outcome": "invalid", "violations": []},
             {"name": "lease.runs-end", "outcome": "valid"},

@@ -1,4 +1,4 @@
-//! How the table of mutants is told: a line for each as it ends, then the table, or one JSON object.
+//! Prints the results of `jepsen mutants`: one line per mutant and a summary, or one JSON object.
 
 use std::io::IsTerminal as _;
 
@@ -9,14 +9,14 @@ use super::judge::{Fate, Judged};
 use super::table::{Level, Mutant};
 use crate::cli::Form;
 
-/// Says on a terminal which one is under way.
+/// Shows the current mutant, if stderr is a terminal.
 pub(super) fn begin(form: Form, mutant: &Mutant) {
     if form == Form::Text && std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K{} {} …", mutant.id, mutant.name);
     }
 }
 
-/// One has ended.
+/// Prints the result of one mutant.
 pub(super) fn one(form: Form, judged: &Judged) {
     if form == Form::Text {
         if std::io::stderr().is_terminal() {
@@ -35,7 +35,7 @@ fn row(judged: &Judged) -> String {
     )
 }
 
-/// Seeds, or seconds.
+/// Formats the effort spent on a mutant, in seeds or seconds.
 fn effort(judged: &Judged) -> String {
     match (judged.mutant.level, judged.tries) {
         (Level::Sim, 1) => "1 seed".to_owned(),
@@ -44,7 +44,7 @@ fn effort(judged: &Judged) -> String {
     }
 }
 
-/// The end: what survived, and the sum.
+/// Prints the summary: the mutants that were not killed, and the totals.
 pub(super) fn all(form: Form, judged: &[Judged]) -> Result<()> {
     let count = |fate: &Fate| judged.iter().filter(|one| one.fate == *fate).count();
     let (killed, others, survived) = (
@@ -114,7 +114,7 @@ fn as_json(judged: &Judged) -> Value {
     })
 }
 
-/// What `jepsen list mutants` prints.
+/// Returns the output of `jepsen list mutants`.
 #[must_use]
 pub fn list(form: Form) -> String {
     let all = super::mutants();

@@ -1,4 +1,4 @@
-//! Mutants in the simulation: seeds with the bug planted, until its check fails.
+//! Tests a mutant in the simulator: runs seeds with it enabled, until its check fails.
 
 use std::process::Stdio;
 
@@ -11,11 +11,11 @@ use super::table::Mutant;
 use super::{MutantsArgs, table};
 use crate::cluster::prefixed;
 
-/// A seed whose process died, and one that did not come to an end: what some bugs do instead of anything else.
+/// Pseudo-checks for a seed whose process crashed or hung, which is how some mutants show.
 const DIED: &str = "sim.died";
 const HUNG: &str = "sim.hung";
 
-/// Runs seeds until its check fails, or there are no more.
+/// Runs seeds until the mutant's check fails or the seeds run out.
 pub(super) async fn run(mutant: &Mutant, programs: &Planted, args: &MutantsArgs) -> Result<Judged> {
     let Some(program) = &programs.sim else {
         bail!("jepsen-sim with planted bugs was not looked for");
@@ -28,7 +28,7 @@ pub(super) async fn run(mutant: &Mutant, programs: &Planted, args: &MutantsArgs)
     } else {
         command.args(["--planted", mutant.name]).args(mutant.options);
     }
-    // Its own group: the seeds that run when it has been seen are ended with it.
+    // Use a new process group, so that the running seeds can be killed together.
     command
         .process_group(0)
         .stdin(Stdio::null())
@@ -55,7 +55,7 @@ pub(super) async fn run(mutant: &Mutant, programs: &Planted, args: &MutantsArgs)
         );
         if watch.failed(failure.seed, &failure.checks, &replay) {
             end_group(group);
-            // Its exit code is of our own making.
+            // We killed the process, so its exit code means nothing.
             let _ = child.wait().await;
             return Ok(watch.end());
         }
@@ -79,14 +79,14 @@ fn end_group(group: Option<u32>) {
     let Some(group) = group.and_then(|id| i32::try_from(id).ok()) else {
         return;
     };
-    // It may have ended by itself.
+    // The group may have exited already.
     let _ = nix::sys::signal::killpg(
         nix::unistd::Pid::from_raw(group),
         nix::sys::signal::Signal::SIGKILL,
     );
 }
 
-/// What a line says of a seed that failed.
+/// A failed seed, parsed from the simulator's output.
 #[derive(Debug, PartialEq, Eq)]
 struct Failure<'a> {
     seed: u64,
@@ -94,7 +94,7 @@ struct Failure<'a> {
 }
 
 impl<'a> Failure<'a> {
-    /// `FAIL seed 7: FAIL … checks=a,b seed=7 …`
+    /// Parses a line such as `FAIL seed 7: FAIL … checks=a,b seed=7 …`.
     fn read(line: &'a str) -> Option<Failure<'a>> {
         let (seed, rest) = line.strip_prefix("FAIL seed ")?.split_once(':')?;
         let seed = seed.parse().ok()?;
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_seeds_are_read() {
+    fn failed_seed_lines_are_parsed() {
         let read = |line| Failure::read(line).map(|failure| (failure.seed, failure.checks.join(" ")));
         let own = |seed, checks: &str| Some((seed, checks.to_owned()));
         assert_eq!(

@@ -1,17 +1,17 @@
-//! The mutants: which bug, against which workload and nemesis, and which check must see it.
+//! The table of mutants, each with its workload, nemesis and expected checks.
 //!
-//! `M1` to `M24` are those of the design; `P` are more of our own; `R` are some of both in real processes; `B` are runs
-//! in which nothing strikes; `E` are the egress proxy's. Each bug
-//! stands in the product under its name, `palyra_fault::planted("name")`, and a test compares the two. In the
-//! simulation workload and nemesis say what the bug needs; a seed draws them among all others.
+//! `M1` to `M24` come from the design, `P` are additional ones, `R` run on real processes, `B` are runs without faults,
+//! and `E` belong to the egress proxy. A test compares this table with the `palyra_fault::planted("name")` calls in the
+//! product. For simulated mutants, the workload and nemesis only describe what the bug needs; each seed chooses among
+//! all of them.
 
 /// Where a mutant is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, clap::ValueEnum)]
 #[strum(serialize_all = "lowercase")]
 pub enum Level {
-    /// In the simulation, for so many seeds.
+    /// In the simulator, for a number of seeds.
     Sim,
-    /// On real processes, for so many runs.
+    /// On real processes, for a number of runs.
     // `jepsen scenario --level` calls it `run`.
     #[value(alias = "run")]
     Real,
@@ -22,37 +22,37 @@ pub enum Level {
 /// One mutant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mutant {
-    /// `M1`.
+    /// A short id, such as `M1`.
     pub id: &'static str,
-    /// The name of the bug at its place in the product.
+    /// The name passed to `palyra_fault::planted` in the product.
     pub name: &'static str,
-    /// What is wrong with it, in words.
+    /// A description of the bug.
     pub breaks: &'static str,
-    /// What clients do.
+    /// The workload that exposes the bug.
     pub workload: &'static str,
-    /// What strikes.
+    /// The nemesis that exposes the bug.
     pub nemesis: &'static str,
-    /// Further words for `jepsen run` or `jepsen-sim`.
+    /// Extra arguments for `jepsen run` or `jepsen-sim`.
     pub options: &'static [&'static str],
-    /// The checks of which one must fail.
+    /// The expected checks. At least one must fail.
     pub checks: &'static [&'static str],
-    /// Where it is run.
+    /// Where the mutant is run.
     pub level: Level,
 }
 
 impl Mutant {
-    /// Whether a word names it: its id or its name.
+    /// Returns whether `word` is this mutant's id or name.
     #[must_use]
     pub fn is(&self, word: &str) -> bool {
         self.id.eq_ignore_ascii_case(word) || self.name == word
     }
 }
 
-/// In the place of a check: the run was refused as one that tests nothing.
+/// Pseudo-check: the run was rejected for lack of coverage.
 pub(super) const NOTHING: &str = "exit 2";
-/// No bug: no fault of a simulated run ever strikes.
+/// Pseudo-mutant: a simulated run in which no fault is injected.
 pub(super) const BLIND_SIM: &str = "nothing-strikes";
-/// No bug: the nemesis of a real run does nothing.
+/// Pseudo-mutant: a real run whose nemesis does nothing.
 pub(super) const BLIND_REAL: &str = "nemesis-does-nothing";
 
 const fn sim(
@@ -73,7 +73,7 @@ const fn sim(
     }
 }
 
-/// The mix has no schedules, so their workload is named.
+/// Defines a simulated mutant that needs the `schedule` workload, which `mix` does not include.
 const fn schedule(
     named: (&'static str, &'static str),
     breaks: &'static str,
@@ -86,7 +86,7 @@ const fn schedule(
     }
 }
 
-/// The mix has no tasks either.
+/// Defines a simulated mutant that needs the `task` workload, which `mix` does not include.
 const fn task(
     named: (&'static str, &'static str),
     breaks: &'static str,
@@ -122,7 +122,7 @@ const fn proxy(
     }
 }
 
-/// All of them.
+/// Returns all mutants.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
     let all = DESIGNED.iter().chain(OWN).chain(REAL).chain(PROXY).chain(BLIND);
     all.copied()
@@ -494,10 +494,10 @@ mod tests {
 
     use super::*;
 
-    /// No bug: the journal holds 2,000 rows, so that readers are told of gaps. For `jepsen run` with `PALYRA_PLANTED`.
+    /// Not a bug: limits the journal to 2,000 rows, so that readers see gaps. For `jepsen run` with `PALYRA_PLANTED`.
     const SHORT_JOURNAL: &str = "journal-short";
 
-    /// Names of bugs in the sources of the product.
+    /// Collects the mutant names used in the sources under `folder`.
     fn places(folder: &Path, found: &mut BTreeSet<String>) {
         for entry in std::fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bug_in_the_product_is_in_the_table_and_each_in_the_table_has_its_place() {
+    fn table_matches_mutants_in_product() {
         let mut found = BTreeSet::new();
         places(&Path::new(".").join("../../crates"), &mut found);
         let blind = [BLIND_SIM, BLIND_REAL];
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_sound() {
+    fn table_entries_are_unique_and_well_formed() {
         let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
         for mutant in mutants() {
             assert!(

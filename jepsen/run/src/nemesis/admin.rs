@@ -1,5 +1,6 @@
-//! What an operator does to a cluster that is busy: hands leadership over, makes snapshots, has certificates
-//! replaced. None of it is a fault; all of it is where faults were found in others.
+//! Nemeses for routine operator actions under load: leader transfers, snapshots and certificate rotation.
+//!
+//! These are not failures, but they have exposed bugs in other systems.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +62,7 @@ enum Deed {
     Purge,
 }
 
-/// Does something again and again for as long as the fault lasts.
+/// A nemesis that repeats an operator action until it is stopped.
 struct Again {
     deed: Deed,
 }
@@ -158,7 +159,7 @@ fn purged(run: &Run) -> BTreeMap<u64, u64> {
         .collect()
 }
 
-/// Hands leadership to whoever is fit for it. Answers how often that was seen to have happened.
+/// Transfers leadership to any suitable replica. Returns 1 if the leader changed, or else 0.
 async fn transfer(run: &Arc<Run>) -> u64 {
     let Some(before) = run.leaders.now() else { return 0 };
     let Ok(client) = run.cluster.client(&[before.replica], CALL) else {
@@ -170,7 +171,7 @@ async fn transfer(run: &Arc<Run>) -> u64 {
     }
 }
 
-/// Answers how many were made.
+/// Triggers a snapshot on each running replica. Returns how many succeeded.
 async fn snapshot(run: &Arc<Run>) -> u64 {
     let mut made = 0;
     for id in run.cluster.up() {
@@ -190,7 +191,7 @@ async fn snapshot(run: &Arc<Run>) -> u64 {
 struct Rotate;
 
 struct Rotated {
-    /// Ends of the replicas' certificates before.
+    /// Expiry times of the replicas' certificates before the rotation.
     before: BTreeMap<u64, u64>,
     asked: u32,
 }
@@ -243,7 +244,7 @@ impl Fault for Rotated {
     }
 }
 
-/// When the certificate that each replica shows ends.
+/// Returns the expiry time of each replica's current certificate.
 async fn ends(run: &Arc<Run>) -> Result<BTreeMap<u64, u64>> {
     let status = run.cluster.client_of_all(CALL)?.status().await?;
     let ends = status

@@ -1,4 +1,4 @@
-//! One replica is cut off until the others have purged what it lacks from their logs: it must be healed by a snapshot.
+//! Partitions a replica until the others have purged the log entries it lacks, so that it needs a snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +26,12 @@ pub(super) const KINDS: &[Kind] = &[Kind {
 }];
 
 const CALL: Duration = Duration::from_secs(3);
-/// For the purge: the load has to write more entries than a log keeps.
+/// Timeout for the purge. The workload must first write more entries than the log keeps.
 const PURGE: Duration = Duration::from_secs(30);
-/// For the snapshot to arrive after the cut was lifted.
+/// Timeout for the snapshot to arrive after the partition heals.
 const HEAL: Duration = Duration::from_secs(20);
 
-/// Two of them at a time would leave three replicas without a quorum, and then nobody purges anything.
+/// Runs one such fault at a time: two would leave three replicas without a quorum, and nothing would be purged.
 #[derive(Default)]
 struct Behind {
     turn: Arc<Mutex<()>>,
@@ -41,9 +41,9 @@ struct Cut {
     _turn: OwnedMutexGuard<()>,
     layer: Layer,
     victim: u64,
-    /// What it had applied when it was cut off.
+    /// The victim's applied index when it was partitioned.
     had: u64,
-    /// Index up to which another has purged its log; kept up to date by the task.
+    /// The task that returns the index up to which the others have purged their logs.
     purged: JoinHandle<u64>,
     _ends: DropGuard,
 }
@@ -100,18 +100,18 @@ impl Nemesis for Behind {
     }
 }
 
-/// Has the others make snapshots until one has purged past what the victim had. Answers how far.
+/// Triggers snapshots on `others` until they have purged past `had`. Returns the purged index.
 async fn purge_past(run: &Arc<Run>, others: &[u64], had: u64, stop: &CancellationToken) -> u64 {
     let mut purged = 0;
     while purged <= had && !stop.is_cancelled() {
         for id in others {
             if let Ok(client) = run.cluster.client(&[*id], CALL) {
-                // What is refused now is asked for again.
+                // A failed request is retried in the next iteration.
                 drop(client.trigger_snapshot().await);
             }
         }
         tokio::time::sleep(Duration::from_millis(400)).await;
-        // Every one of them: the one that leads after the heal is any of them.
+        // Take the minimum, because any of them may be the leader after the partition heals.
         let mut least = u64::MAX;
         for id in others {
             least = least.min(
@@ -141,7 +141,7 @@ impl Fault for Cut {
             _ends,
             _turn,
         } = *self;
-        // The fault is not over before the logs are purged, whatever the plan says of its length.
+        // The fault lasts until the logs are purged, regardless of its planned duration.
         let purged = match tokio::time::timeout(PURGE, purged).await {
             Ok(purged) => purged?,
             Err(_) => 0,

@@ -1,7 +1,6 @@
-//! Wrong wall clocks: one that jumps, one that runs fast or slow, one that flickers, and one by which every
-//! certificate has expired. Clocks since boot stay true.
+//! Wall-clock faults: jumps, drift, rapid flipping (strobe), and a jump past the expiry of every certificate.
 //!
-//! Nothing that Palyra promises may depend on a wall clock, so no verdict may change under these.
+//! Boot clocks are not affected. No guarantee of Palyra may depend on a wall clock, so all checks must still pass.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,11 +21,11 @@ use crate::target::Target;
 
 const NEEDS: &[Ability] = &[Ability::Skew];
 const SECOND: i64 = 1_000_000_000;
-/// Further than certificates are valid, a year at most, and well within the life of a root.
+/// A jump longer than any certificate's lifetime (at most a year), but well within the root CA's.
 const EXPIRED: i64 = 400 * 24 * 3_600 * SECOND;
-/// What a replica answers to whose certificate has expired.
+/// The error code for an expired certificate.
 const HAS_EXPIRED: &str = "E0305";
-/// How long one try lasts of a replica that is to refuse a certificate.
+/// Timeout for one call to a replica that should reject the certificate.
 const TRY: Duration = Duration::from_secs(2);
 
 macro_rules! kind {
@@ -87,7 +86,7 @@ struct Clock {
     how: How,
 }
 
-/// What was drawn: nanoseconds of offset, or of drift in each second; between two flickers of a strobe.
+/// Random parameters: the offset (or drift per second) in nanoseconds, and the strobe's interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Drawn {
     amount: i64,
@@ -97,7 +96,7 @@ struct Drawn {
 impl Drawn {
     fn draw(how: How, chance: &mut Chance) -> Drawn {
         let sign = if chance.percent(50) { 1 } else { -1 };
-        // Small ones upset timeouts, large ones certificates and deadlines.
+        // Small jumps affect timeouts; large ones affect certificates and deadlines.
         let jump_ms = match chance.below(3) {
             0 => chance.between(50, 2_000),
             1 => chance.between(2_000, 60_000),
@@ -126,7 +125,7 @@ impl Drawn {
         })
     }
 
-    /// The clock of the `place`-th replica that is struck: when all are, they must not agree.
+    /// Returns the setting for the target at index `place`. The sign alternates, so that the targets disagree.
     fn setting(self, how: How, place: usize, now: i64) -> Setting {
         let odd = i64::try_from(place % 2).unwrap_or(0);
         let amount = if how == How::Expire {
@@ -156,7 +155,8 @@ impl Nemesis for Clock {
 
     fn targets(&self) -> &'static [Target] {
         match self.how {
-            // What a leader stamps is the cluster's time for good, and its certificates would all have expired.
+            // Not the leader: its timestamps advance the cluster's time permanently, which would expire all
+            // certificates.
             How::Expire => &[Target::Follower],
             _ => &[Target::One, Target::Leader, Target::Minority, Target::All],
         }
@@ -220,7 +220,7 @@ struct Wrong {
     refused: Option<JoinHandle<BTreeMap<u64, String>>>,
 }
 
-/// Moves clocks to and fro until the task is ended; they are true when the fault has ended.
+/// Flips the clocks between shifted and true until the task is aborted.
 fn flicker(wrong: &BTreeMap<u64, Moved>, pause_ms: u64) -> JoinHandle<Result<u64>> {
     let clocks: Vec<(Wall, Setting)> = wrong
         .values()
@@ -241,7 +241,7 @@ fn flicker(wrong: &BTreeMap<u64, Moved>, pause_ms: u64) -> JoinHandle<Result<u64
     })
 }
 
-/// Comes to each replica with the operator's certificate until it is refused. Answers what each said, if it refused.
+/// Calls each target with the operator's certificate until it is rejected. Returns the rejection messages.
 async fn refusals(run: Arc<Run>, targets: Vec<u64>) -> BTreeMap<u64, String> {
     let mut refused = BTreeMap::new();
     let Ok(identity) = run.cluster.operator_identity() else {
@@ -263,7 +263,7 @@ async fn refusals(run: Arc<Run>, targets: Vec<u64>) -> BTreeMap<u64, String> {
     refused
 }
 
-/// A connection and one question on it: with TLS 1.3 a client hears only then that its certificate was refused.
+/// Connects and makes one call. With TLS 1.3, a client learns only then that its certificate was rejected.
 async fn knock(door: &crate::door::Door, until: tokio::time::Instant) -> Result<(), Miss> {
     use palyra_proto::cluster::v1::{StatusRequest, cluster_service_client::ClusterServiceClient};
     let within = until.saturating_duration_since(tokio::time::Instant::now());
@@ -291,7 +291,7 @@ impl Fault for Wrong {
             moved.wall.set(Setting::default())?;
         }
         if let Some(flicker) = self.flicker {
-            // It may have been in the middle of a turn.
+            // The task may have shifted the clocks once more before it stopped.
             let _ = flicker.await;
             self.wrong
                 .values()
@@ -305,7 +305,7 @@ impl Fault for Wrong {
     }
 }
 
-/// What the shim of one replica has told since its clock was moved.
+/// Returns evidence of whether a replica read its clock after the shift.
 fn shown(moved: &Moved, now: Seen, real: i64) -> Evidence {
     let looks = now.reads.saturating_sub(moved.before.reads);
     if looks == 0 {
@@ -318,8 +318,7 @@ fn shown(moved: &Moved, now: Seen, real: i64) -> Evidence {
     )
 }
 
-/// Whether the replica that finds everything expired has refused a certificate. A replica that has ended refuses
-/// nobody.
+/// Describes which replicas rejected the certificate as expired. Clears `happened` unless all targets did.
 async fn who_refused(
     run: &Arc<Run>,
     refused: JoinHandle<BTreeMap<u64, String>>,
@@ -343,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn draws_are_within_bounds_and_survive_a_plan() {
+    fn clock_parameters_are_bounded_and_round_trip() {
         let scene = Scene {
             replicas: vec![1, 2, 3],
             hosts: 0,
@@ -373,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn when_all_are_struck_they_do_not_agree() {
+    fn targets_are_shifted_in_opposite_directions() {
         let drawn = Drawn {
             amount: 5 * SECOND,
             pause_ms: 0,
@@ -386,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_nobody_looked_at_is_no_fault() {
+    fn unread_clock_gives_no_evidence() {
         let folder = tempfile::tempdir().unwrap();
         let wall = Wall::create(&folder.path().join("page")).unwrap();
         let before = Seen {

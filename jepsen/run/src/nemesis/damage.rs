@@ -1,15 +1,14 @@
-//! Damage to stored files of a minority: one bit of a table, a log or a manifest is another, or a table is cut
-//! short. The replica must refuse to start, or make up for it from the others; what it serves is the workload's
-//! checks to judge.
+//! Corrupts stored files on a minority of replicas: flips a bit in a table, log or manifest, or truncates a file. The
+//! replica must refuse to start or recover from the others. The workload's checks verify what it serves.
 //!
-//! Only what can be noticed is damaged. The end of the newest log looks, cut off or damaged, like a write that the
-//! power interrupted, so no store can tell; and what a minority loses there a majority may need. So bits of logs
-//! and manifests flip in their first half, and only tables and older logs are cut short.
+//! Only detectable damage is made. Damage at the end of the newest log looks like a write interrupted by power loss,
+//! and the lost entries might be needed for a majority. So bits flip only in the first half of logs and manifests, and
+//! only tables and older logs are truncated.
 //!
-//! Nobody becomes a member or is removed meanwhile: one that is ruined and one that is new are half of four.
+//! Membership changes are blocked meanwhile, because one corrupt and one new replica would be half of four.
 //!
-//! A replica that refuses gets back, at the end of the fault, the folder that it had before: nothing was written
-//! meanwhile. One that serves keeps its folder, and the damage is undone in the file if that is still there.
+//! Afterwards, a replica that refused to start gets its old directory back, since it wrote nothing. A replica that
+//! served keeps its directory, and the damage is undone if the file still exists.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -49,15 +48,15 @@ pub(super) const KINDS: &[Kind] = &[
     },
 ];
 
-/// For a change of the members to be over.
+/// Timeout for a running membership change to finish.
 const TURN: Duration = Duration::from_secs(60);
 
 struct Damage {
-    /// Cut short instead of flipped.
+    /// Whether to truncate the file instead of flipping a bit.
     cut: bool,
 }
 
-/// What a file of a database is, by its name.
+/// The kind of a database file, derived from its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Sort {
     Table,
@@ -93,11 +92,12 @@ struct Found {
     path: PathBuf,
     sort: Sort,
     len: u64,
-    /// The newest of its sort in its folder.
+    /// Whether this is the newest file of its kind in its directory.
     newest: bool,
 }
 
-/// What was drawn: `log 512 3`: a sort, a place in thousandths, and a number for the choice of file and bit.
+/// Random parameters, such as `log 512 3`: the file kind, a position in thousandths, and a number that picks file and
+/// bit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Wish {
     sort: Sort,
@@ -129,7 +129,7 @@ fn read(draw: &str) -> Result<Wish> {
     })
 }
 
-/// Everything below a folder that may be damaged, in an order that does not depend on the file system.
+/// Lists the files under `folder` that may be damaged, in an order independent of the file system.
 fn files(folder: &Path) -> Result<Vec<Found>> {
     let mut all = Vec::new();
     let mut left = vec![folder.to_owned()];
@@ -148,7 +148,7 @@ fn files(folder: &Path) -> Result<Vec<Found>> {
             }
         }
         for (sort, mut paths) in here {
-            // Numbers have six digits, and more when they must: the longer one is newer.
+            // File numbers have at least six digits, so a longer name is newer.
             paths.sort_by_key(|(path, _)| (path.as_os_str().len(), path.clone()));
             let count = paths.len();
             all.extend(paths.into_iter().enumerate().map(|(place, (path, len))| Found {
@@ -163,7 +163,7 @@ fn files(folder: &Path) -> Result<Vec<Found>> {
     Ok(all)
 }
 
-/// One of the files, of the sort that was wished for if there is one.
+/// Picks a file, of the requested kind if possible.
 fn choose(all: Vec<Found>, wish: &Wish, cut: bool) -> Option<Found> {
     let fit = |found: &Found| !cut || found.sort == Sort::Table || (found.sort == Sort::Log && !found.newest);
     let mut all: Vec<Found> = all.into_iter().filter(fit).collect();
@@ -174,10 +174,10 @@ fn choose(all: Vec<Found>, wish: &Wish, cut: bool) -> Option<Found> {
     all.into_iter().nth(place)
 }
 
-/// What was done to a file, so that it can be seen and undone.
+/// A record of the damage to a file, used to verify and undo it.
 struct Done {
     path: PathBuf,
-    /// Where, and the byte before and after; of a cut the length before and after.
+    /// Offset of the flipped byte. `before` and `after` hold the byte's values, or the lengths for a truncation.
     at: u64,
     before: u64,
     after: u64,
@@ -227,7 +227,7 @@ impl Done {
         Ok(file.read_at(&mut byte, self.at)? == 1 && u64::from(byte[0]) == self.after)
     }
 
-    /// Undoes it, from the copy of the folder that the file was in.
+    /// Restores the file from `copy`, the backup of its data directory.
     fn undo(&self, folder: &Path, copy: &Path) -> Result<()> {
         if self.is_there()? {
             let from = copy.join(self.path.strip_prefix(folder)?);
@@ -258,7 +258,7 @@ struct HurtReplica {
     id: u64,
     copy: PathBuf,
     done: Done,
-    /// What it said when it did not serve with the damage.
+    /// The error, if the replica refused to start with the damage.
     refused: Option<String>,
     _excuse: Excuse,
 }
@@ -290,7 +290,8 @@ impl Nemesis for Damage {
             match self.hurt(run, *id, &wish).await {
                 Ok(hurt) => replicas.push(hurt),
                 Err(error) => {
-                    // It is down by this, so it is started by this; others that are hurt already stay this fault's.
+                    // This fault stopped the replica, so it must restart it. Replicas that are already damaged stay in
+                    // the fault.
                     spared.push(format!("r{id}: {error:#}"));
                     if let Err(error) = revive::serves(run, *id).await {
                         spared.push(format!("{error:#}"));
@@ -307,11 +308,11 @@ impl Nemesis for Damage {
 }
 
 impl Damage {
-    /// Copies the folder of a replica that is down aside, damages a file in it, and starts the replica.
+    /// Backs up a stopped replica's data directory, damages one file, and starts the replica.
     async fn hurt(&self, run: &Arc<Run>, id: u64, wish: &Wish) -> Result<HurtReplica> {
         let folder = run.cluster.folder(id);
         if !files(&folder)?.iter().any(|found| found.sort == Sort::Table) {
-            // A young replica has all in its log; a start makes a table of that.
+            // A new replica has all its data in the log. A restart flushes it to a table.
             run.cluster.start(id).await?;
             run.cluster.kill(id).await?;
         }
@@ -322,7 +323,7 @@ impl Damage {
         crate::net::tool(&["cp", "-a", path(&folder)?, path(&copy)?], "").await?;
         let excuse = run.cluster.may_end(id)?;
         let done = Done::make(&found, wish, self.cut)?;
-        // Another fault may have been faster to start it: it runs then, and writes, and keeps its folder.
+        // Another fault may have started the replica first. It is then writing, and must keep its directory.
         let refused = run.cluster.start(id).await.err();
         let refused = refused.filter(|_| run.cluster.state(id) != State::Up);
         Ok(HurtReplica {
@@ -345,7 +346,7 @@ impl Fault for Hurt {
     async fn stop(self: Box<Self>, run: &Arc<Run>) -> Result<Evidence> {
         let healed = futures::future::join_all(self.replicas.iter().map(|hurt| hurt.heal(run))).await;
         let seen = healed.into_iter().collect::<Result<Vec<String>>>()?;
-        // Making it has looked at the file; a start came after that.
+        // The damage was verified when it was made, and the replica was started afterwards.
         Ok(Evidence::when(true, seen.join("; ")))
     }
 }
@@ -353,7 +354,7 @@ impl Fault for Hurt {
 impl HurtReplica {
     async fn heal(&self, run: &Arc<Run>) -> Result<String> {
         let folder = run.cluster.folder(self.id);
-        // Somebody may be at starting it again and again; it is ours from here on.
+        // The supervisor may be restarting the replica in a loop, so take it over.
         let up = run.cluster.state(self.id) == State::Up;
         drop(run.cluster.kill(self.id).await);
         let word = match &self.refused {
@@ -372,7 +373,7 @@ impl HurtReplica {
     }
 }
 
-/// Makes a folder, which may be a mount, what the copy is.
+/// Replaces the contents of `folder`, which may be a mount point, with those of `copy`.
 fn restore(folder: &Path, copy: &Path) -> Result<()> {
     for path in entries(folder)?.into_iter().rev() {
         if path.symlink_metadata()?.is_dir() {
@@ -384,7 +385,7 @@ fn restore(folder: &Path, copy: &Path) -> Result<()> {
     copy_into(copy, folder)
 }
 
-/// What is in a folder, the configuration last: without it nobody can start a replica that is half there.
+/// Lists a directory with the config file last, so that a half-restored replica cannot be started.
 fn entries(folder: &Path) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
     let mut paths = entries.collect::<Result<Vec<PathBuf>>>()?;
@@ -392,7 +393,7 @@ fn entries(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Copies what is in a folder, with its modes, and syncs it.
+/// Copies a directory's contents with their permissions, and syncs them.
 fn copy_into(from: &Path, to: &Path) -> Result<()> {
     for path in entries(from)? {
         let target = to.join(path.file_name().unwrap_or_default());
@@ -434,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_drawn_is_read() {
+    fn damage_parameters_round_trip() {
         let mut chance = Chance::of(9);
         for _ in 0..100 {
             read(&draw(&mut chance, false)).unwrap();
@@ -446,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_log_is_never_cut_and_nothing_is_damaged_that_is_not_the_databases() {
+    fn damage_spares_non_database_files_and_never_truncates_newest_log() {
         let folder = folder();
         for number in 0..20 {
             for (_, sort) in SORTS {
@@ -466,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_seen_and_undone() {
+    fn damage_is_detected_and_undone() {
         for cut in [false, true] {
             let (folder, copy) = (folder(), folder());
             for (_, sort) in SORTS {

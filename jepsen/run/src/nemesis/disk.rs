@@ -1,7 +1,7 @@
-//! Disks that refuse, lie, dawdle, hang and fill up, by commands to the file system below a replica.
+//! Disk faults through faultfs: I/O errors, lost syncs, slow syncs, stalls and full disks.
 //!
-//! After an error of a write or a sync nobody knows what is on the disk, so the daemon has to end and read it
-//! again: one that goes on is written into the history (`survived-disk-error`), which the judge calls a violation.
+//! After a failed write or sync the disk's contents are unknown, so the daemon must exit. If it keeps running, the
+//! history records `survived-disk-error`, which is a violation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use crate::plan::Step;
 use crate::run::Run;
 use crate::target::Target;
 
-/// The event of a daemon that went on after its disk had failed a write or a sync.
+/// History event for a daemon that kept running after a failed write or sync.
 pub(crate) const SURVIVED: &str = "survived-disk-error";
 
-/// For the daemon to end after such an error: what it was at may take a moment to come to it.
+/// Timeout for the daemon to exit after a disk error.
 const TO_END: Duration = Duration::from_secs(10);
-/// Nobody should have to wait longer for a disk that hangs than the longest fault lasts.
+/// Maximum duration of a disk stall, at least as long as the longest fault.
 const WATCHDOG: Duration = Duration::from_secs(60);
 
 const fn kind(name: &'static str, does: &'static str, make: fn(&str) -> Result<Box<dyn Nemesis>>) -> Kind {
@@ -90,7 +90,7 @@ struct Disk {
     way: Way,
 }
 
-/// The words for what EIO meets, in a plan.
+/// The operations that EIO can affect, with their names in a plan.
 const MEETS: &[(&str, Operation)] = &[
     ("read", Operation::Read),
     ("write", Operation::Write),
@@ -113,13 +113,13 @@ impl Way {
         match self {
             Way::Eio => chance.one(MEETS).0.to_owned(),
             Way::SlowSync => chance.between(20, 500).to_string(),
-            // How many bytes are left: some of the time a few writes still fit.
+            // Free bytes left. Sometimes a few more writes fit.
             Way::Full => chance.one(&[0, 4096, 16_384]).to_string(),
             Way::SyncEioOnce | Way::LostSync | Way::Stall => String::new(),
         }
     }
 
-    /// Whether the daemon must not go on after this has met it.
+    /// Returns whether the daemon must exit after it hits this fault.
     fn must_end(self, draw: &str) -> bool {
         match self {
             Way::SyncEioOnce => true,
@@ -157,14 +157,14 @@ impl Way {
 
 enum Begun {
     Fault(FaultId),
-    /// With how many requests had found it full before.
+    /// The count of disk-full errors before the fault.
     Space {
         before: u64,
     },
 }
 
 impl Begun {
-    /// How many requests it has met.
+    /// Returns how many requests the fault has affected.
     fn hits(&self, disk: &Handle) -> u64 {
         match self {
             Begun::Fault(fault) => disk.hits(*fault),
@@ -190,7 +190,7 @@ struct IllDisk {
     id: u64,
     disk: Handle,
     begun: Begun,
-    /// The process that met it.
+    /// The replica's process id when the fault began.
     pid: Option<u32>,
     _excuse: Excuse,
 }
@@ -212,7 +212,7 @@ impl Nemesis for Disk {
     fn lasts(&self) -> (Duration, Duration) {
         let (shortest, longest) = match self.way {
             Way::Stall => (1, 8),
-            // What is left has to be written first.
+            // The remaining space must fill up first.
             Way::Full => (3, 6),
             _ => (1, 5),
         };
@@ -256,7 +256,7 @@ impl Nemesis for Disk {
 impl Fault for Ill {
     async fn stop(self: Box<Self>, run: &Arc<Run>) -> Result<Evidence> {
         let looks = self.disks.iter().map(|ill| self.heal(run, ill));
-        // All of them to their end, whatever one meets.
+        // Let every future finish, even if one fails.
         let seen = futures::future::join_all(looks).await;
         let seen = seen.into_iter().collect::<Result<Vec<_>>>()?;
         let happened = seen.iter().all(|(met, _)| *met);
@@ -266,7 +266,8 @@ impl Fault for Ill {
 }
 
 impl Ill {
-    /// Ends the fault on one disk and has its replica serve again. Whether it met anything, and what was seen.
+    /// Clears the fault on one disk and gets its replica serving again. Returns whether it had an effect, and a
+    /// description.
     async fn heal(&self, run: &Arc<Run>, ill: &IllDisk) -> Result<(bool, String)> {
         let hits = ill.begun.hits(&ill.disk);
         let mut seen = format!("r{}: {hits} requests met it", ill.id);
@@ -301,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_way_has_its_name_and_reads_what_it_draws() {
+    fn each_disk_fault_is_registered_and_draws_valid_parameters() {
         let ways = [
             Way::Eio,
             Way::SyncEioOnce,

@@ -1,8 +1,7 @@
-//! Failpoints: named places in the replica's own code, `palyra_platform::io_point`, at which it dies or waits.
+//! Crashes or delays a replica at a failpoint: a named place in its code (`palyra_platform::io_point`).
 //!
-//! Only a binary that was built with `--features planted` has them. It listens on a socket that
-//! `PALYRA_FAILPOINTS` names; see
-//! `crates/fault/src/armed.rs` for what is said there. The first fault of a replica starts it anew, with that variable.
+//! This needs a binary built with `--features planted`, which listens on the socket in `PALYRA_FAILPOINTS`. The
+//! protocol is in `crates/fault/src/armed.rs`. A replica's first such fault restarts it with that variable set.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,11 +19,11 @@ use crate::plan::Step;
 use crate::run::Run;
 use crate::target::Target;
 
-/// How long a replica gets for one answer.
+/// Timeout for a reply on the failpoint socket.
 const ANSWER: Duration = Duration::from_secs(2);
-/// Passes that wait, of one fault.
+/// Number of times that one fault delays its failpoint.
 const TIMES: u64 = 20;
-/// Bytes that a socket's path may have.
+/// Maximum length of a socket path, in bytes.
 const PATH_MAX: usize = 100;
 
 pub(super) const KINDS: &[Kind] = &[Kind {
@@ -36,7 +35,7 @@ pub(super) const KINDS: &[Kind] = &[Kind {
     make: |argument| Ok(Box::new(Failpoint::parse(argument)?)),
 }];
 
-/// What happens at the place.
+/// The action at the failpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Does {
     Crash,
@@ -95,7 +94,7 @@ impl Failpoint {
             Does::Crash => Some(run.cluster.may_end(id)?),
             Does::Sleep(_) => None,
         };
-        // Before it is armed: it may pass the place at once.
+        // Read these before arming, because the replica may hit the failpoint at once.
         let (pid, since) = (run.cluster.pid(id), run.record.clock().nanos());
         ask(&socket, &self.arm()).await?;
         Ok(Armed {
@@ -108,7 +107,7 @@ impl Failpoint {
     }
 }
 
-/// Says one line to a process and hears one.
+/// Sends one line to the failpoint socket and returns the reply.
 async fn ask(socket: &Path, line: &str) -> Result<String> {
     let talk = async {
         let mut stream = UnixStream::connect(socket).await?;
@@ -135,7 +134,7 @@ async fn hits(socket: &Path, point: &str) -> Result<u64> {
         .with_context(|| format!("hits of {point}: {answer:?} is no number"))
 }
 
-/// Sees to it that a replica listens; starts it anew when it does not.
+/// Returns a replica's failpoint socket, restarting the replica to enable it if needed.
 async fn listening(run: &Arc<Run>, id: u64) -> Result<PathBuf> {
     let socket = run.cluster.folder(id).join("failpoints.sock");
     ensure!(
@@ -159,11 +158,11 @@ async fn listening(run: &Arc<Run>, id: u64) -> Result<PathBuf> {
     Ok(socket)
 }
 
-/// What is known of one replica.
+/// The state of an armed failpoint on one replica.
 struct Armed {
     socket: PathBuf,
     pid: Option<u32>,
-    /// When it was armed, in nanoseconds of the run.
+    /// When the failpoint was armed, in nanoseconds since the start of the run.
     since: u64,
     hits: u64,
     _excuse: Option<Excuse>,
@@ -191,7 +190,7 @@ impl Nemesis for Failpoint {
                 Ok(one) => drop(armed.insert(*id, one)),
                 Err(error) => {
                     for one in armed.values() {
-                        // It may have died of it already.
+                        // The replica may have crashed already.
                         drop(ask(&one.socket, &self.disarm()).await);
                     }
                     return Err(error);
@@ -216,7 +215,7 @@ impl Fault for Pointed {
 }
 
 impl Pointed {
-    /// Ends it at one replica, which serves after it. Whether it happened there, and what was seen.
+    /// Disarms one replica and gets it serving again. Returns whether the failpoint fired, and a description.
     async fn end(&self, run: &Arc<Run>, id: u64, armed: &Armed) -> Result<(bool, String)> {
         let point = &self.asked.point;
         let passed = hits(&armed.socket, point).await.ok();
@@ -224,7 +223,7 @@ impl Pointed {
         match (self.asked.does, passed) {
             (Does::Crash, _) if ended => {
                 revive::serves(run, id).await?;
-                // Who was killed by another fault has not ended by itself.
+                // A kill by another fault is not recorded as an unexpected exit.
                 let ends = run.cluster.ended();
                 let own = ends
                     .iter()
@@ -244,7 +243,7 @@ impl Pointed {
                 ))
             }
             (_, passed) => {
-                // Another fault may have ended it, and with it what was armed.
+                // Another fault may have killed the process, which also disarms it.
                 drop(ask(&armed.socket, &self.asked.disarm()).await);
                 let passed = passed.map_or_else(|| "is gone".to_owned(), |_| format!("did not pass {point}"));
                 Ok((false, format!("r{id} {passed}")))
@@ -253,7 +252,7 @@ impl Pointed {
     }
 }
 
-/// Whether a process runs; one that has ended and was not waited for does not.
+/// Returns whether a process is running. A zombie is not.
 fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit(") ").next().and_then(|rest| rest.chars().next());
@@ -265,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read() {
+    fn failpoint_argument_is_parsed_and_validated() {
         let crash = Failpoint::parse("log.sync=crash").unwrap();
         assert_eq!(
             (crash.name.as_str(), crash.arm().as_str()),
@@ -289,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_alive_and_one_that_is_none_is_not() {
+    fn is_alive_detects_running_and_missing_processes() {
         assert!(is_alive(std::process::id()));
         assert!(!is_alive(u32::MAX));
     }

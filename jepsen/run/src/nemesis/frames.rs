@@ -1,8 +1,7 @@
-//! Faults of frames: late, out of turn, twice, damaged, or too many for the link. They need the fabric that forwards
-//! frames itself (`--fabric tap`).
+//! Frame-level network faults: delay, reordering, duplication, corruption and rate limits. They need `--fabric tap`.
 //!
-//! They are between the struck replicas and everybody else but the harness's clients: what those are told must be
-//! right, and must not be made late by us.
+//! They affect the links between the targets and all other hosts except the harness's clients, whose responses must not
+//! be delayed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -225,7 +224,7 @@ impl Fault for Harmed {
     }
 }
 
-/// What the counters of the struck links show.
+/// Derives evidence from the counters of the affected links.
 fn evidence(what: What, amount: u32, links: usize, count: &Counters) -> Evidence {
     let mean = count.held_mean();
     let held = || {
@@ -271,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_read_and_refused_by_name() {
+    fn amount_is_parsed_and_error_names_fault() {
         let delay = Frames::read("delay", What::Delay, "25").unwrap();
         assert_eq!((delay.name.as_str(), delay.rule().delay_us), ("delay:25", 25_000));
         let slow = Frames::read("slow-link", What::Rate, "512").unwrap();
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_spared_and_nobody_is_late_to_himself() {
+    fn rules_skip_clients_and_self_links() {
         let rules = rules(
             &[1],
             &[1, 2, 3],
@@ -315,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_fault_that_was_asked_for_counts_as_its_evidence() {
+    fn evidence_requires_requested_fault() {
         let count = Counters {
             frames: 100,
             delivered: 100,

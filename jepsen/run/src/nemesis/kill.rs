@@ -1,4 +1,4 @@
-//! SIGKILL, and a start after a while. What was written is in the page cache and survives; what was in memory is gone.
+//! Kills replicas with SIGKILL and restarts them later. Unsynced writes survive in the page cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Nemesis for Kill {
     async fn start(&self, run: &Arc<Run>, _: &Step, targets: &[u64]) -> Result<Box<dyn Fault>> {
         let mut gone = BTreeMap::new();
         for id in targets {
-            // Another fault may have it down.
+            // Another fault may have stopped the replica already.
             if let Ok(pid) = run.cluster.kill(*id).await {
                 gone.insert(*id, pid);
             }
@@ -60,7 +60,7 @@ impl Fault for Killed {
             }
             anyhow::Ok(())
         });
-        // All of them to their end: a start that is dropped leaves a process whose words nobody reads.
+        // Let every start finish: a cancelled one would leave a process whose output is never read.
         let started = futures::future::join_all(starts).await;
         started.into_iter().collect::<Result<()>>()?;
         let mut happened = true;

@@ -1,8 +1,7 @@
-//! Machines without memory or processor time: control groups of the kernel, of both versions.
+//! Limits a replica's memory or CPU with cgroups (version 1 or 2).
 //!
-//! The groups are the one thing of a run that the kernel does not take away with its namespaces. They are made
-//! below the harness's own group, named after its process, removed at the end of each fault, and those that a
-//! killed run left are removed by the next.
+//! Unlike the run's other resources, cgroups outlive its namespaces. They are created under the harness's own cgroup,
+//! named after its process, and removed after each fault. The next run removes any that a killed run left.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,9 +40,9 @@ pub(super) const KINDS: &[Kind] = &[
     },
 ];
 
-/// Where the kernel shows control groups.
+/// The cgroup mount point.
 const ROOT: &str = "/sys/fs/cgroup";
-/// What a replica may still take: little, so that the balloon has it full at once.
+/// The memory limit. It is small, so that the balloon process fills it at once.
 const MEMORY: u64 = 48 << 20;
 /// The kernel's usual period, in microseconds.
 const PERIOD_US: u64 = 100_000;
@@ -55,19 +54,19 @@ enum Sort {
     Cpu,
 }
 
-/// A group that nobody is in is left alone for so long.
+/// Minimum age before an empty cgroup is cleaned up.
 const FRESH: Duration = Duration::from_secs(60);
 
-/// A group of the harness's own.
+/// A cgroup created by the harness.
 struct Group {
     folder: PathBuf,
     parent: PathBuf,
-    /// One tree of all controllers, as version 2 has it.
+    /// Whether this is the unified hierarchy of cgroup version 2.
     unified: bool,
 }
 
 impl Group {
-    /// Makes one with this controller.
+    /// Creates a cgroup with the given controller.
     fn make(sort: Sort, name: &str) -> Result<Group> {
         let own = fs::read_to_string("/proc/self/cgroup").context("cannot read /proc/self/cgroup")?;
         let (parent, unified) = parent(&own, sort, Path::new(ROOT))?;
@@ -79,7 +78,7 @@ impl Group {
             parent,
             unified,
         };
-        // Without a file of its controller it limits nothing.
+        // If the controller's file is missing, the cgroup cannot limit anything.
         let file = group.folder.join(match (sort, unified) {
             (Sort::Memory, true) => "memory.max",
             (Sort::Memory, false) => "memory.limit_in_bytes",
@@ -105,7 +104,7 @@ impl Group {
         match (sort, self.unified) {
             (Sort::Memory, true) => {
                 self.write("memory.max", &amount.to_string())?;
-                // Absent without swap.
+                // The file does not exist without swap.
                 drop(self.write("memory.swap.max", "0"));
                 Ok(())
             }
@@ -122,7 +121,7 @@ impl Group {
         self.write("cgroup.procs", &pid.to_string())
     }
 
-    /// How often the kernel has killed in it for want of memory, or has held it back.
+    /// Returns the cgroup's count of OOM kills or CPU throttles.
     fn hits(&self, sort: Sort) -> u64 {
         let (file, key) = match (sort, self.unified) {
             (Sort::Memory, true) => ("memory.events", "oom_kill"),
@@ -142,7 +141,7 @@ impl Drop for Group {
     }
 }
 
-/// The line `key number` of a page.
+/// Returns the number on the line `key number` of a cgroup file, or 0.
 fn figure(page: &str, key: &str) -> u64 {
     let mut lines = page.lines().filter_map(|line| line.split_once(' '));
     let found = lines.find(|(name, _)| *name == key);
@@ -151,20 +150,20 @@ fn figure(page: &str, key: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// Moves what is in a group to its parent and removes it.
+/// Moves a cgroup's processes to its parent and removes it.
 fn remove(folder: &Path, parent: &Path) {
     for pid in fs::read_to_string(folder.join("cgroup.procs"))
         .unwrap_or_default()
         .lines()
     {
-        // It may have ended just now.
+        // The process may have just exited.
         drop(fs::write(parent.join("cgroup.procs"), pid));
     }
-    // One that is busy is left for the next run.
+    // A busy cgroup is left for the next run to remove.
     drop(fs::remove_dir(folder));
 }
 
-/// What tells this run from others at the same time: each is the first process of a PID namespace of its own.
+/// Returns a name unique among concurrent runs. The pid alone is not, since each run is PID 1 of its namespace.
 fn run_name() -> String {
     let space = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
     let number: String = space
@@ -175,7 +174,7 @@ fn run_name() -> String {
     format!("{number}-{}", std::process::id())
 }
 
-/// Removes groups of harnesses that are no more: empty ones, and old enough that nobody is about to enter them.
+/// Removes empty cgroups left by earlier runs, if they are too old to be about to be used.
 fn sweep(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with("jepsen-") {
@@ -190,7 +189,7 @@ fn sweep(parent: &Path) {
     }
 }
 
-/// The folder of the harness's own group for a controller, from `/proc/self/cgroup`, and whether it is of version 2.
+/// Finds the harness's cgroup directory for a controller in `/proc/self/cgroup`. Also returns whether it is version 2.
 fn parent(own: &str, sort: Sort, root: &Path) -> Result<(PathBuf, bool)> {
     for line in own.lines() {
         let mut parts = line.splitn(3, ':');
@@ -222,7 +221,7 @@ fn existing(tree: &Path, path: &str) -> PathBuf {
     if full.is_dir() { full } else { tree.to_owned() }
 }
 
-/// Notes whether processes can be limited here: by making a group of each sort, which is removed again.
+/// Records whether cgroup limits work here, by creating and removing a cgroup of each kind.
 pub(crate) fn note(abilities: &mut Abilities) {
     let tried = [Sort::Memory, Sort::Cpu].iter().try_for_each(|sort| {
         let group = Group::make(*sort, "probe")?;
@@ -246,13 +245,13 @@ struct Limited {
 struct LimitedReplica {
     id: u64,
     pid: u32,
-    // Before its group, which can only be removed without it.
+    // Declared before `group` so that it drops first: a cgroup must be empty to be removed.
     balloon: Option<Child>,
     group: Group,
     _excuse: Option<Excuse>,
 }
 
-/// Fills what memory its group has.
+/// Starts a balloon process that fills the cgroup's memory.
 fn balloon(group: &Group) -> Result<Child> {
     let script = format!(
         "echo $$ > {}/cgroup.procs && exec tail /dev/zero",
@@ -309,7 +308,7 @@ impl Nemesis for Limit {
             let (mut balloon_of, mut excuse) = (None, None);
             if self.sort == Sort::Memory {
                 excuse = Some(run.cluster.may_end(*id)?);
-                // When there is nothing left, the replica goes first, not the balloon.
+                // Make the OOM killer choose the replica, not the balloon.
                 let score = format!("/proc/{pid}/oom_score_adj");
                 fs::write(&score, "1000").with_context(|| format!("cannot write {score}"))?;
                 balloon_of = Some(balloon(&group)?);
@@ -339,7 +338,7 @@ impl Fault for Limited {
         let mut seen = Vec::new();
         for mut limited in self.replicas {
             if let Some(mut balloon) = limited.balloon.take() {
-                // The kernel needs a moment to find that it has nothing left.
+                // The OOM kill takes a moment.
                 happened &= revive::ends(run, limited.id, Some(limited.pid), Duration::from_secs(5)).await;
                 drop(balloon.kill().await);
             }
@@ -364,13 +363,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_found_by_their_whole_name() {
+    fn cgroup_counter_matches_whole_key() {
         let page = "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n";
         assert_eq!((figure(page, "oom_kill"), figure(page, "oom")), (3, 0));
     }
 
     #[test]
-    fn the_own_group_is_found_in_both_versions() {
+    fn own_cgroup_is_found_in_v1_and_v2() {
         let root = tempfile::tempdir().unwrap();
         let (memory, below) = (root.path().join("memory"), root.path().join("memory/user/x"));
         fs::create_dir_all(&below).unwrap();

@@ -1,4 +1,4 @@
-//! Faults of machines of the fleet: their agents are killed, or stand still. For workloads that have real ones.
+//! Kills or pauses the agents of node machines, in workloads that run real agents.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl Nemesis for Machines {
             starts,
             stopped: false,
         };
-        // Every thread has to come to a stop; the kernel says when.
+        // Wait until the kernel shows the process as stopped.
         for _ in 0..100 {
             if self.0 == What::Kill || struck.stopped {
                 break;
@@ -115,7 +115,7 @@ impl Fault for Struck {
     async fn stop(self: Box<Self>, run: &Arc<Run>) -> Result<Evidence> {
         let number = self.number;
         if self.what == What::Pause {
-            // Killed meanwhile by another fault, it is started anew.
+            // Another fault may have killed the agent, which is then restarted anyway.
             drop(run.machines.signal(number, Signal::SIGCONT));
             let word = if self.stopped { "stopped" } else { "not stopped" };
             return Ok(Evidence::when(

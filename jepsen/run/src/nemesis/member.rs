@@ -1,4 +1,4 @@
-//! Membership: a replica joins, another is removed, and what was removed must not come back.
+//! Membership faults: adds, removes and replaces replicas. A removed replica must not rejoin.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,12 +34,12 @@ pub(super) const KINDS: &[Kind] = &[
 ];
 
 const CALL: Duration = Duration::from_secs(20);
-/// For a removal to be known to have happened: other faults may leave nobody to decide it for a while.
+/// Timeout for a removal to be confirmed. Other faults may leave the cluster without a leader for a while.
 const DECIDED: Duration = Duration::from_secs(60);
-/// For a removed replica to notice that it was.
+/// Time for a removed replica to notice its removal.
 const NOTICE: Duration = Duration::from_secs(6);
 
-/// Attempts to replace who was removed, and the time between them.
+/// Number of attempts to join a replacement, and the delay between them.
 const JOINS: u32 = 5;
 const REST: Duration = Duration::from_secs(4);
 
@@ -49,7 +49,7 @@ struct Member {
 
 struct Changed {
     new: u64,
-    /// Removed again at the end, when nothing was replaced.
+    /// Whether to remove the new replica at the end, because it replaced none.
     remove: bool,
     seen: String,
 }
@@ -88,7 +88,7 @@ impl Nemesis for Member {
             run.cluster.kill(old).await?;
             run.cluster.strike_out(old)?;
             if let Err(error) = remove(run, old).await {
-                // It is a member still, and has to be there for the others.
+                // The replica is still a member, so the others need it running.
                 run.cluster.reinstate(old)?;
                 run.cluster.start(old).await?;
                 return Err(error);
@@ -100,7 +100,7 @@ impl Nemesis for Member {
             Ok(()) => run.cluster.settled(CALL).await.map(|_| ()),
             failed => failed,
         };
-        // It is a member from here on, and this fault's to take out again, whatever others do to the cluster.
+        // The replica is now a member, so this fault must go on and clean up even after an error.
         seen += &match joined {
             Ok(()) => format!("r{new} is a voter"),
             Err(error) => format!("r{new} has joined, and {error:#}"),
@@ -114,9 +114,9 @@ impl Nemesis for Member {
 }
 
 impl Member {
-    /// Has another replica join; answers its id and whether it started. Who replaces one tries again: the join may have
-    /// met a clock that is wrong, and the cluster would be one short for the rest of the run. What failed is noted in
-    /// `seen`, for it may be the product's fault.
+    /// Joins a new replica. Returns its id and the result of starting it. A replacement is retried, because a clock
+    /// fault can fail the join and leave the cluster a member short. Failures are appended to `seen`, since they may be
+    /// product bugs.
     async fn join(&self, run: &Arc<Run>, seen: &mut String) -> Result<(u64, Result<()>)> {
         let mut tries = if self.replace { JOINS } else { 1 };
         loop {
@@ -134,20 +134,19 @@ impl Member {
     }
 }
 
-/// Removes one, and does not stop at an unknown outcome: one that counts for the cluster and not for this run would
-/// be missing for good.
+/// Removes a replica, retrying unknown outcomes. Otherwise the cluster might keep a member that the run never starts.
 async fn remove(run: &Arc<Run>, id: u64) -> Result<()> {
     if let Err(error) = run.cluster.remove(id, DECIDED).await {
         run.cluster.doubt(id)?;
         return Err(error);
     }
-    // From here on it must not acknowledge anything.
+    // From now on, the replica must not acknowledge anything.
     run.record.fault("removed", json!({"replica": format!("r{id}")}));
     Ok(())
 }
 
-/// Starts what was removed, with the data that it had: it must not count any more. What a removed replica that has
-/// not heard of its removal tells nodes and operators is bounded by its freshness, which other checks watch.
+/// Starts a removed replica with its old data; it must not count as a member. Other checks bound how stale its
+/// responses may be before it learns of the removal.
 async fn old_self(run: &Arc<Run>, id: u64) -> Result<String> {
     let ended = run.cluster.try_removed(id, NOTICE).await?;
     Ok(match ended {
@@ -164,7 +163,7 @@ impl Fault for Changed {
         }
         let _turn = run.membership.lock().await;
         remove(run, self.new).await?;
-        // It stops by itself when it hears of it; either way it is no member any more.
+        // The replica exits when it learns of its removal, so the kill may fail.
         let _excuse = run.cluster.may_end(self.new)?;
         drop(run.cluster.kill(self.new).await);
         run.cluster.strike_out(self.new)?;

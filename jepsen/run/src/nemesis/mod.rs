@@ -1,12 +1,11 @@
-//! Nemeses: what can be done to a cluster, and the register of all of them.
+//! The [`Nemesis`] trait for fault injectors, and the registry of all of them.
 //!
-//! To add one: write a type that implements [`Nemesis`] in a file here, give it a [`Kind`] in that file's `KINDS`,
-//! and add that to [`kinds`]. `jepsen list nemeses`, `--nemesis`, the plan, the coverage floors and the
-//! documentation follow.
+//! To add one, implement [`Nemesis`] in a file here, add a [`Kind`] to that file's `KINDS`, and list it in [`kinds`].
+//! `jepsen list nemeses`, `--nemesis`, plans and coverage checks then pick it up.
 //!
-//! Invariants: what is done is drawn from the seed before the run begins, so that a plan can be applied again; a
-//! fault that was begun is ended, also when the run is broken off; *installed* is only said with evidence that it
-//! really happened, taken from the process, the kernel or the replicas, never from the fact that a command returned.
+//! All random choices are made from the seed before the run, so a plan can be replayed. A started fault is always
+//! stopped, even if the run is interrupted. A fault counts as *installed* only with evidence from the process, kernel
+//! or replicas; a successful command is not enough.
 
 mod admin;
 mod behind;
@@ -41,60 +40,60 @@ use crate::run::Run;
 use crate::target::Target;
 use crate::workloads;
 
-/// Something that harms a cluster.
+/// A fault injector.
 #[async_trait]
 pub trait Nemesis: Send + Sync {
-    /// As it is asked for: `partition:leader`, `loss:20`.
+    /// The name used on the command line, such as `partition:leader` or `loss:20`.
     fn name(&self) -> &str;
 
-    /// Whom it strikes when `--target` does not say; one of these is drawn for each fault. Empty: it has no target.
+    /// The default targets without `--target`; each fault picks one at random. Empty if the nemesis has no target.
     fn targets(&self) -> &'static [Target] {
         &[Target::One]
     }
 
-    /// How long it lasts, shortest and longest, when there is room. A fault that is over at once has two zeros.
+    /// The minimum and maximum duration, if the plan has room. Both are zero for an instant fault.
     fn lasts(&self) -> (Duration, Duration) {
         (Duration::from_secs(1), Duration::from_secs(5))
     }
 
-    /// What else has to be drawn, in words that only this nemesis reads: a side of a partition, a file, a rate.
+    /// Draws further random parameters, such as a file or a rate, as text that only this nemesis parses.
     fn draw(&self, _chance: &mut Chance, _scene: &Scene) -> String {
         String::new()
     }
 
-    /// Begins. `targets` are the replicas that the step's aim has come to.
+    /// Starts the fault on `targets`, the replicas that the step's aim resolved to.
     ///
     /// # Errors
-    /// Why it can't be done now, which is told as *skipped*; nothing may be left of it then.
+    /// When the fault cannot start now. It is reported as *skipped*, and must leave nothing behind.
     async fn start(&self, run: &Arc<Run>, step: &Step, targets: &[u64]) -> Result<Box<dyn Fault>>;
 }
 
 /// A fault that has begun.
 #[async_trait]
 pub trait Fault: Send {
-    /// Replicas that hear no quorum, or stand still, because of it: what they tell, if anything, is old.
+    /// Returns the replicas that this fault pauses or cuts off from a quorum. Their responses may be stale.
     fn isolated(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Ends it, and says what shows that it happened.
+    /// Stops the fault and returns the evidence that it took effect.
     ///
     /// # Errors
-    /// When it can't be ended: the outcome is then *indeterminate*, and what is left is the final stage's.
+    /// When it can't be stopped. The outcome is then *indeterminate*, and the final phase cleans up.
     async fn stop(self: Box<Self>, run: &Arc<Run>) -> Result<Evidence>;
 }
 
-/// What shows that a fault happened, or that it did not.
+/// Evidence of whether a fault took effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// Whether it did.
+    /// Whether the fault took effect.
     pub happened: bool,
     /// What was seen: `process 211 is gone, 340 serves`, `1,204 packets were dropped`.
     pub seen: String,
 }
 
 impl Evidence {
-    /// With what was seen.
+    /// Creates evidence from a result and its description.
     #[must_use]
     pub fn when(happened: bool, seen: impl Into<String>) -> Evidence {
         Evidence {
@@ -104,41 +103,41 @@ impl Evidence {
     }
 }
 
-/// What became of a planned fault.
+/// The outcome of a planned fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", content = "why", rename_all = "lowercase")]
 pub enum Outcome {
-    /// It happened; what shows it.
+    /// The fault took effect, with this evidence.
     Installed(String),
-    /// It was not begun, and why.
+    /// The fault was not started, for this reason.
     Skipped(String),
-    /// It was begun, and nothing shows that it happened.
+    /// The fault was started, but there is no evidence of an effect.
     Indeterminate(String),
 }
 
-/// What a nemesis knows when it draws.
+/// The cluster's layout, from which a nemesis draws its parameters.
 #[derive(Clone, Debug)]
 pub struct Scene {
     /// Ids of the replicas at the beginning.
     pub replicas: Vec<u64>,
-    /// Machines of the fleet.
+    /// Number of node machines.
     pub hosts: u64,
 }
 
-/// One entry of the register.
+/// An entry in the registry of nemeses.
 #[derive(Clone, Copy)]
 pub struct Kind {
-    /// `partition:leader`; of a kind with an argument, what stands before it.
+    /// The name without any argument, such as `partition:leader`.
     pub name: &'static str,
-    /// The argument's form, when it has one: `PERCENT`.
+    /// The argument's placeholder, such as `PERCENT`, if the nemesis takes one.
     pub argument: Option<&'static str>,
-    /// One line for people.
+    /// A one-line description.
     pub does: &'static str,
-    /// What a machine must be able to do.
+    /// The abilities that the nemesis requires.
     pub needs: &'static [Ability],
-    /// Whether the group `all` has it; of one with an argument, with which.
+    /// The argument used in the group `all`, or `None` if the nemesis is not in that group.
     pub all: Option<&'static str>,
-    /// Makes one. The argument is empty when there is none.
+    /// Creates the nemesis. The argument is empty if there is none.
     pub make: fn(argument: &str) -> Result<Box<dyn Nemesis>>,
 }
 
@@ -148,7 +147,7 @@ impl std::fmt::Debug for Kind {
     }
 }
 
-/// All kinds, in the order in which they are told.
+/// Returns all kinds of nemesis, in listing order.
 #[must_use]
 pub fn kinds() -> Vec<Kind> {
     [
@@ -175,9 +174,9 @@ pub fn kinds() -> Vec<Kind> {
 
 /// A nemesis that was asked for.
 pub struct Asked {
-    /// Its entry.
+    /// The registry entry.
     pub kind: Kind,
-    /// Itself.
+    /// The nemesis, configured with its argument.
     pub nemesis: Box<dyn Nemesis>,
 }
 
@@ -187,12 +186,12 @@ impl std::fmt::Debug for Asked {
     }
 }
 
-/// Reads names. `all` is every kind that the group has and `can` says yes to, and [`usual`] of a workload what it is
-/// made for and `can` says yes to; a name such as `partition` is every kind that begins with it and a colon and `can`
-/// says yes to, or all of them when it says so to none: what can't be done is then told.
+/// Parses nemesis names and expands groups: `all`, a workload's [`usual`] set, or a prefix such as `partition`. Groups
+/// include only the kinds that `can` accepts. If it accepts none of a prefix's kinds, all are returned, so that the
+/// caller can report why.
 ///
 /// # Errors
-/// When a name is none, or an argument is wrong.
+/// When a name is unknown or an argument is invalid.
 pub fn parse(names: &[String], can: impl Fn(&Kind) -> bool) -> Result<Vec<Asked>> {
     let kinds = kinds();
     let mut asked: Vec<Asked> = Vec::new();
@@ -230,7 +229,7 @@ pub fn parse(names: &[String], can: impl Fn(&Kind) -> bool) -> Result<Vec<Asked>
     Ok(asked)
 }
 
-/// The names with those of [`usual`] groups in their place, and whether each is only meant where it can be done.
+/// Expands the [`usual`] groups. The flag is true for a name that may be skipped if unsupported.
 fn written_out(names: &[String]) -> Result<Vec<(String, bool)>> {
     let mut all = Vec::new();
     for name in names {
@@ -246,7 +245,7 @@ fn written_out(names: &[String]) -> Result<Vec<(String, bool)>> {
     Ok(all)
 }
 
-/// The name of the group of nemeses that a workload is made for.
+/// Returns the name of the group of a workload's standard nemeses.
 #[must_use]
 pub fn usual(workload: &str) -> String {
     format!("{USUAL_OF}{workload}")
@@ -258,7 +257,7 @@ fn find<'a>(kinds: &[Kind], name: &'a str) -> Result<Option<(Kind, &'a str)>> {
     if let Some(kind) = kinds.iter().find(|kind| kind.name == name) {
         return match (kind.argument, kind.all) {
             (None, _) => Ok(Some((*kind, ""))),
-            // Without an argument it has the one that the group uses.
+            // The default argument is the one used in the group `all`.
             (Some(_), Some(usual)) => Ok(Some((*kind, usual))),
             (Some(form), None) => bail!("{name} needs an argument: {name}:{form}"),
         };
@@ -287,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_groups_are_read() {
+    fn nemesis_names_and_groups_are_parsed() {
         assert_eq!(names(&["kill", "pause", "kill"]).unwrap(), ["kill", "pause"]);
         let partitions = names(&["partition"]).unwrap();
         assert!(partitions.len() >= 6 && partitions.contains(&"partition:ring".to_owned()));
@@ -296,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_workload_is_made_for_is_a_group_of_what_can_be_done() {
+    fn usual_group_contains_only_supported_nemeses() {
         for kind in workloads::kinds() {
             let found = names(&[&usual(kind.name)]).unwrap();
             assert!(found.len() >= kind.usual.len(), "{}: {found:?}", kind.name);
@@ -311,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_says_what_it_does_and_makes_what_it_is_called() {
+    fn each_kind_has_description_and_matching_name() {
         for kind in kinds() {
             assert!(!kind.does.is_empty() && kind.does.len() < 110, "{}", kind.name);
             let Some(argument) = kind.all.or(kind.argument.is_none().then_some("")) else {

@@ -1,4 +1,4 @@
-//! A nemesis that does nothing and can not show that it did: a run with it alone must not pass.
+//! A nemesis that does nothing and gives no evidence. A run with only this nemesis must not pass.
 
 use std::sync::Arc;
 

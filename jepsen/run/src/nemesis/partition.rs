@@ -1,7 +1,6 @@
-//! Partitions: which seats no longer hear which.
+//! Network partitions of various shapes.
 //!
-//! Clients reach every replica in all of them but `hosts`: what a replica tells while it is cut off is what is of
-//! interest.
+//! Except in `hosts`, clients can still reach every replica, so that the responses of an isolated replica get checked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -119,24 +118,24 @@ impl Nemesis for Partition {
             Shape::Alone(Target::Leader) | Shape::PeersOnly => &[Target::Leader],
             Shape::Alone(_) => &[Target::One],
             Shape::OneWay(_) => &[Target::Leader, Target::Follower],
-            // With the leader in the middle nobody would miss what is cut.
+            // With the leader in the middle, the cut links would not matter.
             Shape::Bridge => &[Target::Follower],
             Shape::Halves | Shape::Ring | Shape::Hosts => &[],
         }
     }
 
     fn lasts(&self) -> (Duration, Duration) {
-        // Some outlast the authority of who is cut off.
+        // Some partitions last longer than an isolated replica's authority.
         (Duration::from_secs(1), Duration::from_secs(10))
     }
 
-    /// The order of the replicas around the table, or the machines and replicas that are cut.
+    /// Draws a random order of the replicas, or for `hosts`, the machine and the replicas to cut it off from.
     fn draw(&self, chance: &mut Chance, scene: &Scene) -> String {
         let mut order = scene.replicas.clone();
         chance.shuffle(&mut order);
         let mut words: Vec<String> = order.iter().map(|id| format!("r{id}")).collect();
         if self.shape == Shape::Hosts {
-            // From one replica, or from all.
+            // Cut the machine off from one replica, or from all.
             let from = if chance.percent(50) { 1 } else { words.len() };
             words.truncate(from);
             let host = chance.between(1, scene.hosts.max(1));
@@ -173,7 +172,7 @@ impl Fault for Parted {
     }
 }
 
-/// What is cut. `order` is what was drawn.
+/// Returns the links to cut. `order` is the step's random draw.
 fn rules(shape: Shape, members: &[u64], hosts: &[u64], order: &str, targets: &[u64]) -> Result<Rules> {
     let replicas = |ids: &[u64]| ids.iter().map(|id| Seat::Replica(*id)).collect::<Vec<_>>();
     let machines: Vec<Seat> = hosts.iter().map(|number| Seat::Host(*number)).collect();
@@ -222,7 +221,7 @@ fn rules(shape: Shape, members: &[u64], hosts: &[u64], order: &str, targets: &[u
     })
 }
 
-/// Members that can not talk both ways with enough others to be a majority with them.
+/// Returns the members that lack two-way links to a majority.
 fn isolated(rules: &Rules, members: &[u64]) -> Vec<u64> {
     let cut = |from: u64, to: u64| rules.contains_key(&(Seat::Replica(from), Seat::Replica(to)));
     let talks = |one: u64, other: u64| one == other || !cut(one, other) && !cut(other, one);
@@ -244,7 +243,7 @@ fn hosts_cut(order: &str, members: &[u64], machines: &[Seat]) -> Result<Rules> {
     Ok(between(&[machine], &seats(order, members), Rule::CUT))
 }
 
-/// Those at the places that were drawn.
+/// Returns the members at the positions listed in `order`.
 fn seats(order: &str, members: &[u64]) -> Vec<Seat> {
     let places = order
         .split(',')
@@ -253,7 +252,7 @@ fn seats(order: &str, members: &[u64]) -> Vec<Seat> {
     ids.into_iter().map(Seat::Replica).collect()
 }
 
-/// The members in the order that was drawn; who joined beyond their number sits at the end.
+/// Returns the members in the drawn order, with any extra members at the end.
 fn around(order: &str, members: &[u64]) -> Vec<Seat> {
     let mut table: Vec<Seat> = seats(order, members);
     for id in members {
@@ -264,7 +263,7 @@ fn around(order: &str, members: &[u64]) -> Vec<Seat> {
     table
 }
 
-/// Each hears its neighbours, half of a majority on either side, and nobody else.
+/// Cuts links so that each replica reaches only its nearest neighbours, which form a majority with it.
 fn ring(table: &[Seat]) -> Rules {
     let count = table.len();
     let reach = (count / 2).div_ceil(2);
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn halves_leave_a_majority_that_hears_itself() {
+    fn halves_partition_keeps_majority_connected() {
         let rules = cut(Shape::Halves, &FIVE, "r3,r5,r1,r2,r4", &[]);
         assert!(hears(&rules, 3, 5) && hears(&rules, 1, 3) && hears(&rules, 2, 4));
         assert!(!hears(&rules, 3, 2) && !hears(&rules, 4, 1));
@@ -307,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_alone_hears_neither_replicas_nor_machines() {
+    fn isolated_replica_is_cut_from_replicas_and_machines() {
         let rules = cut(Shape::Alone(Target::Leader), &[1, 2, 3], "", &[2]);
         assert!(!hears(&rules, 2, 1) && !hears(&rules, 3, 2) && hears(&rules, 1, 3));
         assert!(rules.contains_key(&(Seat::Host(1), Seat::Replica(2))));
@@ -321,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn one_way_is_one_way() {
+    fn one_way_partition_cuts_one_direction() {
         let deaf = cut(Shape::OneWay(true), &[1, 2, 3], "", &[1]);
         assert!(!hears(&deaf, 2, 1) && hears(&deaf, 1, 2));
         let mute = cut(Shape::OneWay(false), &[1, 2, 3], "", &[1]);
@@ -329,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_ring_each_hears_a_majority_and_no_two_the_same() {
+    fn ring_gives_each_replica_different_majority() {
         let rules = cut(Shape::Ring, &FIVE, "r1,r2,r3,r4,r5", &[]);
         let heard = |id: u64| -> Vec<u64> {
             FIVE.iter()
@@ -349,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_has_one_in_the_middle() {
+    fn bridge_replica_reaches_both_sides() {
         let rules = cut(Shape::Bridge, &FIVE, "r1,r2,r3,r4,r5", &[3]);
         assert!(
             FIVE.iter()
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_no_quorum_is_known() {
+    fn isolated_lists_replicas_without_quorum() {
         let halves = cut(Shape::Halves, &FIVE, "r3,r5,r1,r2,r4", &[]);
         assert_eq!(isolated(&halves, &FIVE), [2, 4]);
         let ring = cut(Shape::Ring, &FIVE, "r1,r2,r3,r4,r5", &[]);
@@ -371,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_are_cut_from_what_was_drawn() {
+    fn hosts_partition_cuts_drawn_machine_and_replica() {
         let rules = cut(Shape::Hosts, &[1, 2, 3], "r2,h1", &[]);
         assert_eq!(rules.len(), 2);
         assert!(rules.contains_key(&(Seat::Host(1), Seat::Replica(2))));

@@ -1,4 +1,4 @@
-//! SIGSTOP: the process stands still, its connections stay open and its clocks go on, as of a machine that hangs.
+//! Pauses replicas with SIGSTOP. Their connections stay open and their clocks keep running, as on a hung machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(super) const KINDS: &[Kind] = &[Kind {
 struct Pause;
 
 struct Paused {
-    /// Those that were stopped, and whether the kernel said so.
+    /// The paused replicas, and whether the kernel confirmed each stop.
     stopped: Vec<(u64, bool)>,
 }
 
@@ -50,7 +50,7 @@ impl Nemesis for Pause {
             }
         }
         anyhow::ensure!(!stopped.is_empty(), "none of {targets:?} was running");
-        // Every thread has to come to a stop; the kernel says when.
+        // Wait until the kernel shows the processes as stopped.
         for _ in 0..100 {
             for (id, seen) in &mut stopped {
                 *seen |= run.cluster.is_stopped(*id);

@@ -1,6 +1,6 @@
-//! A loss of power: the processes are gone, and with them what they had not synced.
+//! Simulates power loss on all targets at once.
 //!
-//! SIGKILL, then the disk drops what was not synced by the rule that was drawn. All targets lose it together.
+//! The replicas get SIGKILL, and then their disks drop unsynced data according to a randomly chosen rule.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ pub(super) const KINDS: &[Kind] = &[Kind {
 
 struct Power;
 
-/// What is kept, and the word for it in a plan. Not [`Keep::Scatter`]: pages of one log file that reach the disk
-/// out of order leave damage in the midst of it, which a replica refuses to start from, and should.
+/// The rules for which unsynced data survives, with their names in a plan. [`Keep::Scatter`] is excluded: it corrupts
+/// the middle of a log, and a replica rightly refuses to start from that.
 const KEEPS: &[(&str, Keep)] = &[
     ("nothing", Keep::Nothing),
     ("prefix", Keep::Prefix),
@@ -36,7 +36,7 @@ const KEEPS: &[(&str, Keep)] = &[
     ("file-by-file", Keep::PerFile),
 ];
 
-/// `torn strict-dir 17`: what is kept, whether names need a sync of their folder, and the seed.
+/// Draws parameters such as `torn strict-dir 17`: the rule, whether new names need a directory sync, and a seed.
 fn draw(chance: &mut Chance) -> String {
     let (word, _) = chance.one(KEEPS);
     let names = if chance.percent(50) {
@@ -65,7 +65,7 @@ struct Out {
     lost: BTreeMap<u64, (u32, Lost)>,
 }
 
-/// Kills replicas and takes from their disks what was not synced. Those that did not run are left out.
+/// Kills the targets and drops their unsynced data. Skips replicas that are not running.
 pub(super) async fn cut(
     run: &Arc<Run>,
     loss: &PowerLoss,
@@ -77,7 +77,7 @@ pub(super) async fn cut(
     let killed = futures::future::join_all(kills).await;
     let mut lost = BTreeMap::new();
     for ((id, pid), disk) in targets.iter().zip(killed).zip(disks) {
-        // Another fault may have it down.
+        // Another fault may have stopped the replica already.
         if let Ok(pid) = pid {
             let own = PowerLoss {
                 seed: loss.seed ^ id,
@@ -126,7 +126,7 @@ impl Fault for Out {
     }
 }
 
-/// What a loss took, for people.
+/// Describes the data that was lost.
 pub(super) fn tell(lost: &Lost) -> String {
     if *lost == Lost::default() {
         return "all had been synced".to_owned();
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_drawn_is_read() {
+    fn power_loss_parameters_round_trip() {
         let mut chance = Chance::of(3);
         let mut keeps = Vec::new();
         for _ in 0..200 {

@@ -1,4 +1,4 @@
-//! Restarts in good order, one replica after the other, with the same binary or another.
+//! Graceful rolling restarts, with the same binary or another version.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) const KINDS: &[Kind] = &[
     },
 ];
 
-/// For a replica to have caught up after its start, before the next one is stopped.
+/// Timeout for a restarted replica to catch up before the next one is stopped.
 const CAUGHT_UP: Duration = Duration::from_secs(15);
 
 struct Restart;
@@ -84,11 +84,11 @@ impl Fault for Restarted {
     }
 }
 
-/// One replica: down, up, caught up. Answers what was seen.
+/// Restarts one replica and waits for it to catch up. Returns a description.
 async fn roll(run: &Arc<Run>, id: u64) -> Result<String> {
     let old = run.cluster.pid(id).context("it does not run")?;
     let stopped = run.cluster.terminate(id).await;
-    // Also one that did not stop in good order has to come back.
+    // Restart the replica even if it did not stop cleanly.
     run.cluster.start(id).await?;
     stopped?;
     caught_up(run, id).await;
@@ -97,7 +97,7 @@ async fn roll(run: &Arc<Run>, id: u64) -> Result<String> {
     Ok(format!("r{id}: process {old} stopped in order, {new} serves"))
 }
 
-/// Waits until it has applied what any other has now, a while at most.
+/// Waits, with a timeout, until a replica reaches the highest applied index of the others.
 async fn caught_up(run: &Arc<Run>, id: u64) {
     let others = run
         .cluster
@@ -138,7 +138,7 @@ impl Nemesis for Upgrade {
     }
 
     fn lasts(&self) -> (Duration, Duration) {
-        // Two versions side by side for long enough that leadership has been with both.
+        // Run both versions long enough for each to have been the leader.
         (Duration::from_secs(10), Duration::from_secs(20))
     }
 
@@ -171,7 +171,7 @@ impl Nemesis for Upgrade {
     }
 }
 
-/// The program that a replica is.
+/// Returns the executable that a replica is running.
 fn running(run: &Run, id: u64) -> Option<PathBuf> {
     std::fs::read_link(format!("/proc/{}/exe", run.cluster.pid(id)?)).ok()
 }
@@ -179,7 +179,7 @@ fn running(run: &Run, id: u64) -> Option<PathBuf> {
 #[async_trait]
 impl Fault for Mixed {
     async fn stop(mut self: Box<Self>, run: &Arc<Run>) -> Result<Evidence> {
-        // Each of them, whatever becomes of the others: none may stay with the old binary.
+        // Continue after errors, so that no replica stays on the old binary.
         let mut failed = None;
         for id in &self.ids {
             run.cluster.launch(*id, |launch| launch.palyrad = None)?;

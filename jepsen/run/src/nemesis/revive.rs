@@ -1,4 +1,4 @@
-//! What nemeses of disks and machines share: a replica that a fault may have ended is to serve again.
+//! Helpers that wait for a replica to exit, or to serve again, after a fault.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::State;
 use crate::run::Run;
 
-/// A start replays the log; after a fault several may start at once, on few processors.
+/// Timeout for a replica to serve. Several may be replaying their logs at once on few cores.
 const SERVES: Duration = Duration::from_secs(75);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Waits until a replica serves, starting it when nobody does. A paused one is left to whoever paused it.
+/// Waits until a replica serves, starting it if needed. A paused replica is left alone.
 pub(super) async fn serves(run: &Arc<Run>, id: u64) -> Result<()> {
     let until = Instant::now() + SERVES;
     let mut last = String::new();
@@ -22,7 +22,7 @@ pub(super) async fn serves(run: &Arc<Run>, id: u64) -> Result<()> {
             State::Paused | State::Removed | State::Vacant => return Ok(()),
             State::Up if run.cluster.metrics(id).await.is_ok() => return Ok(()),
             State::Up => {}
-            // Whoever minds processes may be faster; then this says so, and the next look finds it.
+            // The supervisor may start it first. This start then fails, and the next poll finds it running.
             State::Down | State::Ended => {
                 if let Err(error) = run.cluster.start(id).await {
                     last = format!("{error:#}");
@@ -39,7 +39,7 @@ pub(super) async fn serves(run: &Arc<Run>, id: u64) -> Result<()> {
     }
 }
 
-/// Waits until a replica's process is another than `before`, or none. Whether that came to be in time.
+/// Waits until a replica's process id differs from `before`. Returns false on timeout.
 pub(super) async fn ends(run: &Arc<Run>, id: u64, before: Option<u32>, within: Duration) -> bool {
     let until = Instant::now() + within;
     while run.cluster.pid(id) == before {

@@ -1,6 +1,6 @@
-//! The kernel's own network: a bridge, an end of it in each namespace, and rules of nftables at the receiver.
+//! A fabric built from a kernel bridge, a veth in each namespace, and nftables rules at the receiver.
 //!
-//! It forwards at the speed of memory and can cut, lose and reset; it can not delay.
+//! It is fast, and supports cuts, packet loss and resets, but not delays.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use super::filter::Filter;
 use super::{Fabric, Rules, Seat, Way, tool};
 
-/// See the module.
+/// A fabric that uses a kernel bridge and nftables.
 #[derive(Default)]
 pub struct Bridge {
     seats: Mutex<BTreeSet<Seat>>,
@@ -19,10 +19,10 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// Makes the bridge, with the harness at it. Everything is made in this process's namespaces.
+    /// Creates the bridge in this process's namespaces and connects the harness to it.
     ///
     /// # Errors
-    /// When the machine refuses.
+    /// When the `ip` commands fail.
     pub async fn build() -> Result<Bridge> {
         let at = Seat::Clients.address();
         let script = format!(

@@ -1,4 +1,4 @@
-//! Rules of nftables at the receiver: they cut, lose and answer by resets, on any fabric.
+//! nftables rules at the receiver that cut links, drop packets and reset connections, on any fabric.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use super::{Rule, Rules, Seat, Way, tool};
 
 const TABLE: &str = "jepsen";
-/// A script that fails, and says why, where such rules cannot be had. It changes none.
+/// A probe script that fails with a reason if these rules are unsupported. It changes no rules.
 pub(crate) const FILTERS: &str = "command -v nft >/dev/null || { echo 'there is no nft: apt-get \
     install nftables' >&2; exit 1; }; nft --check 'table inet t { chain input { type filter hook input priority 0; \
     numgen random mod 100 < 5 counter drop; meta l4proto tcp counter reject with tcp reset; }; }'; \
@@ -26,15 +26,15 @@ pub(crate) struct Filter {
 struct State {
     /// Receivers that have a table.
     ruled: BTreeSet<Seat>,
-    /// Of tables that are gone.
+    /// Packet counts from tables that have since been replaced.
     counted: BTreeMap<Way, u64>,
 }
 
 impl Filter {
-    /// Makes exactly these rules true.
+    /// Replaces all rules with `rules`.
     ///
     /// # Errors
-    /// When nft refuses, with what it said.
+    /// When nft fails, with its message.
     pub(crate) async fn apply(&self, rules: &Rules) -> Result<()> {
         let mut state = self.state.lock().await;
         state.counted = count(&state).await?;
@@ -46,10 +46,10 @@ impl Filter {
         Ok(())
     }
 
-    /// Packets that were struck so far.
+    /// Returns the number of affected packets so far, by direction.
     ///
     /// # Errors
-    /// When nft refuses, with what it said.
+    /// When nft fails, with its message.
     pub(crate) async fn count(&self) -> Result<BTreeMap<Way, u64>> {
         let state = self.state.lock().await;
         count(&state).await
@@ -77,7 +77,7 @@ async fn nft(seat: Seat, arguments: &[&str], input: &str) -> Result<String> {
     tool(&program, input).await
 }
 
-/// Replaces the receiver's table in one step: there is no moment without rules, or with half of them.
+/// Returns an nft script that replaces the receiver's table atomically.
 fn script(receiver: Seat, rules: &Rules) -> String {
     let mut lines = format!("table inet {TABLE}\ndelete table inet {TABLE}\n");
     let here = rules
@@ -112,7 +112,7 @@ fn script(receiver: Seat, rules: &Rules) -> String {
     lines
 }
 
-/// What nft's JSON says of counters: packets by the sender's address.
+/// Parses nft's JSON into packet counts by sender address.
 fn counters(json: &str) -> Result<Vec<(String, u64)>> {
     let told: Value = serde_json::from_str(json).context("nft -j printed no JSON")?;
     let things = told["nftables"].as_array().cloned().unwrap_or_default();
@@ -136,7 +136,7 @@ mod tests {
     use crate::net::between;
 
     #[test]
-    fn a_receiver_has_rules_about_its_senders_only() {
+    fn receiver_script_has_only_its_incoming_rules() {
         let [one, two, three] = [1, 2, 3].map(Seat::Replica);
         let mut rules = between(&[one], &[two], Rule::CUT);
         let lossy = Rule {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_read_by_sender() {
+    fn counters_are_parsed_by_sender() {
         let json = r#"{"nftables":[{"metainfo":{}},{"rule":{"expr":[
             {"match":{"op":"==","left":{"payload":{"protocol":"ip","field":"saddr"}},"right":"10.77.1.2"}},
             {"counter":{"packets":41,"bytes":9}},{"drop":null}]}}]}"#;

@@ -1,7 +1,7 @@
-//! The harness's own switch: a TAP device in each namespace, and frames that pass through this process.
+//! A fabric with a TAP device in each namespace, and a switch in this process that forwards the frames.
 //!
-//! It forwards a tenth of what the kernel's bridge does, and can delay, reorder, double and damage. What a segment is
-//! answered by is not a frame's affair: resets are rules of nftables at the receiver, as on the bridge.
+//! It has a tenth of the bridge's throughput, but can delay, reorder, duplicate and corrupt frames. Resets use nftables
+//! at the receiver, as on the bridge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,12 +15,12 @@ use tokio::sync::Mutex;
 use super::filter::Filter;
 use super::{Fabric, Rule, Rules, Seat, Way, tool};
 
-/// A frame that shall be overtaken is held at least so long: several others must come meanwhile.
+/// Minimum hold time of a reordered frame, so that several others can overtake it.
 const OVERTAKE: Duration = Duration::from_millis(10);
-/// A slow link holds so much of what it can send; a router of a home has as much.
+/// Queue length of a rate-limited link, as transmission time. A home router's is similar.
 const BACKLOG: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// A fabric that forwards frames through a switch in this process.
 pub struct Tap {
     switch: Switch,
     state: Mutex<State>,
@@ -35,11 +35,10 @@ struct State {
 }
 
 impl Tap {
-    /// Makes the switch, with the harness at it. Everything is made in this process's namespaces. Chance is the
-    /// seed's.
+    /// Creates the switch in this process's namespaces and connects the harness to it. `seed` drives its randomness.
     ///
     /// # Errors
-    /// When the machine refuses.
+    /// When the devices can't be created.
     pub async fn build(seed: u64) -> Result<Tap> {
         tool(
             &["sh", "-c", "set -e\nip link set lo up\nmkdir -p /run/netns"],
@@ -148,7 +147,7 @@ impl Fabric for Tap {
     }
 }
 
-/// Frames to which something was done. Those that were only late count when they came out.
+/// Returns the number of frames affected by any fault. Delayed frames count once they are delivered.
 fn sum(counters: &Counters) -> u64 {
     let Counters {
         cut,
@@ -163,7 +162,7 @@ fn sum(counters: &Counters) -> u64 {
     cut + lost + reordered + duplicated + corrupted + overflowed + slowed
 }
 
-/// A link's rule in the switch's words.
+/// Converts a link rule to the switch's rule type.
 fn frames(rule: Rule) -> switch::Rule {
     let (delay, jitter) = (
         Duration::from_micros(rule.delay_us),
@@ -201,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_of_a_link_is_one_of_the_switch() {
+    fn link_rule_converts_to_switch_rule() {
         let rule = Rule {
             delay_us: 25_000,
             jitter_us: 8_000,

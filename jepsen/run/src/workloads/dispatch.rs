@@ -1,8 +1,7 @@
-//! `dispatch`: operators submit jobs under keys, cancel some, and read at the end what became of each.
+//! The `dispatch` workload: operators submit jobs with idempotency keys, cancel some, and finally read each outcome.
 //!
-//! Nodes are of two kinds: real agents in namespaces of their own, whose program notes each begin and end in a
-//! ledger that is read at the end, and nodes that the harness plays, which see every delivery, die and come back
-//! with or without what they held. Conditions: `palyra_jepsen_check::dispatch`.
+//! Real agents run a program that logs each start and end to a ledger. Simulated nodes record every delivery, and
+//! reconnect with or without their jobs. Checks: `palyra_jepsen_check::dispatch`.
 
 mod node;
 
@@ -46,22 +45,22 @@ pub(super) const KIND: Kind = Kind {
     make: || Box::new(Dispatch::default()),
 };
 
-/// Real agents.
+/// Number of real agents.
 const REAL: u64 = 2;
-/// Nodes that the harness plays.
+/// Number of simulated nodes.
 const PLAYED: u64 = 2;
-/// A program that must not run twice.
+/// The capability that must not run twice.
 pub(super) const ONCE: &str = "jepsen.once";
-/// One that may, three times.
+/// The idempotent capability, which may run up to three times.
 pub(super) const AGAIN: &str = "jepsen.again";
 const ATTEMPTS: u32 = 3;
 /// Longest time that a program takes.
 const HOLD_MS: u64 = 900;
-/// From the acceptance of a job to its latest end.
+/// A job's timeout, counted from its acceptance.
 const DEADLINE_MS: u64 = 30_000;
-/// Jobs of one client that it may still cancel.
+/// Number of recent jobs that each client keeps as candidates for cancellation.
 const OPEN: usize = 8;
-/// How long an operator insists on an answer.
+/// How long an operator retries a request.
 const INSIST: Duration = Duration::from_secs(12);
 
 #[derive(Default)]
@@ -124,7 +123,7 @@ impl Workload for Dispatch {
                 let place = operator.chance.place(open.len());
                 cancel(&mut operator, &open.swap_remove(place)).await;
             } else if let Some(job) = self.submit(&mut operator, &devices).await {
-                // One that is cancelled at once has often not begun.
+                // A job that is cancelled at once has often not started yet.
                 if operator.chance.percent(10) {
                     cancel(&mut operator, &job).await;
                 } else {
@@ -182,7 +181,7 @@ impl Dispatch {
             timeout_ms: DEADLINE_MS,
             ..Default::default()
         };
-        // The same key again, also when the answer was heard.
+        // Sometimes repeat the idempotency key even after a successful response.
         let times = if operator.chance.percent(10) { 2 } else { 1 };
         let mut job = None;
         for _ in 0..times {
@@ -246,7 +245,7 @@ async fn read(operator: &mut Operator, job: &str) {
     drop(read.await);
 }
 
-/// What the real agents may be asked to do: this program itself, which notes begin and end.
+/// Returns the real agents' capabilities file. Both capabilities run `jepsen effect`.
 fn programs(ledger: &Path) -> Result<String> {
     let own = std::env::current_exe().context("where is this program?")?;
     let (own, ledger) = (text(&own)?, text(ledger)?);
@@ -261,7 +260,7 @@ fn programs(ledger: &Path) -> Result<String> {
     Ok(one(ONCE, "once", "") + &one(AGAIN, "idempotent", &again))
 }
 
-/// Waits until all nodes are there.
+/// Waits until all nodes are online.
 async fn online(client: &Client, devices: &[String]) -> Result<()> {
     palyra_testkit::retry(Duration::from_secs(40), Duration::from_millis(100), || async {
         let mut nodes = client.list_nodes(ListNodesRequest::default()).await?.nodes;
@@ -289,7 +288,7 @@ async fn is_busy(client: &Client) -> bool {
     false
 }
 
-/// Writes into the history what an agent's programs left.
+/// Records the executions in an agent's ledger in the history.
 fn tell_effects(run: &Run, machine: &Machine, ledger: &Path) -> Result<()> {
     let text = match std::fs::read_to_string(ledger) {
         Ok(text) => text,

@@ -1,7 +1,6 @@
-//! The machine's side of a pairing, one try at one replica: `redeem` and `fetch` of the history.
+//! The machine's side of a pairing, as single attempts at one replica: the history's `redeem` and `fetch`.
 //!
-//! Never here: trying again. Invariant: nothing that may have had an effect is told as a failure: what is lost
-//! before the proof was sent had none, what is lost after it is unknown.
+//! A connection lost before the proof was sent is recorded as a failure. After that, the outcome is unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +22,12 @@ use crate::door::{Miss, dial};
 use crate::record::End;
 use crate::run::Run;
 
-/// For a whole proof: a PIN's computing takes tens of milliseconds on each side, and machines race.
+/// Timeout for a whole proof. A PIN costs tens of milliseconds on each side, and machines compete.
 const PROOF: Duration = Duration::from_secs(6);
 /// How long a replica may wait for the operator's decision, in milliseconds.
 const WAIT_MS: u32 = 500;
 
-/// What a machine has of a code.
+/// The secret of a pairing code.
 #[derive(Clone)]
 pub(super) enum Secret {
     /// Eight digits, and the code's id and number.
@@ -38,13 +37,13 @@ pub(super) enum Secret {
 }
 
 impl Secret {
-    /// A minted PIN.
+    /// Parses a newly minted PIN.
     pub(super) fn pin(digits: &str, code: &wire::CodeInfo) -> Result<Secret> {
         let pin = Pin::parse(digits).context("a minted PIN")?;
         Ok(Secret::Pin(pin, code.id.clone(), code.number))
     }
 
-    /// A minted ticket.
+    /// Parses a newly minted ticket.
     pub(super) fn ticket(text: &str) -> Result<Secret> {
         Ok(Secret::Ticket(Arc::new(
             Ticket::parse(text).context("a minted ticket")?,
@@ -59,7 +58,7 @@ impl Secret {
         }
     }
 
-    /// Another secret for the same code.
+    /// Returns a wrong secret for the same code.
     pub(super) fn wrong(&self) -> Secret {
         match self {
             Secret::Pin(pin, id, number) => {
@@ -80,7 +79,7 @@ impl Secret {
     }
 }
 
-/// Proves a code at one replica, as a new machine with a key of its own. `more` is told as well: `alone`, `wrong`.
+/// Proves a code at one replica, as a new machine with its own key. `more` adds history fields: `alone`, `wrong`.
 pub(super) async fn redeem(run: Arc<Run>, at: u64, secret: Secret, more: Value) -> Result<Option<Proved>> {
     let until = Instant::now() + PROOF;
     let mut me = Applicant::new("", until)?;
@@ -133,7 +132,7 @@ fn outcome(error: ProofError) -> (Kind, String) {
     }
 }
 
-/// Asks one replica what became of a pairing.
+/// Fetches a pairing's result from one replica.
 pub(super) async fn fetch(run: &Arc<Run>, at: u64, proved: &Proved) -> Result<()> {
     let tls = connect::enrol_trusted(SharedTrust::new(proved.trust.clone())).context("trust of a pairing")?;
     let mut process = run.record.process();

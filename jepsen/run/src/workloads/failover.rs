@@ -1,9 +1,7 @@
-//! `failover`: changes at a fixed rate, whether earlier ones were answered or not, to measure for how long none
-//! succeeds.
+//! The `failover` workload: sends open-loop writes at a fixed rate, to measure how long none succeeds.
 //!
-//! A pulse is one registration of a machine that the harness plays, at a replica drawn anew for each, sent when its
-//! time has come. A replica that does not answer holds up its own pulses and no other, so that what stops all of
-//! them is the cluster. Conditions and bounds: `palyra_jepsen_check::failover`.
+//! Each write, called a pulse, registers a simulated node at a random replica. An unresponsive replica delays only its
+//! own pulses, so a total gap means the cluster was unavailable. Checks and bounds: `palyra_jepsen_check::failover`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,9 +42,9 @@ pub(super) const KIND: Kind = Kind {
     make: || Box::new(Failover::named("pulse")),
 };
 
-/// Machines that pulse.
+/// Number of simulated nodes that send writes.
 const MACHINES: u64 = 3;
-/// A replica that is well answers within this.
+/// Call timeout. A healthy replica responds within it.
 const CALL: Duration = Duration::from_millis(2_500);
 
 #[derive(Default)]
@@ -58,16 +56,16 @@ pub(super) struct Failover {
     last: AtomicU64,
 }
 
-/// What pulses share.
+/// State shared by all pulses.
 struct Ready {
     machines: Vec<Machine>,
-    /// By replica and machine. A connection carries many pulses.
+    /// Clients by replica and machine. One connection carries many pulses.
     doors: Mutex<BTreeMap<(u64, usize), Door>>,
-    /// Processes of the history without a pulse at present.
+    /// History processes with no pulse in flight.
     idle: Mutex<Vec<Process>>,
 }
 
-/// One pulse.
+/// One scheduled write.
 struct Pulse {
     number: u64,
     at: u64,
@@ -114,7 +112,7 @@ impl Workload for Failover {
         let mut chance = run.chance(&format!("failover {number}"));
         let each = 1_000_000 * run.settings.concurrency.max(1) / run.settings.rate.max(1);
         let mut due = interval(Duration::from_micros(each.max(1_000)));
-        // Pulses that a starved harness could not send in time are not made up for.
+        // If the harness falls behind, skip the missed pulses.
         due.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut pulses = JoinSet::new();
         while run.is_loading() {
@@ -136,7 +134,7 @@ impl Workload for Failover {
     }
 
     async fn finish(&self, _: &Arc<Run>) -> Result<()> {
-        // What counts has happened: nothing is read.
+        // This workload needs no final reads.
         Ok(())
     }
 }
@@ -146,7 +144,7 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Ready {
-    /// The next pulse, at any replica.
+    /// Builds the next pulse, for a random replica.
     fn next(&self, run: &Arc<Run>, chance: &mut Chance, number: u64) -> Pulse {
         let at = run.pick(chance, None);
         let place = chance.place(self.machines.len());
@@ -166,7 +164,7 @@ impl Ready {
     }
 }
 
-/// One try at one replica. Answers the process, which is free again.
+/// Sends one pulse without retries. Returns its process for reuse.
 async fn pulse(f: &str, mut pulse: Pulse) -> Process {
     let (mut register, number) = (pulse.register, pulse.number);
     register.labels.insert("pulse".to_owned(), number.to_string());

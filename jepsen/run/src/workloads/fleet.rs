@@ -1,6 +1,6 @@
-//! Machines that the harness pretends to be: real keys, real pairing, real certificates, without an agent.
+//! Pairs simulated machines, which have real keys and certificates but no agent.
 //!
-//! Never here: what they do then. For real agents see [`crate::hosts`].
+//! For real agents see [`crate::machines`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,18 +18,17 @@ const CALL: Duration = Duration::from_secs(15);
 /// A paired machine.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    /// Its device id.
+    /// The machine's device id.
     pub device_id: String,
-    /// Its name.
+    /// The machine's name.
     pub name: String,
-    /// What it connects with.
+    /// The identity used to connect.
     pub identity: Identity,
-    /// The same as a credential.
+    /// The credential from which `identity` was loaded.
     pub credential: Credential,
 }
 
-/// Pairs a machine by a ticket that the first operator mints and approves, at the replicas that are up. For
-/// preparations: nothing is harmed meanwhile, so an error is the harness's or the product's.
+/// Pairs a machine with a ticket that the first operator mints and approves. For setup only, while no fault is active.
 ///
 /// # Errors
 /// When a step fails.

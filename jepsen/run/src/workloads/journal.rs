@@ -1,9 +1,8 @@
-//! `journal`: readers fetch the hash-chained journal from every replica all the time, and keep each head that they
-//! see, while registers are written.
+//! The `journal` workload: readers fetch the hash-chained journal and its head from every replica while registers are
+//! written.
 //!
-//! A read is answered by the replica that was asked, now and then from what it has alone, so that replicas which
-//! are cut off are read too. Readers go on where they were, go back on purpose, begin anew at the first row, and
-//! take all that with them to other replicas. Conditions: `palyra_jepsen_check::journal`, and those of registers.
+//! Some reads are local, so that partitioned replicas are read too. Readers resume, rewind or restart, and carry their
+//! cursors to other replicas. Checks: `palyra_jepsen_check::journal`, and those of registers.
 
 use std::sync::Arc;
 
@@ -43,11 +42,11 @@ pub(super) const KIND: Kind = Kind {
     },
 };
 
-/// Rows of one answer: more are left for the next.
+/// Number of rows after which one read stops.
 const PAGE: usize = 150;
-/// Places that a reader remembers, to go back to.
+/// Number of earlier cursors that a reader keeps for rewinding.
 const PLACES: usize = 64;
-/// One client of so many writes.
+/// One in this many clients is a writer.
 const WRITERS: u64 = 3;
 
 struct Journal {
@@ -60,7 +59,7 @@ impl Workload for Journal {
         "journal"
     }
 
-    /// Most of it are reads: a log that is to be outrun within a fault keeps few entries.
+    /// This workload writes little, so the log must be very short to be purged during a fault.
     fn settings(&self) -> &'static str {
         "[raft]\nsnapshot_entries = 100\nlog_entries = 20\n"
     }
@@ -103,16 +102,16 @@ impl Workload for Journal {
     }
 }
 
-/// Who reads, and where it was.
+/// A journal reader and its position.
 struct Reader {
     operator: Operator,
-    /// The row that it saw last.
+    /// The cursor of the last row read.
     last: Option<Cursor>,
-    /// Rows that it saw before.
+    /// Cursors of earlier rows.
     places: Vec<Cursor>,
 }
 
-/// One answer of `tail`.
+/// The result of one `tail` read.
 #[derive(Debug, Default)]
 struct Page {
     rows: Vec<Row>,
@@ -130,9 +129,9 @@ impl Reader {
         })
     }
 
-    /// One read. Answers whether the replica was of no use.
+    /// Makes one read. Returns whether the client should try another replica.
     async fn step(&mut self) -> bool {
-        // What a replica has alone must be the beginning of the same journal.
+        // A local read must return a prefix of the same journal.
         let alone = self.operator.chance.percent(40);
         let consistency = if alone {
             Consistency::Local
@@ -161,7 +160,7 @@ impl Reader {
             )
             .await;
         let Ok(page) = answer else { return true };
-        // A gap leaves nothing to go on from: the next one begins with the first row that is held.
+        // After a gap there is no cursor, so the next read starts at the first retained row.
         self.last = page.rows.last().and_then(|row| row.cursor).or(after);
         if page.gap.is_some() {
             self.last = None;
@@ -190,7 +189,7 @@ impl Reader {
 }
 
 impl Page {
-    /// What the history is told.
+    /// Returns the page as a history value.
     fn told(&self) -> Value {
         match &self.gap {
             Some(first) => json!({"gap": place(first)}),
@@ -206,7 +205,7 @@ fn options(consistency: Consistency) -> Option<ReadOptions> {
     })
 }
 
-/// Rows after a cursor, as many as fit one answer.
+/// Reads one page of rows after a cursor.
 async fn fetch(
     channel: Channel,
     after: Option<Cursor>,
@@ -229,7 +228,7 @@ async fn fetch(
         };
         page.index = page.index.max(part.read.map_or(0, |read| read.index));
         if part.gap_first.is_some() {
-            // After rows it belongs to the next answer.
+            // A gap that follows rows is left for the next read.
             page.gap = part.gap_first.filter(|_| page.rows.is_empty());
             break;
         }
@@ -249,7 +248,7 @@ fn told(head: &VerifyResponse) -> Value {
     })
 }
 
-/// A cursor as histories have it.
+/// Converts a cursor to its form in the history.
 pub(super) fn place(cursor: &Cursor) -> Value {
     json!([cursor.index, cursor.ordinal])
 }

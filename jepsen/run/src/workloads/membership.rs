@@ -1,7 +1,7 @@
-//! `membership`: registers under load, while every replica is asked who the members are, and removed ones whether
-//! they still answer. For the nemeses `member:add` and `member:replace`, alone and with others.
+//! The `membership` workload: register operations, plus membership queries to all replicas, including removed ones. It
+//! is meant for the nemeses `member:add` and `member:replace`.
 //!
-//! Conditions: `palyra_jepsen_check::membership`, and those of registers and of the journal.
+//! Checks: `palyra_jepsen_check::membership`, and those of registers and of the journal.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub(super) const KIND: Kind = Kind {
     },
 };
 
-/// One client of so many asks for members.
+/// One in this many clients queries the membership.
 const ASKERS: u64 = 3;
 
 struct Membership {
@@ -66,7 +66,7 @@ impl Workload for Membership {
         while run.is_loading() {
             let removed = run.cluster.removed();
             if !removed.is_empty() && operator.chance.percent(40) {
-                // It must not acknowledge anything; what it says of members may be old.
+                // A removed replica must not acknowledge anything, but its member list may be stale.
                 let at = *operator.chance.one(&removed);
                 outsider.knock(at, operator.chance.percent(50)).await;
                 operator.at = at;
@@ -94,14 +94,14 @@ impl Workload for Membership {
     }
 }
 
-/// What the replica has.
+/// Reads and records the current replica's member list.
 async fn members(operator: &mut Operator) {
     let answer = operator.ask(
         Asked::read("members", json!({})),
         |channel| async move { ClusterServiceClient::new(channel).status(StatusRequest {}).await },
         |status| (told(status), status.read.as_ref().map_or(0, |read| read.index)),
     );
-    // The history has what became of it.
+    // The outcome is already in the history.
     drop(answer.await);
 }
 

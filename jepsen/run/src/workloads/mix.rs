@@ -1,8 +1,7 @@
-//! `mix`: all workloads at once, on one cluster and in one history. Each is judged by its own checks.
+//! The `mix` workload: runs the other workloads at once, on one cluster and in one history, each with its own checks.
 //!
-//! Clients are dealt to the workloads in turn, so that `--concurrency` has to be at least their number. The journal
-//! is read once at the end, for all of them. `failover` is not one of them: its bounds are those of its own rate,
-//! without other load.
+//! Clients are divided among the parts, so `--concurrency` must cover them all. The journal is read once at the end.
+//! `failover` is excluded, because its bounds assume no other load.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ pub(super) const KIND: Kind = Kind {
     },
 };
 
-/// What it consists of, and how many clients of each make a round: all that play different parts in it.
+/// The workloads in the mix, each with the number of clients needed to fill all of its roles.
 const PARTS: &[(&str, u64)] = &[
     ("registry", 2),
     ("pairing", 1),
@@ -61,7 +60,7 @@ impl Workload for Mix {
     }
 
     fn floors(&self) -> &'static [&'static str] {
-        // Each part has a fraction of the rate; what matters is that every one of them did something.
+        // Each part gets a fraction of the rate, so require only the main operations of each.
         &[
             "read", "write", "mint", "probe", "start", "touch", "submit", "deliver", "tail", "next",
             "members",
@@ -82,7 +81,7 @@ impl Workload for Mix {
 
     async fn finish(&self, run: &Arc<Run>) -> Result<()> {
         run.journal_held.store(true, Ordering::Relaxed);
-        // From the moment at which all is whole watchers have seconds to see all; the others' last reads take longer.
+        // Finish `watch` first: watchers have only seconds after recovery to catch up.
         let (watch, others): (Vec<_>, Vec<_>) = self.parts.iter().partition(|part| part.name() == "watch");
         for part in watch.into_iter().chain(others) {
             part.finish(run).await.with_context(|| part.name())?;
@@ -100,7 +99,7 @@ impl Workload for Mix {
     }
 }
 
-/// Which part a client is of, and its number there.
+/// Returns the index of a client's workload, and the client's number within it.
 fn deal(clients: &[u64], number: u64) -> (usize, u64) {
     let round: u64 = clients.iter().sum();
     let mut left = number % round;
@@ -118,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_of_each_part_are_numbered_without_holes() {
+    fn clients_are_numbered_consecutively_per_workload() {
         let dealt: Vec<(usize, u64)> = (0..8).map(|number| deal(&[2, 1, 1], number)).collect();
         assert_eq!(
             dealt,
@@ -127,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_is_a_workload() {
+    fn every_mix_part_is_known_workload() {
         for (name, clients) in PARTS {
             assert!(super::super::find(name).is_ok() && *clients > 0, "{name}");
         }

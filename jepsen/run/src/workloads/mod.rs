@@ -1,12 +1,10 @@
-//! Workloads: what clients do and what must hold of it, and the register of all of them.
+//! The [`Workload`] trait for client operations, and the registry of all workloads.
 //!
-//! To add one: its operations and conditions are a module of `palyra-jepsen-check`, where it is judged; its driver
-//! is a file here with a type that implements [`Workload`] and a line in [`kinds`]. `jepsen list workloads`,
-//! `--workload` and the coverage floors follow.
+//! To add one, write its checks as a module of `palyra-jepsen-check`, implement [`Workload`] in a file here, and list
+//! it in [`kinds`]. `jepsen list workloads`, `--workload` and the coverage checks then pick it up.
 //!
-//! Invariants: each operation is one try at one replica that was chosen for it; what is recorded as `fail` certainly
-//! had no effect; a client's trouble is an outcome of its operation, never an error of the run: an error from here
-//! is a failure of the harness.
+//! Each operation is one attempt at one replica, and `fail` is recorded only if it certainly had no effect. A failed
+//! call is an outcome in the history. An error returned by a workload is a harness failure.
 
 mod dispatch;
 mod enrol;
@@ -36,13 +34,13 @@ use palyra_jepsen_check::Facts;
 
 use crate::run::Run;
 
-/// What clients do.
+/// The operations that clients perform during a run.
 #[async_trait]
 pub trait Workload: Send + Sync {
-    /// As `--workload` has it; the name of its module of checks.
+    /// The name used in `--workload`, which is also the name of its module of checks.
     fn name(&self) -> &'static str;
 
-    /// Machines of the fleet that it wants: seats `h1`, `h2` and so on.
+    /// Number of node machines needed (`h1`, `h2` and so on).
     fn hosts(&self) -> u64 {
         0
     }
@@ -52,37 +50,37 @@ pub trait Workload: Send + Sync {
         1
     }
 
-    /// From one fault to the next, about, unless `--nemesis-interval` says otherwise. Most last for at most 0.7 of it.
+    /// The default time between faults. Most faults last at most 0.7 of it.
     fn interval(&self) -> Duration {
         Duration::from_secs(5)
     }
 
-    /// Settings of `palyrad.toml` that it needs to be other than usual, as TOML.
+    /// Non-default `palyrad.toml` settings that the workload needs, as TOML.
     fn settings(&self) -> &'static str {
         ""
     }
 
-    /// Kinds of operations of which enough must have succeeded, or the run has tested too little.
+    /// The kinds of operation that must succeed often enough for the run to count.
     fn floors(&self) -> &'static [&'static str];
 
-    /// Makes what clients need, while nothing is harmed. Nothing of it is in the history.
+    /// Sets up the workload before any fault. This is not recorded in the history.
     async fn prepare(&self, run: &Arc<Run>) -> Result<()>;
 
-    /// What one client does, while [`Run::is_loading`]. Numbers are from 0 to below the concurrency.
+    /// Runs one client while [`Run::is_loading`]. `number` is in `0..concurrency`.
     async fn client(&self, run: &Arc<Run>, number: u64) -> Result<()>;
 
-    /// Whether the cluster is born with the programs of `--old-binary`.
+    /// Whether the cluster is bootstrapped with the programs of `--old-binary`.
     fn begins_old(&self) -> bool {
         false
     }
 
-    /// An operator's procedure, done once in the phase of faults, which lasts until it is over. It returns what it
-    /// saw; its error is a violation.
+    /// Runs an operator procedure once; the fault phase lasts until it finishes. Returns its observations. An error is
+    /// a violation.
     async fn procedure(&self, _: &Arc<Run>) -> Option<Result<String>> {
         None
     }
 
-    /// The last reads, when everything is whole again: what each replica has.
+    /// Makes the final reads from each replica, after the cluster has recovered.
     async fn finish(&self, run: &Arc<Run>) -> Result<()>;
 
     /// Bounds that hold in this run, for the checkers: see `palyra_jepsen_check::Facts`.
@@ -90,24 +88,24 @@ pub trait Workload: Send + Sync {
         BTreeMap::new()
     }
 
-    /// What else checkers need to know of this run.
+    /// Adds workload-specific facts for the checkers.
     fn tell(&self, _: &mut Facts) {}
 }
 
-/// One entry of the register.
+/// An entry in the registry of workloads.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
-    /// Its name.
+    /// The workload's name.
     pub name: &'static str,
-    /// One line for people.
+    /// A one-line description.
     pub does: &'static str,
-    /// Nemeses that it is made for: `--nemesis usual`.
+    /// The workload's standard nemeses, selected by `--nemesis usual`.
     pub usual: &'static [&'static str],
-    /// Makes one.
+    /// Creates the workload.
     pub make: fn() -> Box<dyn Workload>,
 }
 
-/// All kinds.
+/// Returns all kinds of workload.
 #[must_use]
 pub fn kinds() -> Vec<Kind> {
     vec![
@@ -127,10 +125,10 @@ pub fn kinds() -> Vec<Kind> {
     ]
 }
 
-/// The workload of that name.
+/// Creates the workload with the given name.
 ///
 /// # Errors
-/// When there is none.
+/// When the name is unknown.
 pub fn find(name: &str) -> Result<Box<dyn Workload>> {
     match kinds().into_iter().find(|kind| kind.name == name) {
         Some(kind) => Ok((kind.make)()),

@@ -1,8 +1,6 @@
-//! What the harness asks as an operator: each try an operation of the history, at one replica; and the last reads
-//! that workloads of the fleet have in common.
+//! [`Operator`]: a client that records each attempt as one history operation, and the shared final journal read.
 //!
-//! Never here: what it means (the checkers). Invariant: a request that is sent again has the same request id, and
-//! is an operation of its own.
+//! A retry keeps its request id, but is a separate operation in the history.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -26,9 +24,9 @@ use crate::door::{Door, Miss};
 use crate::record::{End, Process};
 use crate::run::Run;
 
-/// A replica that is well answers within this, elections included.
+/// Call timeout. A healthy replica responds within it, even during an election.
 pub(super) const CALL: Duration = Duration::from_millis(3_000);
-/// Between two tries of one request.
+/// Delay between retries.
 const AGAIN: Duration = Duration::from_millis(250);
 /// Rows in one operation of the history, so that its lines stay short.
 const PAGE: usize = 400;
@@ -37,31 +35,31 @@ const PAGE: usize = 400;
 pub(super) struct Operator {
     /// The run.
     pub(super) run: Arc<Run>,
-    /// Its own chance.
+    /// This client's random number generator.
     pub(super) chance: Chance,
-    /// The replica that it asks.
+    /// The replica that it currently calls.
     pub(super) at: u64,
-    /// Its operations that are no call of their own go through this.
+    /// The history process that records this client's operations.
     pub(super) process: Process,
     identity: Identity,
     doors: BTreeMap<u64, Door>,
 }
 
-/// What is asked.
+/// A request, as it is recorded in the history.
 #[derive(Clone, Debug)]
 pub(super) struct Asked<'a> {
-    /// The operation.
+    /// The operation's name.
     pub(super) f: &'a str,
-    /// Its value in the history.
+    /// The operation's arguments.
     pub(super) value: Value,
-    /// Of a change.
+    /// The request id, for a write.
     pub(super) request: Option<&'a str>,
-    /// How long an answer may take.
+    /// The call's timeout.
     pub(super) within: Duration,
 }
 
 impl<'a> Asked<'a> {
-    /// A change.
+    /// Describes a write.
     pub(super) fn change(f: &'a str, value: Value, request: &'a str) -> Asked<'a> {
         Asked {
             f,
@@ -71,7 +69,7 @@ impl<'a> Asked<'a> {
         }
     }
 
-    /// A read.
+    /// Describes a read.
     pub(super) fn read(f: &'a str, value: Value) -> Asked<'a> {
         Asked {
             f,
@@ -102,7 +100,7 @@ impl<'a> Asked<'a> {
 }
 
 impl Operator {
-    /// The first operator of the cluster, under a name that decides its chance.
+    /// Creates a client that acts as the first operator. `name` selects its random stream.
     pub(super) fn new(run: &Arc<Run>, name: &str) -> Result<Operator> {
         let mut chance = run.chance(name);
         Ok(Operator {
@@ -115,19 +113,20 @@ impl Operator {
         })
     }
 
-    /// Goes to another replica, or stays, as `broke` and chance have it.
+    /// Picks the next replica: a random one if `broke`, otherwise usually the same.
     pub(super) fn roam(&mut self, broke: bool) {
         let stay = (!broke).then_some(self.at);
         self.at = self.run.pick(&mut self.chance, stay);
     }
 
-    /// Waits as long as the rate wants.
+    /// Sleeps to keep to the configured rate.
     pub(super) async fn pace(&mut self) {
         let run = Arc::clone(&self.run);
         run.pace(&mut self.chance).await;
     }
 
-    /// Asks once, here. `tell` says what the history is told of the answer, and its log index.
+    /// Makes one recorded call at the current replica. `tell` extracts the history value and log index from the
+    /// response.
     pub(super) async fn ask<T, F, Fut>(
         &mut self,
         asked: Asked<'_>,
@@ -151,7 +150,7 @@ impl Operator {
         asked.record(&mut self.process, (self.at, &door), send, ok).await
     }
 
-    /// Asks here and elsewhere, the same each time, until it is known what became of it, or for `within`.
+    /// Retries a request at random replicas until its outcome is known or `within` has passed.
     pub(super) async fn insist<T, Fut>(
         &mut self,
         asked: Asked<'_>,
@@ -174,8 +173,7 @@ impl Operator {
         }
     }
 
-    /// Reads the whole journal of each replica, unless that comes later, into the history, page by page: `rows`, as
-    /// the checker of the journal has it.
+    /// Records each replica's whole journal as paged `rows` operations, unless the read is deferred.
     pub(super) async fn rows(&mut self) -> Result<()> {
         if self.run.journal_held.load(Ordering::Relaxed) {
             return Ok(());
@@ -208,7 +206,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Tells one page; answers after what the next one comes.
+    /// Records one page of rows. Returns the cursor for the next page.
     fn page(&mut self, after: Value, rows: &mut Vec<Value>, end: bool) -> Value {
         let rows = std::mem::take(rows);
         let last = rows
@@ -224,7 +222,7 @@ impl Operator {
     }
 }
 
-/// A row as the checker of the journal has it.
+/// Converts a journal row to the form that the checker reads.
 pub(super) fn row(row: &palyra_proto::journal::v1::Row) -> Value {
     let cursor = row.cursor.unwrap_or_default();
     json!({
@@ -254,7 +252,7 @@ pub(super) fn options(stale: bool) -> ReadOptions {
     }
 }
 
-/// Whether nobody knows what became of it, or another try may do better.
+/// Returns whether to retry: the outcome is unknown, or the error is temporary.
 pub(super) fn is_open(miss: &Miss) -> bool {
     match miss {
         Miss::Answered(error) => error.retryable || error.unknown || miss.kind(true) == Kind::Info,
@@ -263,7 +261,7 @@ pub(super) fn is_open(miss: &Miss) -> bool {
     }
 }
 
-/// Two objects as one; the second one's fields count.
+/// Merges two JSON objects. Fields of `from` take precedence.
 pub(super) fn merge(mut into: Value, from: &Value) -> Value {
     if let (Some(into), Some(from)) = (into.as_object_mut(), from.as_object()) {
         for (key, value) in from {

@@ -1,7 +1,7 @@
-//! `pairing`: operators mint codes, and machines race for them at different replicas.
+//! The `pairing` workload: operators mint codes, and machines race to redeem them at different replicas.
 //!
-//! Each proof is one try at one replica over the enrol listener, with a key of its own: the product's agent tries
-//! again and elsewhere, a history needs each try. Conditions: `palyra_jepsen_check::pairing`.
+//! Each proof is a single attempt with its own key, because the history must record every attempt. Checks:
+//! `palyra_jepsen_check::pairing`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,22 +40,22 @@ pub(super) const KIND: Kind = Kind {
     make: || Box::new(Pairing::default()),
 };
 
-/// The shortest life of a code: short enough to end within a run.
+/// The minimum TTL of a code, which is short enough to expire during a run.
 const SHORT: Duration = Duration::from_secs(30);
-/// Of all others.
+/// The TTL of all other codes.
 const LONG: Duration = Duration::from_secs(60);
-/// Twenty attempts without a right proof within ten minutes close pairing for everybody; so many may be spent.
+/// Budget of failed attempts. Twenty within ten minutes would lock pairing for everybody.
 const SPENT_MAX: u64 = 14;
-/// How long an operator insists on an answer.
+/// How long an operator retries a request.
 const INSIST: Duration = Duration::from_secs(12);
-/// Codes that wait for their end at one time.
+/// Maximum number of codes that are waiting to expire.
 const WAITING: usize = 3;
 
 #[derive(Default)]
 struct Pairing {
     /// Attempts that may count as failures.
     spent: Arc<AtomicU64>,
-    /// Codes that are left to end, and when that is.
+    /// Codes that are left to expire, and when to try each.
     waiting: Mutex<Vec<(Secret, Instant)>>,
 }
 
@@ -92,7 +92,7 @@ impl Workload for Pairing {
 
     async fn finish(&self, run: &Arc<Run>) -> Result<()> {
         let mut operator = Operator::new(run, "pairing, last reads")?;
-        // Everything is whole: one machine after the other, alone.
+        // The cluster has recovered, so pair a few machines without competition.
         for _ in 0..3 {
             self.alone(&mut operator).await?;
         }
@@ -101,7 +101,7 @@ impl Workload for Pairing {
 }
 
 impl Pairing {
-    /// A new code. One whose answer was lost is nobody's: its secret is shown once.
+    /// Mints a code. Returns `None` if the response is lost, because the secret is shown only once.
     async fn mint(&self, operator: &mut Operator, pin: bool, ttl: Duration) -> Result<Option<Secret>> {
         let request = new_ulid();
         let ttl_ms = u64::try_from(ttl.as_millis())?;
@@ -139,7 +139,7 @@ impl Pairing {
         Secret::ticket(&done.ticket).map(Some)
     }
 
-    /// Two to six machines, each at a replica of its own choice.
+    /// Lets two to six machines race for one code, each at a random replica.
     async fn race(&self, operator: &mut Operator) -> Result<()> {
         // The losers of a race for a PIN count as failures.
         let pin = operator.chance.percent(10) && self.may_spend(1);
@@ -167,7 +167,7 @@ impl Pairing {
         }
     }
 
-    /// One machine, and nobody else.
+    /// Lets a single machine redeem a code.
     async fn alone(&self, operator: &mut Operator) -> Result<()> {
         let pin = operator.chance.percent(30) && self.may_spend(1);
         let Some(secret) = self.mint(operator, pin, LONG).await? else {
@@ -190,7 +190,7 @@ impl Pairing {
         self.close(operator, &secret).await
     }
 
-    /// A code that is taken back before anybody comes.
+    /// Revokes a code, then tries to redeem it.
     async fn taken_back(&self, operator: &mut Operator) -> Result<()> {
         let Some(secret) = self.mint(operator, false, LONG).await? else {
             return Ok(());
@@ -203,7 +203,7 @@ impl Pairing {
         Ok(())
     }
 
-    /// A wrong secret, then nothing.
+    /// Tries a code with a wrong secret, then revokes the code.
     async fn wrong(&self, operator: &mut Operator) -> Result<()> {
         if !self.may_spend(1) {
             return Ok(());
@@ -218,13 +218,13 @@ impl Pairing {
         self.close(operator, &secret).await
     }
 
-    /// A code that nobody comes for until its end.
+    /// Mints a code and leaves it to expire.
     async fn left(&self, operator: &mut Operator) -> Result<()> {
         if self.waiting.lock().await.len() >= WAITING {
             return Ok(());
         }
         if let Some(secret) = self.mint(operator, false, SHORT).await? {
-            // Around its end, or well after it.
+            // Try the code around its expiry, or a few seconds later.
             let late = Duration::from_millis(operator.chance.between(0, 4_000));
             let due = Instant::now() + SHORT - Duration::from_millis(1_000) + late;
             self.waiting.lock().await.push((secret, due));
@@ -232,7 +232,7 @@ impl Pairing {
         Ok(())
     }
 
-    /// Somebody comes for a code that was left to end.
+    /// Tries to redeem a code that was left to expire.
     async fn after_the_end(&self, operator: &mut Operator) -> Result<()> {
         let mut waiting = self.waiting.lock().await;
         let Some(place) = waiting.iter().position(|(_, due)| *due <= Instant::now()) else {
@@ -268,12 +268,12 @@ impl Pairing {
             |channel| async { PairingServiceClient::new(channel).revoke_code(send.clone()).await },
             |_| (json!({}), 0),
         );
-        // Used, or gone: it is as closed as can be.
+        // An error means that the code was already used or has expired.
         drop(closed.await);
         Ok(())
     }
 
-    /// The operator approves, or rejects; the machine asks what became of it, at several replicas.
+    /// Approves or rejects a pairing, then fetches the result from one or two replicas.
     async fn decide(&self, operator: &mut Operator, won: Proved) -> Result<()> {
         if operator.chance.percent(8) {
             self.reject(operator, &won).await;

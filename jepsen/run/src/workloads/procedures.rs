@@ -1,6 +1,6 @@
-//! `replace` and `upgrade`: an operator's procedure, done once with `palyra` under the load of `membership`.
+//! The `replace` and `upgrade` workloads: run an operator procedure with `palyra` under the load of `membership`.
 //!
-//! Conditions: those of `membership`, and `cluster.procedure`, which holds when each step did what the manual says.
+//! Checks: those of `membership`, and `cluster.procedure`, which requires each step to work as documented.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,9 +35,9 @@ pub(super) const UPGRADE: Kind = Kind {
     },
 };
 
-/// A step may include the transfer of a snapshot on a busy machine.
+/// Timeout for one step, which may include a snapshot transfer on a busy machine.
 pub(super) const STEP: Duration = Duration::from_secs(60);
-/// Clients work this long in each state of the cluster, and replicas compare their hashes twice.
+/// How long clients run between steps. The replicas compare their hashes twice in this time.
 pub(super) const DWELL: Duration = Duration::from_secs(2);
 
 type Steps = for<'a> fn(&'a Run) -> BoxFuture<'a, Result<String>>;
@@ -117,7 +117,7 @@ async fn until(run: &Run, words: &[&str], wanted: fn(&Value) -> bool) -> Result<
     }
 }
 
-/// Lets the clients work on a whole cluster, in which no replica may have diverged.
+/// Lets the clients run on a settled cluster, and checks that no replica has diverged.
 pub(super) async fn dwell(run: &Run) -> Result<()> {
     run.cluster.settled(STEP).await?;
     sleep(DWELL).await;
@@ -172,7 +172,7 @@ async fn upgrade_all(run: &Run) -> Result<String> {
     );
     let replicas = run.cluster.replicas();
     let before = run.cluster.settled(STEP).await?.feature_level;
-    // The last replica of the old release holds the level down, so that the others can go back.
+    // One replica on the old release keeps the feature level low, so the others can be downgraded.
     let mut tried = Vec::new();
     for _ in 1..replicas.len() {
         tried.push(upgrade_next(run, &new).await?);

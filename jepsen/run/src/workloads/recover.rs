@@ -124,7 +124,7 @@ async fn lose_majority(run: &Run, behind: bool) -> Result<u64> {
     Ok(survivor)
 }
 
-/// The request ids in a replica's journal. A later write overwrites a registration, and leaves its row.
+/// Returns the request ids in a replica's journal. Unlike registrations, rows are not overwritten by later writes.
 async fn requests(run: &Run, id: u64) -> Result<Vec<String>> {
     let client = run.cluster.client(&[id], STEP)?;
     let mut feed = client.follow(TailRequest::default(), Some(STEP));

@@ -1,11 +1,9 @@
-//! `registry`: registers in the product's own records, written and read at each replica directly.
+//! The `registry` workload: treats the product's records as registers, and reads and writes them at each replica.
 //!
-//! A register `nK` is a label in the registration of a machine that the harness pretends to be: written by
-//! `Register` with the machine's own certificate, read by `GetNode`, its version the registration's generation. The
-//! register `policy` is the workers' policy, which changes only from the version that the caller has seen: that is
-//! `cas`. A `list` reads all machines at one revision, and a stale read is answered by the asked replica alone.
-//! Nothing here is deleted: a device that is removed never comes back, and that is the workload `revocation`'s.
-//! Conditions: `palyra_jepsen_check::registry`.
+//! Register `nK` is a label of a simulated node. `Register` writes it, `GetNode` reads it, and its version is the
+//! registration's generation. Register `policy` is the worker policy, which supports compare-and-set (`cas`). `list`
+//! reads all nodes at one revision, and a stale read is local to one replica. Nothing is deleted; `revocation` covers
+//! that. Checks: `palyra_jepsen_check::registry`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,23 +51,24 @@ pub(super) const KIND: Kind = Kind {
     make: || Box::new(Registry::named("n")),
 };
 
-/// Few keys, so that clients meet.
+/// Few keys, so that clients contend.
 const KEYS: u64 = 5;
 /// The key of the policy.
 const POLICY: &str = "policy";
-/// By as much a stale read may be older than it says, in milliseconds: what lies between the looks at two clocks.
+/// How much older than its reported age a stale read may be, in milliseconds. It covers the time between two clock
+/// reads.
 const STALE_SLACK_MS: f64 = 50.0;
-/// A replica that is well answers within this, elections included.
+/// Call timeout. A healthy replica responds within it, even during an election.
 const CALL: Duration = Duration::from_millis(2_500);
 
-/// The workload; others build on it.
+/// The register workload. Other workloads embed it.
 pub(super) struct Registry {
-    /// How its machines' names begin.
+    /// The prefix of the machines' names.
     prefix: &'static str,
     /// Whether keys are device ids, as in the journal, and not machines' names.
     by_id: bool,
     ready: OnceCell<Ready>,
-    /// The last value that was written; each is written once.
+    /// The last value written. Every write uses a new value.
     last: AtomicU64,
 }
 
@@ -89,7 +88,7 @@ pub(super) struct Hand<'a> {
     operators: BTreeMap<u64, Door>,
     machines: BTreeMap<(u64, usize), Door>,
     at: u64,
-    /// What the client saw last of the policy, from which it changes it: version and value.
+    /// The policy version and value that this client last saw, used for its next `cas`.
     policy: Option<(u64, Value)>,
 }
 
@@ -147,7 +146,7 @@ impl Workload for Registry {
     }
 
     fn tell(&self, facts: &mut Facts) {
-        // Only clients speak for its machines: the journal has nothing of them that the history has not.
+        // Only the clients act as these nodes, so all of their journal rows must appear in the history.
         let machines = self.ready.get().into_iter().flat_map(|ready| &ready.machines);
         facts
             .actors
@@ -166,8 +165,8 @@ impl Registry {
         }
     }
 
-    /// Registers whose keys are device ids, so that rows of the journal tell of them; without `policy`, of which
-    /// they don't.
+    /// Creates registers keyed by device id, to match journal rows. `policy` is left out, since rows do not describe
+    /// it.
     pub(super) fn by_id(prefix: &'static str) -> Registry {
         Registry {
             by_id: true,
@@ -175,7 +174,7 @@ impl Registry {
         }
     }
 
-    /// How rows of the journal tell of registers whose keys are device ids.
+    /// Describes how journal rows map to registers keyed by device id.
     pub(super) fn rows() -> RegisterRows {
         RegisterRows {
             action: "node.registered".to_owned(),
@@ -183,7 +182,7 @@ impl Registry {
         }
     }
 
-    /// Device ids of its machines.
+    /// Returns the device ids of the workload's machines.
     pub(super) fn devices(&self) -> Result<Vec<String>> {
         let ready = self.ready()?;
         Ok(ready
@@ -203,7 +202,7 @@ impl Registry {
         let at = run.pick(&mut chance, None);
         Ok(Hand {
             ready: self.ready()?,
-            // In mix the journal is read, and rows tell of ids.
+            // `mix` checks the journal, whose rows use device ids.
             by_id: self.by_id || run.settings.workload == "mix",
             last: &self.last,
             run,
@@ -218,10 +217,10 @@ impl Registry {
 }
 
 impl Hand<'_> {
-    /// One operation. Answers whether the replica was of no use.
+    /// Performs one random operation. Returns whether the client should try another replica.
     async fn step(&mut self) -> bool {
         let key = self.chance.place(self.ready.machines.len());
-        // In mix the policy is what admits the workers of another workload.
+        // Leave the policy alone in `mix`, where it admits the `lease` workload's workers.
         let bound = if self.run.settings.workload == "mix" {
             72
         } else {
@@ -238,7 +237,7 @@ impl Hand<'_> {
         }
     }
 
-    /// One change or read at a replica that is no member any more.
+    /// Sends one write or read to a removed replica.
     pub(super) async fn knock(&mut self, at: u64, changes: bool) {
         self.at = at;
         let key = self.chance.place(self.ready.machines.len());
@@ -330,7 +329,7 @@ impl Hand<'_> {
             .await;
         let end = match &answer {
             Ok(found) => seen(asked, found.node.as_ref(), found.read.as_ref()),
-            // A machine that never registered is no node yet; the refusal does not tell at which index.
+            // A machine that never registered is not a node yet. The error carries no log index.
             Err(Miss::Answered(error)) if error.code == NO_SUCH_NODE && !stale => {
                 End::ok(merge(asked, &json!({"version": 0, "value": null})))
             }
@@ -394,7 +393,7 @@ impl Hand<'_> {
         broken
     }
 
-    /// Changes the policy from what this client has seen last.
+    /// Makes a compare-and-set of the policy, from the version that this client last saw.
     async fn set_policy(&mut self) -> bool {
         let Some((expected_version, from)) = self.policy.take() else {
             return self.read_policy().await;
@@ -420,7 +419,7 @@ impl Hand<'_> {
     }
 }
 
-/// The product's code for a node that there is not.
+/// The error code for an unknown node.
 const NO_SUCH_NODE: &str = "E0601";
 
 fn is_broken<T>(answer: &Result<T, Miss>) -> bool {
@@ -435,7 +434,7 @@ fn index(read: Option<&ReadInfo>) -> u64 {
     read.map_or(0, |read| read.index)
 }
 
-/// What a change answers.
+/// Builds the history record of a successful write.
 fn changed(asked: Value, version: u64, write: Option<&WriteInfo>) -> End {
     let mut told = merge(asked, &json!({"version": version}));
     if write.is_some_and(|write| write.duplicate) {
@@ -444,7 +443,7 @@ fn changed(asked: Value, version: u64, write: Option<&WriteInfo>) -> End {
     End::ok(told).at(write.map_or(0, |write| write.index))
 }
 
-/// What a read of a node answers.
+/// Builds the history record of a successful node read.
 fn seen(asked: Value, info: Option<&node::NodeInfo>, read: Option<&ReadInfo>) -> End {
     let version = info.map_or(0, |info| info.generation);
     let mut told = merge(
@@ -462,7 +461,7 @@ fn value_of(info: &node::NodeInfo) -> Value {
     label.map_or(Value::Null, Value::from)
 }
 
-/// A policy that holds a number: the only image that it allows.
+/// Builds a policy that encodes `value` as its only allowed image.
 fn policy_with(value: u64) -> worker::FleetPolicy {
     worker::FleetPolicy {
         images: vec![format!("{value:064x}")],
@@ -490,7 +489,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_holds_the_number_that_was_put_into_it() {
+    fn policy_round_trips_register_value() {
         let mut policy = policy_with(77);
         policy.version = 4;
         assert_eq!(policy_of(Some(&policy)), (4, json!(77)));
@@ -499,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_have_the_shape_that_the_checker_reads() {
+    fn read_record_has_fields_that_checker_needs() {
         let info = node::NodeInfo {
             generation: 3,
             labels: [("value".to_owned(), "41".to_owned())].into(),

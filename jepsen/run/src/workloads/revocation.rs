@@ -1,8 +1,8 @@
-//! `revocation`: devices are revoked while they talk, and their certificates are shown to every replica all the time.
+//! The `revocation` workload: revokes active devices while their certificates are tried at every replica.
 //!
-//! The first client revokes, one device after the other; a third of the others hold sessions and ping in them, the
-//! rest probe: a new connection over gRPC or QUIC, and a call that the asked replica answers by itself, so that
-//! one that is cut off shows what it believes. Conditions: `palyra_jepsen_check::revocation`.
+//! The first client revokes devices one at a time. A third of the others hold sessions and ping. The rest probe with a
+//! new gRPC or QUIC connection and a local call, so that a partitioned replica shows its own view. Checks:
+//! `palyra_jepsen_check::revocation`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,23 +49,23 @@ pub(super) const KIND: Kind = Kind {
     make: || Box::new(Revocation::default()),
 };
 
-/// Devices that nobody revokes.
+/// Number of devices that are never revoked.
 const KEPT: usize = 4;
-/// From one revocation to the next, or longer when the run would need more than [`REVOKED`].
+/// Time between revocations. It is longer if the run would need more than [`REVOKED`] devices.
 const PERIOD: Duration = Duration::from_millis(2_500);
-/// Devices that are revoked, at most: each is paired before the run.
+/// Maximum number of devices to revoke. Each is paired before the run.
 const REVOKED: u32 = 300;
 /// How long a device is held and probed before it is revoked.
 const KNOWN: Duration = Duration::from_millis(1_200);
-/// How long an answer may wait for the enforcement: longer than the authority of a silent replica lasts.
+/// How long a revocation waits for enforcement. It exceeds the time that an unreachable replica keeps its authority.
 const ENFORCE_MS: u32 = 9_000;
-/// A revoked certificate is tried for so long, and then now and then.
+/// How long a revoked certificate is probed often. Afterwards it is probed rarely.
 const HOT: Duration = Duration::from_secs(15);
-/// Sessions of one client that holds some.
+/// Number of concurrent sessions per session-holding client.
 const SESSIONS: usize = 3;
-/// A session that has lived so long makes room for another.
+/// A session is replaced after this long.
 const LIFE: Duration = Duration::from_secs(10);
-/// What a run is promised: a replica may serve for five seconds without having heard from a quorum; and one heartbeat.
+/// The bound on revocation delay: five seconds in which a replica may serve without a quorum, plus one heartbeat.
 const BOUND_MS: f64 = 6_000.0;
 
 #[derive(Default)]
@@ -76,15 +76,15 @@ struct Revocation {
 
 #[derive(Default)]
 struct Pool {
-    /// Not revoked; the first [`KEPT`] never are.
+    /// Devices that are not revoked. The first [`KEPT`] never will be.
     live: Vec<Identity>,
-    /// The one that is revoked next.
+    /// The device that will be revoked next.
     next: Option<Identity>,
     revoked: Vec<(Identity, Instant)>,
 }
 
 impl Pool {
-    /// Whose certificate is shown next.
+    /// Picks the device whose certificate is probed next.
     fn probed(&self, chance: &mut Chance) -> Option<Identity> {
         let hot: Vec<&Identity> = self
             .revoked
@@ -110,7 +110,7 @@ impl Workload for Revocation {
         "revocation"
     }
 
-    /// It writes a few entries a second: a log that is to be outrun within a fault keeps few.
+    /// This workload writes little, so the log must be very short to be purged during a fault.
     fn settings(&self) -> &'static str {
         "[raft]\nsnapshot_entries = 100\nlog_entries = 20\n"
     }
@@ -141,8 +141,7 @@ impl Workload for Revocation {
         Ok(())
     }
 
-    /// A replica that hears nobody serves on for five seconds: a cut that ends before that shows nothing of what it
-    /// does then.
+    /// An isolated replica keeps serving for five seconds, so partitions must last longer than that.
     fn interval(&self) -> Duration {
         Duration::from_secs(15)
     }
@@ -156,7 +155,7 @@ impl Workload for Revocation {
     }
 
     async fn finish(&self, run: &Arc<Run>) -> Result<()> {
-        // Whoever is not revoked must be accepted by each replica within ten seconds; whoever is, by none.
+        // After ten seconds, every replica must accept the live devices and reject the revoked ones.
         sleep(Duration::from_secs(10)).await;
         let mut process = run.record.process();
         let pool = self.pool.lock().await;
@@ -215,7 +214,7 @@ impl Revocation {
         Ok(())
     }
 
-    /// Shows certificates.
+    /// Repeatedly tries certificates at random replicas.
     async fn probe(&self, run: &Arc<Run>, number: u64) -> Result<()> {
         let mut chance = run.chance(&format!("prober {number}"));
         let mut process = run.record.process();
@@ -260,7 +259,7 @@ impl Revocation {
     }
 }
 
-/// From one revocation to the next: such that there is somebody to revoke until the end.
+/// Returns the time between revocations, so that the devices last for the whole run.
 fn period(run: &Run) -> Duration {
     PERIOD.max(run.settings.time / REVOKED)
 }
@@ -290,7 +289,7 @@ async fn revoke_one(operator: &mut Operator, device: &str) {
     drop(revoked.await);
 }
 
-/// A new connection with a certificate, and a call that the replica answers by what it knows itself.
+/// Connects with a certificate, makes a call that the replica serves locally, and records the result.
 async fn probe(run: &Run, process: &mut record::Process, identity: &Identity, at: u64, way: Transport) {
     let how = if way == Transport::Quic { "quic" } else { "grpc" };
     let value = json!({"device": identity.device_id, "how": how});
@@ -301,7 +300,7 @@ async fn probe(run: &Run, process: &mut record::Process, identity: &Identity, at
             device_id: identity.device_id.clone(),
             events: Some(StreamEventsRequest::default()),
         };
-        // Over QUIC the call is open before it is answered: only what the replica says counts.
+        // A QUIC call opens before the replica accepts it, so wait for the first message.
         let first = async {
             let mut feed = connection.events(events).await?;
             feed.message().await
@@ -316,7 +315,7 @@ async fn probe(run: &Run, process: &mut record::Process, identity: &Identity, at
     process.end(call, answered(value, answer.await.map_or_else(Some, |()| None)));
 }
 
-/// What an answer to a certificate is in the history.
+/// Builds the history record of a probe.
 fn answered(value: Value, refused: Option<End>) -> record::End {
     match refused {
         None => record::End::ok(merge(value, &json!({"accepted": true}))),
@@ -339,7 +338,7 @@ fn reason(end: &End) -> String {
     }
 }
 
-/// One session, from its attach to its end, pinged all the time.
+/// Opens one session and pings it until it closes or is replaced.
 async fn hold_one(run: Arc<Run>, identity: Identity, at: u64, way: Transport, stream: u64) {
     let node = format!("r{at}");
     let opened = async {
@@ -350,7 +349,7 @@ async fn hold_one(run: Arc<Run>, identity: Identity, at: u64, way: Transport, st
     let (mut stream_process, mut process) = (run.record.process(), run.record.process());
     let value = json!({"device": identity.device_id, "stream": stream});
     let Ok((_connection, mut session)) = opened.await else {
-        // That it is refused is what probes are for; not in a tight loop.
+        // The probes record rejections. Here, only avoid a tight loop.
         sleep(Duration::from_millis(300)).await;
         return;
     };

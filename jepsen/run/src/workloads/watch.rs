@@ -1,10 +1,8 @@
-//! `watch`: readers follow the journal as it grows, while registers are written.
+//! The `watch` workload: watchers follow the journal while registers are written.
 //!
-//! A watcher has a name and one filter, and lives through many streams: some stay with one replica, others go
-//! elsewhere whenever theirs ends, some are slow, and all of them leave a good stream now and then, to go on after
-//! the last cursor that they were given, or before it on purpose. At the end, when everything is whole, each goes
-//! on once more until it is told that it has seen all. Conditions: `palyra_jepsen_check::watch`, and those of the
-//! journal and of registers.
+//! Each watcher has one filter and uses many streams. Some stay with one replica, some move, and some are slow. All
+//! occasionally drop a stream and resume from the last cursor or an earlier one. After recovery, each reads until it
+//! has caught up. Checks: `palyra_jepsen_check::watch`, and those of the journal and of registers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,22 +50,22 @@ pub(super) const KIND: Kind = Kind {
 };
 
 const HEARTBEAT_MS: u32 = 1_000;
-/// A replica that misses so many heartbeats has gone.
+/// A stream with no message or heartbeat for this long counts as lost.
 const SILENT: Duration = Duration::from_millis(3_500);
-/// Between two tries to open a stream.
+/// Delay between attempts to open a stream.
 const AGAIN: Duration = Duration::from_millis(200);
-/// One client of so many writes.
+/// One in this many clients is a writer.
 const WRITERS: u64 = 3;
-/// How often a stream that works is left.
+/// Probability of dropping a healthy stream, in percent.
 const LEAVES_PERCENT: u64 = 3;
-/// At the end, for each watcher, to see everything.
+/// Timeout for each watcher to catch up at the end.
 const LAST: Duration = Duration::from_secs(12);
 
 struct Watch {
     registers: Registry,
     /// The last stream's number.
     streams: Arc<AtomicU64>,
-    /// Those whose clients have ended.
+    /// Watchers whose clients have stopped, kept for the final reads.
     watchers: Mutex<Vec<Watcher>>,
 }
 
@@ -82,13 +80,13 @@ enum After {
 struct Watcher {
     name: String,
     operator: Operator,
-    /// The replica that it stays with.
+    /// The replica that this watcher always uses, if any.
     home: Option<u64>,
     slow: bool,
     action: String,
     subject: String,
     after: After,
-    /// Where it was some time ago, to go back to.
+    /// An earlier cursor to rewind to.
     earlier: Option<Cursor>,
     streams: Arc<AtomicU64>,
     stream: Option<(u64, Streaming<StreamEventsResponse>)>,
@@ -127,7 +125,7 @@ impl Workload for Watch {
     async fn finish(&self, run: &Arc<Run>) -> Result<()> {
         let watchers = std::mem::take(&mut *self.watchers.lock().unwrap_or_else(PoisonError::into_inner));
         let ends = watchers.into_iter().map(|mut watcher| async move {
-            // What it does not see in this time the checker misses.
+            // The checker reports any rows that were not received in time.
             drop(timeout(LAST, watcher.see_all()).await);
         });
         futures::future::join_all(ends).await;
@@ -192,14 +190,14 @@ impl Watcher {
         }
         if self.operator.chance.percent(LEAVES_PERCENT) {
             self.stream = None;
-            // Some go back, and must be told the same again.
+            // Sometimes rewind: the same rows must be delivered again.
             if let Some(earlier) = self.earlier.filter(|_| self.operator.chance.percent(40)) {
                 self.after = After::Cursor(earlier);
             }
         }
     }
 
-    /// Opens a stream, at home or elsewhere. Answers whether there is one.
+    /// Opens a stream at the home replica or a random one. Returns whether it succeeded.
     async fn open(&mut self, slow: bool) -> bool {
         self.operator.roam(true);
         if let Some(home) = self
@@ -236,7 +234,7 @@ impl Watcher {
         self.stream.is_some()
     }
 
-    /// The next message, or the end of the stream. Answers whether everything that had happened was told.
+    /// Records the next message or the end of the stream. Returns whether the watcher has caught up.
     async fn next(&mut self) -> bool {
         let Some((number, mut stream)) = self.stream.take() else {
             return false;
@@ -269,13 +267,13 @@ impl Watcher {
         }
     }
 
-    /// Remembers where it is.
+    /// Advances the watcher's cursor.
     fn went(&mut self, body: &Body) {
         let cursor = match body {
             Body::Rows(rows) => rows.cursor,
             Body::CaughtUp(caught_up) => caught_up.cursor,
             Body::Heartbeat(heartbeat) => heartbeat.cursor,
-            // What follows it tells where it is.
+            // The next message carries the new cursor.
             Body::Gap(_) => None,
         };
         let Some(cursor) = cursor else { return };
@@ -287,9 +285,9 @@ impl Watcher {
         self.after = After::Cursor(cursor);
     }
 
-    /// Everything is whole: reads on until it is told that there is no more.
+    /// Reads until the watcher has caught up. Called after the cluster has recovered.
     async fn see_all(&mut self) {
-        // The others are judged by when they see it; this one is not slow any more, but was.
+        // A slow watcher stays marked as slow, because the checker applies time bounds only to the others.
         loop {
             if self.stream.is_none() && !self.open(self.slow).await {
                 sleep(AGAIN).await;
@@ -300,7 +298,7 @@ impl Watcher {
     }
 }
 
-/// A message as the history has it.
+/// Converts a stream message to its form in the history.
 fn item(body: &Body) -> Value {
     let at = |cursor: &Option<Cursor>| place(&cursor.unwrap_or_default());
     match body {
@@ -314,7 +312,7 @@ fn item(body: &Body) -> Value {
     }
 }
 
-/// What the checker compares: the hash stands for the rest.
+/// Returns the row fields that the checker compares. The hash covers the rest.
 fn short(row: &Row) -> Value {
     let cursor = row.cursor.unwrap_or_default();
     json!({

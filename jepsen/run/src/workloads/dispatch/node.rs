@@ -1,9 +1,7 @@
-//! A node that the harness plays: it sees each delivery, runs it for a while, and says what came of it, over any
-//! number of sessions.
+//! A simulated node for the `dispatch` workload: records each delivery, waits, and reports a result.
 //!
-//! Never here: judging. Invariants: what it has begun, or finished without an accepted result, it names when it
-//! attaches; a result is said under one request id until it is answered. Sometimes it dies and comes back knowing
-//! nothing, as a machine whose disk was replaced.
+//! On attach it lists its running jobs and unconfirmed results. It resends a result with the same request id until it
+//! gets a reply. Sometimes it forgets all jobs, like a machine whose disk was replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,17 +23,17 @@ use crate::chance::Chance;
 use crate::record::{self, Call, Process};
 use crate::run::Run;
 
-/// How often it looks at what it has.
+/// How often the node checks its jobs.
 const TICK: Duration = Duration::from_millis(40);
-/// A result without an answer is said again.
+/// Delay before resending a result that got no reply.
 const REPEAT: Duration = Duration::from_millis(800);
 
-/// A job that it has.
+/// A job held by the node.
 struct Job {
     attempt: u32,
     epoch: u64,
     done_at: Instant,
-    /// How it ends; nothing while it runs.
+    /// The job's outcome, or `None` while it runs.
     outcome: Option<&'static str>,
     fails: bool,
     request: String,
@@ -44,7 +42,7 @@ struct Job {
     open: Option<Call>,
 }
 
-/// One node, over all of its sessions.
+/// A simulated node's state, kept across sessions.
 pub(super) struct Node {
     run: Arc<Run>,
     identity: Identity,
@@ -54,7 +52,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// One that holds nothing.
+    /// Creates a node with no jobs.
     pub(super) fn new(run: &Arc<Run>, identity: Identity, number: u64) -> Node {
         Node {
             run: Arc::clone(run),
@@ -65,7 +63,7 @@ impl Node {
         }
     }
 
-    /// Lives until `over`.
+    /// Runs the node, reconnecting as needed, until `over` is set.
     pub(super) async fn live(mut self, over: Arc<AtomicBool>) {
         while is_wanted(&self.run, &over) {
             let _ended = self.session(&over).await;
@@ -99,7 +97,7 @@ impl Node {
             session.keep_alive().await?;
             self.speak(&session).await?;
             if self.run.is_loading() && Instant::now() >= leave_at {
-                // A connection breaks; now and then the machine with it.
+                // Drop the connection, and sometimes simulate a crash that loses all jobs.
                 if self.chance.percent(8) {
                     self.jobs.clear();
                 }
@@ -179,7 +177,7 @@ impl Node {
         if cancel.epoch == 0 {
             return Ok(());
         }
-        // It is the node's to say, also when the node does not have it.
+        // The node must confirm the cancellation even if it does not hold the job.
         let value = json!({
             "job": cancel.dispatch_id,
             "attempt": cancel.attempt,

@@ -1,8 +1,8 @@
-//! `lease`: operators start runs, and workers hold leases for them: three that the harness plays, and two real ones.
+//! The `lease` workload: operators start runs, which three simulated and two real workers hold leases for.
 //!
-//! Each played worker holds by its own clock, sleeps now and then for longer than its leases while its programs go
-//! on writing, and sometimes dies and comes back knowing nothing. What leases protect is a resource of the harness
-//! that looks at fences. Conditions: `palyra_jepsen_check::lease`.
+//! A simulated worker tracks leases by its own clock. It sometimes pauses past its deadlines while its programs keep
+//! writing, or crashes and loses its state. The writes go to a resource that checks fencing tokens. Checks:
+//! `palyra_jepsen_check::lease`.
 
 mod real;
 mod resource;
@@ -51,21 +51,21 @@ pub(super) const KIND: Kind = Kind {
     make: || Box::new(Lease::default()),
 };
 
-/// Workers that the harness plays.
+/// Number of simulated workers.
 const PLAYED: u64 = 3;
-/// Real ones.
+/// Number of real workers.
 const REAL: u64 = 2;
-/// Slots of each.
+/// Number of slots per worker.
 const SLOTS: u32 = 2;
-/// Of a lease: short, so that it ends within faults.
+/// The lease TTL. It is short, so that leases expire during faults.
 const TTL_MS: u64 = 4_000;
 /// Longest time that a run holds its slot.
 const HOLD_MS: u64 = 2_500;
-/// Runs of one client that have not come to an end.
+/// Maximum number of unfinished runs per client.
 const OPEN: usize = 6;
-/// How long an operator insists on an answer.
+/// How long an operator retries a request.
 const INSIST: Duration = Duration::from_secs(10);
-/// For everything to come to its end, once all is whole.
+/// Timeout for all runs to finish after the cluster has recovered.
 const LAST: Duration = Duration::from_secs(60);
 /// The tool that the runs ask for.
 const TOOL: Tool = Tool {
@@ -95,7 +95,7 @@ impl Workload for Lease {
     }
 
     fn floors(&self) -> &'static [&'static str] {
-        // Only who has renewed touches. After all replicas were killed places are free again only when leases run out.
+        // A `touch` implies a renewal. After all replicas were killed, slots are freed only when leases expire.
         &["start", "touch"]
     }
 
@@ -130,7 +130,7 @@ impl Workload for Lease {
                 let place = operator.chance.place(open.len());
                 cancel(&mut operator, &open[place]).await;
             }
-            // Those that have ended make room.
+            // Drop finished runs to make room for new ones.
             if !open.is_empty() {
                 let place = operator.chance.place(open.len());
                 if has_ended(&mut operator, &open[place], Duration::ZERO).await {
@@ -167,7 +167,7 @@ impl Workload for Lease {
 }
 
 impl Lease {
-    /// A grant, and the run that it is for.
+    /// Creates a grant and starts its run.
     async fn start(&self, operator: &mut Operator, open: &mut Vec<String>) -> Result<()> {
         let run = new_ulid();
         let ask = TOOL.grant(&run);
@@ -233,7 +233,7 @@ async fn cancel(operator: &mut Operator, run: &str) {
     drop(cancelled.await);
 }
 
-/// Reads a run. Whether it is over, or there is none.
+/// Reads a run. Returns whether it has finished or does not exist.
 async fn has_ended(operator: &mut Operator, run: &str, patience: Duration) -> bool {
     let ask = wire::GetRunRequest {
         read: Some(options(false)),
@@ -262,7 +262,7 @@ async fn has_ended(operator: &mut Operator, run: &str, patience: Duration) -> bo
     }
 }
 
-/// Waits until so many workers may be given work.
+/// Waits until `wanted` workers are available.
 async fn admitted(client: &Client, wanted: u64) -> Result<()> {
     retry(LAST, Duration::from_millis(100), || async {
         let workers = client.fleet_totals().await?.workers;

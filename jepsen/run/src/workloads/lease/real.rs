@@ -1,7 +1,7 @@
-//! Real workers: `palyra worker run` in namespaces of their own, with a tool that notes that it lives.
+//! Real workers (`palyra worker run`) in their own namespaces, with a tool that logs timestamps while it runs.
 //!
-//! Never here: trust in what a worker says of itself. What a program left behind is read from its file at the end:
-//! a line each tenth of a second with the moment, by the machine's one clock.
+//! The checks use these logs, not the workers' own reports. The tool appends the machine's uptime every tenth of a
+//! second.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -17,10 +17,10 @@ use crate::machines::{Machine, enlist, text};
 use crate::record::{Clock, End};
 use crate::run::Run;
 
-/// What `/proc/uptime` may be off by, twice: it counts hundredths.
+/// Twice the resolution of `/proc/uptime`, which counts hundredths of a second.
 const COARSE_NS: u64 = 20_000_000;
 
-/// Notes its life until it is done. Every line is one write, so that it is whole or not there.
+/// The tool's script. It logs the uptime until it finishes, with one atomic write per line.
 const HOLD: &str = r#"#!/bin/sh
 params=$(cat)
 ms=$(echo "$params" | sed -n 's/.*"hold_ms": *\([0-9]*\).*/\1/p')
@@ -41,7 +41,7 @@ pub(super) struct Real {
     config: PathBuf,
     beats: PathBuf,
     digests: Value,
-    /// Nanoseconds of the run at the moment at which the machine's uptime was 0; may be below zero.
+    /// The run's clock at uptime 0, in nanoseconds. May be negative.
     origin: i128,
 }
 
@@ -55,7 +55,7 @@ pub(super) fn scope() -> WorkspaceScope {
 }
 
 impl Real {
-    /// Pairs machines and measures what they will prove.
+    /// Pairs the machines and computes the digests that they will attest.
     pub(super) async fn prepare(run: &Arc<Run>, count: u64, slots: u32) -> Result<Real> {
         let shop = run.cluster.data().join("shop");
         let beats = shop.join("workspace/beats");
@@ -97,7 +97,7 @@ impl Real {
         policy.supervisors.extend(measured("supervisor"));
     }
 
-    /// Starts them.
+    /// Starts the workers.
     pub(super) fn start(&self, run: &Arc<Run>) -> Result<()> {
         for machine in &self.machines {
             run.machines
@@ -106,7 +106,7 @@ impl Real {
         Ok(())
     }
 
-    /// Writes into the history what the programs left behind.
+    /// Records in the history when each tool was running, from its log.
     pub(super) fn tell_held(&self, run: &Run) -> Result<()> {
         let mut process = run.record.process();
         for entry in std::fs::read_dir(&self.beats)? {
@@ -117,7 +117,7 @@ impl Real {
             let (Some(first), Some(last)) = (moments.first(), moments.last()) else {
                 continue;
             };
-            // Only what it surely held.
+            // Shrink the interval to the time in which the lease was certainly held.
             let value = json!({
                 "run": id,
                 "fence": fence,
@@ -140,7 +140,7 @@ fn named(path: &Path) -> Option<(String, u64)> {
     Some((run.to_owned(), fence.parse().ok()?))
 }
 
-/// `12.34` seconds.
+/// Parses an uptime such as `12.34` into nanoseconds.
 fn nanos(uptime: &str) -> Option<i128> {
     let (seconds, hundredths) = uptime.trim().split_once('.')?;
     let (seconds, hundredths): (i128, i128) = (seconds.parse().ok()?, hundredths.parse().ok()?);
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn beats_are_read() {
+    fn uptime_and_beat_file_names_are_parsed() {
         assert_eq!(nanos("12.34\n"), Some(12_340_000_000));
         assert_eq!(nanos("x"), None);
         assert_eq!(named(Path::new("/a/01RUN.77")), Some(("01RUN".to_owned(), 77)));

@@ -1,15 +1,14 @@
-//! What leases protect: a resource that takes a write only under a fence that is not lower than the highest it has
-//! seen.
+//! The resource that leases protect. It rejects a write whose fencing token is below the highest it has seen.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// The resource.
+/// The highest fencing token seen for each run and slot.
 #[derive(Debug, Default)]
 pub(super) struct Resource(Mutex<BTreeMap<String, u64>>);
 
 impl Resource {
-    /// Writes under a fence, for a run and a slot. Whether it was taken.
+    /// Attempts a write for a run and a slot with a fencing token. Returns whether it was accepted.
     pub(super) fn write(&self, run: &str, slot: &str, fence: u64) -> bool {
         let mut highest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let places = [format!("run {run}"), format!("slot {slot}")];
@@ -31,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lower_fence_is_refused_for_run_and_slot() {
+    fn lower_fencing_token_is_rejected_for_run_and_slot() {
         let resource = Resource::default();
         assert!(resource.write("r", "a/0", 5));
         assert!(resource.write("r", "b/0", 7));

@@ -1,9 +1,8 @@
-//! A played worker: real identity, real sessions; what it runs is a pause and some writes.
+//! A simulated worker with a real identity and real sessions. Its runs only wait and write to the resource.
 //!
-//! Never here: judging. Invariants: it holds a lease from the first confirmed renewal, by its own clock: what was
-//! left when the answer was made, counted from when the renewal was sent, less a margin. A worker that sleeps says
-//! and hears nothing meanwhile, its programs write on under their old fences, and it reports their results
-//! afterwards: what happens when a supervisor is stopped. One that dies comes back knowing nothing.
+//! It holds a lease from the first confirmed renewal. The local deadline is the renewal's send time plus the remaining
+//! time in the reply, minus a margin. During a pause, like a stopped supervisor, it sends and receives nothing but
+//! keeps writing with old fencing tokens, and reports the results afterwards. After a crash it has no state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,23 +27,23 @@ use crate::chance::Chance;
 use crate::record::{self, Call, Process};
 use crate::run::Run;
 
-/// Subtracted from every lease: what a clock and a kill may cost.
+/// Subtracted from every lease, to allow for clock error and the time to kill a process.
 const MARGIN_NS: u64 = 250_000_000;
-/// How often a worker looks at what it has.
+/// How often a worker checks its leases.
 const TICK: Duration = Duration::from_millis(50);
 /// How often a program writes.
 const WRITE: Duration = Duration::from_millis(300);
-/// A message whose answer was that nothing was decided, or none, is sent again.
+/// Delay before resending a message that got no reply, or an undecided one.
 const AGAIN: Duration = Duration::from_millis(800);
 
-/// A lease that a worker has.
+/// A lease held by a worker.
 struct Lease {
     run: String,
     slot: String,
     fence: u64,
     stage: Stage,
     ttl: Duration,
-    /// Its own end, in nanoseconds of the run; 0 before a renewal was confirmed.
+    /// The local deadline on the run's clock, in nanoseconds; 0 until a renewal is confirmed.
     until: u64,
     done_at: Instant,
     renew_at: Instant,
@@ -52,16 +51,16 @@ struct Lease {
     stopped: bool,
     request: String,
     said_at: Option<Instant>,
-    /// What is said of it, one after the other.
+    /// The history process for the lease's accept, finish and clean operations.
     life: Process,
     open: Option<Call>,
-    /// Its renewals.
+    /// The history process for the lease's renewals.
     renewing: Process,
     renewal: Option<(u64, u64, Call)>,
     writer: Process,
 }
 
-/// One worker, over all of its sessions.
+/// A worker's state, kept across sessions.
 pub(super) struct Worker {
     run: Arc<Run>,
     identity: Identity,
@@ -75,7 +74,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// One that holds nothing.
+    /// Creates a worker with no leases.
     pub(super) fn new(run: &Arc<Run>, identity: Identity, signer: Signer, number: u64) -> Worker {
         Worker {
             run: Arc::clone(run),
@@ -90,7 +89,7 @@ impl Worker {
         }
     }
 
-    /// Lives until `over`, and until it holds nothing.
+    /// Runs the worker, reconnecting as needed, until `over` is set.
     pub(super) async fn live(mut self, resource: Arc<Resource>, over: Arc<AtomicBool>) {
         while is_wanted(&self.run, &over) {
             let _ended = self.session(&resource, &over).await;
@@ -123,7 +122,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Says what it holds, as the first thing of each session.
+    /// Reports the held leases at the start of a session.
     async fn report(&mut self, session: &Session) -> Result<(), End> {
         for lease in self.leases.values_mut() {
             lease.said_at = None;
@@ -213,7 +212,7 @@ impl Worker {
             let left = Duration::from_millis(one.remaining_ms).min(lease.ttl);
             let end = if one.renewed {
                 let until = (sent + u64::try_from(left.as_nanos()).unwrap_or(0)).saturating_sub(MARGIN_NS);
-                // Time that was over does not come back.
+                // A renewal does not revive a lease that has already stopped.
                 if !lease.stopped {
                     lease.until = lease.until.max(until);
                 }
@@ -263,8 +262,7 @@ impl Worker {
         }
     }
 
-    /// A lease is over. Of one that it knows nothing of it says at once that nothing is left: before that nothing is
-    /// given to it.
+    /// Handles the end of a lease. An unknown lease is reported as clean at once, or the worker would get no new work.
     async fn over(&mut self, session: &Session, end: &work::LeaseEnd) -> Result<(), End> {
         if !self.leases.contains_key(&end.lease_id) {
             let cleaned = Stage::Cleaning.message(&new_ulid(), &end.lease_id, end.fence);
@@ -284,7 +282,7 @@ impl Worker {
         }
     }
 
-    /// Works: writes, and stops what is over.
+    /// Writes to the resource for each running lease, and stops finished or expired runs.
     fn look(&mut self, resource: &Resource) {
         let (now, nanos) = (Instant::now(), self.run.record.clock().nanos());
         for (id, lease) in &mut self.leases {
@@ -305,7 +303,7 @@ impl Worker {
         }
     }
 
-    /// Says what is to be said.
+    /// Sends the renewals and messages that are due.
     async fn speak(&mut self, session: &Session) -> Result<(), End> {
         let (now, nanos) = (Instant::now(), self.run.record.clock().nanos());
         let (mut renew, mut says) = (Vec::new(), Vec::new());
@@ -314,7 +312,7 @@ impl Worker {
             let live = matches!(lease.stage, Stage::Offered | Stage::Running) && !lease.stopped;
             if live && now >= lease.renew_at {
                 lease.renew_at = now + lease.ttl / 6;
-                // Of one whose answer did not come nobody knows.
+                // The previous renewal got no reply, so its outcome stays unknown.
                 if lease.renewal.take().is_some() {
                     lease.renewing = lease.renewing.another();
                 }
@@ -345,7 +343,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Sleeps for longer than its leases, while what it ran writes on; then reports results under the old fences.
+    /// If a pause is due, sleeps past the lease TTL while the runs keep writing, then reports stale results.
     async fn maybe_sleeps(&mut self, resource: &Resource) {
         if Instant::now() < self.sleep_at || !self.run.is_loading() {
             return;
@@ -376,9 +374,9 @@ impl Worker {
         }
     }
 
-    /// Dies with everything that it runs, and comes back knowing nothing.
+    /// Occasionally simulates a crash that stops all runs and loses all state. Returns whether it did.
     fn maybe_dies(&mut self) -> bool {
-        // Twenty looks a second: about once in a minute and a half.
+        // At twenty checks a second, this is about once in 90 seconds.
         let dies = self.run.is_loading() && !self.leases.is_empty() && self.chance.below(1_800) == 0;
         if dies {
             for (id, lease) in &mut self.leases {
@@ -395,13 +393,13 @@ impl Lease {
         self.stage = stage;
         self.request = new_ulid();
         self.said_at = None;
-        // What was open is unknown for good.
+        // The outcome of an unanswered operation stays unknown.
         if self.open.take().is_some() {
             self.life = self.life.another();
         }
     }
 
-    /// Nothing of it runs any more, once.
+    /// Records that the lease's run has stopped. Idempotent.
     fn stop(&mut self, id: &str) {
         if !std::mem::replace(&mut self.stopped, true) {
             let value = json!({"lease": id, "fence": self.fence});
@@ -433,7 +431,7 @@ impl Lease {
         }
     }
 
-    /// What it says now; the operation begins with the first time.
+    /// Returns the message for the lease's current stage. The first call starts the history operation.
     fn speak(&mut self, id: &str) -> Say {
         let f = match self.stage {
             Stage::Offered | Stage::Running => "accept",
