@@ -1,4 +1,4 @@
-//! The backup file format (see docs/backup.md), and the requests that `palyra` sends to `palyrad` to restore a backup.
+//! The backup file format (docs/guides/backup.md), and the restore requests that `palyra` sends to `palyrad`.
 //!
 //! This crate treats the database as opaque files and never opens it.
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -24,7 +24,7 @@ fn no_worker(data: &DataDir) -> Error {
     let file = data.dir().join("node.toml");
     let message = format!("{} has no [worker], and no file was given", file.display());
     let next =
-        "describe the worker (docs/workers.md has an example), then: palyra worker run --config worker.toml";
+        "describe the worker (docs/guides/workers.md has an example), then: palyra worker run --config worker.toml";
     Error::new(Kind::Usage, "N1001", message, next)
 }
 

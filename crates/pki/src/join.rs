@@ -69,7 +69,7 @@ impl JoinRequest<'_> {
     }
 
     /// The cluster's proof for its response: HMAC-SHA256(derived key, `palyra join v1 cluster` || hash || SHA-256 of
-    /// the response's parts as fields). `docs/protocol/pairing.md` defines the order of the parts.
+    /// the response's parts as fields). `docs/design/protocol/pairing.md` defines the order of the parts.
     pub fn answer_proof(&self, secret: &Secret, parts: &[&[u8]]) -> [u8; 32] {
         let mut fields = Fields::default();
         for part in parts {

@@ -1,4 +1,4 @@
-//! The signed request with which a node recovers after its certificate has expired. `docs/protocol/recovery.md`
+//! The signed request with which a node recovers after its certificate has expired. `docs/design/protocol/recovery.md`
 //! specifies the bytes, and `tests/vectors.rs` checks its test vectors.
 //!
 //! The state machine, not this module, decides whether a device may recover.
@@ -172,7 +172,7 @@ mod tests {
         assert!(!base.check(&certificate, &bare), "the label is signed too");
     }
 
-    /// The vector of docs/protocol/recovery.md, which was computed without this code.
+    /// The vector of docs/design/protocol/recovery.md, which was computed without this code.
     #[test]
     fn encoding_matches_documented_test_vector() {
         let given = Recovery {

@@ -313,7 +313,7 @@ pub fn explain_alert(error: &Error) -> Option<&'static str> {
             Some("the server does not know who issued this certificate: it is of another cluster")
         }
         Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            Some("the server says that this certificate has expired, or not valid yet by its clock")
+            Some("the server says that this certificate has expired or is not valid yet by its clock")
         }
         Error::AlertReceived(AlertDescription::AccessDenied) => {
             Some("the server does not accept certificates of this role on this port")

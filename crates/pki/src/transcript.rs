@@ -1,5 +1,5 @@
-//! The pairing [`Transcript`] that node and server must agree on, and the proofs over it. `docs/protocol/pairing.md`
-//! specifies the bytes, and `tests/vectors.rs` recomputes its test vectors.
+//! The pairing [`Transcript`] that node and server must agree on, and the proofs over it.
+//! `docs/design/protocol/pairing.md` specifies the bytes, and `tests/vectors.rs` recomputes its test vectors.
 //!
 //! The caller supplies the key, which is a ticket's key or the PAKE's session key.
 //!

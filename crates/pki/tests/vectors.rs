@@ -1,4 +1,4 @@
-//! Recomputes `docs/design/protocol/pairing-vectors.json`. `docs/protocol/pairing_vectors.py` recomputes it
+//! Recomputes `docs/design/protocol/pairing-vectors.json`. `docs/design/protocol/pairing_vectors.py` recomputes it
 //! independently from `docs/design/protocol/pairing.md` and the RFCs, so the specification and this code cannot drift
 //! apart.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, missing_docs)]

@@ -230,7 +230,7 @@ fn index_stays_below_size_limit_and_reports_truncation() {
     assert!(it.index.truncated_before(&it.state).unwrap().is_some());
 }
 
-/// Prints the figures of docs/search.md. PALYRA_SEARCH_ROWS sets the size.
+/// Prints the figures of docs/guides/search.md. PALYRA_SEARCH_ROWS sets the size.
 #[test]
 fn queries_find_rows_in_large_index() {
     let (mut it, rows) = (

@@ -226,7 +226,7 @@ fn forbid_core_dumps() {
 }
 
 /// Disables transparent huge pages. They make the allocator's reserves resident in 2 MiB steps, which costs 50 % more
-/// memory without speeding up writes (docs/decisions/allocator.md).
+/// memory without speeding up writes (docs/design/decisions/allocator.md).
 fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {

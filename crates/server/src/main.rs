@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// The global allocator, which RocksDB also uses. See docs/decisions/allocator.md.
+/// The global allocator, which RocksDB also uses. See docs/design/decisions/allocator.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,4 +1,4 @@
-//! The node's side of pairing, as in docs/protocol/pairing.md, without a data directory and without retries.
+//! The node's side of pairing, as in docs/design/protocol/pairing.md, without a data directory and without retries.
 //!
 //! [`Pairer`] performs a whole pairing, including the operator's steps. [`Applicant`] performs only the proof, and its
 //! [`ProofError`] shows whether a failed attempt may have taken effect.

@@ -244,6 +244,8 @@ pub const LOST_AFTER_MAX: u64 = 366 * DAY;
 /// The value that disables a timeout.
 pub const NEVER: u64 = u64::MAX;
 
+/// Deepest nesting of a JSON payload or result, because the parsers are recursive.
+pub const JSON_DEPTH: usize = 64;
 /// Largest payload or result of a dispatch.
 pub const PAYLOAD: usize = 512 * 1024;
 /// The maximum number of unfinished dispatches per device.

@@ -40,7 +40,7 @@ use outcome::{Failure, outcome, paths, stopped};
 /// The maximum length of an error message, in bytes.
 const MESSAGE_MAX: usize = 1_000;
 /// The maximum number of sandbox parts in a report, and the maximum length of each in bytes.
-const SANDBOX_MAX: usize = 16;
+const SANDBOX_MAX: usize = palyra_types::limits::RUN_USAGE;
 const PART_MAX: usize = 120;
 
 /// Error codes that suggest a fault of this machine, which would also fail the next run.

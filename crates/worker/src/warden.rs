@@ -157,7 +157,7 @@ impl Warden {
         };
         let (child, init_socket, timer) = match begun() {
             Ok(begun) => begun,
-            Err(error) => return Err((supervisor, format!("the sandbox cannot start: {error}"))),
+            Err(error) => return Err((supervisor, format!("cannot create the sandbox: {error}"))),
         };
         if supervisor.set_nonblocking(true).is_err() {
             return Err((supervisor, "the supervisor's socket cannot be used".to_owned()));

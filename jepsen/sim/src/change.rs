@@ -149,7 +149,7 @@ async fn leave(cluster: &Rc<Cluster>, id: u64) {
     let _ = cluster.insist(commands::remove(id)).await;
     while cluster.phase.get() != Phase::Over {
         // A replica that was partitioned during its handover and then removed considers itself leader until it exits
-        // (docs/decisions/simulation.md). So ask only the remaining replicas.
+        // (docs/design/decisions/simulation.md). So ask only the remaining replicas.
         let stays = |(life, _): &(Life, Replica)| life.replica() != id;
         let is_out = |(life, leader): &(Life, Replica)| {
             Cluster::status(*life, leader).is_some_and(|status| {

@@ -1,7 +1,7 @@
 //! Shell completion. The shell calls this program, which looks up names and ids in the cluster.
 //!
 //! An unreachable cluster delays completion briefly and prints no error. File names are offered only for file
-//! arguments. The engine is clap's: docs/decisions/completion.md.
+//! arguments. The engine is clap's: docs/design/decisions/completion.md.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

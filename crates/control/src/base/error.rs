@@ -263,7 +263,7 @@ impl Refusal {
                 "begin the pairing again, on one connection".to_owned()
             }
             Refusal::WrongPin => {
-                "check the PIN with the operator and try again; five wrong ones burn it".to_owned()
+                "check the PIN with the operator and try again; five wrong attempts invalidate it".to_owned()
             }
             Refusal::WrongTicket => "ask the operator for a new ticket: palyra pairing ticket".to_owned(),
             Refusal::OtherCsr => "send the signing request whose SHA-256 the exchange began with".to_owned(),

@@ -2,10 +2,10 @@
 //!
 //! The checks do not recurse, so no input can overflow the stack.
 
+use palyra_state::limits::JSON_DEPTH;
 use serde::de::IgnoredAny;
 
 use crate::base::error::Error;
-use crate::base::limits::JSON_DEPTH;
 
 /// Validates a payload or result. Fails with [`Error::Invalid`], which gives the position of the first mistake.
 pub(crate) fn check(field: &'static str, bytes: &[u8]) -> Result<(), Error> {

@@ -199,8 +199,6 @@ pub const CHALLENGES: usize = 64;
 pub const REFUSED_STAY: Duration = Duration::from_secs(5);
 /// The TTL of a pairing exchange in progress, and of a server nonce.
 pub const EXCHANGE_LIFE: Duration = Duration::from_millis(palyra_state::limits::ATTEMPT_TTL);
-/// The maximum nesting depth of a JSON payload, because the node's parser is recursive.
-pub const JSON_DEPTH: usize = 64;
 /// The default lifetime of an operator certificate.
 pub const OPERATOR_VALIDITY: Duration = Duration::from_millis(30 * palyra_state::limits::DAY);
 /// The maximum lifetime of an operator certificate, in milliseconds.

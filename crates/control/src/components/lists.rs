@@ -2,7 +2,7 @@
 //!
 //! A [`Kind`] presents its records as [`Item`]s, and a [`Collector`] keeps those of one page. A search holds at most
 //! two pages of keys, however many records match. A cursor is a position in the sort order, so any replica can continue
-//! it. The reasons are in docs/decisions/lists.md.
+//! it. The reasons are in docs/design/decisions/lists.md.
 
 mod directory;
 pub(crate) mod journal;

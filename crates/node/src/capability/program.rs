@@ -87,7 +87,7 @@ impl Program {
             return Some(format!(
                 "{name} gives no rights to what systemd starts with NoNewPrivileges=yes, as \
                     palyra-node.service does; a \
-                 node that administers its machine runs as root: docs/install.md, What the units limit"
+                 node that administers its machine runs as root: docs/guides/install.md, What the units limit"
             ));
         }
         let mut head = Vec::new();

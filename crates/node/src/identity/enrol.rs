@@ -1,4 +1,4 @@
-//! The node's side of proving a PIN or ticket to a replica. See docs/protocol/pairing.md.
+//! The node's side of proving a PIN or ticket to a replica. See docs/design/protocol/pairing.md.
 //!
 //! Invariants: the key is generated here and never sent; nothing from the server is trusted until its proof over the
 //! transcript, which includes the TLS certificate that the node saw, is verified. A code allows five attempts, so a

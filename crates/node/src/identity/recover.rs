@@ -1,5 +1,5 @@
 //! Recovery: gets a new certificate at a replica's enrolment port after the old one expired. See
-//! docs/protocol/recovery.md.
+//! docs/design/protocol/recovery.md.
 //!
 //! Invariants: the server is verified against the node's root CAs before anything is sent; the signed request names the
 //! server's certificate, so a man in the middle cannot relay it; an unanswered renewal's key and counter are reused.

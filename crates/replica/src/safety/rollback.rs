@@ -2,7 +2,7 @@
 //!
 //! Such a copy looks valid but lacks votes and entries that other replicas rely on. So each replica reports its
 //! progress once a second, and its peers store it in [`PeerProgress`]. A starting replica asks its peers before it
-//! votes or follows. (docs/decisions/old-copies.md)
+//! votes or follows. (docs/design/decisions/old-copies.md)
 //!
 //! Invariants: reported progress (a vote and a committed index) is durable at its source and never decreases, so only a
 //! replica that lost data can be behind it. A stopped replica does not vote and leaves its data unchanged.

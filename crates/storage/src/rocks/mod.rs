@@ -1,7 +1,7 @@
 //! [`RocksEngine`] is the production engine: one RocksDB with one write-ahead log and a column family per [`Family`].
 //!
 //! `options` has the tuning, `format` the directory's format and lock, and `wal` the check of the log before replay.
-//! `docs/decisions/rocksdb.md` explains the single database and the recovery mode.
+//! `docs/design/decisions/rocksdb.md` explains the single database and the recovery mode.
 //!
 //! Invariants: every `write` reaches the operating system before it returns (`manual_wal_flush` is off), so a process
 //! crash cannot lose it; all data visible after `open` is durable, because RocksDB flushes what it replays to synced

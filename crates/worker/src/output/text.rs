@@ -1,7 +1,6 @@
 //! Converts a program's output into the results and messages that the control plane accepts.
 
-/// The deepest JSON nesting that the control plane accepts.
-const JSON_DEPTH: usize = 64;
+use palyra_types::limits::JSON_DEPTH;
 
 /// Makes text safe for a message: one line of at most `max` bytes, without control characters.
 pub fn plain(text: &str, max: usize) -> String {

@@ -2,7 +2,7 @@
 //!
 //! The version is informational, because distributions backport features. Only the self-test can reject a machine.
 
-/// The parts, as docs/workers.md names them, with major and minor version.
+/// The parts, as docs/guides/workers.md names them, with major and minor version.
 const LEAST: [(&str, (u32, u32)); 6] = [
     ("namespaces", (3, 8)),
     ("any run", (3, 15)),

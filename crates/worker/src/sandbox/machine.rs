@@ -67,9 +67,9 @@ impl Machine {
             );
         }
         if all.is_empty() {
-            return "correct that, then: palyra worker run (docs/workers.md, Machines)".to_owned();
+            return "correct that, then: palyra worker run (docs/guides/workers.md, Machines)".to_owned();
         }
-        format!("{} (docs/workers.md, Machines)", all.join("; "))
+        format!("{} (docs/guides/workers.md, Machines)", all.join("; "))
     }
 
     fn namespaces(&self) -> &'static str {
@@ -81,7 +81,7 @@ impl Machine {
             _ if self.root => "root has no CAP_SYS_ADMIN here: run the worker where it has",
             _ if self.apparmor => {
                 "AppArmor keeps user namespaces from programs without a profile: give palyra the profile of \
-                 docs/workers.md, or run the worker as root"
+                 docs/guides/workers.md, or run the worker as root"
             }
             _ if self.no_clone => "sysctl -w kernel.unprivileged_userns_clone=1, or run the worker as root",
             _ => "this user may make no user namespaces: run the worker as root",

@@ -404,7 +404,7 @@ fn unread_replica_gives_unknown_verdict() {
 
 #[test]
 fn row_hash_matches_published_definition() {
-    // The product pins the same row to the same hash (crates/state/src/journal.rs).
+    // The product pins the same row to the same hash (crates/state/src/domains/journal.rs).
     let row = Row {
         index: 258,
         ordinal: 3,

@@ -1,7 +1,7 @@
-//! The programs that carry planted bugs: found, or built.
+//! Finds or builds the programs that contain mutants.
 //!
-//! Cargo puts what it builds with bugs where it puts the ordinary programs. From there they are moved into a folder
-//! `planted` next to them at once: whoever starts `target/debug/palyrad` must never get one with bugs in it.
+//! Cargo writes them to the same paths as the normal programs. They are moved to a `planted` subdirectory at once, so
+//! that `target/debug/palyrad` never contains mutants.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,21 +10,21 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::cli::Usage;
 
-/// What `jepsen-sim` says when there is no bug in it.
+/// The message from a `jepsen-sim` that was built without mutants.
 const HAS_NONE: &str = "no planted bugs";
 
-/// Where they are.
+/// Paths of the programs that contain mutants.
 #[derive(Clone, Debug)]
 pub(super) struct Planted {
     /// `jepsen-sim`.
     pub(super) sim: Option<PathBuf>,
-    /// The folder of `palyrad` and `palyra`.
+    /// The directory of `palyrad` and `palyra`.
     pub(super) real: Option<PathBuf>,
     /// The test program of the egress proxy.
     pub(super) proxy: Option<PathBuf>,
 }
 
-/// Finds them in a folder, or builds them.
+/// Finds the needed programs in `folder`, or builds them.
 pub(super) fn programs(folder: Option<&Path>, sim: bool, real: bool, proxy: bool) -> Result<Planted> {
     let mut planted = match folder {
         Some(folder) => found(folder, sim, real)?,
@@ -46,7 +46,7 @@ pub(super) fn programs(folder: Option<&Path>, sim: bool, real: bool, proxy: bool
         }
     };
     if proxy {
-        // A folder of the product's programs need not hold this test program.
+        // The given directory may not contain this test program.
         let folder = match folder.filter(|folder| folder.join("proxy").is_file()) {
             Some(folder) => folder.to_owned(),
             None => build(&["--test", "proxy", "--features", "palyra-egress/planted"])?,
@@ -89,7 +89,7 @@ fn found(folder: &Path, sim: bool, real: bool) -> Result<Planted> {
     Ok(planted)
 }
 
-/// The checkout that this is called in, or else the one that this program was built from: clones share a target folder.
+/// Returns the current checkout, or else the one this program was built from. Clones may share a target directory.
 fn sources() -> PathBuf {
     let here = std::env::current_dir().unwrap_or_default();
     let mut above = here.ancestors();
@@ -99,8 +99,8 @@ fn sources() -> PathBuf {
     }
 }
 
-/// Builds what these words name, and answers the folder that it lies in. They choose from the whole workspace, whose
-/// packages unite their features: with fewer of them, libraries would be built anew that are no different.
+/// Builds the targets in `words` and returns their directory. Uses `--workspace`, so that feature unification does not
+/// force libraries to be rebuilt.
 fn build(words: &[&str]) -> Result<PathBuf> {
     let root = sources();
     ensure!(
@@ -112,11 +112,11 @@ fn build(words: &[&str]) -> Result<PathBuf> {
     );
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     eprintln!(
-        "jepsen: builds programs with bugs in them: cargo build --workspace {}",
+        "jepsen: builds programs with bugs in them: cargo build --workspace --profile optimised {}",
         words.join(" ")
     );
     let output = Command::new(cargo)
-        .args(["build", "--workspace"])
+        .args(["build", "--workspace", "--profile", "optimised"])
         .args(words)
         .args(["--locked", "--message-format", "json-render-diagnostics"])
         .current_dir(&root)
@@ -125,7 +125,7 @@ fn build(words: &[&str]) -> Result<PathBuf> {
         .context("cargo does not start; install it, or name a folder with planted programs: --binary DIR")?;
     ensure!(
         output.status.success(),
-        "cargo build --workspace {} failed: {}",
+        "cargo build --workspace --profile optimised {} failed: {}",
         words.join(" "),
         output.status
     );
@@ -146,12 +146,12 @@ fn build(words: &[&str]) -> Result<PathBuf> {
         .first()
         .and_then(|(_, path)| path.ancestors().skip(1).find(|up| !up.ends_with("deps")))
     else {
-        bail!("cargo build --workspace {} made no program", words.join(" "));
+        bail!("cargo build --workspace --profile optimised {} made no program", words.join(" "));
     };
     let planted = folder.join("planted");
     std::fs::create_dir_all(&planted).with_context(|| format!("cannot make {}", planted.display()))?;
     for (name, path) in &built {
-        // A program that runs is replaced, not written over.
+        // Replace by rename, because a running program cannot be overwritten.
         let fresh = planted.join(format!("{name}.new"));
         std::fs::copy(path, &fresh).with_context(|| format!("cannot copy {}", path.display()))?;
         std::fs::rename(&fresh, planted.join(name)).context("cannot put a planted program in its place")?;
@@ -160,7 +160,7 @@ fn build(words: &[&str]) -> Result<PathBuf> {
     Ok(planted)
 }
 
-/// Sees to it that bugs can be planted in a `jepsen-sim`: one without would let every mutant survive.
+/// Checks that `jepsen-sim` was built with mutants. Otherwise every mutant would survive.
 fn has_bugs(sim: &Path) -> Result<()> {
     let output = Command::new(sim)
         .args(["--planted", "none", "--seeds", "1..1"])

@@ -544,7 +544,7 @@ fn telemetry(facts: &Facts, found: &mut Findings) -> Option<String> {
                 Warning,
                 name,
                 evidence,
-                "check the collector and the OTEL_* variables: docs/tracing.md",
+                "check the collector and the OTEL_* variables: docs/guides/tracing.md",
             );
         }
         if let Some(log) = vitals.log_level.as_ref().filter(|log| log.until_ms > 0) {

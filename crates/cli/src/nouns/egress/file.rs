@@ -29,7 +29,7 @@ pub(super) fn read(path: &Path) -> Result<Allowlist> {
     parse(&text, name).map_err(|cause| {
         Failure::usage(
             format!("{}: {cause}", path.display()),
-            "docs/egress-policy.md describes the file",
+            "docs/reference/egress-policy.md describes the file",
         )
     })
 }
