@@ -75,7 +75,7 @@ macro_rules! tests {
 /// Reports that the running test, or a part of it, cannot run on this machine. `tests/run` counts these lines.
 pub fn skip(reason: &str) {
     let name = CURRENT.lock().unwrap();
-    writeln!(std::io::stdout(), "skipped: {name}: {reason}").unwrap();
+    let _ = writeln!(std::io::stdout(), "skipped: {name}: {reason}");
 }
 
 /// Distributes the tests over `copies` processes of this program, since tests mostly wait. With command-line arguments,
