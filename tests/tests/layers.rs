@@ -213,6 +213,18 @@ fn metadata() -> Metadata {
     MetadataCommand::new().exec().unwrap()
 }
 
+/// Returns one line for each package that these arguments of `cargo tree` select, with its features.
+fn tree(arguments: &str) -> String {
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let output = std::process::Command::new(cargo)
+        .args(["tree", "--locked", "--prefix", "none", "--format", "{p} {f}"])
+        .args(arguments.split(' '))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().replace(" (*)", "")
+}
+
 fn members(metadata: &Metadata) -> BTreeMap<String, &Package> {
     metadata
         .workspace_packages()
@@ -311,22 +323,25 @@ fn pre_releases_and_frozen_formats_are_pinned_exactly() {
 /// Building only the simulator must not compile RocksDB: docs/design/decisions/builds.md.
 #[test]
 fn simulator_does_not_depend_on_rocksdb() {
-    let tree = |package: &str| {
-        let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let output = std::process::Command::new(cargo)
-            .args(["tree", "--locked", "--edges", "normal,build", "--prefix", "none"])
-            .args(["--package", package])
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
-    assert!(tree("palyra-server").contains("librocksdb-sys"));
-    let simulation = tree("palyra-jepsen-sim");
+    assert!(tree("--edges normal,build --package palyra-server").contains("librocksdb-sys"));
+    let simulation = tree("--edges normal,build --package palyra-jepsen-sim");
     assert!(simulation.contains("openraft") && !simulation.contains("librocksdb-sys"));
 }
 
-/// `crates/histogram` discards openraft's samples, so `runtime-stats` would report only zeros.
+/// `tests/run` excludes these packages, and would recompile every library whose features changed with that.
+#[test]
+fn excluding_harness_changes_no_features() {
+    let all = tree("--workspace");
+    let without = tree(
+        "--workspace --exclude palyra-bench --exclude palyra-jepsen --exclude palyra-jepsen-faultfs \
+         --exclude palyra-jepsen-switch",
+    );
+    for package in without.lines() {
+        assert!(all.lines().any(|line| line == package), "{package}");
+    }
+}
+
+/// `patches/histogram` discards openraft's samples, so `runtime-stats` would report only zeros.
 #[test]
 fn openraft_runtime_stats_feature_is_off() {
     let resolved = metadata().resolve.unwrap();
@@ -338,7 +353,7 @@ fn openraft_runtime_stats_feature_is_off() {
         .any(|feature| feature.contains("runtime-stats"));
     assert!(
         !on,
-        "openraft's `runtime-stats` is on: take the patch of crates/histogram out first"
+        "openraft's `runtime-stats` is on: take the patch of patches/histogram out first"
     );
 }
 
