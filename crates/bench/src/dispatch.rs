@@ -23,7 +23,7 @@ use crate::versus::record::{Way, Writer};
 
 const REPLICAS: usize = 3;
 const WAIT: Duration = Duration::from_secs(30);
-/// Long timers, because the idle nodes send heartbeats only when measured, which may be seldom.
+/// Long heartbeat timers, because the nodes send heartbeats only during measurements, which may be far apart.
 const PATIENCE: &str = "[timers]\nheartbeat = \"60s\"\nheartbeat_timeout = \"3600s\"\n";
 
 /// Arguments of `palyra-bench dispatch`.
@@ -39,9 +39,9 @@ struct Seat {
     operator: Operator,
     /// The node that dispatches go to.
     device_id: String,
-    /// Writes by a call, like an operator's invoke.
+    /// Sends writes as unary calls, as an operator's invoke does.
     caller: Writer,
-    /// Writes in a session, like a node's result.
+    /// Sends writes on a session stream, as a node does for a job's result.
     teller: Writer,
     session: Session,
 }
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         seats.push(Seat::take(&field, replica, device_id, pair).await?);
     }
     let mut figures = Figures::default();
-    // The first turns open connections and fill caches.
+    // Discard the first 12 iterations, which open connections and fill caches.
     for turn in 0..args.count + 12 {
         if turn == 12 {
             figures = Figures::default();
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_cover_all_distinct_replica_combinations() {
+    fn replica_pairs_cover_every_combination_of_two_different_replicas() {
         let pairs: std::collections::BTreeSet<_> = (0..6).map(pair_of).collect();
         assert_eq!(pairs.len(), 6);
         assert!(pairs.iter().all(|(from, to)| from != to && *to < REPLICAS));

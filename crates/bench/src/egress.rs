@@ -26,7 +26,7 @@ use wire::{Client, HOST};
 const INSIDE: &str = "PALYRA_BENCH_EGRESS_INSIDE";
 const PORT: u16 = 3128;
 const CONTENDERS: [&str; 3] = ["direct", "palyra", "tinyproxy"];
-/// The metrics of a round, and whether higher is better.
+/// The name of each metric of a round, and whether a higher value is better.
 const FIGURES: [(&str, bool); 10] = [
     ("kib_per_open_tunnel", false),
     ("latency_p50_us", false),
@@ -51,7 +51,7 @@ pub(crate) struct Args {
     /// Number of concurrent clients
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     clients: u32,
-    /// Open tunnels for the memory figure; tinyproxy's select() limits them
+    /// Number of tunnels to open when measuring memory. The maximum is due to tinyproxy's use of select()
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=500))]
     tunnels: u32,
     /// Run as the proxy process
@@ -75,7 +75,7 @@ fn enter() -> Result<()> {
     }
     // The server needs a private address, because the proxy never dials loopback.
     let network = format!("ip link set lo up && ip addr add {HOST}/32 dev lo");
-    // Closed connections would use up the ports, and each side would measure the kernel's search for a free one.
+    // Disable TIME_WAIT. Otherwise ports would run out, and the kernel's search for one would distort results.
     let script = format!("{network} && echo 0 >/proc/sys/net/ipv4/tcp_max_tw_buckets && exec \"$@\"");
     let error = std::process::Command::new("unshare")
         .args(["--map-root-user", "--net", "sh", "-c", &script, "sh"])

@@ -118,7 +118,7 @@ async fn sessions(field: &Field, count: u32) -> Result<Vec<Session>> {
     Ok(nodes)
 }
 
-/// A lease of etcd that is kept alive.
+/// An etcd lease with its keep-alive stream.
 struct Lease {
     keeper: etcd_client::LeaseKeeper,
     answers: etcd_client::LeaseKeepAliveStream,

@@ -21,10 +21,10 @@ use crate::usage::Usage;
 
 /// Maximum median latency of a first page.
 const FIRST_PAGE_MS: f64 = 50.0;
-/// How much a replica may grow over the second half of the searches.
+/// Maximum growth of a replica's memory during the second half of the searches, in MiB.
 const GROWTH_MIB: u64 = 8;
 
-/// Text, selector, states and sort key. Each query also requests counts, so it scans every node.
+/// The test queries, each as text, selector, states and sort key. All request counts, so they scan every node.
 const QUERIES: [[&str; 4]; 5] = [
     ["", "label0,label1!=x", "offline,suspect", "name"],
     ["grown-7", "", "", "name"],
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
             halfway = resident()?;
         }
         for (at, (spread, total)) in found.iter_mut().enumerate() {
-            // A device changes before each search, as in a fleet that is in use.
+            // Rename a device before each search, to simulate a fleet that keeps changing.
             let rename = RenameDeviceRequest {
                 device_id: device.clone(),
                 name: format!("renamed-{round}-{at}"),

@@ -60,7 +60,7 @@ pub(crate) struct Done {
 }
 
 impl Done {
-    /// The state of the dispatch, or a dash without one.
+    /// Returns the job's state, or `-` if the request failed.
     pub(crate) fn state(&self) -> &str {
         self.outcome.as_ref().map_or("-", |info| info.state.as_str())
     }
@@ -158,13 +158,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_are_due_at_fixed_intervals() {
+    fn load_generator_schedules_jobs_at_fixed_intervals() {
         assert_eq!(due_after(0, 20.0), Duration::ZERO);
         assert_eq!(due_after(30, 20.0), Duration::from_millis(1_500));
     }
 
     #[test]
-    fn request_carries_wait_and_deadline() {
+    fn job_request_contains_the_wait_time_and_deadline() {
         let job = Job {
             device_id: "d".to_owned(),
             capability: "echo".to_owned(),

@@ -104,7 +104,7 @@ impl Net {
         nft(id, "delete table inet cut").await
     }
 
-    /// A thread inside a replica's namespace.
+    /// Starts a thread with its own runtime inside the replica's network namespace.
     pub(crate) fn inside(&self, id: u64) -> Result<Inside> {
         let path = format!("/run/netns/{}", name(id));
         let namespace = std::fs::File::open(&path).with_context(|| format!("no namespace {path}"))?;

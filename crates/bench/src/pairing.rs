@@ -30,7 +30,7 @@ pub(crate) struct Args {
     rounds: u32,
 }
 
-/// Parses `--clients`, which may not exceed the limit on open tickets.
+/// Parses `--clients`, which must not exceed the maximum number of unused pairing tickets.
 fn at_once() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=i64::try_from(UNDER_WAY).unwrap_or(1))
 }

@@ -17,13 +17,13 @@ pub(crate) struct Seen {
     pub(crate) device_id: String,
     /// The action: `node.attached`, `node.detached`…
     pub(crate) action: String,
-    /// The replica that the row names: where the session is, or was; 0 when it names none.
+    /// The id of the replica that holds or held the node's session, or 0 if the row names no replica.
     pub(crate) replica: u64,
     /// The reason, if the row has one.
     pub(crate) reason: String,
     /// The node's new status, if the row has one.
     pub(crate) status: String,
-    /// When the leader accepted the entry, by its wall clock.
+    /// The leader's wall-clock time when it accepted the log entry.
     pub(crate) at_ms: u64,
 }
 
@@ -107,15 +107,15 @@ pub(crate) fn about_nodes(rows: &[Row]) -> Vec<Seen> {
 /// The nodes that were reported as absent during a fault.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
-    /// Nodes that were shown as suspect or worse and whose session was cut off by the fault.
+    /// Nodes that were correctly reported as absent (suspect, offline or gone), because the fault broke their session.
     pub(crate) rightly: BTreeSet<String>,
     /// The nodes in `rightly` that were shown as offline.
     pub(crate) offline: BTreeSet<String>,
-    /// False alarms: nodes shown as suspect or worse although their session continued, with the row's details.
+    /// False alarms: nodes that were reported as absent although their session stayed open, each with a description.
     pub(crate) falsely: BTreeMap<String, String>,
 }
 
-/// Classifies absence reports. Only the nodes in `struck` may be reported as absent.
+/// Sorts absence reports into correct and false. A report is correct only if the fault hit the node (`struck`).
 pub(crate) fn judge(rows: &[Seen], ours: &BTreeSet<String>, struck: &BTreeSet<String>) -> Verdict {
     let mut verdict = Verdict::default();
     for row in rows
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn absence_of_unaffected_node_is_false_alarm() {
+    fn absence_report_for_a_node_that_the_fault_missed_is_a_false_alarm() {
         let set = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<BTreeSet<_>>();
         let rows = about_nodes(&[
             row("node.detached", "a", "suspect"),

@@ -142,13 +142,13 @@ async fn one(args: &Common, reads: f64, clients: u32, field: &Field) -> Result<C
     field.compare(&args.shape, clients, &mut ours, theirs).await
 }
 
-/// A client that reads, and now and then writes.
+/// A client that mixes reads and writes in a fixed proportion.
 struct Mixed<R, W> {
     read: R,
     write: W,
     /// The share of writes.
     writes: f64,
-    /// Accumulates the write share on each operation. A write is due when it reaches 1.
+    /// Grows by `writes` with each operation. When it reaches 1, the client writes instead of reading.
     due: f64,
 }
 
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_share_is_independent_of_client_number() {
+    fn every_client_writes_the_configured_fraction_of_its_operations() {
         for (reads, wanted) in [(1.0, 0), (0.9, 100), (0.5, 500), (0.0, 1_000)] {
             for number in 0..10 {
                 let mut client = Mixed::new((), (), reads, number);

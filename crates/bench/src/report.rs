@@ -15,7 +15,7 @@ pub(crate) enum Format {
     Json,
 }
 
-/// A table of figures: the first column names the row.
+/// A table of results. The first column holds the name of each row.
 #[derive(Debug)]
 struct Table {
     name: String,
@@ -85,7 +85,7 @@ impl Report {
         });
     }
 
-    /// Merges the promises of another report into this one, and lists them in the `targets` table.
+    /// Merges the pass/fail checks of another report into this one, and lists them in the `targets` table.
     pub(crate) fn take_in(&mut self, line: &str, other: Report) {
         for promise in other.promises {
             let verdict = if promise.kept { "met" } else { "missed" };
@@ -105,7 +105,7 @@ impl Report {
         self.notes.push(text.into());
     }
 
-    /// Whether every promise was kept.
+    /// Returns whether every pass/fail check passed.
     pub(crate) fn kept(&self) -> bool {
         self.promises.iter().all(|promise| promise.kept)
     }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_promise_appears_in_table_and_json() {
+    fn failed_check_appears_in_both_text_and_json_reports() {
         assert!(report(true).kept());
         let broken = report(false);
         assert!(!broken.kept());
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn table_rows_become_json_objects() {
+    fn json_report_has_one_object_per_table_row() {
         let json: Value = serde_json::from_str(&report(true).render(Format::Json)).unwrap();
         assert_eq!(json["nodes"], 3);
         assert_eq!(json["rehome"][1]["after"], "leader kill");
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn table_columns_are_aligned() {
+    fn text_report_aligns_table_columns() {
         let text = report(true).render(Format::Table);
         assert!(text.contains("  after        nodes  max_ms\n"), "{text}");
         assert!(text.contains("  kill             1   12.35\n"), "{text}");

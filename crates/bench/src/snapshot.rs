@@ -20,7 +20,7 @@ use crate::spread::{self, Spread};
 use crate::versus::drive::round;
 use crate::{Keep, say};
 
-/// Log entries between snapshots, and entries kept after a snapshot.
+/// Number of log entries between snapshots (`EVERY`), and number retained after a snapshot (`KEPT`).
 const EVERY: u64 = 1_000;
 const KEPT: u64 = 100;
 /// Poll interval while a replica catches up.

@@ -28,15 +28,15 @@ use crate::spread::{self, Spread};
 use crate::versus::drive::{self, round};
 use crate::{Keep, say};
 
-/// How long the slow follower is stopped, and how long it runs in between (a third of the time).
+/// The slow follower alternates between being paused for `STOPPED` and running for `RUNNING`.
 const STOPPED: Duration = Duration::from_millis(200);
 const RUNNING: Duration = Duration::from_millis(100);
-/// How long a killed replica stays down, and how long it then runs. Each spans thousands of entries.
+/// How long a killed replica stays down (`AWAY`), then runs (`BACK`). Thousands of entries are written in each period.
 const AWAY: Duration = Duration::from_secs(2);
 const BACK: Duration = Duration::from_secs(3);
 /// Longest allowed gap between writes. It includes an election and the client's failover.
 const SILENCE: Duration = Duration::from_secs(10);
-/// Maximum ratio of a replica's memory in the second half of the run to the first.
+/// Maximum ratio of a replica's memory in the second half of the run to its memory in the first half.
 const GROWTH: f64 = 1.2;
 /// Timeout for the replicas to recover at the end.
 const WHOLE: Duration = Duration::from_secs(120);
@@ -50,7 +50,7 @@ pub(crate) struct Args {
     /// Number of clients, each with one write in flight
     #[arg(long, default_value = "64", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     clients: u32,
-    /// Log entries between snapshots. Half as many are kept after a snapshot
+    /// Number of log entries between snapshots. Half this number of entries are retained after a snapshot
     #[arg(long, default_value = "2000", value_parser = clap::value_parser!(u64).range(100..=1_000_000))]
     snapshot_every: u64,
 }
@@ -159,7 +159,7 @@ struct Faults {
 async fn faults(cluster: &mut Cluster, client: &Client, time: Duration) -> Result<Faults> {
     let (until, mut done) = (Instant::now() + time, Faults::default());
     while Instant::now() < until && done.ended.is_empty() {
-        // No leader is known during an election. The next turn reassigns the roles.
+        // During an election the leader is unknown (0). The next iteration chooses the followers again.
         let leader = client.status().await.map_or(0, |status| status.leader_id);
         let followers: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
         let (Some(&slow), Some(&dying)) = (followers.first(), followers.last()) else {
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn longest_write_gap_includes_final_gap() {
+    async fn longest_write_gap_includes_the_time_since_the_last_write() {
         let accepted = Accepted::since(Instant::now());
         for pause in [10, 700, 20] {
             sleep(Duration::from_millis(pause)).await;

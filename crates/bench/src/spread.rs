@@ -59,7 +59,7 @@ impl Spread {
         (self.count() > 0).then(|| ms(self.0.max()))
     }
 
-    /// Count, p50, p99 and maximum: the cells of [`COLUMNS`].
+    /// Returns the count, p50, p99 and maximum as table cells, in the order of [`COLUMNS`].
     pub(crate) fn cells(&self) -> Vec<Value> {
         vec![
             json!(self.count()),
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_match_recorded_durations() {
+    fn histogram_quantiles_match_the_recorded_durations() {
         let spread: Spread = (1..=100).map(Duration::from_millis).collect();
         assert_eq!(spread.count(), 100);
         let near = |found: Option<f64>, wanted: f64| (found.unwrap() - wanted).abs() <= wanted / 500.0;
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn overlong_duration_is_clamped() {
+    fn histogram_clamps_a_duration_above_its_upper_bound() {
         let spread: Spread = [Duration::from_secs(10_000)].into_iter().collect();
         assert!(spread.max_ms().unwrap() >= 3_600_000.0);
     }

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_command_lines_parse() {
+    fn every_generated_benchmark_command_line_is_valid() {
         let all = lines("palyra-bench targets --against etcd --dir /tmp/x");
         assert_eq!(all.len(), 9);
         for words in &all {

@@ -38,7 +38,7 @@ impl Usage {
     }
 
     fn parse(stat: &str, status: &str, ticks: u64) -> Option<Usage> {
-        // Field 2 is the name in parentheses and may contain anything. The rest starts at field 3.
+        // Skip field 2, the process name in parentheses, which may contain any character. `rest` starts at field 3.
         let (_, rest) = stat.rsplit_once(") ")?;
         let field = |number: usize| rest.split(' ').nth(number - 3)?.parse::<u64>().ok();
         let used = field(14)? + field(15)?;
@@ -109,7 +109,7 @@ mod tests {
     const STATUS: &str = "Name:\tpalyrad\nVmRSS:\t   20480 kB\nRssAnon:\t  10240 kB\nThreads:\t9\n";
 
     #[test]
-    fn stat_parsing_handles_parentheses_in_name() {
+    fn proc_stat_parser_accepts_parentheses_in_the_process_name() {
         let stat = "12 (a) b) S 1 12 12 0 -1 4194560 900 0 0 0 150 50 0 0 20 0 9 0 77 1 1";
         let usage = Usage::parse(stat, STATUS, 100).unwrap();
         assert_eq!(usage.cpu, Duration::from_secs(2));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_percent_is_relative_to_elapsed_time() {
+    fn cpu_percentage_is_cpu_time_divided_by_elapsed_time() {
         let at = |ms| Usage {
             cpu: Duration::from_millis(ms),
             ..Usage::default()
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn own_usage_is_readable() {
+    fn process_can_read_its_own_memory_usage() {
         assert!(Usage::own().unwrap().resident_kib > 0);
     }
 }

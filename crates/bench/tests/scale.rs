@@ -57,7 +57,7 @@ fn growth_and_snapshot_benchmarks_complete() {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn short_soak_passes_correctness_checks() {
+fn short_soak_test_passes_its_correctness_checks() {
     let soaked = report("soak --time 8s --clients 8 --snapshot-every 200");
     let promises = soaked["promises"].as_array().unwrap();
     assert!(

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn small_fleet_benchmark_meets_targets() {
+fn benchmark_with_a_small_fleet_meets_its_targets() {
     let report = bench("fleet --nodes 50 --steady 2 --no-faults", &[0]);
     assert_eq!(
         (&report["kept"], &report["nodes"]),
@@ -71,7 +71,7 @@ fn bench(arguments: &str, codes: &[i32]) -> Value {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn read_mixed_heartbeat_and_pair_complete_without_failures() {
+fn read_mixed_heartbeat_and_pair_benchmarks_run_without_failures() {
     let round = "--seconds 1 --rounds 1";
     let shared = "--clients 3 --connections 3 --warm-up 0";
     for (workload, arguments) in [
@@ -91,7 +91,7 @@ fn read_mixed_heartbeat_and_pair_complete_without_failures() {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn takeover_benchmark_measures_kill_and_transfer() {
+fn takeover_benchmark_measures_downtime_of_leader_kill_and_transfer() {
     let report = measured("takeover --kills 1 --transfers 1");
     let silences = report["comparisons"].as_array().unwrap();
     assert_eq!(silences.len(), 2);

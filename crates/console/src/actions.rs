@@ -25,7 +25,7 @@ enum Damage {
     Lasting,
 }
 
-/// A field of an action's form. It has the name of the request field that it fills.
+/// An input field of an action's form. Its name is also the name of the API request field that it sets.
 enum Input {
     Optional(&'static str, &'static str),
     Required(&'static str, &'static str),
@@ -147,8 +147,8 @@ impl Action {
             .outcome(visit, self, given, visit.calls.call(self.call, request).await?)
     }
 
-    /// Shows the submitted form again with the error. Keeps the request id if the error is retryable or the outcome
-    /// unknown.
+    /// Shows the submitted form again with the error. The form reuses its request id if the error is retryable or the
+    /// outcome is unknown.
     async fn again(&self, visit: &Visit<'_>, given: &Params, failure: Failure) -> Page {
         let found = self.target.find(visit, self, given).await;
         let found = found.unwrap_or_else(|_| Found::unseen(given));
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn form_sets_only_fields_declared_by_its_action() {
+    fn submitted_form_can_set_only_the_fields_that_its_action_declares() {
         let sent = Params::parse(b"id=7&decision=allow&scope=timeboxed&reason=+it%27s+late+");
         let request = table::DENY.request(&sent);
         assert_eq!(request.to_string(), "id=7&decision=deny&reason=it%27s+late");

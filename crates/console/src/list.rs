@@ -20,7 +20,7 @@ const OPTIONS: [(&str, &str); 7] = [
     ("action_prefix", "--action"),
     ("sort", "--sort"),
 ];
-/// The search boxes of a list whose entries have labels.
+/// The search boxes for lists of labelled items: one for free text and one for a label selector.
 pub(crate) const TEXT_AND_LABELS: &[(&str, &str)] =
     &[("text", "Search"), ("selector", "Labels: zone=b,!spare")];
 

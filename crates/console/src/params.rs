@@ -25,7 +25,7 @@ impl Params {
         self.pairs().find(|pair| pair.0 == name).map_or("", |pair| pair.1)
     }
 
-    /// All names and values.
+    /// Iterates over all (name, value) pairs.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }

@@ -83,7 +83,7 @@ impl Section {
         Section::new(title, Body::Notes(vec![Note::new(tone, line, Vec::new())]))
     }
 
-    /// A table of few rows, without filters. Headings that end in `~` are left out on narrow screens.
+    /// Builds a small table without filters. Columns whose heading ends in `~` are hidden on narrow screens.
     pub(crate) fn table(title: &'static str, headings: &[&'static str], rows: Vec<Row>) -> Section {
         let columns = headings.iter().map(|heading| Column::new(heading)).collect();
         Section::new(
@@ -256,7 +256,7 @@ pub(crate) enum Span {
 }
 
 impl Span {
-    /// Disables a button and shows `why`, if the cluster would reject its action.
+    /// Disables this button if `refused` is true, and shows `why` as the reason.
     pub(crate) fn off_if(mut self, refused: bool, why: &str) -> Span {
         if let Span::Button(button) = &mut self
             && refused

@@ -15,7 +15,7 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 /// Makes operator API calls on behalf of the signed-in user. Calls are named `Service/Method`.
 pub trait Calls: Sync {
-    /// Makes a call and returns the encoded response (for a stream, the last one). Fields are named as in an API query.
+    /// Makes a call and returns the encoded response (the last message, for a stream). `request` uses HTTP query names.
     fn call<'a>(&'a self, call: &'a str, request: Params) -> BoxFuture<'a, Result<Bytes>>;
 
     /// Returns the lowest role that may make the call.
@@ -53,7 +53,7 @@ impl Visit<'_> {
         decode(self.calls.call(call, request).await?)
     }
 
-    /// [`Visit::ask`] with an empty request.
+    /// Makes an API call with an empty request, and decodes the response.
     pub(crate) async fn get<A: prost::Message + Default>(&self, call: &str) -> Result<A> {
         self.ask(call, Params::default()).await
     }

@@ -48,7 +48,7 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
-/// Formats a time relative to `now`. The whole first minute is "just now", so pages are not resent every second.
+/// Formats a time relative to `now`. Under a minute ago is "just now", so that live pages do not change every second.
 pub(crate) fn relative(ms: u64, now: u64) -> String {
     let apart = match ms.abs_diff(now) {
         0..60_000 if ms < now + 2_000 => return "just now".to_owned(),
@@ -129,14 +129,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn untrusted_text_is_escaped_and_shell_quoted() {
+    fn untrusted_text_is_escaped_for_display_and_for_the_shell() {
         assert_eq!(visible("a\u{202e}b\u{1b}\r\nשלום"), "a\\u{202e}b\\u{1b}\nשלום");
         assert_eq!(quoted("zone=b"), "zone=b");
         assert_eq!(quoted("it's $(x)"), "'it'\\''s $(x)'");
     }
 
     #[test]
-    fn json_is_indented_without_changing_values() {
+    fn indenting_json_does_not_change_its_values() {
         let given = br#"{"n":12345678901234567890123, "s":"a,\"{\\", "e":[ ]}"#;
         assert_eq!(
             json(given),

@@ -28,7 +28,7 @@ pub(crate) fn serve(
     replica: &Replica,
 ) -> impl Future<Output = ()> + Send + use<> {
     let scratch = config.replica.data_dir.join(SCRATCH);
-    // Remove checkpoints left by a crash: they keep deleted table files on disk.
+    // Remove checkpoints left by a crash, because they prevent deleted table files from freeing disk space.
     let _ = std::fs::remove_dir_all(&scratch);
     control.write_backups_with(Box::new(save::Host::new(
         scratch.clone(),
@@ -37,7 +37,7 @@ pub(crate) fn serve(
     schedule::Runner::new(scratch, control.clone(), replica.clone()).run()
 }
 
-/// Name, help and value of each gauge.
+/// Returns the name, help text and value of each backup gauge.
 pub(crate) fn gauges(control: &Control, replica: &Replica) -> [(&'static str, &'static str, u64); 5] {
     let view = replica.view();
     let known = backup::backups(&view);

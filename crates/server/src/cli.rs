@@ -214,8 +214,8 @@ fn man(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Disables core dumps, which would contain keys. The kernel ignores `RLIMIT_CORE` when it pipes dumps to a handler, so
-/// the process is also marked non-dumpable. The limit is still needed for `kek.command`, which inherits only it.
+/// Disables core dumps, which would contain keys. Sets both the non-dumpable flag and `RLIMIT_CORE`: the kernel ignores
+/// the limit for piped dumps, and `kek.command` inherits only the limit.
 fn forbid_core_dumps() {
     let forbidden = setrlimit(Resource::RLIMIT_CORE, 0, 0);
     #[cfg(target_os = "linux")]
@@ -225,8 +225,8 @@ fn forbid_core_dumps() {
     }
 }
 
-/// Disables transparent huge pages. They make the allocator's reserves resident in 2 MiB steps, which costs 50 % more
-/// memory without speeding up writes (docs/design/decisions/allocator.md).
+/// Disables transparent huge pages, which cost 50 % more memory and do not speed up writes. They make the allocator's
+/// spare memory resident in 2 MiB steps (docs/design/decisions/allocator.md).
 fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
@@ -254,7 +254,7 @@ fn run(args: RunArgs) -> Result<(), Failure> {
     done
 }
 
-/// How long the runtime waits for remaining tasks at exit. By then each task has at most one step left.
+/// How long the runtime waits for remaining tasks at exit. It is short because they are about to finish.
 const LAST_TASKS: Duration = Duration::from_secs(2);
 
 fn with_runtime<F>(work: impl FnOnce() -> F) -> Result<(), Failure>
@@ -264,7 +264,7 @@ where
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if cores < 2 {
-        // Use two threads, so one blocked on the disk cannot stall all tasks. With more cores, the default applies.
+        // Use at least two threads, so that one thread blocked on disk I/O cannot stall all tasks.
         runtime.worker_threads(2);
     }
     let runtime = runtime

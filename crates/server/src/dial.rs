@@ -19,7 +19,7 @@ const CONNECT: Duration = Duration::from_secs(5);
 pub(crate) struct Dialled {
     /// The connection; it does not reconnect.
     pub(crate) channel: Channel,
-    /// `tls-server-end-point` of the server's certificate.
+    /// The hash of the server's certificate, used as the `tls-server-end-point` channel binding.
     pub(crate) end_point: [u8; 32],
 }
 

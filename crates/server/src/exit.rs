@@ -54,13 +54,13 @@ pub(crate) enum Code {
     Diverged,
     /// The disk is full, failing or unresponsive.
     Disk,
-    /// The system clock is earlier than the start of the replica's CA certificate.
+    /// The system clock shows a time at which the replica's CA certificate is not yet valid.
     Clock,
     /// The data directory is missing or empty, for example because its disk is not mounted yet.
     Absent,
     /// `kek.command` failed, for example because its key service is down.
     KekCommand,
-    /// The data directory's cluster has been recovered as a new cluster.
+    /// This data directory must not be used, because its cluster was replaced by a recovery.
     Fenced,
     /// A file is not a backup, or is a damaged backup.
     BackupDamaged,
@@ -136,7 +136,7 @@ impl Failure {
         self.code
     }
 
-    /// The message without its next step.
+    /// Returns the cause: the part of the message before the advice on what to do next.
     pub(crate) fn cause(&self) -> &str {
         self.message.split("; ").next().unwrap_or_default()
     }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_unit_and_manual_agree_on_restartable_exit_codes() {
+    fn systemd_unit_and_documentation_agree_on_which_exit_codes_restart() {
         let unit = text("packaging/palyrad@.service");
         let prevented = unit
             .lines()
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_missing_from_empty_directory_is_temporary_failure() {
+    fn missing_configuration_is_a_temporary_failure_if_its_directory_is_empty() {
         let dir = tempfile::tempdir().unwrap();
         let code = |path: &Path| Failure::from(Config::load(path).unwrap_err()).code;
         let mount_point = dir.path().join("r1");

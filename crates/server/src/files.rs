@@ -77,7 +77,7 @@ impl ReplicaFiles {
         let certificate_path = dir.join(layout::AUTHORITY_CERT);
         let certificate = first_certificate(&certificate_path)?;
         let authority = match Authority::new(certificate.clone(), key) {
-            // A CA rotation was interrupted between its two writes. The new key is in the keys directory.
+            // A CA rotation wrote the new certificate but crashed before the key. Load the key from the keys directory.
             Err(CaError::KeyMismatch) => {
                 let name = palyra_pki::identity::spki_sha256(&certificate)
                     .map_err(|error| unusable(&certificate_path, &error))?;
@@ -95,8 +95,8 @@ impl ReplicaFiles {
     }
 }
 
-/// Fails if the clock is earlier than the start of this replica's CA certificate. Machines without a battery-backed
-/// clock boot with a date years in the past, and correct it once the network is up.
+/// Fails if this replica's CA certificate is not yet valid by the local clock. This happens on machines without a
+/// battery-backed clock, which boot with an old date until the network is up.
 pub(crate) fn refuse_early(authority: &Authority, now_ms: u64) -> Result<(), FilesError> {
     let begins = palyra_pki::ca::describe(authority.der()).map_or(0, |own| own.not_before_ms);
     let minutes = begins.saturating_sub(now_ms).div_ceil(60_000);
@@ -263,8 +263,8 @@ fn refuse_vacant(dir: &Path) -> Result<(), FilesError> {
     Err(FilesError::new(Code::Absent, text))
 }
 
-/// Fails if the replica has run before but its database is missing. A replica that forgot its votes and
-/// acknowledgements could help to elect a leader that lacks committed entries.
+/// Fails if the replica has run before but its database is missing. Without its Raft votes and log, it could help to
+/// elect a leader that lacks committed entries.
 pub(crate) fn refuse_lost_database(dir: &Path) -> Result<(), FilesError> {
     let db = dir.join(layout::DB);
     let holds_something = fs::read_dir(&db).is_ok_and(|mut entries| entries.next().is_some());
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_before_ca_validity_is_rejected() {
+    fn replica_refuses_to_start_if_its_ca_certificate_is_not_yet_valid() {
         const NOW: u64 = 1_800_000_000_000;
         const DAY: u64 = 24 * 3_600_000;
         let rng = &mut palyra_platform::fill_random;
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_empty_directory_is_rejected() {
+    fn missing_or_empty_data_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let code = |dir: &Path| refuse_vacant(dir).unwrap_err().code();
         assert_eq!(code(&dir.path().join("absent")), Code::Absent);
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_is_temporary_error_and_missing_file_is_permanent() {
+    fn full_disk_is_a_temporary_error_but_a_missing_file_is_not() {
         let code = |errno: Errno| failed("write", Path::new("/d/x"), &io::Error::from(errno)).code();
         for errno in [Errno::ENOSPC, Errno::EDQUOT, Errno::EIO] {
             assert_eq!(code(errno), Code::Disk, "{errno}");

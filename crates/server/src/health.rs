@@ -63,7 +63,7 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
         (Some(_), Ok(())) if control.is_draining() => Some("the replica is shutting down".to_owned()),
         (Some(_), Ok(())) => None,
     };
-    // The disk comes first, because a replica whose disk hangs soon loses its leader and its freshness as well.
+    // Report a disk problem first, because a hung disk soon causes the other symptoms (no leader, stale state).
     let not_ready = disk.trouble().map(str::to_owned).or(symptom);
     let not_ready = crate::registration::divergence(replica).or(not_ready);
     let mut figures = raft_figures(&status);

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_render_in_prometheus_text_format() {
+    fn metrics_are_rendered_in_prometheus_text_format() {
         let sample = Sample {
             not_ready: None,
             role: "leader",

@@ -1,9 +1,9 @@
 //! Limits the memory that one connection can use for partly received gRPC messages.
 //!
-//! A message is decoded only when it is complete, so a peer that withholds the last byte pins the rest in memory. Flow
-//! control does not help, because reading from the wire reopens the window. [`LimitedBody`] allows at most [`LARGE`]
-//! incomplete messages longer than [`SMALL`] per connection. A further one is rejected, not delayed: a waiting stream
-//! would use up the connection window that the other streams need to finish.
+//! A message is decoded only when it is complete, so a peer that withholds the last byte keeps the rest in memory. Flow
+//! control does not help, because reading from the socket reopens the window. [`LimitedBody`] allows each connection at
+//! most [`LARGE`] incomplete messages longer than [`SMALL`]. Further ones are rejected, because a delayed stream would
+//! use up the connection window that the other streams need.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_message_holds_permit_until_complete() {
+    async fn large_grpc_message_holds_a_permit_until_it_is_fully_received() {
         let places = Arc::new(Semaphore::new(1));
         let mut sent = message(SMALL);
         sent.extend(message(SMALL + 1));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_message_over_limit_is_rejected_but_small_messages_pass() {
+    async fn limit_on_concurrent_large_messages_does_not_affect_small_messages() {
         let places = Arc::new(Semaphore::new(1));
         let mut first = limited(&message(SMALL * 2), 1_000, &places);
         next(&mut first).await.unwrap().unwrap();

@@ -42,7 +42,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct Pending {
     token_id: String,
     name: String,
-    /// The replica's advertised addresses, in join transcript order. The cluster keeps those of the first attempt.
+    /// The replica's advertised addresses (peers, node, enrol, metrics). The cluster keeps those of the first attempt.
     addresses: [String; 4],
     authority_key: String,
     replica_key: String,
@@ -152,7 +152,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
     }
 }
 
-/// Returns the addresses that the new replica will advertise, in join transcript order.
+/// Returns the addresses that the new replica will advertise, in the order peers, node, enrol, metrics.
 fn addresses(args: &JoinArgs) -> Result<[String; 4], Failure> {
     let text = config_text(args, "01JD7Z8QK3M5N7P9R1S3T5V7X9", "palyra.internal", 1);
     let Addresses {
@@ -160,7 +160,7 @@ fn addresses(args: &JoinArgs) -> Result<[String; 4], Failure> {
         node,
         enrol,
         metrics,
-        // The replica announces these at its first start, like any address change.
+        // The QUIC and HTTP addresses are not part of the join. The replica announces them at its first start.
         quic: _,
         http: _,
     } = Config::parse(&text, Path::new("palyrad join"))?.advertised_addresses();
@@ -337,7 +337,7 @@ fn refusal(status: &Status) -> JoinError {
         return JoinError::Next(status.message().to_owned());
     };
     let text = format!("{}: {}; {}", detail.code, detail.message, detail.next);
-    // An internal error may affect only that replica, and may have occurred after the admission.
+    // Try the next replica after an internal error too. It may be local, and the join may already have succeeded.
     if detail.retryable || detail.unknown || detail.class == "internal" {
         return JoinError::Next(text);
     }

@@ -123,7 +123,7 @@ impl KekStore {
         files::remove(&self.dir.join(layout::KEK_NEXT))
     }
 
-    /// Writes an intermediate CA key, re-encrypting it with the current KEK in case it predates a switch.
+    /// Writes an intermediate CA key. Re-encrypts it with the current KEK, in case it was encrypted with an older one.
     pub(crate) fn write_sealed(&self, path: &Path, sealed: &[u8]) -> Result<(), FilesError> {
         self.write_with(&self.lock(), path, sealed)
     }

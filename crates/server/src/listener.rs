@@ -52,8 +52,8 @@ pub(crate) struct Peer {
     pub(crate) source: SocketAddr,
     /// The connection's id, unique within this process.
     pub(crate) id: u64,
-    /// The connection's id in `control`'s registry. If it is unset, revocation cannot find the connection, so no
-    /// long-lived call may start on it.
+    /// The connection's id in the control plane's connection registry. Long-lived calls require it, because revocation
+    /// uses the registry to close connections.
     pub(crate) guard: OnceLock<u64>,
     /// The `tls-server-end-point` channel binding of the server's certificate. Set only on the enrolment listener.
     pub(crate) end_point: Option<[u8; 32]>,
@@ -81,7 +81,7 @@ impl Peer {
 /// Returns the TLS configuration for a new connection and, on the enrolment listener, its certificate's hash.
 pub(crate) type Handshake = Arc<dyn Fn() -> (Arc<ServerConfig>, Option<[u8; 32]>) + Send + Sync>;
 
-/// Resolves when the connection must be closed. Both the future and its guard are dropped after the socket.
+/// A future that resolves when the connection must be closed. It and its guard are dropped after the socket closes.
 pub(crate) type Closed = BoxFuture<'static, SocketGuard>;
 
 /// A value whose drop signals that a connection's socket has closed.
@@ -153,7 +153,8 @@ impl Listener {
         }
     }
 
-    /// Makes `control` register certificates that a restore has lost, before their connections are admitted.
+    /// Before admitting a connection, lets `control` register its certificate again if a backup restore lost the
+    /// record.
     pub(crate) fn readmitting(self, control: Control) -> Listener {
         Listener {
             readmits: Some(control),
@@ -312,7 +313,7 @@ impl Pending {
     }
 }
 
-/// Performs the TLS handshake. Returns `None` if it fails, times out or is aborted by `gives_way`.
+/// Performs the TLS handshake. Returns `None` if it fails or times out, or if the `gives_way` token is cancelled.
 async fn run_handshake(
     name: &'static str,
     source: SocketAddr,
@@ -459,8 +460,8 @@ impl ConnectionLimiter {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Aborts slow handshakes from sources that exceed their share. Otherwise a few silent sources could hold every
-    /// handshake permit until the timeout.
+    /// Aborts slow handshakes from addresses that hold over an eighth of the handshake permits. Otherwise a few silent
+    /// clients could hold all permits until the timeout.
     fn make_room(&self) {
         let taken = self.lock();
         let share = (self.limits().handshakes / 8).max(1);
@@ -484,7 +485,7 @@ impl ConnectionLimiter {
         if connections >= limits.per_source {
             return Err("the source has reached limits.connections_per_source");
         }
-        // Reserve a quarter for other sources, so one that never completes handshakes cannot block everyone.
+        // Reserve a quarter of the handshake permits for other addresses, so that one stalled client cannot block all.
         if handshakes >= limits.handshakes - limits.handshakes / 4 {
             return Err("the source is using three quarters of limits.handshakes");
         }

@@ -55,7 +55,7 @@ pub(crate) fn start(section: &LogSection) {
     let filtered = tracing_subscriber::registry().with(filter);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(recent::Tee::default())
-        // Otherwise a failed write, as on a full disk, would panic the thread that logged.
+        // Ignore write errors. Otherwise a failed write, such as on a full disk, would panic the thread that logs.
         .log_internal_errors(false);
     let started = match section.format {
         LogFormat::Text => filtered.with(lines.with_ansi(false)).try_init(),
@@ -108,8 +108,8 @@ pub(crate) fn level() -> Option<LogLevel> {
     Some(Filter::lock().ok()?.level.clone())
 }
 
-/// Limits openraft to errors unless the filter names it. It would log every failed heartbeat, whereas
-/// `registration::log_raft_changes` logs each change once.
+/// Limits openraft's logging to errors, unless the filter mentions openraft. Otherwise it logs every failed heartbeat;
+/// `registration::log_raft_changes` logs each change once instead.
 fn quiet_raft(filter: &str) -> String {
     if filter.contains("openraft") {
         filter.to_owned()

@@ -225,7 +225,8 @@ impl Process for Observer {
         logging::recent_lines()
     }
 
-    /// Lists the configuration for debug bundles. Sections are named explicitly, so a new one cannot leak a credential.
+    /// Formats the configuration for debug bundles. Only listed sections are included, so a new one cannot leak a
+    /// secret.
     fn settings(&self) -> String {
         let Config {
             replica,

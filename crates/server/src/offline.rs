@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_without_database_is_rejected() {
+    fn journal_verify_rejects_a_directory_without_a_database() {
         let dir = tempfile::tempdir().unwrap();
         let failure = verify_journal(dir.path(), true).unwrap_err();
         assert!(
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_journal_verifies_and_flipped_byte_is_detected() {
+    fn journal_verify_detects_a_flipped_byte_in_the_database() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join(layout::DB);
         {

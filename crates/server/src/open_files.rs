@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn low_file_limit_warning_names_limit_and_fix() {
+    fn warning_about_a_low_open_file_limit_explains_how_to_raise_it() {
         let limits = LimitsSection::default();
         let said = shortage(&limits, 1_024).unwrap();
         assert!(

@@ -35,8 +35,8 @@ pub(crate) use tls::{Trust, certificates, read_certificates};
 
 /// The connect timeout for one address, after which the next address is tried.
 const CONNECT: Duration = Duration::from_secs(5);
-/// A server may close an idle connection while a request is on its way, and the client sees that within one round trip.
-/// A connection that fails later may have carried the request to a server that worked on it, so that is not retried.
+/// A request is retried if its pooled connection fails within this time, because the server had probably closed it
+/// already. After a later failure, the server may have processed the request, so it is not retried.
 const STALE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Sends requests and keeps idle connections. Clones share the pool.
@@ -93,8 +93,8 @@ struct Route {
 }
 
 impl Route {
-    /// The proxy, if it gets the request itself instead of a `CONNECT`. Many proxies refuse a tunnel to port 80, but a
-    /// forwarded request would let the proxy choose the address.
+    /// Returns the proxy if the request is forwarded to it without a `CONNECT` tunnel, which many proxies refuse for
+    /// port 80. Requests to a fixed address are never forwarded, because the proxy would choose the address.
     fn forwarding_proxy(&self) -> Option<&Proxy> {
         self.proxy
             .as_ref()
@@ -103,7 +103,7 @@ impl Route {
 }
 
 impl Client {
-    /// A client that uses the proxy variables of this process.
+    /// Creates a client that uses the proxy set in this process's environment variables.
     pub(crate) fn new(trust: Trust) -> Result<Client> {
         let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
         Client::with_proxies(trust, Proxies::read(&variable))

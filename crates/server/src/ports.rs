@@ -71,8 +71,8 @@ impl Sockets {
                 "" => None,
                 address => match bind("http", address).await {
                     Ok(socket) => Some(socket),
-                    // The port was not configured explicitly, so an older setup that uses it otherwise must still
-                    // start.
+                    // The HTTP port was not set explicitly, and an older installation may use it for something else.
+                    // Start anyway.
                     Err(failure) if config.listen.http.is_none() => {
                         tracing::warn!("the HTTP API is disabled: {failure}");
                         None
@@ -195,7 +195,7 @@ fn admit_caller(control: Control) -> Admit {
         let identity = peer.identity.as_ref().ok_or("no certificate")?;
         let guard = match control.accept(identity, &peer.source.to_string()) {
             Ok(guard) => {
-                // This is set once, and only for admitted connections, so rejected ones cannot start long-lived calls.
+                // Set the guard only for admitted connections, so that rejected ones cannot start long-lived calls.
                 let _ = peer.guard.set(guard.id());
                 guard
             }
@@ -279,7 +279,7 @@ fn admit_replica(replica: Replica) -> Admit {
                 }))
             }
             _ => {
-                // This is set once, on admission. `name_replica` rejects requests on connections without it.
+                // Mark the connection as admitted. The `name_replica` interceptor rejects requests without this mark.
                 let _ = peer.guard.set(peer.id);
                 Ok(Box::pin(std::future::pending()))
             }

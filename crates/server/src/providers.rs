@@ -50,7 +50,7 @@ async fn judge(call: &ProviderRequest, addresses: &[SocketAddr]) -> Result<()> {
     Ok(())
 }
 
-/// The provider's addresses, if the egress policy allows all of them.
+/// Resolves the model provider's host name. Fails unless the egress policy allows all of its addresses.
 async fn resolve(call: &ProviderRequest) -> Result<Vec<SocketAddr>> {
     let host = &call.target.host;
     let found = lookup_host((host.as_str(), call.target.port)).await;
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn allowed_host_is_checked_by_its_resolved_addresses() {
+    async fn egress_policy_checks_the_resolved_addresses_of_a_model_provider() {
         let policy = Allowlist {
             allow_private: vec!["10.1.0.0/16".to_owned()],
             ..Allowlist::default()

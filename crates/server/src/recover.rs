@@ -68,7 +68,7 @@ enum Answer {
     },
 }
 
-/// Returns the socket's address via the open directory, because the full path may exceed the socket path limit.
+/// Returns a short path to the socket through the directory's file descriptor. The full path may be too long to bind.
 fn address(dir: &Path, folder: &File) -> PathBuf {
     if cfg!(target_os = "linux") {
         PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))
@@ -135,7 +135,7 @@ async fn answer_all(dir: &Path, control: &Control) {
 
 async fn converse(mut stream: UnixStream, control: &Control) -> io::Result<()> {
     let uid = Uid::from_raw(stream.peer_cred()?.uid());
-    // Read the request even from a rejected user: closing with unread data would discard the response.
+    // Read the request even if the user will be rejected, because closing with unread data discards the response.
     let mut question = Vec::new();
     let mut limited = AsyncReadExt::take(&mut stream, QUESTION_MAX);
     tokio::time::timeout(TIMEOUT, limited.read_to_end(&mut question)).await??;

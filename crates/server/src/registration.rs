@@ -45,7 +45,7 @@ pub(crate) fn maintain_addresses(
         peer: told.peers,
         node: told.node,
         enrol: told.enrol,
-        // Do not advertise a port that another program has bound: sign-in links would be sent there.
+        // Advertise the HTTP address only if we serve it. Otherwise sign-in links could go to another program.
         http: if serves_http { told.http } else { String::new() },
         metrics: told.metrics,
         quic: told.quic,
@@ -162,8 +162,8 @@ async fn sync_addresses(
     }
 }
 
-/// Fails when this replica must stop taking part in the cluster. A diverged replica instead closes its client listeners
-/// (`callers`) and keeps running, so that metrics and cluster status can report the cause.
+/// Returns an error when this replica must leave the cluster. If its state has diverged, it instead closes the client
+/// listeners (`callers`) and keeps running, so that metrics and cluster status can report the cause.
 pub(crate) async fn watch_stop_reason(
     replica: Replica,
     control: Control,
@@ -238,8 +238,8 @@ pub(crate) async fn announce_certificate(control: Control, tls: Arc<Tls>) {
     }
 }
 
-/// Logs leader changes and, on the leader, peers that stop responding. Each change is logged once, in place of Raft's
-/// own messages (a dozen lines per second).
+/// Logs leader changes and, on the leader, peers that stop responding. Logs each change once, replacing the Raft
+/// library's own messages, which repeat a dozen times per second.
 pub(crate) async fn log_raft_changes(replica: Replica) {
     let mut leader = None;
     let mut silent = BTreeSet::new();

@@ -48,7 +48,7 @@ impl IndexDir {
     }
 }
 
-/// The bytes that the index in this data directory takes on disk.
+/// Returns the size on disk, in bytes, of the search index in this data directory.
 pub(crate) fn size(dir: &Path) -> u64 {
     let files = std::fs::read_dir(dir.join(FOLDER))
         .into_iter()
@@ -123,7 +123,7 @@ async fn answer(
             }
             let head = index.head(&view)?.unwrap_or_default();
             let hits = index.find(&view, &query, search.is_viewer, search.before, search.limit)?;
-            // Report truncation only if the page is not full, since older hits would not fit otherwise.
+            // Report that the index lacks older rows only if the page has room for them.
             let lacks_older = complete && hits.len() < search.limit as usize;
             let truncated = index.truncated_before(&view)?.filter(|_| lacks_older);
             Ok(SearchResponse {

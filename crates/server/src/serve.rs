@@ -16,7 +16,7 @@ use crate::{inbound_limit, status};
 const FRAME: u32 = 256 * 1024;
 /// Largest list of headers of a request, in bytes.
 pub(crate) const HEADERS: u32 = 16 * 1024;
-/// The number of streams that a peer may reset before the server accepts them. More resets close the connection.
+/// The maximum number of HTTP/2 streams that a peer may reset before they are accepted. More close the connection.
 const RESETS: usize = 64;
 
 /// The HTTP/2 settings of one listener.
@@ -34,8 +34,8 @@ pub(crate) struct Http2 {
     pub(crate) gated: bool,
 }
 
-/// Accepts connections until `stop`, the listener's own token, is cancelled, then waits for them to close. Errors from
-/// tonic itself are converted to Palyra errors from replica `served_by`.
+/// Serves gRPC until `stop` is cancelled, then waits for connections to close. Converts tonic's own errors to Palyra
+/// errors, with `served_by` as the responding replica.
 pub(crate) async fn serve(
     listener: Listener,
     routes: Routes,

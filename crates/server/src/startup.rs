@@ -48,8 +48,8 @@ const RELEASE_POLL: Duration = Duration::from_millis(2);
 /// How long shutdown waits for connections to close after their users have stopped.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Holds a reference to the database so that the main thread closes it. If another thread closed it while the process
-/// was exiting, RocksDB would find its statics destroyed and abort.
+/// Keeps the database open until the main thread closes it. If another thread closed it during process exit, RocksDB
+/// would use static variables that are already destroyed, and abort.
 #[derive(Default)]
 pub(crate) struct Database(OnceLock<Arc<dyn Engine>>);
 
@@ -445,7 +445,7 @@ pub(crate) fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failu
     })
 }
 
-/// Copies the intermediate CA for its two users, TLS and the control plane. It is deliberately not `Clone`.
+/// Copies the intermediate CA, which both TLS and the control plane need. The type deliberately lacks `Clone`.
 pub(crate) fn copy(authority: &Authority) -> Result<Authority, Failure> {
     let key = KeyPair::from_pkcs8(authority.key().to_pkcs8()).map_err(anyhow::Error::from)?;
     Ok(Authority::new(authority.der().to_vec(), key).map_err(anyhow::Error::from)?)
@@ -483,7 +483,7 @@ pub(crate) fn open_failure(error: &OpenError) -> Failure {
         OpenError::FromTheFuture { .. } => Code::Unsupported,
         OpenError::Config(_) => Code::Usage,
         OpenError::NotOurs { .. } => Code::Foreign,
-        // The engine opened, then failed to read or write. Only its error text distinguishes damage.
+        // A read or write failed after opening. Only the error's text tells a disk problem from damaged data.
         OpenError::Storage(cause) if !cause.contains("the data is damaged") => Code::Disk,
         OpenError::Damaged(_) | OpenError::Storage(_) => Code::Damaged,
     };
@@ -506,7 +506,7 @@ pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> 
     replica.timing.election_max = config.raft.election_max.get();
     replica.compaction.snapshot_every = config.raft.snapshot_entries.get();
     replica.compaction.keep = config.raft.log_entries.get();
-    // A purge batch larger than `keep` would delay purging until more than `keep` entries could be purged.
+    // Cap the purge batch size at `keep`, because a larger batch would delay purging.
     replica.compaction.purge_batch = replica.compaction.purge_batch.min(replica.compaction.keep);
     Ok(replica)
 }

@@ -88,7 +88,7 @@ mod tests {
         ErrorDetail::decode(bytes).unwrap()
     }
 
-    /// One error of each class with the gRPC code that it must have.
+    /// Returns one error of each class, with its expected gRPC code and class name.
     fn one_of_each() -> Vec<(Error, Code, &'static str)> {
         let invalid = Error::Invalid {
             field: "device_id",
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn detail_flags_retryable_errors_and_unknown_outcomes() {
+    fn error_detail_shows_whether_the_call_is_retryable_or_its_outcome_unknown() {
         for (error, _, word) in one_of_each() {
             let detail = decoded(&status(&error, 1));
             assert_eq!(
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn internal_error_source_is_not_sent_to_client() {
+    fn cause_of_an_internal_error_is_not_sent_to_the_client() {
         let status = status(&Error::Internal("the secret source".into()), 1);
         assert!(!status.message().contains("secret") && !decoded(&status).message.contains("secret"));
     }

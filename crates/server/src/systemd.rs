@@ -14,7 +14,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 /// The maximum interval between updates of the line in `systemctl status`.
 const STATUS: Duration = Duration::from_secs(2);
 
-/// Sends lines such as `READY=1`.
+/// Sends a state notification, such as `READY=1`, to systemd.
 pub(crate) fn notify(state: &str) {
     if let Some(address) = env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(&address, state)
@@ -25,7 +25,7 @@ pub(crate) fn notify(state: &str) {
 
 fn send(address: &OsStr, state: &str) -> io::Result<()> {
     let mut address = address.as_bytes().to_vec();
-    // An @ stands for the zero byte of an abstract socket.
+    // A leading `@` means an abstract socket, whose real address starts with a zero byte.
     if let Some(first @ b'@') = address.first_mut() {
         *first = 0;
     }

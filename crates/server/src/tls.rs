@@ -204,8 +204,8 @@ impl Tls {
         Ok(())
     }
 
-    /// Logs the certificate's SHA-256. A machine prints the hash that it saw when its PIN is rejected, so comparing the
-    /// two reveals a man in the middle.
+    /// Logs the certificate's SHA-256. A node whose PIN is rejected prints the hash that it saw, so an operator can
+    /// compare the hashes to detect a man in the middle.
     fn log_certificate(&self) {
         let sha256: String = self
             .enrol()

@@ -10,7 +10,8 @@ use palyra_pki::layout;
 use crate::exit::{Code, Failure};
 use crate::files;
 
-/// Fails if the database is behind the watermark. If `restored` is set, clears the watermark instead.
+/// Fails if the database is older than the log index saved at the last shutdown. With `restored`, clears that index
+/// instead.
 pub(crate) fn check(dir: &Path, applied: u64, restored: bool) -> Result<(), Failure> {
     let path = dir.join(layout::STARTED);
     // The file is empty before the first shutdown, and in data directories from the first release.
@@ -32,7 +33,7 @@ pub(crate) fn check(dir: &Path, applied: u64, restored: bool) -> Result<(), Fail
     Err(Failure::new(Code::Outdated, message))
 }
 
-/// Writes the new watermark. On failure the older value remains, which is still a valid lower bound.
+/// Saves the applied log index at shutdown. If that fails, the older index remains, and is still a valid lower bound.
 pub(crate) async fn raise(dir: PathBuf, applied: u64) {
     let write = move || {
         files::replace(
@@ -51,7 +52,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn database_behind_watermark_is_rejected_unless_restored() {
+    async fn database_older_than_the_last_shutdown_is_rejected_unless_marked_as_restored() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
         files::mark_started(dir).unwrap();

@@ -336,7 +336,7 @@ mod tests {
     use palyra_proto::cluster::v1::ReplicaStatus;
 
     #[test]
-    fn cluster_is_settled_when_all_running_replicas_vote_and_have_caught_up() {
+    fn cluster_is_settled_when_all_running_replicas_are_voters_and_up_to_date() {
         let replica = |applied_index| ReplicaStatus {
             status: "voter".to_owned(),
             applied_index,

@@ -51,7 +51,7 @@ pub fn write_file(path: &Path, contents: &str, mode: u32) -> Result<()> {
         .truncate(true)
         .mode(mode)
         .open(path)?;
-    // The umask applies to `open`, and an existing file keeps its permissions.
+    // Set the mode explicitly, because `open` applies the umask and does not change an existing file's mode.
     file.set_permissions(std::fs::Permissions::from_mode(mode))?;
     Ok(std::io::Write::write_all(&mut file, contents.as_bytes())?)
 }

@@ -23,7 +23,7 @@ impl Metrics {
     /// Returns a metric by its name, with labels and without the `palyra_` prefix. Returns 0 if it is absent.
     #[must_use]
     pub fn get(&self, name: &str) -> u64 {
-        // Counters and gauges of the product are whole numbers.
+        // The cast is exact, because Palyra's counters and gauges are whole numbers.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         self.values.get(name).map_or(0, |value| *value as u64)
     }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_parsed_and_malformed_lines_are_skipped() {
+    fn metrics_parser_skips_malformed_lines() {
         let page = "# HELP palyra_role x\npalyra_role{role=\"leader\"} 1\npalyra_raft_term 12\n\
                     palyra_raft_applied_index 345\nbad line\n";
         let metrics = Metrics::parse(page);

@@ -24,10 +24,10 @@ use crate::session::describe;
 
 /// Timeout for one pairing by a [`Pairer`].
 const PAIRING: Duration = Duration::from_secs(120);
-/// How long the server may wait for the certificate of an approved request, in milliseconds.
+/// How long the server may delay a fetch while it waits for the node's certificate to be issued, in milliseconds.
 const FETCH_WAIT_MS: u32 = 10_000;
 
-/// Why a proof failed.
+/// Why a node failed to prove its pairing ticket or PIN to the server.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The connection failed, or the client found that the PIN is wrong. No proof was sent.
@@ -231,7 +231,7 @@ impl Applicant {
         Transcript::new(&opening).map_err(invalid)
     }
 
-    /// Checks that the server knows the secret too, and only then trusts its root certificates.
+    /// Verifies the server's proof that it knows the pairing secret, and only then trusts its root CA certificates.
     fn verify(
         &self,
         reply: wire::ProofAccepted,

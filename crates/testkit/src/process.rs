@@ -26,7 +26,7 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Looks in `given`; without it in `PALYRA_BIN`; without that next to the current executable.
+    /// Finds the binaries in the directory `given`, else in `PALYRA_BIN`, else next to the current executable.
     pub fn find(given: Option<&Path>) -> Result<Programs> {
         let variable = std::env::var_os("PALYRA_BIN").filter(|dir| !dir.is_empty());
         let dirs: Vec<PathBuf> = match given.map(Path::to_path_buf).or(variable.map(PathBuf::from)) {
@@ -250,7 +250,7 @@ impl Process {
     }
 }
 
-/// Error messages name a process after its log file.
+/// Returns a process's name for error messages: the name of its log file, without the extension.
 fn name_of(log: &Path) -> String {
     log.file_stem().unwrap_or_default().display().to_string()
 }
@@ -270,8 +270,8 @@ impl Ready {
     }
 }
 
-/// A shell that cleans up if this process dies without running destructors. The shell notices that because its
-/// standard input closes. Dropping the value cancels the cleanup.
+/// A shell process that cleans up if this process dies without running destructors, which it detects by its standard
+/// input closing. Dropping this value cancels the cleanup.
 pub struct Watchdog {
     _shell: Child,
 }

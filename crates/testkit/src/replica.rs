@@ -79,11 +79,11 @@ pub struct Replica {
     pub name: String,
     /// The data directory.
     pub dir: PathBuf,
-    /// The IP address of its listeners.
+    /// The IP address that the replica listens on.
     pub host: String,
-    /// The first of its ports.
+    /// The first of the replica's consecutive ports.
     pub base_port: u16,
-    /// The command prefix that enters its network namespace. Empty on loopback.
+    /// The command prefix that runs a program in the replica's network namespace. Empty on loopback.
     pub prefix: Vec<String>,
 }
 
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merge_overrides_keys_and_keeps_the_rest() {
+    fn merging_settings_overrides_only_the_given_keys() {
         let parse = |text: &str| text.parse::<Settings>().unwrap();
         let mut config = parse("replica.id = 1\nlimits = { connections = 5, streams = 7 }");
         merge(

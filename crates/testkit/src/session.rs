@@ -32,7 +32,7 @@ pub enum Transport {
     Quic,
 }
 
-/// The class of an [`End`].
+/// The category of reason why a session closed or could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndKind {
     /// The connection failed or timed out, or the replica closed the session.
@@ -64,20 +64,20 @@ pub struct RetryAfter {
 pub struct End {
     /// The class of the failure.
     pub kind: EndKind,
-    /// A description for people.
+    /// A human-readable description of the failure.
     pub reason: String,
     /// When to reconnect, if the replica specified that.
     pub retry: Option<RetryAfter>,
 }
 
 impl End {
-    /// Creates an `End` without a reconnect delay.
+    /// Creates a session error that has no reconnect delay.
     pub fn new(kind: EndKind, reason: impl Into<String>) -> End {
         let (reason, retry) = (reason.into(), None);
         End { kind, reason, retry }
     }
 
-    /// Creates an `End` of kind [`EndKind::Lost`].
+    /// Creates a session error for a lost connection ([`EndKind::Lost`]).
     pub fn lost(reason: impl Into<String>) -> End {
         End::new(EndKind::Lost, reason)
     }

@@ -136,8 +136,8 @@ impl Signer {
         })
     }
 
-    /// Advances the attestation handshake: asks for a challenge once the leases are reconciled, unless the worker is
-    /// already `admitted`, and signs a challenge when it arrives. Ignores other orders.
+    /// Performs the next attestation step. After lease reconciliation, requests a challenge unless already `admitted`.
+    /// When a challenge arrives, signs it. Ignores other messages.
     pub async fn respond(&self, session: &Session, order: &Order, admitted: bool) -> Result<(), End> {
         let reply = match order {
             Order::Reconciled(_) if !admitted => Body::Challenge(wire::ChallengeRequest {
@@ -223,7 +223,7 @@ impl Stage {
         }
     }
 
-    /// Describes a lease in this stage for the report that opens a session.
+    /// Describes a lease in this stage, for the list of held leases that a worker sends when its session opens.
     #[must_use]
     pub fn held(self, lease_id: &str, fence: u64) -> wire::HeldLease {
         let state = match self {

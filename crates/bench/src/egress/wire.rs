@@ -113,7 +113,7 @@ impl Client<'_> {
         let mut socket = self.kept.take().map_or_else(|| self.connect(80), Ok)?;
         let head = ask(&mut socket, &format!("GET http://{HOST}/"))?;
         socket.read_exact(&mut [0; BODY])?;
-        // tinyproxy, which names itself in Via, closes after each response without saying so.
+        // tinyproxy (recognised by its Via header) closes the connection after each response, without notice.
         self.kept = (keep && !head.contains("tinyproxy")).then_some(socket);
         Ok(())
     }

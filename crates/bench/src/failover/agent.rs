@@ -19,7 +19,7 @@ const ONLINE: Duration = Duration::from_secs(60);
 /// The job's program. It sleeps briefly, so that faults hit some running jobs.
 const PROGRAM: &str = "#!/bin/sh\nprintf '%s\\n' \"$PALYRA_DISPATCH_ID\" >>\"$BENCH_LOG\"\nsleep 0.2\ncat\n";
 
-/// The two capabilities.
+/// The names of the agent's two test capabilities: one runs at most once, the other is idempotent.
 pub(super) const CAPABILITIES: [&str; 2] = ["bench.once", "bench.idempotent"];
 
 /// An agent process and its files.
@@ -146,13 +146,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_counted_by_dispatch() {
+    fn program_executions_are_counted_per_job_id() {
         let runs = count("a\nb\na\n\n");
         assert_eq!((runs["a"], runs["b"], runs.len()), (2, 1, 2));
     }
 
     #[test]
-    fn capabilities_file_has_program_and_effects() {
+    fn generated_capabilities_file_contains_program_path_and_effect() {
         let table: toml::Table = capabilities_of(Path::new("/x/pro\"gram")).parse().unwrap();
         let all = table["capability"].as_array().unwrap();
         assert_eq!(all.len(), 2);

@@ -40,7 +40,7 @@ const LOOK: Duration = Duration::from_secs(2);
 /// Arguments of `palyra-bench failover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Number of replica kills. The target alternates between round robin and the replica of an agent's session
+    /// Number of replica kills. Kills alternate between the next replica in turn and one that an agent is connected to
     #[arg(long, default_value = "50")]
     kills: u32,
     /// Number of leader transfers
@@ -187,7 +187,7 @@ fn judge(report: &mut Report, machines: &[Machine], done: Vec<(&str, &str, Vec<D
     Ok(())
 }
 
-/// The faults of a run.
+/// Injects the replica kills and leader transfers of a benchmark run, and records their timing.
 struct Faults<'a> {
     client: &'a Client,
     machines: &'a mut [Machine],

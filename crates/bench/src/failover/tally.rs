@@ -124,11 +124,11 @@ pub(super) struct Kill {
 pub(super) struct Reconnects {
     /// Number of kills that hit the replica of the agent's session.
     pub(super) struck: u64,
-    /// Number of those kills after which the agent never attached again.
+    /// Number of kills of the agent's replica after which the agent never reconnected.
     pub(super) never_back: u64,
     /// Time from the kill to the log entry that reattached the agent.
     pub(super) took: Spread,
-    /// Number of attaches that no kill explains.
+    /// Number of reconnects that were not caused by a replica kill.
     pub(super) needless: u64,
 }
 
@@ -159,7 +159,7 @@ pub(super) fn reconnects(rows: &[Seen], kills: &[Kill]) -> Reconnects {
             None => found.never_back += 1,
         }
     }
-    // The first attach is the agent's start.
+    // Skip the first attach, which is the agent's initial connection.
     found.needless = explained.iter().skip(1).filter(|explained| !**explained).count() as u64;
     found
 }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnect_is_attributed_only_to_kill_of_own_replica() {
+    fn reconnect_is_attributed_to_a_kill_only_if_the_agent_used_that_replica() {
         let attached = |replica, at_ms| Seen {
             device_id: "x".to_owned(),
             action: "node.attached".to_owned(),

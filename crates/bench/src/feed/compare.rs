@@ -7,14 +7,14 @@ use palyra_proto::journal::v1::Row;
 /// A journal row, identified by its position and its hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Mark {
-    /// Index and ordinal.
+    /// The row's position in the journal: its log index, and its ordinal within that log entry.
     pub(super) place: (u64, u32),
     /// The row's hash, which is the same on every replica.
     pub(super) hash: Vec<u8>,
 }
 
 impl Mark {
-    /// Returns the mark of `row`.
+    /// Returns the position and hash of `row`.
     pub(super) fn of(row: &Row) -> Mark {
         let cursor = row.cursor.unwrap_or_default();
         Mark {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison_detects_each_kind_of_difference() {
+    fn feed_comparison_detects_missing_repeated_reordered_and_unknown_rows() {
         let journal = marks(&[1, 2, 3, 4]);
         let none = Comparison::default();
         assert_eq!(compare(&marks(&[1, 2, 3, 4]), &journal), none);

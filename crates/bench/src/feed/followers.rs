@@ -56,7 +56,7 @@ impl Followers {
             while let Some(done) = self.running.join_next().await {
                 let done = done.context("a follower has panicked")??;
                 delay.add(&done.delay);
-                // The subscriber may have read past `end` before it learned the value.
+                // Ignore rows after `end`: the subscriber may have read them before it was told where to stop.
                 let told = done.told.iter().filter(|at| **at <= place(&end));
                 wrong += usize::from(told.count() != rows);
             }

@@ -30,7 +30,7 @@ use followers::Followers;
 const NODES: usize = 12;
 /// Maximum number of rows to wait for before the next hop.
 const ROWS_PER_HOP: u64 = 16;
-/// The reader moves on if no row arrives within this time.
+/// The reader switches to the next replica if no row arrives within this time.
 const QUIET: Duration = Duration::from_secs(3);
 const WHOLE: Duration = Duration::from_secs(60);
 /// Timeout for jobs, and for the feed to resume after an outage.
@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Number of times the reader switches to another replica
     #[arg(long, default_value = "200", value_parser = clap::value_parser!(u32).range(3..=100_000))]
     hops: u32,
-    /// Number of those switches that are forced by killing the reader's replica
+    /// Number of the reader's replica switches that are forced by killing its replica
     #[arg(long, default_value = "10")]
     kills: u32,
     /// Jobs per second during the run. Each job writes three journal rows
@@ -182,7 +182,7 @@ impl Reader {
                 say(&format!("hop {hop} of {}", args.hops));
             }
             if kill {
-                // Give the client all replicas: it must fail over by itself in mid-stream.
+                // Give the client all replica addresses, so that it can fail over in the middle of the stream.
                 let ordered: Vec<u64> = std::iter::once(from)
                     .chain(up.into_iter().filter(|id| *id != from))
                     .collect();

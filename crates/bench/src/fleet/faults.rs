@@ -15,7 +15,7 @@ use crate::presence::{about_nodes, end_of_journal, judge, since};
 use crate::say;
 use crate::spread::{self, Spread};
 
-/// Longer than any timeout after which a node or a replica is declared absent.
+/// How long to wait for false absence reports. Exceeds every timeout that marks a node or replica as absent.
 const ALARMS: Duration = Duration::from_secs(20);
 /// Timeout for the nodes of a lost replica to reconnect.
 const BACK: Duration = Duration::from_secs(300);
@@ -32,7 +32,7 @@ enum Fault {
     /// SIGKILL of the leader.
     #[strum(to_string = "kill of the leader")]
     KillLeader,
-    /// SIGTERM of a replica: it drains.
+    /// Graceful shutdown of a replica with SIGTERM.
     #[strum(to_string = "stop (SIGTERM) of a replica")]
     Stop,
 }

@@ -24,11 +24,11 @@ use crate::spread::{self, Spread};
 use crate::usage::{self, Usage};
 use crate::{Keep, say};
 
-/// Maximum log entries per second for a healthy fleet of any size.
+/// Maximum rate of Raft log entries per second while a healthy fleet of any size is idle.
 const ENTRIES_PER_SECOND: f64 = 5.0;
 /// Delay before measuring, so that startup work can finish.
 const SETTLE: Duration = Duration::from_secs(5);
-/// Timeout for all nodes to attach. Thousands of handshakes share the cores with the load generator.
+/// Timeout for all nodes to attach. It is long because thousands of handshakes compete with the load for CPU.
 const ATTACH: Duration = Duration::from_secs(900);
 /// Number of nodes that receive a job, and the jobs per second.
 const REACHED: usize = 200;
@@ -49,7 +49,7 @@ pub(crate) struct Args {
     /// Transport that the nodes use to connect to replicas
     #[arg(long, value_enum, default_value = "grpc")]
     transport: Transport,
-    /// Heartbeat interval, in seconds. Default: that of palyrad
+    /// Heartbeat interval, in seconds. Default: palyrad's default
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     heartbeat: Option<u64>,
     /// Measure only idle cost and job latency; inject no faults
@@ -200,7 +200,7 @@ impl Run {
         Ok(())
     }
 
-    /// Reports memory per session: a replica's growth since it had no sessions, divided by its session count.
+    /// Reports memory per session: the replica's memory growth since it had no sessions, divided by its session count.
     fn memory(&mut self, bare: &[(u64, Usage)], now: &[(u64, Usage)]) {
         let columns = [
             "replica",

@@ -108,7 +108,7 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Creates `count` dispatchers that share the nodes.
+    /// Creates `count` operator clients, and divides the target nodes among them.
     pub(crate) fn all(cluster: &Cluster, nodes: &Arc<Vec<String>>, count: usize) -> Result<Vec<Dispatcher>> {
         let ids = cluster.ids();
         let one = |at: usize| {

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_counts_bytes_of_all_files() {
+    fn reading_a_directory_returns_the_total_size_of_its_files() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a"), vec![1; 3_000_000]).unwrap();
         std::fs::write(folder.path().join("b"), b"b").unwrap();

@@ -1,4 +1,4 @@
-//! Fills etcd with one key for each node that Palyra has, for the growth benchmark.
+//! Fills etcd with one key per registered Palyra node, so that the growth benchmark can compare the two.
 
 use anyhow::{Result, anyhow};
 use etcd_client::{KvClient, Txn, TxnOp};
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_sort_numerically_and_values_have_requested_size() {
+    fn etcd_keys_sort_in_numeric_order() {
         assert!(key(9) < key(10) && key(99_999) < key(1_000_000));
         assert_eq!(value(7, 300).len(), 300);
     }

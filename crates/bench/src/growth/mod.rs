@@ -33,7 +33,7 @@ use crate::{Keep, say};
 const COST: f64 = 1.3;
 /// Maximum memory of a replica, as a multiple of an etcd member's.
 const MEMORY: f64 = 0.5;
-/// The memory target applies from this many nodes. Below that, fixed overhead dominates.
+/// The memory target applies only to clusters with at least this many nodes. In smaller ones, fixed overhead dominates.
 const MEMORY_FROM: u64 = 100_000;
 /// Maximum startup time in the largest cluster, as a multiple of the time to read all files once.
 const START: f64 = 10.0;
@@ -249,7 +249,7 @@ impl Size {
 }
 
 impl Cost {
-    /// Runs one round and records the replicas' CPU time above `idle` per second. Returns the clients.
+    /// Runs one round and records the replicas' CPU time, minus `idle` for each second. Returns the clients.
     async fn take<C: Client>(
         &mut self,
         grown: &Grown,
@@ -405,7 +405,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cost_per_write_and_ratios_are_computed() {
+    fn write_cost_is_reported_as_cpu_time_per_write_and_as_a_ratio() {
         let cost = |ops, ms, each| Cost {
             ops,
             cpu: Duration::from_millis(ms),
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn record_size_is_average_of_nodes_table() {
+    fn node_record_size_is_the_average_over_the_nodes_table() {
         let table = |name: &str, keys, bytes| json!({"table": name, "keys": keys, "bytes": bytes});
         let told = json!({"tables": [table("devices", 1, 9), table("nodes", 2, 900)]});
         assert_eq!(record_bytes(&told), 450);

@@ -14,7 +14,7 @@ use crate::say;
 
 /// How long a killed replica stays down.
 const AWAY: Duration = Duration::from_millis(1_500);
-/// How long a replica is frozen: longer than an election, and longer than its authority over sessions lasts.
+/// How long a replica is frozen. This exceeds both an election and the time it may serve sessions without a quorum.
 const FROZEN: Duration = Duration::from_secs(7);
 /// Delay between the cluster's recovery and the next fault.
 const BREATH: Duration = Duration::from_secs(2);

@@ -16,7 +16,7 @@ pub(crate) struct Verdict {
     pub(crate) granted: u64,
     /// Number of leases that ended at their deadline, without a report from the worker.
     pub(crate) passed: u64,
-    /// Number of ending leases, by reason.
+    /// Number of leases that began to end, grouped by reason.
     pub(crate) reasons: BTreeMap<String, u64>,
     /// Violations: a slot or a run had two leases at once.
     pub(crate) double: Vec<String>,
@@ -109,7 +109,7 @@ impl Verdict {
         }
     }
 
-    /// Returns whether the lease ended for a reason other than a result, which makes any result under it stale.
+    /// Returns whether the lease ended without a result. If so, any later result for that lease is stale.
     pub(crate) fn was_stale(&self, lease_id: &str) -> bool {
         self.ended
             .get(lease_id)
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn sequential_leases_pass() {
+    fn lease_checker_accepts_leases_that_do_not_overlap() {
         let rows = [
             granted("L1", "a", "r", "5"),
             row("lease.ending", "L1", 90, &[("reason", "expired")]),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn each_lease_violation_is_detected() {
+    fn lease_checker_detects_every_kind_of_violation() {
         let rows = [
             granted("L1", "a", "r", "5"),
             granted("L2", "b", "r", "5"),

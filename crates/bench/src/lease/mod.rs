@@ -37,9 +37,9 @@ use load::{Kind, Load, TOOL};
 use resource::Resource;
 use worker::{Shared, Worker};
 
-/// Maximum time from lease expiry to a free slot. It allows for an election and the new leader's sweep.
+/// Maximum time from a lease's expiry until its slot is free. Includes an election and the new leader's expiry scan.
 const FREE_BOUND: Duration = Duration::from_secs(10);
-/// Maximum log entries per second for renewals of any number of leases: three replicas, four batches each.
+/// Maximum log entries per second that lease renewals may cause: four batches from each of three replicas.
 const RENEWAL_ENTRIES: f64 = 15.0;
 /// Timeout for all workers to be admitted, and for the last runs to finish.
 const PATIENCE: Duration = Duration::from_secs(180);
@@ -187,7 +187,7 @@ impl Run {
         let slots = u64::from(args.workers) * u64::from(args.slots);
         let hold = args.quiet * 1_000 + 60_000;
         let kind = Kind {
-            // A run holds its slot for at least a fifth of this.
+            // Multiply by five, because a run may hold its slot for only a fifth of `hold_ms`.
             hold_ms: hold * 5,
             ttl_ms: self.ttl_ms,
             timeout_ms: hold * 6,
@@ -304,7 +304,7 @@ impl Run {
         }
     }
 
-    /// Deadlines of the leases that the cluster still keeps.
+    /// Returns the deadline of each lease that is still stored in the cluster, by lease id.
     async fn deadlines(&self) -> Result<BTreeMap<String, u64>> {
         let mut deadlines = BTreeMap::new();
         let mut after = String::new();

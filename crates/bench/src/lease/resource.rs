@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_fencing_token_is_rejected_for_run_and_slot() {
+    fn resource_rejects_a_write_with_a_lower_fencing_token() {
         let resource = Resource::default();
         assert!(resource.write(&holder("a", "r", 5), false));
         assert!(resource.write(&holder("b", "r", 7), false));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_holders_are_detected() {
+    fn overlapping_lease_holders_are_detected() {
         let resource = Resource::default();
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);

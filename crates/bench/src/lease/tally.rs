@@ -13,9 +13,9 @@ pub(crate) struct Tally {
     pub(crate) wishes: AtomicU64,
     /// Renewals that the cluster confirmed.
     pub(crate) renewals: AtomicU64,
-    /// Messages that were answered with "not decided".
+    /// Number of messages to which the cluster replied that it had made no decision.
     pub(crate) retries: AtomicU64,
-    /// Workers that slept longer than their leases.
+    /// Number of times that a worker paused for longer than its lease TTL.
     pub(crate) pauses: AtomicU64,
     /// Results reported under expired leases.
     pub(crate) stale: AtomicU64,
@@ -47,7 +47,7 @@ impl Tally {
         *self.words().refusals.entry(key).or_default() += 1;
     }
 
-    /// The control plane ended a lease.
+    /// Counts a lease that the control plane ended, by reason.
     pub(crate) fn ended(&self, reason: &str) {
         *self.words().ends.entry(reason.to_owned()).or_default() += 1;
     }

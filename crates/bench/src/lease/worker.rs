@@ -25,11 +25,11 @@ use super::tally::Tally;
 use crate::sim::below;
 use crate::sim::session::register;
 
-/// Subtracted from every lease, to allow for clock error and the time to kill a process.
+/// Safety margin subtracted from each lease's TTL, to allow for clock error and the time to kill a process.
 const MARGIN: Duration = Duration::from_millis(250);
 /// How often a worker checks its leases.
 const TICK: Duration = Duration::from_millis(50);
-/// Delay before resending a message that got no reply, or an undecided one.
+/// Delay before resending a message that got no reply, or a reply without a decision.
 const AGAIN: Duration = Duration::from_millis(800);
 const OUTGOING: usize = 256;
 

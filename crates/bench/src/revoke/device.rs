@@ -68,7 +68,7 @@ impl Device {
         }
     }
 
-    /// Opens a session and keeps it alive. With `inside`, connects from the namespace of the replica to be partitioned.
+    /// Opens a session and keeps it alive. If `inside` is given, connects from within that network namespace.
     pub(super) async fn hold_session(&mut self, address: &str, inside: Option<&Inside>) -> Result<()> {
         let (identity, address) = (self.identity.clone(), address.to_owned());
         let begin = async move {
@@ -97,7 +97,7 @@ impl Device {
         Ok(())
     }
 
-    /// Opens a QUIC session and keeps it alive. The connection counts as closed when a health request finds it lost.
+    /// Opens a QUIC session and keeps it alive. A health request that fails with `Lost` marks the connection as closed.
     pub(super) async fn hold_quic_session(&mut self, address: &str) -> Result<()> {
         let failed = || format!("no session over QUIC at {address}");
         let connection = self
@@ -204,7 +204,7 @@ pub(super) async fn try_certificate(
     place(inside, work).await
 }
 
-/// Classifies a connect error: an aborted handshake is a rejection, and a missing listener is unreachable.
+/// Classifies a connection error: `Unreachable` if the replica was not reached, otherwise `Refused`.
 fn of_dial(cause: &str) -> Tried {
     let absent = ["refused", "unreachable", "timed out", "within", "route"];
     if absent.iter().any(|word| cause.to_lowercase().contains(word)) {
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreachable_replica_is_not_counted_as_rejection() {
+    fn unreachable_replica_does_not_count_as_rejecting_the_certificate() {
         assert!(matches!(
             of_dial("Connection refused (os error 111)"),
             Tried::Unreachable(_)
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn one_successful_call_counts_as_acceptance() {
+    fn certificate_counts_as_accepted_if_any_call_succeeds() {
         let refused = || Err(End::new(palyra_testkit::session::EndKind::Revoked, "E0304"));
         assert_eq!(of_calls(refused(), Ok(())), Tried::Accepted);
         assert_eq!(of_calls(Ok(()), refused()), Tried::Accepted);

@@ -22,11 +22,11 @@ use crate::spread::{self, Spread};
 use crate::{Keep, say};
 use device::{Device, Tried, try_certificate, try_over_quic};
 
-/// How long a revocation waits for enforcement. It exceeds the time that an unreachable replica keeps its authority.
+/// How long a revocation waits for all replicas to enforce it. Longer than an isolated replica keeps serving nodes.
 const ANSWER_WAIT_MS: u32 = 60_000;
-/// Target p99 from the command to the last closed socket, with all replicas up.
+/// Target for the p99 time from the revoke command until the device's last socket closes, with all replicas up.
 const WANTED_MS: f64 = 20.0;
-/// Timeout for sockets that are still open after the response.
+/// How long to wait for the device's sockets to close after the revoke response.
 const LATE: Duration = Duration::from_secs(10);
 const WHOLE: Duration = Duration::from_secs(60);
 
@@ -203,8 +203,8 @@ impl Run {
         Ok(())
     }
 
-    /// Revokes `count` devices, each while it is partitioned together with its session's replica. The replicas take
-    /// turns.
+    /// Revokes `count` devices. During each revocation, the device and its replica are partitioned from the others. A
+    /// different replica is partitioned each time.
     async fn partitioned(&mut self, count: u32, net: &Net, report: &mut Report) -> Result<()> {
         let mut times = Times::new();
         let ids = self.cluster.ids();

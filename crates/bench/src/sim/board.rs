@@ -71,7 +71,8 @@ impl Board {
     /// Counts a node error by kind, for the final report.
     pub(crate) fn trouble(&self, kind: &str) {
         let mut troubles = self.troubles.lock().unwrap_or_else(PoisonError::into_inner);
-        // Messages contain addresses and numbers, so limit the number of distinct kinds.
+        // Limit the number of distinct error kinds, because messages that contain addresses or numbers are all
+        // different.
         if troubles.len() < 64 || troubles.contains_key(kind) {
             *troubles.entry(kind.to_owned()).or_default() += 1;
         }
@@ -149,7 +150,7 @@ impl Board {
                     within.as_secs()
                 );
             }
-            // Each check scans all nodes, so let changes accumulate.
+            // Sleep so that changes accumulate, because each check scans all nodes.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -167,7 +168,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn reattached_node_is_counted_once() {
+    async fn node_that_attaches_twice_is_counted_once() {
         let board = Board::new(3);
         board.attached(0, 1);
         board.attached(1, 2);
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rehomed_requires_attach_after_kill() {
+    async fn node_counts_as_reconnected_only_if_it_attaches_after_the_kill() {
         let board = Board::new(2);
         board.attached(0, 1);
         board.attached(1, 2);
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn take_troubles_resets_counts() {
+    fn reading_the_node_error_counts_resets_them() {
         let board = Board::new(1);
         board.trouble("E0501");
         board.trouble("E0501");

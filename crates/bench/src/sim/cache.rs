@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use palyra_client::wall_ms;
 use palyra_pki::Credential;
 
-/// Minimum remaining lifetime for a cached certificate to last through a run.
+/// Minimum remaining lifetime of a cached certificate, so that it cannot expire during a benchmark.
 const LEFT_MS: u64 = 2 * 3_600_000;
 
 /// Reads up to `wanted` credentials that are still usable at `now_ms`.
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_credentials_are_read_until_near_expiry() {
+    fn credential_cache_skips_truncated_and_nearly_expired_entries() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nodes.jsonl");
         let now = wall_ms();

@@ -105,7 +105,7 @@ async fn live(seat: usize, identity: Identity, shared: Arc<Shared>) {
             }
         };
         match (end.kind, end.retry) {
-            // Register on the next attempt.
+            // The cluster does not know the node, so register it on the next attempt.
             (EndKind::Unregistered, _) => registered = false,
             (EndKind::Revoked | EndKind::CertificateRejected, _) => break,
             (EndKind::Superseded, _) => {
@@ -119,7 +119,7 @@ async fn live(seat: usize, identity: Identity, shared: Arc<Shared>) {
     drop(turn);
 }
 
-/// Connects and attaches; registers when the cluster does not know the node.
+/// Connects and opens a session. Registers the node if the cluster does not know it.
 async fn one_session(
     identity: &Identity,
     address: &str,
@@ -203,7 +203,7 @@ impl Route {
     }
 }
 
-/// Maps node indexes evenly onto 0..1, with neighbouring indexes far apart.
+/// Returns a node's heartbeat phase, from 0 to 1. Phases are evenly spread, and far apart for consecutive nodes.
 #[expect(
     clippy::cast_precision_loss,
     reason = "a phase needs no more than a few digits"
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_spread_evenly_and_rotate_replicas_on_failure() {
+    fn simulated_node_tries_the_next_replica_after_a_failure() {
         let mut firsts = [0; 3];
         for seat in 0..30 {
             firsts[Route::new(seat, 3).first()] += 1;
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn backoff_grows_with_failures_and_resets_after_steady_session() {
+    fn reconnect_backoff_grows_until_a_session_is_stable() {
         let mut route = Route::new(0, 3);
         assert_eq!(route.ceiling_ms(), 0);
         let mut ceilings = Vec::new();
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn server_retry_hint_is_used_once() {
+    fn retry_hint_from_the_server_applies_to_one_reconnect_only() {
         let mut route = Route::new(0, 3);
         route.told = Some(RetryAfter {
             after_ms: 40_000,
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_phases_are_evenly_spread() {
+    fn heartbeats_of_simulated_nodes_are_spread_evenly_over_the_interval() {
         let mut tenths = [0; 10];
         for seat in 0..1000 {
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "0 to 9")]

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::cache;
 
-/// Number of concurrent pairings. A cluster allows twenty open tickets.
+/// Number of concurrent pairings. It stays below the cluster's limit of twenty unused tickets.
 pub(crate) const UNDER_WAY: usize = 16;
 /// Attempts per node, since a connection may drop or the leader may change.
 const TRIES: u32 = 5;
@@ -79,7 +79,7 @@ pub(crate) async fn pair(cluster: &Cluster, count: usize) -> Result<Vec<Credenti
     Ok(credentials)
 }
 
-/// Revokes tickets left open by an interrupted run, because they count against the limit.
+/// Revokes unused tickets from an interrupted benchmark, because they count against the cluster's ticket limit.
 async fn close_tickets(client: &Client) -> Result<()> {
     for code in client.list_codes(ListCodesRequest::default()).await?.codes {
         revoke_code(client, code.id).await?;

@@ -1,4 +1,4 @@
-//! Sends concurrent registrations within one session, as a busy client does instead of one call each.
+//! Sends concurrent registrations on one session stream, as a busy client would, instead of one call for each.
 //!
 //! Replies are matched to callers by request id. When the session closes, every waiting caller gets an error.
 
@@ -14,11 +14,11 @@ use tokio::sync::{mpsc, oneshot};
 /// The waiting callers, by request id. `None` after the session has closed.
 type Waiting = Option<HashMap<String, oneshot::Sender<wire::RegisterAnswer>>>;
 
-/// The session's half: delivers replies to callers, and fails all pending calls when dropped.
+/// Delivers the session's registration replies to the waiting callers. Dropping it fails all pending calls.
 #[derive(Debug)]
 pub(super) struct Answers(Arc<Mutex<Waiting>>);
 
-/// Registers one node in its session. Cheap to clone.
+/// A handle that sends a node's registrations on its session stream. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Registrar {
     device_id: String,
@@ -35,7 +35,7 @@ impl Answers {
         Answers(Arc::new(Mutex::new(Some(HashMap::new()))))
     }
 
-    /// Creates a [`Registrar`] that sends requests through `say` and gets its replies from here.
+    /// Creates a [`Registrar`] that sends requests on the `say` channel and receives its replies through `self`.
     pub(super) fn registrar(&self, device_id: &str, say: &mpsc::Sender<wire::NodeMessage>) -> Registrar {
         Registrar {
             device_id: device_id.to_owned(),
@@ -62,7 +62,7 @@ impl Drop for Answers {
 }
 
 impl Registrar {
-    /// Registers, and waits until that is committed.
+    /// Sends a registration and waits until the cluster has committed it.
     pub(crate) async fn register(&self, mut request: wire::RegisterRequest) -> Result<()> {
         request.device_id.clone_from(&self.device_id);
         request.request_id = new_ulid();

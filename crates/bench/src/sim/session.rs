@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::registrar::{Answers, Registrar};
 
-/// Registers `echo` and `note` (a `once` capability that does nothing), without an idempotency key.
+/// Registers the node with the capabilities `echo` and `note` (a `once` no-op). The request has no request id.
 pub(crate) async fn register(connection: &Connection, identity: &Identity) -> Result<(), End> {
     let echo = capability("echo", "idempotent", 30_000, 64);
     let mut request = identity.registration(vec![echo, capability("note", "once", 30_000, 64)]);

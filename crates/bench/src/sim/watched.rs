@@ -141,7 +141,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn end_of_stream_records_close_time_once() {
+    async fn watched_stream_records_only_its_first_close_time() {
         let (ours, mut theirs) = tokio::io::duplex(64);
         let (tell, closed) = watch::channel(None);
         let mut watched = Watched { inner: ours, tell };

@@ -92,7 +92,7 @@ impl Watched {
         }
     }
 
-    /// Returns the median KiB in the first and second half, for each process that ran throughout.
+    /// Returns the median memory (KiB) in each half of the run, for each process that was never restarted.
     fn halves(&self) -> Vec<(u64, u64, u64)> {
         let whole = |samples: &&Vec<u64>| samples.len() * 10 >= self.looks * 9 && samples.len() >= 10;
         let lived = self.memory.iter().filter(|(_, samples)| whole(samples));
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hash_mismatch_at_same_index_is_reported() {
+    fn different_state_hashes_at_the_same_index_are_reported() {
         let status = |told: &[(u64, &str)]| StatusResponse {
             replicas: told
                 .iter()

@@ -21,7 +21,7 @@ use crate::versus::field::{Field, Peer};
 use crate::versus::put_objects;
 use crate::{Keep, say};
 
-/// Interval between writes, over all members.
+/// Interval between writes. Each write goes to the next member in turn.
 const PERIOD: Duration = Duration::from_millis(5);
 /// Timeout for one write.
 const WRITE: Duration = Duration::from_secs(10);
@@ -119,7 +119,7 @@ async fn struck<S: System>(system: &mut S, strike: Strike, turn: u32) -> Result<
         }
     }
     let mut watch = Watch::start(writers, (u64::from(turn) << 32) + 1);
-    // Wait for the first responses. The varying delay shifts the fault within the heartbeat interval.
+    // Wait for the first responses. The delay varies so that faults hit different points of the heartbeat interval.
     sleep(Duration::from_millis(100 + u64::from(turn * 37 % 100))).await;
     let at = match strike {
         Strike::Kill => system.kill(leader).await?,
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn downtime_is_longest_gap_since_fault() {
+    async fn downtime_is_the_longest_gap_between_writes_after_the_fault() {
         let struck = Instant::now();
         let at = |ms| struck + Duration::from_millis(ms);
         assert_eq!(silence(struck, Vec::new()), None);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_writes_begun_after_fault_count() {
+    async fn downtime_ignores_writes_that_began_before_the_fault() {
         let began = Instant::now();
         let mut watch = Watch::start(vec![Stumbles(began), Stumbles(began)], 0);
         sleep(Duration::from_millis(100)).await;

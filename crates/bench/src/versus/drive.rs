@@ -104,7 +104,7 @@ impl Span {
 }
 
 impl Round {
-    /// Counts operations that were due but had not started by the end of the round as failed.
+    /// Records a failure for each operation that was due but had not started when the round ended.
     fn leave_undone(&mut self, late: Duration, period: Duration) {
         let missed = late.as_nanos() / period.as_nanos().max(1);
         self.failed += u64::try_from(missed).unwrap_or(u64::MAX).saturating_add(1);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn fixed_rate_latency_includes_queueing_after_stall() {
+    async fn latency_at_a_fixed_rate_includes_time_queued_behind_a_stall() {
         let times = (Duration::ZERO, Duration::from_secs(2));
         let (_, closed) = round(vec![Stalls(0)], times, None).await.unwrap();
         let (_, scheduled) = round(vec![Stalls(0)], times, Some(100)).await.unwrap();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn excessive_rate_stops_on_time_and_reports_missed_operations() {
+    async fn round_reports_missed_operations_if_the_rate_is_too_high() {
         let times = (Duration::ZERO, Duration::from_secs(1));
         let began = Instant::now();
         let (_, counted) = round(vec![Stalls(200)], times, Some(10_000)).await.unwrap();

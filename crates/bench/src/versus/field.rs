@@ -128,7 +128,8 @@ impl Field {
         Ok(open)
     }
 
-    /// Creates clients that update node registrations over `connections` connections, in sessions or by calls.
+    /// Creates clients that update node registrations. They share `connections` connections, and use unary calls if
+    /// `calls` is set.
     pub(crate) async fn writers(
         &self,
         clients: u32,
@@ -207,7 +208,7 @@ impl Field {
         Ok(compared)
     }
 
-    /// Reports the machine's limits beside the results with the fewest clients, then stops both systems.
+    /// Reports the hardware's limits next to the results for the smallest client count, then stops both systems.
     pub(crate) async fn close(self, report: &mut Report, compared: &[Compared], keep: Keep) -> Result<()> {
         if let Some(fewest) = compared.iter().min_by_key(|one| one.clients) {
             let connected = self.connected.lock().unwrap_or_else(PoisonError::into_inner);

@@ -22,14 +22,14 @@ const HANDSHAKES: usize = 50;
 /// Approximate size of one log entry with its record.
 const BYTES: usize = 512;
 
-/// Limits of this machine, as found in one run.
+/// The measured hardware limits of this machine: disk sync, round trip and TLS handshake times.
 #[derive(Debug, Default)]
 pub(crate) struct Machine {
-    /// `fdatasync` after an append.
+    /// Latency of `fdatasync` after appending to a file.
     syncs: Spread,
     /// Round-trip time of a message over loopback.
     round_trips: Spread,
-    /// A whole mutual TLS handshake, with the work of both sides and no network.
+    /// Duration of a mutual TLS handshake in memory, including both the client's and the server's work.
     handshakes: Spread,
 }
 

@@ -60,7 +60,7 @@ impl Shape {
         )
     }
 
-    /// Returns the target for this load. A fixed rate makes the throughput target meaningless, so it is dropped.
+    /// Returns the performance target to check. With a fixed `--rate`, the throughput target does not apply.
     pub(crate) fn target(&self, wanted: Target) -> Target {
         match self.rate {
             Some(_) => Target { rate: 0.0, ..wanted },
@@ -130,7 +130,7 @@ impl Side {
         median(self.0.iter().map(of).collect())
     }
 
-    /// The medians over rounds.
+    /// Returns the median throughput, p50 and p99 across all rounds.
     pub(crate) fn figures(&self) -> Figures {
         Figures {
             ops_per_s: self.median(Round::ops_per_s),
@@ -241,7 +241,7 @@ impl Compared {
             let cells = [ratio.ops_per_s, ratio.p50_us, ratio.p99_us].map(|ratio| json!(hundredths(ratio)));
             self.row(report, "etcd", peer, cells);
             let (clients, Target { rate, p99 }) = (self.clients, target);
-            // Failed operations are not in the rates or latencies, so any failure fails the check.
+            // Any failed operation fails the check, because failures are excluded from the rates and latencies.
             let failed = self.ours.failed() + peer.failed();
             let told = |text: String| match failed {
                 0 => text,
@@ -279,7 +279,7 @@ impl Compared {
         report.row("compared", &COLUMNS, cells);
     }
 
-    /// Returns the lowest and highest throughput ratio among the pairs of adjacent rounds.
+    /// Returns the lowest and highest ratio of Palyra's throughput to etcd's, comparing them round by round.
     fn spread_of_ratio(&self, peer: &Side) -> (f64, f64) {
         let pairs = self.ours.0.iter().zip(&peer.0);
         let ratios = pairs.map(|(ours, theirs)| ours.ops_per_s() / theirs.ops_per_s());
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn ratio_uses_medians_and_range_uses_paired_rounds() {
+    fn comparison_reports_the_ratio_of_medians_and_its_range_across_rounds() {
         let compared = Compared {
             clients: 4,
             ours: Side(vec![round(300, 1), round(100, 1), round(900, 1)]),
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_target_fails_report() {
+    fn report_fails_when_a_performance_target_is_missed() {
         let compared = Compared {
             clients: 1,
             ours: Side(vec![round(299, 3)]),
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn median_of_even_count_is_midpoint() {
+    fn median_of_an_even_number_of_values_averages_the_middle_two() {
         assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]), 2.5);
         assert_eq!(median(Vec::new()), 0.0);
     }

@@ -15,7 +15,7 @@ const SIZE: (u32, u32) = (900, 560);
 struct Line {
     name: String,
     style: ShapeStyle,
-    /// Operations a second, and milliseconds.
+    /// The line's points, as (operations per second, latency in milliseconds).
     points: Vec<(f64, f64)>,
 }
 
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plot_has_line_per_system_and_quantile() {
+    fn plot_has_one_line_for_each_system_and_quantile() {
         let side = |ops| {
             let mut side = Side::default();
             side.add(Round {

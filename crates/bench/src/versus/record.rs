@@ -47,9 +47,9 @@ pub(crate) fn told(failure: Failure) -> anyhow::Error {
 /// How a node sends its registrations.
 #[derive(Clone)]
 pub(crate) enum Way {
-    /// In its session, as a busy node does.
+    /// On the node's session stream, as a busy node does.
     Session(Registrar),
-    /// By a separate call each time.
+    /// With a separate unary call for each registration.
     Call(Connection),
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Writer {
     pub(crate) name: String,
     /// Total size of the labels, in bytes.
     pub(crate) bytes: usize,
-    /// Writes so far.
+    /// The number of writes sent so far.
     pub(crate) turn: u64,
 }
 
@@ -113,7 +113,7 @@ struct Looks {
 }
 
 impl Reader {
-    /// Reads the record of a node over an operator's connection, in a stream or by a call each time.
+    /// Creates a reader of one node's record. It uses one unary call per read if `calls` is set, otherwise a stream.
     pub(crate) async fn open(
         channel: Channel,
         device_id: &str,
@@ -184,7 +184,7 @@ pub(crate) struct Putter {
     pub(crate) key: String,
     /// Size of the value, in bytes.
     pub(crate) bytes: usize,
-    /// Writes so far.
+    /// The number of writes sent so far.
     pub(crate) turn: u64,
 }
 
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registrations_are_unique_and_have_requested_size() {
+    fn generated_registrations_have_the_requested_size() {
         let size = |request: &wire::RegisterRequest| {
             let labels = request.labels.iter();
             labels.map(|(key, value)| key.len() + value.len()).sum::<usize>()

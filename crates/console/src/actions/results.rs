@@ -15,13 +15,13 @@ use crate::words::{count, grouped, quoted, short, spaced};
 
 pub(super) enum Then {
     Back,
-    /// Like `Back`, for an action that grants access. Its button is highlighted.
+    /// Redirects like `Back`, but marks an action that grants access, so its button is highlighted.
     Admitted,
     Job,
     Pin,
     Ticket,
     Token,
-    /// Lists the work that a removal or revocation stopped. Like `Back` if there was none.
+    /// Lists the work that a removal or revocation stopped. If nothing was stopped, redirects like `Back`.
     Stopped,
     /// Lists the outcome for each target of a bulk action.
     Results,
@@ -76,7 +76,8 @@ impl Then {
                 vec![Section::new("Token", Body::Secret(made.secret, None)).aside(ends)]
             }
             Then::Stopped => {
-                // The responses of all removals and revocations have the same fields.
+                // Any removal or revocation response can be decoded as this type, because they all have the same
+                // fields.
                 let done: RemoveOperatorResponse = decode(answer)?;
                 if done.stopped.is_empty() {
                     return back(&action.back(given));

@@ -18,7 +18,7 @@ const TYPED_MAX: usize = 40;
 
 pub(super) enum Target {
     None,
-    /// The value of this field is the target's name.
+    /// A target that needs no lookup. The string names the request field that holds its name.
     Named(&'static str),
     Device,
     Worker,

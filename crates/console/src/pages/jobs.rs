@@ -64,7 +64,7 @@ fn job_row(job: &DispatchInfo) -> Row {
     ]
 }
 
-/// Formats the state of a job or run, followed by what it waits for and the start of its error.
+/// Formats the state of a job or run, followed by what it is waiting for and the first part of its error message.
 pub(super) fn why(word: &str, waits_for: &str, error: &str) -> Line {
     let error: String = error.chars().take(100).collect();
     vec![
@@ -163,7 +163,7 @@ fn facts(job: &DispatchInfo) -> Section {
         .half()
 }
 
-/// Shows a program's output: the lines that a replica stores, or else the tail that came with the result.
+/// Shows a program's output: the lines stored on a replica, or else the final output (`tail`) from the job's result.
 pub(super) fn output(
     lines: &[LogLine],
     tail: &[u8],

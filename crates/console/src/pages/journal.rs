@@ -209,7 +209,8 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
         vec![text("The hash is the SHA-256 of this row's fields")],
     )];
     let neighbour = |other: &Entry| link(format!("journal/{}", place(other.cursor)), &place(other.cursor));
-    // A row older than the trim gap may have lost its neighbours. The hash chain of its class proves it instead.
+    // Check links to adjacent rows only where the journal is complete. Older rows may have had their neighbours
+    // trimmed, and are proved by the hash chain of their class instead.
     let order = |cursor: Option<Cursor>| cursor.map(|cursor| (cursor.index, cursor.ordinal));
     let complete_from = order(earlier.gap_first).max(order(found.gap_first));
     let has_next = |row: &Entry| order(row.cursor) >= complete_from;

@@ -25,7 +25,7 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
     {
         Ok(found) => found.node.unwrap_or_default(),
         Err(failure) if failure.retryable => return Err(failure),
-        // A device has no node before its agent first runs, and after its removal.
+        // A device has no node record before its agent first runs, or after the device is removed.
         Err(_) => NodeInfo::default(),
     };
     let registered = !node.device_id.is_empty();

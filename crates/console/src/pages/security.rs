@@ -143,7 +143,7 @@ async fn sessions(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
     .command("palyra session ls"))
 }
 
-/// The join tokens that can still admit a replica, if there are any.
+/// Lists the join tokens that a new replica can still use. Returns `None` if there are none.
 async fn join_tokens(visit: &Visit<'_>) -> Result<Option<Section>> {
     let mut found: ListJoinTokensResponse = visit.get("ClusterService/ListJoinTokens").await?;
     found

@@ -31,11 +31,11 @@ use super::{Api, rpc, text_of};
 
 /// Responses shorter than this many bytes are not compressed.
 const SMALL: usize = 1_024;
-/// The response field that reports read freshness. It changes even when the data does not.
+/// The name of the response field that reports how fresh a read is. Its value changes even when the data does not.
 const READ: &str = "read";
-/// How long the headers wait for the first row of a followed journal, which may stay idle for hours.
+/// How long to delay the response headers while waiting for the first journal row, which may not come for hours.
 const FIRST_ROW: Duration = Duration::from_millis(250);
-/// An idle event stream sends a comment this often: proxies commonly close one after a minute of silence.
+/// Interval between keep-alive comments on an idle event stream. Many proxies close a stream after a silent minute.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// A static JSON document. It is compressed only once, because unauthenticated clients may request it.
@@ -235,7 +235,7 @@ impl EventStream {
                 if let Some((index, ordinal)) = cursor_of(message) {
                     let _ = writeln!(event, "id: {index}.{ordinal}");
                 }
-                // A named event reaches the page's heartbeat listener but not its `onmessage` handler.
+                // Give heartbeats an event name, so that browsers do not pass them to the `onmessage` handler.
                 if message.has_field_by_name("heartbeat") {
                     event.push_str("event: heartbeat\n");
                 }
@@ -284,7 +284,7 @@ fn cursor_of(message: &DynamicMessage) -> Option<(u64, u32)> {
     None
 }
 
-/// Computes a response's `ETag`. Ignores heartbeat ages, since otherwise no two node lists would match.
+/// Computes a response's `ETag`. Ignores `last_seen_age_ms`, which would make the tag differ on every request.
 pub(super) fn weak_tag(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     let parts = text.split("\"last_seen_age_ms\":");

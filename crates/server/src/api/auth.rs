@@ -16,7 +16,7 @@ use super::problem::Problem;
 use super::{Api, browser, text_of};
 use crate::listener::Peer;
 
-/// How often an open stream checks for token expiry and quorum loss, which produce no journal row.
+/// How often an open stream polls for token expiry and quorum loss. No journal row announces these events.
 const RECHECK: Duration = Duration::from_secs(1);
 
 /// The authenticated sender of one request.
@@ -27,7 +27,7 @@ pub(super) struct Principal {
     pub(super) peer: Arc<Peer>,
 }
 
-/// The token in `Authorization`.
+/// Extracts the bearer token from the `Authorization` header.
 pub(super) fn bearer(parts: &Parts) -> Result<TokenSecret, Error> {
     match text_of(&parts.headers, "authorization").and_then(|shown| shown.split_once(' ')) {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
@@ -53,7 +53,7 @@ impl Api {
             .map_err(|error| self.fail(&error))
     }
 
-    /// Looks up a secret. After many invalid secrets, a source causes no more leader round trips or log lines.
+    /// Authenticates a token. If an address has sent too many invalid tokens, further ones skip the leader and the log.
     pub(super) async fn authenticate(&self, parts: &Parts, secret: TokenSecret) -> Result<Principal, Error> {
         let connection = parts.extensions.get::<Arc<Peer>>();
         let connection =

@@ -20,7 +20,7 @@ use super::{Api, text_of};
 
 pub(super) const SIGN_IN: &str = "/v1/auth/sign-in";
 pub(super) const SIGN_OUT: &str = "/v1/auth/sign-out";
-/// The prefix makes browsers refuse this cookie from plain HTTP and from sibling hosts.
+/// The session cookie's name. With the `__Host-` prefix, browsers do not let plain HTTP or other subdomains set it.
 pub(super) const COOKIE: &str = "__Host-palyra-session";
 /// The maximum size of a sign-in body. It is small because the body is read before authentication.
 const SIGN_IN_BODY: usize = 1_024;
@@ -62,7 +62,7 @@ pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Resul
     Ok(set_cookie("", 0))
 }
 
-/// Builds the cookie headers. `SameSite=Lax` keeps links from other sites signed in, which is safe for reads.
+/// Builds the session cookie's headers. With `SameSite=Lax`, a link from another site opens signed in but cannot write.
 pub(super) fn session_cookie(value: &str, seconds: u64) -> [(HeaderName, String); 2] {
     let cookie = format!("{COOKIE}={value}; Path=/; Max-Age={seconds}; Secure; HttpOnly; SameSite=Lax");
     [
@@ -75,7 +75,7 @@ fn set_cookie(value: &str, seconds: u64) -> Response {
     (StatusCode::NO_CONTENT, session_cookie(value, seconds)).into_response()
 }
 
-/// The secret in the session cookie.
+/// Extracts the session secret from the request's cookie.
 pub(super) fn session(headers: &HeaderMap) -> Option<TokenSecret> {
     cookie(headers, COOKIE).map(|value| TokenSecret::parse(TokenKind::Session, value))
 }
@@ -119,7 +119,7 @@ impl Api {
         };
         let is_own = match parts.headers.get("sec-fetch-site") {
             Some(site) => site == "same-origin" || site == "none",
-            // Browsers send at least one of the two headers with a write, so this client is not a browser.
+            // Browsers send `Sec-Fetch-Site` or `Origin` with every write, so this client is not a browser.
             None if origin.is_none() => true,
             None => host(parts).is_some_and(|host| is_from(&format!("https://{host}"))),
         };

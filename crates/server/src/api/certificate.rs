@@ -44,7 +44,7 @@ pub(crate) fn config(replica: &Arc<SharedIdentity>, own: Option<Files>) -> anyho
     Ok(Arc::new(config))
 }
 
-/// Inode and change time of the files. The modification time would miss a `chmod` and a copy that keeps times.
+/// The inode and change time (ctime) of each file. Unlike mtime, ctime detects `chmod` and `cp -p`.
 type Written = [Option<(u64, i64, i64)>; 2];
 
 /// A configured certificate that is reloaded when its files change.
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_pem_files_load_and_mismatched_key_is_rejected() {
+    fn certificate_loader_accepts_windows_pem_and_rejects_a_mismatched_key() {
         let folder = tempfile::tempdir().unwrap();
         let files = files(folder.path());
         assert!(

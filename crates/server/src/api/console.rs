@@ -183,7 +183,7 @@ impl Api {
             "internal" => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
-        // Allow the script to call only the readiness endpoints of the other replicas.
+        // Allow the page's script to contact other replicas, but only at their readiness endpoints.
         let others = self.control.standing().others;
         let probes: Vec<String> = others
             .iter()

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn rate_limit_is_per_source_and_expires() {
+    async fn invalid_token_limit_applies_per_address_and_resets_after_its_window() {
         let (guesses, source) = (Guesses::default(), IpAddr::from([192, 0, 2, 1]));
         for _ in 0..ALLOWED {
             assert!(!guesses.is_over(source));

@@ -104,7 +104,7 @@ fn router(
         .fallback(grpc_or_missing)
         .layer(axum::middleware::map_response(never_sniffed))
         .with_state(Arc::new(api));
-    // Accept both forms, because a proxy may keep or strip the prefix.
+    // Serve paths with and without the prefix, because a reverse proxy may keep or strip it.
     Ok(match path_prefix {
         "" => router,
         prefix => Router::new()
@@ -127,7 +127,8 @@ async fn wrong_method(State(api): State<Arc<Api>>) -> Problem {
     api.refuse(&wrong).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
-/// Handles an unknown path: serves it as gRPC (which `palyra` sends here when it uses a token), or returns 404.
+/// Handles a request that matches no route. Serves gRPC requests (from `palyra` with a token), and returns 404
+/// otherwise.
 async fn grpc_or_missing(State(api): State<Arc<Api>>, request: Request) -> Response {
     if text_of(request.headers(), "content-type").is_some_and(|kind| kind.starts_with("application/grpc")) {
         return api.pass_on(request).await;

@@ -215,7 +215,7 @@ impl Provider {
         let (name, groups) = (&self.config.name_claim, &self.config.groups_claim);
         let lacks = |name| id_token::claim(&claims, name).is_null();
         let mut user_info = Value::Null;
-        // A provider may keep everything but the subject out of the ID token.
+        // Fetch missing claims from the UserInfo endpoint, because an ID token may contain only the subject.
         if let Some(endpoint) = discovery
             .userinfo_endpoint
             .as_ref()
@@ -234,7 +234,7 @@ impl Provider {
             }
         }
         let holder = |name| if lacks(name) { &user_info } else { &claims };
-        // Do not treat withheld groups as an empty list, which would end the user's sessions.
+        // Fail if the provider omitted the groups. Treating them as an empty list would end the user's sessions.
         if id_token::claim(holder(groups), groups).is_null()
             && (id_token::is_withheld(&claims, groups) || id_token::is_withheld(&user_info, groups))
         {

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::json::BadRequest;
 use crate::status;
 
-/// The errors that mean the credential is invalid (401). Others in their class mean insufficient permission.
+/// The errors that mean the credential is invalid (HTTP 401). Other access errors mean a missing permission (403).
 const UNAUTHENTICATED: [Refused; 5] = [
     Refused::OperatorRemoved,
     Refused::TokenUnknown,
@@ -67,8 +67,7 @@ impl Problem {
         }
     }
 
-    /// Turns a stale-read error into 412. If the replica has a quorum, the cause is a future `min_index`, not an
-    /// outage.
+    /// Changes a `stale` error to HTTP 412. This replica is up to date, so the cause is a `min_index` that is too high.
     pub(super) fn on_fresh_replica(mut self, min_index: u64) -> Problem {
         if self.detail.class == "stale" && min_index > 0 {
             self.status = StatusCode::PRECONDITION_FAILED;
@@ -83,7 +82,7 @@ impl Problem {
         let told = told.and_then(|bytes| ErrorDetail::decode(bytes.to_bytes().ok()?).ok());
         let detail = told.or_else(|| status::framing(found).map(|error| status::detail(&error, served_by)));
         let detail = detail.unwrap_or_else(|| {
-            // A status without details starts with an error code if Palyra produced it.
+            // The gRPC status has no details. If Palyra produced it, its message starts with the error code.
             let (code, message) = found
                 .message()
                 .split_once(": ")

@@ -78,7 +78,7 @@ impl Api {
                 &request_id(key.as_bytes())?.to_string(),
             )?;
         }
-        // A browser reconnects with its original URL, whose `after` cursor is out of date.
+        // Let `Last-Event-ID` override `after`, because a browser reconnects with its original, outdated URL.
         if let (Some(seen), Some(after)) = (text_of(&parts.headers, "last-event-id"), call.cursor()) {
             message.set_field(&after, reader.read_text(&after, seen, "Last-Event-ID")?);
         }

@@ -89,8 +89,8 @@ impl Api {
         }))
     }
 
-    /// Checks the token again after a read, which may have seen a revocation while it waited or caught up with the
-    /// leader. Writes are checked by `apply`.
+    /// Validates the token again after a read, because it may have been revoked while the read waited. Writes need no
+    /// such check, since the state machine validates them.
     pub(super) fn confirm_read(&self, call: &Call, principal: &Principal) -> Result<(), Error> {
         if call.method.is_safe() {
             self.control.identify(principal.secret)?;

@@ -81,8 +81,7 @@ pub(crate) fn listen(
     })
 }
 
-/// Accepts connections until `stop`, the listener's own token, is cancelled. Then waits for the open connections to
-/// close.
+/// Accepts connections until `stop` is cancelled, then waits for the open connections to close.
 async fn serve(listener: Listener, router: Router, stop: CancellationToken) {
     let (mut incoming, accepting) = listener.start();
     let connections = TaskTracker::new();
@@ -119,7 +118,7 @@ async fn converse(connection: Connection, router: Router, stop: CancellationToke
     let mut conversation = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
     let ended = tokio::select! {
         ended = conversation.as_mut() => ended,
-        // hyper's timeouts start only after the first bytes have identified the protocol.
+        // Close a connection that sends no request. hyper's timeouts start only after the first bytes arrive.
         Err(_) = unused => return,
         () = stop.cancelled() => {
             conversation.as_mut().graceful_shutdown();

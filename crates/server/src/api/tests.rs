@@ -61,7 +61,7 @@ impl Served {
         let id = Id::from_bytes(palyra_platform::new_ulid_bytes());
         let announce = Envelope::new(id, Actor::Replica { id: 1 }, announce);
         fixture.replica.propose(announce).await.unwrap().reply.unwrap();
-        // The fixture's database has no files to back up or to index.
+        // Use stubs for backup and search, because the fixture's database has no files.
         fixture
             .control
             .write_backups_with(Box::new(crate::backup::EmptyBackups));
@@ -138,7 +138,7 @@ fn path_of(call: &Call) -> String {
 }
 
 #[test]
-fn embedded_json_keeps_number_precision_and_key_order() {
+fn embedded_json_payload_is_preserved_with_exact_numbers_and_key_order() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let forms = &BytesFormats::of(&pool);
     let kind = pool
@@ -160,7 +160,7 @@ fn embedded_json_keeps_number_precision_and_key_order() {
 }
 
 #[test]
-fn openapi_document_matches_committed_copy() {
+fn generated_openapi_document_matches_the_committed_file() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let found = openapi::document(&calls::all(&pool).unwrap(), &BytesFormats::of(&pool));
     let found = serde_json::to_string_pretty(&found).unwrap() + "\n";
@@ -207,7 +207,7 @@ async fn http_call_returns_same_response_as_grpc() {
 }
 
 #[tokio::test]
-async fn errors_are_problem_details_with_error_code() {
+async fn http_errors_use_the_problem_details_format_with_an_error_code() {
     let served = Served::new().await;
     let viewer = served.fixture.operator("vera", "viewer").await;
     let token = served.token(&viewer, "viewer").await;
@@ -253,7 +253,7 @@ async fn errors_are_problem_details_with_error_code() {
 }
 
 #[tokio::test]
-async fn no_request_body_causes_internal_error() {
+async fn malformed_request_bodies_never_cause_an_internal_error() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
@@ -272,7 +272,7 @@ async fn no_request_body_causes_internal_error() {
 }
 
 #[tokio::test]
-async fn request_with_same_idempotency_key_is_not_repeated() {
+async fn requests_with_the_same_idempotency_key_take_effect_once() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let mint = async |key: &str| {
@@ -321,7 +321,7 @@ async fn journal_event_stream_resumes_from_last_event_id() {
 }
 
 #[tokio::test]
-async fn stream_closes_when_its_operator_is_removed() {
+async fn event_stream_closes_when_its_operator_is_removed() {
     let served = Served::new().await;
     let viewer = served.fixture.operator("vera", "viewer").await;
     let token = served.token(&viewer, "viewer").await;
@@ -398,7 +398,7 @@ async fn grpc_call_with_bearer_token_works_on_http_listener() {
 }
 
 #[tokio::test]
-async fn params_default_to_an_empty_object_in_nested_requests_too() {
+async fn omitted_json_parameters_of_a_nested_request_default_to_an_empty_object() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let asked = served

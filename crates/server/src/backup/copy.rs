@@ -85,7 +85,7 @@ impl Database {
             .map_err(engine_failure)
     }
 
-    /// Opens a copy and deletes its Raft log, which contains recent requests verbatim.
+    /// Opens a database copy and deletes its Raft log, which contains the full text of recent requests.
     pub(super) fn open_without_log(db: &Path) -> Result<Database, Failure> {
         RocksEngine::open_without(db, Options::default(), Family::Log)
             .map(Database)

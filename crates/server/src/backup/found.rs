@@ -48,7 +48,7 @@ pub(super) struct Founded {
 }
 
 impl Founded {
-    /// Creates the new cluster in `database`. `former` is the data directory whose configuration is reused.
+    /// Creates the new cluster in `database`. Reuses the configuration in the data directory `former`, if given.
     pub(super) fn on(
         database: Database,
         ring: &Keyring,
@@ -171,7 +171,8 @@ fn ended(rows: &[Row]) -> BTreeMap<String, usize> {
         .into()
 }
 
-/// Builds the new configuration from the former one, or the `cluster init` default, plus the new identity and options.
+/// Builds the new cluster's configuration. Starts from the old file (or the default) and sets the new identity and
+/// options.
 fn config_text(
     born: &Cluster,
     identity: Identity,

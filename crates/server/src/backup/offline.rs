@@ -37,8 +37,8 @@ fn carry_out(request: Request) -> Result<Value, Failure> {
         }
         Request::Restore { file, kek, target } => {
             let ring = ring_of(&kek)?;
-            // A signal kills `palyra`, which closes our standard input. Block the signals here, so that this process
-            // fails on the truncated backup and can still remove the files that it unpacked.
+            // On a signal, `palyra` dies and our standard input closes. Block the signals here, so that this process
+            // sees a truncated backup, fails, and removes the files that it unpacked.
             let _ = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]).thread_block();
             let reader = Reader::new(io::stdin().lock()).map_err(|error| copy::refused(&file, &error))?;
             let mut progress = Progress::new(reader.size());

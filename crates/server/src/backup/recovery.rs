@@ -21,10 +21,10 @@ use crate::files::{self, DataDirLock};
 use crate::kek::KekStore;
 use crate::startup::{engine_failure, open_failure};
 
-/// The marker file that fences a data directory after a recovery. It contains the new cluster's id.
+/// The marker file that stops an old data directory from starting after a recovery. It contains the new cluster's id.
 const FENCED: &str = "fenced";
 
-/// Fails if a recovery has fenced this data directory.
+/// Fails if this data directory must not be used, because its cluster was replaced by a recovery.
 pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
     let path = dir.join(FENCED);
     if !path.exists() {
@@ -167,8 +167,8 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
     Ok(all)
 }
 
-/// Whether a failure is about the directory's content. Any other one, such as a full disk, says nothing about it, and
-/// going on without the directory could lose the newest writes.
+/// Returns whether the failure shows that the directory's content is unusable. After other failures, such as a full
+/// disk, skipping the directory could lose the newest writes.
 fn is_unusable(failure: &Failure) -> bool {
     failure.is_damage()
         || matches!(failure.code(), Code::Absent | Code::Diverged | Code::Foreign)
@@ -215,7 +215,7 @@ fn best(all: &[Survivor]) -> Result<&Usable, Failure> {
         })
 }
 
-/// Assesses possible data loss. An acknowledged write is on a majority, so it survives unless a majority is missing.
+/// Assesses possible data loss. An acknowledged write can be lost only if a majority of the voters is missing.
 fn judge(all: &[Survivor]) -> Result<Survey, Failure> {
     let best = best(all)?;
     let usable = || {
@@ -241,7 +241,7 @@ pub(super) fn survey(paths: &[PathBuf]) -> Result<Survey, Failure> {
     judge(&open_all(paths)?)
 }
 
-/// Creates the new cluster, if the directories still match the survey that the operator confirmed.
+/// Creates the new cluster, unless the directories have changed since the operator confirmed the inspection report.
 pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<Restored, Failure> {
     let dir = target
         .data_dir
@@ -294,7 +294,7 @@ pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<
         })
 }
 
-/// Collects the KEKs of all directories. During a rekey, the best log may need a key from another directory.
+/// Collects the KEKs from all directories, because during a rekey the chosen directory may lack the key that it needs.
 fn keks_of(all: &[Survivor], mut ring: Keyring) -> Result<Keyring, Failure> {
     let mut problem = None;
     for one in all {
@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_damage_makes_a_directory_unusable() {
+    fn recovery_skips_a_data_directory_only_if_it_is_damaged() {
         let (folder, during) = (|| PathBuf::from("r1/db"), "opening the database");
         let io = |cause: &str| EngineError::Io {
             folder: folder(),

@@ -41,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SLOWEST_RATE: u64 = 64 << 10;
 /// The timeout for completing a multipart upload, which can take minutes.
 const JOINING: Duration = Duration::from_secs(600);
-/// The attempts per request. They span 8 to 16 seconds with [`BACKOFF`], because one failed part fails the upload.
+/// Attempts per request, spread over 8 to 16 seconds. There are several because one failed part fails the whole upload.
 const ATTEMPTS: u32 = 6;
 /// The maximum delay before the first retry. It doubles with each further retry.
 const BACKOFF: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 500 });
@@ -205,7 +205,8 @@ impl Bucket {
             let upload = first(begun.body(), "UploadId").context("the store returned no UploadId")?;
             let sent = self.put_parts(&path, &upload, &mut source, size).await;
             if sent.is_err() {
-                // Abort the upload, or the store keeps billing for its parts. Report the original error.
+                // Abort the upload, because the store would keep charging for its parts. Ignore any error from the
+                // abort.
                 let _ = self
                     .send(&Call::new(Method::DELETE, &path, &[("uploadId", &upload)]))
                     .await;
@@ -242,13 +243,13 @@ impl Bucket {
             .with_body(list.into())
             .await?;
         self.retry(|| async move {
-            // The store sends the status before it assembles the parts, so only the body shows a failure.
+            // The store sends status 200 before it assembles the parts, so check the body for a failure.
             let (head, body) = text(self.attempt(call).await?, JOINING).await?.into_parts();
             if body.contains("<CompleteMultipartUploadResult") {
                 return Ok(());
             }
             let mut fault = Fault::of(StatusCode::OK, &head.headers, &body);
-            // A body without an error code was cut off.
+            // A body without an error code must have been truncated, so retry.
             fault.is_transient |= first(&body, "Code").is_none();
             Err(fault)
         })
@@ -311,7 +312,8 @@ impl Bucket {
         format!("cannot {verb} s3://{}/{key} at {}", self.name, self.host().1)
     }
 
-    /// Returns an object's URL path. Rejects empty segments and dot segments, which could address something else.
+    /// Returns an object's URL path. Rejects keys with an empty, `.` or `..` segment, which could address another
+    /// object.
     pub(crate) fn path(&self, key: &str) -> Result<String> {
         let is_plain = key.split('/').all(|part| !matches!(part, "" | "." | ".."));
         ensure!(is_plain, "the key {key:?} has a segment that is empty, . or ..");

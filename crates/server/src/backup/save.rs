@@ -23,9 +23,9 @@ use super::store::Store;
 use crate::exit::{Code, Failure};
 use crate::startup::engine_failure;
 
-/// The maximum number of concurrent backups per replica. Each one keeps deleted table files on disk.
+/// The maximum number of concurrent backups per replica. Limited because each keeps obsolete table files on disk.
 const AT_ONCE: usize = 2;
-/// The number of chunks buffered ahead of the network.
+/// The number of backup chunks to buffer while waiting for the network.
 const AHEAD: usize = 8;
 /// The timeout for the client to accept the next chunk.
 const STALL: Duration = Duration::from_secs(60);

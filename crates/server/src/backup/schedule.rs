@@ -30,7 +30,7 @@ use crate::exit::Failure;
 
 /// How often the runner checks whether a backup is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay after a failure to record an outcome, which leaves the backup still due.
+/// The delay before retrying when a backup's outcome could not be recorded, since the backup is then still due.
 const UNRECORDED: Duration = Duration::from_secs(30);
 
 /// The step that failed, and why.
@@ -43,14 +43,14 @@ struct Stored {
     backup: Backup,
 }
 
-/// A stored backup whose test restore or pruning failed. This is local state: after a leader change, the failed step
-/// waits for the next scheduled run.
+/// A stored backup whose test restore or pruning failed. It is kept only in memory, so after a leader change the step
+/// is not retried until the next scheduled backup.
 #[derive(Clone)]
 struct Unfinished {
     stored: Stored,
     step: Step,
     failed_at: u64,
-    /// [`Backups::revision`] and [`Backups::scheduled_at`] of its run.
+    /// Identifies the scheduled run that stored the backup, by [`Backups::revision`] and [`Backups::scheduled_at`].
     run: (u64, u64),
 }
 
@@ -93,7 +93,7 @@ impl Runner {
         let Some(unfinished) = self.unfinished.as_ref().filter(|it| it.run == run) else {
             return (known.next_at()? <= now).then_some((known, None));
         };
-        // Below feature level 5, the state treats every failure as a missing backup and cannot record a retry.
+        // Start a new backup after a full interval. Below feature level 5, the state cannot record a retry.
         if known.scheduled_at + known.schedule.as_ref()?.every <= now {
             return Some((known, None));
         }
@@ -225,8 +225,8 @@ impl Run {
 
     async fn store_new(&self) -> Result<Stored> {
         let stored = self.write().await;
-        // Lowering `keep` must be able to free space in a full store. Later runs do not prune after a failure, because
-        // the surplus files may be the only ones that passed a test restore.
+        // If the store is full on a schedule's first run, prune, so that lowering `keep` frees space. Later runs must
+        // not, because the old files may be the only ones that passed a test restore.
         let is_first_run = self.known.scheduled_at == 0 && self.known.failure.is_empty();
         if stored.as_ref().is_err_and(|error| self.store.is_full(error))
             && is_first_run
@@ -284,7 +284,7 @@ impl Run {
                 "the download of {name} does not have {size} bytes"
             )));
         }
-        // The file that was uploaded in this run, if any.
+        // The local copy of the backup. It exists only if this run uploaded it.
         let original = scratch.join(&name);
         let inputs = (file.clone(), original.clone(), self.ring.clone(), scratch.clone());
         let verdict = spawn_blocking(move || trial(&inputs.0, &inputs.1, &inputs.2, &inputs.3)).await;

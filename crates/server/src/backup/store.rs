@@ -1,7 +1,7 @@
 //! [`Store`] is the destination of scheduled backups: a directory or an S3 bucket.
 //!
-//! Only files named by this cluster's schedule are ever deleted. When a file is set aside, the original is deleted only
-//! after the copy is stored.
+//! Only files that this cluster's schedule created are ever deleted. When a damaged backup is renamed, the original is
+//! deleted only after the copy is stored.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ const SUFFIX: &str = ".backup";
 const DIGITS: usize = 20;
 /// The name of the write-test file. It is fixed, so a store that rejects deletions keeps only one such file.
 const PROBE: &str = "palyra-write-test";
-/// Pruning stops after this many failed deletions. A few locked files must not block the deletion of newer ones.
+/// Pruning gives up after this many failed deletions. A few are tolerated, so that locked files do not block it.
 const PRUNE_FAILURES: usize = 8;
 
 pub(super) enum Store {
@@ -160,7 +160,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Tests write access with a small file. Like a backup, this needs no read or delete permission.
+    /// Tests write access by writing a small file. Needs no read or delete permission, just as writing a backup does
+    /// not.
     pub(super) async fn probe(self) -> Result<()> {
         const TEXT: &[u8] =
             b"Palyra has tested whether it can write backups here. This file can be deleted.\n";
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failed_test_restores_leave_one_file_and_prune_no_good_backup() {
+    async fn repeated_failed_test_restores_do_not_evict_a_good_backup() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::Directory(dir.path().to_owned());
         for index in 1..5 {
@@ -340,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_prunes_only_oldest_files_of_own_cluster() {
+    fn retention_deletes_only_the_oldest_backups_of_this_cluster() {
         let names = vec![
             name("A", 100),
             name("A", 9),
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn read_only_directory_error_suggests_read_write_paths() {
+    fn error_for_a_read_only_directory_suggests_the_systemd_setting() {
         let error = unusable(Path::new("/srv/b"), &io::ErrorKind::ReadOnlyFilesystem.into());
         assert!(error.to_string().contains("ReadWritePaths=/srv/b"), "{error}");
     }

@@ -20,7 +20,7 @@ fn parse(text: &str) -> Config {
 }
 
 #[test]
-fn every_command_has_example_that_parses() {
+fn every_command_has_a_valid_example_in_its_help() {
     Command::command().debug_assert();
     for command in Command::command()
         .get_subcommands()
@@ -56,7 +56,7 @@ fn every_command_has_manual_page() {
 }
 
 #[test]
-fn systemd_unit_command_line_parses() {
+fn systemd_unit_starts_palyrad_with_valid_arguments() {
     let unit = packaged("palyrad@.service");
     let start = unit
         .lines()

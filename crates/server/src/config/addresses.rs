@@ -191,8 +191,8 @@ impl Config {
     }
 }
 
-/// Normalises an address. An address without a port is rejected with a suggestion, because a bare word is usually a
-/// typo, such as `of` for `off`.
+/// Normalises an address. Rejects an address without a port, because a bare word is usually a typo (`of` for `off`).
+/// The error suggests the default port.
 fn with_port(text: &str, usual: u16) -> Result<String, String> {
     let meant = Address::read(text, usual).map_err(|error| error.told())?;
     match text.parse::<Address>() {

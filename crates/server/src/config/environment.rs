@@ -75,7 +75,7 @@ impl Environment {
                 section.insert(key.clone(), value.clone());
             }
         }
-        // The variables are already validated, so parse the text alone to get an error with a line number.
+        // The variables are already validated, so the error is in the file. Parse it alone to get a line number.
         file.try_into()
             .map_err(|error| toml::from_str::<Config>(text).err().unwrap_or(error))
     }
@@ -114,7 +114,7 @@ fn typed(section: &str, key: &str, text: &str) -> Result<Value, String> {
     offer(literal.map_err(|_| cause)?)
 }
 
-/// Checks that [`Config`] accepts this section. Ignores missing fields, which serde reports only after all others.
+/// Checks that [`Config`] accepts this section. Missing fields are allowed; serde reports any other error first.
 fn accepts(name: &str, section: Table) -> Result<(), String> {
     match Table::from_iter([(name.to_owned(), section.into())]).try_into::<Config>() {
         Err(error) if !error.message().starts_with("missing field") => Err(error.message().to_owned()),
@@ -145,7 +145,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_example_key_can_be_set_from_environment() {
+    fn every_configuration_key_can_be_set_by_an_environment_variable() {
         let (mut file, mut variables, mut section) = (String::new(), Vec::new(), "replica".to_owned());
         for line in crate::config::DEFAULTS.lines() {
             let line = line.trim_start_matches("# ");
@@ -171,7 +171,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn environment_variable_overrides_file_with_correct_type() {
+    fn environment_variable_overrides_the_configuration_file() {
         let variables = [
             "REPLICA_NAME=7",
             "REPLICA_ID= 7\r",
@@ -186,7 +186,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn kubernetes_and_unrelated_variables_are_ignored() {
+    fn configuration_ignores_kubernetes_and_unrelated_environment_variables() {
         let found = environment(&[
             "CONFIG=/d/p.toml",
             "PORT=tcp://10.0.0.1:7440",
@@ -202,7 +202,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn error_names_offending_variable_or_line() {
+    fn configuration_error_identifies_the_invalid_variable_or_line() {
         for (variable, cause) in [
             ("LIMITS_SESIONS=20", "did you mean `sessions`"),
             ("LIMITS_SESSIONS=2", "out of bounds"),

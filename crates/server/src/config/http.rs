@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origins_are_normalised_to_browser_form() {
+    fn configured_origins_are_normalised_to_the_form_that_browsers_send() {
         for (text, spelled) in [
             (" HTTPS://Ops.Example:443/ ", Some("https://ops.example")),
             ("https://[::1]:8443", Some("https://[::1]:8443")),

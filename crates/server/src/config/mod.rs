@@ -32,7 +32,7 @@ pub(crate) use search::SearchSection;
 /// The maximum size of a configuration file in bytes.
 const MAX_FILE: u64 = 256 * 1024;
 
-/// Every key with its default, commented out.
+/// The example configuration file, which lists every key with its default value, commented out.
 pub(crate) const DEFAULTS: &str = include_str!("../../../../packaging/palyrad.toml");
 
 /// The contents of `palyrad.toml`, plus the options from the command line.
@@ -243,7 +243,7 @@ pub(crate) struct TimersSection {
     pub(crate) replica_lost_after: Span<1_000, 600_000>,
     /// The time limit for a graceful shutdown.
     pub(crate) shutdown: Span<500, 120_000>,
-    /// The part of the shutdown time over which nodes are gradually asked to disconnect.
+    /// How much of the shutdown time is spent gradually asking nodes to disconnect.
     pub(crate) drain: Span<0, 110_000>,
     /// A suspect node becomes offline if it does not reconnect within this time.
     pub(crate) suspect_for: Span<1_000, 3_600_000>,
@@ -315,7 +315,8 @@ pub(crate) struct RaftSection {
     pub(crate) election_max: Span<200, 60_000>,
     /// A snapshot is made after this many entries.
     pub(crate) snapshot_entries: Count<100, 10_000_000>,
-    /// The number of log entries kept before a snapshot. A replica that lags further receives the snapshot.
+    /// The number of log entries to retain that a snapshot already covers. A replica that lags further gets the
+    /// snapshot.
     pub(crate) log_entries: Count<10, 10_000_000>,
 }
 

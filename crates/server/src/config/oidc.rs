@@ -23,7 +23,7 @@ pub(crate) struct OidcSection {
     pub(crate) client_auth_method: Option<ClientAuthMethod>,
     /// The client's private key for `private_key_jwt`, in PEM.
     pub(crate) client_key_file: Option<PathBuf>,
-    /// The `kid` under which the provider knows that key.
+    /// The key id (`kid`) under which the provider knows the client's key.
     pub(crate) client_key_id: Option<String>,
     /// A PEM file of CAs to trust for the provider instead of the system's CAs.
     pub(crate) ca_file: Option<PathBuf>,
@@ -169,7 +169,7 @@ mod tests {
     "#;
 
     #[test]
-    fn invalid_oidc_section_is_rejected_with_offending_key() {
+    fn error_for_an_invalid_oidc_section_identifies_the_wrong_key() {
         for (from, to, key) in [
             ("", "", None),
             ("https://id", "http://id", Some("oidc.issuer")),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn highest_group_role_wins_and_unknown_groups_get_none() {
+    fn user_gets_the_highest_role_of_their_configured_groups() {
         let section: OidcSection = toml::from_str(&format!("{GOOD}viewer_groups = ['all']")).unwrap();
         let role = |groups: [&str; 2]| section.role_of(&groups.map(str::to_owned));
         assert_eq!(role(["all", "sre"]), Some(Role::Admin));

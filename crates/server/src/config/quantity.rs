@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_and_sizes_parse_with_units() {
+    fn durations_and_sizes_with_units_are_parsed() {
         let all = read("\"0.5m 30s\"", "\"64KiB\"", "3").unwrap();
         assert_eq!(all.span.get(), Duration::from_secs(60));
         assert_eq!(all.size.get(), 65_536);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_range_value_is_rejected_with_allowed_range() {
+    fn error_for_an_out_of_range_value_shows_the_allowed_range() {
         let refused = |span, size, count| read(span, size, count).unwrap_err();
         assert!(refused("\"99ms\"", "\"1KiB\"", "1").contains("from 100ms to 1m"));
         assert!(refused("\"2m\"", "\"1KiB\"", "1").contains("from 100ms to 1m"));

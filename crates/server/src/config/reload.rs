@@ -76,7 +76,7 @@ impl Config {
         Ok(())
     }
 
-    /// Returns a copy with the reloadable keys taken from `new`. No validation rule links those keys to others.
+    /// Returns a copy with the reloadable keys taken from `new`. It is valid, since these keys do not depend on others.
     fn with_reloadable(&self, new: &Config) -> Config {
         let mut next = self.clone();
         next.log.level.clone_from(&new.log.level);
@@ -100,7 +100,7 @@ fn differences(old: &Config, new: &Config) -> String {
     Vec::from_iter(differing.cloned().collect::<BTreeSet<_>>()).join(", ")
 }
 
-/// Returns each key's value from the `Debug` output, which unlike the file includes defaults and is normalised.
+/// Returns each key's value, parsed from the `Debug` output because that includes defaults and is normalised.
 fn values(config: &Config) -> BTreeMap<String, String> {
     let text = format!("{config:#?}");
     let mut values: BTreeMap<String, String> = BTreeMap::new();
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reload_applies_reloadable_keys_and_reports_those_needing_restart() {
+    fn configuration_reload_applies_only_the_reloadable_keys() {
         let oidc = "[oidc]\nissuer = 'https://id.example'\nclient_id = 'p'\nadmin_groups = ['a: b']";
         let mut running = config(oidc, &[]).unwrap();
         running.peers.push("r2:7444".to_owned());

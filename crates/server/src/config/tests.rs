@@ -24,7 +24,7 @@ fn parse(text: &str) -> Result<Config, String> {
 }
 
 #[test]
-fn configuration_written_by_cluster_init_parses() {
+fn configuration_written_by_cluster_init_is_valid() {
     let config = parse(&fresh()).unwrap();
     assert_eq!((config.replica.id, config.replica.name.as_str()), (2, "r2"));
     assert_eq!(config.replica.data_dir, Path::new("/d"));
@@ -54,7 +54,7 @@ fn configuration_written_by_cluster_init_parses() {
 }
 
 #[test]
-fn byte_order_mark_and_crlf_are_accepted_but_latin1_is_rejected() {
+fn configuration_file_may_have_a_bom_and_crlf_but_must_be_utf8() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("palyrad.toml");
     let load = |bytes: &[u8]| {
@@ -72,14 +72,14 @@ fn byte_order_mark_and_crlf_are_accepted_but_latin1_is_rejected() {
 }
 
 #[test]
-fn configuration_with_every_released_key_parses() {
+fn configuration_keys_from_released_versions_are_still_accepted() {
     let config = parse(include_str!("../../tests/golden/palyrad.toml")).unwrap();
     assert_eq!(config.replica.data_dir, Path::new("/d/data"));
     assert_eq!(config.timers.lost_after.get(), Duration::from_secs(48 * 3_600));
 }
 
 #[test]
-fn unknown_key_error_shows_line_and_suggestion() {
+fn error_for_an_unknown_key_shows_its_line_and_suggests_a_valid_key() {
     let text = format!("{}\n[limits]\nconections = 100\n", fresh());
     let line = text.lines().count();
     assert_eq!(
@@ -99,7 +99,7 @@ fn unknown_key_error_shows_line_and_suggestion() {
 }
 
 #[test]
-fn out_of_range_error_names_key_and_allowed_range() {
+fn error_for_an_out_of_range_setting_shows_its_key_and_allowed_range() {
     let error = parse(&format!("{}\n[timers]\nhandshake = \"2h\"\n", fresh())).unwrap_err();
     assert!(
         error.contains("timers.handshake: \"2h\" is out of bounds; from 100ms to 1m"),
@@ -152,7 +152,7 @@ fn inconsistent_or_invalid_settings_are_rejected() {
 }
 
 #[test]
-fn missing_file_error_suggests_cluster_init() {
+fn error_for_a_missing_configuration_file_suggests_cluster_init() {
     let error = Config::load(Path::new("/nowhere/palyrad.toml"))
         .unwrap_err()
         .to_string();
@@ -163,7 +163,7 @@ fn missing_file_error_suggests_cluster_init() {
 }
 
 #[test]
-fn addresses_are_normalised_and_invalid_forms_are_rejected() {
+fn configured_addresses_are_normalised_or_rejected_if_invalid() {
     let text = fresh().replace("\"127.0.0.1\"", "\"[::]\"").replace(
         "\"r2.example\"",
         "\"https://R2.example/\"\nnode = \"2001:db8::7:7451\"",
@@ -203,7 +203,7 @@ fn addresses_are_normalised_and_invalid_forms_are_rejected() {
 }
 
 #[test]
-fn address_resolves_to_socket_address() {
+fn host_and_port_text_resolves_to_a_socket_address() {
     for (address, socket) in [("127.0.0.1:7441", "127.0.0.1:7441"), ("[::1]:7441", "[::1]:7441")] {
         assert_eq!(resolve(address).unwrap().to_string(), socket);
     }

@@ -71,8 +71,8 @@ impl Gateway {
             .add_service(JoinServiceServer::new(self.clone()).max_decoding_message_size(ENROL))
     }
 
-    /// Restricts a generic service, such as health or reflection, to admitted operators and nodes. A revoked
-    /// certificate must be rejected by every service.
+    /// Restricts a generic service, such as health or reflection, to known operators and nodes, so that it also rejects
+    /// revoked certificates.
     fn require_admission<S>(&self, service: S) -> InterceptedService<S, impl Interceptor + Clone + use<S>> {
         let gateway = self.clone();
         InterceptedService::new(service, move |request: Request<()>| {

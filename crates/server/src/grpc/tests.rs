@@ -276,13 +276,13 @@ async fn start(
 }
 
 #[test]
-fn every_declared_method_has_access_rule() {
+fn every_declared_grpc_method_has_an_access_rule() {
     let listed: BTreeSet<String> = methods().iter().map(|(path, _)| (*path).to_owned()).collect();
     assert_eq!(listed, declared());
 }
 
 #[tokio::test]
-async fn each_method_rejects_callers_below_its_role() {
+async fn each_grpc_method_rejects_callers_without_the_required_role() {
     let fixture = Fixture::new().await;
     let callers = [
         (fixture.operator("vera", "viewer").await, Role::Viewer),

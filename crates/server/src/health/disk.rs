@@ -1,8 +1,8 @@
 //! Monitors the disk for logs, metrics and readiness, and stops the replica if the disk stops accepting writes.
 //!
-//! `palyra_replica` silences a leader within half a second of a disk hang, so that another is elected. This module
-//! covers the remaining problems: nodes stay connected to a replica that cannot store anything, and RocksDB can block
-//! without an error on a full disk, even after space is freed.
+//! If a leader's disk hangs, `palyra_replica` triggers an election within half a second. This module covers the
+//! remaining problems: nodes stay connected to a replica that cannot store anything, and RocksDB can block without an
+//! error on a full disk, even after space is freed.
 //!
 //! The thread that runs the [`StallDetector`] never waits for the disk, a task or the log, since any of them may hang.
 
@@ -25,14 +25,16 @@ use crate::metered::Meter;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A stall is reported after this many consecutive checks without a completed write.
 const REPORT_AFTER: u32 = 3;
-/// The replica exits after this many stalled checks, so that its nodes move to healthy replicas.
+/// The replica exits after this many consecutive checks find writes stalled, so that its nodes move to healthy
+/// replicas.
 const STALL_LIMIT: u32 = 30;
-/// Replaces [`STALL_LIMIT`] while RocksDB stalls writes for a healthy compaction, which a restart would only repeat.
+/// A higher limit than [`STALL_LIMIT`], used while compaction stalls writes. A restart would only repeat the
+/// compaction.
 const COMPACTING: u32 = 600;
 /// The extra time, beyond the shutdown timeout, after which the process is aborted.
 const ABORT_GRACE: Duration = Duration::from_secs(10);
-/// The replica exits after this many writes to a full disk. They use space that the database has preallocated, so an
-/// idle replica keeps serving reads, and a busy one shuts down cleanly before a write fails.
+/// The replica exits after this many writes to a full disk. These writes still succeed in preallocated space, so a busy
+/// replica shuts down cleanly before one fails, and an idle replica keeps serving reads.
 const LAST_WRITES: u64 = 256;
 /// The number of checks over which sync latency is averaged.
 const SYNC_WINDOW: usize = 30;
@@ -268,7 +270,7 @@ struct DiskSample {
 #[derive(Debug, Default)]
 struct StallDetector {
     last: DiskSample,
-    /// Writes since the disk was first seen exhausted.
+    /// The number of writes since the disk was first found to be full.
     exhausted_writes: u64,
     stalled: u32,
 }
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_disk_or_failed_compaction_stops_replica() {
+    fn replica_exits_when_its_disk_hangs_or_compaction_fails() {
         let idle = DiskSample {
             writes: calls(7, 7),
             syncs: calls(3, 3),
@@ -344,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn sync_latency_averages_only_recent_syncs() {
+    fn reported_sync_latency_is_the_average_of_recent_syncs() {
         let mut syncs = Syncs::default();
         let slow: Vec<u64> = (0..7).map(|count| syncs.mean_us(count, count * 300)).collect();
         assert_eq!(slow, [0, 0, 0, 0, 0, 300, 300]);
@@ -355,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_to_full_disk_count_towards_exit() {
+    fn disk_monitor_counts_writes_only_while_the_disk_is_full() {
         let mut detector = StallDetector::default();
         let looks = [(900, true), (900, true), (950, true), (990, true), (999, false)];
         let counted = looks.map(|(writes, is_exhausted)| {
@@ -370,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_disk_is_not_stalled_while_writes_complete() {
+    fn slow_disk_is_not_reported_as_stalled_while_writes_complete() {
         let mut detector = StallDetector::default();
         for done in 0..2 * u64::from(COMPACTING) {
             let seen = DiskSample {

@@ -37,7 +37,7 @@ fn token(cluster_id: &str, id: &str) -> JoinToken {
 }
 
 #[test]
-fn interrupted_join_resumes_with_same_keys_and_addresses() {
+fn interrupted_join_resumes_with_the_same_keys_and_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let (args, token) = (args(dir.path(), "r2"), token(CLUSTER, OTHER));
     let told = || addresses(&args).unwrap();
@@ -83,7 +83,7 @@ fn pending_join_cannot_be_resumed_with_different_token() {
 }
 
 #[test]
-fn directory_with_unrelated_files_is_rejected() {
+fn join_rejects_a_data_directory_that_contains_unrelated_files() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path(), "r2");
     fs::create_dir(&args.data_dir).unwrap();
@@ -103,7 +103,7 @@ fn directory_with_unrelated_files_is_rejected() {
 }
 
 #[test]
-fn repeated_join_reports_completion_and_other_cluster_is_rejected() {
+fn repeating_a_completed_join_succeeds_only_for_the_same_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path(), "r2");
     fs::create_dir(&args.data_dir).unwrap();
@@ -121,7 +121,7 @@ fn repeated_join_reports_completion_and_other_cluster_is_rejected() {
 }
 
 #[test]
-fn generated_configuration_matches_command_line() {
+fn join_generates_a_configuration_that_matches_its_command_line() {
     let dir = tempfile::tempdir().unwrap();
     let expected = render_config(&NewConfig {
         cluster_id: CLUSTER,
@@ -139,7 +139,7 @@ fn generated_configuration_matches_command_line() {
 }
 
 #[test]
-fn only_temporary_errors_are_retried_at_other_replicas() {
+fn join_tries_another_replica_only_after_a_temporary_error() {
     let status = |error| crate::status::status(&error, 1);
     let next = refusal(&status(palyra_control::Error::Unavailable { leader_hint: None }));
     assert!(matches!(next, JoinError::Next(_)));

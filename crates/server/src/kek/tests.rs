@@ -33,7 +33,7 @@ fn start(dir: &Path) -> KekStore {
 }
 
 #[test]
-fn replica_can_start_after_kek_switch_is_interrupted_at_any_file() {
+fn replica_can_start_after_an_interrupted_kek_rotation() {
     let sealed_files = ["tls/keys/a.sealed", "tls/keys/b.sealed", layout::AUTHORITY_KEY];
     for cut in sealed_files.into_iter().chain([layout::KEK]) {
         let folder = tempfile::tempdir().unwrap();
@@ -61,7 +61,7 @@ fn replica_can_start_after_kek_switch_is_interrupted_at_any_file() {
 }
 
 #[test]
-fn kek_command_error_does_not_leak_its_output() {
+fn error_from_a_failed_kek_command_does_not_contain_its_output() {
     for (script, patience, cause) in [
         ("echo canary; exit 3", command::TIMEOUT, "exit status: 3"),
         ("echo canary", command::TIMEOUT, "not a key"),

@@ -132,7 +132,7 @@ fn whole_server() -> HealthCheckRequest {
 }
 
 #[tokio::test]
-async fn cancelled_connection_fails_immediately_without_affecting_others() {
+async fn cancelling_a_connection_closes_it_without_affecting_others() {
     let fixture = fixture(limits()).await;
     let mut doomed = fixture.node().await;
     let mut stream = doomed.watch(whole_server()).await.unwrap().into_inner();
@@ -182,7 +182,7 @@ async fn oversized_message_is_rejected_and_connection_stays_open() {
 }
 
 #[tokio::test]
-async fn per_source_connection_limit_is_enforced_and_released_on_close() {
+async fn connection_limit_per_address_counts_only_open_connections() {
     let fixture = fixture(Limits {
         per_source: 1,
         ..limits()
@@ -217,7 +217,7 @@ fn four_slow_handshakes() -> Limits {
 }
 
 #[tokio::test]
-async fn one_source_cannot_use_all_handshake_permits() {
+async fn one_source_address_cannot_use_all_handshake_permits() {
     let fixture = fixture(four_slow_handshakes()).await;
     let mut silent = Vec::new();
     for _ in 0..3 {
@@ -239,7 +239,7 @@ async fn one_source_cannot_use_all_handshake_permits() {
 }
 
 #[tokio::test]
-async fn slow_handshakes_of_busiest_source_are_aborted_at_limit() {
+async fn full_listener_aborts_slow_handshakes_from_the_busiest_address() {
     let fixture = fixture(four_slow_handshakes()).await;
     let mut silent = Vec::new();
     for host in [1, 1, 1, 2] {
@@ -255,7 +255,7 @@ async fn slow_handshakes_of_busiest_source_are_aborted_at_limit() {
 }
 
 #[tokio::test]
-async fn guard_of_closed_connection_is_dropped_after_socket() {
+async fn connection_guard_is_dropped_only_after_the_socket_closes() {
     let fixture = fixture(limits()).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();

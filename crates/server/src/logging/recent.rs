@@ -9,14 +9,14 @@ use std::sync::{Mutex, PoisonError};
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// The buffer size in bytes. It holds a few thousand lines and fits in one message between replicas.
+/// The size of the buffer of recent log lines, in bytes. It holds thousands of lines and fits in one peer message.
 const KEPT_BYTES: usize = 512 * 1024;
 /// The maximum kept length of a line, so that one long line cannot evict all the others.
 const LINE_BYTES: usize = 4 * 1024;
 
 static KEPT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
-/// A writer to standard error that can also keep the line. The subscriber writes one whole line at a time.
+/// Writes log lines to standard error, and optionally to the in-memory buffer. Each write is one whole line.
 #[derive(Default)]
 pub(super) struct Tee {
     keeps: bool,
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_buffer_evicts_oldest_lines_whole() {
+    fn full_log_buffer_evicts_its_oldest_complete_lines() {
         let mut kept = VecDeque::new();
         for number in 0..200 {
             keep(&mut kept, format!("{number:<5000}").replace(' ', "x").as_bytes());
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_redacted_but_module_names_are_not() {
+    fn log_redaction_hides_tokens_but_not_module_names() {
         let line = format!(
             "palyra_server::registration: \"palyra_{:064}\" palyra-join.a-B_c, palyra-ticket.x",
             7

@@ -36,8 +36,8 @@ pub(crate) type Answers<A> = Pin<Box<dyn Stream<Item = Result<A, Error>> + Send>
 pub(crate) struct Origin {
     /// The identity in the connection's client certificate.
     pub(crate) peer: PeerIdentity,
-    /// The connection's id in `control`'s registry. If it is `None`, revocation cannot find the connection, so no
-    /// long-lived call may start on it.
+    /// The connection's id in the control plane's connection registry. Long-lived calls require it, because revocation
+    /// uses the registry to close connections.
     pub(crate) connection: Option<u64>,
     /// The transport to record for a session on this connection.
     pub(crate) transport: Transport,
@@ -171,7 +171,8 @@ impl NodePlane {
         })
     }
 
-    /// Handles `StreamEvents`: streams the node's own events, plus the replicas' endpoints when they may have changed.
+    /// Handles `StreamEvents`: streams events about the calling node, and the replica addresses when they may have
+    /// changed.
     pub(crate) async fn stream_events(
         self,
         from: Origin,

@@ -106,7 +106,8 @@ impl NodePlane {
         Ok((request, attach.trust_generation))
     }
 
-    /// Returns the server's messages after the first. Dropping the stream drops `guard`, which stops the reader task.
+    /// Returns the stream of server messages that follow `Attached`. Dropping the stream stops the reader task via
+    /// `guard`.
     fn outgoing(
         self,
         outgoing: Outgoing,

@@ -95,7 +95,7 @@ pub(crate) struct Measurement {
 }
 
 impl Measurement {
-    /// Measures until the response headers are ready, which carry any error code. For a stream, that is when it opens.
+    /// Runs the request and records its status from the response headers. For a stream, timing ends when it opens.
     pub(crate) async fn around<B: 'static, E: 'static>(
         mut self,
         work: BoxFuture<'static, Result<Response<B>, E>>,
@@ -126,7 +126,7 @@ impl Drop for Measurement {
     }
 }
 
-/// Returns the service, method and counts of each call used so far. Unused calls would add thousands of empty series.
+/// Returns the service, method and counts of each call used so far. Unused calls are omitted to avoid empty series.
 fn used() -> Vec<(&'static str, &'static str, Counts)> {
     let meters = lock(&METERS);
     let all = meters
@@ -157,7 +157,8 @@ pub(super) fn write(page: &mut Page) {
     page.family(name, "counter", "Completed operator and proxy calls.");
     for (labels, counts) in &used {
         for (number, (code, count)) in (0..).zip(CODES.iter().zip(counts.codes)) {
-            // Export failure series from 0, or `rate` would miss the first burst.
+            // Export failure counters even while they are 0. Otherwise Prometheus's `rate` would miss the first
+            // failures.
             if count > 0 || FAULTS.contains(&Code::from_i32(number)) {
                 page.sample(name, &format!("{labels},grpc_code=\"{code}\""), count);
             }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use super::{Page, lock};
 
-/// Upper bounds in microseconds: the default buckets of Prometheus, and four below them for fast disks.
+/// Bucket upper bounds in microseconds: Prometheus's defaults, plus four smaller ones for fast disks.
 const BOUNDS_US: [u64; 15] = [
     250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     5_000_000, 10_000_000,
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_are_cumulative_with_inclusive_upper_bounds() {
+    fn histogram_buckets_are_cumulative_with_inclusive_upper_bounds() {
         let (mut histogram, mut page) = (Histogram::EMPTY, Page::default());
         for us in [1_000, 1_001, 60_000_000] {
             histogram.record(us);

@@ -29,8 +29,8 @@ pub(super) fn encode(resource: &BTreeMap<String, String>, records: Vec<Record>) 
     ExportRequest { resource_spans }.encode_to_vec()
 }
 
-/// The number of spans that a successful response rejects, and the collector's reason. Collectors that accept
-/// everything may send any body.
+/// Returns how many spans the collector rejected in a successful response, and why. An undecodable body counts as none
+/// rejected.
 pub(super) fn rejected(response: &[u8]) -> (u64, String) {
     let partial = ExportResponse::decode(response)
         .unwrap_or_default()

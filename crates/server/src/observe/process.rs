@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usage_reports_resident_memory_and_open_files() {
+    fn process_statistics_include_resident_memory_and_open_files() {
         let process = usage();
         assert!(
             process.resident_bytes > 1 << 20 && process.open_files > 2,

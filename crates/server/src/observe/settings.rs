@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn tracing_is_off_without_endpoint_or_when_disabled() {
+    fn tracing_is_off_when_disabled_or_no_endpoint_is_set() {
         assert!(read(&[]).unwrap().is_none());
         for off in [
             (ENDPOINT.0, ""),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn traces_path_is_appended_only_to_generic_endpoint() {
+    fn v1_traces_is_appended_only_to_the_generic_otlp_endpoint() {
         let headers = (
             "OTEL_EXPORTER_OTLP_HEADERS",
             "Authorization=Basic%20a+b==, x = 1,",
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_variable_error_names_it_without_its_value() {
+    fn error_for_an_invalid_otel_variable_shows_its_name_but_not_its_value() {
         for wrong in [
             (ENDPOINT.0, "http://me:canary@c.example:1"),
             (ENDPOINT.0, "http://c.example:99999"),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn sampler_uses_ratio_or_parent_decision() {
+    fn trace_sampler_follows_the_configured_ratio_or_the_parent_span() {
         let taken = |name, span_id, sampled| {
             let sampler = Sampler::read(Some(name), Some("0.25")).unwrap();
             let ids = (0..256).map(|top: u128| top << 48);

@@ -24,7 +24,7 @@ use super::{Page, lock, otlp};
 use crate::config::Config;
 use crate::outbound::{Client, Trust, read_certificates};
 
-/// The delay in seconds before each attempt to send a batch. Together they cover a collector restart.
+/// The delay in seconds before each attempt to send a batch. The total is long enough for a collector to restart.
 const PAUSES: [u64; 4] = [0, 1, 2, 4];
 /// The longest `Retry-After` that is honoured, so that a wrong header cannot turn tracing off for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
@@ -278,7 +278,7 @@ mod tests {
 
     use super::*;
 
-    /// An exporter whose collector counts the requests and gives each the same response.
+    /// Creates an exporter with a mock collector that always returns this response. Also returns the request counter.
     async fn exporter(status: StatusCode, body: &'static [u8]) -> (Exporter, Arc<AtomicU64>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -301,7 +301,7 @@ mod tests {
 
     /// These cases share one test because the export error is global state.
     #[tokio::test]
-    async fn partial_success_and_retry_after_are_honoured() {
+    async fn trace_exporter_honours_partial_success_and_retry_after_responses() {
         let stop = CancellationToken::new();
         // partial_success { rejected_spans: 3, error_message: "too old" }
         let (mut partial, requests) = exporter(StatusCode::OK, b"\x0a\x0b\x08\x03\x12\x07too old").await;
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_accepts_seconds_or_date_and_is_capped() {
+    fn retry_after_header_is_parsed_as_seconds_or_a_date_up_to_a_limit() {
         for (value, expected) in [
             ("7", Some(Duration::from_secs(7))),
             ("999999", Some(RETRY_AFTER_MAX)),

@@ -1,5 +1,5 @@
-//! The metrics about schedules, approvals and failed work. They are separate from the figures of `health`, because
-//! gathering them may block and a readiness probe does not need them.
+//! Metrics about schedules, approvals and failed work. They are not in the `health` module, because collecting them may
+//! block and readiness probes do not need them.
 
 use palyra_control::Control;
 use palyra_replica::Replica;

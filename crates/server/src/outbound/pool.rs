@@ -15,7 +15,7 @@ use super::Route;
 
 /// The idle timeout. Common load balancers drop idle connections after 60 s, some of them silently.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(30);
-/// Bounds the file descriptors that stay open after a burst of requests.
+/// The maximum number of idle connections. It limits the file descriptors that stay open after a burst of requests.
 pub(super) const IDLE_MAX: usize = 32;
 
 struct Idle {
@@ -42,7 +42,7 @@ impl Pool {
         idle.remove(newest).map(|idle| (idle.route, idle.sender))
     }
 
-    /// Adds the connection once its response has been read, unless it closes first.
+    /// Returns the connection to the pool once its response has been read, unless it closes first.
     pub(super) fn put_when_idle(self: &Arc<Pool>, route: Route, mut sender: SendRequest<Body>) {
         let pool = Arc::downgrade(self);
         tokio::spawn(async move {

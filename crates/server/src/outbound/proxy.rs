@@ -1,7 +1,7 @@
-//! The proxy variables (`HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY`, `NO_PROXY`) and `CONNECT` tunnels.
+//! Reads the proxy variables (`HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY`, `NO_PROXY`) and opens `CONNECT` tunnels.
 //!
-//! Invariants: loopback is never proxied; an invalid variable fails the requests that it applies to, which never go
-//! around the proxy; no message quotes a variable's value, because it may hold a password.
+//! Loopback is never proxied. If a variable is invalid, its requests fail instead of bypassing the proxy. Error
+//! messages never quote a variable's value, because it may contain a password.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl Proxy {
         request += "\r\n";
         let exchange = async {
             socket.write_all(request.as_bytes()).await?;
-            // One byte at a time, because the bytes after the head belong to the tunnel.
+            // Read one byte at a time, so that no tunnel data after the response headers is consumed.
             let mut head = Vec::new();
             while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
                 ensure!(head.len() < HEAD_MAX, "the response is too long");
@@ -90,7 +90,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// The error for a status with which this proxy refuses a request for `target`.
+    /// Builds the error for a request to `target` that this proxy refused with `status`.
     pub(super) fn refusal(&self, status: StatusCode, target: &str) -> anyhow::Error {
         let advice = if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
             format!("set {} to http://USER:PASSWORD@{}", self.variable, self.origin)
@@ -118,7 +118,7 @@ pub(super) struct Proxies {
 }
 
 impl Proxies {
-    /// As in curl, the lower-case name of a variable wins. An empty variable counts as unset.
+    /// Reads the proxy variables. As in curl, lower-case names take precedence. An empty variable counts as unset.
     pub(super) fn read(environment: &dyn Fn(&str) -> Option<String>) -> Proxies {
         let get = |name: &str| {
             [name.to_owned(), name.to_ascii_uppercase()]
@@ -138,7 +138,7 @@ impl Proxies {
         }
     }
 
-    /// The proxy for a request to `origin`, at `address` if the caller has resolved the host name.
+    /// Returns the proxy to use for `origin`, if any. `address` is set if the caller has resolved the host name.
     pub(super) fn choose(&self, origin: &Origin, address: Option<SocketAddr>) -> Result<Option<Proxy>> {
         let Some((variable, value)) = (if origin.is_https { &self.https } else { &self.http }) else {
             return Ok(None);
@@ -169,7 +169,8 @@ fn is_under(host: &str, domain: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-/// Whether an entry of `NO_PROXY` matches: `*`, a CIDR range, or an address or a domain with an optional port.
+/// Returns whether a `NO_PROXY` entry matches the host. An entry is `*`, a CIDR range, or a host or domain with an
+/// optional port.
 fn exempts(entry: &str, host: &str, ip: Option<IpAddr>, port: u16) -> bool {
     let address = |text: &str| text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     if let Some((network, length)) = entry.split_once('/') {

@@ -1,5 +1,5 @@
-//! The outbound client against servers and a proxy on loopback. Names and addresses that are not loopback are only ever
-//! sent to that proxy, which connects every tunnel to the test's own server.
+//! Tests of the outbound HTTP client against servers and a proxy on loopback. Requests for other hosts go only to that
+//! proxy, which connects every tunnel to the test's own server.
 
 use std::sync::Mutex;
 
@@ -13,7 +13,7 @@ use super::*;
 
 const ADVICE: &str = "set the test's CA";
 
-/// A server that is also a proxy. It records the head of each request with the number of its connection.
+/// A test server that can also act as a proxy. It records each request's headers and connection number.
 struct Server {
     address: SocketAddr,
     heads: Arc<Mutex<Vec<(usize, String)>>>,
@@ -88,7 +88,7 @@ impl Server {
         server
     }
 
-    /// The first line of each request, after the number of its connection.
+    /// Returns the first line of each request, prefixed with its connection number.
     fn lines(&self) -> Vec<String> {
         let line = |(number, head): &(usize, String)| {
             format!("{number} {}", head.split(" HTTP/1.1").next().unwrap())
@@ -144,7 +144,7 @@ async fn fetch(client: &Client, addresses: &[SocketAddr], url: &str) -> String {
     }
 }
 
-/// The fields of a certificate from `openssl req -x509`, which marks it as a CA.
+/// Returns the parameters of a self-signed certificate that is marked as a CA, as `openssl req -x509` creates it.
 fn self_signed(common_name: &str, names: &[&str]) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
     let mut fields = CertificateParams::new(names).unwrap();
@@ -171,7 +171,7 @@ async fn tls_server(fields: &CertificateParams, is_proxy: bool) -> (Server, Cert
 }
 
 #[tokio::test]
-async fn connection_is_reused_and_replaced_when_stale() {
+async fn http_client_reuses_a_connection_until_the_server_closes_it() {
     let (server, client) = (Server::start(None, false).await, client(&[], &[]));
     for path in ["/a?b=1", "/c", "/stale"] {
         assert_eq!(fetch(&client, &[], &server.url(path)).await, "ok");
@@ -183,7 +183,7 @@ async fn connection_is_reused_and_replaced_when_stale() {
 }
 
 #[tokio::test]
-async fn request_that_server_may_have_processed_is_not_retried() {
+async fn request_is_not_retried_if_the_server_may_have_processed_it() {
     let (server, client) = (Server::start(None, false).await, client(&[], &[]));
     for (path, succeeds) in [("/crash", false), ("/", true), ("/slow", false)] {
         assert_eq!(fetch(&client, &[], &server.url(path)).await == "ok", succeeds);
@@ -200,7 +200,7 @@ async fn dropping_a_response_closes_its_connection() {
 }
 
 #[tokio::test]
-async fn idle_connections_are_limited_in_number_and_time() {
+async fn connection_pool_limits_the_number_and_age_of_idle_connections() {
     let (server, client) = (Server::start(None, false).await, client(&[], &[]));
     for number in 0..=pool::IDLE_MAX {
         fetch(&client, &[server.address], &format!("http://h{number}.test/")).await;
@@ -224,7 +224,7 @@ async fn pooled_connection_to_another_address_is_not_reused() {
 }
 
 #[tokio::test]
-async fn https_is_tunnelled_and_only_the_proxy_sees_its_credentials() {
+async fn proxy_credentials_are_not_sent_through_the_https_tunnel() {
     let (proxy, certificate) = tls_server(&self_signed("x", &["s3.test"]), true).await;
     let url = format!("http://me:p%40ss+w=@{}/", proxy.address);
     let client = client(&[&certificate], &[("HTTPS_PROXY", &url)]);
@@ -241,7 +241,7 @@ async fn https_is_tunnelled_and_only_the_proxy_sees_its_credentials() {
     ];
     assert_eq!(proxy.lines(), expected);
     for (_, head) in proxy.heads.lock().unwrap().iter() {
-        // me:p@ss+w=
+        // The Base64 text below encodes `me:p@ss+w=`.
         let has_credentials = head.contains("Basic bWU6cEBzcyt3PQ==");
         assert_eq!(has_credentials, head.starts_with("CONNECT"), "{head}");
         assert!(has_credentials || head.contains("host: s3.test\r\n"), "{head}");
@@ -249,7 +249,7 @@ async fn https_is_tunnelled_and_only_the_proxy_sees_its_credentials() {
 }
 
 #[tokio::test]
-async fn plain_http_is_forwarded_unless_the_caller_chose_the_address() {
+async fn plain_http_uses_a_proxy_tunnel_only_for_a_fixed_address() {
     let proxy = Server::start(None, true).await;
     let client = client(&[], &[("http_proxy", &format!("me:pw@{}", proxy.address))]);
     for addresses in [&[][..], &["192.0.2.7:80".parse().unwrap()]] {
@@ -263,7 +263,7 @@ async fn plain_http_is_forwarded_unless_the_caller_chose_the_address() {
 }
 
 #[tokio::test]
-async fn proxy_refusal_names_the_variable_and_not_the_password() {
+async fn proxy_error_shows_the_environment_variable_but_not_the_password() {
     let proxy = Server::start(None, true).await;
     let client = client(&[], &[("ALL_PROXY", &format!("me:canary@{}", proxy.address))]);
     for (url, expected) in [
@@ -282,7 +282,7 @@ fn chosen(variables: &[(&str, &str)], url: &str) -> Result<Option<String>> {
 }
 
 #[test]
-fn most_specific_variable_chooses_the_proxy() {
+fn most_specific_proxy_environment_variable_takes_precedence() {
     let variables = [
         ("https_proxy", "a:1"),
         ("HTTPS_PROXY", "HTTP://[2001:db8::1]:2/"),
@@ -301,7 +301,7 @@ fn most_specific_variable_chooses_the_proxy() {
 }
 
 #[test]
-fn loopback_and_no_proxy_entries_are_direct() {
+fn loopback_hosts_and_hosts_listed_in_no_proxy_bypass_the_proxy() {
     for (entries, host, is_direct) in [
         ("", "localhost:9000", true),
         ("", "127.8.0.1", true),
@@ -330,7 +330,7 @@ fn loopback_and_no_proxy_entries_are_direct() {
 }
 
 #[test]
-fn invalid_proxy_fails_only_the_requests_that_need_it() {
+fn invalid_proxy_setting_affects_only_requests_that_would_use_the_proxy() {
     for value in [
         "socks5://me:canary@p:1",
         "https://p:1",
@@ -348,7 +348,7 @@ fn invalid_proxy_fails_only_the_requests_that_need_it() {
 }
 
 #[test]
-fn arbitrary_variables_never_proxy_loopback_or_panic() {
+fn loopback_is_never_proxied_whatever_the_proxy_variables_contain() {
     let pieces = [
         "http://", "a", ".", ":", "@", "/", "[", "]", "::1", "80", "%", "*", ",", "é", "\r\n", "10.0.0.0",
     ];
@@ -370,7 +370,7 @@ fn arbitrary_variables_never_proxy_loopback_or_panic() {
 }
 
 #[tokio::test]
-async fn trusted_self_signed_certificate_must_be_valid_and_name_the_host() {
+async fn self_signed_certificate_is_rejected_if_expired_or_for_another_host() {
     let mut expired = self_signed("x", &["s3.test"]);
     expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
     for (fields, expected) in [
@@ -392,7 +392,7 @@ async fn trusted_self_signed_certificate_must_be_valid_and_name_the_host() {
 }
 
 #[tokio::test]
-async fn untrusted_certificate_is_refused_with_advice() {
+async fn error_for_an_untrusted_certificate_explains_how_to_trust_it() {
     let (ca_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let ca_fields = self_signed("CA", &[]);
     let ca = ca_fields.self_signed(&ca_key).unwrap().der().clone();
@@ -411,7 +411,7 @@ async fn untrusted_certificate_is_refused_with_advice() {
 }
 
 #[tokio::test]
-async fn tls_to_a_plain_port_suggests_http() {
+async fn error_for_https_on_a_plain_http_port_suggests_http() {
     let server = Server::start(None, false).await;
     let error = fetch(&client(&[], &[]), &[], &format!("https://{}/", server.address)).await;
     assert!(error.ends_with(&format!("use {}", server.url(""))), "{error}");

@@ -1,7 +1,6 @@
-//! Which server certificates an outbound [`Client`](super::Client) accepts, and plain messages for failed handshakes.
+//! Verifies server certificates for the outbound [`Client`](super::Client), and explains failed TLS handshakes.
 //!
-//! Invariant: every accepted certificate is within its validity period and names the host, also one that is trusted
-//! directly.
+//! Every accepted certificate, even a directly trusted one, is within its validity period and matches the host name.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -94,13 +93,13 @@ pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
     Ok(found)
 }
 
-/// Reads [`certificates`] from a file. Errors do not name the path.
+/// Reads PEM certificates from a file. Errors do not include the path.
 pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     certificates(&palyra_host::text::read(path)?)
 }
 
-/// The usual chain verification, plus server certificates that are themselves in the trusted list. `openssl req -x509`
-/// marks such a certificate as a CA, and webpki refuses a CA certificate as a server's own.
+/// Verifies certificate chains as usual, and also accepts a server certificate that is itself in the trusted list.
+/// webpki would reject one made by `openssl req -x509`, because it is marked as a CA.
 #[derive(Debug)]
 struct Verifier {
     roots: RootCertStore,
@@ -128,7 +127,7 @@ impl ServerCertVerifier for Verifier {
             if now > fields.validity().not_after.timestamp() {
                 return Err(CertificateError::Expired.into());
             }
-            // `openssl req -x509 -subj /CN=HOST` writes no alternative names. curl then uses the common name too.
+            // Fall back to the common name, as curl does, because `openssl req -x509` adds no alternative names.
             let mut common_names = fields.subject().iter_common_name().flat_map(|name| name.as_str());
             if matches!(fields.subject_alternative_name(), Ok(None))
                 && common_names.any(|common| common.eq_ignore_ascii_case(&name.to_str()))
@@ -165,13 +164,13 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// The message for a failed TLS handshake with `origin`.
+/// Builds a readable error for a failed TLS handshake with `origin`.
 pub(super) fn explain(error: &std::io::Error, origin: &Origin, advice: &str) -> anyhow::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
             anyhow!("the certificate of {origin} has an unknown issuer; {advice}")
         }
-        // rustls has no variant for this error of webpki.
+        // Match on the error's text, because rustls has no variant for this webpki error.
         Some(Error::InvalidCertificate(CertificateError::Other(other)))
             if format!("{other:?}").contains("CaUsedAsEndEntity") =>
         {

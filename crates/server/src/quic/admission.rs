@@ -81,7 +81,7 @@ impl ConnectionLimiter {
             .by_source
             .get(&source)
             .map_or(0, |source_usage| source_usage.handshakes);
-        // Reserve a quarter for other sources, so one that never completes handshakes cannot block everyone.
+        // Reserve a quarter of the handshake permits for other addresses, so that one stalled client cannot block all.
         if source_usage >= limits.handshakes - limits.handshakes / 4 {
             return Admission::Full("the source is using three quarters of limits.handshakes");
         }
@@ -156,9 +156,9 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    /// Counts the connection towards `identity`. Call this only after admission, so that a revoked certificate cannot
-    /// evict the valid one's connections. At the limit, the identity's oldest connection is evicted, so a reconnecting
-    /// node need not wait for its dead connections to time out.
+    /// Counts the connection towards the limit of `identity`, and evicts its oldest connection if the limit is
+    /// exceeded. A reconnecting node therefore need not wait for dead connections to time out. Call this only after
+    /// admission, so that a revoked certificate cannot evict valid connections.
     pub(super) fn belongs_to(&mut self, identity: String) {
         let mut taken = self.limiter.lock();
         let same = taken.by_identity.entry(identity.clone()).or_default();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_limits_count_already_open_connections() {
+    fn lowered_connection_limit_includes_connections_that_are_already_open() {
         let limiter = limiter();
         let connect = || match limiter.admit(HERE, true) {
             Admission::Enter(handshake) => handshake.done().ok(),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn address_validation_is_required_above_handshake_threshold() {
+    fn address_validation_is_required_when_many_handshakes_are_in_progress() {
         let limiter = limiter();
         let held: Vec<Handshake> = (0..2).map(|_| enter(&limiter, HERE)).collect();
         assert!(matches!(limiter.admit(THERE, false), Admission::Prove));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn one_source_cannot_use_all_handshake_permits() {
+    fn one_source_address_cannot_use_all_handshake_permits() {
         let limiter = limiter();
         let _held: Vec<Handshake> = (0..6).map(|_| enter(&limiter, HERE)).collect();
         assert!(matches!(limiter.admit(HERE, true), Admission::Full(_)));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_permits_are_limited_and_released_on_drop() {
+    fn dropping_a_connection_permit_frees_capacity_for_a_new_connection() {
         let limiter = limiter();
         let first = enter(&limiter, HERE).done().unwrap();
         let _second = enter(&limiter, HERE).done().unwrap();
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_connection_of_identity_evicts_oldest() {
+    fn identity_at_its_connection_limit_loses_its_oldest_connection() {
         let limiter = limiter();
         let mut old = enter(&limiter, HERE).done().unwrap();
         old.belongs_to("a".to_owned());

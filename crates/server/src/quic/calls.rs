@@ -28,7 +28,7 @@ const REQUEST: Duration = Duration::from_secs(30);
 const REFUSAL: Duration = Duration::from_secs(5);
 /// The timeout for the peer to acknowledge the end of a call.
 const DELIVERY: Duration = Duration::from_secs(5);
-/// The maximum number of characters of an unknown method name that an error repeats.
+/// The maximum number of characters of an unknown method name to quote in an error message.
 const NAME: usize = 64;
 
 /// The state shared by the calls of one connection.
@@ -105,7 +105,7 @@ pub(super) async fn refuse(callee: Arc<Callee>, send: SendStream, receive: RecvS
     Reader::new(receive, SMALL).stop();
     let error = Some(Fault::TooManyStreams { limit }.detail(callee.replica_id));
     let mut writer = Writer::new(send);
-    // A client that does not read the status only keeps one of its own streams occupied.
+    // Ignore a failed write. A client that does not read the status only blocks one of its own streams.
     let _ = timeout(REFUSAL, writer.status(wire::Status { error })).await;
 }
 
@@ -249,7 +249,7 @@ async fn session(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Re
         Ok(answers) => stream_out(answers, writer).await,
         Err(error) => Err(error.into()),
     };
-    // Prefer the specific framing fault to the node plane's generic protocol error.
+    // If there was a framing fault, report it instead of the less specific protocol error.
     match (ended, fault.get()) {
         (Err(CallError::Error(_)), Some(fault)) => Err(fault.clone().into()),
         (ended, _) => ended,

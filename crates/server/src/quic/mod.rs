@@ -34,7 +34,7 @@ use admission::{Admission, ConnectionLimiter};
 
 /// The maximum number of queued connection attempts.
 const BACKLOG: usize = 1024;
-/// The buffer size in bytes for one queued connection attempt. `EARLY_ALL` is the total for all attempts.
+/// The buffer size in bytes for one queued connection attempt (`EARLY`), and for all of them together (`EARLY_ALL`).
 const EARLY: u64 = 16 * 1024;
 const EARLY_ALL: u64 = 4 * 1024 * 1024;
 /// Extra streams allowed beyond the call limit, so that excess calls can receive an error.
@@ -196,7 +196,7 @@ fn endpoint(
     let streams = limits.streams.saturating_add(SPARE);
     config
         .transport_config(settings::transport(streams, limits.idle, limits.keepalive))
-        // Let a node keep its connection when its address changes. Its keys identify it, not its address.
+        // Let a node keep its connection when its address changes, since nodes are identified by their keys.
         .migration(true)
         .max_incoming(BACKLOG)
         .incoming_buffer_size(EARLY)
@@ -239,7 +239,7 @@ fn handle_incoming(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming
         }
         Admission::Prove => {
             Meter::count(&shared.meter.retries);
-            // A retry is always allowed here, because the address is not yet validated.
+            // Ignore the result: `retry` fails only for a validated address, and this one is not validated.
             let _ = incoming.retry();
         }
         Admission::Full(why) => {

@@ -90,7 +90,7 @@ impl Fixture {
         }
     }
 
-    /// A client that offers `alpn`.
+    /// Creates a QUIC client that offers the ALPN protocol `alpn`.
     fn client(&self, alpn: &[u8]) -> Endpoint {
         let clock = Clock::new(palyra_platform::wall_ms);
         let identity = Some(Arc::clone(&self.cluster.admin_identity));
@@ -160,7 +160,7 @@ async fn stalled(connection: &quinn::Connection) -> (SendStream, RecvStream) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_framing_fault_returns_its_code_without_affecting_other_calls() {
+async fn malformed_quic_call_returns_an_error_code_without_affecting_other_calls() {
     let fixture = Fixture::new(limits()).await;
     let (_endpoint, connection) = fixture.connect().await;
     let over = u32::try_from(DEFAULT_MAX_FRAME_BYTES + 1)
@@ -217,7 +217,7 @@ async fn each_framing_fault_returns_its_code_without_affecting_other_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn call_over_stream_limit_is_rejected_until_another_finishes() {
+async fn call_above_the_concurrency_limit_is_rejected_until_another_call_finishes() {
     let fixture = Fixture::new(limits()).await;
     let (_endpoint, connection) = fixture.connect().await;
     let mut under_way = Vec::new();
@@ -230,7 +230,7 @@ async fn call_over_stream_limit_is_rejected_until_another_finishes() {
         .await
         .unwrap();
     assert!(status(receive).await.is_none());
-    // The limit frees up only when the listener has seen the finished call close.
+    // Poll, because the listener frees the slot only after it sees the finished call close.
     soon(async { while health(&connection).await == "E1064" {} }).await;
     // Another connection is not affected.
     let (_endpoint, other) = fixture.connect().await;
@@ -262,7 +262,7 @@ async fn closed_by(connection: &quinn::Connection) -> (Close, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_are_limited_per_source_and_identity() {
+async fn quic_connections_are_limited_per_address_and_per_identity() {
     let fixture = Fixture::new(Limits {
         per_source: 2,
         ..limits()
@@ -289,7 +289,7 @@ async fn connections_are_limited_per_source_and_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_must_validate_address_above_retry_threshold() {
+async fn quic_client_must_validate_its_address_when_the_listener_is_busy() {
     let fixture = Fixture::new(Limits {
         retry_above: 0,
         ..limits()
@@ -301,7 +301,7 @@ async fn client_must_validate_address_above_retry_threshold() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unsupported_protocol_version_fails_handshake() {
+async fn quic_handshake_fails_for_an_unsupported_protocol_version() {
     let fixture = Fixture::new(limits()).await;
     let endpoint = fixture.client(b"palyra-node/2");
     let refused = soon(endpoint.connect(fixture.address, "r1").unwrap())
@@ -310,7 +310,7 @@ async fn unsupported_protocol_version_fails_handshake() {
     let ConnectionError::ConnectionClosed(closed) = refused else {
         panic!("{refused}")
     };
-    // 0x100 and the TLS alert no_application_protocol.
+    // QUIC reports a TLS alert as 0x100 plus its number. Alert 120 is `no_application_protocol`.
     assert_eq!(u64::from(closed.error_code), 0x100 + 120);
 }
 
@@ -333,7 +333,7 @@ async fn connection_survives_client_address_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removing_operator_closes_its_connection() {
+async fn removing_an_operator_closes_the_operators_connection() {
     let fixture = Fixture::new(limits()).await;
     let admin = fixture
         .control
@@ -354,7 +354,7 @@ async fn removing_operator_closes_its_connection() {
         .await
         .unwrap();
     assert_eq!(closed_by(&connection).await.0, Close::Revoked);
-    // The removed operator can reconnect, but its calls only return the reason.
+    // The removed operator can reconnect, but its calls fail with an error that explains the removal.
     let (_endpoint, connection) = fixture.connect().await;
     assert_eq!(health(&connection).await, "E0304");
 }
@@ -389,7 +389,7 @@ async fn restarted_replica_resets_old_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn graceful_stop_finishes_calls_then_closes_as_draining() {
+async fn graceful_shutdown_lets_running_calls_finish_before_closing_connections() {
     let fixture = Fixture::new(limits()).await;
     let (_endpoint, connection) = fixture.connect().await;
     let (send, receive) = stalled(&connection).await;

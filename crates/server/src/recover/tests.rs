@@ -3,14 +3,14 @@
 use super::*;
 
 #[test]
-fn only_root_and_replica_user_may_request_recovery() {
+fn only_root_and_the_replicas_unix_user_may_request_admin_recovery() {
     let (root, own, other) = (Uid::from_raw(0), Uid::from_raw(990), Uid::from_raw(1000));
     assert!(may_ask(root, own) && may_ask(own, own));
     assert!(!may_ask(other, own) && !may_ask(other, root));
 }
 
 #[test]
-fn journal_names_login_user_behind_root() {
+fn admin_recovery_records_which_logged_in_user_acted_as_root() {
     assert_eq!(
         who("root", "r1.example", Some("ann")),
         "root on r1.example, logged in as ann"
@@ -20,7 +20,7 @@ fn journal_names_login_user_behind_root() {
 }
 
 #[test]
-fn warning_starts_in_last_third_of_admin_certificate_lifetime() {
+fn expiry_warning_starts_in_the_last_third_of_the_admin_certificates_lifetime() {
     let dir = Path::new("/d");
     let last = Certificate {
         subject: "ann".to_owned(),
@@ -40,7 +40,7 @@ fn warning_starts_in_last_third_of_admin_certificate_lifetime() {
 
 /// The installed `palyrad` may be newer than the running replica, so the format must not change.
 #[test]
-fn request_and_response_json_is_stable() {
+fn admin_recovery_json_format_is_stable_across_releases() {
     let question = r#"{"name":"ann","csr":[48,0],"login":"eve"}"#;
     let read: Question = serde_json::from_str(question).unwrap();
     assert_eq!(serde_json::to_string(&read).unwrap(), question);

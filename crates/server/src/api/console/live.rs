@@ -1,7 +1,7 @@
-//! The event stream that updates an open console page with changed fragments and a heartbeat every second.
+//! The event stream that updates an open console page with changed HTML fragments, and sends a heartbeat every second.
 //!
-//! A stream starts with the whole page, so it needs no cursor and can resume at any replica. Rendering uses a bounded
-//! share of the time, however busy the log is. If rendering fails, the page keeps its content and shows the error.
+//! A stream starts with the whole page, so it needs no cursor and can resume at any replica. Renders are rate-limited,
+//! even if the log changes often. If rendering fails, the page keeps its content and shows the error.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ const REST: u32 = 10;
 /// The stream path for pages with a form. It sends heartbeats but no fragments.
 const BEATS_ONLY: &str = "beats";
 
-/// Reports whether pages from other replicas can fail over to this one. Any origin may ask, as nothing else is exposed.
+/// Reports whether this replica is ready to take over console pages. Any origin may ask, since the reply has no data.
 pub(super) async fn ready(State(api): State<Arc<Api>>) -> Response {
     let is_ready = api.control.hears_quorum() && !api.control.is_draining();
     let status = if is_ready {
@@ -56,7 +56,7 @@ pub(super) fn stream(api: &Api, visitor: Result<Visitor, Error>, path: &str, vie
             Ok(permit) => (Arc::new(visitor), permit),
             Err(error) => return api.fail(&error).into_response(),
         },
-        // EventSource hides the status from the script, so the end of a session is an event.
+        // The browser's `EventSource` hides HTTP statuses from scripts, so report the ended session as an event.
         Err(Error::Rejected(_) | Error::Refused(_) | Error::Busy { .. }) => {
             return Sse::new(stream::iter([Ok::<_, Infallible>(
                 Event::default().event("ended").data("{}"),

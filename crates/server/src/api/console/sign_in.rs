@@ -18,7 +18,7 @@ use crate::api::auth::Principal;
 use crate::api::problem::Problem;
 use crate::api::{Api, browser};
 
-/// The prefix that distinguishes a hand-over ticket from a link's secret.
+/// The prefix that distinguishes a hand-over ticket (from another replica) from the secret of a sign-in link.
 pub(super) const TICKET: &str = "palyra_handover_";
 /// The maximum number of used tickets to remember. Further tickets are rejected until old ones expire.
 const SPENT_MAX: usize = 10_000;
@@ -69,7 +69,8 @@ pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Resul
 }
 
 impl Api {
-    /// Authenticates a secret. Refuses to replace another operator's session, since any site can open a sign-in link.
+    /// Authenticates a sign-in secret. Fails if another operator is signed in, because any site can open a sign-in
+    /// link.
     async fn newcomer(&self, parts: &Parts, secret: TokenSecret) -> Result<Principal, Error> {
         let principal = self.authenticate(parts, secret).await?;
         let present =

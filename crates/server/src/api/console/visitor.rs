@@ -1,4 +1,4 @@
-//! [`Visitor`] represents a signed-in browser and makes its pages' calls to this process's gRPC services.
+//! [`Visitor`] represents a signed-in browser. Console pages use it to call this process's gRPC services.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,7 +20,7 @@ use crate::api::{Api, browser};
 pub(super) struct Visitor {
     pub(super) api: Arc<Api>,
     pub(super) principal: Principal,
-    /// The session's secret, for tickets to other replicas.
+    /// The session's secret. It is needed to create hand-over tickets, which move the session to another replica.
     pub(super) cookie: String,
     settings: Settings,
     /// The number of calls made for this request.

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde_json::Value;
 
-/// The clocks of provider and replica may differ by this many seconds.
+/// The tolerated clock difference between the identity provider and this replica, in seconds.
 const LEEWAY: f64 = 60.0;
 
 /// The signature algorithms that [`verify`] knows.
@@ -17,7 +17,7 @@ const ALGORITHMS: [&str; 11] = [
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "Ed25519",
 ];
 
-/// The values that bind a token to one sign-in.
+/// The claim values that an ID token must have to be valid for this sign-in.
 pub(super) struct Expected<'a> {
     pub(super) issuer: &'a str,
     pub(super) client_id: &'a str,
@@ -58,7 +58,7 @@ pub(super) fn validate(token: &str, keys: &Value, expected: &Expected<'_>) -> Re
 fn verify(algorithm: &str, key: &Value, signed: &[u8], signature: &[u8]) -> Option<()> {
     let part = |name: &str| decode(key[name].as_str()?).ok();
     let rsa = |parameters| {
-        // Some providers publish the modulus with a sign byte.
+        // Strip leading zero bytes, because some providers publish the modulus with a sign byte.
         let n = part("n")?.into_iter().skip_while(|byte| *byte == 0).collect();
         RsaPublicKeyComponents { n, e: part("e")? }
             .verify(parameters, signed, signature)
@@ -86,7 +86,7 @@ fn verify(algorithm: &str, key: &Value, signed: &[u8], signature: &[u8]) -> Opti
 }
 
 fn check_claims(claims: &Value, expected: &Expected<'_>) -> Result<()> {
-    // Google documents both forms of its issuer.
+    // Google sends its issuer either with or without the `https://` prefix.
     let is_google =
         expected.issuer == "https://accounts.google.com" && claims["iss"] == "accounts.google.com";
     ensure!(
@@ -133,7 +133,7 @@ fn check_claims(claims: &Value, expected: &Expected<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A claim by its name, or by a path with dots such as `realm_access.roles`.
+/// Looks up a claim by its name, or by a dotted path such as `realm_access.roles`.
 pub(super) fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
     claims
         .get(name)
@@ -150,8 +150,8 @@ pub(super) fn check_verified(claims: &Value, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether the provider left out the claim `name` although it has values. Entra ID does so above 200 groups: it sends
-/// a reference in `_claim_names`, or `hasgroups`.
+/// Returns whether the provider omitted the claim `name` although it has values. Entra ID does this for users with over
+/// 200 groups, and sends `_claim_names` or `hasgroups` instead.
 pub(super) fn is_withheld(claims: &Value, name: &str) -> bool {
     let references = &claims["_claim_names"];
     let root = name.split('.').next().unwrap_or(name);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn token_with_wrong_or_missing_claim_is_rejected() {
+    fn id_token_with_a_wrong_or_missing_claim_is_rejected() {
         for (changes, wanted) in [
             (json!({}), "accepted"),
             (json!({ "aud": ["us"], "exp": 940.5, "nbf": 1_060 }), "accepted"),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn only_google_may_omit_the_scheme_of_its_issuer() {
+    fn id_token_issuer_without_https_prefix_is_accepted_only_for_google() {
         for (issuer, is_accepted) in [("https://accounts.google.com", true), ("https://id", false)] {
             let text = unsigned(&json!({ "alg": "EdDSA" }), &json!({ "iss": issuer[8..] }));
             let verdict = validate(
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn token_must_be_signed_by_published_asymmetric_key() {
+    fn id_token_must_be_signed_with_an_asymmetric_key_of_the_provider() {
         let text = |header| unsigned(&header, &json!({}));
         for (seed, header, wanted) in [
             (2, json!({ "alg": "EdDSA", "kid": "2" }), "accepted"),
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_read_from_nested_paths_and_single_values() {
+    fn id_token_claim_may_be_nested_or_a_single_value() {
         let claims = json!({ "a.b/groups": "x", "realm": { "roles": ["y", 1] }, "email": "e" });
         assert_eq!(groups(&claims, "a.b/groups"), ["x"]);
         assert_eq!(groups(&claims, "realm.roles"), ["y"]);

@@ -16,7 +16,7 @@ use super::*;
 const SECRET: &str = "canary-0123456789";
 const WITH_SECRET: &str = "client_secret_file = 'DIR/secret'";
 
-/// The status and body of the provider's response. `seen` gets the token request's authorization and form.
+/// Returns the mock provider's response status and body. Records the token request's credentials and form in `seen`.
 async fn respond(request: Request<Body>, claims: &Value, seen: &Mutex<String>) -> (u16, Value) {
     let (issuer, key) = (
         claims["iss"].as_str().unwrap(),
@@ -109,13 +109,13 @@ async fn sign_in(keys: &str, extra: Value, client_key: &str) -> (Result<Vec<Stri
 const FLOW: &str = r#"{"verifier":"v","nonce":"n","redirect_uri":"https://r","next":"nodes"}"#;
 
 #[test]
-fn flow_serialisation_is_stable_across_releases() {
+fn serialised_oidc_sign_in_state_is_stable_across_releases() {
     let flow: Flow = serde_json::from_str(FLOW).unwrap();
     assert_eq!(serde_json::to_string(&flow).unwrap(), FLOW);
 }
 
 #[tokio::test]
-async fn group_overage_is_error_not_empty_group_list() {
+async fn sign_in_fails_if_the_provider_omits_groups_because_there_are_too_many() {
     let reference = json!({ "_claim_names": { "groups": "src1" }, "roles": ["ops"] });
     for claims in [reference.clone(), json!({ "hasgroups": true })] {
         let error = sign_in("", claims, "").await.0.unwrap_err();
@@ -147,7 +147,7 @@ async fn unverified_email_grants_no_role() {
 }
 
 #[test]
-fn no_role_error_lists_groups_sent_by_provider() {
+fn error_for_a_user_without_a_role_lists_the_users_groups() {
     let error = SignInError::NoRole {
         login: "ann".to_owned(),
         claim: "groups".to_owned(),
@@ -161,7 +161,7 @@ fn no_role_error_lists_groups_sent_by_provider() {
 }
 
 #[tokio::test]
-async fn error_description_is_shown_without_the_secret() {
+async fn oidc_provider_error_is_shown_with_the_client_secret_redacted() {
     let description = format!("AADSTS7000222: The secret '{SECRET}' has expired.");
     let refuse = json!({ "refuse": { "error": "invalid_client", "error_description": description } });
     let error = sign_in(WITH_SECRET, refuse, "").await.0.unwrap_err().to_string();
@@ -172,7 +172,7 @@ async fn error_description_is_shown_without_the_secret() {
 }
 
 #[tokio::test]
-async fn configured_method_overrides_the_discovery_document() {
+async fn configured_client_auth_method_overrides_oidc_discovery() {
     for (method, is_basic) in [("", true), ("client_auth_method = 'client_secret_post'", false)] {
         let (_, seen) = sign_in(&format!("{WITH_SECRET}\n{method}"), json!({}), "").await;
         assert_eq!(
@@ -184,7 +184,7 @@ async fn configured_method_overrides_the_discovery_document() {
 }
 
 #[tokio::test]
-async fn private_key_signs_the_client_assertion() {
+async fn oidc_client_assertion_is_signed_with_the_configured_private_key() {
     let kinds: [(_, &'static dyn signature::VerificationAlgorithm, _); 2] = [
         (
             &rcgen::PKCS_RSA_SHA256,

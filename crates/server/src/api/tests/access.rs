@@ -73,7 +73,7 @@ async fn every_route_enforces_its_required_role() {
 }
 
 #[tokio::test]
-async fn invalid_tokens_are_rate_limited_but_valid_token_from_same_address_is_not() {
+async fn rate_limit_on_invalid_tokens_does_not_block_a_valid_token() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "viewer").await;
     for number in 0..32 {
@@ -86,7 +86,7 @@ async fn invalid_tokens_are_rate_limited_but_valid_token_from_same_address_is_no
 }
 
 #[tokio::test]
-async fn sign_in_secret_is_single_use_and_only_opens_session() {
+async fn sign_in_secret_can_only_be_used_to_open_one_session() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "operator").await;
     let body = served.sign_in_body(&token).await;
@@ -128,7 +128,7 @@ async fn sign_in_secret_is_single_use_and_only_opens_session() {
 }
 
 #[tokio::test]
-async fn cookie_authorises_writes_only_from_own_or_trusted_origin() {
+async fn session_cookie_authorises_writes_only_from_trusted_origins() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "operator").await;
     let cookie = served.cookie(&token).await;

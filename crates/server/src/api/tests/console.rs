@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn form_requires_session_and_same_origin_and_applies_once() {
+async fn console_form_takes_effect_only_with_a_session_and_from_the_same_origin() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let cookie = served.cookie(&token).await;
@@ -33,7 +33,7 @@ async fn form_requires_session_and_same_origin_and_applies_once() {
 }
 
 #[tokio::test]
-async fn handover_ticket_is_single_use_replica_bound_and_cannot_redirect_off_site() {
+async fn handover_ticket_signs_in_only_once_and_only_at_its_target_replica() {
     let mut served = Served::new().await;
     served.router = router(served.fixture.control.clone(), 1 << 20, Vec::new(), "/ops", None).unwrap();
     let cookie = served
@@ -72,7 +72,7 @@ async fn handover_ticket_is_single_use_replica_bound_and_cannot_redirect_off_sit
 }
 
 #[tokio::test]
-async fn sign_in_link_does_not_replace_session_of_other_operator() {
+async fn sign_in_link_does_not_replace_the_session_of_another_operator() {
     let served = Served::new().await;
     let cookie = served
         .cookie(&served.token(&served.fixture.admin, "admin").await)
@@ -91,10 +91,10 @@ async fn sign_in_link_does_not_replace_session_of_other_operator() {
 }
 
 #[tokio::test]
-async fn oidc_callback_is_rejected_when_expired_or_from_other_browser() {
+async fn oidc_callback_is_rejected_if_expired_or_sent_by_another_browser() {
     let served = Served::new().await;
     let flow = r#"{"verifier":"v","nonce":"n","redirect_uri":"r","next":""}"#;
-    // A valid state passes this check and then fails with E1006, because no provider is configured.
+    // E1006 (no provider is configured) means that the `state` parameter was accepted.
     for (seconds, cookie, code) in [
         (600, "__Host-palyra-sign-in=mine", "E1006"),
         (0, "__Host-palyra-sign-in=mine", "E1007"),
@@ -120,7 +120,7 @@ async fn oidc_callback_is_rejected_when_expired_or_from_other_browser() {
 }
 
 #[tokio::test]
-async fn pending_login_is_not_rate_limited_and_cannot_exceed_approver_role() {
+async fn cli_login_stays_pending_until_it_is_validly_approved() {
     use palyra_state::access::{login_digits, token_key};
 
     let served = Served::new().await;

@@ -2,7 +2,7 @@
 //!
 //! Nothing relies on it for security, and the cryptography library does not offer it.
 
-/// The integer part of 2^32 * |sin(i + 1)|.
+/// MD5's round constants. Entry `i` is the integer part of 2^32 * |sin(i + 1)|.
 #[rustfmt::skip]
 const SINES: [u32; 64] = [
     0xd76a_a478, 0xe8c7_b756, 0x2420_70db, 0xc1bd_ceee, 0xf57c_0faf, 0x4787_c62a, 0xa830_4613, 0xfd46_9501,
@@ -14,7 +14,7 @@ const SINES: [u32; 64] = [
     0xf429_2244, 0x432a_ff97, 0xab94_23a7, 0xfc93_a039, 0x655b_59c3, 0x8f0c_cc92, 0xffef_f47d, 0x8584_5dd1,
     0x6fa8_7e4f, 0xfe2c_e6e0, 0xa301_4314, 0x4e08_11a1, 0xf753_7e82, 0xbd3a_f235, 0x2ad7_d2bb, 0xeb86_d391,
 ];
-/// The left rotations of each round.
+/// The number of bits by which each MD5 round rotates left.
 const SHIFTS: [[u32; 4]; 4] = [[7, 12, 17, 22], [5, 9, 14, 20], [4, 11, 16, 23], [6, 10, 15, 21]];
 
 pub(super) fn md5(bytes: &[u8]) -> [u8; 16] {

@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
-/// With the endpoint `0.0.1`, the virtual host of this bucket is 127.0.0.1, which needs no name server.
+/// The bucket's name. With the endpoint `0.0.1`, its virtual host name is 127.0.0.1, so tests need no DNS.
 pub(crate) const BUCKET: &str = "127";
 
 /// The mock store's contents and configured behaviour.
@@ -28,7 +28,7 @@ pub(crate) struct State {
     pub(crate) failing: Vec<(Method, u16)>,
     /// PUT requests fail once the store holds this many objects.
     pub(crate) capacity: Option<usize>,
-    /// Returns each object with one byte changed.
+    /// If set, each download has one byte changed.
     pub(crate) corrupts: bool,
     /// If set, downloads return an HTML page with status 200.
     pub(crate) shows_page: bool,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use http::{HeaderMap, StatusCode, header};
 
-/// Error codes that AWS's SDKs retry whatever the status is, and `BadDigest`, which means damage in transit.
+/// Error codes to retry with any HTTP status: those that the AWS SDKs retry, plus `BadDigest` (damage in transit).
 const TRANSIENT: [&str; 10] = [
     "BadDigest",
     "InternalError",

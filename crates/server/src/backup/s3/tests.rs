@@ -17,9 +17,9 @@ fn at(endpoint: &str) -> Settings<'_> {
     }
 }
 
-/// The examples "GET Bucket Lifecycle" and "List Objects" of the S3 API reference. Nothing is sent.
+/// Uses the examples "GET Bucket Lifecycle" and "List Objects" from the S3 API reference. No request is sent.
 #[test]
-fn signatures_match_aws_examples() {
+fn s3_request_signatures_match_the_aws_examples() {
     let (host, secret) = (
         "http://s3.amazonaws.com",
         "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",
@@ -54,7 +54,7 @@ fn signatures_match_aws_examples() {
 }
 
 #[test]
-fn malformed_endpoints_and_keys_are_rejected() {
+fn malformed_s3_endpoints_and_object_keys_are_rejected() {
     let new = |endpoint| Bucket::new(at(endpoint));
     for endpoint in [
         "ftp://h",
@@ -90,7 +90,7 @@ async fn scripted(answers: &'static [(u16, &str)]) -> (Bucket, Arc<Mutex<Vec<Str
 }
 
 #[tokio::test]
-async fn listing_follows_pagination_and_retries_after_503() {
+async fn s3_listing_fetches_all_pages_despite_a_503_response() {
     let (bucket, requests) = scripted(&[
         (
             200,
@@ -106,7 +106,7 @@ async fn listing_follows_pagination_and_retries_after_503() {
 }
 
 #[tokio::test]
-async fn upload_is_aborted_when_status_200_has_error_body() {
+async fn s3_upload_is_aborted_if_a_200_response_contains_an_error() {
     let (bucket, requests) = scripted(&[
         (200, "<UploadId>u</UploadId>"),
         (200, ""),
@@ -174,7 +174,7 @@ fn says(text: &str, part: &str) {
 }
 
 #[tokio::test]
-async fn object_lock_bucket_accepts_single_and_multipart_uploads() {
+async fn uploads_succeed_on_a_bucket_with_object_lock() {
     let store = Mock::start(None).await;
     for size in [1, PART + 1] {
         assert_eq!(round_trip(at(&store.endpoint()), size).await, "ok");
@@ -199,7 +199,7 @@ async fn virtual_host_addressing_puts_bucket_in_host_name() {
 }
 
 #[tokio::test]
-async fn session_token_is_sent_and_signed() {
+async fn s3_requests_include_the_session_token() {
     let store = Mock::start(None).await;
     let (endpoint, session_token) = (store.endpoint(), "token/+=");
     store.state().session_token = Some(session_token);
@@ -218,7 +218,7 @@ async fn session_token_is_sent_and_signed() {
 }
 
 #[tokio::test]
-async fn region_redirect_is_followed_once_then_reported() {
+async fn s3_client_follows_only_one_region_redirect() {
     let store = Mock::start(None).await;
     store.state().region = Some("eu-west-1");
     assert_eq!(round_trip(at(&store.endpoint()), 1).await, "ok");
@@ -231,7 +231,7 @@ async fn region_redirect_is_followed_once_then_reported() {
 }
 
 #[tokio::test]
-async fn configured_private_ca_or_self_signed_certificate_is_trusted() {
+async fn s3_client_trusts_a_configured_ca_or_self_signed_certificate() {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     let (ca_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let mut server = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
@@ -272,7 +272,7 @@ async fn configured_private_ca_or_self_signed_certificate_is_trusted() {
 
 #[tokio::test]
 #[ignore = "installs and starts SeaweedFS; ./tests/run --full runs it"]
-async fn files_round_trip_through_seaweedfs() {
+async fn files_can_be_uploaded_to_and_downloaded_from_seaweedfs() {
     let dir = tempfile::tempdir().unwrap();
     let script =
         ". cluster/lib.sh; . tests/lib.sh; at=$(own_ports 23640); start_s3 $at files && echo $at && cat";

@@ -117,7 +117,7 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn failed_download_keeps_backup_and_retries_only_test_restore() {
+async fn backup_is_kept_when_the_download_for_its_test_restore_fails() {
     for status in [503, 403] {
         let mut cluster = Cluster::new().await;
         assert_eq!(cluster.back_up().await.failure, "");
@@ -141,7 +141,7 @@ async fn failed_download_keeps_backup_and_retries_only_test_restore() {
 }
 
 #[tokio::test]
-async fn html_page_instead_of_download_is_not_treated_as_damage() {
+async fn backup_is_not_considered_damaged_if_its_download_returns_an_html_page() {
     let mut cluster = Cluster::new().await;
     cluster.store.state().shows_page = true;
     let known = cluster.back_up().await;
@@ -150,7 +150,7 @@ async fn html_page_instead_of_download_is_not_treated_as_damage() {
 }
 
 #[tokio::test]
-async fn failed_upload_deletes_no_backup() {
+async fn failed_backup_upload_does_not_delete_older_backups() {
     let mut cluster = Cluster::new().await;
     for _ in 0..2 {
         cluster.set(|it, _| it.keep = 2).await.unwrap();
@@ -178,7 +178,7 @@ async fn replica_scratch_directory_is_rejected_as_backup_target() {
 }
 
 #[tokio::test]
-async fn corrupt_download_sets_backup_aside_and_prunes_nothing() {
+async fn older_backups_are_kept_when_the_new_backup_is_corrupt() {
     let mut cluster = Cluster::new().await;
     cluster.back_up().await;
     let (good, before) = (cluster.store.keys(), cluster.runner.known().newest);
@@ -203,7 +203,7 @@ async fn corrupt_download_sets_backup_aside_and_prunes_nothing() {
 }
 
 #[tokio::test]
-async fn failing_deletes_do_not_cause_extra_backups() {
+async fn failure_to_delete_old_backups_does_not_trigger_extra_backups() {
     for level in [4, 5] {
         let mut cluster = Cluster::with(level, false).await;
         cluster.store.state().failing = vec![(Method::DELETE, 403)];
@@ -230,7 +230,7 @@ async fn failing_deletes_do_not_cause_extra_backups() {
 }
 
 #[tokio::test]
-async fn schedule_with_unwritable_target_is_rejected_unless_forced() {
+async fn backup_schedule_with_an_unwritable_target_is_rejected_unless_forced() {
     type Change = fn(&mut BackupSchedule, &mut SetBackupScheduleRequest);
     let mut cluster = Cluster::new().await;
     let working = cluster.back_up().await;
@@ -268,7 +268,7 @@ async fn schedule_with_unwritable_target_is_rejected_unless_forced() {
 }
 
 #[tokio::test]
-async fn lowering_keep_frees_space_in_full_store() {
+async fn lowering_the_retention_count_frees_space_in_a_full_backup_store() {
     let mut cluster = Cluster::new().await;
     cluster.store.state().capacity = Some(2);
     for _ in 0..3 {
@@ -281,7 +281,7 @@ async fn lowering_keep_frees_space_in_full_store() {
 }
 
 #[tokio::test]
-async fn unexported_kek_warns_and_retains_last_backup_under_exported_kek() {
+async fn last_backup_with_an_exported_kek_is_kept_until_the_new_kek_is_exported() {
     let mut cluster = Cluster::new().await;
     let control = cluster.fixture.control.clone();
     assert!(!cluster.warns_of_the_key().await);
@@ -342,7 +342,7 @@ async fn backup_excludes_raft_log() {
 }
 
 #[test]
-fn lack_of_disk_space_or_inodes_gives_retryable_error_with_figures() {
+fn backup_error_for_a_full_disk_shows_the_free_space_or_inodes() {
     for (available_bytes, available_inodes, numbers) in [
         (200 << 20, 1_000, "200.0 MiB free, and 256.0 MiB"),
         (900 << 20, 3, "3 of 1000 inodes"),
