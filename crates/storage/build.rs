@@ -16,8 +16,8 @@ const FILES_PER_UNIT: usize = 36;
 /// Source files per unit without optimisation, where parsing headers is a larger part of the time.
 const FILES_PER_PLAIN_UNIT: usize = 77;
 
-/// Sources that only unused functions of the C API refer to; the linker drops those functions. A feature that needs
-/// one of these sources fails to link until its line is removed.
+/// RocksDB sources that are not compiled, because only unused C API functions need them. If linking fails for a new
+/// feature, remove the source that it needs from this list.
 const UNUSED: [&str; 20] = [
     "test_util/transaction_test_util",
     "tools/",
@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn error::Error>> {
     let sources = sources()?;
     let made_from = made_from(&sources)?;
     let label = directory.join("made-from");
-    // All profiles share the directory, and use a library of a higher level if one is there.
+    // All build profiles share this directory, so reuse a library with the same or a higher optimisation level.
     let level = opt_level()?;
     let level_label = directory.join("opt-level");
     let found_level = fs::read_to_string(&level_label)
@@ -79,7 +79,7 @@ fn main() -> Result<(), Box<dyn error::Error>> {
     // Replace the library atomically, because another build may be linking it.
     let new = directory.join(format!("new-{}", process::id()));
     fs::copy(compiled, &new)?;
-    // With a current timestamp, cargo would see a changed input and rebuild every crate above this one.
+    // Backdate the file. Otherwise cargo would see a changed input and rebuild every dependent crate.
     fs::File::options()
         .write(true)
         .open(&new)?
@@ -206,7 +206,7 @@ fn compile(sources: &Path, level: u32) -> Result<PathBuf, Box<dyn error::Error>>
             build.object(object);
         }
     }
-    // Without optimisation, clang needs two fifths of gcc's time. If it is missing or fails, use the default compiler.
+    // Prefer clang for unoptimised builds, because it takes 40% of gcc's time. Fall back to the default compiler.
     let try_clang = level == 0
         && env::var_os("CXX").is_none()
         && Command::new("clang++").arg("--version").output().is_ok();

@@ -36,7 +36,7 @@ pub enum Error {
     /// The file is corrupt or truncated.
     #[error("is damaged: {0}")]
     Damaged(&'static str),
-    /// The backup was encrypted with this key id, which is not among the given keys.
+    /// The key file lacks the key that encrypted the backup. Holds that key's id.
     #[error("is sealed under the key {0}, which the key file does not hold")]
     WrongKey(String),
     /// An I/O error occurred while reading or unpacking.
@@ -220,7 +220,8 @@ impl<'a> Reader<'a> {
         io::Cursor::new(self.header).chain(self.source)
     }
 
-    /// Checks that the manifest's root CA signed the file, and returns its DER certificate. Calls `read` per chunk.
+    /// Verifies the file's signature against the root CA in the manifest, and returns that CA's DER certificate. Calls
+    /// `read` for each chunk.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -238,7 +239,7 @@ impl<'a> Reader<'a> {
             keys.get(id).ok_or_else(|| Error::WrongKey(id.clone()))?,
             &self.header,
         )?;
-        // A part is synced while the next is decrypted.
+        // Sync each file on another thread, so that the next file is decrypted in the meantime.
         let (written, unsynced) = std::sync::mpsc::sync_channel::<File>(16);
         let syncing = std::thread::spawn(move || unsynced.iter().try_for_each(|file| file.sync_all()));
         let unpacked = self.read_all(Some(Unpacking { key, dir, written }), read);

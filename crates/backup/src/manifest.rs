@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// The unencrypted metadata at the start of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// 32 random bytes in hexadecimal, which give each file a key of its own.
+    /// 32 random bytes in hexadecimal, so that each backup file has a different encryption key.
     pub salt: String,
     /// The id of the backed-up cluster.
     pub cluster_id: String,

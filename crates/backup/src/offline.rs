@@ -63,7 +63,7 @@ pub struct Restored {
     pub state_hash: String,
     /// Counts of the restored records.
     pub contents: Contents,
-    /// Counts, by kind, of the records that were terminated because the lost cluster may have used or run them.
+    /// The number of records, by kind, that the restore terminated because the lost cluster may have used them.
     pub ended: BTreeMap<String, usize>,
     /// The name of the new replica.
     pub replica: String,
@@ -89,9 +89,9 @@ pub struct Survey {
     pub folders: Vec<Folder>,
     /// Names of the voters that have no usable data directory.
     pub missing: Vec<String>,
-    /// Whether a majority of voters have a usable data directory, so that restarting them is enough.
+    /// Whether a majority of voters have a usable data directory. If so, a restart is enough to recover.
     pub has_majority: bool,
-    /// Whether the missing voters are a majority, which could acknowledge writes alone.
+    /// Whether writes may be lost: the missing voters form a majority, so they could have committed writes alone.
     pub may_lose_writes: bool,
     /// The number of entries that were reported as committed but are missing from the best log.
     pub known_lost_entries: u64,
@@ -127,7 +127,7 @@ pub struct Folder {
 /// The error response to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Refusal {
-    /// The stable code.
+    /// The stable error code.
     pub code: String,
     /// A message that names the cause and the next step.
     pub message: String,

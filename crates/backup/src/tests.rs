@@ -60,7 +60,7 @@ fn unpack(file: &[u8], key: u8) -> Result<tempfile::TempDir, Error> {
 }
 
 #[test]
-fn parts_of_any_length_round_trip_only_with_right_key() {
+fn backup_files_of_any_size_round_trip_only_with_the_right_key() {
     let long = b"plain text".repeat(60_000);
     let parts = [
         ("empty", &long[..0]),
@@ -77,7 +77,7 @@ fn parts_of_any_length_round_trip_only_with_right_key() {
 }
 
 #[test]
-fn changed_missing_or_added_byte_fails_verification() {
+fn backup_with_a_changed_missing_or_added_byte_fails_verification() {
     let file = backup(&[("a", b"first"), ("b", b"second")]);
     verify(&file).unwrap();
     for at in 0..file.len() {
@@ -90,7 +90,7 @@ fn changed_missing_or_added_byte_fails_verification() {
 }
 
 #[test]
-fn swapped_chunks_fail_to_decrypt() {
+fn backup_with_swapped_chunks_fails_to_decrypt() {
     let mut file = backup(&[("a", b"1111"), ("b", b"2222")]);
     let end = file.len() - 73;
     file[end - 40..end].rotate_left(20);
@@ -101,7 +101,7 @@ fn swapped_chunks_fail_to_decrypt() {
 }
 
 #[test]
-fn part_name_cannot_escape_target_directory() {
+fn file_name_in_a_backup_cannot_escape_the_target_directory() {
     assert!(matches!(
         verify(&backup(&[("../outside", b"x")])),
         Err(Error::Damaged(_))

@@ -12,9 +12,9 @@ struct Field {
     max: u32,
     /// The names of the field's values, starting at `min`.
     words: &'static [&'static str],
-    /// The period after which the field's steps restart.
+    /// The period after which a step such as `*/7` restarts, for example `hour` for the minute field.
     cycle: &'static str,
-    /// The unit of `--every` that equals one step; empty for months.
+    /// The `--every` unit that matches this field, such as `m` for minutes. Empty for months.
     unit: &'static str,
 }
 
@@ -41,7 +41,7 @@ impl Field {
         named.next().map(|(_, value)| value).or(text.parse().ok())
     }
 
-    /// The highest number that may be written: 7 is another spelling of Sunday.
+    /// The highest valid number. For weekdays it is 7, because both 0 and 7 mean Sunday.
     fn highest(&self) -> u32 {
         self.max + u32::from(self.name == "weekday")
     }
@@ -55,7 +55,7 @@ impl Field {
         }
     }
 
-    /// The cause and remedy for one entry of a list, which the library has refused.
+    /// Explains why the cron library rejected one entry of a field's list, and how to fix it.
     fn refusal(&self, entry: &str) -> String {
         let (range, step) = entry.split_once('/').unwrap_or((entry, "1"));
         let (from, to) = range.split_once('-').unwrap_or((range, range));
@@ -89,7 +89,7 @@ impl Field {
         }
     }
 
-    /// A note on one entry of a list whose step does not give equal intervals.
+    /// Returns a warning if the entry's step, such as `*/45`, does not produce equal intervals.
     fn step_note(&self, entry: &str) -> Option<String> {
         let (range, step) = entry.trim_start_matches('+').split_once('/')?;
         let step: u32 = step.parse().ok().filter(|step| *step > 1)?;
@@ -193,7 +193,7 @@ pub(crate) fn refused_zone(typed: &str) -> String {
     format!("the time zone `{shown}` is unknown: {hint}")
 }
 
-/// Notes on a valid expression that may not mean what its author expects. `text` and `zone` come from
+/// Returns warnings about a valid expression that may not mean what its author expects. `text` and `zone` come from
 /// [`crate::Expression::text`] and [`crate::Expression::zone_name`].
 #[must_use]
 pub fn notes(text: &str, zone: &str) -> Vec<String> {
@@ -213,8 +213,8 @@ pub fn notes(text: &str, zone: &str) -> Vec<String> {
     }
 }
 
-/// Vixie cron requires both the day and the weekday when either begins with `*`. The library does so only for a bare
-/// `*`, so the two differ for `*/n`.
+/// Warns where the cron library differs from Vixie cron. If the day or weekday is `*/n`, Vixie cron requires both
+/// fields to match, but the library requires only one.
 fn either_day_note(day: &str, weekday: &str) -> Option<String> {
     let is_any = |text: &str| matches!(text.split(',').next(), Some("*" | "?"));
     let has_star = day.starts_with('*') || weekday.starts_with('*');

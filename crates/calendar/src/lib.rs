@@ -18,7 +18,7 @@ pub use explain::notes;
 const EVERY: std::ops::RangeInclusive<u128> = 10_000..=366 * 86_400_000;
 /// Maximum length of an expression in bytes: enough to list every minute and hour.
 const TEXT_MAX: usize = 512;
-/// At most this many missed occurrences of a cron expression are counted: one per minute for a week.
+/// Missed occurrences of a cron expression are counted up to this limit: one per minute for a week.
 const COUNTED: u64 = 10_080;
 
 /// Looks up a time zone in the bundled database, ignoring letter case. An empty name means UTC.
@@ -194,7 +194,7 @@ impl Expression {
 }
 
 fn cron(text: &str) -> Option<Kind> {
-    // The default rule would run `0 1,13 * * *` twice in the night that repeats an hour.
+    // The default rule would run `0 1,13 * * *` twice at 01:00 when daylight saving time ends.
     let parser = CronParser::builder()
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)

@@ -9,7 +9,7 @@ fn ms(text: &str) -> u64 {
 }
 
 #[test]
-fn occurrences_match_golden_table() {
+fn schedule_occurrences_match_the_expected_table() {
     let rows: Vec<_> = include_str!("../tests/slots.txt")
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -52,7 +52,7 @@ fn occurrences_affected_by_daylight_saving_are_marked() {
 }
 
 #[test]
-fn long_outage_yields_newest_occurrence_and_missed_count() {
+fn long_outage_returns_the_latest_occurrence_and_the_number_missed() {
     let (first, newest) = (ms("2027-01-01T00:00Z"), ms("2031-01-01T00:00Z"));
     for (text, missed) in [("* * * * *", 10_080), ("@every 1m", 1_461 * 1_440)] {
         assert_eq!(
@@ -65,7 +65,7 @@ fn long_outage_yields_newest_occurrence_and_missed_count() {
 }
 
 #[test]
-fn alternative_spellings_are_equivalent_and_errors_name_cause() {
+fn schedule_parser_accepts_alternative_spellings_and_explains_errors() {
     let york = "America/New_York";
     for (text, zone) in [
         ("@Weekly", york),
@@ -98,7 +98,7 @@ fn alternative_spellings_are_equivalent_and_errors_name_cause() {
 }
 
 #[test]
-fn parse_error_names_field_value_and_remedy() {
+fn cron_parse_error_shows_the_bad_field_and_a_fix() {
     #[rustfmt::skip]
     let rows = [
         ("0 24 * * *", "the hour field `24`: it is out of range: use 0 to 23 (midnight is 0)"),
@@ -139,7 +139,7 @@ fn parse_error_names_field_value_and_remedy() {
 }
 
 #[test]
-fn misleading_expression_gets_a_note() {
+fn misleading_cron_expression_gets_a_warning() {
     #[rustfmt::skip]
     let rows = [
         ("*/90 * * * *", "", "matches only minute 0. For equal intervals use --every 90m"),
@@ -175,7 +175,7 @@ fn misleading_expression_gets_a_note() {
 }
 
 #[test]
-fn notes_do_not_change_occurrences_but_suggested_fix_does() {
+fn cron_warning_does_not_change_the_schedule_until_its_fix_is_applied() {
     let next = |text| {
         Expression::parse(text, "")
             .unwrap()
@@ -187,7 +187,7 @@ fn notes_do_not_change_occurrences_but_suggested_fix_does() {
 }
 
 #[test]
-fn random_field_is_accepted_or_named_in_error() {
+fn random_cron_field_either_parses_or_is_named_in_the_error() {
     #[rustfmt::skip]
     let pieces = ["*", "/", "-", ",", "0", "1", "7", "24", "99999", "mon", "dec", "L", "W", "#", "?", "+", "H"];
     let mut seed = 1_u64;

@@ -47,7 +47,7 @@ fn take<'a>(text: &mut &'a str, matches: fn(char) -> bool) -> &'a str {
 }
 
 fn factor(unit: &str) -> Option<u64> {
-    // A capital M is a month to systemd and a minute to others.
+    // Reject `M` as ambiguous: it means months in systemd and minutes elsewhere.
     if unit == "M" {
         return None;
     }
@@ -58,7 +58,7 @@ fn factor(unit: &str) -> Option<u64> {
 
 fn scale(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    // The point of `1.000ms` is a thousands separator in much of the world.
+    // Reject `1.000ms` as ambiguous: many countries use the dot as a thousands separator.
     if factor == 1 && !fraction.is_empty() {
         return None;
     }

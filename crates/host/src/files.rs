@@ -19,16 +19,16 @@ const LINKS: usize = 40;
 /// The permissions of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Only the owner has access, whatever the replaced file allowed.
+    /// Only the owner has access, regardless of the replaced file's permissions.
     Secret,
-    /// A new file gets these bits whatever the umask; a replaced file keeps its own.
+    /// A new file gets exactly this mode, ignoring the umask. A replaced file keeps its mode.
     Initial(u32),
-    /// A new file gets these bits less the umask; a replaced file keeps its bits for reading and writing.
+    /// A new file gets this mode minus the umask. A replaced file keeps its read and write bits.
     Umask(u32),
 }
 
 impl Mode {
-    /// Returns [`Mode::Secret`] for bits that admit only the owner, and [`Mode::Initial`] for all others.
+    /// Returns [`Mode::Secret`] if `bits` give access only to the owner, otherwise [`Mode::Initial`].
     #[must_use]
     pub fn from_bits(bits: u32) -> Mode {
         match bits & 0o077 {
@@ -43,17 +43,17 @@ impl Mode {
 pub enum Folder {
     /// Any directory that the user names. New entries belong to the caller.
     Any,
-    /// A user's configuration directory. Files that root creates go to its owner, so `sudo` does not lock the user out.
+    /// A user's configuration directory. Files created by root are given to that user, so `sudo` cannot lock them out.
     Config,
     /// A data directory, with ownership as in [`Folder::Config`]. Each file has one writer, so its temporary file has
     /// the fixed name `NAME.tmp`, and crashes cannot accumulate temporary files.
     Data,
 }
 
-/// Replaces or creates the file that `path` leads to, atomically and durably. A pipe or a device is written to instead.
+/// Atomically and durably replaces or creates the file at `path`. If it is a pipe or device, writes to it instead.
 ///
 /// # Errors
-/// Those of [`Replacement`].
+/// Any error from [`Replacement`].
 pub fn replace(path: &Path, bytes: &[u8], mode: Mode, folder: Folder) -> io::Result<()> {
     if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
         behind_links(path)?;
@@ -88,7 +88,7 @@ impl Replacement {
         } else {
             target.with_file_name(format!(".palyra-{:016x}", RandomState::new().hash_one(&target)))
         };
-        // The temporary file is at no moment open to more users than its target.
+        // Start with strict permissions, so that the temporary file is never more accessible than its target.
         let first = if before.is_some() { Mode::Secret } else { mode };
         let replacement = Replacement {
             file: create_new(&temporary, first, folder)?,
@@ -150,7 +150,7 @@ fn inherit(file: &File, before: &Metadata, mode: Mode, folder: Folder) -> io::Re
     let bits = match mode {
         Mode::Secret => before.mode() & 0o700 | 0o400,
         Mode::Initial(_) => before.mode() & 0o777,
-        // An executable may be run by those who may read it.
+        // For an executable, grant execute permission to everyone who has read permission.
         Mode::Umask(bits) => before.mode() & 0o666 | bits & 0o111 & (before.mode() >> 2),
     };
     set_mode(file, bits)
@@ -161,13 +161,13 @@ fn set_mode(file: &File, bits: u32) -> io::Result<()> {
         return Ok(());
     }
     match file.set_permissions(Permissions::from_mode(bits)) {
-        // FAT and some network file systems take modes from their mount options.
+        // Ignore the error, because FAT and some network file systems take modes from their mount options.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => Ok(()),
         other => other,
     }
 }
 
-/// When running as root, gives the new entry at `path` to the owner of its parent directory.
+/// When running as root, changes the owner of the new file at `path` to the owner of its parent directory.
 fn adopt(file: &File, path: &Path, folder: Folder) -> io::Result<()> {
     if folder == Folder::Any || !nix::unistd::geteuid().is_root() {
         return Ok(());
@@ -211,10 +211,10 @@ pub fn create_new(path: &Path, mode: Mode, folder: Folder) -> io::Result<File> {
     Ok(file)
 }
 
-/// Opens a log or a lock file for appending. A new one is for its owner only.
+/// Opens a log or lock file for appending. If the file is new, only its owner gets access.
 ///
 /// # Errors
-/// Those of [`behind_links`], and when the file can't be opened or made.
+/// Any error from [`behind_links`], or the file cannot be opened or created.
 pub fn open_append(path: &Path, folder: Folder) -> io::Result<File> {
     let path = behind_links(path)?;
     match create_new(&path, Mode::Secret, folder) {
@@ -267,7 +267,7 @@ pub fn make_dir(path: &Path, bits: u32, folder: Folder) -> io::Result<()> {
     let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.is_dir();
     let missing: Vec<&Path> = path.ancestors().take_while(missing).collect();
     for path in missing.into_iter().rev() {
-        // The components drop a trailing slash, with which `O_NOFOLLOW` would follow a link.
+        // Drop any trailing slash, because it would make `O_NOFOLLOW` follow a symbolic link.
         let path = path.components().as_path();
         match DirBuilder::new().mode(bits).create(path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => continue,
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_set_whatever_the_umask() {
+    fn file_modes_are_set_regardless_of_the_umask() {
         // Every usual umask would clear a bit of these modes.
         let dir = tempfile::tempdir().unwrap();
         make_dir(&dir.path().join("a/b/"), 0o777, Folder::Any).unwrap();
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn uncommitted_replacement_leaves_target_unchanged() {
+    fn uncommitted_file_replacement_leaves_the_target_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n".repeat(255));
         write(&path, 0o640);
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn replace_writes_into_named_pipe_without_replacing_it() {
+    fn replacing_a_named_pipe_writes_into_it_instead() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pipe");
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();

@@ -69,7 +69,7 @@ pub fn read_argument(path: &Path, limit: u64) -> io::Result<String> {
 /// # Errors
 /// Those of `source` and of [`decode`]; [`ErrorKind::InvalidData`] for more than `limit` bytes.
 pub fn read_from(source: impl Read, limit: u64) -> io::Result<String> {
-    // The text may be a key.
+    // Zeroize the buffer, because the text may be a secret key.
     let mut bytes = Zeroizing::new(Vec::new());
     source.take(limit + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > limit {
@@ -100,8 +100,8 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     }
 }
 
-/// Returns a parser's `message` about `span` of `text`, and names a character on that line which is easily pasted and
-/// hard to see.
+/// Returns a parser's error `message`, with a hint if the line at `span` contains a hard-to-see character, such as a
+/// no-break space.
 #[must_use]
 pub fn explain(message: &str, text: &str, span: Option<std::ops::Range<usize>>) -> String {
     let line = span.and_then(|span| text.lines().nth(text.get(..span.start)?.matches('\n').count()));
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shorten_keeps_both_ends_of_a_long_message() {
+    fn shortened_error_message_keeps_its_start_and_end() {
         assert_eq!(shorten("line 1\n  cause\n"), "line 1\n  cause\n");
         let short = shorten(&format!(
             "line 1\nkey = x{} is too long",
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_errors_name_their_cause() {
+    fn text_decoding_error_reports_its_cause() {
         for (bytes, cause) in [
             (&b"{\0}\0"[..], "UTF-16 without"),
             (b"\xff\xfe{\0}", "damaged UTF-16"),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn invisible_character_is_reported_only_for_failing_line() {
+    fn invisible_character_is_reported_only_on_the_line_with_the_parse_error() {
         let at = |start| explain("bad", "a = 1\nb =\u{a0}2\n", Some(start..start));
         assert_eq!(at(6), "bad (the line holds a no-break space)");
         assert_eq!([at(4), at(99)], ["bad", "bad"]);

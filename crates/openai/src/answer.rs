@@ -6,7 +6,7 @@ use crate::completion::Completion;
 use crate::responses::Response;
 use crate::{Request, Route, embeddings, is_blank, items, objects, take, tokens_of_chunk};
 
-/// Fields that every chunk has. A chunk without choices is passed on only if it has others.
+/// Fields present in every chunk. A chunk without choices is forwarded only if it has additional fields.
 const ROUTINE: [&str; 7] = [
     "id",
     "object",
@@ -40,7 +40,7 @@ pub struct Answer<'a> {
 }
 
 impl<'a> Answer<'a> {
-    /// `created` is in seconds since the Unix epoch.
+    /// Creates an empty answer to `request`. `created` is in seconds since the Unix epoch.
     #[must_use]
     pub fn new(request: &'a Request, call_id: &str, created: u64) -> Answer<'a> {
         Answer {
@@ -126,7 +126,7 @@ impl<'a> Answer<'a> {
         chunk["model"] = self.request.model.as_str().into();
     }
 
-    /// A finish reason gets a chunk of its own, because some clients drop the delta beside it.
+    /// Formats a chunk as events. The finish reason is sent separately, because some clients drop a delta that has one.
     fn chat_events(&self, mut chunk: Value) -> String {
         let ends: Vec<_> = objects(chunk.get_mut("choices"))
 .filter(|choice| !choice["finish_reason"].is_null() && choice["delta"] != json!({}))
@@ -156,13 +156,13 @@ impl<'a> Answer<'a> {
             || (is_done && self.counted > 0)
     }
 
-    /// Whether this chunk is past the request's limit. Some providers ignore `max_completion_tokens`.
+    /// Whether this chunk exceeds the request's token limit. Needed because some providers ignore that limit.
     #[must_use]
     pub fn overruns_with(&self, chunk: &Value) -> bool {
         self.written >= self.request.answer_tokens && tokens_of_chunk(chunk) > 0
     }
 
-    /// Tokens of prompt and answer so far: the estimate, or the provider's running figure if that is higher.
+    /// The prompt and answer tokens used so far: our estimate or the provider's count, whichever is higher.
     #[must_use]
     pub fn estimated_tokens(&self) -> u32 {
         self.request
@@ -184,7 +184,7 @@ impl<'a> Answer<'a> {
         Some(self.last_report()).filter(|total| *total > 0 && !self.is_cut && self.is_whole(false))
     }
 
-    /// Returns the final events, or the whole body. If `cut` gives a cause, the finish reason is `length`.
+    /// Returns the final events, or the whole body. `cut` says why the answer was truncated, if it was.
     pub fn end(&mut self, cut: Option<&str>) -> String {
         self.is_cut = cut.is_some() && !self.has_reached_limit();
         if self.request.route == Route::Embeddings {

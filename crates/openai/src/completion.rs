@@ -19,7 +19,7 @@ struct Choice {
     fields: Map<String, Value>,
     message: Joined,
     logprobs: Joined,
-    /// Each call with the index that the provider gave it.
+    /// The tool calls, each with the index that the provider assigned.
     calls: Vec<(Value, Joined)>,
 }
 
@@ -108,7 +108,7 @@ impl Choice {
         choice["delta"] = delta;
     }
 
-    /// Gives `{}` to each call without arguments, in `deltas` too. Clients and providers parse the arguments as JSON.
+    /// Sets empty tool call arguments to `{}`, also in `deltas`, because clients and providers parse them as JSON.
     fn fill_arguments(&mut self, deltas: &mut Vec<Value>) {
         let filling = json!({"function": {"arguments": "{}"}});
         for (at, (_, call)) in self.calls.iter_mut().enumerate() {
@@ -178,7 +178,7 @@ impl Choice {
 
     fn whole(&self) -> Value {
         let (mut whole, mut message) = (Value::Object(self.fields.clone()), self.message.to_value());
-        // The channel labels a delta. Groq, which sends it, has none in a message and refuses it in a history.
+        // Remove `channel`: Groq sends this field in deltas, but rejects it in the messages of a request.
         take(&mut message, "channel");
         message["content"] = message["content"].take();
         if !self.calls.is_empty() {

@@ -9,8 +9,8 @@ use crate::{ErrorKind, ProviderError, Request, Route, items, objects, take};
 pub const LIMIT_FIELDS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
 /// Fields of a message that every provider knows.
 const MESSAGE_FIELDS: [&str; 4] = ["role", "content", "tool_calls", "tool_call_id"];
-/// The most inputs whose embeddings are fetched as numbers, which every provider sends. Numbers take four times the
-/// bytes of base64, so a larger batch might not fit the limit of an answer.
+/// The largest batch of embeddings requested as floats, the format that every provider supports. Floats take four times
+/// the space of base64, so a larger batch might exceed the response size limit.
 const FLOAT_INPUTS_MAX: usize = 256;
 
 /// How requests to one provider differ from the default.
@@ -20,12 +20,12 @@ pub struct Dialect {
     pub no_stream: bool,
     /// Fields that are never sent: `NAME` of the request, or `messages.NAME` of each message and its tool calls.
     pub omit: Vec<String>,
-    /// One of [`LIMIT_FIELDS`], or empty for the one that the client used.
+    /// The name of the token limit field: one of [`LIMIT_FIELDS`], or empty to keep the client's choice.
     pub max_tokens_field: String,
 }
 
 impl Dialect {
-    /// Whether `field` is allowed in [`Dialect::omit`].
+    /// Whether `field` may be left out of requests by listing it in [`Dialect::omit`].
     #[must_use]
     pub fn can_omit(field: &str) -> bool {
         let (name, needed) = match field.strip_prefix("messages.") {
@@ -36,7 +36,7 @@ impl Dialect {
         !name.is_empty() && name.bytes().all(is_plain) && !needed.contains(&name)
     }
 
-    /// Path and body for a provider. `limit` replaces the request's own limit on the tokens of all choices.
+    /// Builds the path and body of a provider request. `limit` overrides the token limit, summed over all choices.
     #[must_use]
     pub fn request(&self, request: &Request, model: &str, limit: Option<u32>) -> (&'static str, Value) {
         let mut body = request.body.clone();
@@ -103,8 +103,8 @@ impl Dialect {
         }
     }
 
-    /// Changes the dialect so that it avoids a field that `refusal` names, and returns that field. Only fields that
-    /// Palyra adds or can do without are considered, and each only once.
+    /// Stops sending a field that the provider rejected in `refusal`, and returns its name. Only optional fields and
+    /// those that Palyra adds are considered, each at most once.
     pub fn adapt(&mut self, request: &Request, refusal: &ProviderError) -> Option<String> {
         let is_about_size = ["context", "large", "exceed", "exceeds"]
             .iter()
@@ -144,8 +144,8 @@ impl Dialect {
     }
 }
 
-/// Returns the message fields that Palyra may have added: those split off an answer's `content` and, for the Responses
-/// API, those restored from reasoning items.
+/// Returns the names of message fields that Palyra may have added, either by extracting them from an answer's `content`
+/// or by restoring them from reasoning items of the Responses API.
 fn added_to_messages(route: Route, chat: &Value) -> impl Iterator<Item = &str> {
     let turns = items(&chat["messages"])
         .iter()

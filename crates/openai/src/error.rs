@@ -1,4 +1,4 @@
-//! Errors in the form that clients of the OpenAI API read, with the headers by which they decide on a retry.
+//! Error responses in the OpenAI API's format, including the headers that tell clients whether to retry.
 
 use palyra_proto::model::v1::CallModelResponse;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ pub struct ApiError {
     pub code: String,
     /// A message that names the cause and the next step.
     pub message: String,
-    /// Seconds after which a retry may succeed; none when it would not.
+    /// The delay in seconds before a retry, or `None` if a retry cannot succeed.
     pub retry_after: Option<u64>,
     /// Further fields of the error object, from a provider.
     pub fields: Vec<(String, Value)>,
@@ -67,7 +67,7 @@ impl ApiError {
     }
 }
 
-/// Observes a response stream, so that it can terminate the stream with an error event at any point.
+/// Tracks a response stream, so that the stream can be ended with an error event at any point.
 #[derive(Debug)]
 pub struct StreamEnd {
     is_response: bool,

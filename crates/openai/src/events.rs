@@ -35,7 +35,7 @@ impl Decoder {
         self.streams
     }
 
-    /// Whether `[DONE]` has come.
+    /// Whether the stream's `[DONE]` marker was received.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.is_done
@@ -74,7 +74,7 @@ impl Decoder {
     fn end_line(&mut self) -> Result<Option<Value>, String> {
         let line = std::mem::take(&mut self.line);
         let field = without_mark(&line);
-        // Some servers send an error as a field `error`, or as JSON without a field's name.
+        // Some servers send an error as an `error:` line, or as plain JSON without the `data:` prefix.
         let error = field.strip_prefix(b"error:");
         let bare = Some(field).filter(|field| field.starts_with(b"{"));
         if let Some(data) = field.strip_prefix(b"data:").or(error).or(bare) {

@@ -14,9 +14,9 @@ pub const GET: [&str; 2] = ["/v1/models", "/v1/models/{*name}"];
 /// The paths that call a model.
 pub const POST: [&str; 3] = ["/v1/chat/completions", "/v1/responses", "/v1/embeddings"];
 
-/// The comment that keeps a silent stream open.
+/// The server-sent event comment that keeps an idle stream open.
 pub const KEEP_ALIVE: &str = ": keep-alive\n\n";
-/// Headers that describe one connection or body.
+/// Hop-by-hop headers, which apply to a single connection and are not forwarded.
 const HOP_HEADERS: [&str; 9] = [
     "host",
     "connection",
@@ -72,7 +72,7 @@ pub fn call_of(parts: &Parts, body: Bytes) -> CallModelRequest {
             .filter_map(|value| value.to_str().ok());
         (name.to_string(), values.collect::<Vec<_>>().join(","))
     };
-    // A model's name may have a slash, which clients escape.
+    // Decode the path, because clients percent-encode any slash in a model's name.
     let path = parts.uri.path().trim_start_matches("/v1/").replace('+', "%2B");
     CallModelRequest {
         path: form_urlencoded::parse(path.as_bytes())
@@ -103,7 +103,7 @@ pub fn json(status: u16, body: &Value) -> CallModelResponse {
     }
 }
 
-/// Builds the HTTP response for `path`. A later error becomes a stream's last event, or aborts a plain body.
+/// Builds the HTTP response for `path`. An error after the first chunk ends the stream or aborts the body.
 pub async fn respond(
     path: &str,
     called: Result<Pieces, ApiError>,

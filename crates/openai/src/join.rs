@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{is_blank, text};
 
-/// Fields that label a delta instead of holding content. Only their first value is kept.
+/// Metadata fields of a delta. Their values are not concatenated: only the first is kept.
 pub(crate) const LABELS: [&str; 5] = ["role", "id", "type", "format", "channel"];
 /// Name suffixes of text fields. Their fragments are always concatenated, even if they are identical.
 const TEXTS: [&str; 11] = [
@@ -30,7 +30,7 @@ const TEXTS: [&str; 11] = [
 const BLOCKS: [&str; 2] = ["reasoning_details", "thinking_blocks"];
 /// A list entry with one of these fields is complete, such as an image or encrypted reasoning.
 const PAYLOADS: [&str; 4] = ["data", "image_url", "url", "url_citation"];
-/// How many of a list's last entries a delta may continue. The bound keeps joining linear.
+/// A delta may extend only the last this many entries of a list, so that joining takes linear time.
 const OPEN_ENTRIES: usize = 64;
 
 /// A JSON value assembled from deltas.
@@ -40,7 +40,7 @@ pub(crate) enum Joined {
     Empty,
     Text {
         all: String,
-        /// The first fragment's length, as long as all fragments are identical. Such a field is treated as a label.
+        /// The fragment length, while all fragments are identical. A repeated value is kept once, not concatenated.
         repeated: Option<usize>,
     },
     List(Vec<Joined>),
@@ -90,7 +90,7 @@ impl Joined {
                 all: piece.clone(),
                 repeated: (!TEXTS.iter().any(|end| name.ends_with(end))).then_some(piece.len()),
             },
-            // The entries of one delta are distinct, so a message that comes whole stays as it is.
+            // Entries within one delta are never merged, so a complete message is left unchanged.
             Value::Array(entries) => {
                 Joined::List(entries.iter().map(|entry| new_entry(name, entry)).collect())
             }
@@ -169,7 +169,7 @@ fn add_entry(all: &mut Vec<Joined>, list: &str, entry: &Value) {
     }
 }
 
-/// Appends to base64 that ends in padding, at which a decoder would stop. Audio arrives in such pieces.
+/// Appends base64 data, such as audio, by re-encoding the padded end, because decoders stop at padding.
 fn append_base64(all: &mut String, more: &str) -> Option<()> {
     let at = all.len().checked_sub(4).filter(|_| all.ends_with('='))?;
     let mut bytes = BASE64_STANDARD.decode(all.get(at..)?).ok()?;

@@ -37,8 +37,8 @@ pub const EVENT_STREAM: &str = "text/event-stream";
 
 /// The field, in an answer or its last chunk, that says why Palyra truncated the answer.
 pub const CUT: &str = "palyra_cut";
-/// The field that marks an answer, or its last chunk, whose provider sent neither a finish reason nor usage. Chat
-/// clients need a finish reason and get `stop`, but the answer may be incomplete.
+/// The field that marks an answer as possibly incomplete, because the provider sent no finish reason or usage. Chat
+/// clients require a finish reason, so they get `stop`.
 pub const UNCONFIRMED: &str = "palyra_unconfirmed";
 
 /// The elements of an array; none for any other value.
@@ -64,7 +64,7 @@ fn is_blank(value: &Value) -> bool {
     }
 }
 
-/// Appends to an array, which replaces any other value.
+/// Appends `entry` to a JSON array. If `list` is not an array, replaces it with a new one.
 fn push(list: &mut Value, entry: Value) {
     match list {
         Value::Array(all) => all.push(entry),
@@ -72,7 +72,7 @@ fn push(list: &mut Value, entry: Value) {
     }
 }
 
-/// The objects of an array. Indexing any other value for writing would panic.
+/// Iterates over the objects in an array, skipping other values because setting a field on them would panic.
 fn objects(value: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
     value
         .and_then(Value::as_array_mut)

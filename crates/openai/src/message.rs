@@ -34,7 +34,7 @@ impl Ending {
     }
 }
 
-/// The finish reason of the first choice of a completion or chunk; `none` where the gateway had to supply one.
+/// The finish reason of the first choice, or `none` if the provider did not send one.
 #[must_use]
 pub fn finish_reason(object: &Value) -> &str {
     if object[crate::UNCONFIRMED] == true {
@@ -61,7 +61,7 @@ fn is_text(part: &Value) -> bool {
     part["text"].is_string() && ["", "text", "output_text", "summary_text"].contains(&text(&part["type"]))
 }
 
-/// The reasoning in a delta. Providers that send it in several fields repeat it, so the first field counts.
+/// Returns a delta's reasoning text from the first field that has it, because some providers send it twice.
 pub(crate) fn reasoning_of(delta: &Value) -> String {
     let details = items(&delta["reasoning_details"]).iter();
     let details = details.flat_map(|entry| [text(&entry["text"]), text(&entry["summary"])]);
@@ -72,7 +72,7 @@ pub(crate) fn reasoning_of(delta: &Value) -> String {
         .unwrap_or_else(|| details.collect())
 }
 
-/// Makes the `content` of a delta a string. Parts that are not text move to the fields that other providers use.
+/// Converts a delta's `content` to a string, and moves non-text parts to fields such as `images`.
 pub(crate) fn flatten_content(delta: &mut Value) {
     for name in ["reasoning_content", "reasoning", "refusal"] {
         if delta[name].is_array() && items(&delta[name]).iter().all(is_text) {

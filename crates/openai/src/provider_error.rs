@@ -67,7 +67,7 @@ const STATUSES: [(&str, u16); 9] = [
 /// The class of a provider error, which decides whether to retry or fail over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The request is at fault. No other provider is asked.
+    /// The request is invalid, so no other provider is tried.
     Request,
     /// The provider's key, model or URL is wrong. A retry cannot help.
     Permanent,
@@ -84,7 +84,7 @@ pub enum ErrorKind {
 pub struct ProviderError {
     /// The class of the error.
     pub kind: ErrorKind,
-    /// The cause, for people.
+    /// The human-readable cause.
     pub cause: String,
     /// The delay in seconds that the provider requests before a retry.
     pub retry_after: Option<u64>,
@@ -215,7 +215,7 @@ impl ProviderError {
             ErrorKind::Quota => "insufficient_quota",
             _ => code,
         };
-        // The provider's type would contradict the status, unless the status is the provider's too.
+        // Rename the provider's `type` unless its status is passed on too, because the two could contradict.
         let passed = self
             .fields
             .iter()
@@ -283,7 +283,7 @@ fn classify(http_status: u16, error: &Value, message: &str) -> (ErrorKind, u16) 
     }
 }
 
-/// The cause in any of the usual forms of an error.
+/// Extracts the message from any of the common error formats.
 fn message_of(error: &Value) -> Option<String> {
     let found = match error {
         Value::String(message) => message.trim().to_owned(),
@@ -361,7 +361,7 @@ fn seconds(number: &str, per_second: f64) -> Option<u64> {
     Some((number / per_second).ceil() as u64)
 }
 
-/// The seconds that a response asks to wait, by `retry-after-ms`, or by `Retry-After` as a number or a date.
+/// Returns the retry delay in seconds from the `retry-after-ms` or `Retry-After` header (a number or a date).
 #[must_use]
 pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<u64> {
     let header = |name| headers.get(name)?.to_str().ok();

@@ -7,7 +7,7 @@ use crate::{ApiError, items, responses, text, tokens};
 
 /// Tokens that a chat template may add to a prompt, such as a default system message.
 const TEMPLATE: usize = 32;
-/// Copies of a request that exist at once: as parsed, for the provider, on its way there, and in a response's settings.
+/// The number of copies of a request in memory at once: parsed, translated, serialised, and echoed in the response.
 const COPIES: usize = 4;
 /// Estimated bytes of memory for one parsed JSON value and its key.
 const VALUE: usize = 128;
@@ -36,7 +36,7 @@ impl Route {
     }
 }
 
-/// A checked request.
+/// A validated model request from a client.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// The endpoint that the request was sent to.
@@ -115,7 +115,7 @@ impl Request {
     }
 }
 
-/// An upper bound on the values in a JSON text: its commas and opening brackets outside of strings.
+/// Returns an upper bound on the number of values in JSON text, by counting commas and brackets outside strings.
 pub(crate) fn values_in(json: &[u8]) -> usize {
     let (mut values, mut in_string, mut bytes) = (0, false, json.iter());
     while let Some(byte) = bytes.next() {

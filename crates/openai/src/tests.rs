@@ -40,7 +40,7 @@ fn delta(delta: Value) -> Value {
 }
 
 #[test]
-fn events_decode_for_any_chunk_boundaries() {
+fn server_sent_events_decode_correctly_for_any_chunk_size() {
     let body = "\u{feff}data:{\"a\":\r\ndata: \"é\"}\r\n\r\n: ping\n\ndata: : ping\n\nid: 1\rdata: {}\r\rdata: [DONE]";
     for size in 1..body.len() {
         let mut decoder = Decoder::new("Text/Event-Stream; charset=utf-8");
@@ -52,7 +52,7 @@ fn events_decode_for_any_chunk_boundaries() {
 }
 
 #[test]
-fn events_are_read_under_any_content_type() {
+fn server_sent_events_are_decoded_despite_a_wrong_content_type() {
     let found = Decoder::new("text/plain").push(Some(b"data: {}\n\n"));
     assert_eq!(found.unwrap(), [json!({})]);
 }
@@ -98,7 +98,7 @@ fn malformed_tool_call_deltas_are_normalised() {
 }
 
 #[test]
-fn finish_reason_has_own_chunk_and_usage_is_sent_on_request() {
+fn stream_sends_finish_reason_separately_and_usage_only_if_requested() {
     let choice = json!({"message": {"content": "all"}, "finish_reason": "stop"});
     for is_asked in [false, true] {
         let asked = request(
@@ -127,7 +127,7 @@ fn finish_reason_has_own_chunk_and_usage_is_sent_on_request() {
 }
 
 #[test]
-fn zero_or_partial_usage_report_is_replaced_by_estimate() {
+fn zero_or_partial_token_usage_is_replaced_by_an_estimate() {
     let asked = request("chat/completions", json!({}));
     for (reported, is_cut) in [(0, false), (1, true)] {
         let chunks = vec![
@@ -142,7 +142,7 @@ fn zero_or_partial_usage_report_is_replaced_by_estimate() {
 }
 
 #[test]
-fn responses_input_is_translated_to_chat_messages() {
+fn responses_api_input_is_translated_to_chat_messages() {
     let call = |id| json!({"type": "function_call", "call_id": id, "name": "f", "arguments": "{}"});
     let input =
         json!([call("1"), call("2"), {"type": "function_call_output", "call_id": "1", "output": "ok"}]);
@@ -166,7 +166,7 @@ fn responses_input_is_translated_to_chat_messages() {
 }
 
 #[test]
-fn embeddings_use_requested_encoding() {
+fn embeddings_are_returned_in_the_requested_encoding() {
     let (floats, base64) = (json!([1.0]), json!("AACAPw=="));
     for (format, sent, seen) in [("base64", &floats, &base64), ("float", &base64, &floats)] {
         let asked = request("embeddings", json!({"input": "a", "encoding_format": format}));
@@ -176,7 +176,7 @@ fn embeddings_use_requested_encoding() {
 }
 
 #[test]
-fn text_in_attachment_part_is_still_counted_as_text() {
+fn token_estimate_counts_text_disguised_as_an_attachment() {
     let long = "1".repeat(9_000);
     let estimate = |part| tokens::of_chat(&json!({"type": "file", "messages": [{"content": [part]}]}));
     assert!(estimate(json!({"type": "file", "file": long})) < 3_000);
@@ -184,7 +184,7 @@ fn text_in_attachment_part_is_still_counted_as_text() {
 }
 
 #[test]
-fn answer_needs_text_to_start_and_all_choices_to_finish() {
+fn answer_is_incomplete_until_all_choices_have_finished() {
     let asked = request("chat/completions", json!({"stream": true, "n": 2}));
     let mut answer = Answer::new(&asked, "C", 7);
     assert_eq!(answer.push(json!({"choices": [{"finish_reason": "stop"}]})), "");
@@ -193,7 +193,7 @@ fn answer_needs_text_to_start_and_all_choices_to_finish() {
     assert_eq!(answer.estimated_tokens(), 5_000);
 }
 
-/// The value with each of its parts in turn replaced by one of each type.
+/// Returns variants of `value`, each with one part replaced by null, a number, a string, an array or an object.
 fn damaged(value: &Value) -> Vec<Value> {
     let mut all = vec![json!(null), json!(u64::MAX), json!("x"), json!([1]), json!({})];
     let names = value
@@ -211,7 +211,7 @@ fn damaged(value: &Value) -> Vec<Value> {
 }
 
 #[test]
-fn malformed_requests_and_chunks_never_panic() {
+fn malformed_requests_and_chunks_do_not_cause_a_panic() {
     let call = json!({"index": 0, "id": "i", "function": {"name": "f", "arguments": "{}"}});
     let choice = json!({"index": 0, "delta": {"content": "a", "tool_calls": [call]}, "logprobs": {}});
     let chunk = json!({"choices": [choice], "usage": {"prompt_tokens": 1}, "data": [{"embedding": [1]}]});

@@ -18,12 +18,12 @@ const ATTACHED: [&str; 8] = [
     "input_audio",
     "input_video",
 ];
-/// Bytes of raw base64 in an answer that count as a token. Sound takes about 3,000, and comes in many small chunks.
+/// The base64 bytes per estimated token in an answer. Real audio has about 3,000, but arrives in many small chunks.
 const ENCODED_PER_TOKEN: usize = 1_000;
 /// Bytes of an answer's text that count as a token.
 const TEXT_PER_TOKEN: usize = 4;
 
-/// The attachment in a part. Only its payload counts as one, or any text could pose as an attachment.
+/// Returns a part's media payload. The part's other fields count as text, so text cannot pose as an attachment.
 fn payload(part: &Value) -> Option<&Value> {
     let kind = text(&part["type"]);
     let source = Some(&part["source"]).filter(|source| source["type"] == "base64");
@@ -58,7 +58,7 @@ pub(crate) fn of_embeddings(body: &Value) -> usize {
     )
 }
 
-/// Overestimates a prompt's tokens: three ASCII letters or spaces are one token, and so is every other byte.
+/// Estimates a prompt's tokens on the high side: one per three ASCII letters or spaces, and one per other byte.
 fn of_prompt(value: &Value) -> usize {
     let of_text = |text: &str| {
         let merging = text
@@ -90,7 +90,7 @@ pub fn tokens_of_chunk(chunk: &Value) -> u32 {
         .sum()
 }
 
-/// Counts the text bytes in the field `name`. Encoded media count as text with the same number of tokens.
+/// Counts the text bytes in the field `name`. For base64 media, returns the size of text with as many tokens.
 fn written_bytes(name: &str, delta: &Value) -> usize {
     let most = ATTACHMENT * TEXT_PER_TOKEN;
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=-_".contains(byte);

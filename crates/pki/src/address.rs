@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use crate::layout::{self, BASE_PORT, NODE_PORT};
 
-/// The longest host name that DNS has.
+/// The maximum length of a DNS host name.
 const MAX_HOST: usize = 253;
 /// Maximum characters of the input that an error quotes.
 const SHOWN: usize = 80;
@@ -204,7 +204,7 @@ fn bare(text: &str) -> Result<String, Problem> {
     if place.is_empty() {
         return Err(("it is empty", String::new()));
     }
-    // A URL escapes the zone's percent sign.
+    // In a URL, the `%` before an IPv6 zone is escaped as `%25`.
     Ok(if is_url {
         place.replace("%25", "%")
     } else {

@@ -78,7 +78,7 @@ impl EgressBinding {
         Ok(binding)
     }
 
-    /// Returns the canonical encoding, as stored in files. The signature covers this encoding without that field.
+    /// Returns the canonical encoding, as stored in files. The signed bytes omit the `signature` field.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_bytes(&mut out, 1, self.proxy.as_bytes());
@@ -104,7 +104,7 @@ pub struct HardwareQuote {
 }
 
 impl HardwareQuote {
-    /// Returns the canonical encoding. The signature covers this encoding without that field.
+    /// Returns the canonical encoding. The signed bytes omit the `signature` field.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_bytes(&mut out, 1, self.provider.as_bytes());
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_verify_only_with_their_own_label() {
+    fn attestation_signature_verifies_only_with_its_own_context_label() {
         let key = KeyPair::generate(&mut Seeded::new(1)).unwrap();
         let signature = sign_statement(&key, b"statement").unwrap();
         assert!(holds(&key, STATEMENT_LABEL, b"statement", &signature));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn quote_signature_covers_digests_and_nonce() {
+    fn hardware_quote_signature_covers_the_digests_and_nonce() {
         let key = KeyPair::generate(&mut Seeded::new(2)).unwrap();
         let public = KeyPair::from_pkcs8(key.to_pkcs8()).unwrap();
         let provider = TestProvider::new("tp", key);

@@ -36,7 +36,7 @@ pub const NODE_VALIDITY_MS: u64 = DAY_MS;
 /// How far certificates are backdated, in milliseconds, so that a peer with a slow clock accepts them. A short-lived
 /// certificate is backdated by at most a quarter of its lifetime.
 pub const BACKDATE_MS: u64 = 5 * 60 * 1000;
-/// The most DNS names and addresses that a certificate carries.
+/// The maximum number of DNS names and IP addresses in a certificate.
 pub const MAX_NAMES: usize = 32;
 
 /// The error returned when a certificate cannot be issued.
@@ -63,10 +63,10 @@ pub enum CaError {
     IssuerExpired {
         /// The issuer's expiry time, in Unix milliseconds.
         not_after_ms: u64,
-        /// The caller's clock.
+        /// The current time according to the caller, in Unix milliseconds.
         now_ms: u64,
     },
-    /// The name is of another trust domain.
+    /// The requested identity belongs to another trust domain.
     #[error("{id} is not in this authority's trust domain {domain}")]
     OtherDomain {
         /// The requested identity.
@@ -96,7 +96,7 @@ pub struct IssuedCert {
     pub serial: String,
     /// First millisecond of validity.
     pub not_before_ms: u64,
-    /// Last millisecond of validity, to the second.
+    /// The expiry time in Unix milliseconds, rounded down to a whole second.
     pub not_after_ms: u64,
     /// SHA-256 of the subject public key info.
     pub spki_sha256: [u8; 32],
@@ -155,7 +155,7 @@ impl HostNames {
     }
 }
 
-/// The cluster's root CA: self-signed, P-256, valid for ten years. It signs intermediate CAs, not everyday leaves.
+/// The cluster's root CA: self-signed, P-256, valid for ten years. It mainly signs intermediate CAs.
 #[derive(Debug)]
 pub struct Root(Signer);
 
@@ -170,7 +170,7 @@ impl Root {
         Self::create_next(cluster_id, 1, domain, now_ms, rng)
     }
 
-    /// Creates the cluster's root CA with the given number. From number 2 on, the subject includes the number.
+    /// Creates the cluster's `number`-th root CA. Every root after the first has the number in its subject.
     pub fn create_next(
         cluster_id: &str,
         number: u32,
@@ -231,8 +231,8 @@ impl Root {
         self.sign_next_authority(csr_der, replica_id, 1, now_ms, rng)
     }
 
-    /// Signs a replica's intermediate CA with the given number. From number 2 on, the subject includes the number,
-    /// because verifiers look up an issuer and its CRL by subject.
+    /// Signs a replica's `number`-th intermediate CA. Every CA after the first has the number in its subject, because
+    /// verifiers look up an issuer and its CRL by subject.
     pub fn sign_next_authority(
         &self,
         csr_der: &[u8],

@@ -49,7 +49,7 @@ pub enum ChainError {
     Expired {
         /// The expiry time of the leaf, or of the issuer that expired first.
         not_after_ms: u64,
-        /// The caller's clock.
+        /// The current time according to the caller, in Unix milliseconds.
         now_ms: u64,
     },
     /// A certificate in the chain is not valid yet, which means that a clock is wrong.
@@ -60,7 +60,7 @@ pub enum ChainError {
     NotYetValid {
         /// The start of validity of the leaf, or of the issuer that is not valid yet.
         not_before_ms: u64,
-        /// The caller's clock.
+        /// The current time according to the caller, in Unix milliseconds.
         now_ms: u64,
     },
     /// The certificate's extended key usage does not allow this side of a connection.

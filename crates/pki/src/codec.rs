@@ -44,7 +44,7 @@ pub(crate) fn derive(secret: &[u8], label: &str, context: &[&[u8]]) -> [u8; 32] 
 pub(crate) struct Fields(Vec<u8>);
 
 impl Fields {
-    /// Appends one field. Fields are bounded far below 4 GiB by the limits of their producers.
+    /// Appends one field. Callers limit field sizes to far below 4 GiB, so the length fits in 32 bits.
     pub(crate) fn push(&mut self, field: &[u8]) {
         let length = u32::try_from(field.len()).unwrap_or(u32::MAX);
         self.0.extend_from_slice(&length.to_be_bytes());
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn field_encoding_is_unambiguous() {
+    fn length_prefixed_field_encoding_is_unambiguous() {
         let mut first = Fields::default();
         first.push(b"ab");
         first.push(b"c");
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_match_published_values() {
+    fn sha256_and_hmac_match_published_test_vectors() {
         assert_eq!(
             hex::encode(sha256(b"abc")),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"

@@ -103,7 +103,7 @@ impl Credential {
         Ok(credential)
     }
 
-    /// The same credential with another trust bundle, which must be of the same cluster.
+    /// Returns a copy of this credential with a new trust bundle, which must belong to the same cluster.
     pub fn with_trust(&self, trust: &TrustBundle, generation: u64) -> Result<Self, CredentialError> {
         let mut next = self.clone();
         let roots: Vec<&[u8]> = trust.roots().iter().map(|root| root.as_ref()).collect();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn credential_truncates_endpoints_of_large_cluster() {
+    fn credential_for_a_large_cluster_keeps_only_the_first_endpoints() {
         let made = credential();
         let all: Vec<String> = (1..=32).map(|replica| format!("r{replica}:7441")).collect();
         let (trust, key) = (made.trust().unwrap(), made.key_pair().unwrap());

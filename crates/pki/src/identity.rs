@@ -22,7 +22,7 @@ pub const MAX_NAME: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
-    /// Not a trust domain.
+    /// The text is not a valid trust domain.
     #[error("{0:?} is not a valid trust domain: 1 to 255 of a-z, 0-9, '.', '-', '_' are allowed")]
     TrustDomain(String),
     /// Not `spiffe://<trust domain>/<role>/<id>`.
@@ -30,10 +30,10 @@ pub enum IdentityError {
         "{0:?} is not a valid identity: expected spiffe://<trust domain>/<node|worker|replica|operator|egress>/<id>"
     )]
     Form(String),
-    /// The role is none of the five.
+    /// The role is not `node`, `worker`, `replica`, `operator` or `egress`.
     #[error("{0:?} is not a valid role: expected node, worker, replica, operator or egress")]
     Role(String),
-    /// The id doesn't fit its role.
+    /// The id does not have the format that its role requires.
     #[error("{id:?} is not a valid {role} id: expected {expected}")]
     Id {
         /// The role whose id this should be.
@@ -49,10 +49,10 @@ pub enum IdentityError {
     /// The bytes are not an X.509 certificate, or have trailing data.
     #[error("not an X.509 certificate in DER form")]
     Malformed,
-    /// No URI name.
+    /// The certificate has no URI subject alternative name.
     #[error("the certificate has no URI name, so it does not identify its holder")]
     NoUriSan,
-    /// More than one URI name.
+    /// The certificate has more than one URI subject alternative name.
     #[error("the certificate has {0} URI names; exactly one is allowed")]
     ManyUriSans(usize),
 }
@@ -62,11 +62,11 @@ pub enum IdentityError {
 pub enum Role {
     /// A member of the fleet.
     Node,
-    /// An attested executor on a node.
+    /// A node that has attested its software and runs untrusted tools.
     Worker,
     /// A `palyrad` process.
     Replica,
-    /// A human or token behind CLI, API or console.
+    /// A person or program that uses the CLI, API or console.
     Operator,
     /// An egress proxy.
     Egress,
@@ -280,7 +280,7 @@ pub struct PeerIdentity {
     pub serial: String,
     /// First millisecond of validity.
     pub not_before_ms: u64,
-    /// Last millisecond of validity, to the second.
+    /// The expiry time in Unix milliseconds, rounded down to a whole second.
     pub not_after_ms: u64,
     /// SHA-256 of the subject public key info. It stays the same across renewals that keep the key.
     pub spki_sha256: [u8; 32],

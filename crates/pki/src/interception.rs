@@ -18,7 +18,7 @@ use crate::{KeyPair, sha256, tls};
 
 /// Certificates are backdated because a worker's clock may be behind the proxy's.
 const BACKDATED: Duration = Duration::days(1);
-/// A certificate must outlast its lease, and some clients refuse one that lasts much over a year.
+/// One year: longer than any lease, but short enough for clients that reject long-lived certificates.
 const LIFETIME: Duration = Duration::days(365);
 
 /// Why a key or certificate could not be made.
@@ -63,7 +63,7 @@ impl LeaseAuthority {
         Ok(params.self_signed(&self.key).map_err(failed)?.pem())
     }
 
-    /// The TLS settings of a server with a new leaf for one name or address.
+    /// Builds a TLS server configuration with a new leaf certificate for `host`.
     pub fn server_config(&self, host: &str, now_ms: u64) -> Result<ServerConfig, InterceptionError> {
         let mut params = CertificateParams::new([host.to_owned()]).map_err(failed)?;
         // Omit the common name: it is limited to 64 characters and would be checked against the name constraints.
@@ -118,7 +118,7 @@ fn constraints(hosts: &[&str]) -> NameConstraints {
     };
     let mut permitted_subtrees: Vec<_> = hosts.iter().map(subtree).collect();
     let mut excluded_subtrees = Vec::new();
-    // A kind of name that no subtree mentions would be unconstrained.
+    // Constrain both DNS names and IP addresses, because X.509 allows any name of a type that is not listed.
     if hosts.iter().all(|host| host.parse::<IpAddr>().is_err()) {
         excluded_subtrees = vec![subnet([0u8; 4].into(), 0), subnet([0u8; 16].into(), 0)];
     }

@@ -31,7 +31,7 @@ pub struct JoinRequest<'a> {
     pub name: &'a str,
     /// The replica's addresses, in the order in which they are sent.
     pub addresses: &'a [String],
-    /// `tls-server-end-point` of the enrol server's certificate as this side sees it.
+    /// The hash of the enrolment server's certificate as seen by this side (`tls-server-end-point`).
     pub server_end_point: [u8; 32],
 }
 
@@ -55,7 +55,7 @@ impl JoinRequest<'_> {
         sha256(fields.as_bytes())
     }
 
-    /// The proof of the token: HMAC-SHA256(derived key, `palyra join v1 replica` || hash).
+    /// Proves possession of the join token: HMAC-SHA256(derived key, `palyra join v1 replica` || hash).
     pub fn proof(&self, secret: &Secret) -> [u8; 32] {
         hmac256(
             proof_key(secret).as_slice(),
@@ -82,7 +82,7 @@ impl JoinRequest<'_> {
         )
     }
 
-    /// Whether `proof` is the cluster's over these parts, compared in constant time.
+    /// Verifies the cluster's `proof` over these response parts, in constant time.
     pub fn check_answer_proof(&self, secret: &Secret, parts: &[&[u8]], proof: &[u8]) -> bool {
         same(&self.answer_proof(secret, parts), proof)
     }
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn kek_unwraps_only_with_same_token_and_request() {
+    fn wrapped_key_decrypts_only_with_the_same_join_token_and_request() {
         let mut rng = Seeded::new(1);
         let (secret, other) = (Secret::generate(&mut rng), Secret::generate(&mut rng));
         let kek = Kek::generate(&mut rng);

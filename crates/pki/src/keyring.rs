@@ -8,7 +8,7 @@ use crate::Entropy;
 use crate::codec::hmac256;
 use crate::seal::{Kek, Purpose, SealError};
 
-/// Distinct keys, in the order in which they were added.
+/// A set of key encryption keys, in the order in which they were added.
 #[derive(Debug, Clone, Default)]
 pub struct Keyring(Vec<Kek>);
 
@@ -93,7 +93,7 @@ impl Kek {
         self.seal(purpose, context, key.bytes(), rng)
     }
 
-    /// Secret bytes that depend on this key and the context alone (HMAC-SHA-256).
+    /// Derives 32 secret bytes from this key and `context`, using HMAC-SHA-256.
     pub fn derive(&self, context: &[u8]) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(hmac256(self.bytes(), &[b"palyra derive v1", context]))
     }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn newer_key_decrypts_blobs_of_predecessors_but_not_vice_versa() {
+    fn newer_key_can_decrypt_data_of_older_keys_but_not_vice_versa() {
         let rng = &mut |out: &mut [u8]| out.fill(7);
         let keys = [1, 2, 3].map(|byte| Kek::from_bytes(&[byte; 32]).unwrap());
         let links = [1, 2].map(|at| {

@@ -34,7 +34,7 @@ const PUBLIC_KEY_OID: &str = "1.2.840.10045.2.1";
 const P256_OID: &str = "1.2.840.10045.3.1.7";
 const ECDSA_SHA256_OID: &str = "1.2.840.10045.4.3.2";
 
-/// See [`sign_repeatably`].
+/// Whether signatures are deterministic. Set by [`sign_repeatably`].
 static REPEATABLE: AtomicBool = AtomicBool::new(false);
 
 /// Makes all later signatures in this process deterministic (RFC 6979): the same key and message give the same
@@ -140,7 +140,7 @@ impl KeyPair {
         Self::from_pkcs8(pair.to_pkcs8v1().map_err(|_| KeyError::BadKey)?.as_ref())
     }
 
-    /// The private key in PKCS#8 DER form. Seal it before it is stored.
+    /// The private key in PKCS#8 DER form. Encrypt it before storing it.
     pub fn to_pkcs8(&self) -> &Zeroizing<Vec<u8>> {
         &self.pkcs8
     }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_range_key_candidates_are_redrawn() {
+    fn key_generation_retries_when_the_random_value_is_out_of_range() {
         let mut calls = 0;
         let mut rng = |out: &mut [u8]| {
             calls += 1;
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_read_as_openssl_writes_them() {
+    fn private_keys_in_openssl_pem_formats_are_parsed() {
         use aws_lc_rs::encoding::{AsDer, EcPrivateKeyRfc5915Der};
         let key = KeyPair::generate(&mut Seeded::new(1)).unwrap();
         let sec1: EcPrivateKeyRfc5915Der<'_> = key.pair.private_key().as_der().unwrap();

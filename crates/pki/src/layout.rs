@@ -22,11 +22,11 @@
 pub const CONFIG: &str = "palyrad.toml";
 /// The cluster's key encryption key; mode 0600.
 pub const KEK: &str = "kek.key";
-/// The keys of a rekey that this replica has not finished, as [`crate::Keyring::to_text`] writes them; mode 0600.
+/// The file with the extra keys of an unfinished rekey, in the format of [`crate::Keyring::to_text`]; mode 0600.
 pub const KEK_NEXT: &str = "kek.next";
 /// The directory for certificates and sealed keys; mode 0700.
 pub const TLS_DIR: &str = "tls";
-/// The intermediate CA's key, sealed for [`crate::Purpose::ReplicaKey`] in [`authority_context`]; mode 0600.
+/// The file with the intermediate CA's encrypted key; mode 0600. [`authority_context`] gives its encryption context.
 pub const AUTHORITY_KEY: &str = "tls/authority.key.sealed";
 /// The certificate of the replica's intermediate CA, PEM.
 pub const AUTHORITY_CERT: &str = "tls/authority.pem";
@@ -34,7 +34,7 @@ pub const AUTHORITY_CERT: &str = "tls/authority.pem";
 pub const ROOT_CERT: &str = "tls/root.pem";
 /// The directory for keys of the replica's other intermediate CAs, sealed like [`AUTHORITY_KEY`]; mode 0700.
 pub const KEYS_DIR: &str = "tls/keys";
-/// The encoded genesis envelope; removed once it is committed.
+/// The file with the cluster's first log entry. It is removed once that entry is committed.
 pub const GENESIS: &str = "genesis.pb";
 /// The cache of the other replicas' last known addresses.
 pub const PEERS: &str = "peers.cache";
@@ -68,12 +68,12 @@ pub fn usual_offset(port: u16) -> Option<u16> {
     (BASE_PORT..BASE_PORT + 60).contains(&port).then_some(port % 10)
 }
 
-/// The context that a cluster's root key is sealed in, for [`crate::Purpose::RootKey`].
+/// Returns the context (authenticated data) for encrypting the root CA's key with [`crate::Purpose::RootKey`].
 pub fn root_context(cluster_id: &str) -> Vec<u8> {
     cluster_id.as_bytes().to_vec()
 }
 
-/// The context for sealing a replica's intermediate CA key, with [`crate::Purpose::ReplicaKey`].
+/// Returns the context for encrypting a replica's intermediate CA key with [`crate::Purpose::ReplicaKey`].
 pub fn authority_context(cluster_id: &str, replica_id: u64) -> Vec<u8> {
     format!("{cluster_id}/replica/{replica_id}/authority").into_bytes()
 }
@@ -184,13 +184,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_are_escaped() {
+    fn toml_strings_are_quoted_and_escaped() {
         assert_eq!(quoted("r1"), "\"r1\"");
         assert_eq!(quoted("a\"b\\c\nd"), "\"a\\\"b\\\\c\\u000Ad\"");
     }
 
     #[test]
-    fn addresses_bracket_ipv6() {
+    fn ipv6_addresses_are_formatted_with_brackets() {
         assert_eq!(address("127.0.0.1", 7440, NODE_PORT), "127.0.0.1:7441");
         assert_eq!(address("::1", 7440, PEERS_PORT), "[::1]:7444");
         assert_eq!(address("[::1]", 7440, PEERS_PORT), "[::1]:7444");

@@ -7,7 +7,7 @@ use time::macros::format_description;
 const DATE: &[BorrowedFormatItem<'static>] =
     format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
 
-/// `2026-12-24 09:30:00 UTC`, from milliseconds since the Unix epoch.
+/// Formats Unix milliseconds as a date such as `2026-12-24 09:30:00 UTC`.
 #[must_use]
 pub fn date(ms: u64) -> String {
     let at = i64::try_from(ms / 1_000)
@@ -34,7 +34,7 @@ mod tests {
     use crate::testing::NOW;
 
     #[test]
-    fn dates_and_differences_are_formatted_readably() {
+    fn dates_and_time_differences_are_formatted_readably() {
         assert_eq!(date(NOW), "2026-11-21 12:00:00 UTC");
         assert!(date(u64::MAX).contains("no calendar"));
         let hour = 3_600_000;

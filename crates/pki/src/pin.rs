@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn client_detects_wrong_pin_code_id_or_context() {
+    fn pairing_client_detects_a_wrong_pin_or_code_id_or_context() {
         let mut rng = Seeded::new(3);
         let verifier = mint(&pin("48219034"), "CODE", &mut rng).unwrap();
         for (typed, code, context) in [
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn replayed_or_modified_third_message_is_rejected() {
+    fn pin_exchange_rejects_a_replayed_or_modified_third_message() {
         let mut rng = Seeded::new(4);
         let verifier = mint(&pin("48219034"), "CODE", &mut rng).unwrap();
         let (client, ke1) = client_begin(&pin("48219034"), &mut rng).unwrap();
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_messages_are_refused() {
+    fn pin_exchange_rejects_malformed_messages() {
         let mut rng = Seeded::new(5);
         let verifier = mint(&pin("48219034"), "CODE", &mut rng).unwrap();
         let (client, ke1) = client_begin(&pin("48219034"), &mut rng).unwrap();
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reflected_message_is_refused() {
+    fn pin_exchange_client_rejects_its_own_message_sent_back() {
         let mut rng = Seeded::new(6);
         let (client, ke1) = client_begin(&pin("48219034"), &mut rng).unwrap();
         let mut ke2 = ke1[..32].to_vec();

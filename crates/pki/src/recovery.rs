@@ -21,16 +21,16 @@ const SIGNED: &[u8] = b"palyra recovery v1 node";
 /// The maximum size of a DER signature in bytes.
 pub const MAX_SIGNATURE: usize = 72;
 
-/// A request for recovery, as both sides see it.
+/// A node's request to recover from an expired certificate. Node and server each build a copy.
 #[derive(Debug, Clone)]
 pub struct Recovery<'a> {
     /// The cluster's id, a ULID.
     pub cluster_id: &'a str,
     /// The device's id, a ULID.
     pub device_id: &'a str,
-    /// SHA-256 of the certificate whose key signs.
+    /// SHA-256 of the expired certificate, whose key signs this request.
     pub certificate: Fingerprint,
-    /// `tls-server-end-point` of the enrol server's certificate as this side sees it.
+    /// The hash of the enrolment server's certificate as seen by this side (`tls-server-end-point`).
     pub server_end_point: [u8; 32],
     /// SHA-256 of the signing request for the new key (DER).
     pub csr_sha256: [u8; 32],
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_signed() {
+    fn recovery_request_signature_covers_every_field() {
         let (key, certificate) = node(3);
         let base = request(&certificate);
         let signature = base.sign(&key).unwrap();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn signature_verifies_only_with_named_certificate() {
+    fn recovery_signature_verifies_only_with_the_certificate_in_the_request() {
         let ((key, certificate), (other_key, other)) = (node(3), node(4));
         let base = request(&certificate);
         let signature = base.sign(&key).unwrap();
@@ -174,7 +174,7 @@ mod tests {
 
     /// The vector of docs/design/protocol/recovery.md, which was computed without this code.
     #[test]
-    fn encoding_matches_documented_test_vector() {
+    fn recovery_request_encoding_matches_the_documented_test_vector() {
         let given = Recovery {
             cluster_id: "01JD7Z8QK3M5N7P9R1S3T5V7X9",
             device_id: "01JD7ZA1B2C3D4E5F6G7H8J9K0",
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_must_be_ulids() {
+    fn recovery_request_rejects_ids_that_are_not_ulids() {
         let (_, certificate) = node(3);
         for bad in ["", "01jd7z8qk3m5n7p9r1s3t5v7x9"] {
             let mut request = request(&certificate);

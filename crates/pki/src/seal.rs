@@ -20,7 +20,7 @@ use crate::Entropy;
 use crate::codec::{Fields, hmac256};
 use crate::entropy::draw;
 
-/// The largest secret that is sealed, in bytes.
+/// The maximum size of a secret that can be encrypted, in bytes.
 pub const MAX_SECRET: usize = 64 * 1024;
 /// The number of bytes that sealing adds to a secret.
 pub const OVERHEAD: usize = 1 + NONCE + TAG;
@@ -53,7 +53,7 @@ pub enum Purpose {
     DataKey,
     /// A secret's value, under its data key; context: the secret's name.
     SecretValue,
-    /// The key that the seeds of leases are derived from; no context.
+    /// The key from which each lease's seed is derived; no context.
     LeaseSeed,
     /// An old KEK, encrypted with its successor; no context.
     Predecessor,
@@ -62,7 +62,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// The label that is authenticated.
+    /// Returns this purpose's label, which is part of the authenticated data.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::RootKey => "root-key",
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_context_differs_from_zero_byte_context() {
+    fn encryption_distinguishes_an_empty_context_from_a_zero_byte() {
         let mut rng = Seeded::new(2);
         let kek = Kek::generate(&mut rng);
         let blob = kek.seal(Purpose::RootKey, b"", b"x", &mut rng).unwrap();
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_secret_seals_to_different_bytes() {
+    fn encrypting_a_secret_twice_gives_different_ciphertexts() {
         let mut rng = Seeded::new(4);
         let kek = Kek::generate(&mut rng);
         let first = kek.seal(Purpose::RootKey, b"c", b"same", &mut rng).unwrap();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn key_files_are_read_strictly() {
+    fn malformed_key_files_are_rejected() {
         let kek = Kek::generate(&mut Seeded::new(5));
         let text = kek.to_text();
         assert_eq!(Kek::from_text(&text).unwrap().id(), kek.id());

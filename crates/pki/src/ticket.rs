@@ -22,7 +22,7 @@ use crate::identity::is_ulid;
 
 /// The longest text of a ticket or join token, in characters.
 pub const MAX_TEXT: usize = 4096;
-/// The most endpoints in a ticket or join token.
+/// The maximum number of endpoints in a ticket or join token.
 pub const MAX_ENDPOINTS: usize = 9;
 /// The longest endpoint, in characters.
 pub const MAX_ENDPOINT: usize = 260;
@@ -83,7 +83,7 @@ impl Secret {
             .map_err(|_| TicketError::Part("secret"))
     }
 
-    /// The bytes. Seal them before they are stored.
+    /// The secret's bytes. Encrypt them before storing them.
     pub fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
@@ -109,11 +109,11 @@ pub struct Ticket {
     pub cluster_id: String,
     /// The ticket's id, a ULID; not secret.
     pub id: String,
-    /// The secret that the node proves to have.
+    /// The secret with which the node proves that it was invited.
     pub secret: Secret,
     /// SHA-256 of the root's public key info.
     pub root_pin: [u8; 32],
-    /// Enrol listeners, `host:port`, 1 to [`MAX_ENDPOINTS`].
+    /// The `host:port` addresses of 1 to [`MAX_ENDPOINTS`] enrolment listeners.
     pub endpoints: Vec<String>,
 }
 
@@ -166,11 +166,11 @@ pub struct JoinToken {
     pub cluster_id: String,
     /// The token's id, a ULID; not secret.
     pub id: String,
-    /// The secret that the replica proves to have.
+    /// The secret with which the new replica proves that it was invited.
     pub secret: Secret,
     /// SHA-256 of the root's public key info.
     pub root_pin: [u8; 32],
-    /// Enrol listeners, `host:port`, 1 to [`MAX_ENDPOINTS`].
+    /// The `host:port` addresses of 1 to [`MAX_ENDPOINTS`] enrolment listeners.
     pub endpoints: Vec<String>,
 }
 
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn ticket_parsed_as_join_token_reports_wrong_kind() {
+    fn parsing_a_ticket_as_a_join_token_reports_the_wrong_kind() {
         let text = ticket(&["a:1"]).to_text().unwrap();
         let error = JoinToken::parse(&text).unwrap_err();
         assert_eq!(
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_checked() {
+    fn ticket_endpoints_must_be_valid_host_port_pairs() {
         for good in ["a:1", "127.0.0.1:65535", "[::1]:7442", "r-1.example_x.org:7442"] {
             assert!(check_endpoint(good).is_ok(), "{good}");
         }

@@ -29,10 +29,10 @@ use crate::{KeyPair, PeerIdentity, Role, SpiffeId, TrustBundle, sha256};
 
 /// The protocol that gRPC listeners and clients offer.
 pub const ALPN_H2: &[u8] = b"h2";
-/// The protocol that QUIC listeners and clients offer: the node plane, version 1.
+/// The ALPN name of version 1 of the node protocol over QUIC.
 pub const ALPN_NODE: &[u8] = b"palyra-node/1";
 
-/// The one crypto provider, aws-lc-rs. Nothing is installed process-wide.
+/// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(aws_lc_rs::default_provider())))

@@ -68,7 +68,7 @@ pub struct Opening<'a> {
     pub code_id: &'a str,
     /// The node's device id, a ULID.
     pub node_id: &'a str,
-    /// `tls-server-end-point` of the enrol server's certificate as this side sees it.
+    /// The hash of the enrolment server's certificate as seen by this side (`tls-server-end-point`).
     pub server_end_point: [u8; 32],
     /// SHA-256 of the node's DER signing request. The receiver of the request must check it against this hash.
     pub csr_sha256: [u8; 32],
@@ -78,8 +78,8 @@ pub struct Opening<'a> {
     pub server_nonce: [u8; NONCE_LEN],
 }
 
-/// A pairing transcript. Bind it to the messages of the PAKE with [`Transcript::with_messages`] in PIN mode,
-/// use it as it is in ticket mode.
+/// The data that both sides of a pairing must agree on. For a PIN pairing, add the key exchange messages with
+/// [`Transcript::with_messages`]. A ticket pairing has none.
 #[derive(Debug, Clone)]
 pub struct Transcript {
     opening: Fields,
@@ -125,12 +125,12 @@ impl Transcript {
         })
     }
 
-    /// The encoded fields that are known before the second message: OPAQUE's context.
+    /// Returns the OPAQUE context: the encoded fields that are known before the second message.
     pub fn context(&self) -> &[u8] {
         self.opening.as_bytes()
     }
 
-    /// Adds the first two messages of the PAKE. Without it they count as absent, as in ticket mode.
+    /// Adds the first two messages of the PIN key exchange. A ticket pairing skips this call.
     #[must_use]
     pub fn with_messages(mut self, ke1: &[u8], ke2: &[u8]) -> Self {
         self.ke1 = Some(sha256(ke1));
@@ -157,7 +157,7 @@ impl Transcript {
         hmac256(key, &[b"palyra pairing v1 node", &self.hash()])
     }
 
-    /// Whether `proof` is the node's, compared in constant time.
+    /// Verifies the node's `proof` in constant time.
     pub fn check_node_proof(&self, key: &[u8], proof: &[u8]) -> bool {
         same(&self.node_proof(key), proof)
     }
@@ -168,7 +168,7 @@ impl Transcript {
         hmac256(key, &[b"palyra pairing v1 server", &self.hash(), bundle_digest])
     }
 
-    /// Whether `proof` is the server's over this bundle, compared in constant time.
+    /// Verifies the server's `proof` over this trust bundle, in constant time.
     pub fn check_server_proof(&self, key: &[u8], bundle_digest: &[u8; 32], proof: &[u8]) -> bool {
         same(&self.server_proof(key, bundle_digest), proof)
     }
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_changes_every_proof() {
+    fn changing_any_transcript_field_changes_every_pairing_proof() {
         let base = Transcript::new(&opening()).unwrap().with_messages(b"ke1", b"ke2");
         let begun = |change: &dyn Fn(&mut Opening<'static>)| {
             let mut other = opening();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn fetch_tokens_are_checked_by_hash() {
+    fn pairing_fetch_token_is_verified_against_its_stored_hash() {
         let token = Transcript::new(&opening()).unwrap().fetch_token(b"key");
         let stored = fetch_token_hash(token.as_slice());
         assert!(check_fetch_token(token.as_slice(), &stored));
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_must_be_ulids() {
+    fn pairing_transcript_rejects_ids_that_are_not_ulids() {
         for bad in [
             "",
             "not a ulid",

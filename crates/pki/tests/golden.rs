@@ -7,7 +7,7 @@ use palyra_pki::{Authority, Credential, Kek, KeyPair, Purpose, layout};
 const CLUSTER: &str = "01MAMB7WAGCVPVNRBXXA2PJE0S";
 
 #[test]
-fn released_credentials_round_trip() {
+fn credential_files_from_a_released_version_round_trip() {
     for text in [
         include_str!("golden/node.json"),
         include_str!("golden/operator.json"),
@@ -19,7 +19,7 @@ fn released_credentials_round_trip() {
 }
 
 #[test]
-fn released_sealed_key_decrypts_and_matches_certificate() {
+fn encrypted_key_from_a_released_version_still_decrypts() {
     let text = include_str!("golden/kek.key");
     let kek = Kek::from_text(text).unwrap();
     assert_eq!(*kek.to_text(), text);

@@ -196,7 +196,7 @@ proptest! {
     }
 
     #[test]
-    fn check_first_agrees_with_server_begin_on_mutated_input(bends in bends()) {
+    fn precheck_and_server_agree_on_a_mutated_first_pake_message(bends in bends()) {
         let verifier = &honest().verifier;
         let (_, ke1) = pin::client_begin(&Pin::parse("48219034").unwrap(), &mut seeded(4)).unwrap();
         let ke1 = bent(&ke1, &bends);

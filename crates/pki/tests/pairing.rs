@@ -62,7 +62,7 @@ struct Side {
     key: Vec<u8>,
 }
 
-/// Runs a PIN pairing in which the two sides see the given end points and requests.
+/// Runs a PIN pairing. `seen` and `csrs` give the server certificate and signing request that each side sees.
 fn pin_pairing(
     cluster: &Cluster,
     typed: &str,
@@ -154,7 +154,7 @@ fn pake_fails_when_signing_request_is_swapped() {
 }
 
 #[test]
-fn fake_server_with_wrong_pin_guess_is_detected() {
+fn node_detects_a_fake_server_that_guessed_the_wrong_pin() {
     let mut rng = seeded(4);
     let typed = Pin::parse("48219034").unwrap();
     let node = Transcript::new(&opening(Method::Pin, 8, b"csr")).unwrap();

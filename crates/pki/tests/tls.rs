@@ -191,7 +191,7 @@ fn mutual_tls_authenticates_both_sides() {
 }
 
 #[test]
-fn each_client_rejection_has_distinct_alert() {
+fn each_reason_for_rejecting_a_client_has_a_distinct_tls_alert() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let node = format!("node/{DEVICE}");
     let server = ours.mutual(&[Role::Replica]);
@@ -246,7 +246,7 @@ fn client_identifies_replica_only_by_uri_name() {
 }
 
 #[test]
-fn a_pinned_client_learns_the_root() {
+fn tls_client_obtains_the_root_certificate_that_matches_its_pinned_hash() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let enrol = ours.enrol(72);
     let seen = SeenServer::new();
@@ -266,7 +266,7 @@ fn a_pinned_client_learns_the_root() {
 }
 
 #[test]
-fn recording_client_accepts_only_first_server_certificate() {
+fn pairing_client_rejects_a_change_of_server_certificate() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let (first, second) = (ours.enrol(73), theirs.enrol(74));
     let seen = SeenServer::new();
@@ -318,7 +318,7 @@ fn certificate_and_trust_bundle_can_be_replaced_while_listening() {
 }
 
 #[test]
-fn sessions_are_never_resumed() {
+fn tls_sessions_are_never_resumed() {
     let ours = cluster(1);
     let node = format!("node/{DEVICE}");
     let (client, server) = (ours.client(Some(&node)), ours.mutual(&[Role::Node]));
@@ -332,7 +332,7 @@ fn sessions_are_never_resumed() {
 }
 
 #[test]
-fn the_end_point_is_the_hash_of_the_certificate() {
+fn tls_channel_binding_is_the_hash_of_the_server_certificate() {
     let ours = cluster(1);
     let (chain, key) = ours.leaf("replica/1", 78);
     let enrol = server_enrol(chain.clone(), &key, &clock(), &ALPN).unwrap();

@@ -53,7 +53,7 @@ fn bundle(vectors: &Value) -> TrustBundle {
 }
 
 #[test]
-fn pairing_proofs_match_vectors() {
+fn pairing_proofs_match_test_vectors() {
     let vectors = vectors();
     let digest = bundle(&vectors).digest();
     assert_eq!(hex::encode(digest), text(&vectors["trust_bundle"], "sha256"));
@@ -102,7 +102,7 @@ fn pairing_proofs_match_vectors() {
 }
 
 #[test]
-fn ticket_and_join_token_texts_match_vectors() {
+fn ticket_and_join_token_formats_match_test_vectors() {
     let vectors = vectors();
     let given = &vectors["ticket"];
     let made = Ticket {
@@ -131,7 +131,7 @@ fn fixed(nonce: Vec<u8>) -> impl FnMut(&mut [u8]) {
 }
 
 #[test]
-fn join_proof_and_wrapped_kek_match_vectors() {
+fn join_proof_and_wrapped_key_match_test_vectors() {
     let vectors = vectors();
     let given = &vectors["join"];
     let (replica_csr, authority_csr) = (bytes(given, "replica_csr"), bytes(given, "authority_csr"));
@@ -166,7 +166,7 @@ fn join_proof_and_wrapped_kek_match_vectors() {
 }
 
 #[test]
-fn sealed_blob_matches_vector() {
+fn encrypted_blob_matches_the_test_vector() {
     let vectors = vectors();
     let given = &vectors["seal"];
     let kek = Kek::from_bytes(&bytes(given, "kek")).unwrap();
@@ -196,13 +196,13 @@ fn tape(draws: Vec<Vec<u8>>) -> impl FnMut(&mut [u8]) {
 }
 
 #[test]
-fn pake_exchange_with_fixed_randomness_matches_vectors() {
+fn pin_key_exchange_with_fixed_randomness_matches_test_vectors() {
     let vectors = vectors();
     let (code, given) = (&vectors["pin_code"], &vectors["pin_code"]["exchange"]);
     let pin = Pin::parse(text(code, "pin")).unwrap();
     let verifier = PinVerifier::from_bytes(&bytes(code, "verifier")).unwrap();
     let context = bytes(given, "context");
-    // The library draws a scalar as 64 bytes, which it reduces.
+    // The library generates a scalar by reducing 64 random bytes, so pad the value to 64 bytes.
     let mut blind = bytes(given, "client_blind");
     blind.resize(64, 0);
     let node = vec![
@@ -232,7 +232,7 @@ fn pake_exchange_with_fixed_randomness_matches_vectors() {
 }
 
 #[test]
-fn stored_pin_verifier_still_completes_exchange() {
+fn previously_stored_pin_verifier_still_works_in_a_key_exchange() {
     let vectors = vectors();
     let given = &vectors["pin_code"];
     let pin = Pin::parse(text(given, "pin")).unwrap();

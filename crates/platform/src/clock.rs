@@ -92,8 +92,8 @@ pub fn wall_ms() -> u64 {
     }
 }
 
-/// Milliseconds since the machine booted, suspends included. Only differences mean something, and only within
-/// one boot of one machine.
+/// Milliseconds since the machine booted, including time spent suspended. Compare values only within one boot of one
+/// machine.
 pub fn boot_ms() -> u64 {
     match hooks() {
         Some(hooks) => hooks.boot_ms(hooks::tag()),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn interval_does_not_burst_after_stall() {
+    async fn interval_timer_does_not_fire_a_burst_of_ticks_after_a_stall() {
         let mut ticks = interval(Duration::from_secs(1));
         ticks.tick().await;
         sleep(Duration::from_secs(10)).await;

@@ -68,7 +68,7 @@ pub fn install(hooks: &'static dyn Hooks) {
     );
 }
 
-/// True once hooks are installed. For the few places whose production form cannot run on virtual time.
+/// Whether simulation hooks are installed. Used by the few code paths that cannot run on virtual time.
 pub fn simulated() -> bool {
     hooks().is_some()
 }
@@ -77,7 +77,7 @@ pub(crate) fn hooks() -> Option<&'static dyn Hooks> {
     HOOKS.get().copied()
 }
 
-/// The tag of the running task, `None` outside of [`scope`].
+/// Returns the running task's tag (its replica in a simulation), or `None` outside [`scope`].
 pub fn tag() -> Option<u64> {
     TAG.try_with(|tag| *tag).ok()
 }
@@ -117,7 +117,7 @@ async fn failpoint(name: &'static str) {
         palyra_fault::Action::Pass => {}
         // Use SIGKILL, so that nothing is flushed or reported.
         palyra_fault::Action::Crash => {
-            // A process may always signal itself.
+            // Ignore the result, because a process is always allowed to signal itself.
             let _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGKILL);
         }
         palyra_fault::Action::Sleep(time) => crate::sleep(time).await,

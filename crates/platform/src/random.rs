@@ -24,8 +24,8 @@ pub fn random_u64() -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-/// A random number in `0..bound`, for jitter and for picking one of several; the bias is below `bound /
-/// 2^64`. 0 when `bound` is 0.
+/// Returns a random number in `0..bound`, or 0 if `bound` is 0. Meant for jitter and random choices; the bias is below
+/// `bound / 2^64`.
 pub fn random_below(bound: u64) -> u64 {
     let wide = u128::from(random_u64()) * u128::from(bound);
     (wide >> 64) as u64
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn bounded_numbers_stay_below_their_bound() {
+    fn bounded_random_numbers_stay_below_the_bound() {
         let mut seen = [false; 3];
         for _ in 0..200 {
             seen[random_below(3) as usize] = true;

@@ -51,7 +51,7 @@ impl<T> Task<T> {
         self.handle.abort();
     }
 
-    /// A handle that can abort the task and outlives this one.
+    /// Returns a handle that can abort the task even after this `Task` is dropped.
     pub fn abort_handle(&self) -> AbortHandle {
         self.handle.abort_handle()
     }
@@ -172,7 +172,7 @@ where
         };
     }
     let tag = hooks::tag();
-    // Timers inside `future` register with the runtime of whoever started it.
+    // Timers inside `future` use the caller's Tokio runtime.
     let runtime = tokio::runtime::Handle::try_current().ok();
     let (done, ended) = oneshot::channel();
     let body = move || {
@@ -241,7 +241,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn awaiting_task_returns_value_abort_or_panic() {
+    async fn task_handle_reports_whether_the_task_returned_was_aborted_or_panicked() {
         assert_eq!(spawn(async { 7 }).await, Ok(7));
         let endless = spawn(std::future::pending::<()>());
         endless.abort();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropping_a_handle_detaches() {
+    async fn task_keeps_running_after_its_handle_is_dropped() {
         let (done, ended) = oneshot::channel();
         spawn(async move {
             tokio::task::yield_now().await;
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tags_are_inherited_by_tasks_threads_and_blocking_work() {
+    async fn simulation_tag_is_inherited_by_tasks_threads_and_blocking_work() {
         assert_eq!(crate::tag(), None);
         let seen = crate::scope(9, async {
             let grandchild = spawn(async { spawn(async { crate::tag() }).await.unwrap() });
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn join_waits_until_io_thread_drops_its_values() {
+    fn joining_an_io_thread_waits_until_its_values_are_dropped() {
         struct Slow(std::sync::Arc<std::sync::atomic::AtomicBool>);
         impl Drop for Slow {
             fn drop(&mut self) {

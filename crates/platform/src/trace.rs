@@ -89,7 +89,7 @@ pub enum Value {
 pub struct Record {
     /// The name of the operation.
     pub name: &'static str,
-    /// Whether the span is internal work, a server's or a client's.
+    /// The span's kind: internal, server or client.
     pub kind: Kind,
     /// The trace id and the parent span.
     pub parent: Context,
@@ -125,21 +125,21 @@ impl Span {
         Span(Some(Box::new((record, Instant::now()))))
     }
 
-    /// Begins a child of the span in whose [`Span::scope`] this runs, if there is one.
+    /// Starts a child of the current span (set by [`Span::scope`]). Without a current span, records nothing.
     #[inline]
     pub fn child(name: &'static str, kind: Kind) -> Span {
         let parent = SINK.get().and_then(|_| CURRENT.try_with(|current| *current).ok());
         parent.map_or_else(Span::default, |parent| Span::begin(name, kind, parent))
     }
 
-    /// Begins a child of the span whose [`Span::traceparent`] another process has sent.
+    /// Starts a child of a span in another process, given that span's `traceparent` header.
     #[inline]
     pub fn remote(name: &'static str, traceparent: &str) -> Span {
         let parent = SINK.get().and_then(|_| Context::parse(traceparent));
         parent.map_or_else(Span::default, |parent| Span::begin(name, Kind::Server, parent))
     }
 
-    /// Whether this span goes to the sink.
+    /// Whether this span is being recorded for export.
     #[inline]
     pub fn is_recorded(&self) -> bool {
         self.0.is_some()
@@ -162,7 +162,7 @@ impl Span {
             .unwrap_or_default()
     }
 
-    /// Makes this span the parent of those that `work` begins. Tasks that `work` spawns do not inherit it.
+    /// Runs `work` with this span as the parent of any new spans. Spawned tasks do not inherit the parent.
     pub fn scope<'a, T: 'a>(&self, work: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
         match self.context() {
             Some(context) => Box::pin(CURRENT.scope(context, work)),

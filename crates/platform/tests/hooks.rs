@@ -81,7 +81,7 @@ impl Hooks for World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hooks_control_tasks_clocks_randomness_and_aborts() {
+async fn simulation_hooks_control_tasks_clocks_randomness_and_aborts() {
     let world: &'static World = Box::leak(Box::default());
     platform::install(world);
     assert!(platform::simulated());

@@ -22,7 +22,7 @@ async fn victim() {
 }
 
 #[test]
-fn panic_in_vital_task_aborts_process_with_message() {
+fn panic_in_an_essential_task_aborts_the_process_with_a_message() {
     let victim = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "victim", "--nocapture", "--test-threads=1"])
         .env(VICTIM, "1")
@@ -37,6 +37,6 @@ fn panic_in_vital_task_aborts_process_with_message() {
 }
 
 #[tokio::test]
-async fn vital_task_returns_its_value() {
+async fn essential_task_returns_its_value_if_it_does_not_panic() {
     assert_eq!(palyra_platform::vital("the core", async { 7 }).await, 7);
 }

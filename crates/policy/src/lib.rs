@@ -97,7 +97,7 @@ pub struct Decision {
 }
 
 impl Decision {
-    /// The cause of the decision, as a clause for people.
+    /// Returns a human-readable reason for the decision, such as "no rule permits it".
     #[must_use]
     pub fn reason(&self) -> String {
         match (self.rules.first(), &self.error) {
@@ -209,7 +209,7 @@ impl Policy {
             .collect()
     }
 
-    /// Allows a request that a rule permits, unless a rule forbids it or fails.
+    /// Evaluates a request. It is allowed only if a rule permits it, no rule forbids it, and no rule fails to evaluate.
     #[must_use]
     pub fn decide(&self, request: &Request<'_>) -> Decision {
         stacker::grow(STACK, || {
@@ -246,7 +246,7 @@ impl Policy {
     }
 
     fn name_of(&self, id: &PolicyId) -> String {
-        // `Policy::annotation` would run the parser over the key at each call.
+        // Avoid `Policy::annotation`, because it parses the key again on every call.
         let mut annotations = self
             .rules
             .policy(id)
@@ -261,7 +261,7 @@ fn to_cedar(request: &Request<'_>) -> Result<(cedar_policy::Request, Entities), 
     let [role, operator, token, node, action] = TYPES.clone();
     let uid = |kind, id: &str| EntityUid::from_type_name_and_id(kind, EntityId::new(id));
     let pair = |key: &str, value: &str| (key.to_owned(), RestrictedExpression::new_string(value.to_owned()));
-    // The operator gets the call's role: with its own, an admin's weaker token would be in Role::"admin" too.
+    // Use the call's role, not the operator's. Otherwise an admin's restricted token would match Role::"admin".
     let mut principal = uid(operator, request.operator);
     let role = HashSet::from([uid(role, request.role)]);
     let mut entities = vec![Entity::new_no_attrs(principal.clone(), role)];

@@ -9,13 +9,13 @@ const BRACKETS_MAX: usize = 32;
 /// The text between a pair of brackets.
 #[derive(Default)]
 struct Group {
-    /// The group has an `is` or a `has`, at any depth.
+    /// Whether the group contains an `is` or `has` operator at any depth.
     has_test: bool,
-    /// The current operand has an `is` or a `has`.
+    /// Whether the current operand contains an `is` or `has` operator.
     operand_has_test: bool,
 }
 
-/// Returns the offset and the cause of the first violation. Other mistakes are left to the parser.
+/// Returns the offset and cause of the first nesting limit violation. Syntax errors are left to the parser.
 pub(crate) fn check(text: &str) -> Result<(), (usize, String)> {
     let (mut outer, mut group) = (Vec::new(), Group::default());
     let mut offset = 0;

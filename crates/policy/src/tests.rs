@@ -4,7 +4,7 @@ use super::*;
 
 const ALL: &str = "permit (principal, action, resource);";
 
-/// The decision about ann, who invokes `echo` on `web-1` in zone b.
+/// Evaluates the policy for the operator `ann` invoking `echo` on the node `web-1` in zone `b`.
 fn decide(text: &str, token: &str) -> Decision {
     let policy = Policy::parse(text).unwrap();
     policy.validate().unwrap();
@@ -26,7 +26,7 @@ fn when(condition: &str) -> String {
 }
 
 #[test]
-fn rules_see_principal_capability_and_node() {
+fn policy_rules_can_match_on_principal_capability_and_node() {
     for (condition, by_certificate, by_token) in [
         (r#"principal in Operator::"ann""#, true, true),
         (r#"principal == Operator::"ann""#, true, false),
@@ -57,7 +57,7 @@ fn rules_see_principal_capability_and_node() {
 }
 
 #[test]
-fn matching_or_failing_forbid_rule_denies_request() {
+fn forbid_rule_denies_the_request_if_it_matches_or_fails_to_evaluate() {
     let forbid =
         |condition| format!("{ALL} @id(\"no\") forbid (principal, action, resource) when {{ {condition} }};");
     assert_eq!(decide(&forbid("1 > 2"), "").reason(), "rule policy0 permits it");
@@ -70,7 +70,7 @@ fn matching_or_failing_forbid_rule_denies_request() {
 }
 
 #[test]
-fn invalid_or_oversized_policy_is_rejected_with_cause() {
+fn invalid_or_oversized_policy_is_rejected_with_a_reason() {
     let nested =
         |open: &str, close: &str, depth| when(&format!("{}true{}", open.repeat(depth), close.repeat(depth)));
     for (text, cause) in [
@@ -103,7 +103,7 @@ fn invalid_or_oversized_policy_is_rejected_with_cause() {
 }
 
 #[test]
-fn long_chains_and_brackets_in_strings_and_comments_are_accepted() {
+fn policy_depth_limit_allows_long_or_chains_and_quoted_brackets() {
     assert!(decide(&when(&("1 > 2 || ".repeat(DEPTH_MAX - 5) + "true")), "").allowed);
     let brackets = "(".repeat(99);
     let condition = format!("// {brackets}\r\nresource.name != \"\\\"{brackets}\"");

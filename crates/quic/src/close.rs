@@ -29,7 +29,7 @@ pub enum Close {
     SlowReader,
     /// A newer session of the same device took over.
     Superseded,
-    /// A reason that this release has no name for.
+    /// A close code that this release does not know.
     Other(u64),
 }
 
@@ -48,7 +48,7 @@ impl Close {
         (0x16, Close::Superseded, "superseded"),
     ];
 
-    /// The number on the wire.
+    /// Returns the numeric close code that is sent on the wire.
     #[must_use]
     pub fn code(self) -> VarInt {
         let named = Self::NAMED.iter().find(|(_, close, _)| *close == self);

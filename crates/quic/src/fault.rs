@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_has_unique_code_message_and_next_step() {
+    fn every_quic_error_has_a_unique_code_a_message_and_a_next_step() {
         let all = [
             Fault::FrameTooLong { bytes: 9, limit: 8 },
             Fault::Malformed { cause: "no frame" },

@@ -48,7 +48,7 @@ fn encode(kind: Kind) -> Bytes {
     bytes.freeze()
 }
 
-/// Takes one frame from the front of `buffer`, if it is whole.
+/// Removes and decodes the first frame in `buffer`. Returns `None` if the frame is incomplete.
 fn decode(buffer: &mut BytesMut, limit: usize) -> Result<Option<Kind>, Fault> {
     let Some(length) = buffer.first_chunk::<LENGTH>() else {
         return Ok(None);
@@ -144,7 +144,7 @@ impl Writer {
 
     /// Waits until the peer stops the stream or the connection is lost.
     pub async fn unwanted(&mut self) {
-        // `Ok(None)` means that the peer received the whole stream and did not stop it, so never complete.
+        // `Ok(None)` means that the peer received the whole stream without stopping it. In that case, wait forever.
         if let Ok(None) = self.stream.stopped().await {
             std::future::pending::<()>().await;
         }
@@ -183,7 +183,7 @@ impl Reader {
         }
     }
 
-    /// From now on messages have at most `limit` bytes, and frames no more than such a message needs.
+    /// Sets the maximum message size to `limit` bytes. Frames larger than such a message needs are rejected too.
     pub fn limit(&mut self, limit: usize) {
         self.limit = limit;
     }
@@ -247,7 +247,7 @@ impl Reader {
         }
     }
 
-    /// Tells the other side that nothing more of this stream is wanted.
+    /// Asks the peer to stop sending on this stream.
     pub fn stop(&mut self) {
         // An error only means that the stream is already closed.
         let _ = self.stream.stop(crate::close::Close::Done.code());
@@ -270,7 +270,7 @@ mod tests {
             deadline_ms: 5,
         });
         let whole = encode(header.clone());
-        // As docs/protocol/quic.md shows it.
+        // The expected bytes are the example in docs/design/protocol/quic.md.
         assert_eq!(
             hex(&whole),
             "000000130a1108011 20b6e6f64652e6865616c74681805".replace(' ', "")
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_and_empty_frames_are_malformed() {
+    fn garbage_and_empty_frames_are_rejected_as_malformed() {
         for bytes in [
             &[0, 0, 0, 2, 0xff, 0xff][..],
             &[0, 0, 0, 0],

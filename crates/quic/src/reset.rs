@@ -9,7 +9,7 @@ use aws_lc_rs::hmac;
 use quinn::EndpointConfig;
 use quinn_proto::HashedConnectionIdGenerator;
 
-/// Returns settings with which an endpoint recognises the connections of any endpoint that has the same secret.
+/// Returns endpoint settings derived from `secret`, so that a restarted endpoint can reset its old connections.
 #[must_use]
 pub fn endpoint(secret: &[u8]) -> EndpointConfig {
     let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);

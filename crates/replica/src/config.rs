@@ -14,7 +14,7 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// The minimum random delay before a follower starts an election.
     pub election_min: Duration,
-    /// The maximum random delay before an election. Also the leader lease: how long followers trust a silent leader.
+    /// The maximum delay before an election. It is also the leader lease: how long followers trust a silent leader.
     pub election_max: Duration,
     /// How long a write or read waits for a leader and for its response.
     pub deadline: Duration,
@@ -122,10 +122,10 @@ impl ReplicaConfig {
             max_in_snapshot_log_to_keep: self.compaction.keep,
             purge_batch_size: self.compaction.purge_batch,
             enable_pre_vote: Some(true),
-            // A restarted leader that lost its unsynced log tail would reuse log ids for different payloads.
-            // Mutant: use openraft's default, which restores leadership.
+            // Do not restore leadership after a restart: a leader that lost unsynced entries would reuse their log ids.
+            // The `leader-restored` mutant (a deliberate bug) turns this on.
             enable_leader_restore: Some(palyra_fault::planted("leader-restored")),
-            // A leader that a majority cannot reach must step down, or a bridge partition blocks elections.
+            // Make a leader without a quorum step down. Otherwise a partial network partition can block elections.
             quorum_loss_probe_interval: Some(election_max * 4),
             ..openraft::Config::default()
         }

@@ -32,7 +32,7 @@ fn engine() -> Arc<dyn Engine> {
 }
 
 #[test]
-fn released_log_entries_round_trip() {
+fn log_entries_from_a_released_version_round_trip() {
     let entries = golden("log.");
     assert_eq!(entries.len(), 4);
     for (name, frame) in entries {
@@ -42,7 +42,7 @@ fn released_log_entries_round_trip() {
 }
 
 #[test]
-fn released_raft_metadata_round_trips() {
+fn raft_metadata_from_a_released_version_round_trips() {
     let (old, new) = (engine(), engine());
     let mut batch = Batch::new();
     let records = golden("meta.");
@@ -77,7 +77,7 @@ fn released_raft_metadata_round_trips() {
 }
 
 #[test]
-fn data_directory_of_newer_feature_level_is_rejected() {
+fn data_directory_with_a_newer_feature_level_is_rejected() {
     let identity = meta::Identity {
         cluster_id: palyra_state::Id::from_bytes([7; 16]),
         replica_id: 1,
@@ -92,7 +92,7 @@ fn data_directory_of_newer_feature_level_is_rejected() {
 }
 
 #[test]
-fn divergence_marker_uses_released_log_id_format() {
+fn divergence_marker_is_stored_in_the_existing_log_id_format() {
     let (engine, mut batch) = (engine(), Batch::new());
     let frame = golden("meta.")["committed"].clone();
     batch.put(Family::Meta, &b"committed"[..], frame.clone());
@@ -115,7 +115,7 @@ fn machine() -> Machine {
 
 /// One replica sends a state with two records, and another receives it.
 #[tokio::test]
-async fn snapshot_frames_match_released_bytes() {
+async fn snapshot_frames_match_the_bytes_of_a_released_version() {
     let state = golden("state.");
     let sender = machine();
     let generation = sender.new_generation();

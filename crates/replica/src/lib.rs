@@ -204,8 +204,8 @@ impl Replica {
         self.core.machine.engine().checkpoint(dir)
     }
 
-    /// Runs `look` on the live state without pinning a view. Separate reads may see different versions, and `look` may
-    /// run more than once. Use it for one or two independent records.
+    /// Runs the closure `look` on the live state, without a consistent view. Its reads may see different versions, and
+    /// it may run more than once. Use it for one or two independent records.
     pub fn look<T>(&self, look: impl Fn(&dyn Read) -> T) -> T {
         self.core.machine.look(look)
     }
@@ -227,7 +227,7 @@ impl Replica {
         self.core.machine.changes().after(from.index.min(to.index))
     }
 
-    /// Follows the journal from the row after `after`; `Cursor::default()` for all of it.
+    /// Subscribes to the journal, starting after the cursor `after`. Pass `Cursor::default()` to read all rows.
     #[must_use]
     pub fn feed(&self, after: Cursor) -> Feed {
         Feed::new(&self.core.machine, after)
@@ -257,14 +257,14 @@ impl Replica {
         self.core.has_vote(id)
     }
 
-    /// The log time that deadlines are checked against, in Unix milliseconds. As leader, this replica would stamp it on
-    /// a new entry. It is never earlier than the state's clock and always advances.
+    /// Returns the log time in Unix milliseconds: the time that a leader stamps on entries and that deadlines use. It
+    /// always advances, and is never earlier than the last applied timestamp.
     #[must_use]
     pub fn log_ms(&self) -> u64 {
         self.core.machine.log_ms()
     }
 
-    /// Whether this replica believes that it leads. Only a committed entry proves it.
+    /// Whether this replica believes that it is the leader. The belief may be out of date.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.core.leader().is_some_and(|(_, leads)| leads)
@@ -275,8 +275,8 @@ impl Replica {
         self.core.changed(limit).await;
     }
 
-    /// The boot-clock time since a quorum last confirmed the applied state; never an underestimate. `None` before the
-    /// first contact, which callers must treat as infinitely stale.
+    /// An upper bound on the time since a quorum last confirmed the applied state, including any suspend. Returns
+    /// `None` before the first confirmation, which callers must treat as infinitely stale.
     #[must_use]
     pub fn quorum_age(&self) -> Option<Duration> {
         self.core.quorum_age()

@@ -116,7 +116,7 @@ fn batch_of(writes: Writes, applied: &Applied) -> Batch {
     batch
 }
 
-/// Applies the whole log. A lost leader may have acknowledged entries that this replica did not know as committed.
+/// Applies every log entry, even those not known to be committed, because the lost leader may have acknowledged them.
 ///
 /// # Errors
 /// As [`reach`].
@@ -136,7 +136,7 @@ pub fn replay(engine: &dyn Engine) -> Result<(), OpenError> {
     })
 }
 
-/// Turns the database into the sole voter of a new group. Its first snapshot is the state after `writes`.
+/// Turns the database into the only voter of a new Raft group, starting from the current state plus `writes`.
 ///
 /// # Errors
 /// As [`reach`].
@@ -158,7 +158,7 @@ pub fn refound(
         membership: StoredMembership::new(Some(last), members),
         generation: meta::load_applied(engine)?.generation,
     };
-    // The writes that terminate all unfinished work may not fit in one batch.
+    // Use several batches, because there is a write for each piece of unfinished work.
     let mut writes = writes.into_iter().peekable();
     while writes.peek().is_some() {
         engine.write(batch_of(writes.by_ref().take(256).collect(), &applied))?;

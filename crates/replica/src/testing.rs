@@ -29,7 +29,7 @@ struct State {
     cut: BTreeSet<(u64, u64)>,
     /// Pairs of sender and receiver whose connections a simulated firewall rejects.
     rejected: BTreeSet<(u64, u64)>,
-    /// Replicas that know neither [`Lane::Forward`] nor [`Method::Recall`].
+    /// Replicas that simulate an old release, without command streams or rollback detection.
     old: BTreeSet<u64>,
     snapshots: u64,
     /// How long each frame of a snapshot takes.
@@ -110,8 +110,8 @@ impl Bus {
         self.state().frame_takes = frame_takes;
     }
 
-    /// Delays all new streams to a replica by `by`, preserving order. A test that wrongly assumes that this replica is
-    /// as current as the leader then fails every time instead of rarely.
+    /// Delays all new streams to replica `id` by the duration `by`, preserving order. This makes a test fail reliably
+    /// if it wrongly assumes that the replica is up to date.
     pub fn make_late(&self, id: u64, by: Duration) {
         self.state().late.insert(id, by);
     }
@@ -296,7 +296,7 @@ impl PeerTransport for Sender {
     }
 
     fn is_gone(&self, id: u64) -> BoxFuture<'static, bool> {
-        // Across a cut link, even a refused connection is not visible.
+        // A replica cannot detect a peer's exit if the link between them is cut.
         let gone = self.bus.service(id).is_err() && self.bus.passes(self.from, id);
         Box::pin(std::future::ready(gone))
     }

@@ -33,7 +33,7 @@ fn any_replica_accepts_writes_and_serves_reads() {
 }
 
 #[test]
-fn concurrent_commands_are_forwarded_to_current_and_old_release_leaders() {
+fn followers_forward_concurrent_commands_to_both_new_and_old_version_leaders() {
     run(31, || async {
         let mut world = World::bootstrapped(3).await;
         let leader = world.leader().await;
@@ -60,7 +60,7 @@ fn concurrent_commands_are_forwarded_to_current_and_old_release_leaders() {
 }
 
 #[test]
-fn leader_exit_triggers_election_before_timeout() {
+fn followers_start_an_election_early_when_the_leader_process_exits() {
     for seed in 0..10 {
         run(seed, || async {
             let mut world = World::bootstrapped(3).await;
@@ -174,7 +174,7 @@ fn isolated_leader_serves_neither_writes_nor_reads() {
 }
 
 #[test]
-fn quorum_age_grows_only_on_isolated_replica() {
+fn time_since_quorum_contact_grows_only_on_an_isolated_replica() {
     run(4, || async {
         let mut world = World::bootstrapped(3).await;
         world.set(1, 1).await;
@@ -201,7 +201,7 @@ fn quorum_age_grows_only_on_isolated_replica() {
 }
 
 #[test]
-fn feed_is_complete_and_identical_on_all_replicas() {
+fn journal_feed_is_complete_and_identical_on_all_replicas() {
     run(5, || async {
         let mut world = World::bootstrapped(3).await;
         let mut feeds: Vec<_> = world
@@ -308,7 +308,7 @@ fn slow_follower_needs_only_one_snapshot() {
 }
 
 #[test]
-fn log_of_large_commands_stays_within_byte_limit() {
+fn raft_log_stays_within_its_byte_limit_with_large_commands() {
     run(23, || async {
         let mut world = World::new();
         world.log_bytes = 12 * 1024 * 1024;
@@ -367,7 +367,7 @@ fn replicas_join_as_learners_and_can_be_removed() {
 }
 
 #[test]
-fn leadership_transfer_needs_no_election_timeout() {
+fn leadership_transfer_completes_without_waiting_for_an_election_timeout() {
     run(8, || async {
         let mut world = World::bootstrapped(3).await;
         world.set(1, 1).await;
@@ -430,7 +430,7 @@ impl PeerHandler for Echo {
 }
 
 #[test]
-fn peer_handler_serves_application_requests() {
+fn replica_can_send_an_application_request_to_a_peer() {
     run(21, || async {
         let world = World::bootstrapped(2).await;
         let limit = Duration::from_secs(1);

@@ -122,7 +122,7 @@ fn commands(from: u64, to: u64, envelopes: impl IntoIterator<Item = Bytes>) -> R
 }
 
 #[test]
-fn malformed_command_fails_alone_but_invalid_message_closes_stream() {
+fn forwarding_stream_survives_a_bad_command_but_closes_on_a_bad_message() {
     run(32, || async {
         let mut world = World::bootstrapped(3).await;
         let leader = world.leader().await;
@@ -167,7 +167,7 @@ struct FakeLeader {
     leader: u64,
     follower: u64,
     term: u64,
-    /// Index of the follower's last entry when this began.
+    /// The index of the follower's last entry when this helper was created.
     last: u64,
 }
 
@@ -251,9 +251,9 @@ impl FakeLeader {
     }
 }
 
-/// The leader treats the response as proof of durability, but openraft responds once the entries are accepted.
+/// The leader treats the response as proof of durability, but openraft alone would respond before the sync.
 #[test]
-fn snapshot_response_waits_until_covered_entries_are_durable() {
+fn follower_acknowledges_a_snapshot_only_after_its_entries_are_durable() {
     run(30, || async {
         let world = World::bootstrapped(2).await;
         let leader = FakeLeader::of(&world).await;
@@ -273,7 +273,7 @@ fn snapshot_response_waits_until_covered_entries_are_durable() {
 }
 
 #[test]
-fn entries_out_of_sequence_never_reach_the_log() {
+fn follower_rejects_entries_with_non_consecutive_indexes() {
     run(27, || async {
         let world = World::bootstrapped(2).await;
         let fake = FakeLeader::of(&world).await;
@@ -357,7 +357,7 @@ async fn say(service: &PeerService, from: u64, origin: &wire::Origin, by: u64) -
 }
 
 #[test]
-fn wrong_origin_is_rejected_for_votes_appends_and_snapshots() {
+fn raft_messages_with_a_wrong_sender_recipient_or_cluster_are_rejected() {
     run(22, || async {
         let world = World::bootstrapped(2).await;
         let service = world.replicas[&2].peer_service();
@@ -411,7 +411,7 @@ fn generations(engine: &dyn Engine) -> usize {
 }
 
 #[test]
-fn incomplete_or_corrupt_snapshot_changes_nothing() {
+fn incomplete_or_corrupt_snapshot_leaves_the_replica_unchanged() {
     run(28, || async {
         let mut world = World::bootstrapped(2).await;
         let service = world.replicas[&2].peer_service();

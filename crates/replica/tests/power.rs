@@ -117,7 +117,7 @@ fn acknowledged_writes_survive_power_loss_on_all_replicas() {
             for value in 1..=seed + 3 {
                 last = world.set(value % 3 + 1, value).await;
             }
-            // Between the acknowledgement and this line nothing more was synced.
+            // Nothing has been synced since the last write was acknowledged.
             for id in 1..=3 {
                 let keep = platform::random_below(world.disks[&id].unsynced() as u64 + 1) as usize;
                 world.power_loss(id, keep);
@@ -134,7 +134,7 @@ fn acknowledged_writes_survive_power_loss_on_all_replicas() {
 }
 
 #[test]
-fn power_loss_tests_detect_disk_that_ignores_sync() {
+fn power_loss_test_detects_a_disk_that_ignores_fsync() {
     run(60, || async {
         let mut world = World::bootstrapped(3).await;
         let index = world.set(1, 1).await;
@@ -159,7 +159,7 @@ fn power_loss_tests_detect_disk_that_ignores_sync() {
     });
 }
 
-/// A follower that dies at its `fuse`-th IO point while a snapshot is sent to it.
+/// Crashes a follower at its `fuse`-th I/O point while it receives a snapshot, and checks that it recovers.
 async fn installing(fuse: u64, power: bool) -> bool {
     let mut world = World::new();
     world.compaction.snapshot_every = 20;
@@ -220,7 +220,7 @@ fn follower_recovers_from_crash_at_every_step_of_snapshot_install() {
 }
 
 #[test]
-fn disk_failure_aborts_replica_and_cluster_continues() {
+fn cluster_keeps_working_when_a_disk_failure_aborts_the_leader() {
     use palyra_storage::Fault;
     for fault in [
         Fault::SyncFails,

@@ -41,7 +41,7 @@ async fn put_back(world: &mut World, id: u64, disk: Arc<dyn Medium>) -> Arc<dyn 
 }
 
 #[test]
-fn replica_stops_on_old_disk_copy_and_resumes_on_newest_disk() {
+fn replica_refuses_to_run_on_an_outdated_copy_of_its_disk() {
     run(40, || async {
         let mut world = World::bootstrapped(3).await;
         let leader = world.leader().await;
@@ -79,7 +79,7 @@ fn replica_stops_on_old_disk_copy_and_resumes_on_newest_disk() {
 }
 
 #[test]
-fn rolled_back_replica_cannot_form_majority_that_loses_write() {
+fn rolled_back_replica_cannot_help_elect_a_leader_that_lacks_a_committed_write() {
     run(41, || async {
         let mut world = World::bootstrapped(3).await;
         let has_it = world.leader().await;
@@ -108,7 +108,7 @@ fn rolled_back_replica_cannot_form_majority_that_loses_write() {
 }
 
 #[test]
-fn peers_detect_rollback_after_their_own_restart() {
+fn peers_still_detect_a_rolled_back_replica_after_they_restart() {
     run(42, || async {
         let mut world = World::bootstrapped(3).await;
         let old = copy(&mut world, 3).await;
@@ -131,7 +131,7 @@ fn peers_detect_rollback_after_their_own_restart() {
 }
 
 #[test]
-fn cluster_restored_from_copies_starts_only_with_restored_flag() {
+fn cluster_restored_from_disk_copies_starts_only_with_the_restored_flag() {
     run(43, || async {
         let mut world = World::bootstrapped(3).await;
         let mut copies = Vec::new();
@@ -174,7 +174,7 @@ fn cluster_restored_from_copies_starts_only_with_restored_flag() {
 }
 
 #[test]
-fn replica_ahead_of_restored_majority_stops() {
+fn replica_stops_if_a_restored_majority_contradicts_its_committed_entries() {
     run(44, || async {
         let mut world = World::bootstrapped(3).await;
         let has_it = world.leader().await;
@@ -202,7 +202,7 @@ fn replica_ahead_of_restored_majority_stops() {
 }
 
 #[test]
-fn state_ahead_of_its_log_fails_to_open() {
+fn replica_fails_to_open_if_its_applied_state_is_ahead_of_its_log() {
     run(45, || async {
         let mut world = World::bootstrapped(1).await;
         let index = world.set(1, 7).await;
@@ -326,7 +326,7 @@ fn removed_voter_keeps_running_until_its_removal_commits() {
     });
 }
 
-/// Restarts a replica with another state hash, as an entry that it applied differently would leave it.
+/// Restarts a replica with a wrong state hash, to simulate an entry that it applied differently.
 async fn falsify(world: &mut World, id: u64) {
     let mut meta = palyra_state::meta(&world.replicas[&id].view());
     meta.state_hash = palyra_state::Checksum::of(&id.to_be_bytes());

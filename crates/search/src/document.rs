@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::text::plain;
 
-/// Only this many bytes of a result or tape entry are indexed. A result may have 512 KiB.
+/// The number of leading bytes indexed from a job result or task step. A full result can be up to 512 KiB.
 const BEGINNING: usize = 16 * 1024;
 
 /// The searchable text of one journal row.
@@ -80,7 +80,7 @@ pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
     plain(&text)
 }
 
-/// The beginning of the tape's entry that a row announces, which viewers may not read.
+/// Returns the start of the task step (tape entry) that this row refers to. Viewers may not read it.
 pub(crate) fn taped(state: &dyn Read, row: &Row) -> String {
     if row.action.starts_with("task.")
         && let (Some(id), Ok(number @ 1..)) = (Id::parse(&row.subject), row.detail("entry").parse::<u32>())
@@ -91,7 +91,7 @@ pub(crate) fn taped(state: &dyn Read, row: &Row) -> String {
     String::new()
 }
 
-/// The first [`BEGINNING`] bytes. If they are a whole JSON value, each of its strings is on a line of its own.
+/// Returns the first [`BEGINNING`] bytes as text. If they are valid JSON, each value goes on its own line.
 fn beginning(bytes: &[u8]) -> String {
     let (bytes, mut text) = (&bytes[..bytes.len().min(BEGINNING)], String::new());
     flatten(

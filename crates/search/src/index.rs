@@ -239,7 +239,7 @@ impl Index {
             .optional()
     }
 
-    /// The newest row that is indexed, if it is a row of this journal.
+    /// Returns the newest indexed row, or `None` if the current journal does not contain it.
     pub fn head(&self, state: &dyn Read) -> Result<Option<Row>> {
         let head = self.stored_head()?;
         Ok(head.and_then(|(at, hash)| row_at(state, at).filter(|row| row.hash.to_bytes() == hash)))

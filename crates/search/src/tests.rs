@@ -88,7 +88,7 @@ impl Fixture {
 }
 
 #[test]
-fn words_phrases_and_prefixes_are_found_newest_first() {
+fn search_finds_words_phrases_and_prefixes_newest_first() {
     let mut it = Fixture::new();
     for reason in ["disk full in Plzeň", "full disk on web-1", "stolen OR lost"] {
         it.say("node.cordoned", "reason", reason);
@@ -110,7 +110,7 @@ fn words_phrases_and_prefixes_are_found_newest_first() {
 }
 
 #[test]
-fn viewer_query_cannot_match_hidden_text_or_inject_syntax() {
+fn search_by_a_viewer_cannot_match_hidden_text_even_with_query_syntax() {
     let mut it = Fixture::new();
     it.say("pairing.attempt", "source", "secret");
     assert_eq!(it.find("pairing secret"), [1]);
@@ -128,7 +128,7 @@ fn viewer_query_cannot_match_hidden_text_or_inject_syntax() {
 }
 
 #[test]
-fn output_is_found_without_its_escapes() {
+fn search_ignores_escape_sequences_in_job_output() {
     let mut it = Fixture::new();
     let id = it.say("dispatch.finished", "state", "failed");
     it.put(
@@ -148,7 +148,7 @@ fn output_is_found_without_its_escapes() {
 }
 
 #[test]
-fn trimmed_rows_and_rows_of_replaced_journal_are_not_found() {
+fn search_does_not_return_rows_that_are_gone_from_the_journal() {
     let mut it = Fixture::new();
     for _ in 0..2 {
         it.say("node.cordoned", "reason", "early");
@@ -165,9 +165,9 @@ fn trimmed_rows_and_rows_of_replaced_journal_are_not_found() {
 }
 
 #[test]
-fn only_start_of_result_is_indexed_and_only_while_retained() {
+fn search_covers_only_the_start_of_a_result_until_the_job_is_deleted() {
     let mut it = Fixture::new();
-    // More rows than one step of the sweep checks.
+    // Write more rows than the background sweep checks in one batch.
     for _ in 0..4_000 {
         it.say("node.cordoned", "reason", "filler");
     }
@@ -179,7 +179,7 @@ fn only_start_of_result_is_indexed_and_only_while_retained() {
 }
 
 #[test]
-fn updated_and_rebuilt_indexes_agree_after_device_rename() {
+fn search_finds_a_renamed_device_only_by_its_new_name() {
     use palyra_state::identity::{Ban, Device};
     let (mut it, id) = (Fixture::new(), Id::from_bytes([7; 16]));
     let device = |name: &str| Device {
@@ -212,7 +212,7 @@ fn updated_and_rebuilt_indexes_agree_after_device_rename() {
 }
 
 #[test]
-fn index_stays_below_size_limit_and_reports_truncation() {
+fn search_index_drops_old_rows_to_stay_below_its_size_limit() {
     const LIMIT: u64 = 8 << 20;
     let mut it = Fixture::with_limit(LIMIT);
     let word = |job: u32, number: u32| Digest::of(&(job * 1_000 + number).to_be_bytes()).to_string();

@@ -1,5 +1,5 @@
-//! Removes escapes and terminal sequences from a program's output. They would stick to the next word, as in `\nerror`
-//! and `31mERROR`.
+//! Removes escapes and terminal sequences from a program's output. Otherwise they would be indexed as part of the next
+//! word, as in `\nerror` and `31mERROR`.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -66,7 +66,7 @@ fn escape(text: &str) -> Option<(char, usize)> {
     Some((char::from_u32(code).unwrap_or(' '), length))
 }
 
-/// Removes the sequences of ECMA-48. Those that move the cursor separate words; colours and character sets do not.
+/// Removes terminal (ECMA-48) sequences. Cursor movements become spaces; colour and character set codes are dropped.
 fn without_sequences(line: &str) -> String {
     let (mut text, mut symbols) = (String::with_capacity(line.len()), line.chars().peekable());
     while let Some(symbol) = symbols.next() {
@@ -81,7 +81,7 @@ fn without_sequences(line: &str) -> String {
         };
         match introducer {
             Some('[') if !matches!(final_byte(&mut symbols, '?'), Some('m' | 'K')) => text.push(' '),
-            // A string, such as a window's title or the target of a link, up to its terminator.
+            // Skip a control string, such as a window title or link target, up to its terminator.
             Some(']' | 'P' | 'X' | '^' | '_') => {
                 while symbols
                     .next_if(|next| !matches!(*next, '\x07' | '\u{9c}' | '\n' | ESC))
@@ -96,7 +96,7 @@ fn without_sequences(line: &str) -> String {
     text
 }
 
-/// Skips the characters from the space to `last`, and returns the one that ends the sequence.
+/// Skips all characters in the range `' '..=last`, and returns the sequence's final character.
 fn final_byte(symbols: &mut Peekable<Chars<'_>>, last: char) -> Option<char> {
     while symbols.next_if(|next| (' '..=last).contains(next)).is_some() {}
     symbols.next_if(char::is_ascii_graphic)
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_survive_escapes_and_terminal_sequences() {
+    fn words_stay_intact_when_escapes_and_terminal_sequences_are_removed() {
         for (written, word) in [
             (r#"{"msg":"upload failed:\ntimeout after 3s"}"#, "timeout"),
             (r"a\tb\rtimeout", "timeout"),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn cleaning_never_panics_keeps_escape_or_swallows_next_line() {
+    fn removing_malformed_terminal_sequences_keeps_the_next_line_intact() {
         let pieces = [
             "\\", "u", "{", "}", "d800", "x", "1b", "\x1b", "[", "]", "(", "ü", "0", "+",
         ];

@@ -85,7 +85,7 @@ impl Batch {
         self
     }
 
-    /// Adds the operations of `later` after those of this batch: group commit.
+    /// Appends the operations of `later` to this batch, so that both are committed together.
     pub fn append(&mut self, later: Batch) {
         self.bytes += later.bytes;
         self.ops.extend(later.ops);
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_counts_bytes_and_ignores_empty_ranges() {
+    fn write_batch_counts_its_bytes_and_ignores_empty_delete_ranges() {
         let mut batch = Batch::new();
         batch
             .put(Family::Log, &b"k"[..], &b"value"[..])

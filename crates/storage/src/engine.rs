@@ -104,8 +104,8 @@ pub trait Engine: Snapshot {
     }
 }
 
-/// The smallest key above every key that starts with `prefix`: `scan(prefix, prefix_end(prefix))` visits
-/// exactly the keys with that prefix. `None` when there is no such key (the prefix is empty or all `0xff`).
+/// Returns the exclusive upper bound for scanning all keys that start with `prefix`, or `None` if there is no such
+/// bound (the prefix is empty or all `0xff`).
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefix_end_returns_first_key_after_prefix() {
+    fn upper_bound_of_a_prefix_scan_is_the_first_key_without_that_prefix() {
         assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!(prefix_end(b"\xff"), None);

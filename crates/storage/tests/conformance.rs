@@ -155,7 +155,7 @@ fn assert_shows(view: &dyn Snapshot, model: &Model) {
     }
 }
 
-/// One engine under test, with the snapshots taken of it and what each of them must show for ever.
+/// An engine under test, with its snapshots and the contents expected in each.
 struct Subject {
     reopen: Box<dyn Fn() -> Arc<dyn Engine>>,
     engine: Option<Arc<dyn Engine>>,
@@ -232,7 +232,7 @@ impl Subject {
 }
 
 fn rocks(dir: &Path) -> Subject {
-    // Small buffers, so that scripts meet table files and compactions and not only the memtable.
+    // Use small memtables, so that the test also exercises table files and compactions.
     let options = Options {
         log_buffer_bytes: 64 * 1024,
         state_buffer_bytes: 64 * 1024,
@@ -260,7 +260,7 @@ fn runner(cases: u32) -> TestRunner {
 }
 
 #[test]
-fn both_engines_match_model_on_random_scripts() {
+fn both_storage_engines_behave_like_a_plain_map_under_random_operations() {
     let scripts = prop::collection::vec(step(), 1..80);
     let run = |script: Vec<Step>| {
         let dir = tempfile::tempdir().unwrap();
@@ -279,7 +279,7 @@ fn both_engines_match_model_on_random_scripts() {
 }
 
 #[test]
-fn memory_engine_matches_model_on_long_scripts() {
+fn memory_engine_behaves_like_a_plain_map_over_long_random_sequences() {
     let scripts = prop::collection::vec(step(), 1..200);
     let run = |script: Vec<Step>| {
         let mut subject = memory();
@@ -313,7 +313,7 @@ fn oversized_batch_is_rejected_without_effect() {
 }
 
 #[test]
-fn memory_engine_keeps_synced_prefix_after_power_loss() {
+fn memory_engine_keeps_all_synced_writes_after_a_power_loss() {
     let scripts = (prop::collection::vec(step(), 1..60), any::<prop::sample::Index>());
     let run = |(script, keep): (Vec<Step>, prop::sample::Index)| {
         let disk = Disk::new("twin");

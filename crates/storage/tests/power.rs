@@ -57,7 +57,7 @@ fn garbage(seed: u64, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn power_loss_keeps_synced_batches_and_prefix_of_rest() {
+fn power_loss_keeps_synced_batches_and_a_prefix_of_unsynced_ones() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let (mut synced, mut synced_length) = (0, 0);
@@ -91,7 +91,7 @@ fn power_loss_keeps_synced_batches_and_prefix_of_rest() {
 }
 
 #[test]
-fn memory_engine_survives_same_kills_and_power_losses() {
+fn memory_engine_keeps_the_expected_batches_after_a_kill_or_power_loss() {
     for count in 1..=45 {
         let unsynced = count % 4;
         for keep in 0..=unsynced {
@@ -133,7 +133,7 @@ fn trailing_zeros_are_treated_as_end_of_wal() {
 }
 
 #[test]
-fn garbage_after_last_sync_is_rejected_or_ignored() {
+fn garbage_at_the_end_of_the_wal_is_either_rejected_or_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=10 {
@@ -162,7 +162,7 @@ fn garbage_after_last_sync_is_rejected_or_ignored() {
 }
 
 #[test]
-fn corruption_inside_wal_is_rejected_and_error_names_file() {
+fn corrupt_wal_is_rejected_with_the_file_name_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=60 {
@@ -192,7 +192,7 @@ fn corruption_inside_wal_is_rejected_and_error_names_file() {
 }
 
 #[test]
-fn data_visible_after_open_is_durable() {
+fn data_recovered_when_the_database_opens_is_made_durable() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=10 {

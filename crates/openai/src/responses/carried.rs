@@ -11,7 +11,7 @@ use crate::{is_blank, items, text};
 
 /// Distinguishes this encoding from the encrypted reasoning of another server.
 const PREFIX: &str = "palyra1:";
-/// Fields of a message or tool call that become items of their own.
+/// Fields of a message or tool call that are translated to separate Responses API items.
 const TRANSLATED: [&str; 6] = [
     "content",
     "refusal",
@@ -28,7 +28,7 @@ fn others(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     })
 }
 
-/// Whether a message or delta has fields to carry.
+/// Whether a message or delta has fields that the Responses API can only carry in `encrypted_content`.
 pub(super) fn is_needed(message: &Value) -> bool {
     items(&message["tool_calls"])
         .iter()
@@ -51,16 +51,16 @@ pub(super) fn encode(message: &Value) -> String {
     format!("{PREFIX}{}", BASE64_STANDARD.encode(carried.to_string()))
 }
 
-/// The fields of the message, and those of its tool calls by id. `None` for content that was not encoded here.
+/// Decodes the saved fields of a message and of its tool calls (by id). Returns `None` if Palyra did not encode them.
 pub(super) fn decode(content: &str) -> Option<(Value, Map<String, Value>)> {
     let bytes = BASE64_STANDARD.decode(content.strip_prefix(PREFIX)?).ok()?;
-    // Parsed JSON takes many times its bytes, and the request's footprint counted this as one string.
+    // Limit the number of JSON values, because the request's memory estimate counted this content as one string.
     let is_modest = crate::request::values_in(&bytes) <= 16 + bytes.len() / 8;
     let carried: Value = serde_json::from_slice(Some(&bytes).filter(|_| is_modest)?).ok()?;
     Some((carried["message"].clone(), carried["calls"].as_object()?.clone()))
 }
 
-/// Puts carried fields on a message or tool call.
+/// Copies the fields saved in `encrypted_content` back into a message or tool call.
 pub(super) fn restore(object: &mut Value, carried: &Value) {
     for (name, value) in others(carried) {
         object[name] = value.clone();

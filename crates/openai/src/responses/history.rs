@@ -12,9 +12,9 @@ use crate::{ApiError, is_blank, items, push, take, text};
 struct History {
     system: Vec<Value>,
     messages: Vec<Value>,
-    /// Images and files from the results of tools, which follow the last result in a user's message.
+    /// Images and files from tool results. They are sent in a user message after the last result.
     attachments: Vec<Value>,
-    /// The carried fields of tool calls, by id.
+    /// The extra fields of each tool call, by id, as decoded from `encrypted_content`.
     calls: Map<String, Value>,
 }
 
@@ -89,7 +89,7 @@ impl History {
                 let url = format!("data:image/{format};base64,{}", text(&item["result"]));
                 self.add_answer(vec![json!({"type": "image_url", "image_url": {"url": url}})]);
             }
-            // Most models can go on without their earlier reasoning.
+            // Ignore references to reasoning items, because most models can continue without their earlier reasoning.
             ("item_reference", _) if text(&item["id"]).starts_with("rs_") => {}
             ("item_reference", _) => {
                 return Err(ApiError::invalid(

@@ -67,7 +67,7 @@ pub(crate) fn into_chat(body: &mut Value) -> Result<Value, ApiError> {
             body[name] = value;
         }
     }
-    // Providers refuse these in a chat without tools.
+    // Providers reject these fields in a chat request without tools.
     if body["tools"].is_null() {
         take(body, "tool_choice");
         take(body, "parallel_tool_calls");

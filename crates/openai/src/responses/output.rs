@@ -35,7 +35,7 @@ pub(crate) struct Response {
     events: String,
 }
 
-/// One event of a response's stream. The sequence number comes last, where `StreamEnd` looks for it.
+/// Formats one stream event. The sequence number must be the last field, because `StreamEnd` reads it there.
 pub(crate) fn event(kind: &str, mut fields: Value, sequence: u64) -> String {
     fields["type"] = kind.into();
     fields["sequence_number"] = sequence.into();
@@ -44,7 +44,7 @@ pub(crate) fn event(kind: &str, mut fields: Value, sequence: u64) -> String {
 
 /// The event and field names for one kind of text item.
 struct TextEvents {
-    /// The item's list of parts.
+    /// The name of the item's field that lists its parts.
     list: &'static str,
     /// The prefix of the events about the part.
     part: &'static str,
@@ -52,7 +52,7 @@ struct TextEvents {
     text: &'static str,
     /// The type of the part.
     kind: &'static str,
-    /// The part's field with the text.
+    /// The name of the part's field that holds the text.
     field: &'static str,
 }
 
@@ -227,7 +227,7 @@ impl Response {
     }
 
     fn finish_call(&mut self, at: usize, call: &Value) {
-        // The name may have come in pieces.
+        // Rebuild the item, because the function name may have arrived in several deltas.
         let id = take(&mut self.output[at], "id");
         self.output[at] = self.call_item(call);
         self.output[at]["id"] = id;

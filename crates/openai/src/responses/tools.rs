@@ -8,7 +8,7 @@ use crate::{ApiError, items, take, text};
 /// The longest function name that providers accept, in bytes.
 const NAME_MAX: usize = 64;
 
-/// Each tool with its namespace, which is null for a tool outside of one.
+/// Iterates over (namespace, tool) pairs. The namespace is null for a top-level tool.
 pub(super) fn all(tools: &Value) -> impl Iterator<Item = (&Value, &Value)> {
     items(tools).iter().flat_map(|tool| {
         let (namespace, members) = if tool["type"] == "namespace" {
@@ -20,7 +20,7 @@ pub(super) fn all(tools: &Value) -> impl Iterator<Item = (&Value, &Value)> {
     })
 }
 
-/// The name by which a provider knows a tool.
+/// Returns the function name sent to the provider for a tool, prefixed with its namespace if it has one.
 pub(super) fn function_name(namespace: &Value, name: &Value) -> String {
     if text(namespace).is_empty() {
         return text(name).to_owned();
@@ -29,7 +29,7 @@ pub(super) fn function_name(namespace: &Value, name: &Value) -> String {
     if full.len() <= NAME_MAX {
         return full;
     }
-    // FNV-1a keeps long names apart, and is the same at every replica.
+    // Append an FNV-1a hash so that truncated names stay distinct. The hash is the same on every replica.
     let hash = full.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
     });
@@ -63,7 +63,7 @@ fn function(namespace: &Value, tool: &Value) -> Result<Value, ApiError> {
     Ok(json!({"type": "function", "function": function}))
 }
 
-/// The `tools` and the `tool_choice` of the chat.
+/// Converts `tools` and `tool_choice` from the Responses format to the chat format.
 pub(super) fn for_chat(tools: &Value, choice: Value) -> Result<(Value, Value), ApiError> {
     let functions = all(tools).map(|(namespace, tool)| function(namespace, tool));
     let mut functions = functions.collect::<Result<Vec<_>, _>>()?;

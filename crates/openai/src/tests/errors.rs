@@ -12,7 +12,7 @@ use crate::{Answer, ApiError, Decoder, EVENT_STREAM, ProviderError, front, retry
 
 const KEY: &str = "sk-canary-0123456789";
 
-/// Status, body, kind, and a part of the cause.
+/// Test cases: the HTTP status, the body, the expected kind, and text expected in the cause.
 #[rustfmt::skip]
 const ERRORS: &[(u16, &str, crate::ErrorKind, &str)] = &[
     (200, r#"data: {"error":{"message":"too long","code":400}}"#, Request, "too long"),
@@ -53,7 +53,7 @@ fn read(status: u16, body: &str) -> ProviderError {
 }
 
 #[test]
-fn errors_are_classified_by_their_own_code_and_keep_their_cause() {
+fn provider_errors_are_classified_by_code_and_keep_their_message() {
     for &(status, body, kind, cause) in ERRORS {
         let error = read(status, body);
         assert!(
@@ -73,7 +73,7 @@ fn errors_are_classified_by_their_own_code_and_keep_their_cause() {
 }
 
 #[test]
-fn error_fields_are_forwarded_with_key_redacted() {
+fn provider_error_is_forwarded_with_the_api_key_redacted() {
     let inner = json!({"code": "Policy", "seen": [format!("Bearer {KEY}")]});
     let error = json!({
         "message": format!("bad {}", &KEY[3..]), "code": "content_filter", "param": "prompt", "innererror": inner,
@@ -116,7 +116,7 @@ fn retry_delay_is_parsed_in_every_format() {
 }
 
 #[test]
-fn broken_responses_stream_ends_with_error_and_failed_events() {
+fn interrupted_responses_api_stream_ends_with_error_events() {
     let asked = request("responses", json!({"input": "hi", "stream": true}));
     let first = CallModelResponse {
         status: 200,

@@ -11,7 +11,7 @@ fn message(deltas: Value) -> Value {
 }
 
 #[test]
-fn content_parts_and_strings_join_into_one_text() {
+fn streamed_content_parts_and_strings_are_joined_into_one_text() {
     let thinking = json!({"type": "thinking", "thinking": [{"type": "text", "text": "Six sevens."}]});
     let (image, other) = (
         json!({"type": "image_url", "image_url": {"url": "u"}}),
@@ -29,13 +29,13 @@ fn content_parts_and_strings_join_into_one_text() {
 }
 
 #[test]
-fn a_field_that_changes_its_type_keeps_both_values() {
+fn streamed_field_that_changes_type_keeps_both_values() {
     let joined = message(json!([{"novel": "a"}, {"novel": ["b"]}, {"novel": ""}, {"novel": {"c": 1}}]));
     assert_eq!(joined["novel"], json!(["a", "b", {"c": 1}]));
 }
 
 #[test]
-fn reasoning_details_are_joined_by_block() {
+fn streamed_reasoning_fragments_are_joined_per_block() {
     let piece =
         |field: &str, value: &str| json!({"type": "reasoning.text", "index": 0, "format": "f", field: value});
     let sealed = |data: &str| json!({"type": "reasoning.encrypted", "index": 0, "data": data});
@@ -56,7 +56,7 @@ fn reasoning_details_are_joined_by_block() {
 }
 
 #[test]
-fn repeated_labels_are_not_concatenated() {
+fn metadata_repeated_in_every_delta_is_not_concatenated() {
     let one = json!({"reasoning": "I ", "channel": "analysis", "phase": "draft", "audio": {"id": "a", "data": "YQ=="}});
     let expected = json!({
         "role": "assistant", "content": null, "reasoning": "I I I ", "phase": "draft",
@@ -86,7 +86,7 @@ fn tool_call_without_arguments_gets_empty_object() {
 }
 
 #[test]
-fn chunks_without_choices_keep_their_fields() {
+fn stream_chunks_without_choices_keep_their_extra_fields() {
     let chunks = vec![
         json!({"choices": [], "prompt_filter_results": [1]}),
         json!({"choices": [], "system_fingerprint": "f"}),
@@ -102,7 +102,7 @@ fn chunks_without_choices_keep_their_fields() {
     }
 }
 
-/// Xorshift, so that a failure can be repeated from its seed.
+/// A xorshift random generator, so that a failure can be reproduced from its seed.
 struct Random(u64);
 
 impl Random {
@@ -186,7 +186,7 @@ fn random_message(random: &mut Random) -> (Value, Vec<Value>) {
 }
 
 #[test]
-fn randomly_split_stream_joins_to_original_message() {
+fn randomly_split_stream_is_reassembled_into_the_original_message() {
     for seed in 1..=300u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let (whole, deltas) = random_message(&mut random);

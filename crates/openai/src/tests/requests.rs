@@ -6,7 +6,7 @@ use super::{delta, relayed, request};
 use crate::{Dialect, ProviderError, Request, front, tokens, tokens_of_chunk};
 
 #[test]
-fn dialect_settings_change_request_body() {
+fn per_provider_settings_change_the_request_body() {
     let turn = json!({"role": "assistant", "content": "a", "reasoning": "r"});
     let body = json!({"model": "m", "messages": [turn], "stream": true, "stream_options": {}, "seed": 1, "n": 2,
         "max_completion_tokens": 50});
@@ -23,7 +23,7 @@ fn dialect_settings_change_request_body() {
 }
 
 #[test]
-fn dialect_adapts_once_per_rejected_field() {
+fn request_is_adjusted_once_for_each_field_the_provider_rejects() {
     let reasoning = json!({"type": "reasoning", "summary": [{"text": "hm"}]});
     let input = json!([reasoning, {"role": "assistant", "content": "a"}]);
     let asked = request(
@@ -56,7 +56,7 @@ fn dialect_adapts_once_per_rejected_field() {
 }
 
 #[test]
-fn embeddings_are_fetched_as_numbers_and_get_their_index() {
+fn small_embedding_batches_are_fetched_as_floats_and_given_indexes() {
     let asked = |inputs| {
         request(
             "embeddings",
@@ -73,7 +73,7 @@ fn embeddings_are_fetched_as_numbers_and_get_their_index() {
 }
 
 #[test]
-fn encoded_media_count_as_attachments() {
+fn token_estimate_treats_base64_media_as_attachments() {
     let data = "A1b2".repeat(100_000);
     let url = format!("data:image/png;base64,{data}");
     let image = json!({"type": "image_url", "image_url": {"url": url}});
@@ -99,7 +99,7 @@ fn encoded_media_count_as_attachments() {
 }
 
 #[test]
-fn commas_in_strings_are_not_counted_as_values() {
+fn memory_estimate_ignores_commas_inside_json_strings() {
     let footprint = |extra: Value| request("chat/completions", json!({"extra": extra})).footprint;
     assert!(footprint(format!("\\\"{}", ",[{".repeat(10_000)).into()) < 200_000);
     assert!(footprint(json!(["\\", vec![0; 10_000]])) > 5_000_000);

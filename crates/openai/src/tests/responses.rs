@@ -11,7 +11,7 @@ fn chat(body: Value) -> Value {
         .1
 }
 
-/// The response for these chunks, which is the same whole and streamed.
+/// Returns the response built from these chunks, and asserts that it is the same with and without streaming.
 fn response(mut body: Value, chunks: &[Value]) -> Value {
     (body["input"], body["stream"]) = ("hi".into(), false.into());
     let whole = relayed(&request("responses", body.clone()), chunks.into(), false).remove(0);
@@ -33,7 +33,7 @@ fn each<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn reasoning_and_signatures_return_to_the_provider() {
+fn reasoning_and_signatures_are_sent_back_to_the_provider() {
     let signed = json!({"google": {"thought_signature": "SIG"}});
     let function = json!({"name": "f", "arguments": "{}"});
     let call = json!({"id": "c", "type": "function", "function": function, "extra_content": signed});
@@ -58,7 +58,7 @@ fn reasoning_and_signatures_return_to_the_provider() {
 }
 
 #[test]
-fn stored_reasoning_items_stay_readable() {
+fn previously_encoded_reasoning_items_can_still_be_decoded() {
     let stored = "palyra1:eyJtZXNzYWdlIjp7ImEiOiIxIn0sImNhbGxzIjp7ImMiOnsiYiI6IjIifX19";
     let call = json!({"type": "function_call", "call_id": "c", "name": "f"});
     let turn =
@@ -67,7 +67,7 @@ fn stored_reasoning_items_stay_readable() {
 }
 
 #[test]
-fn reasoning_streams_while_the_model_thinks() {
+fn reasoning_text_is_streamed_before_the_answer_starts() {
     let asked = request("responses", json!({"input": "hi", "stream": true}));
     for thinking in [
         json!({"reasoning_content": "hm"}),
@@ -82,7 +82,7 @@ fn reasoning_streams_while_the_model_thinks() {
 }
 
 #[test]
-fn text_refusals_citations_and_images_become_their_own_parts() {
+fn text_refusals_citations_and_images_are_converted_to_output_items() {
     let citation = json!({"type": "url_citation", "url_citation": {"url": "u"}});
     let deltas = [
         json!({"content": [{"type": "text", "text": "The answer"}]}),
@@ -103,7 +103,7 @@ fn text_refusals_citations_and_images_become_their_own_parts() {
 }
 
 #[test]
-fn response_completes_only_with_known_normal_finish_reason() {
+fn response_is_marked_completed_only_for_a_normal_finish_reason() {
     for (reason, status) in [
         ("STOP", "completed"),
         ("model_length", "incomplete"),
@@ -124,7 +124,7 @@ fn response_completes_only_with_known_normal_finish_reason() {
 }
 
 #[test]
-fn an_answer_without_a_confirmed_end_is_not_complete() {
+fn answer_is_not_complete_unless_the_provider_confirms_its_end() {
     let words = json!({"choices": [{"delta": {"content": "The disk is"}}]});
     let ends = |reason| json!({"choices": [{"finish_reason": reason}]});
     for (after, status) in [
@@ -164,7 +164,7 @@ fn translated_history_follows_chat_message_rules() {
 }
 
 #[test]
-fn custom_and_namespaced_tools_are_functions_for_the_provider() {
+fn custom_and_namespaced_tools_are_sent_to_the_provider_as_functions() {
     let long = "n".repeat(70);
     let members = json!([{"type": "function", "name": "find"}, {"type": "function", "name": long}]);
     let tools =
@@ -195,7 +195,7 @@ fn custom_and_namespaced_tools_are_functions_for_the_provider() {
 }
 
 #[test]
-fn item_reference_error_suggests_store_false() {
+fn error_for_an_item_reference_suggests_setting_store_to_false() {
     for item in [
         json!({"type": "item_reference", "id": "msg_1"}),
         json!({"id": "msg_1"}),

@@ -89,7 +89,7 @@ fn host_parser_rejects_ports() {
     }
 }
 
-/// Draws numbers below a bound.
+/// A seeded generator of random test inputs.
 struct Draw(Seeded);
 
 impl Draw {
@@ -123,7 +123,7 @@ impl Draw {
         } else {
             host.to_owned()
         };
-        // Without brackets, a port that is not one of the usual ones may belong to the address.
+        // Omit the brackets only for conventional ports, because other ports could be read as part of the IPv6 address.
         let bare = host.contains(':') && layout::usual_offset(port).is_some() && self.below(2) == 0;
         let place = if bare {
             format!("{host}:{port}")
@@ -139,7 +139,7 @@ impl Draw {
 }
 
 #[test]
-fn random_spellings_parse_to_same_address() {
+fn different_spellings_of_an_address_parse_to_the_same_value() {
     let mut draw = Draw(Seeded::new(21));
     for _ in 0..20_000 {
         let port = match draw.below(2) {
@@ -163,7 +163,7 @@ fn random_spellings_parse_to_same_address() {
 }
 
 #[test]
-fn any_accepted_input_round_trips_through_display() {
+fn any_parsed_address_can_be_printed_and_parsed_again() {
     let parts = [
         "::", ":", "1", "7441", "[", "]", "%", "eth0", ".", "/", "@", "r1", "://", "%25", " ", "0", "ü",
         "ffff", "-",

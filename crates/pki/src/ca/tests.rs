@@ -9,7 +9,7 @@ fn node(domain: &TrustDomain) -> SpiffeId {
 }
 
 #[test]
-fn leaf_has_requested_identity_and_validity() {
+fn leaf_certificate_has_the_requested_identity_and_validity() {
     let mut rng = Seeded::new(9);
     let cluster = cluster(1);
     let key = KeyPair::generate(&mut rng).unwrap();
@@ -75,7 +75,7 @@ fn only_public_key_is_taken_from_signing_request() {
 }
 
 #[test]
-fn a_leaf_does_not_outlive_its_issuer() {
+fn leaf_certificate_does_not_outlive_its_issuer() {
     let mut rng = Seeded::new(11);
     let cluster = cluster(1);
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
@@ -106,7 +106,7 @@ fn a_leaf_does_not_outlive_its_issuer() {
 }
 
 #[test]
-fn invalid_issue_requests_are_rejected() {
+fn ca_rejects_invalid_certificate_requests() {
     let mut rng = Seeded::new(12);
     let cluster = cluster(1);
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
@@ -194,7 +194,7 @@ fn replica_certificate_lists_its_listen_hosts() {
 }
 
 #[test]
-fn loading_ca_checks_key_and_ca_flag() {
+fn loading_a_ca_fails_for_a_wrong_key_or_a_non_ca_certificate() {
     let mut rng = Seeded::new(14);
     let cluster = cluster(1);
     let other = KeyPair::generate(&mut rng).unwrap();
@@ -226,7 +226,7 @@ fn loading_ca_checks_key_and_ca_flag() {
 }
 
 #[test]
-fn cross_signed_intermediate_verifies_under_either_root() {
+fn cross_signed_intermediate_ca_is_valid_under_both_root_cas() {
     use crate::chain::{Usage, verify_chain};
     use crate::credential::to_rustls;
     let cluster = cluster(1);
@@ -375,7 +375,7 @@ fn rustls_finds_crl_of_each_intermediate_ca() {
 }
 
 #[test]
-fn resigned_intermediate_ca_keeps_subject_and_key() {
+fn intermediate_ca_keeps_its_subject_and_key_when_signed_again() {
     let cluster = cluster(1);
     let mut rng = Seeded::new(79);
     let key = KeyPair::generate(&mut rng).unwrap();

@@ -31,7 +31,7 @@ fn check(chain: &[CertificateDer<'_>], cluster: &Cluster, now: u64) -> Result<Pe
 }
 
 #[test]
-fn cluster_chain_is_accepted_only_while_valid() {
+fn certificate_chain_is_accepted_only_within_its_validity_period() {
     let cluster = cluster(1);
     let chain = leaf(&cluster, &node());
     assert_eq!(check(&chain, &cluster, NOW).unwrap().id.id(), DEVICE);
@@ -61,7 +61,7 @@ fn cluster_chain_is_accepted_only_while_valid() {
 }
 
 #[test]
-fn other_cluster_with_same_names_is_rejected() {
+fn certificate_from_another_cluster_with_the_same_names_is_rejected() {
     let (ours, theirs) = (cluster(1), cluster(2));
     assert_eq!(ours.domain, theirs.domain);
     let refused = check(&leaf(&theirs, &node()), &ours, NOW).unwrap_err();
@@ -79,7 +79,7 @@ fn other_cluster_with_same_names_is_rejected() {
 }
 
 #[test]
-fn role_usage_and_length_are_checked() {
+fn certificate_chain_with_wrong_role_usage_or_length_is_rejected() {
     let cluster = cluster(1);
     let chain = leaf(&cluster, "operator/ann");
     let refused = verify_chain(
@@ -159,7 +159,7 @@ fn crafted(
 }
 
 #[test]
-fn leaf_needs_exactly_one_uri_name_and_matching_usage() {
+fn leaf_certificate_needs_exactly_one_uri_name_and_the_right_key_usage() {
     use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
     let cluster = cluster(1);
     let node = node();
@@ -204,7 +204,7 @@ fn chain_is_rejected_after_issuer_expires() {
 }
 
 #[test]
-fn a_name_of_another_trust_domain_is_refused() {
+fn certificate_from_another_trust_domain_is_rejected() {
     let mut rng = Seeded::new(6);
     let cluster = cluster(1);
     let chain = leaf(&cluster, &node());
@@ -253,7 +253,7 @@ fn pinned_verification_accepts_only_pinned_root() {
 }
 
 #[test]
-fn trust_bundle_is_validated_and_digest_depends_on_roots() {
+fn trust_bundle_requires_a_valid_list_of_root_cas() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let roots = vec![ours.root.der().to_vec(), theirs.root.der().to_vec()];
     let both = TrustBundle::new(CLUSTER, ours.domain.clone(), roots).unwrap();

@@ -14,7 +14,7 @@ use palyra_state::{Read, Visit, Writes, tables};
 
 use crate::store::view::Generation;
 
-/// Bytes of single keys and values after which the older half is evicted. The cache holds at most twice this.
+/// The size in bytes at which the key cache evicts its older half. The cache holds at most twice this size.
 const KEY_CACHE_BYTES: usize = 8 * 1024 * 1024;
 /// Larger values are not cached: they are payloads or results, which are read only once.
 const VALUE_MAX: usize = 4 * 1024;
@@ -53,7 +53,7 @@ fn covers(from: &[u8], to: &[u8]) -> bool {
 }
 
 impl ApplyCache {
-    /// Binds the cache to a generation. If the generation changed, clears the cache and loads the fully cached tables.
+    /// Switches the cache to a generation (version) of the state. On a change, reloads the fully cached tables.
     pub(crate) fn bind(&mut self, state: &Generation<'_>) {
         if self.generation == Some(state.number) {
             return;
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_matches_engine_after_random_reads_and_writes() {
+    fn apply_cache_matches_storage_after_random_reads_and_writes() {
         let engine = MemEngine::open(&Disk::new("hot")).unwrap();
         let state = Generation {
             source: &engine,

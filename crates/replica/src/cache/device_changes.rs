@@ -9,7 +9,7 @@ use palyra_state::{Id, Writes, tables};
 
 use crate::MutexExt;
 
-/// Reading this many devices one by one takes about as long as a scan of 100,000.
+/// The number of changes kept. Reading this many devices one by one is about as slow as scanning 100,000.
 const KEPT: usize = 16 * 1024;
 
 /// A ring buffer of the latest changes to device, ban and node records.
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reader_gets_all_changes_or_none() {
+    fn device_change_list_is_either_complete_or_unavailable() {
         let id = |number: u64| Id::from_bytes(u128::from(number).to_be_bytes());
         let changes = Changes::default();
         let last = KEPT as u64 + 2;

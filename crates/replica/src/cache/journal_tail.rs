@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_tail_serves_recent_cursors_and_misses_old_ones() {
+    fn journal_cache_hits_for_recent_cursors_and_misses_for_old_ones() {
         let journal_tail = JournalTail::default();
         journal_tail.begin(at(5));
         assert_eq!(

@@ -55,7 +55,7 @@ impl ViewCache {
     }
 }
 
-/// See [`ViewCache::replace`].
+/// A guard that disables view caching until it is dropped. Created by [`ViewCache::replace`].
 pub(crate) struct Replacing<'a>(&'a ViewCache);
 
 impl Drop for Replacing<'_> {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn view_is_shared_until_state_changes() {
+    fn readers_share_a_cached_view_until_the_state_changes() {
         let engine = MemEngine::open(&Disk::new("views")).unwrap();
         let views = ViewCache::default();
         let seen = || views.now(&engine).get(b"key");

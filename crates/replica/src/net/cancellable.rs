@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancelled_stream_yields_nothing() {
+    async fn cancelled_stream_yields_no_more_items() {
         let (open, mut inner_stream) = cancellable(stream::iter(1..=3).boxed());
         assert_eq!(inner_stream.next().await, Some(1));
         drop(open);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancellation_wakes_reader_and_drops_inner_stream() {
+    async fn cancelling_a_stream_wakes_its_reader_and_drops_the_inner_stream() {
         let held = Arc::new(());
         let inner = Arc::clone(&held);
         let endless = stream::pending::<u8>().inspect(move |_| drop(Arc::clone(&inner)));

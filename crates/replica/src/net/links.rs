@@ -31,9 +31,8 @@ impl Replica {
         self.core.links.transport.address_book()
     }
 
-    /// Sends a command to replica `to`. Returns true if that replica leads and has committed it. This is for a replica
-    /// whose address changed, so that the leader cannot reach it and it knows no current leader. Otherwise use
-    /// [`Replica::propose`].
+    /// Sends a command directly to replica `to`, and returns true if `to` is the leader and committed it. Use this only
+    /// after this replica's address has changed, when the leader cannot reach it. Otherwise use [`Replica::propose`].
     pub fn hand_to(&self, to: u64, envelope: &Envelope, limit: Duration) -> BoxFuture<'_, bool> {
         use wire::propose_response::Outcome;
         let envelope = Bytes::from(envelope.encode());
@@ -56,7 +55,7 @@ pub(crate) struct Links {
     pub(crate) transport: Arc<dyn PeerTransport>,
     pub(crate) freshness: Freshness,
     pub(crate) clock: Arc<LogClock>,
-    /// See [`crate::Compaction::chunk_bytes`].
+    /// The maximum bytes of keys and values in one snapshot chunk.
     pub(crate) chunk_bytes: usize,
     /// Index of the last entry that is applied here.
     applied: watch::Receiver<u64>,
@@ -84,13 +83,13 @@ impl Links {
 
     /// Supplies Raft's metrics, after Raft has been built.
     pub(crate) fn connect(&self, metrics: MetricsReceiver) {
-        // Set once, right after Raft is built; a second call would bring the same receiver.
+        // Ignore the error, because a second call would pass the same receiver.
         let _ = self.metrics.set(metrics);
     }
 
     /// This replica's current membership configuration.
     pub(crate) fn members(&self) -> Membership {
-        // Cloned at once: a held reference would block Raft's core.
+        // Clone immediately, because holding a reference would block Raft's core task.
         let stored = self
             .metrics
             .get()
@@ -100,7 +99,7 @@ impl Links {
             .unwrap_or_default()
     }
 
-    /// Whether `commit` covers every entry applied here, and so every write that this leader has acknowledged.
+    /// Whether `commit` has reached the applied index, and so includes every write that this leader acknowledged.
     pub(crate) fn covers_answers(&self, commit: u64) -> bool {
         commit >= *self.applied.borrow()
     }

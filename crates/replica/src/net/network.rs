@@ -106,7 +106,7 @@ fn unreachable(error: impl std::fmt::Display) -> RpcError {
     RPCError::Unreachable(gone(error))
 }
 
-/// A stream is closed after this many consecutive requests that should carry entries but are empty.
+/// A stream is closed as stuck after this many unexpectedly empty requests in a row.
 const MAX_EMPTY_REQUESTS: u32 = 3;
 
 /// The outstanding requests of one append stream, oldest first.
@@ -161,8 +161,8 @@ impl InFlight {
     }
 }
 
-/// Returns the commit index if this leader created that entry. An entry from an older term may be behind what an
-/// earlier leader committed.
+/// Returns the commit index only if this leader created that entry. A commit index from an older term may be lower than
+/// what the previous leader committed.
 pub(crate) fn own_commit(vote: &Vote, commit: Option<&LogId>) -> Option<u64> {
     commit
         .filter(|id| id.leader_id == vote.leader_id)
@@ -175,9 +175,9 @@ impl Links {
         let term = request.vote.leader_id.term;
         let own = own_commit(&request.vote, request.leader_commit.as_ref());
         let (age, echo) = self.freshness.to_send(to, term, now);
-        // openraft may have built this request long ago, during backoff or dialling. If writes were acknowledged since,
-        // its commit index is stale and proves no freshness. Check this after reading the clock, so that every write
-        // acknowledged before `now` is covered.
+        // openraft may have built this request long ago, before a backoff or reconnect. If writes were acknowledged
+        // since, its commit index cannot prove that the follower is up to date. Check this after reading the clock, so
+        // that every write acknowledged before `now` is included.
         let commit = own.filter(|commit| self.covers_answers(*commit));
         let quorum_age_ms = age.filter(|_| commit.is_some());
         let message = wire::AppendRequest {
@@ -380,7 +380,7 @@ impl Client {
             return Err(unreachable("the response to a vote request has the wrong type"));
         };
         let vote = codec::need_vote(answer.vote.as_ref()).map_err(unreachable)?;
-        // Update the clock before returning the vote: it may make this replica the leader, which stamps entries.
+        // Update the log clock first, because this vote may make this replica the leader, which timestamps entries.
         if let Some(log_ms) = answer.log_ms {
             self.links.clock.heard_of_voter(log_ms, platform::boot_ms());
         }
@@ -423,7 +423,7 @@ impl NetTransferLeader<TypeConfig> for Client {
         });
         match self.ask(Method::Transfer, body, &option).await? {
             wire::response::Body::Transfer(answer) if answer.refused.is_empty() => Ok(Ok(())),
-            // For any rejection, no transfer happened and openraft only logs the error.
+            // Treat every rejection alike: no transfer happened, and openraft only logs the error.
             wire::response::Body::Transfer(answer) => Err(unreachable(answer.refused)),
             _ => Err(unreachable(
                 "the response to a leader transfer has the wrong type",
@@ -512,7 +512,7 @@ mod tests {
     use crate::store::meta::Identity;
 
     #[test]
-    fn stream_is_stuck_after_three_unexpectedly_empty_requests() {
+    fn replication_stream_counts_as_stuck_after_three_unexpected_empty_requests() {
         let leader_id = LeaderId { term: 1, node_id: 1 };
         let request = |follows: u64, committed: u64| AppendEntriesRequest {
             vote: Vote {
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn delayed_request_does_not_prove_freshness() {
+    fn delayed_append_request_does_not_prove_that_a_follower_is_up_to_date() {
         let (applied, watched) = watch::channel(5);
         let me = Identity {
             cluster_id: Id::from_bytes([7; 16]),

@@ -89,7 +89,7 @@ pub enum PeerError {
     Refused {
         /// The reason for the rejection.
         refusal: Refusal,
-        /// A description for people.
+        /// A human-readable description.
         message: String,
     },
 }

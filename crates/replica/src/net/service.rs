@@ -54,7 +54,7 @@ fn stopped(error: impl std::fmt::Display) -> PeerError {
     PeerError::refused(Refusal::Stopped, error)
 }
 
-/// The freshness and time fields of an append request, held until Raft has accepted the request.
+/// The leader's commit index, quorum age and time from an append request. Used only once Raft accepts the request.
 struct Claim {
     commit: Option<u64>,
     age_ms: Option<u64>,
@@ -126,7 +126,8 @@ impl PeerService {
                 response::Body::Application(answer.await?)
             }
             request::Body::Recall(asked) => {
-                // A rejection would stop the caller, and a voter may be needed to commit its own removal.
+                // Skip the removal check for voters: a rejection would stop one that may be needed to commit its
+                // removal.
                 if !self.core.has_vote(from) {
                     self.core.check_admitted(from)?;
                 }
@@ -206,7 +207,7 @@ impl PeerService {
         asked: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, PeerError> {
         use wire::propose_response::Outcome;
-        // An entry that fails to decode would stop every replica.
+        // Validate the command first, because a log entry that cannot be decoded would stop every replica.
         palyra_state::decode(&asked.envelope).map_err(malformed)?;
         // Each follower limits its own commands, but their sum could still pile up on the leader. Reject at once; the
         // follower retries shortly.
@@ -446,7 +447,7 @@ fn encode_append_reply(
     claim: Option<Claim>,
 ) -> Bytes {
     use wire::append_reply::Result as Outcome;
-    // Use the freshness and time fields only if the sender is still the leader.
+    // Use the request's quorum age and log time only if its sender is still the leader.
     if let Some(claim) = claim.filter(|_| !matches!(result, Err(StreamAppendError::HigherVote(_)))) {
         if let (Some(commit), Some(echo), Some(age)) = (claim.commit, claim.echo, claim.age_ms) {
             links.freshness.heard(commit, echo, age);

@@ -288,7 +288,7 @@ pub(crate) async fn limit_log_size(core: std::sync::Weak<Core>) {
             continue;
         };
         let covered = core.metrics().snapshot.is_some_and(|id| id.index >= upto);
-        // The log is over its limit, so outgoing snapshot transfers may not delay compaction.
+        // The log is over its size limit, so take the next snapshot even if older ones are still being sent.
         core.machine.pins().allow_next_snapshot();
         let trigger = core.raft.trigger();
         let done = if covered {

@@ -20,12 +20,12 @@ use crate::raft::types::Vote;
 const PROBE_DELAYS_MS: [u64; 4] = [0, 5, 20, 100];
 /// Timeout for one probe. A probe that times out does not prove that the process has exited.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay between two candidates, and between two attempts of one candidate: about one round trip.
+/// The delay between candidates' elections, and between one candidate's retries: about one round trip.
 const STAGGER: Duration = Duration::from_millis(25);
 /// Maximum election attempts. After that many, the normal election timeout is just as fast.
 const TRIES: u32 = 12;
 
-/// Set while a failover check runs, because several streams from the leader break at once.
+/// Whether a failover check is running. It prevents duplicate checks when several streams break at once.
 #[derive(Default)]
 pub(crate) struct Failover(AtomicBool);
 
@@ -66,7 +66,7 @@ impl Core {
             return;
         }
         tracing::warn!(leader, "the leader's process has exited; starting an election");
-        // On a transfer to the nonexistent replica 0, openraft only drops this follower's leader lease.
+        // Drop this follower's leader lease by requesting a transfer to replica 0, which does not exist.
         let release = TransferLeaderRequest::new(vote, 0, None);
         if let Err(fatal) = self.raft.handle_transfer_leader(release).await {
             return self.raft_died(&fatal);

@@ -17,11 +17,11 @@ use crate::raft::types::{LogId, Metrics};
 pub enum Role {
     /// Accepts commands and replicates them.
     Leader,
-    /// Votes and follows.
+    /// A voter that replicates the leader's log.
     Follower,
     /// Is campaigning to become leader.
     Candidate,
-    /// Follows without a vote.
+    /// Replicates the leader's log but does not vote.
     Learner,
     /// Raft has stopped on this replica.
     Stopped,
@@ -147,7 +147,7 @@ impl Core {
 /// Returns the commit index of a sole voter that has committed an entry in its own term. That index covers all
 /// acknowledged writes; an older one may miss writes acknowledged before a restart.
 fn committed_alone(metrics: &Metrics, me: u64) -> Option<u64> {
-    // Mutant: every leader treats itself as a quorum.
+    // Mutant (deliberate bug): every leader treats itself as a quorum.
     let believed = palyra_fault::planted("leader-always-fresh");
     let configs = metrics.membership_config.membership().get_joint_config();
     let alone = believed || configs.iter().all(|voters| voters.iter().eq([&me]));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn sole_voter_is_fresh_only_after_commit_in_own_term() {
+    fn sole_voter_is_up_to_date_only_after_a_commit_in_its_own_term() {
         assert_eq!(committed_alone(&leads(Some((3, 8)), &[1]), 1), Some(8));
         assert_eq!(committed_alone(&leads(None, &[1]), 1), None);
         let before = leads(Some((2, 7)), &[1]);

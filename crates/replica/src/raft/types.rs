@@ -199,7 +199,7 @@ impl AsyncRuntime for Runtime {
         Runtime
     }
 
-    // openraft uses these two in its own test suites only, where there is no runtime yet.
+    // Only openraft's test suites call `block_on` and `spawn_blocking`, before a runtime exists.
     fn block_on<F, T>(&mut self, future: F) -> T
     where
         F: Future<Output = T>,

@@ -39,7 +39,7 @@ pub struct Feed {
     cursor: Cursor,
 }
 
-/// Mutant: a subscriber that resumes from a cursor starts one index too late.
+/// Returns the cursor unchanged, except that the `resume-off-by-one` mutant (a deliberate bug) skips one index.
 fn resumed(after: Cursor) -> Cursor {
     let late = palyra_fault::planted("resume-off-by-one") && after != Cursor::default();
     Cursor {
@@ -81,7 +81,7 @@ impl Feed {
         self.read()
     }
 
-    /// Mutant: returns the rows of the first unapplied log entry, even if it is not committed.
+    /// Used only by a mutant (deliberate bug): returns the rows of the next log entry, even if it is uncommitted.
     fn next_in_log(&self, view: &View) -> Option<Vec<Row>> {
         let index = view.index() + 1;
         let frame = self.engine.get(Family::Log, &index.to_be_bytes()).ok()??;
@@ -98,7 +98,7 @@ impl Feed {
 
     fn read(&mut self) -> Option<FeedItem> {
         let journal_tail = self.journal_tail.after(self.cursor, PAGE);
-        // Mutant: uncommitted log entries are reported as events.
+        // Mutant (deliberate bug): uncommitted log entries are reported as events.
         let early = palyra_fault::planted("events-before-commit");
         if let Some(rows) = journal_tail.filter(|rows| !early || !rows.is_empty()) {
             self.cursor = rows.last()?.cursor();

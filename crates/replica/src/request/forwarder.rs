@@ -164,7 +164,8 @@ impl ForwardStream {
                 permit = frames.reserve(), if !self.waiting.is_empty() => match permit {
                     Ok(permit) => {
                         let (frame, sent) = next_frame(&self.links, self.to, &mut self.waiting, &mut self.next);
-                        // From this point the leader may receive these commands, so a failure means "lost".
+                        // The leader may receive these commands from now on, so any later failure is reported as
+                        // `Lost`.
                         if !sent.is_empty() {
                             self.sent.extend(sent);
                             permit.send(frame);

@@ -23,7 +23,7 @@ use crate::store::codec;
 /// Delay before retrying a command, unless the leader changes sooner.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// How often a follower that awaits a forwarded command polls for a leader change, in addition to notifications.
+/// How often a follower polls for a leader change while it waits for the result of a forwarded command.
 const DEPOSED: Duration = Duration::from_millis(250);
 
 /// The result of a command that the leader has committed and applied.
@@ -112,7 +112,7 @@ impl Core {
                         duplicate: answer.duplicate,
                     });
                 }
-                // Mutant: a lost response is treated as a rejection.
+                // Mutant (deliberate bug): a lost response is treated as a rejection.
                 Attempt::Unknown => ambiguous = !palyra_fault::planted("unknown-told-as-refused"),
                 Attempt::NotLeader(_) | Attempt::Stopped => {}
             }
@@ -128,7 +128,7 @@ impl Core {
             Some((_, true)) => {
                 let _span = Span::child("raft.commit", Kind::Internal);
                 let attempt = platform::timeout(left, self.propose_here(bytes.clone())).await;
-                // A timeout does not undo the append.
+                // The outcome is unknown after a timeout, because the entry may already be in the log.
                 attempt.unwrap_or(Attempt::Unknown)
             }
             Some((leader, false)) => tokio::select! {
@@ -140,7 +140,7 @@ impl Core {
         }
     }
 
-    /// Waits until another leader than `leader` is known.
+    /// Waits until this replica knows of a leader other than `leader`.
     async fn deposed(&self, leader: u64) {
         while self.leader_hint().is_none_or(|now| now == leader) {
             self.changed(DEPOSED).await;
@@ -185,7 +185,7 @@ impl Core {
         }
     }
 
-    /// Mutant: the leader acknowledges a job submission before committing it.
+    /// Mutant (deliberate bug): the leader acknowledges a job submission before committing it.
     fn answer_early(&self, command: &LogCommand) -> Option<Attempt> {
         if !palyra_fault::planted("ok-before-commit") {
             return None;

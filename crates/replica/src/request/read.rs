@@ -26,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Why a read cannot be served.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// No leader confirmed what is committed within the deadline, or this replica is too far behind.
+    /// No leader confirmed the commit index before the deadline, or this replica is too far behind.
     #[error("no leader confirmed the read in time; retry, or accept a stale read from this replica")]
     Unavailable {
         /// The id of the known leader, if any.
@@ -36,7 +36,7 @@ pub enum ReadError {
 
 type Waiter = oneshot::Sender<u64>;
 
-/// Readers that wait for the next round.
+/// The queue of readers waiting for the next ReadIndex round.
 #[derive(Default)]
 pub(crate) struct ReadGate {
     state: Mutex<Gate>,
@@ -89,9 +89,9 @@ impl Core {
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => {
                 let id = *linearizer.read_log_id().log_id();
-                // openraft counts the response to an old request also for newer requests that end at the same entry.
-                // Late responses from before another leader's election could then confirm this read, so check the
-                // quorum again.
+                // Check the quorum again, because openraft counts a response to an old request for newer requests that
+                // end at the same entry. A late response from before a new leader's election could otherwise confirm
+                // this read.
                 let members = self.links.members();
                 let confirmed = self
                     .links
@@ -113,11 +113,11 @@ impl Core {
     async fn round(&self) -> Option<u64> {
         let (leader, leads) = self.leader()?;
         if leads {
-            // Mutant: a replica that believes it leads serves reads without asking a quorum.
+            // Mutant (deliberate bug): the leader serves reads without asking a quorum.
             if palyra_fault::planted("local-reads") {
                 return Some(*self.machine.watch().borrow());
             }
-            // Mutant: the leader serves reads under a lease that is longer than the election timeout.
+            // Mutant (deliberate bug): the leader serves reads under a lease longer than the election timeout.
             let lease = self.config.timing.election_max * 4;
             if palyra_fault::planted("lease-read") && self.quorum_age().is_some_and(|age| age < lease) {
                 return Some(*self.machine.watch().borrow());

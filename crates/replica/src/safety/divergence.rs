@@ -19,7 +19,7 @@ use crate::raft::types::LogId;
 use crate::safety::rollback::StopReason;
 use crate::store::{codec, meta};
 
-/// Busy replicas are rarely at the same index, so all of them keep the hashes at multiples of this index.
+/// State hashes are kept at every multiple of this log index, so that replicas have common points to compare.
 const CHECKPOINT: u64 = 256;
 /// Number of hashes kept. A replica that lags by more checkpoints is compared after it catches up.
 const KEPT: usize = 16;
@@ -127,7 +127,7 @@ mod tests {
     /// The first log index. The log of a restored cluster starts far above 0.
     const FIRST: u64 = 1 << 40;
 
-    /// The hashes of a replica that has applied `count` entries of one term; `state` stands for its history.
+    /// Returns the hashes of a replica that has applied `count` entries. Different `state` texts give different hashes.
     fn applied(count: u64, term: u64, state: &str) -> Vec<StateHash> {
         let hashes = Hashes::new(None);
         for index in FIRST + 1..=FIRST + count {
@@ -137,7 +137,7 @@ mod tests {
         hashes.to_wire()
     }
 
-    /// Returns the index at which replica 1 is outvoted, if any. It has applied 300 entries to state `a`.
+    /// Returns the index at which a majority disagrees with replica 1, which has state `a` and 300 applied entries.
     fn outvoted_at(others: &[(u64, u64, &str)], voters: &[&[u64]]) -> Option<u64> {
         let others = others
             .iter()
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_replicas_are_compared_at_a_checkpoint() {
+    fn replicas_at_different_indexes_compare_state_hashes_at_a_checkpoint() {
         assert_eq!(
             outvoted_at(&[(290, 1, "b"), (900, 1, "b")], &[&[1, 2, 3]]),
             Some(256)
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn divergence_needs_voter_majority_with_same_hash_at_same_entry() {
+    fn replica_is_diverged_only_if_a_majority_agrees_on_a_different_hash() {
         let (b, three): (_, &[&[u64]]) = ((300, 1, "b"), &[&[1, 2, 3]]);
         assert!(outvoted_at(&[b, b], three).is_some());
         assert_eq!(

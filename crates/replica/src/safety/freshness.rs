@@ -20,7 +20,7 @@ use crate::raft::types::Membership;
 const CLOCK_BITS: u32 = 40;
 const CLOCK: u64 = (1 << CLOCK_BITS) - 1;
 
-/// Maximum number of quorum contacts that wait for their commit index to be applied.
+/// The maximum number of quorum confirmations queued until their commit index is applied.
 const PENDING: usize = 64;
 
 /// Tracks the last contact with a quorum. All times are boot-clock milliseconds.
@@ -40,13 +40,13 @@ struct Contacts {
     acked: BTreeMap<u64, (u64, u64)>,
     /// As leader: term and number of the newest request that each peer acknowledged.
     rounds: BTreeMap<u64, (u64, u64)>,
-    /// As leader: the newest stamp of each follower.
+    /// As leader: the newest timestamp received from each follower, to be echoed back.
     stamps: BTreeMap<u64, u64>,
     /// As leader: the term and time of the last confirmation by a quorum.
     led: Option<(u64, u64)>,
-    /// Pairs of commit index and contact time, both ascending. A contact counts once its index is applied.
+    /// Quorum confirmations as (commit index, time), ascending. Each takes effect once its index is applied.
     pending: VecDeque<(u64, u64)>,
-    /// The time of the newest contact whose commit index is applied.
+    /// The time of the newest quorum confirmation whose commit index is applied.
     contact: Option<u64>,
 }
 
@@ -103,7 +103,7 @@ impl Freshness {
         }
     }
 
-    /// The stamp that a follower puts in a response at `now`. Only [`Self::heard`] can interpret it.
+    /// Returns the timestamp that a follower puts in a response. The leader echoes it back to [`Self::heard`].
     pub(crate) fn stamp(&self, now: u64) -> u64 {
         self.process_bits | (now & CLOCK)
     }
@@ -128,8 +128,8 @@ impl Freshness {
         quorum_time(members, me, u64::MAX, round).is_some_and(|reached| reached > mark)
     }
 
-    /// As leader: what to send along to a follower: the quorum's age in this term, and the follower's newest
-    /// stamp.
+    /// As leader: returns two values for an append request to follower `to`: the time since the last quorum
+    /// confirmation in this term, and that follower's newest timestamp.
     pub(crate) fn to_send(&self, to: u64, term: u64, now: u64) -> (Option<u64>, Option<u64>) {
         let contacts = self.contacts.locked();
         let age = contacts
@@ -163,10 +163,10 @@ impl Freshness {
         }
     }
 
-    /// As follower: records that the leader's quorum was `age` old at a time after it received our stamp `echo`. Stamps
-    /// made by an earlier process on this machine are ignored.
+    /// As follower: records a quorum confirmation at `age` milliseconds before `echo`, our own timestamp that the
+    /// leader sent back. Timestamps from an earlier process on this machine are ignored.
     pub(crate) fn heard(&self, commit: u64, echo: u64, age: u64) {
-        // Mutant: the age is counted from the arrival of the leader's message.
+        // Mutant (deliberate bug): the age is counted from the arrival of the leader's message.
         if palyra_fault::planted("fresh-by-arrival") {
             return self
                 .contacts
@@ -180,11 +180,11 @@ impl Freshness {
         }
     }
 
-    /// Age of the newest contact whose commit index is applied; `None` when there was none yet.
+    /// The time since the newest quorum confirmation whose commit index is applied, or `None` if there is none.
     pub(crate) fn age(&self, applied: u64, now: u64) -> Option<Duration> {
         let mut contacts = self.contacts.locked();
         while let Some((commit, at)) = contacts.pending.front().copied() {
-            // Mutant: a contact counts before its commit index is applied.
+            // Mutant (deliberate bug): a quorum confirmation counts before its commit index is applied.
             if commit > applied && !palyra_fault::planted("fresh-before-applied") {
                 break;
             }
@@ -196,7 +196,7 @@ impl Freshness {
             .map(|at| Duration::from_millis(now.saturating_sub(at)))
     }
 
-    /// Records a contact for a sole voter that has committed up to `committed` in its own term.
+    /// Records a quorum confirmation for a sole voter that has committed up to `committed` in its own term.
     pub(crate) fn alone(&self, committed: u64, now: u64) {
         self.contacts.locked().contact(committed, now);
     }
@@ -209,11 +209,11 @@ pub(crate) struct Ack {
     pub(crate) term: u64,
     /// When the request was sent.
     pub(crate) sent: u64,
-    /// The request's [`Freshness::number`].
+    /// The request's sequence number, from [`Freshness::number`].
     pub(crate) number: u64,
     /// The request's commit index, if this leader created that entry.
     pub(crate) commit: Option<u64>,
-    /// The follower's [`Freshness::stamp`].
+    /// The timestamp in the follower's response, from [`Freshness::stamp`].
     pub(crate) stamp: u64,
 }
 
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn read_is_confirmed_only_by_requests_sent_after_it() {
+    fn linearizable_read_is_confirmed_only_by_requests_sent_after_it() {
         let fresh = Freshness::new();
         let three = three();
         assert!(fresh.number() < fresh.number() && fresh.mark() == 2);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn sole_voter_is_not_fresh_until_its_log_is_applied() {
+    fn sole_voter_is_stale_until_it_has_applied_its_committed_entries() {
         let fresh = Freshness::new();
         fresh.alone(7, 100);
         assert_eq!(fresh.age(6, 100), None, "an answered entry may wait behind 6");
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_quorum_age_counts_from_request_send_time() {
+    fn leader_measures_staleness_from_when_it_sent_the_acknowledged_request() {
         let fresh = Freshness::new();
         assert_eq!(fresh.age(9, 1_000), None);
         fresh.acknowledged(2, ack(1, 900, Some(5)), &three(), 1, 1_000);
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_quorum_age_counts_from_its_echoed_stamp() {
+    fn follower_measures_staleness_from_its_own_echoed_timestamp() {
         let fresh = Freshness::new();
         // The message was delayed by 5 s. The echoed stamp is equally old, so the age includes the delay.
         fresh.heard(3, fresh.stamp(10_000), 40);
@@ -312,9 +312,9 @@ mod tests {
     }
 
     #[test]
-    fn stamp_from_before_reboot_is_ignored() {
+    fn follower_ignores_an_echoed_timestamp_from_before_its_reboot() {
         let (before, now) = (Freshness::new(), Freshness::new());
-        // The machine was up for a day, then booted; the leader still has its last stamp.
+        // The machine rebooted after a day of uptime, and the leader echoes a timestamp from before the reboot.
         now.heard(3, before.stamp(86_400_000), 10);
         assert_eq!(
             now.age(3, 30_000),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_contacts_are_bounded_without_underestimating_age() {
+    fn staleness_is_not_underestimated_when_the_confirmation_queue_is_full() {
         let fresh = Freshness::new();
         for at in 1..=500 {
             fresh.heard(at, fresh.stamp(at), 0);

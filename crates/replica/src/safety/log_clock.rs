@@ -12,11 +12,11 @@ use std::sync::Mutex;
 
 use crate::MutexExt;
 
-/// Log time may run faster than the boot clock by at most one part in this many.
+/// The maximum catch-up rate: log time gains at most 1 ms on the boot clock per this many milliseconds.
 const SLEW: u64 = 1_000;
-/// Slew is applied in steps of at least this many milliseconds, because shorter steps would round badly.
+/// Log time catches up in steps of at least this many milliseconds, to avoid rounding errors.
 const STEP_MS: u64 = 1_000;
-/// A leader's time that is at most this far behind ours is treated as network delay and ignored.
+/// If the leader's time is at most this far behind ours, we assume network delay and keep our time.
 const LATE_MS: u64 = 2_000;
 
 /// One instant on both the log clock and the boot clock, in milliseconds.
@@ -34,7 +34,7 @@ impl Anchor {
 
 #[derive(Default)]
 struct ClockState {
-    /// The state's clock when it last advanced on this replica.
+    /// The latest timestamp in the applied state, with the boot-clock time at which it was applied.
     state: Option<Anchor>,
     /// The log time: this replica's own while it leads, otherwise as received from the leader.
     time: Option<Anchor>,
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_candidate_adopts_log_time_from_voters() {
+    fn restarted_candidate_gets_the_log_time_from_its_voters() {
         let (stayed, started) = (LogClock::default(), LogClock::default());
         assert_eq!(stayed.now(7_000, 10), 7_000);
         assert_eq!(stayed.shared(10), None, "nobody else has its wall clock");
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn log_time_always_advances_and_never_precedes_applied_time() {
+    fn log_time_advances_and_is_never_before_the_last_applied_timestamp() {
         let clock = LogClock::default();
         for (state, boot, wall) in [
             (500, 9_000, 0),

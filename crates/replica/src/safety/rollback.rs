@@ -27,9 +27,9 @@ use crate::raft::core::Core;
 use crate::raft::types::{LogId, Vote};
 use crate::store::meta::{self, OpenError};
 
-/// Interval between progress reports. Losing newer writes goes unnoticed only if the leader is also lost.
+/// The interval between progress reports. A rollback of later writes is undetected only if the leader is lost too.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a peer's response, and so the startup delay that an unreachable peer causes.
+/// The timeout for a peer's response. An unreachable peer delays startup by this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Initial backoff between startup rounds. Doubles up to [`RESPONSE_TIMEOUT`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
@@ -171,7 +171,7 @@ impl Core {
         }
     }
 
-    /// This replica's vote and applied index, which no later leader can take back.
+    /// Returns this replica's vote and applied index. Unlike the log's end, these never go backwards.
     fn keeps(&self) -> Standing {
         Standing {
             index: *self.machine.watch().borrow(),
@@ -236,7 +236,7 @@ impl Core {
         leader: &Vote,
         ids: impl IntoIterator<Item = &'a LogId>,
     ) -> Result<(), PeerError> {
-        // A diverged replica keeps running, and would otherwise store snapshots that it never installs.
+        // Reject all requests after divergence, or this replica would store snapshots that it never installs.
         if let Some(index) = self.machine.hashes().diverged_at() {
             return Err(PeerError::refused(
                 Refusal::Stopped,
@@ -275,7 +275,7 @@ impl Core {
     }
 
     async fn is_behind(&self, witness: u64, before: Standing) {
-        // Persist the evidence, because the witness may be unreachable at the next start.
+        // Persist the reported progress, because the peer that reported it may be unreachable at the next start.
         self.peer_progress.note(self.me(), before);
         let index = self.has().index;
         let had = before.index;
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_vote_or_index_counts_as_rollback() {
+    fn lower_vote_or_log_index_is_detected_as_a_rollback() {
         let before = at(4, 2, 100);
         for honest in [at(4, 2, 100), at(4, 2, 101), at(4, 3, 100), at(5, 1, 100)] {
             assert!(!has_lost(&honest, &before), "{honest:?}");
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn reported_progress_is_persisted_and_never_decreases() {
+    fn stored_peer_progress_survives_a_restart_and_never_decreases() {
         let disk = Disk::new("recall");
         let engine = Arc::new(MemEngine::open(&disk).expect("a new disk"));
         let peer_progress = PeerProgress::open(engine.clone(), false).expect("nothing is remembered");

@@ -66,7 +66,7 @@ pub(crate) fn open(frame: &Bytes) -> Result<Bytes, Malformed> {
     let mut expected = [0; 4];
     expected.copy_from_slice(&frame[1..HEADER]);
     let payload = frame.slice(HEADER..);
-    // Mutant: the checksum is not verified.
+    // Mutant (deliberate bug): the checksum is not verified.
     let matches =
         palyra_fault::planted("checksums-unread") || crc32c::crc32c(&payload) == u32::from_le_bytes(expected);
     if !matches {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupted_byte_is_detected() {
+    fn corrupted_byte_in_a_log_entry_is_detected() {
         let frame = seal_entry(&Entry {
             log_id: id(1, 1, 1),
             payload: EntryPayload::Blank,
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_format_matches_fixed_bytes() {
+    fn log_entry_disk_format_matches_the_expected_bytes() {
         let command = LogCommand {
             at_ms: 5,
             bytes: Bytes::from_static(b"ab"),
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_round_trip() {
+    fn command_replies_round_trip_through_the_wire_format() {
         assert_eq!(to_answer(answer(&Ok(Reply::done()))).unwrap(), Ok(Reply::done()));
         assert!(to_answer(Bytes::new()).is_err());
     }

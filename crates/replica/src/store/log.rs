@@ -194,7 +194,7 @@ impl LogStore {
         }
     }
 
-    /// Returns at once, unless the current disk write has taken longer than `patience`; then waits for it.
+    /// If the current disk write has taken longer than `patience`, waits for it to finish. Otherwise returns at once.
     pub(crate) async fn wait_if_disk_stalled(&self, patience: Duration) {
         let mut busy = self.inner.busy.clone();
         let answers =
@@ -249,7 +249,7 @@ impl LogStore {
             if first <= end || *installing.borrow_and_update() == 0 {
                 return;
             }
-            // The sender lives as long as `self`.
+            // This cannot fail, because `self` owns the sender.
             let _ = installing.changed().await;
         }
     }
@@ -266,7 +266,7 @@ impl LogStore {
         from
     }
 
-    /// The index up to which the log must be purged to hold at most about `limit` bytes, when it holds more.
+    /// If the log is larger than about `limit` bytes, returns the index up to which it should be purged.
     pub(crate) fn excess(&self, limit: u64) -> Option<u64> {
         self.mem().size.excess(limit)
     }
@@ -541,7 +541,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.wait_continues(first.log_id.index).await;
         }
         let mut callback = callback;
-        // Mutant: entries are acknowledged before they are queued for writing.
+        // Mutant (deliberate bug): entries are acknowledged before they are queued for writing.
         if palyra_fault::planted("ack-before-write") {
             std::mem::replace(&mut callback, IOFlushed::noop()).io_completed(Ok(()));
         }

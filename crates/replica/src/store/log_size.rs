@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
-/// Bytes between two marks, which is the precision of the estimate.
+/// The number of appended bytes between two size samples, and so the precision of the estimate.
 const STEP: u64 = 4 * 1024 * 1024;
 
-/// Estimates the log's size from periodic marks of the total bytes appended.
+/// Estimates the log's size by periodically sampling the total bytes appended.
 #[derive(Debug, Default)]
 pub(crate) struct LogSize {
     /// Pairs of log index and total bytes appended up to it, both ascending.
@@ -30,7 +30,7 @@ impl LogSize {
         while self.marks.back().is_some_and(|mark| mark.0 >= from) {
             self.marks.pop_back();
         }
-        // Round down to the last mark. The estimate can be off by up to one step.
+        // Round down to the last sample, so the estimate can be off by up to `STEP` bytes.
         self.appended = self.marks.back().map_or(self.purged, |mark| mark.1);
     }
 

@@ -52,7 +52,7 @@ struct Shared {
     engine: Arc<dyn Engine>,
     log: LogStore,
     applied: Mutex<Applied>,
-    /// Apply's cache. Apply takes it out of the mutex while it runs.
+    /// The record cache used when applying entries. It is moved out of the mutex while in use.
     cache: Mutex<ApplyCache>,
     journal_tail: Arc<JournalTail>,
     changes: Changes,
@@ -80,7 +80,7 @@ impl Machine {
     pub(crate) fn open(engine: Arc<dyn Engine>, log: LogStore) -> Result<Machine, OpenError> {
         let applied = meta::load_applied(&*engine)?;
         sweep(&*engine, applied.generation)?;
-        // Applied but unsynced state may be sent as a snapshot from now on, so it must be durable.
+        // Sync the applied state, because it may now be sent to other replicas as a snapshot.
         engine.sync()?;
         let (index, _) = watch::channel(applied.last.map_or(0, |id| id.index));
         let shared = Shared {
@@ -135,12 +135,12 @@ impl Machine {
         &self.shared.pins
     }
 
-    /// See [`crate::Replica::trust_changes`].
+    /// Returns a counter that increases whenever a device or certificate record changes.
     pub(crate) fn trust_changes(&self) -> u64 {
         self.shared.trust.load(Ordering::SeqCst)
     }
 
-    /// Call after the write. A reader that loads the counter before the state then never caches a stale decision.
+    /// Increments the trust change counter. Call it after the write, so that readers never cache a stale access check.
     fn trust_changed(&self) {
         self.shared.trust.fetch_add(1, Ordering::SeqCst);
     }
@@ -150,7 +150,7 @@ impl Machine {
         &self.shared.clock
     }
 
-    /// See [`crate::Replica::log_ms`].
+    /// Returns the log time in Unix milliseconds, which is used for entry timestamps and deadlines.
     pub(crate) fn log_ms(&self) -> u64 {
         self.shared.clock.now(platform::wall_ms(), platform::boot_ms())
     }
@@ -207,7 +207,7 @@ impl Machine {
                 None => batch.delete(Family::State, key),
             };
         }
-        // Mutant: the state and the applied index are written in separate batches.
+        // Mutant (deliberate bug): the state and the applied index are written in separate batches.
         if palyra_fault::planted("apply-in-two-writes") {
             self.write(std::mem::take(&mut batch), "the state");
             platform::io_point("apply.write").await;
@@ -236,7 +236,7 @@ impl Machine {
         self.shared.views.now(&*self.shared.engine)
     }
 
-    /// See [`crate::Replica::look`].
+    /// Runs the closure `look` on the live state, and retries if a snapshot replaced the state meanwhile.
     pub(crate) fn look<T>(&self, look: impl Fn(&dyn Read) -> T) -> T {
         loop {
             let number = self.generation();
@@ -244,7 +244,7 @@ impl Machine {
                 source: &*self.shared.engine,
                 number,
             });
-            // An old generation is deleted only after the number changes, so an unchanged number proves the read valid.
+            // If the generation is unchanged, no snapshot install deleted the data during the read.
             if self.generation() == number {
                 return found;
             }
@@ -261,7 +261,7 @@ impl Machine {
         self.shared.applied.locked().generation
     }
 
-    /// Allocates an unused generation.
+    /// Allocates an unused generation (key prefix) for a new copy of the state.
     pub(crate) fn new_generation(&self) -> u32 {
         self.shared.next_generation.fetch_add(1, Ordering::Relaxed)
     }
@@ -279,7 +279,7 @@ impl Machine {
         self.write(batch, "a snapshot");
     }
 
-    /// Removes a generation that is not the active one.
+    /// Deletes an inactive generation (copy) of the state.
     pub(crate) fn discard(&self, generation: u32) {
         let mut batch = Batch::new();
         batch.delete_range(
@@ -355,7 +355,7 @@ fn apply_command(overlay: &mut Overlay<'_>, rows: &mut Vec<Row>, id: LogId, comm
         term: id.leader_id.term,
         index: id.index,
     };
-    // Mutant: each replica applies entries with its own wall clock.
+    // Mutant (deliberate bug): each replica applies entries with its own wall clock.
     let by_own_clock = palyra_fault::planted("apply-by-own-clock");
     let at_ms = if by_own_clock {
         platform::wall_ms()
@@ -476,7 +476,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut batch = Batch::new();
         meta::put_applied(&mut batch, &applied);
         meta::put_snapshot(&mut batch, meta.last_log_id.as_ref());
-        // Mutant: the log is purged and the snapshot is activated in separate writes.
+        // Mutant (deliberate bug): the log is purged and the snapshot is activated in separate writes.
         if palyra_fault::planted("install-in-two-writes") {
             self.shared.log.install(Batch::new(), meta.last_log_id).await?;
         }

@@ -19,7 +19,7 @@ use crate::store::codec::{self, Malformed};
 
 /// The format version of a new data directory.
 pub(crate) const FORMAT: u32 = 1;
-/// The newest readable format. Once the cluster's feature level is raised, the directory's format equals it.
+/// The newest data directory format that this release reads. Formats are numbered like feature levels.
 const NEWEST_FORMAT: u32 = palyra_state::limits::FEATURE_LEVEL;
 
 const IDENTITY: &[u8] = b"identity";
@@ -231,7 +231,7 @@ pub(crate) fn load_purged(engine: &dyn Engine) -> Result<Option<LogId>, OpenErro
     Ok(record::<wire::LogId>(engine, PURGED)?.map(|id| codec::to_log_id(&id)))
 }
 
-/// Whether a snapshot was ever recorded: from then on the live state may be sent as one.
+/// Whether a snapshot was ever recorded. If so, the live state may be sent to followers as a snapshot.
 pub(crate) fn has_snapshot(engine: &dyn Engine) -> Result<bool, OpenError> {
     Ok(engine.get(Family::Meta, SNAPSHOT)?.is_some())
 }
@@ -262,7 +262,7 @@ pub(crate) fn pinned_applied(snapshot: &Arc<dyn Snapshot>) -> Result<Applied, Op
     decode_applied(snapshot.get(Family::Meta, APPLIED)?)
 }
 
-/// A record that `inspect` reports.
+/// A decoded metadata record, for the `inspect` module.
 pub(crate) enum Watched {
     Vote(wire::Vote),
     Purged(wire::LogId),

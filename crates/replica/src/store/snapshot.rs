@@ -92,7 +92,7 @@ pub(crate) fn frames(
     })
 }
 
-/// Mutant: selects tables to omit from a snapshot, by the first byte of their keys.
+/// Whether a mutant (deliberate bug) omits this table from snapshots. `table` is the first byte of its keys.
 fn left_behind(table: u8) -> bool {
     let is = |key: Vec<u8>| key == [table];
     (palyra_fault::planted("snapshot-without-revocations")
@@ -147,7 +147,7 @@ fn page(
     )
 }
 
-/// The receiving side of one transfer. Dropping it leaves a generation that the next start removes.
+/// Receives one snapshot transfer. If it is dropped early, its partial data is deleted at the next start.
 pub(crate) struct Receiver {
     machine: Machine,
     generation: u32,

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn log_is_kept_during_transfer_and_equally_long_afterwards() {
+    async fn log_compaction_is_delayed_during_and_after_a_snapshot_transfer() {
         let (engine, pins) = (
             MemEngine::open(&Disk::new("loans")).unwrap(),
             Arc::new(SnapshotPins::default()),

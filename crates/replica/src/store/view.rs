@@ -70,7 +70,7 @@ pub struct View {
     at: ViewPosition,
 }
 
-/// Names the state that a view shows, without pinning it.
+/// Identifies a version of the state, without keeping its data on disk as a [`View`] does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
     pub(crate) generation: u32,
@@ -88,7 +88,7 @@ impl View {
         Ok(View { snapshot, at })
     }
 
-    /// Pins the present state of a running replica.
+    /// Creates a view of a running replica's current state. Aborts the process on a storage error.
     pub(crate) fn pin(engine: &dyn Engine) -> View {
         match View::of(engine) {
             Ok(view) => view,
@@ -215,7 +215,7 @@ fn merge<'w>(
 
 impl Read for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Option<Bytes> {
-        // Mutant: the journal head is read from disk, ignoring earlier entries of the same batch.
+        // Mutant (deliberate bug): the journal head is read from disk, ignoring earlier entries in the batch.
         if palyra_fault::planted("head-without-batch") && key == tables::META.key(()) {
             return self.base.get(key);
         }
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn overlay_reads_match_state_with_writes_applied() {
+    fn reads_through_the_overlay_include_pending_writes() {
         let engine = MemEngine::open(&Disk::new("overlay")).unwrap();
         let mut batch = Batch::new();
         let mut model = MemRead::new();

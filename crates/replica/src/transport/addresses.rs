@@ -76,7 +76,7 @@ impl Addresses {
 }
 
 impl AddressBook {
-    /// An empty book that is not kept on disk.
+    /// Creates an empty address book without a cache file.
     #[must_use]
     pub fn new() -> Arc<AddressBook> {
         Arc::new(AddressBook::default())
@@ -109,7 +109,7 @@ impl AddressBook {
         self.entries.locked().known.clone()
     }
 
-    /// Sets one address. Connections to an older one are not used again.
+    /// Sets a replica's address. Connections to its previous address are not reused.
     pub fn set(&self, id: u64, address: impl Into<String>) {
         let address = address.into();
         let mut entries = self.entries.locked();
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_hints_are_kept_until_state_changes() {
+    fn address_hints_are_kept_until_the_replicated_address_changes() {
         let book = AddressBook::new();
         book.replace(BTreeMap::from([(1, "old:1".to_owned()), (2, "r2:1".to_owned())]));
         let news = book.news();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn fallback_address_becomes_hint_only_after_peer_response() {
+    fn fallback_address_is_remembered_only_after_the_peer_responds() {
         let book = AddressBook::new();
         book.look_also_at(vec!["there:1".to_owned()]);
         book.saw(1, "there:1".to_owned());

@@ -58,7 +58,7 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// A transport that finds peers in `book` and secures connections as `tls` says.
+    /// Creates a transport that looks up peers in `book` and gets its TLS settings from `tls`.
     #[must_use]
     pub fn new(book: Arc<AddressBook>, tls: TlsFor) -> Arc<GrpcTransport> {
         Arc::new(GrpcTransport {
@@ -118,7 +118,7 @@ impl GrpcTransport {
     }
 }
 
-/// Connects to a replica at whichever of its addresses shows its certificate first.
+/// Dials all of a replica's addresses at once, and returns the first connection that presents its certificate.
 async fn find(to: u64, places: &[String], tls: &TlsFor) -> io::Result<(String, Tls)> {
     let dials = places.iter().map(|address| {
         let dialled = platform::timeout(CONNECT, connect(to, address, tls));
@@ -136,7 +136,7 @@ async fn find(to: u64, places: &[String], tls: &TlsFor) -> io::Result<(String, T
     select_ok(dials).await.map(|(found, _)| found)
 }
 
-/// Connects to whichever socket address of a name shows the replica's certificate first.
+/// Resolves `address`, dials all results at once, and returns the first that presents the replica's certificate.
 async fn connect(to: u64, address: &str, tls: &TlsFor) -> io::Result<Tls> {
     let config = tls(to).map_err(io::Error::other)?;
     let found = tokio::net::lookup_host(address).await?;
@@ -196,7 +196,7 @@ fn root_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static)
     last
 }
 
-/// Wraps bodies in gRPC messages. A mapped stream would not do: the compiler cannot prove its lifetime for tonic.
+/// Wraps bodies in gRPC messages. It replaces `StreamExt::map`, which causes a lifetime error with tonic.
 struct Outgoing(BoxStream<'static, Bytes>);
 
 impl Stream for Outgoing {

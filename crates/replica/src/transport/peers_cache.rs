@@ -3,7 +3,7 @@
 //! bincode has no schema and its encoding changes with the type, so it is not used for durable data. The file starts
 //! with a magic number, a schema version and a SHA-256 digest. An oversized or invalid file is ignored.
 
-// A disposable cache is not durable data: it stays out of the engine on purpose.
+// Allow direct file access, because this disposable cache is deliberately kept outside the storage engine.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_file_round_trips_and_corruption_is_ignored() {
+    fn peer_address_cache_is_loaded_only_if_intact() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("peers.cache");
         assert_eq!(load(&file), None);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn released_cache_file_round_trips() {
+    fn peer_address_cache_from_a_released_version_round_trips() {
         let released = crate::golden::golden("file.").remove("peers_cache").unwrap();
         let entries = decode(&released).unwrap();
         assert_eq!(entries[&3], "127.0.0.1:7464");

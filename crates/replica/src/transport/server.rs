@@ -12,8 +12,7 @@ use super::{MESSAGE_MAX, REFUSAL};
 use crate::net::peer::{Bodies, PeerError, Refusal};
 use crate::net::service::PeerService;
 
-/// Which replica a connection's certificate names. The listener inserts it into the extensions of each
-/// request.
+/// The replica id from the client's certificate. The listener adds it to each request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerReplica(pub u64);
 

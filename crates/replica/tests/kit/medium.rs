@@ -159,7 +159,7 @@ impl Medium for Directory {
 struct Recorded {
     engine: RocksEngine,
     synced: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
-    /// Dropped after the engine, whose threads wait a second whenever a file is missing.
+    /// Declared last so that it outlives the engine, whose threads stall for a second if a file is missing.
     _dir: Arc<tempfile::TempDir>,
 }
 

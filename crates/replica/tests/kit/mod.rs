@@ -261,7 +261,7 @@ impl World {
         Ok(())
     }
 
-    /// SIGKILL: the page cache survives.
+    /// Simulates SIGKILL of a replica. Unsynced writes survive, as they would in the page cache.
     pub fn kill(&mut self, id: u64) {
         self.vanish(id);
         self.disks[&id].kill();
@@ -320,7 +320,7 @@ impl World {
         committed.index
     }
 
-    /// Sets the register that tests write.
+    /// Writes `value` to the test register through replica `at`, and returns the log index.
     pub async fn set(&mut self, at: u64, value: u64) -> u64 {
         self.propose_at(at, set(value)).await
     }
@@ -402,7 +402,7 @@ fn addresses(value: u64) -> Addresses {
     }
 }
 
-/// A command that sets a register: replica 1's peer address.
+/// Returns a command that writes `value` to the test register, which is stored as replica 1's peer address.
 pub fn set(value: u64) -> cluster::UpdateReplicaAddresses {
     cluster::UpdateReplicaAddresses {
         replica_id: 1,

@@ -25,7 +25,7 @@ const PAGE_MIN: usize = 4;
 /// The maximum number of entries that a scan fetches under one lock.
 const PAGE_MAX: usize = 256;
 
-/// A fault that hits the next operation of its kind, once.
+/// A one-time fault that makes the next matching operation fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The next write fails with an I/O error; its batch is lost.
@@ -38,7 +38,7 @@ pub enum Fault {
     SyncFindsNoSpace,
     /// The next `get`, or the next step of a scan, fails with an I/O error.
     ReadFails,
-    /// The next `get`, or the next step of a scan, meets a damaged block.
+    /// The next `get`, or the next step of a scan, fails with a corruption error.
     ReadFindsCorruption,
 }
 
@@ -295,7 +295,7 @@ impl Disk {
         })
     }
 
-    /// Mutant: a corrupt block is returned without an error.
+    /// Returns `value` unchanged, unless a mutant (deliberate bug) turns an injected corruption into a flipped bit.
     fn damaged(&self, value: Bytes) -> Bytes {
         if !believes_the_disk() || !self.lock().take_fault(Fault::ReadFindsCorruption) {
             return value;
@@ -388,7 +388,7 @@ impl Snapshot for MemEngine {
     }
 }
 
-/// Mutant: checksums are not verified.
+/// Whether the mutant (deliberate bug) that skips checksum verification is active.
 fn believes_the_disk() -> bool {
     palyra_fault::planted("checksums-unread")
 }

@@ -22,7 +22,7 @@ fn keys(engine: &dyn Engine) -> Vec<String> {
 }
 
 #[test]
-fn process_kill_loses_nothing_and_power_loss_keeps_prefix() {
+fn simulated_disk_loses_unsynced_writes_on_power_loss_but_not_on_kill() {
     let disk = Disk::new("d");
     let engine = MemEngine::open(&disk).unwrap();
     put(&engine, "a", "1").unwrap();
@@ -78,7 +78,7 @@ fn disk_that_ignores_sync_loses_acknowledged_writes() {
 }
 
 #[test]
-fn failed_write_or_sync_poisons_engine_until_reopened() {
+fn storage_engine_rejects_all_calls_after_a_failed_write_until_reopened() {
     for (fault, full) in [
         (Fault::WriteFails, false),
         (Fault::WriteFindsNoSpace, true),
@@ -120,7 +120,7 @@ fn injected_corruption_fails_exactly_one_read() {
 }
 
 #[test]
-fn old_versions_are_kept_only_while_snapshots_need_them() {
+fn old_values_are_kept_only_while_a_snapshot_needs_them() {
     let disk = Disk::new("d");
     let engine = MemEngine::open(&disk).unwrap();
     let kept = || disk.lock().open.as_ref().unwrap().versions.versions_kept();

@@ -221,8 +221,8 @@ impl Engine for RocksEngine {
     }
 }
 
-/// Returns a key slightly below `to`, or `None` if `to` is all zeros. Any keys between the two only keep their files
-/// from being freed.
+/// Returns a key slightly smaller than `to`, or `None` if `to` is all zeros. It need not be the closest key, because a
+/// gap only means that fewer files are freed.
 fn just_below(to: &[u8]) -> Option<Vec<u8>> {
     let mut key = to.to_vec();
     let last = key.iter().rposition(|byte| *byte != 0)?;
@@ -320,7 +320,7 @@ impl Database {
             .map_err(|error| classify(&self.path, "read", &error))
     }
 
-    /// Both bounds are always set: without them a scan over a purged range walks every deleted key beyond it.
+    /// Creates an iterator with both bounds set. Without bounds, a scan would walk all deleted keys past the range.
     fn iterator(
         &self,
         family: Family,

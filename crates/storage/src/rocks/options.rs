@@ -51,7 +51,7 @@ impl Options {
         native.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         // Also fail to open if a synced log file is missing or truncated.
         native.set_track_and_verify_wals_in_manifest(true);
-        // In a recycled log file a torn record looks like an old one, so this recovery mode needs recycling off.
+        // Disable log recycling, because this recovery mode cannot tell a torn record from a recycled file's old data.
         native.set_recycle_log_file_num(0);
         // Pass each write to the operating system at once, so that a process crash loses nothing.
         native.set_manual_wal_flush(false);
@@ -106,8 +106,8 @@ impl Options {
                 let mut levels = [DBCompressionType::Lz4; 7];
                 levels[..2].fill(DBCompressionType::None);
                 native.set_compression_per_level(&levels);
-                // Levels are counted from the first one with files. A small state has only the last level, which would
-                // count as level 1 and never be compressed without this setting.
+                // Always compress the last level. In a small database it is the only level with files, so RocksDB would
+                // count it as level 1 and leave it uncompressed.
                 native.set_bottommost_compression_type(DBCompressionType::Lz4);
                 native
             }

@@ -17,7 +17,7 @@ fn put(engine: &RocksEngine, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn open_directory_is_locked_and_error_names_it() {
+fn opening_a_locked_data_directory_fails_with_its_path_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
@@ -69,7 +69,7 @@ fn directory_with_newer_or_unreadable_format_is_rejected() {
 }
 
 #[test]
-fn directory_without_format_or_current_file_is_rejected() {
+fn data_directory_with_a_missing_format_or_current_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     put(&engine, b"k", b"v");
@@ -96,7 +96,7 @@ fn directory_without_format_or_current_file_is_rejected() {
 }
 
 #[test]
-fn idle_family_does_not_keep_wal_above_its_limit() {
+fn wal_stays_within_its_size_limit_when_a_column_family_is_idle() {
     const LIMIT: u64 = 1024 * 1024;
     let dir = tempfile::tempdir().unwrap();
     let bounded = Options {
@@ -113,7 +113,7 @@ fn idle_family_does_not_keep_wal_above_its_limit() {
         let files = log_files(dir.path());
         files.iter().map(|file| fs::metadata(file).unwrap().len()).sum()
     };
-    // Written once and never again, like a vote: its memtable would hold the first log file for ever.
+    // Write a key only once, like a vote. Without a forced flush, the first log file could never be deleted.
     let mut vote = Batch::new();
     vote.put(Family::Meta, "vote", "mine")
         .put(Family::Log, "0", "first");
@@ -136,7 +136,7 @@ fn idle_family_does_not_keep_wal_above_its_limit() {
 }
 
 #[test]
-fn checkpoint_can_be_opened_and_ignores_later_writes() {
+fn database_checkpoint_does_not_contain_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("live")).unwrap();
     put(&engine, b"k", b"before");
@@ -156,7 +156,7 @@ fn checkpoint_can_be_opened_and_ignores_later_writes() {
 }
 
 #[test]
-fn failed_write_poisons_all_later_calls() {
+fn rocksdb_engine_rejects_all_calls_after_a_failed_write() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     put(&engine, b"k", b"v");
@@ -211,7 +211,7 @@ fn rocksdb_errors_are_classified_by_kind_and_message() {
 }
 
 #[test]
-fn reclaim_deletes_only_files_of_purged_range() {
+fn reclaiming_disk_space_deletes_only_the_files_of_the_purged_range() {
     let dir = tempfile::tempdir().unwrap();
     let small = Options {
         log_buffer_bytes: 64 * 1024,
@@ -256,7 +256,7 @@ fn reclaim_deletes_only_files_of_purged_range() {
 }
 
 #[test]
-fn just_below_returns_slightly_smaller_key() {
+fn exclusive_range_end_is_converted_to_a_slightly_smaller_key() {
     assert_eq!(just_below(&[1, 0, 0]), Some(vec![0, 255, 255]));
     assert_eq!(just_below(&[0, 5]), Some(vec![0, 4]));
     assert_eq!(just_below(&[0, 0]), None);
@@ -300,7 +300,7 @@ fn log_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn multi_file_wal_from_concurrent_writers_recovers_completely() {
+fn all_concurrent_writes_are_recovered_from_a_multi_file_wal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), small()).unwrap();
     write_from_threads(&engine, 4, 500);
@@ -395,7 +395,7 @@ fn state_bytes(engine: &RocksEngine) -> usize {
 }
 
 #[test]
-fn compacted_state_is_compressed_and_uncompressed_data_still_opens() {
+fn compaction_compresses_state_that_was_stored_uncompressed() {
     let dir = tempfile::tempdir().unwrap();
     let fill = |engine: &RocksEngine| {
         for number in 0..512_u64 {
@@ -434,7 +434,7 @@ fn compacted_state_is_compressed_and_uncompressed_data_still_opens() {
 }
 
 #[test]
-fn monitor_detects_write_stall() {
+fn storage_monitor_detects_stalled_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let monitor = engine.monitor();
@@ -465,7 +465,7 @@ fn monitor_detects_write_stall() {
 }
 
 #[test]
-fn a_read_only_open_sees_unflushed_writes_and_changes_no_file() {
+fn read_only_database_sees_unflushed_writes_without_changing_any_file() {
     let dir = tempfile::tempdir().unwrap();
     put(&open(dir.path()).unwrap(), b"key", b"value");
     let files = || {

@@ -29,7 +29,7 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn reads_do_not_skip_purged_entries() {
+async fn log_reads_do_not_silently_skip_purged_entries() {
     let engine = MemEngine::open(&Disk::new("log")).unwrap();
     let mut log = LogStore::open(Arc::new(engine)).unwrap();
     log.blocking_append((0..10).map(blank)).await.unwrap();
@@ -49,7 +49,7 @@ async fn reads_do_not_skip_purged_entries() {
 }
 
 #[tokio::test]
-async fn log_with_gap_after_purge_point_fails_to_open() {
+async fn opening_the_log_fails_if_the_first_unpurged_entry_is_missing() {
     let engine = Arc::new(MemEngine::open(&Disk::new("log")).unwrap());
     let mut batch = Batch::new();
     meta::put_purged(&mut batch, &id(4));
@@ -128,7 +128,7 @@ async fn stalled_disk_is_detected() {
 }
 
 #[tokio::test]
-async fn writes_queued_during_sync_share_next_sync() {
+async fn writes_queued_during_a_disk_sync_are_batched_into_the_next_sync() {
     let disk = Disk::new("log");
     let ((started, has_started), (go, go_on)) = (mpsc::channel(), mpsc::channel());
     let engine = Arc::new(Slow {

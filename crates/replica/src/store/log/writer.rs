@@ -51,7 +51,7 @@ pub(super) struct Writer {
     written: watch::Sender<u64>,
     /// When the current write and sync started. `None` while idle.
     busy: watch::Sender<Option<platform::Instant>>,
-    /// A commit index to include in the next batch. It never causes a write by itself.
+    /// A commit index to write with the next batch. It does not trigger a write on its own.
     committed: Option<LogId>,
     /// Purged ranges whose space can be given back once the purge is synced.
     purged: Vec<(u64, u64)>,
@@ -152,7 +152,7 @@ impl Writer {
                 group.appends.push(done);
             }
             Op::Vote { vote, done } => {
-                // Mutant: the vote is never written.
+                // Mutant (deliberate bug): the vote is never written.
                 if !palyra_fault::planted("vote-not-saved") {
                     meta::put_vote(group.batch(), &vote);
                 }
@@ -161,7 +161,7 @@ impl Writer {
             }
             Op::Committed(committed) => self.committed = Some(committed),
             Op::Truncate { from, to } => {
-                // Mutant: entries truncated by a new leader stay on disk.
+                // Mutant (deliberate bug): entries truncated by a new leader stay on disk.
                 if !palyra_fault::planted("truncation-not-saved") {
                     group.batch().delete_range(Family::Log, key(from), key(to));
                 }
@@ -194,7 +194,7 @@ impl Writer {
         if group.seq > 0 {
             self.written.send_replace(group.seq);
         }
-        // Mutant: entries are acknowledged as durable without a sync.
+        // Mutant (deliberate bug): entries are acknowledged as durable without a sync.
         let lies =
             palyra_fault::planted("flush-before-sync") && group.others.is_empty() && group.stop.is_none();
         if group.sync && !lies {

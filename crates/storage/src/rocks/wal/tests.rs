@@ -76,7 +76,7 @@ fn wal_truncated_at_any_offset_is_accepted() {
 }
 
 #[test]
-fn wal_bit_flips_are_detected_except_in_last_record_length() {
+fn wal_check_detects_any_bit_flip_outside_the_last_records_length() {
     let mut bytes = log(20, 40);
     let last = *fragments(&bytes).last().unwrap();
     for at in 0..bytes.len() {
@@ -94,7 +94,7 @@ fn wal_bit_flips_are_detected_except_in_last_record_length() {
 }
 
 #[test]
-fn zeroed_range_and_missing_record_are_detected() {
+fn wal_check_detects_zeroed_bytes_and_missing_records() {
     let bytes = log(60, 2000);
     let starts = fragments(&bytes);
     for (at, len) in [
