@@ -15,13 +15,14 @@ use crate::wgl::Limits;
 pub struct Facts {
     /// Bounds by name, such as `watch_heal_ms`.
     pub bounds: BTreeMap<String, f64>,
-    /// Journal names of the actors whose requests are all recorded in the history.
+    /// The actors (as named in the journal) for which the history records every request.
     pub actors: Vec<String>,
     /// Replica names in display order. Each replica is read at the end of the run.
     pub replicas: Vec<String>,
     /// Operations that write journal entries, in addition to the default ones.
     pub journaled: Vec<String>,
-    /// No request was in flight at the last journal read, so a request missing from the journal had no effect.
+    /// True if no request was in flight at the last journal read. A request missing from the journal then had no
+    /// effect.
     pub settled: bool,
     /// How journal rows record register changes; `None` if they do not.
     pub registers: Option<RegisterRows>,
@@ -45,7 +46,7 @@ pub struct RegisterRows {
 pub struct Context {
     /// Limits at which a linearizability search gives up.
     pub limits: Limits,
-    /// See [`Facts`].
+    /// The run's parameters, such as time bounds and replica names.
     pub facts: Facts,
     /// The cluster's final journal, if it passed the journal checks.
     pub canonical: Option<Canonical>,

@@ -72,7 +72,7 @@ pub fn check(history: &History) -> Vec<Check> {
     }
 }
 
-/// A delivery or a completion.
+/// A job's delivery to a node, or its completion by the node.
 struct Step<'a> {
     op: Op<'a>,
     attempt: u64,

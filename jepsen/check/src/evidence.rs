@@ -32,7 +32,7 @@ pub struct Window {
     /// The fault's name.
     #[serde(default)]
     pub name: String,
-    /// Replicas that the fault cuts off from every quorum or pauses. Empty if none is known to be.
+    /// Replicas that the fault pauses or cuts off from every quorum. Empty if no such replica is known.
     #[serde(default)]
     pub isolated: Vec<String>,
 }
@@ -45,7 +45,7 @@ pub struct Setting {
     pub faults: Vec<Window>,
     /// Time allowed after a fault for the cluster to serve again and to notice expired deadlines.
     pub recover_ms: u64,
-    /// The server's time at the start of the run. `None` if its clock was moved; clock comparisons are then skipped.
+    /// The server's time when the run started. `None` if its clock was changed, which disables clock comparisons.
     pub epoch_ms: Option<u64>,
     /// The time at which the clients stopped. 0 means the time of the last event.
     pub end: u64,
@@ -279,9 +279,9 @@ pub struct Rows {
     pub rows: Vec<Row>,
     /// Whether the read reached the newest row.
     pub whole: bool,
-    /// Index of the event that completed the read.
+    /// Index of the history event that completed the journal read.
     pub event: u64,
-    /// Time of that event.
+    /// Time at which the journal read completed.
     pub time: u64,
 }
 
@@ -363,13 +363,13 @@ fn lacks(op: &Op<'_>, name: &str, what: &str) -> String {
     )
 }
 
-/// Returns the *unknown* result for a malformed history, which is a harness failure.
+/// Returns an *unknown* result for a history that cannot be parsed. Such a history means a bug in the harness.
 #[must_use]
 pub fn unreadable(workload: &str, why: &str) -> Vec<Check> {
     vec![Check::unknown(format!("{workload}.history"), why)]
 }
 
-/// Builds a violation from these operations, timed at the latest of them.
+/// Builds a violation from these operations. Its time is the time of the latest operation.
 #[must_use]
 pub fn violation(what: String, ops: &[&Op<'_>]) -> Violation {
     let ends: Vec<&crate::Event> = ops.iter().map(|op| op.end.unwrap_or(op.invoke)).collect();
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn median_of_even_count_is_midpoint() {
+    fn median_of_an_even_number_of_values_averages_the_middle_two() {
         assert_eq!(median(vec![9, 1, 5]), 5);
         assert_eq!(median(vec![9, 1, 5, 7]), 6);
         assert_eq!(median(vec![4]), 4);
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn compact_and_full_histories_yield_same_rows() {
+    fn compacted_history_has_the_same_journal_rows_as_the_full_history() {
         let row =
             |index: u64| json!({"index": index, "ordinal": 0, "at_ms": 1, "action": "x", "subject": "y"});
         let read = |mut recorder: crate::Recorder| {
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_exclude_time_lost_to_faults() {
+    fn deadline_is_extended_by_the_time_lost_to_faults() {
         let setting = with(&[(100, 150), (155, 200), (400, 410)]);
         assert_eq!(setting.disturbed(), [(100 * MS, 210 * MS), (400 * MS, 420 * MS)]);
         for (from, bound, due) in [

@@ -34,9 +34,9 @@ mod tests;
 /// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["pulse"];
 
-/// Default gap limit for a leader fault: three times the longest election timeout.
+/// Default limit on unavailability after a leader fault: three times the longest election timeout.
 pub const LEADER_MS: f64 = 3.0 * 850.0;
-/// Default gap limit for a follower fault: one heartbeat plus the response time.
+/// Default limit on unavailability after a follower fault: one heartbeat plus the response time.
 pub const FOLLOWER_MS: f64 = 500.0;
 /// Default time allowed for processes to restart and elect a leader.
 pub const HEAL_MS: f64 = 10_000.0;
@@ -45,7 +45,7 @@ pub const SETTLE_MS: u64 = 10_000;
 /// A scheduling delay above this means that the machine is overloaded.
 pub const STARVED_MS: f64 = 200.0;
 
-/// Name prefixes of the faults that leave a majority working when they hit a minority.
+/// Name prefixes of the faults that the cluster must tolerate if they affect only a minority of replicas.
 pub const BOUNDED: &[&str] = &[
     "kill",
     "pause",
@@ -57,11 +57,11 @@ pub const BOUNDED: &[&str] = &[
 ];
 
 const MS: u64 = 1_000_000;
-/// How long after its end a fault can still cause a gap.
+/// How long after a fault ends an availability gap is still attributed to that fault.
 const AFTER: u64 = 3_000 * MS;
 /// How long after a fault its targets may still be recovering.
 const WELL: u64 = 1_000 * MS;
-/// Minimum number of pulses needed to compute a rate.
+/// Minimum number of successful writes needed to compute a success rate.
 const FEW: usize = 20;
 
 /// A fault with its time interval and target replicas.
@@ -76,7 +76,7 @@ struct Fault {
     events: Vec<u64>,
 }
 
-/// The kind of fault, which selects the gap limit.
+/// The kind of fault, which determines how long the cluster may be unavailable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Leader,
@@ -120,7 +120,7 @@ pub fn check(history: &History, context: &Context) -> Vec<Check> {
     checks
 }
 
-/// Returns the completion times of the successful pulses, sorted.
+/// Returns the completion times of the successful `pulse` writes, sorted.
 fn pulses(history: &History) -> Vec<u64> {
     let ops = history.ops().into_iter();
     let mut ends: Vec<u64> = ops
@@ -234,7 +234,7 @@ fn bounded(
                 .filter(|other| other.from <= fault.to + WELL && other.to > fault.to);
             let ended = ends.map(|other| other.to).max().unwrap_or(fault.to);
             let next = pulses.iter().find(|pulse| **pulse >= ended);
-            // If no pulse follows, the fault was too close to the end of the load to measure.
+            // If no write succeeds later, the fault was too close to the end of the workload to measure.
             (next.map_or(0, |next| (next - ended) / MS), ended)
         } else {
             let later = faults.iter().map(|other| other.from);
@@ -279,7 +279,7 @@ fn timely(name: &str, violations: Vec<Violation>, context: &Context) -> Check {
     }
 }
 
-/// When each phase began.
+/// Returns the start time of each phase of the run.
 fn phases(history: &History) -> BTreeMap<&str, u64> {
     let told = history.faults().filter(|event| event.f == "phase");
     told.map(|event| (word(event, "phase"), event.time)).collect()

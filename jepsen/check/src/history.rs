@@ -44,7 +44,7 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Process {
-    /// A client; never used again after an `info`.
+    /// A client process. Its number is never used again after an operation with an unknown outcome (`info`).
     Client(u64),
     /// The fault injector. Its events are all `info`.
     Nemesis(Nemesis),
@@ -80,7 +80,7 @@ pub struct Event {
     /// The log index that the response reflects. For a write, the index of its log entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rev: Option<u64>,
-    /// The request id, which the journal has too.
+    /// The request id. The journal records the same id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
     /// Why the operation failed or has an unknown outcome.
@@ -120,9 +120,9 @@ pub struct Pending {
 pub struct Answer {
     /// The arguments and the response.
     pub value: Value,
-    /// See [`Event::rev`].
+    /// The log index that the response reflects; see [`Event::rev`].
     pub rev: Option<u64>,
-    /// See [`Event::error`].
+    /// Why the operation failed or has an unknown outcome.
     pub error: Option<String>,
     /// The replica that finally responded, if it differs from the one first asked.
     pub node: Option<String>,
@@ -138,7 +138,7 @@ pub struct Recorder {
 }
 
 impl<'a> Op<'a> {
-    /// `ok`, `fail` or `info`.
+    /// Returns the operation's outcome: `ok`, `fail` or `info` (unknown).
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.end.map_or(Kind::Info, |end| end.kind)
@@ -150,7 +150,7 @@ impl<'a> Op<'a> {
         self.end.map_or(&self.invoke.value, |end| &end.value)
     }
 
-    /// See [`Event::rev`].
+    /// Returns the log index that the response reflects; see [`Event::rev`].
     #[must_use]
     pub fn rev(&self) -> Option<u64> {
         self.end.and_then(|end| end.rev)

@@ -11,7 +11,7 @@ use crate::resolve::Canonical;
 use crate::verdict::{Check, Verdict};
 use crate::{dispatch, failover, journal, lease, membership, pairing, recover, registry, revocation, watch};
 
-/// Why a history has no verdict: that is a failure of the harness.
+/// An error in the harness that prevents a verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoVerdict {
     /// The history is malformed.
@@ -139,7 +139,7 @@ pub fn judge(workload: &str, history: &History, facts: &Facts) -> Result<Verdict
     Ok(with_journal(verdict, context.canonical.as_ref()))
 }
 
-/// Notes in the verdict how far the journal could resolve unknown outcomes.
+/// Records in the verdict whether the journal could resolve all, some or none of the unknown outcomes.
 fn with_journal(mut verdict: Verdict, canonical: Option<&Canonical>) -> Verdict {
     let told = canonical.map_or(
         "nothing",

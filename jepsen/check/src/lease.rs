@@ -67,7 +67,7 @@ struct Word<'a> {
     op: Op<'a>,
     fence: u64,
     places: Vec<Place>,
-    /// When the message was first sent. For a retry, the time of the original.
+    /// When the message was first sent. A retry keeps the time of the first attempt.
     said: u64,
 }
 
@@ -99,7 +99,7 @@ struct Account<'a> {
     fences: Vec<Violation>,
 }
 
-/// An interval during which a lease held its places.
+/// An interval during which a lease held its run and its worker slot.
 struct Held<'a> {
     places: Vec<Place>,
     fence: u64,
@@ -293,7 +293,7 @@ impl<'a> Account<'a> {
         Check::of("lease.exclusive", found).fact("times_held", self.held.len())
     }
 
-    /// Checks that no place was offered again before its holder's lease expired.
+    /// Checks that no run or slot was offered to a new holder before the previous lease expired.
     fn not_early(&self, setting: &Setting) -> Check {
         let mut by_place: BTreeMap<Place, Vec<&Lease<'_>>> = BTreeMap::new();
         for lease in self.leases.values() {
@@ -349,13 +349,13 @@ impl<'a> Lease<'a> {
         self.renewed.iter().max_by_key(|(_, until)| *until).copied()
     }
 
-    /// Returns when the lease gives up its places: at the promised expiry, or earlier if released.
+    /// Returns when the lease frees its run and slot: at the promised expiry, or earlier if it was released.
     fn due(&self) -> u64 {
         let promised = self.promised().map_or(0, |(_, until)| until);
         self.given_back.map_or(promised, |back| back.min(promised))
     }
 
-    /// Returns a violation if `offer` gave this lease's place to another lease before [`Lease::due`].
+    /// Returns a violation if `offer` gave this lease's run or slot to another lease before this lease ended.
     fn offered_early(&self, place: &str, fence: u64, offer: &Op<'_>) -> Option<Violation> {
         let (renewal, _) = self.promised()?;
         let early = self
@@ -384,7 +384,7 @@ impl<'a> Lease<'a> {
     }
 }
 
-/// Finds accepted messages that were sent after a higher fencing token had been accepted for the same place.
+/// Finds accepted messages that were sent after a higher fencing token was accepted for the same run or slot.
 fn went_back(words: &[&Word<'_>], took: &str) -> Vec<Violation> {
     let mut by_place: BTreeMap<&Place, Vec<&Word<'_>>> = BTreeMap::new();
     for word in words {

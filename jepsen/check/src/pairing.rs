@@ -302,7 +302,7 @@ impl<'a> Account<'a> {
         Check::of("pairing.proof-needed", found.collect()).fact("wrong_tries", wrong.len())
     }
 
-    /// Counts the redeems that overlapped `op` at the same replica, including `op`.
+    /// Counts the `redeem` operations that overlapped `op` at the same replica, including `op`.
     fn rivals_for_room(&self, op: &Op<'a>) -> usize {
         let end = |op: &Op<'_>| op.end.map_or(u64::MAX, |end| end.time);
         let together = |other: &&Op<'a>| {

@@ -21,7 +21,7 @@ use crate::verdict::{Check, Violation};
 /// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["add", "present"];
 
-/// One survey, with counts of the writes acknowledged since the previous survey.
+/// One recovery: the log indexes that it announced, and counts of the writes acknowledged since the previous recovery.
 #[derive(Serialize)]
 struct Round {
     event: u64,
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_above_announced_index_may_be_lost() {
+    fn recovery_may_lose_only_writes_above_the_index_it_announced() {
         assert_eq!(valid((1, 1), &["a", "c"]), Some(true));
         assert_eq!(valid((2, 2), &["a", "c"]), Some(false));
         assert_eq!(valid((1, 1), &["a", "b", "c"]), Some(false));

@@ -112,7 +112,7 @@ fn linearizable(
     check
 }
 
-/// Checks one key with the cheapest method that decides. Returns the result, the method's name and its step count.
+/// Checks one key with the cheapest conclusive method. Returns the result, the method's name and its step count.
 fn judge_key(
     history: &History,
     registers: &Registers<'_>,
@@ -159,7 +159,7 @@ fn judge_key(
     }
 }
 
-/// Decides without a search, if the register has only reads and writes of unique values.
+/// Checks linearizability without a search. Works only if the register has just reads and writes of unique values.
 fn by_zones(history: &History, registers: &Registers<'_>, key: &str, ops: &Key<'_>) -> Option<Ruling> {
     let accesses: Option<Vec<zones::Access>> = ops.ops.iter().map(|op| op.access()).collect();
     let broken = match zones::check(&accesses?)? {

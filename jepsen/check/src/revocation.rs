@@ -37,15 +37,15 @@ use crate::verdict::{Check, Violation};
 #[cfg(test)]
 mod tests;
 
-/// Time that healing a partition may take.
+/// The maximum time needed to remove a network partition.
 const LIFT_MS: u64 = 1_500;
 
-/// The time limits that a run promises, in milliseconds.
+/// The time limits that the revocation checks enforce, in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bounds {
-    /// Limit from a revocation's response until no replica accepts the device. It covers how long a replica may serve
-    /// without contact with a quorum, clock error, and one heartbeat.
+    /// Maximum time from the response to a revocation until every replica rejects the device. It includes the time that
+    /// a replica may serve without a quorum, the clock error, and one heartbeat.
     pub revoked_ms: u64,
     /// How long a replica may keep accepting devices after it is cut off from every quorum.
     pub alone_ms: u64,
@@ -241,7 +241,8 @@ impl<'a> Account<'a> {
         ]
     }
 
-    /// Finds devices accepted more than `bound` after the revocation response that `from` selects.
+    /// Finds devices that were accepted more than `bound` after their revocation. `from` picks the response to count
+    /// from.
     fn accepted_after(&self, name: &str, bound: u64, from: impl Fn(&Revoked<'a>) -> Option<Op<'a>>) -> Check {
         let (mut found, mut tried, mut worst) = (Vec::new(), 0u64, 0);
         for probe in &self.probes {
@@ -274,7 +275,7 @@ impl<'a> Account<'a> {
             .fact("last_accepted_after_ms", worst / MS)
     }
 
-    /// Groups revocation latencies by the faults that were active at the response.
+    /// Groups revocation latencies by the faults that were active when the revocation returned.
     fn by_fault(&self, setting: &Setting) -> Value {
         let mut by_name: BTreeMap<&str, Vec<Took>> = BTreeMap::new();
         for (device, revoked) in &self.revoked {
@@ -320,7 +321,8 @@ impl<'a> Account<'a> {
                     |probe: &&Probe<'_>| probe.node == node && (from..to).contains(&probe.op.invoke.time);
                 for probe in self.probes.iter().filter(during) {
                     tried += 1;
-                    // A probe that returned after the partition healed may have been accepted after it healed.
+                    // Ignore a probe that returned after the partition ended, because it may have been accepted only
+                    // then.
                     if probe.accepted == Some(true) && probe.op.returned().is_some_and(|time| time < to) {
                         let what = format!(
                             "{node} accepted device {} {} after it was cut off from every quorum ({})",
@@ -338,7 +340,7 @@ impl<'a> Account<'a> {
 
     fn monotone(&self, bound: u64) -> Check {
         let mut found = Vec::new();
-        // The first rejection as revoked, by device and replica.
+        // For each device and replica, the first probe that was rejected because the device was revoked.
         let mut refused: BTreeMap<(&str, &str), &Probe<'_>> = BTreeMap::new();
         let mut first: BTreeMap<&str, &Probe<'_>> = BTreeMap::new();
         let earlier = |one: &Probe<'_>, known: Option<&&Probe<'_>>| {

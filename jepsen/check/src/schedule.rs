@@ -53,7 +53,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Returns each violated check with a message. No replica ran during `stop`; occurrences up to `until` were due.
+    /// Returns each violated check with a message. `stop` is the cluster's outage; occurrences up to `until` were due.
     #[must_use]
     pub fn check(&self, stop: &Range<u64>, until: u64) -> Vec<(&'static str, String)> {
         let (mut found, mut told) = (Vec::new(), BTreeSet::new());
@@ -120,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn complete_schedule_record_passes() {
+    fn schedule_with_an_outcome_for_every_occurrence_passes_all_checks() {
         assert!(violated(|_| {}).is_empty());
     }
 
     #[test]
-    fn each_corruption_violates_its_own_check() {
+    fn each_kind_of_wrong_schedule_record_fails_the_matching_check() {
         assert_eq!(violated(|all| all.truncate(4)), [ACCOUNTED]);
         assert_eq!(violated(|all| all[1].count = 1), [ACCOUNTED]);
         assert_eq!(

@@ -32,12 +32,13 @@ pub struct Violation {
     pub what: String,
     /// Nanoseconds since the run began.
     pub time: u64,
-    /// Indexes of the events that show it.
+    /// Indexes of the history events that show the violation.
     pub events: Vec<u64>,
 }
 
 impl Violation {
-    /// Builds a violation with the description `what`, the events of `ops`, and the time of the latest of them.
+    /// Builds a violation with the description `what` and the events of `ops`. Its time is that of the latest
+    /// operation.
     #[must_use]
     pub fn of(what: impl Into<String>, ops: &[&Op<'_>]) -> Self {
         let time = |op: &Op<'_>| op.end.unwrap_or(op.invoke).time;

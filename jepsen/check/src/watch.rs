@@ -78,7 +78,7 @@ struct Stream<'a> {
     watcher: String,
     slow: bool,
     filter: Filter,
-    /// The stream's position. `None` until a stream that starts *now* has reported its first cursor.
+    /// The stream's position. For a stream opened with `"after": "now"`, it is `None` until the first cursor arrives.
     at: Option<Cursor>,
     last: Op<'a>,
 }
@@ -456,7 +456,7 @@ fn first_match(book: &Book<'_>, after: Cursor, until: Cursor, filter: &Filter) -
     found.map(|(cursor, _)| *cursor)
 }
 
-/// The last matching row of the entries up to a log index.
+/// Returns the last journal row that matches the filter, at or before a log index.
 fn last_match(book: &Book<'_>, index: u64, filter: &Filter) -> Option<Cursor> {
     let mut rows = book.rows.range(..=(index, u32::MAX));
     let found = rows.rfind(|(_, seen)| filter.takes(&seen.row.action, &seen.row.subject));

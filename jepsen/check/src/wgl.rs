@@ -37,7 +37,7 @@ pub enum Search {
     None {
         /// The longest valid prefix that was found.
         longest: Vec<usize>,
-        /// The operation that could not be placed after that prefix before it returned.
+        /// The operation that had to come next, but that the model did not accept after the longest prefix.
         stuck: usize,
         /// Number of model steps taken.
         steps: u64,
@@ -196,7 +196,8 @@ impl<'a, M: Model> Run<'a, M> {
         }
     }
 
-    /// Places the operation called at `at`, if the model accepts it and the state is new. Returns the next position.
+    /// Appends the operation at `at` to the order, if the model accepts it and the state is new. Returns the next
+    /// position.
     fn try_place(&mut self, at: Place, item: usize) -> Place {
         self.steps += 1;
         let Some(after) = self.model.step(&self.state, &self.items[item].call) else {

@@ -12,7 +12,7 @@ use crate::linear::{Item, Model};
 pub enum Broken {
     /// The model rejects an operation's response.
     Answer {
-        /// The position of that operation.
+        /// The position of the rejected operation.
         at: usize,
     },
     /// The order contradicts real time.

@@ -107,7 +107,7 @@ pub fn check(accesses: &[Access]) -> Option<Result<(), Broken>> {
             zone.first_return = Some(zone.first_return.map_or(stop, |first| first.min(stop)));
         }
     }
-    // A value without a return was neither read nor acknowledged, so ignore it.
+    // Ignore values that were neither read nor acknowledged.
     let zones: Vec<Zone> = zones
         .into_values()
         .filter(|zone| zone.first_return.is_some())

@@ -186,7 +186,7 @@ fn special_characters_are_escaped_in_exports() {
 }
 
 #[test]
-fn each_register_is_exported_in_knossos_format() {
+fn each_register_is_exported_in_the_format_of_the_knossos_checker() {
     let (history, _) = story(400, false);
     let keys = edn::independent(&history);
     assert_eq!(
@@ -270,7 +270,7 @@ fn entities_are_known(text: &str) -> bool {
 }
 
 #[test]
-fn junit_report_is_well_formed_and_lists_each_check() {
+fn junit_report_has_one_test_case_per_check() {
     let (history, mut verdict) = story(300, true);
     assert_eq!(verdict.valid(), Some(false));
     verdict.checks.push(palyra_jepsen_check::Check::unknown(
@@ -284,7 +284,7 @@ fn junit_report_is_well_formed_and_lists_each_check() {
 }
 
 #[test]
-fn timeline_is_self_contained_and_shows_first_violation() {
+fn html_timeline_shows_the_first_violation() {
     let (history, verdict) = story(600, true);
     let page = html::page(&title(), &history, &verdict);
     for outside in ["http://", "https://", "src=", "@import", "url("] {
@@ -306,7 +306,7 @@ fn timeline_is_self_contained_and_shows_first_violation() {
 }
 
 #[test]
-fn timeline_of_large_history_centres_on_first_violation() {
+fn timeline_of_a_large_history_is_centred_on_the_first_violation() {
     let (history, verdict) = story(6_000, true);
     assert_eq!(verdict.valid(), Some(false), "{verdict:#?}");
     let model = html::model(&title(), &history, &verdict);
@@ -333,7 +333,7 @@ fn timeline_of_large_history_centres_on_first_violation() {
 }
 
 #[test]
-fn write_all_creates_every_export_file() {
+fn exporting_a_run_creates_every_output_file() {
     let (history, verdict) = story(200, true);
     let kept = std::env::var_os("PALYRA_JEPSEN_SAMPLE");
     let temporary = tempfile::tempdir().unwrap();

@@ -51,7 +51,7 @@ fn linearizable(history: &History, limits: Limits) -> Option<bool> {
 }
 
 #[test]
-fn every_method_agrees_with_brute_force() {
+fn every_linearizability_checker_agrees_with_a_brute_force_search() {
     let never_search = Limits {
         ops: 0,
         ..Limits::default()
@@ -85,7 +85,7 @@ fn every_method_agrees_with_brute_force() {
 }
 
 #[test]
-fn correct_register_histories_pass_every_check() {
+fn histories_of_correct_registers_pass_every_check() {
     for seed in 0..histories() / 20 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let plan = Plan {
@@ -107,7 +107,7 @@ fn correct_register_histories_pass_every_check() {
 }
 
 #[test]
-fn linearizability_checker_agrees_with_stateright() {
+fn linearizability_checker_agrees_with_the_stateright_crate() {
     for seed in 0..histories() / 10 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let plan = Plan {

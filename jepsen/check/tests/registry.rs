@@ -129,7 +129,7 @@ fn story() -> History {
     told.told.history().clone()
 }
 
-/// The canonical journal of the valid history.
+/// Returns the final journal that matches the valid test history.
 fn canonical() -> Canonical {
     let revs = [("q2", 5), ("q4", 7), ("q8", 9), ("q10", 11)];
     Canonical {
@@ -338,13 +338,14 @@ const LIES: &[(&str, &str, Alter)] = &[
 ];
 
 #[test]
-fn valid_history_passes() {
+fn valid_register_history_passes_all_checks() {
     let mut history = story();
-    // The stale reads are no older than they report.
+    // The stale reads report their age correctly.
     let checks = registry::check(&history, &context());
     let wrong: Vec<_> = checks.iter().filter(|check| !check.holds()).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
-    // Without the journal the unknown write has no revision, but the read of its value determines its position.
+    // Without the journal, the write with an unknown outcome has no revision, but a read of its value gives its
+    // position.
     let checks = registry::check(&history, &Context::default());
     assert!(
         checks.iter().all(palyra_jepsen_check::Check::holds),
@@ -364,7 +365,7 @@ fn valid_history_passes() {
 }
 
 #[test]
-fn each_corruption_is_detected_by_its_check() {
+fn each_kind_of_wrong_register_response_fails_the_matching_check() {
     for (lie, name, alter) in LIES {
         let mut history = story();
         alter(&mut history);
@@ -375,7 +376,7 @@ fn each_corruption_is_detected_by_its_check() {
 }
 
 #[test]
-fn read_of_write_missing_from_journal_is_detected() {
+fn checker_detects_a_value_that_was_read_but_is_not_in_the_journal() {
     let mut history = story();
     let mut context = context();
     context.canonical.as_mut().unwrap().revs.remove("q10");
@@ -396,7 +397,7 @@ fn read_of_write_missing_from_journal_is_detected() {
 }
 
 #[test]
-fn large_history_takes_one_step_per_operation() {
+fn checking_a_large_history_takes_at_most_one_step_per_operation() {
     let mut rng = SmallRng::seed_from_u64(1);
     let plan = Plan {
         ops: 200_000,
@@ -421,7 +422,7 @@ fn large_history_takes_one_step_per_operation() {
 }
 
 #[test]
-fn malformed_history_is_reported_and_gets_no_verdict() {
+fn malformed_history_gets_no_verdict() {
     type Break = fn(&mut History);
     let breaks: &[(&str, Break)] = &[
         ("its index is 9", |history| history.events[2].index = 9),
@@ -453,7 +454,7 @@ fn malformed_history_is_reported_and_gets_no_verdict() {
 }
 
 #[test]
-fn jsonl_round_trips_and_errors_name_damaged_line() {
+fn error_for_a_damaged_history_file_names_the_line() {
     let history = story();
     let mut text = Vec::new();
     history.write(&mut text).unwrap();
@@ -478,7 +479,7 @@ fn jsonl_round_trips_and_errors_name_damaged_line() {
 }
 
 #[test]
-fn absent_read_without_revision_is_ordered_before_all_writes() {
+fn not_found_result_without_a_revision_is_ordered_before_all_writes() {
     let absent = json!({"version": 0, "value": null});
     let with = |deletes: bool| {
         let mut told = Teller::default();

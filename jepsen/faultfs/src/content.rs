@@ -22,7 +22,7 @@ pub(crate) struct Piece {
     pub(crate) page: u64,
     /// Where the piece begins in the page.
     pub(crate) at: usize,
-    /// The piece's position within the original byte range.
+    /// The position of this part within the original byte range.
     pub(crate) of: Range<usize>,
 }
 
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_read_as_zeros_and_take_no_space() {
+    fn file_holes_read_as_zeros_without_using_space() {
         let mut content = Content::default();
         content.write(3 * PAGE + 5, b"abc");
         assert_eq!(content.allocated(), PAGE);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_bytes_read_as_zeros_after_extension() {
+    fn truncated_bytes_read_as_zeros_when_the_file_grows_again() {
         let mut content = Content::default();
         content.write(0, &[7; 5000]);
         content.resize(10);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn punching_hole_frees_whole_pages() {
+    fn punching_a_hole_in_a_file_frees_whole_pages() {
         let mut content = Content::default();
         content.write(0, &[7; 3 * PAGE as usize]);
         content.zero(10, 2 * PAGE);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn images_share_pages_until_one_writes() {
+    fn copies_of_a_file_share_pages_until_one_is_modified() {
         let mut one = Content::default();
         one.write(0, &[1; 2 * PAGE as usize]);
         let mut two = Content::default();

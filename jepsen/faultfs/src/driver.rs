@@ -35,7 +35,7 @@ fn open_flags() -> FopenFlags {
     FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
 }
 
-/// Returns the node that a write targets. The kernel's write-back of a mapping may name a closed handle.
+/// Returns the inode to write to. When the kernel flushes a memory-mapped file, the handle may already be closed.
 fn written_node(core: &mut Core, node: u64, handle: u64, flags: WriteFlags) -> Result<u64, Errno> {
     match core.opened(handle) {
         Ok(open) => Ok(open.node),
@@ -87,7 +87,7 @@ fn allocate(core: &mut Core, node: u64, offset: u64, length: u64, mode: i32) -> 
 }
 
 impl Driver {
-    /// Runs `act`, a change to directory entries, under the injected faults, and counts it.
+    /// Runs `act`, which changes directory entries, subject to the injected faults. Counts the change if it succeeds.
     fn name<R: Send + 'static>(
         &self,
         name: &OsStr,
@@ -416,7 +416,7 @@ impl Filesystem for Driver {
         let act = move |core: &mut Core, outcome: Outcome| {
             permitted(outcome)?;
             let node = written_node(core, node.0, handle.0, write_flags)?;
-            // The kernel's idea of the file size may be stale.
+            // The file size that the kernel has cached may be stale.
             let offset = match flags.0 & libc::O_APPEND {
                 0 => offset,
                 _ => core.store.size(node),

@@ -1,7 +1,7 @@
-//! A [`Fault`] selects file system requests and decides how they fail, wait or lie.
+//! A [`Fault`] selects file system requests and makes them fail, wait or return false results.
 //!
-//! Every fault counts the requests it affected, so the harness can confirm that the fault really happened. The file
-//! system itself is in `store`, and delayed requests wait in `room`.
+//! Every fault counts the requests it affected, so the harness can confirm that the fault really happened. The `store`
+//! module implements the file system, and the `room` module queues delayed requests.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub enum Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// Fail with EIO. A failed sync loses the bytes it should have written, and marks them clean.
+    /// Fail with EIO. A failed sync marks the data as clean without writing it, so the data is lost.
     Fail,
     /// A sync reports success but does nothing.
     Lie,
@@ -107,7 +107,7 @@ impl Fault {
         self
     }
 
-    /// Restricts the fault to a random one in `requests` requests.
+    /// Makes the fault affect matching requests at random, with a probability of 1 / `requests`.
     pub fn one_in(mut self, requests: u32) -> Fault {
         self.one_in = requests.max(1);
         self
@@ -175,7 +175,7 @@ pub(crate) struct Faults {
     chance: SmallRng,
 }
 
-/// Number of faults kept. Beyond it, the oldest cleared fault is dropped.
+/// Maximum number of faults kept in the list. When it is full, the oldest cleared fault is dropped.
 const REMEMBERED: usize = 4096;
 
 impl Faults {
@@ -222,8 +222,8 @@ impl Faults {
         found.map_or(0, |active| active.hits)
     }
 
-    /// Applies the faults to a request on the file `name`. Every matching fault counts a hit. The first that sets an
-    /// outcome wins, and so does the longest wait.
+    /// Applies the faults to a request on the file `name`, and counts a hit for each matching fault. The request gets
+    /// the outcome of the first fault that sets one, and the longest delay.
     pub(crate) fn decide(&mut self, operation: Operation, name: &[u8]) -> Verdict {
         let mut verdict = Verdict::PASS;
         let chance = &mut self.chance;
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_matches_by_operation_suffix_and_count() {
+    fn disk_fault_affects_only_matching_requests_up_to_its_limit() {
         let mut faults = faults();
         let id = faults.inject(Fault::eio(&[Operation::Write]).only(".log").times(2));
         let fail = Outcome::Fail(Errno::EIO);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn first_outcome_and_longest_wait_win_and_all_faults_count_hits() {
+    fn overlapping_disk_faults_give_the_first_outcome_and_the_longest_delay() {
         let mut faults = faults();
         let slow = faults.inject(Fault::slow_fsync(Duration::from_millis(5)));
         let stall = faults.inject(Fault::stall(&[Operation::Sync], Duration::from_secs(3600)));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_ten_hits_about_tenth_of_requests() {
+    fn fault_with_probability_one_in_ten_affects_about_a_tenth_of_requests() {
         let mut faults = faults();
         let id = faults.inject(Fault::bit_flips().one_in(10));
         for _ in 0..10_000 {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_cleared_faults_is_bounded() {
+    fn list_of_cleared_faults_has_a_maximum_length() {
         let mut faults = faults();
         for _ in 0..2 * REMEMBERED {
             let id = faults.inject(Fault::lost_fsync());

@@ -58,7 +58,7 @@ pub struct Lost {
 }
 
 impl Lost {
-    /// Whether anything was lost.
+    /// Whether the power loss discarded any change.
     pub fn any(&self) -> bool {
         self.edits + self.names + self.torn > 0
     }
@@ -161,7 +161,7 @@ impl Store {
     }
 }
 
-/// Decides for each unit whether it survives.
+/// Decides which of the unsynced changes survive the power loss.
 fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> {
     let strict = loss.strict_dir;
     match loss.keep {
@@ -175,7 +175,7 @@ fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> 
             for unit in units {
                 *lengths.entry(owner(unit, strict)).or_default() += 1;
             }
-            // Draw in order of first appearance, because a hash map's order differs between runs.
+            // Draw random numbers in the order of `units`, because a hash map's order differs between runs.
             let mut left: HashMap<u64, usize> = HashMap::new();
             let take = |unit| {
                 let owner = owner(unit, strict);
@@ -198,7 +198,7 @@ fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> 
 /// A pseudo inode number for the single journal that orders all directory changes.
 const JOURNAL: u64 = 0;
 
-/// Returns the sequences that order a directory change: its directories if `strict`, otherwise the journal.
+/// Returns the ids of the ordered sequences that contain a directory change: its directories, or else [`JOURNAL`].
 fn orders(change: &Rename, strict: bool) -> Vec<u64> {
     match strict {
         true => change.folders().collect(),
@@ -206,7 +206,7 @@ fn orders(change: &Rename, strict: bool) -> Vec<u64> {
     }
 }
 
-/// Returns the sequence that a unit belongs to: its file, its first directory, or the journal.
+/// Returns the id of the ordered sequence that contains a change: its file, its first directory, or [`JOURNAL`].
 fn owner(unit: &Unit, strict: bool) -> u64 {
     match unit {
         Unit::Bytes { node, .. } | Unit::Shape { node, .. } => *node,

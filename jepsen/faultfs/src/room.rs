@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_run_on_timeout_on_release_and_on_drop() {
+    fn delayed_request_runs_when_it_is_due_or_released() {
         let room = Room::new().unwrap();
         let (said, heard) = mpsc::channel();
         let hour = Duration::from_secs(3600);

@@ -99,7 +99,7 @@ impl Core {
         }
     }
 
-    /// Counts the result if it is ENOSPC, and returns it unchanged.
+    /// Increments the disk-full counter if `result` is ENOSPC. Returns `result` unchanged.
     pub(crate) fn counted<T>(&mut self, result: Result<T, Errno>) -> Result<T, Errno> {
         if matches!(result, Err(Errno::ENOSPC)) {
             self.counters.full += 1;
@@ -145,8 +145,8 @@ impl Handle {
         self.shared.core().faults.inject(fault)
     }
 
-    /// Clears a fault and releases the requests that it delays. Returns whether the fault was still active, which it is
-    /// not if the stall's watchdog cleared it first.
+    /// Clears a fault and releases the requests that it delays. Returns false if the fault was already cleared, for
+    /// example because a stall timed out.
     pub fn clear(&self, fault: FaultId) -> bool {
         self.end_overdue(&mut self.shared.core());
         let was_on = self.shared.core().faults.clear(fault);
@@ -179,7 +179,7 @@ impl Handle {
         self.room.await_guests(count, at_most)
     }
 
-    /// Blocks until no request is waiting, or returns false after `at_most`. Released requests leave asynchronously.
+    /// Blocks until the queue of delayed requests is empty. Returns false if `at_most` passes first.
     pub fn await_idle(&self, at_most: std::time::Duration) -> bool {
         self.room.await_empty(at_most)
     }

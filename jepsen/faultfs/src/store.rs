@@ -26,7 +26,7 @@ pub struct Limits {
     pub nodes: usize,
     /// Maximum unsynced bytes. Beyond it the oldest changes become durable, as with the kernel's write-back.
     pub unsynced_bytes: u64,
-    /// Maximum number of unsynced changes, with the same write-back.
+    /// Maximum number of unsynced changes. Beyond this limit, the oldest changes become durable.
     pub unsynced_changes: usize,
 }
 
@@ -50,8 +50,8 @@ const FILE_MAX: u64 = 1 << 40;
 #[derive(Clone, Debug)]
 pub(crate) struct Waiting {
     pub(crate) change: Rename,
-    /// Whether any sync has happened since. That makes the change durable on a file system with one journal, such as
-    /// ext4. Strict POSIX requires a sync of the directory.
+    /// Whether any sync followed this change. On a file system with one journal, such as ext4, any sync makes the
+    /// change durable. Strict POSIX requires a sync of the directory itself.
     pub(crate) journaled: bool,
 }
 
@@ -315,7 +315,7 @@ impl Store {
         }
     }
 
-    /// Makes a directory change durable. The caller must call [`Store::reap`] after a batch of these.
+    /// Makes a directory change durable. After a batch of calls, the caller must call [`Store::reap`] to free nodes.
     fn settle_name(&mut self, change: &Rename) {
         self.durable.rename(change);
         if let Rename::Link { node, .. } = change
@@ -387,7 +387,7 @@ impl Store {
         Ok(())
     }
 
-    /// Changes a node's mode and owner in both images, so a power loss never reverts them.
+    /// Changes a node's mode and owner. The change is durable at once, so a power loss never reverts it.
     pub(crate) fn set_owner(
         &mut self,
         node: u64,
@@ -425,7 +425,8 @@ impl Store {
         if let Some(durable) = self.durable.content_mut(node) {
             for edit in &edits {
                 match (edit, present) {
-                    // These pages have not changed since, so both images can share them.
+                    // These pages have not changed since the write, so the visible and the durable image can share
+                    // them.
                     (Edit::Write { offset, bytes }, Some(present)) if only_writes && bound == all.len() => {
                         durable.share(present, *offset, bytes.len());
                     }
@@ -445,7 +446,7 @@ impl Store {
         }
     }
 
-    /// Makes the directory's changes durable, along with changes to other directories that they depend on via renames.
+    /// Makes a directory's changes durable. Includes earlier changes to other directories that its renames depend on.
     pub(crate) fn sync_folder(&mut self, folder: u64, upto: u64) {
         let mut folders = vec![folder];
         let mut ready = Vec::new();

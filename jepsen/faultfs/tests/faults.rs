@@ -16,7 +16,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use palyra_jepsen_faultfs::{Fault, Keep, Lost, Operation, PowerLoss};
 
-/// A timeout longer than any test. The waits that use it end on an event instead.
+/// A timeout longer than any test. It should never expire, because the awaited event happens first.
 const LONG: Duration = Duration::from_secs(60);
 
 fn power(mounted: &Mounted, keep: Keep, strict_dir: bool) -> Lost {
@@ -46,7 +46,7 @@ fn code<T>(result: io::Result<T>) -> Option<Errno> {
 }
 
 #[test]
-fn power_loss_discards_unsynced_data_and_invalidates_handles() {
+fn power_loss_discards_unsynced_data() {
     let Some(mounted) = Mounted::new() else { return };
     let mut file = create(&file_of(&mounted, "f"));
     file.write_all(b"synced").unwrap();
@@ -68,7 +68,7 @@ fn power_loss_discards_unsynced_data_and_invalidates_handles() {
 }
 
 #[test]
-fn directory_sync_is_needed_only_for_strict_power_loss() {
+fn new_file_survives_a_strict_power_loss_only_after_a_directory_sync() {
     let Some(mounted) = Mounted::new() else { return };
     for strict in [false, true] {
         let [name, other] = [format!("f{strict}"), format!("g{strict}")].map(|name| file_of(&mounted, &name));
@@ -85,7 +85,7 @@ fn directory_sync_is_needed_only_for_strict_power_loss() {
 }
 
 #[test]
-fn second_sync_does_not_recover_bytes_of_failed_sync() {
+fn retrying_a_failed_sync_does_not_save_the_data() {
     let Some(mounted) = Mounted::new() else { return };
     let mut file = create(&file_of(&mounted, "w.log"));
     let other = create(&file_of(&mounted, "other"));
@@ -102,7 +102,7 @@ fn second_sync_does_not_recover_bytes_of_failed_sync() {
 }
 
 #[test]
-fn lost_fsync_loses_data_unless_real_sync_follows() {
+fn data_is_lost_after_a_fake_fsync_unless_a_real_one_follows() {
     let Some(mounted) = Mounted::new() else { return };
     for honest in [false, true] {
         let mut file = create(&file_of(&mounted, "f"));
@@ -121,7 +121,7 @@ fn lost_fsync_loses_data_unless_real_sync_follows() {
 }
 
 #[test]
-fn eio_fault_fails_selected_operation_until_cleared() {
+fn injected_io_error_fails_the_selected_operation_until_cleared() {
     let Some(mounted) = Mounted::new() else { return };
     let path = file_of(&mounted, "f");
     let file = create(&path);
@@ -144,7 +144,7 @@ fn eio_fault_fails_selected_operation_until_cleared() {
 }
 
 #[test]
-fn write_stall_blocks_writes_but_not_reads() {
+fn stalling_writes_does_not_block_reads() {
     let Some(mounted) = Mounted::new() else { return };
     let file = create(&file_of(&mounted, "f"));
     file.write_all_at(b"before", 0).unwrap();
@@ -162,7 +162,7 @@ fn write_stall_blocks_writes_but_not_reads() {
 }
 
 #[test]
-fn watchdog_clears_stall_after_timeout() {
+fn disk_stall_ends_after_its_timeout() {
     let Some(mounted) = Mounted::new() else { return };
     let file = create(&file_of(&mounted, "f"));
     let fault = mounted
@@ -192,7 +192,7 @@ fn slow_sync_blocks_only_its_own_file() {
 }
 
 #[test]
-fn power_loss_fails_stalled_requests() {
+fn stalled_disk_requests_fail_on_power_loss() {
     let Some(mounted) = Mounted::new() else { return };
     let file = create(&file_of(&mounted, "f"));
     mounted.handle.inject(Fault::stall(&[Operation::Write], LONG));
@@ -223,7 +223,7 @@ fn full_disk_rejects_writes_but_serves_reads() {
 }
 
 #[test]
-fn bit_flip_changes_one_bit_of_read_only() {
+fn injected_bit_flip_corrupts_a_read_but_not_the_stored_file() {
     let Some(mounted) = Mounted::new() else { return };
     fs::write(file_of(&mounted, "f.sst"), [0; 5000]).unwrap();
     let fault = mounted.handle.inject(Fault::bit_flips().only(".sst").times(1));
@@ -238,7 +238,7 @@ fn bit_flip_changes_one_bit_of_read_only() {
 }
 
 #[test]
-fn flock_excludes_other_handles() {
+fn locked_file_cannot_be_locked_through_another_handle() {
     let Some(mounted) = Mounted::new() else { return };
     let [one, two] = [(), ()].map(|()| create(&file_of(&mounted, "LOCK")));
     let held = Flock::lock(one, FlockArg::LockExclusiveNonblock).unwrap();
@@ -249,7 +249,7 @@ fn flock_excludes_other_handles() {
 }
 
 #[test]
-fn direct_io_dsync_and_exec_work() {
+fn file_system_supports_direct_io_and_running_programs() {
     let Some(mounted) = Mounted::new() else { return };
     let mut options = OpenOptions::new();
     let file = options
@@ -272,7 +272,7 @@ fn direct_io_dsync_and_exec_work() {
 }
 
 #[test]
-fn listing_skips_no_entry_while_files_are_deleted() {
+fn directory_listing_skips_no_entry_while_files_are_deleted() {
     let Some(mounted) = Mounted::new() else { return };
     for number in 0..3000 {
         fs::write(file_of(&mounted, &format!("a-rather-long-name-{number}")), b"").unwrap();
@@ -284,7 +284,7 @@ fn listing_skips_no_entry_while_files_are_deleted() {
 }
 
 #[test]
-fn drop_aborts_stalled_requests_and_unmounts() {
+fn dropping_the_file_system_aborts_stalled_requests() {
     let Some(mounted) = Mounted::new() else { return };
     let path = mounted.path().to_owned();
     let file = create(&file_of(&mounted, "f"));

@@ -90,7 +90,7 @@ fn call() -> impl Strategy<Value = Call> {
     ]
 }
 
-/// Few names, so that calls collide. Some are inside directories that may not exist.
+/// The file names that the random calls use. The list is short so that calls often touch the same file.
 const NAMES: [&str; 9] = ["a", "b", "c.log", "d", "d/a", "d/b", "e", "e/d", "e/d/x"];
 
 /// The result of a call.
@@ -103,7 +103,7 @@ enum Gave {
     Failed(Option<i32>),
 }
 
-/// One side of the comparison.
+/// One of the two file systems being compared, with its open files.
 struct Side<'a> {
     root: &'a Path,
     open: HashMap<u8, File>,
@@ -274,7 +274,7 @@ fn empty(root: &Path) {
 }
 
 #[test]
-fn random_system_calls_behave_as_on_tmpfs() {
+fn random_system_calls_give_the_same_results_as_on_tmpfs() {
     let Some(mounted) = Mounted::new() else { return };
     let config = ProptestConfig {
         cases: 500,

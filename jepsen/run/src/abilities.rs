@@ -33,7 +33,7 @@ pub enum Ability {
     ShortLog,
     /// The workload runs node machines.
     Hosts,
-    /// At least five replicas, as a ring of majorities needs.
+    /// The cluster has at least five replicas, which the ring partition needs.
     Ring,
 }
 
@@ -42,7 +42,7 @@ pub enum Ability {
 pub struct Abilities(BTreeMap<Ability, Result<(), String>>);
 
 impl Abilities {
-    /// Returns the abilities that `ground` provides. Other probes add to them later.
+    /// Returns the abilities that the isolation level `ground` provides. Later probes add more.
     #[must_use]
     pub fn of(ground: Ground) -> Abilities {
         let mut abilities = Abilities::default();

@@ -24,7 +24,7 @@ impl Chance {
         Chance(chance.number())
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stream_depends_on_seed_and_name() {
+    fn random_sequence_depends_on_the_seed_and_the_generator_name() {
         let take = |mut chance: Chance| (0..8).map(|_| chance.number()).collect::<Vec<_>>();
         assert_eq!(take(Chance::of(7)), take(Chance::of(7)));
         assert_ne!(take(Chance::of(7)), take(Chance::of(8)));
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn draws_cover_range_and_stay_within_it() {
+    fn random_numbers_cover_exactly_the_requested_range() {
         let mut chance = Chance::of(1);
         let drawn: Vec<u64> = (0..1_000).map(|_| chance.between(3, 6)).collect();
         assert_eq!((drawn.iter().min(), drawn.iter().max()), (Some(&3), Some(&6)));

@@ -93,8 +93,8 @@ pub struct RunArgs {
     /// How long the workload runs, such as 60s or 5m
     #[arg(long, short, default_value = "60s", value_parser = duration)]
     pub time: Duration,
-    /// Seed for operations and faults. Default: random. Thread timing still varies: --plan repeats the faults, and only
-    /// jepsen sim is fully deterministic
+    /// Seed for operations and faults. Default: random. Thread timing still varies between runs. Use --plan to repeat
+    /// the faults, or jepsen sim for a fully deterministic run
     #[arg(long, short)]
     pub seed: Option<u64>,
     /// Number of replicas
@@ -154,7 +154,7 @@ pub struct ScenarioArgs {
     /// Describe the scenarios without running them
     #[arg(long)]
     pub show: bool,
-    /// Run only the stages of this level
+    /// Run only the scenario stages of this level (simulator or real processes)
     #[arg(long, value_enum)]
     pub level: Option<Level>,
     /// Directory that contains palyrad and palyra
@@ -325,13 +325,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clap_definition_is_valid() {
+    fn command_line_definition_is_valid() {
         use clap::CommandFactory as _;
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn duration_parses_units_and_rejects_bad_input() {
+    fn duration_parser_accepts_only_valid_numbers_and_units() {
         for (text, ms) in [
             ("500ms", 500),
             ("90s", 90_000),

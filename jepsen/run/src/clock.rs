@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use crate::chance::Chance;
 use crate::cluster::Launch;
 
-/// The shared page's layout, included as source because linking the library would replace this program's clock.
+/// The layout of the page shared with the clock library. Linking that library would change this program's own clock.
 #[allow(dead_code, unreachable_pub)]
 #[path = "../../skew/src/page.rs"]
 mod page;
@@ -193,8 +193,8 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Keeps the shared pages in `folder`. Wall clocks can be shifted only with `shim`, and boot clocks only with
-    /// `boot_seed`.
+    /// Stores the shared memory pages in `folder`. Shifting wall clocks requires `shim` (the clock library), and
+    /// shifting boot clocks requires `boot_seed`.
     #[must_use]
     pub fn new(folder: &Path, shim: Option<PathBuf>, boot_seed: Option<u64>) -> Clocks {
         Clocks {
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boot_offsets_differ_and_are_deterministic() {
+    fn each_replica_gets_a_different_reproducible_boot_clock_offset() {
         let offsets: Vec<Duration> = (1..=5).map(|id| boot_offset(7, id)).collect();
         assert_eq!(offsets, (1..=5).map(|id| boot_offset(7, id)).collect::<Vec<_>>());
         let apart = offsets
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_page_is_created_set_and_reset() {
+    fn shifted_replica_clock_can_be_reset_to_the_true_time() {
         let folder = tempfile::tempdir().unwrap();
         let clocks = Clocks::new(folder.path(), Some(PathBuf::from("/lib/x.so")), Some(3));
         let mut launch = Launch::default();

@@ -65,9 +65,9 @@ struct Member {
     /// Number of times the replica was started.
     starts: u32,
     launch: Launch,
-    /// A removal was requested and its outcome is unknown. [`Cluster::settled`] resolves it.
+    /// True if the replica's removal was requested but its outcome is unknown. [`Cluster::settled`] finds the outcome.
     doubted: bool,
-    /// Cloned into an [`Excuse`] for each fault that may make the replica exit.
+    /// Counts the active faults that may make the replica exit: each holds a clone in an [`Excuse`].
     excuses: Arc<()>,
 }
 
@@ -114,7 +114,7 @@ pub struct Parts {
     pub data: PathBuf,
     /// Directory for the logs.
     pub logs: PathBuf,
-    /// The binaries.
+    /// The `palyrad` and `palyra` binaries to run.
     pub programs: Programs,
     /// Settings of `palyrad.toml` that differ from the defaults.
     pub settings: toml::Table,
@@ -169,7 +169,7 @@ impl Cluster {
         Arc::clone(turns.entry(id).or_default())
     }
 
-    /// The replicas that are members.
+    /// Returns the ids of the replicas that are cluster members.
     #[must_use]
     pub fn replicas(&self) -> Vec<u64> {
         let members = self.members();
@@ -185,7 +185,7 @@ impl Cluster {
             .map_or(State::Removed, |member| member.state)
     }
 
-    /// The replicas that run and are not paused.
+    /// Returns the ids of the replicas that are running and not paused.
     #[must_use]
     pub fn up(&self) -> Vec<u64> {
         let members = self.members();
@@ -205,7 +205,7 @@ impl Cluster {
         self.members().get(&id).map_or(0, |member| member.starts)
     }
 
-    /// Returns a replica's data directory. It lies below the mount point, because it must not exist before a join.
+    /// Returns a replica's data directory. It is a subdirectory of the mount point, as it must not exist before a join.
     #[must_use]
     pub fn folder(&self, id: u64) -> PathBuf {
         self.disk_folder(id).join("data")
@@ -247,7 +247,7 @@ impl Cluster {
         &self.disks
     }
 
-    /// The binaries.
+    /// Returns the paths of the `palyrad` and `palyra` binaries.
     #[must_use]
     pub fn programs(&self) -> &Programs {
         &self.programs
@@ -316,7 +316,7 @@ impl Cluster {
 
     fn take(&self, id: u64) -> Result<Process> {
         self.with(id, |member| {
-            // The process has exited unexpectedly. Leave it for `mind` to report.
+            // The process has exited unexpectedly. Leave it for the supervisor task (`mind`) to report.
             if let Some(Ok(Some(_))) = member.child.as_mut().map(Process::exited) {
                 return None;
             }
@@ -362,7 +362,7 @@ impl Cluster {
     pub fn is_stopped(&self, id: u64) -> bool {
         let Some(pid) = self.pid(id) else { return false };
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The name in parentheses may hold anything; the state comes after it.
+        // The process name in parentheses may contain any character, so read the state after the last `)`.
         stat.rsplit_once(") ")
             .is_some_and(|(_, rest)| rest.starts_with('T'))
     }

@@ -1,5 +1,5 @@
-//! Drives a run through its phases: preparation, a quiet period, faults, another quiet period, recovery and final
-//! reads.
+//! Drives a run through its phases: preparation, a period without faults, faults, another period without faults,
+//! recovery and final reads.
 //!
 //! Every started fault is stopped before the final phase. That phase clears any remaining faults and waits, with a
 //! timeout, for the replicas to converge. A harness problem is an error, never a verdict.
@@ -64,7 +64,7 @@ pub struct Course {
     pub faults: Vec<Done>,
     /// Why the replicas failed to converge, or `None` if they converged.
     pub diverged: Option<String>,
-    /// The observations of the workload's procedure, or the step at which it failed.
+    /// The result of the workload's scripted procedure: what it observed, or the step at which it failed.
     #[serde(default)]
     pub procedure: Option<Result<String, String>>,
     /// Whether the run was interrupted.
@@ -186,7 +186,7 @@ async fn lateness(over: CancellationToken) -> u64 {
     u64::try_from(worst.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Applies the plan. Returns when the window is over and every fault has ended.
+/// Injects the planned faults. Returns when the fault phase is over and every fault has ended.
 async fn strike(run: &Arc<Run>, asked: Vec<Asked>, plan: Vec<Step>) -> Vec<Done> {
     let asked = Arc::new(asked);
     let began = tokio::time::Instant::now();
@@ -294,7 +294,7 @@ async fn make_whole(run: &Arc<Run>) -> Result<()> {
     for id in run.cluster.replicas() {
         run.cluster.resume(id)?;
     }
-    // Resolve uncertain removals first, so that a removed replica is not restarted.
+    // First find out whether pending removals succeeded, so that a removed replica is not restarted.
     drop(run.cluster.settled(DOUBTS).await);
     // Restart every replica, so that the final reads cannot rely on state held only in memory.
     let restarts = run.cluster.replicas().into_iter().map(|id| async move {

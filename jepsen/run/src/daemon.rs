@@ -8,7 +8,7 @@ use crate::abilities::{Abilities, Ability};
 use crate::cli::Usage;
 use crate::run::Settings;
 
-/// Settings for a short log, so that every run creates and sends snapshots.
+/// Settings that keep the Raft log short, so that every run creates and sends snapshots.
 const SHORT_LOG: &str = "[raft]\nsnapshot_entries = 400\nlog_entries = 200\n";
 
 /// Builds the `palyrad.toml` settings: a short log if supported, merged with the workload's TOML.
@@ -46,7 +46,7 @@ pub async fn attempt(abilities: &mut Abilities, programs: &Programs, settings: &
             "name the folder of an earlier release: --old-binary DIR",
         ),
     }
-    // A daemon that does not know the key names it in its error.
+    // A daemon that does not support `log_entries` mentions that setting in its error message.
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("palyrad.toml");
     tokio::fs::write(&file, SHORT_LOG).await?;

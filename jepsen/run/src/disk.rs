@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medium_depends_on_request_and_machine() {
+    fn storage_type_depends_on_the_disk_option_and_available_namespaces() {
         let choose = |wanted, ground, needed| {
             Medium::choose(wanted, ground, needed).map_err(|error| error.to_string())
         };
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_disk_error_suggests_faultfs() {
+    fn error_for_a_disk_fault_on_plain_storage_suggests_faultfs() {
         let folder = tempfile::tempdir().unwrap();
         let disks = Disks::new(Medium::Tmpfs, 1);
         disks.make(1, &folder.path().join("r1")).unwrap();

@@ -30,7 +30,7 @@ pub enum Miss {
     /// No connection: nothing was sent.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// The server refused this side's certificate.
+    /// The server rejected the client's certificate.
     #[error("certificate refused: {0}")]
     Refused(String),
     /// The request was sent, but no response arrived.
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fail_is_recorded_only_when_effect_is_impossible() {
+    fn write_is_recorded_as_failed_only_if_it_certainly_had_no_effect() {
         let answered = |class: Class, unknown: bool| {
             let mut error = Error::new(class, "E0000", "x");
             error.unknown = unknown;

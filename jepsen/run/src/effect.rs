@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ledger_times_are_converted_to_run_clock() {
+    fn recorded_job_times_are_converted_to_time_since_the_run_started() {
         let effects = read("b j1 1100 7\nb j1 1150 8\ne j1 1200 7\n", 1_000).unwrap();
         let effect = |from, to| Effect {
             job: "j1".to_owned(),

@@ -1,4 +1,4 @@
-//! Sets up the network fabric and the shiftable clocks that a run's faults need.
+//! Sets up the virtual network and the adjustable clocks that a run's faults need.
 //!
 //! Unneeded parts are left out: without clock faults, no library is preloaded.
 

@@ -16,7 +16,7 @@ use crate::target::Aim;
 
 /// Minimum number of successful operations of each kind in a full-length phase.
 const ENOUGH: u64 = 20;
-/// Length of a full phase. Shorter phases need proportionally fewer operations, but at least [`LEAST`].
+/// A phase of this length needs [`ENOUGH`] operations. Shorter phases need proportionally fewer, at least [`LEAST`].
 const LONG_ENOUGH_NS: u64 = 8_000_000_000;
 const LEAST: u64 = 3;
 
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn each_operation_kind_must_succeed_in_each_phase() {
+    fn coverage_check_requires_each_operation_to_succeed_in_each_phase() {
         assert!(operations(&history([20, 20, 20]), &["write"]).holds());
         for few in [[19, 20, 20], [20, 19, 20], [20, 20, 0]] {
             assert!(!operations(&history(few), &["write"]).holds(), "{few:?}");
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn short_phases_need_fewer_operations() {
+    fn coverage_check_requires_fewer_operations_in_short_phases() {
         let of = |seconds: u64| {
             floor(Span {
                 from: 5,
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn each_requested_nemesis_must_take_effect() {
+    fn coverage_check_requires_each_requested_fault_to_take_effect() {
         let asked = ["kill".to_owned()];
         let with = |outcome| faults(&asked, &[done("kill", Aim::Nobody, outcome)]);
         assert!(with(Outcome::Installed("pid".to_owned())).holds());
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_fault_requires_leader_change() {
+    fn coverage_check_requires_a_new_leader_after_a_leader_fault() {
         let installed = || Outcome::Installed(String::new());
         let struck = [done("kill", Aim::Leader, installed())];
         assert!(!leaders(&history([1, 1, 1]), &struck).unwrap().holds());

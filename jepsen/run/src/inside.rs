@@ -26,22 +26,22 @@ const INSIDE: &str = "JEPSEN_INSIDE";
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Ground {
-    /// Namespaces, as root.
+    /// Runs as root in new namespaces.
     Root,
-    /// User namespaces: no FUSE, no cgroups.
+    /// Runs without root in a user namespace, so FUSE and cgroups are unavailable.
     User,
-    /// No namespaces: processes on loopback, without faults of network, disks and limits.
+    /// Runs on loopback without namespaces, so network, disk and resource faults are unavailable.
     Loopback,
 }
 
 impl Ground {
-    /// Whether there are namespaces.
+    /// Whether the run is isolated in its own namespaces.
     #[must_use]
     pub fn is_apart(self) -> bool {
         self != Ground::Loopback
     }
 
-    /// Returns the `unshare` flags for this level.
+    /// Returns the `unshare` flags for this isolation level.
     pub(crate) fn flags(self) -> &'static [&'static str] {
         const ROOT: &[&str] = &[
             "--net",
@@ -71,7 +71,7 @@ impl Ground {
     }
 }
 
-/// Returns the best level that this machine allows, and why a better one is unavailable.
+/// Returns the best isolation level that this machine allows, and why a better level is unavailable.
 #[must_use]
 pub fn best_ground() -> (Ground, Option<String>) {
     let wanted = if geteuid().is_root() {
@@ -125,14 +125,14 @@ pub(crate) fn attempt(mut command: Command, script: &str) -> Result<(), String> 
     }
 }
 
-/// Returns PATH plus the sbin directories, which hold `nft` and which Debian omits for normal users.
+/// Returns PATH plus the sbin directories. `nft` is installed there, but Debian omits them from a normal user's PATH.
 fn path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     path.push(":/usr/sbin:/sbin");
     path
 }
 
-/// Returns the current level if this is the inner process.
+/// Returns the isolation level if this process was re-executed by [`enter`], or `None` in the outer process.
 #[must_use]
 pub fn here() -> Option<Ground> {
     std::env::var(INSIDE).ok()?.parse().ok()
@@ -201,7 +201,7 @@ fn end_on_signal(alive: Option<std::process::ChildStdin>) -> Result<()> {
             _ = hangup.recv() => {},
         }
         drop(hold);
-        // A second signal exits at once, which kills everything else too.
+        // On a second signal, exit at once. This also kills all child processes.
         tokio::select! {
             _ = interrupt.recv() => {},
             _ = terminate.recv() => {},

@@ -18,7 +18,7 @@ pub struct Results {
     pub valid: Option<bool>,
     /// The workload.
     pub workload: String,
-    /// Nemeses.
+    /// The names of the requested fault injectors.
     pub nemesis: Vec<String>,
     /// The seed.
     pub seed: u64,
@@ -28,15 +28,15 @@ pub struct Results {
     pub ops: Counts,
     /// Fault counts, by outcome.
     pub faults: Faults,
-    /// How many leaders there were.
+    /// The number of leaders observed during the run.
     pub leaders: usize,
-    /// The longest time in which no change succeeded, in milliseconds.
+    /// The longest time without a successful write, in milliseconds.
     pub gap_max_ms: u64,
-    /// Periods without a successful change, by kind of fault.
+    /// Periods without a successful write, by kind of fault.
     pub gaps: BTreeMap<String, Gaps>,
     /// The harness's worst scheduling delay, in milliseconds.
     pub late_ms: u64,
-    /// Whether the machine was too busy for times to mean much.
+    /// Whether the machine was so overloaded that timing results are unreliable.
     pub starved: bool,
     /// All checks.
     pub checks: Vec<Check>,
@@ -70,7 +70,7 @@ pub struct Faults {
     pub indeterminate: u64,
 }
 
-/// A scheduling delay above this can cause elections on its own.
+/// A scheduling delay above this limit can trigger Raft elections even without a fault.
 const STARVED_MS: u64 = 200;
 
 /// Runs all checks on the run stored in `store`.
@@ -196,8 +196,8 @@ fn count_faults(kept: &Kept) -> Faults {
     faults
 }
 
-/// Checks that a restarted replica leads only after a new election, in a later term. Two replicas may lead one term in
-/// succession, because votes are ordered by term and replica.
+/// Checks that a restarted replica leads only after a new election, in a later term. One term may have two successive
+/// leaders, because votes are ordered by term and then by replica id.
 fn leaders_are_elected(history: &History) -> Check {
     let mut first: BTreeMap<(u64, &str), &Event> = BTreeMap::new();
     let mut violations = Vec::new();
@@ -395,7 +395,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn leading_same_term_after_restart_is_violation() {
+    fn checker_detects_a_restarted_replica_leading_without_a_new_election() {
         let judged = |leaders: &[(&str, u64, u64)]| {
             let mut recorder = Recorder::default();
             for (replica, term, start) in leaders {

@@ -188,7 +188,7 @@ pub async fn enlist(run: &Run) -> Result<Machine> {
         wait: PAIRING,
         replace: false,
     };
-    // The library's future stays on one thread.
+    // Run the pairing future on a blocking thread, because it must stay on one thread.
     let here = tokio::runtime::Handle::current();
     let pairing = tokio::task::spawn_blocking(move || here.block_on(pair(config, &Approver(tell))));
     if let Some(id) = told.recv().await {

@@ -62,7 +62,7 @@ impl Seat {
     #[must_use]
     pub fn prefix(self) -> Vec<String> {
         match self.namespace() {
-            // Not `ip netns exec`: that changes mounts as well.
+            // Use `nsenter`, because `ip netns exec` would also change the mounts.
             Some(path) => vec!["nsenter".to_owned(), format!("--net={path}"), "--".to_owned()],
             None => Vec::new(),
         }
@@ -82,13 +82,13 @@ impl fmt::Display for Seat {
 /// The faults on one direction of one link. All zero means a healthy link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// Nothing passes.
+    /// Whether all packets are dropped.
     pub cut: bool,
     /// Percentage of packets dropped.
     pub loss: u32,
     /// TCP segments get a reset in reply.
     pub reset: bool,
-    /// Delay of each frame. This and the following fields need `tap`.
+    /// Delay of each frame, in microseconds. This field and the following ones need the TAP fabric.
     pub delay_us: u64,
     /// Maximum random extra delay.
     pub jitter_us: u64,
@@ -105,7 +105,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// Nothing passes.
+    /// A rule that drops all packets.
     pub const CUT: Rule = Rule {
         cut: true,
         ..Rule::NONE
@@ -155,7 +155,7 @@ pub type Rules = BTreeMap<Way, Rule>;
 /// A virtual network that carries packets between endpoints.
 #[async_trait]
 pub trait Fabric: Send + Sync {
-    /// `bridge` or `tap`.
+    /// Returns the fabric's name: `bridge` or `tap`.
     fn name(&self) -> &'static str;
 
     /// Creates an endpoint's namespace, if it needs one, and assigns its address.
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn layers_combine_and_are_removed_independently() {
+    async fn overlapping_network_faults_can_be_removed_independently() {
         let fabric = Arc::new(Paper::default());
         let net = Net::new(Some(Arc::clone(&fabric) as Arc<dyn Fabric>));
         let [one, two, three] = [1, 2, 3].map(Seat::Replica);
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn address_maps_back_to_endpoint() {
+    fn network_endpoint_can_be_found_from_its_address() {
         for seat in [Seat::Clients, Seat::Replica(3), Seat::Host(12)] {
             assert_eq!(Seat::at(&seat.address()), Some(seat));
         }
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn combined_rule_takes_stricter_values() {
+    fn combining_two_link_rules_keeps_the_stricter_values() {
         let both = Rule {
             rate: 5,
             ..Rule::NONE
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn loopback_rejects_network_faults() {
+    async fn network_faults_are_rejected_on_loopback() {
         let error = Net::new(None).put(Rules::new()).await.unwrap_err();
         assert!(error.to_string().contains("doctor"));
     }

@@ -171,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn plan_is_determined_by_seed() {
+    fn same_seed_generates_the_same_fault_plan() {
         let names = ["kill", "pause", "partition"];
         assert_eq!(plan(7, &names, 60, None), plan(7, &names, 60, None));
         assert_ne!(plan(7, &names, 60, None), plan(8, &names, 60, None));
     }
 
     #[test]
-    fn plan_uses_each_nemesis_within_fault_window() {
+    fn fault_plan_schedules_every_requested_fault_within_the_fault_phase() {
         for seed in 0..100 {
             for (names, window) in [
                 (vec!["kill"], 10),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_respects_requested_target() {
+    fn fault_plan_uses_the_requested_target() {
         let steps = plan(3, &["kill", "pause"], 60, Some(Target::Leader));
         assert!(steps.len() >= 10 && steps.iter().all(|step| step.aim == Aim::Leader));
         let steps = plan(3, &["partition:halves"], 60, Some(Target::Leader));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_round_trips_and_error_names_bad_line() {
+    fn fault_plan_can_be_written_and_read_back() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("plan.jsonl");
         let steps = plan(5, &["all"], 60, None);

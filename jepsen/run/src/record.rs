@@ -202,7 +202,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn process_id_changes_after_unknown_outcome() {
+    fn client_gets_a_new_process_id_after_an_unknown_outcome() {
         let record = Record::new(Clock::begin());
         let mut process = record.process();
         let first = process.id();

@@ -24,7 +24,7 @@ use crate::target::Target;
 pub struct Settings {
     /// The workload.
     pub workload: String,
-    /// Names of nemeses, as asked for.
+    /// The nemesis names, as given on the command line.
     pub nemeses: Vec<String>,
     /// How long the clients run, including the quiet periods before and after the faults.
     pub time: Duration,
@@ -58,7 +58,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns the length of each quiet period, before and after the faults.
+    /// Returns the length of each of the two periods without faults, before and after the fault phase.
     #[must_use]
     pub fn quiet(&self) -> Duration {
         (self.time / 6)
@@ -113,32 +113,32 @@ pub struct Run {
     pub abilities: Abilities,
     /// Number of node machines.
     pub host_count: u64,
-    /// The real agents on those machines.
+    /// The real agents that run on the node machines.
     pub machines: Machines,
     /// Cancelled to abort the run.
     pub stop: CancellationToken,
     /// Defers the final journal read, so that a combined workload reads it once, after all of its parts.
     pub journal_held: AtomicBool,
-    /// Held during membership changes and file corruption. Together, they could destroy the quorum.
+    /// A lock that keeps membership changes and file corruption apart, because together they could destroy the quorum.
     pub membership: Arc<tokio::sync::Mutex<()>>,
     phase: watch::Sender<Phase>,
 }
 
 /// The inputs of [`Run::new`].
 pub struct Ingredients {
-    /// See [`Run::settings`].
+    /// The run's settings.
     pub settings: Settings,
-    /// See [`Run::cluster`].
+    /// The replicas under test.
     pub cluster: Arc<Cluster>,
-    /// See [`Run::net`].
+    /// The virtual network.
     pub net: Net,
-    /// See [`Run::record`].
+    /// The recorder of the run's history.
     pub record: Record,
-    /// See [`Run::abilities`].
+    /// The features available on this machine.
     pub abilities: Abilities,
-    /// See [`Run::host_count`].
+    /// Number of node machines.
     pub host_count: u64,
-    /// See [`Run::stop`].
+    /// Cancelled to abort the run.
     pub stop: CancellationToken,
 }
 
@@ -194,8 +194,8 @@ impl Run {
         Chance::named(self.settings.seed, name)
     }
 
-    /// Sleeps for a random time before a client's next operation. The total rate matches the setting if operations are
-    /// fast.
+    /// Sleeps for a random time before a client's next operation. If operations are fast, all clients together then
+    /// reach the configured rate.
     pub async fn pace(&self, chance: &mut Chance) {
         let mean_us = 1_000_000 * self.settings.concurrency.max(1) / self.settings.rate.max(1);
         let pause = Duration::from_micros(chance.between(0, 2 * mean_us));
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_duration_has_quiet_and_fault_phases() {
+    fn run_of_any_length_has_time_with_and_without_faults() {
         for seconds in [1, 6, 15, 60, 1_800] {
             let mut settings = settings_for_tests();
             settings.time = Duration::from_secs(seconds);

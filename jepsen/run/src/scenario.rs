@@ -60,7 +60,7 @@ pub enum Expect {
     /// Every check holds.
     #[default]
     Valid,
-    /// A check is violated. For a binary that is known to have the bug.
+    /// A check must fail. Use this for a binary that is known to have the bug.
     Violated,
 }
 
@@ -100,10 +100,10 @@ pub struct Stage {
     /// Real processes: how many replicas.
     #[serde(default)]
     pub replicas: Option<u64>,
-    /// Real processes: operations a second.
+    /// Real processes: operations per second.
     #[serde(default)]
     pub rate: Option<u64>,
-    /// Real processes: clients, `6` or `2n`.
+    /// Real processes: the number of clients, such as `6`, or `2n` for two per replica.
     #[serde(default)]
     pub concurrency: Option<String>,
     /// Real processes: the network fabric.
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn all_scenario_files_are_valid_and_built_in() {
+    fn every_scenario_file_is_built_into_the_binary() {
         let scenarios = all().unwrap();
         assert!(scenarios.len() >= 20);
         let folder = Path::new(".").join("../scenarios");
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn scenario_source_documents_exist() {
+    fn documents_cited_by_scenarios_exist() {
         let root = Path::new(".").join("../..");
         for scenario in all().unwrap() {
             let there = scenario.source.contains("://") || root.join(&scenario.source).is_file();
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_stage_error_names_problem() {
+    fn error_for_an_invalid_scenario_stage_names_the_problem() {
         let cases = [
             ("level = \"run\"", "a run needs a workload"),
             (
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_workload_or_nemesis_is_reported() {
+    fn scenario_with_an_unknown_workload_or_fault_is_rejected() {
         for (keys, why) in [
             ("workload = \"bank\"", "bank"),
             (
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn stage_converts_to_command_arguments() {
+    fn scenario_stage_is_converted_to_command_line_arguments() {
         let keys = "level = \"run\"\nworkload = \"registry\"\nnemesis = [\"kill\", \"pause\"]\ntime = \"45s\"\n\
                     replicas = 5\ninterval = \"2s\"\nboot_offsets = true";
         let words = stage(keys).unwrap().stages[0].arguments().join(" ");
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_scenario_error_suggests_similar_names() {
+    fn error_for_an_unknown_scenario_suggests_similar_names() {
         let error = find("etcd-1524").unwrap_err().to_string();
         assert!(
             error.contains("etcd-15247") && error.contains("jepsen list scenarios"),

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_without_run_json_is_rejected() {
+    fn loading_a_stored_run_fails_without_its_metadata_file() {
         let folder = tempfile::tempdir().unwrap();
         assert!(
             read(folder.path())

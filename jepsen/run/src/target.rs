@@ -51,7 +51,7 @@ impl Target {
     pub const GRAMMAR: &'static str =
         "one, minority, majority, all, leader, follower, or a replica such as r2";
 
-    /// Chooses an aim among `members` at random.
+    /// Randomly chooses which of `members` a fault of this target kind affects.
     #[must_use]
     pub fn draw(self, chance: &mut Chance, members: &[u64]) -> Aim {
         let some = |chance: &mut Chance, count: usize| {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn target_round_trips_and_rejects_bad_input() {
+    fn fault_target_parser_accepts_only_known_targets() {
         for text in ["one", "minority", "majority", "all", "leader", "follower", "r2"] {
             assert_eq!(text.parse::<Target>().unwrap().to_string(), text);
         }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn target_draws_requested_number_of_replicas() {
+    fn fault_target_selects_the_requested_number_of_replicas() {
         let count = |target, seed| match drawn(target, seed) {
             Aim::These(ids) => ids.len(),
             other => panic!("{other}"),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn aim_resolves_against_current_leader_and_members() {
+    fn planned_fault_target_resolves_to_current_replica_ids() {
         assert_eq!(Aim::Leader.resolve(&FIVE, Some(4)), Ok(vec![4]));
         assert!(Aim::Leader.resolve(&FIVE, None).is_err());
         for place in 0..9 {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn aim_round_trips_through_json() {
+    fn planned_fault_target_round_trips_through_json() {
         for aim in [Aim::Nobody, Aim::Leader, Aim::Follower(3), Aim::These(vec![1, 5])] {
             let text = serde_json::to_string(&aim).unwrap();
             assert_eq!(serde_json::from_str::<Aim>(&text).unwrap(), aim);

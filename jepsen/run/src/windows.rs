@@ -18,7 +18,7 @@ use crate::run::Phase;
 /// How long after a fault a new gap is still attributed to it.
 const AFTER_NS: u64 = 3_000_000_000;
 
-/// Gaps of one kind of fault, in milliseconds.
+/// Statistics on the periods without a successful write, for one kind of fault, in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gaps {
     /// Number of faults.
@@ -29,7 +29,7 @@ pub struct Gaps {
     pub worst_ms: u64,
 }
 
-/// Returns the times of the successful writes, bracketed by the start and end of the load.
+/// Returns the start time of the workload, the times of its successful writes, and its end time.
 fn successes(history: &History) -> Vec<u64> {
     let spans = floors::phases(history);
     let load = match (spans.get(&Phase::Before), spans.get(&Phase::After)) {
@@ -51,7 +51,7 @@ fn successes(history: &History) -> Vec<u64> {
     all
 }
 
-/// The longest gap of the run, in milliseconds.
+/// Returns the run's longest period without a successful write, in milliseconds.
 #[must_use]
 pub fn longest(history: &History) -> u64 {
     let all = successes(history);
@@ -61,7 +61,7 @@ pub fn longest(history: &History) -> u64 {
         .unwrap_or(0)
 }
 
-/// The gaps of each kind of fault.
+/// Returns statistics on the periods without a successful write, for each kind of fault.
 #[must_use]
 pub fn by_fault(history: &History, faults: &[Done]) -> BTreeMap<String, Gaps> {
     let all = successes(history);
@@ -70,7 +70,7 @@ pub fn by_fault(history: &History, faults: &[Done]) -> BTreeMap<String, Gaps> {
         let done = faults.iter();
         done.filter(|done| matches!(done.outcome, Outcome::Installed(_)))
     };
-    // The last write before an outage precedes its fault by up to the normal gap between writes.
+    // The last write before an outage may be earlier than the fault, by up to the normal time between writes.
     let first = installed().map(|done| done.began).min().unwrap_or(0);
     let quiet = all.windows(2).take_while(|pair| pair[1] <= first);
     let usual = quiet.map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
@@ -120,7 +120,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn write_gaps_are_attributed_to_causing_fault() {
+    fn write_outage_is_attributed_to_the_fault_that_caused_it() {
         let mut recorder = Recorder::default();
         let process = recorder.process();
         let ok = |recorder: &mut Recorder, at: u64, request: Option<&str>| {
@@ -164,7 +164,8 @@ mod tests {
             (gaps["kill leader"].worst_ms, gaps["kill follower"].worst_ms),
             (6_850, 0)
         );
-        // Alone, the first fault gets the gap, because an effect may show shortly after a fault.
+        // If the first fault is the only one, the gap is attributed to it, because an outage may begin just after a
+        // fault.
         let alone = &by_fault(history, &all[..1])["kill follower"];
         assert_eq!((alone.faults, alone.median_ms), (1, 6_900));
     }

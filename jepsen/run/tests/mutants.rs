@@ -35,7 +35,7 @@ fn mutants(script: &str, words: &[&str]) -> (i32, Value, String) {
 }
 
 #[test]
-fn mutant_is_killed_only_by_expected_check() {
+fn mutant_is_reported_as_killed_only_when_its_expected_check_fails() {
     let own = "echo 'FAIL seed 3: FAIL x (1 problems) checks=watch.prefix seed=3'
         echo 'FAIL seed 7: FAIL x (2 problems) checks=watch.prefix,registry.real-time seed=7'
         exec sleep 600";
@@ -71,7 +71,7 @@ fn mutant_is_killed_only_by_expected_check() {
 }
 
 #[test]
-fn harness_failure_and_usage_error_give_no_verdict() {
+fn mutation_test_gives_no_verdict_after_a_harness_or_usage_error() {
     let (code, told, stderr) = mutants("echo broken >&2; exit 255", &[]);
     assert_eq!((code, told), (255, Value::Null));
     assert!(

@@ -47,7 +47,7 @@ fn object(output: &Output) -> Value {
 }
 
 #[test]
-fn registry_passes_under_kills_and_faultless_run_is_unknown() {
+fn register_workload_stays_linearizable_while_replicas_are_killed() {
     if !is_able() {
         return;
     }
@@ -95,7 +95,7 @@ fn registry_passes_under_kills_and_faultless_run_is_unknown() {
 }
 
 #[test]
-fn killed_harness_leaves_no_processes_or_mounts() {
+fn killing_the_harness_leaves_no_processes_or_mounts_behind() {
     let store = tempfile::tempdir().unwrap();
     let run = ["--nemesis", "pause", "--time", "60s", "--seed", "13"];
     ends_with(jepsen(store.path(), &run), store.path(), Signal::SIGKILL);

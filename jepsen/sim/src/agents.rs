@@ -33,7 +33,7 @@ enum Begun {
     Held,
     /// The attempt has finished, with any outcome.
     Over,
-    /// The node has forgotten everything except that it started the attempt.
+    /// The node has lost its record of the attempt, except for the fact that it started.
     Forgotten,
 }
 
@@ -330,7 +330,7 @@ impl Agent {
         }
         let over = !result.stale && outcome != Outcome::Unknown && answer.error_code != STALE;
         if answer.late {
-            // The job had already finished, so the result was only noted and does not count.
+            // The job had already finished, so the server only recorded the late result and did not apply it.
             let (deed, request) = (Deed::Plain("late"), sent.request);
             let asked = Asked::Command { deed, request };
             self.cluster.record(at, asked, Outcome::Unknown, sent.invoked);
@@ -404,7 +404,7 @@ pub(crate) async fn operator(cluster: Rc<Cluster>, devices: Vec<Id>) {
         } else {
             commands::AGAIN
         };
-        // Occasionally use a payload larger than one snapshot chunk.
+        // Occasionally use a payload that is larger than one snapshot chunk.
         let bytes = if chance::percent(10) { 60_000 } else { 40 };
         let timeout_ms = chance::between(1_000, 4_000);
         let envelope = commands::submit(id, device, capability, bytes, timeout_ms);

@@ -117,7 +117,7 @@ impl Bus {
         self.inner().cut.insert((from, to));
     }
 
-    /// Heals every link. With `settle`, also stops message loss, duplication and storms.
+    /// Restores every link. With `settle`, also stops message loss, duplication and temporary degradations.
     pub(crate) fn heal(&self, settle: bool) {
         let mut inner = self.inner();
         inner.cut.clear();
@@ -158,7 +158,7 @@ impl Bus {
         self.inner().storms.push(storm);
         platform::sleep(time).await;
         let mut inner = self.inner();
-        // Healing may already have removed the storm.
+        // A call to `heal` may already have removed this degradation.
         if let Some(at) = inner.storms.iter().position(|one| *one == storm) {
             inner.storms.remove(at);
         }
@@ -226,8 +226,8 @@ impl Bus {
         !lost
     }
 
-    /// Decides whether to duplicate a message, and with what delay. Commands are never duplicated: TCP would not do
-    /// that, and a new leader accepting the copy would contradict the old leader's rejection.
+    /// Decides whether to duplicate a message, and with what delay. Commands are never duplicated, because TCP would
+    /// not do that, and a new leader could accept a copy of a command that the old leader rejected.
     fn repeats(&self, what: &Bytes) -> Option<(Bytes, Duration)> {
         let percent = self.inner().net.repeat_percent;
         (percent > 0 && chance::percent(percent))
@@ -258,7 +258,7 @@ impl Bus {
         }
     }
 
-    /// Delivers after `late` from an untagged task, so that a message in flight outlives its sender.
+    /// Delivers a message after the delay `late`. The task belongs to no replica, so it survives the sender's crash.
     fn later<F>(
         &self,
         to: u64,

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replay_command_contains_every_option_of_case() {
+    fn replay_command_contains_every_option_of_the_simulated_run() {
         let case = Case {
             seed: 7,
             workload: Workload::Lease,

@@ -34,7 +34,7 @@ impl Stream {
         Stream(step(seed ^ salt).1)
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub(crate) fn next(&mut self) -> u64 {
         let (state, number) = step(self.0);
         self.0 = state;
@@ -51,7 +51,7 @@ impl Stream {
         low + self.below(high - low + 1)
     }
 
-    /// True `percent` times in a hundred.
+    /// Returns true with a probability of `percent` percent.
     pub(crate) fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
@@ -74,7 +74,7 @@ pub(crate) fn seed(seed: u64) {
     STATE.with(|state| state.set(seed.wrapping_mul(0x5851_f42d_4c95_7f2d) ^ 0x1405_7b7e_f767_814f));
 }
 
-/// The next number.
+/// Returns the next random number.
 pub(crate) fn next() -> u64 {
     STATE.with(|state| {
         let (after, number) = step(state.get());
@@ -93,7 +93,7 @@ pub(crate) fn between(low: u64, high: u64) -> u64 {
     low + below(high - low + 1)
 }
 
-/// True `percent` times in a hundred.
+/// Returns true with a probability of `percent` percent.
 pub(crate) fn percent(percent: u64) -> bool {
     below(100) < percent
 }
@@ -106,10 +106,10 @@ pub(crate) fn fill(buf: &mut [u8]) {
     }
 }
 
-/// Stands in for the C library's `getrandom(2)`.
+/// Replaces the C library's `getrandom(2)` with the seeded generator.
 ///
 /// # Safety
-/// As the original: `buf` must be valid for `len` bytes.
+/// `buf` must be valid for `len` bytes, as in the C library.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buf: *mut u8, len: usize, _flags: u32) -> isize {
     if buf.is_null() {
@@ -120,10 +120,10 @@ pub unsafe extern "C" fn getrandom(buf: *mut u8, len: usize, _flags: u32) -> isi
     isize::try_from(len).unwrap_or(isize::MAX)
 }
 
-/// Stands in for the C library's `getentropy(3)`.
+/// Replaces the C library's `getentropy(3)` with the seeded generator.
 ///
 /// # Safety
-/// As the original: `buf` must be valid for `len` bytes.
+/// `buf` must be valid for `len` bytes, as in the C library.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getentropy(buf: *mut u8, len: usize) -> i32 {
     // SAFETY: as for `getrandom`.

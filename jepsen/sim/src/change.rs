@@ -62,7 +62,7 @@ pub(crate) async fn replace(cluster: Rc<Cluster>, old: u64) {
     cluster.changing.set(false);
 }
 
-/// Adds one replica. No later change cleans up after a crash in the middle of this one.
+/// Adds one replica. If a crash interrupts this change, no later change cleans up after it.
 async fn grow(cluster: &Rc<Cluster>) {
     if let Some(new) = invite(cluster).await {
         cluster.world.note(format_args!("r{new} comes in"));
@@ -145,11 +145,11 @@ async fn joined(cluster: &Rc<Cluster>, id: u64) {
 /// Removes a replica and waits until the leader drops it from the Raft group. Its process keeps running for a while,
 /// unaware of the removal.
 async fn leave(cluster: &Rc<Cluster>, id: u64) {
-    // `insist` already reports a rejection as a problem.
+    // Ignore the result, because `insist` already reports a rejection as a violation.
     let _ = cluster.insist(commands::remove(id)).await;
     while cluster.phase.get() != Phase::Over {
-        // A replica that was partitioned during its handover and then removed considers itself leader until it exits
-        // (docs/design/decisions/simulation.md). So ask only the remaining replicas.
+        // Ask only the remaining replicas. A leader that was partitioned while transferring leadership, and then
+        // removed, considers itself leader until it exits (docs/design/decisions/simulation.md).
         let stays = |(life, _): &(Life, Replica)| life.replica() != id;
         let is_out = |(life, leader): &(Life, Replica)| {
             Cluster::status(*life, leader).is_some_and(|status| {
@@ -163,7 +163,7 @@ async fn leave(cluster: &Rc<Cluster>, id: u64) {
         }
         platform::sleep(AGAIN).await;
     }
-    // Retire the replica only now: while the group depends on it, it must be restarted after a crash.
+    // Disable restarts only now. While the Raft group depended on the replica, it had to be restarted after a crash.
     cluster.retire(id);
     platform::sleep(Duration::from_millis(chance::below(2_000))).await;
     cluster.kill(id, false);

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problem_messages_map_to_check_names() {
+    fn simulator_failure_messages_are_mapped_to_check_names() {
         for (problem, check) in [
             (
                 "lease.tokens-rise: fence 4 after 7 on run 01",

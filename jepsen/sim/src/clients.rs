@@ -76,7 +76,7 @@ pub(crate) async fn write(cluster: &Cluster, at: u64, key: Id, value: u64) -> Ou
     if let Some(Ok(Reply::Registered(registered))) = &answer.reply {
         told["version"] = registered.generation.into();
     }
-    // Values are unique, so a no-op write means that another request already wrote this value.
+    // Each value is written only once, so a no-op write means that another request already wrote this value.
     let kind = match answer.outcome {
         Outcome::Quiet(_) => Kind::Info,
         ref outcome => recorder::kind(outcome),

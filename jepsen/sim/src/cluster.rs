@@ -139,7 +139,7 @@ impl Cluster {
         self.problems.borrow_mut().push(what);
     }
 
-    /// Problems found, in order; empty when the seed is good.
+    /// Returns the violations found so far, in order.
     pub(crate) fn problems(&self) -> Vec<String> {
         self.problems.borrow().clone()
     }
@@ -232,7 +232,7 @@ impl Cluster {
 
     /// Starts a member on its disk, unless it is already running.
     pub(crate) async fn start(self: &Rc<Self>, id: u64) {
-        // Reap first, so that the previous process's death is not attributed to the new process.
+        // Handle pending crashes first, so that the previous process's crash is not attributed to the new process.
         self.bury();
         let starts = self.members.borrow().contains(&id) && !self.held.borrow().contains(&id);
         if self.live.borrow().contains_key(&id) || !starts {
@@ -272,7 +272,7 @@ impl Cluster {
         }
     }
 
-    /// Opens a replica on its disk and starts its control plane, in tasks of its own; `None` when it died meanwhile.
+    /// Opens a replica on its disk and starts its control plane. Returns `None` if the replica crashes meanwhile.
     async fn open(&self, life: Life, engine: Arc<dyn Engine>) -> Option<Result<Running, OpenError>> {
         let id = life.replica();
         let mut config = ReplicaConfig::new(id, CLUSTER);
@@ -318,7 +318,7 @@ impl Cluster {
         }
     }
 
-    /// Heals the network and frees full disks. With `settle`, also disables the continuous faults.
+    /// Restores all network links and frees space on full disks. With `settle`, also disables the continuous faults.
     pub(crate) fn relieve(&self, settle: bool) {
         self.bus.heal(settle);
         for disk in self.disks.borrow().values() {
@@ -408,7 +408,7 @@ impl Cluster {
             if self.oracle.borrow_mut().is_due(glimpse.applied()) {
                 self.check_sound(id, invariants::check).await;
             }
-            // Simulated disks never roll back, so a replica may be unfit only because it was removed.
+            // Simulated disks never roll back, so the only valid reason for a replica to stop is its removal.
             let unfit = replica.stop_reason().borrow().clone();
             if let Some(why @ StopReason::Diverged { .. }) = &unfit {
                 return self.problem(format!("replica.same-state: r{id} takes no part: {why}"));
@@ -416,7 +416,8 @@ impl Cluster {
             if let Some(why) = unfit.filter(|why| *why != StopReason::Removed) {
                 return self.problem(format!("replica.fit: r{id} takes no part: {why}"));
             }
-            // Check again on a new index or on the timeout. The next check notices a dead replica.
+            // Wait for a new applied index or the timeout. Errors are ignored, because the next check detects a dead
+            // replica.
             drop(platform::timeout(COMPARE, applied.changed()).await);
             if !self.world.lives(life) {
                 return;
@@ -557,7 +558,7 @@ impl Cluster {
         });
     }
 
-    /// Retries a command that must not be rejected until it commits. Returns `None` if it never does.
+    /// Retries a command until it commits. A rejection is a violation. Returns `None` if the command never commits.
     pub(crate) async fn insist(&self, envelope: Envelope) -> Option<Reply> {
         for _ in 0..400 {
             // Use a replica that knows a leader. A replica that has not joined yet would only time out.

@@ -23,7 +23,7 @@ use crate::papers::{CLUSTER, Papers};
 pub(crate) const AGAIN: &str = "echo";
 /// A capability that must not be run twice.
 pub(crate) const ONCE: &str = "pay";
-/// The workers' tool, the authority that vouches for it, and its ABI version.
+/// The tool that the simulated workers run, the name of its trusted publisher (authority), and its ABI version.
 const TOOL: &str = "sum";
 const AUTHORITY: &str = "ops";
 const ABI: &str = "0.2.0";
@@ -44,7 +44,7 @@ fn certificate(subject: &str) -> NewCertificate {
         der: Bytes::from(format!("certificate of {subject}")),
         spki: Fingerprint::of(format!("key of {subject}").as_bytes()),
         serial: Bytes::copy_from_slice(&Digest::of(subject.as_bytes()).to_bytes()[..16]),
-        // Backdated, so that a clock that is wrong by a day does not reject the certificate.
+        // The start time is three days ago, so that a replica whose clock is wrong by a day accepts the certificate.
         not_before: now - 3 * 24 * 3_600_000,
         not_after: now + YEAR_MS,
         // Issued by the root CA, because a replica's intermediate CA is removed with the replica.
@@ -278,7 +278,7 @@ pub(crate) fn pair(device_id: Id, key: Option<Fingerprint>) -> Vec<Envelope> {
     ]
 }
 
-/// The fingerprint of the certificate that `by` signed for a device.
+/// Returns the fingerprint of the certificate that replica `by` signed for a device.
 pub(crate) fn fingerprint(device_id: Id, by: u64) -> Fingerprint {
     node_certificate(device_id, by).fingerprint()
 }

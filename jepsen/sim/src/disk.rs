@@ -81,7 +81,7 @@ impl SimDisk {
         self.world.raft().power_loss(self.replica, keep);
     }
 
-    /// Arms a fault.
+    /// Injects a fault into a future disk operation.
     pub(crate) fn inject(&self, fault: Fault) {
         self.disk.inject(fault);
     }
@@ -104,7 +104,7 @@ impl SimDisk {
         self.world.broken() == Some(broken)
     }
 
-    /// Applies the active [`Break`], if any, which may split the batch or drop parts of it.
+    /// Applies the active deliberate defect ([`Break`]), if any, which may split the batch or drop parts of it.
     fn broken_up(&self, batch: Batch) -> Vec<Batch> {
         let flip = held(&batch).flip;
         if self.is(Break::LoseVote) {
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_classified_by_their_contents() {
+    fn disk_write_batches_are_classified_by_the_raft_data_they_contain() {
         let mut batch = Batch::new();
         batch.put(Family::Log, &b"1"[..], &b"entry"[..]);
         batch.put(Family::Meta, &b"applied"[..], &b"5"[..]);

@@ -23,7 +23,7 @@ use crate::revocation;
 /// Failed attempts that a run may use. Twenty failures within ten minutes would lock pairing for everybody.
 const SPENT_MAX: u64 = 14;
 
-/// A code that is open.
+/// A pairing code that can still be redeemed.
 #[derive(Clone, Copy)]
 struct Code {
     id: Id,
@@ -49,7 +49,7 @@ pub(crate) async fn door(cluster: Rc<Cluster>) {
     }
 }
 
-/// After healing, pairs one machine with a valid code. It must succeed and get its certificate.
+/// After the faults end, pairs one machine with a valid code. The machine must get its certificate.
 pub(crate) async fn alone_at_last(cluster: &Cluster) {
     if let Some(code) = mint(cluster, pairing::Method::Pin).await
         && let Some(proved) = redeem(cluster, code, true).await
@@ -74,7 +74,7 @@ pub(crate) async fn noted(cluster: &Cluster, at: u64, envelope: Envelope, deed: 
 
 /// Mints a code and redeems it, usually with two competing machines.
 async fn somebody(cluster: &Cluster) -> Option<Proved> {
-    // The loser of a race for a PIN counts as a failure.
+    // When two machines race for one PIN, the server counts the loser as a failed attempt.
     let pin = chance::percent(40) && cluster.spent.get() + 2 <= SPENT_MAX;
     let method = if pin {
         pairing::Method::Pin
@@ -119,7 +119,7 @@ async fn close(cluster: &Cluster, code: Code) {
         .await;
 }
 
-/// A new machine proves a code at one replica.
+/// Simulates a new machine that redeems a pairing code at one replica.
 async fn redeem(cluster: &Cluster, code: Code, alone: bool) -> Option<Proved> {
     let at = cluster.any_member();
     let proved = Proved {
@@ -201,7 +201,7 @@ async fn approve(cluster: &Cluster, proved: Proved, by: u64) -> Option<u64> {
         let call = cluster.invoke("approve", value.clone(), Some(at), Some(approve.request_id));
         let mut again = cluster.ask(at, approve).await;
         if again.reply.is_none() {
-            // A retry that no replica accepted does not undo the first approval.
+            // If no replica replies to the retry, record it as unknown, because the first approval still took effect.
             again.outcome = Outcome::Unknown;
         }
         cluster.sent(&call, value, &again, certificate);

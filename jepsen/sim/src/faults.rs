@@ -108,7 +108,7 @@ pub(crate) struct Plan {
     pub(crate) end_ms: u64,
 }
 
-/// Shortest and longest time under faults that a seed draws, in virtual milliseconds.
+/// Minimum and maximum length of the fault phase, in virtual milliseconds. The seed picks a value between them.
 const LENGTH_MS: (u64, u64) = (2_000, 7_000);
 
 impl Plan {
@@ -126,7 +126,8 @@ impl Plan {
         let mut at_ms = 0;
         loop {
             at_ms += draw.between(80, 700);
-            // Every seed also heals, sometimes for long, because otherwise the cluster would make little progress.
+            // Every plan includes steps that clear all faults, because otherwise the cluster would make little
+            // progress.
             let heals = all.is_empty() || draw.percent(25);
             let kind = if heals { None } else { draw.pick(&all).copied() };
             let strike = Strike {
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_faults_does_not_move_remaining_faults() {
+    fn removing_a_fault_kind_from_a_plan_keeps_the_times_of_other_faults() {
         for seed in 1..50 {
             let whole = Case {
                 seed,
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_vary_in_fault_kinds_and_cover_all_kinds() {
+    fn every_fault_kind_is_used_by_some_seed() {
         let mut used = std::collections::BTreeSet::new();
         let mut sizes = std::collections::BTreeSet::new();
         for seed in 1..200 {

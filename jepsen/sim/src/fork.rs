@@ -24,7 +24,7 @@ const WATCHDOG: Duration = Duration::from_secs(600);
 
 static IS_LONG: AtomicBool = AtomicBool::new(false);
 
-/// Gives the seeds of this process the longer limit.
+/// Raises the CPU limit to [`CPU_SECONDS_LONG`] for all seeds that this process runs.
 pub(crate) fn allow_long_seeds() {
     IS_LONG.store(true, Ordering::Relaxed);
 }
@@ -204,7 +204,7 @@ fn finish(mut child: Child) -> Ended {
     let mut said = String::new();
     let read = child.pipe.read_to_string(&mut said);
     let mut status = 0;
-    // SAFETY: as above; `status` is writable.
+    // SAFETY: the child has not been reaped yet, and `status` is writable.
     unsafe { libc::waitpid(child.pid, &mut status, 0) };
     let ran_out =
         libc::WIFSIGNALED(status) && [libc::SIGXCPU, libc::SIGKILL].contains(&libc::WTERMSIG(status));

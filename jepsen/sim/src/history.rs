@@ -11,7 +11,8 @@ use palyra_state::{Id, MemRead, Reply};
 /// How an operation ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Success at this log index. A read reflects the index; a command was applied at it, or earlier if it was retried.
+    /// Success at this log index. A read saw the state at this index. A command was applied here, or earlier if
+    /// retried.
     Ok(u64),
     /// The command was applied, but the response had no index.
     Told,
@@ -36,7 +37,7 @@ impl Outcome {
 /// The purpose of a command other than a register write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Deed {
-    /// A command for which the checks verify only that it happened.
+    /// A named command. The checks verify only whether it took effect.
     Plain(&'static str),
     /// A node reported a result. `stale` means that it knowingly used the epoch of a closed session.
     Complete {
@@ -104,7 +105,7 @@ impl History {
         self.ops.push(op);
     }
 
-    /// How many operations took effect, certainly did not, and may have.
+    /// Returns the numbers of operations that succeeded, that certainly failed, and that have an unknown outcome.
     pub(crate) fn tally(&self) -> (usize, usize, usize) {
         let count = |is: fn(&Outcome) -> bool| self.ops.iter().filter(|op| is(&op.outcome)).count();
         (
@@ -150,8 +151,8 @@ impl History {
         })
     }
 
-    /// Checks in one pass that an operation's index is at least that of every operation that returned before it
-    /// started, and strictly higher for a command.
+    /// Checks that log indexes respect real time: an operation's index must be at least that of every operation that
+    /// returned before it started, and strictly higher for a command.
     fn check_real_time(&self) -> Option<String> {
         let mut events: Vec<(u64, bool, &Op)> = Vec::new();
         for op in self.ops.iter().filter(|op| op.outcome.index().is_some()) {
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_history_passes() {
+    fn history_that_matches_the_journal_passes_the_simulator_checks() {
         let ops = vec![
             write(7, 10, Outcome::Ok(5), 1, 2),
             read(7, 5, 3, 4),
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupted_histories_fail() {
+    fn simulator_detects_histories_that_contradict_the_journal() {
         let lost = vec![write(7, 10, Outcome::Ok(5), 1, 2)];
         assert_eq!(check(lost, &[]).len(), 1, "an acknowledged write is gone");
         let later = vec![write(7, 10, Outcome::Ok(5), 1, 2)];

@@ -20,9 +20,9 @@ use crate::world::EPOCH_MS;
 
 /// How long after the faults the cluster may take to notice expired deadlines.
 const RECOVER_MS: u64 = 8_000;
-/// Checks that compare holders' clocks with the cluster's.
+/// The checks that compare the lease holders' clocks with the cluster's clock.
 const BY_CLOCKS: [&str; 2] = ["lease.exclusive", "lease.not-early"];
-/// Checks that would pass vacuously, because this history records neither isolated replicas nor sessions.
+/// Checks that are skipped, because they need isolated replicas or sessions, which this history does not record.
 /// `replica.freshness` and `revocation.streams-close` cover the same properties.
 const WITHOUT_MATTER: [&str; 2] = ["revocation.fail-closed", "revocation.streams-end"];
 /// Operations that write a journal row under their own request id, in addition to the default ones.
@@ -42,7 +42,7 @@ impl Load {
         self.replaced || self.nodes + self.doors + self.workers + self.watchers() + self.readers > 0
     }
 
-    /// Returns the total number of roaming and stationary watchers.
+    /// Returns the total number of watchers: those that move between replicas and those that stay at one.
     pub(crate) fn watchers(&self) -> usize {
         self.roaming + self.settled
     }
@@ -62,7 +62,7 @@ pub(crate) fn check(cluster: &Cluster, times: &Times, rows: &[Row]) -> Vec<Strin
         let name = check.name.as_str();
         (exact || !BY_CLOCKS.contains(&name)) && !WITHOUT_MATTER.contains(&name)
     });
-    // Count the checks that reached a result. A check that is unknown in every seed does not pass; see `seeds`.
+    // Count the checks that reached a result, because a range of seeds does not pass if a check is unknown in all.
     for check in &checks {
         if !matches!(check.outcome, Outcome::Unknown { .. }) {
             cluster.world.reach(&check.name);
@@ -167,7 +167,7 @@ fn told(check: &Check) -> Option<String> {
         Outcome::Unknown { why } if check.name.ends_with(".history") => {
             Some(format!("{}: the checker cannot read it: {why}", check.name))
         }
-        // A check with nothing to examine is reported across all seeds, not per seed.
+        // An unknown result is not reported for a single seed, only if it occurs in every seed.
         Outcome::Valid | Outcome::Unknown { .. } => None,
     }
 }
@@ -175,7 +175,7 @@ fn told(check: &Check) -> Option<String> {
 /// Returns the names of the checks that a workload must pass.
 pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
     let load = match workload {
-        // A mix includes each of these parts in at least some seeds.
+        // Each of these client kinds appears in at least some seeds of the mixed workload.
         Workload::Mix => Load {
             nodes: 1,
             doors: 1,

@@ -92,7 +92,7 @@ impl Lease {
     }
 }
 
-/// The result of every run.
+/// Returns the successful result that every simulated run reports.
 pub(crate) fn succeeded() -> Finished {
     Finished {
         outcome: "succeeded".to_owned(),
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resource_rejects_lower_fencing_token() {
+    fn fenced_resource_rejects_a_write_with_a_lower_fencing_token() {
         let resource = Resource::default();
         let places = |run: &str, slot: &str| [format!("run {run}"), format!("slot {slot}")];
         assert!(resource.write(&places("a", "x/0"), 5, true));

@@ -29,8 +29,8 @@ pub(crate) fn check(history: &History, rows: &[Row], state: &dyn Read) -> Vec<St
     problems
 }
 
-/// Checks that an accepted result is the job's final result, with the epoch in which it was reported, and that no
-/// result from a stale session was accepted.
+/// Checks that each accepted result became the job's final result, under the epoch in which it was reported. Also
+/// checks that no result from an old session was accepted.
 fn results_are_kept(deeds: &[(&Deed, &Op)], rows: &[Row], state: &dyn Read) -> Option<String> {
     let ends: BTreeMap<&str, &Row> = rows
         .iter()
@@ -86,7 +86,7 @@ fn dispatches_have_their_time(rows: &[Row]) -> Option<String> {
         })
 }
 
-/// Checks that each epoch given to a node is the index of its attach in the journal, and that epochs rise.
+/// Checks that each session epoch equals the log index at which the node attached, and that a node's epochs increase.
 fn epochs_rise(deeds: &[(&Deed, &Op)], rows: &[Row]) -> Option<String> {
     let attaches: Vec<(Id, u64, &Op)> = deeds
         .iter()
@@ -115,7 +115,7 @@ fn epochs_rise(deeds: &[(&Deed, &Op)], rows: &[Row]) -> Option<String> {
     })
 }
 
-/// Checks that a device has no effect after its revocation in the log, and no success after the response.
+/// Checks that a revoked device has no later journal row, and that none of its later requests succeeds.
 fn revoked_means_revoked(deeds: &[(&Deed, &Op)], rows: &[Row]) -> Option<String> {
     for row in rows.iter().filter(|row| row.action == "identity.device_revoked") {
         let actor = format!("node/{}", row.subject);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn action_by_revoked_device_is_detected() {
+    fn simulator_detects_an_action_by_a_revoked_device() {
         let revoked = row(5, "identity.device_revoked", id(1), &[]);
         let mut late = row(6, "node.registered", id(1), &[]);
         late.actor = format!("node/{}", id(1));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_or_stale_accepted_result_is_detected() {
+    fn simulator_detects_an_accepted_job_result_that_is_lost_or_stale() {
         let good = [row(7, "dispatch.finished", id(2), &[("state", "failed")])];
         let complete = |stale| Deed::Complete {
             dispatch: id(2),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn timeout_before_job_deadline_is_detected() {
+    fn simulator_detects_a_job_that_times_out_before_its_deadline() {
         let submitted = row(5, "dispatch.submitted", id(2), &[("deadline_at", "900")]);
         let over = |at_ms, state| Row {
             at_ms,
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_or_decreasing_epoch_is_detected() {
+    fn simulator_detects_an_unknown_or_decreasing_session_epoch() {
         let attach = |epoch| (Deed::Attach { device: id(3), epoch }, Outcome::Ok(epoch));
         let rows = [
             row(5, "node.attached", id(3), &[]),

@@ -36,7 +36,7 @@ pub(crate) struct Line {
     world: &'static World,
 }
 
-/// The replica's end.
+/// The replica's end of a simulated connection.
 struct Stream {
     peer: PeerIdentity,
     device: String,

@@ -25,7 +25,7 @@ pub(crate) enum Workload {
     Dispatch,
     /// Commands of all domains are checked against the journal
     Journal,
-    /// Watchers follow the journal: stationary, roaming, slow and newly started
+    /// Watchers follow the journal; some move between replicas, are slow, or start at the newest row
     Watch,
     /// Clients use registers while replicas are replaced one after another
     Membership,
@@ -62,7 +62,7 @@ pub(crate) struct Load {
     pub(crate) readers: usize,
     /// Whether replicas are replaced all the time.
     pub(crate) replaced: bool,
-    /// Whether replicas fire schedules. The state is large then, so its invariants are checked only at the end.
+    /// Whether replicas run schedules. This makes the state large, so its invariants are checked only at the end.
     pub(crate) schedules: bool,
     /// Whether replicas drive tasks and call the simulated model provider.
     pub(crate) tasks: bool,
@@ -197,7 +197,7 @@ mod tests {
     use clap::ValueEnum as _;
 
     #[test]
-    fn each_workload_has_its_main_clients_and_register_clients() {
+    fn every_simulated_workload_starts_the_clients_it_needs() {
         for workload in Workload::value_variants() {
             let load = workload.draw();
             assert!(load.clients > 0, "{workload:?}");

@@ -122,7 +122,7 @@ enum Output {
     Json,
 }
 
-// Not in unit tests, which run on many threads and test this allocator directly.
+// Disabled in unit tests, because they run on many threads and call this allocator directly.
 #[cfg(not(test))]
 #[global_allocator]
 static MEMORY: memory::Memory = memory::Memory;
@@ -206,7 +206,7 @@ fn simulate(case: &Case, trace: bool) -> String {
         Ok(runtime) => runtime,
         Err(error) => return format!("FAIL no runtime: {error}"),
     };
-    // Stay inside the runtime until the end. Outside it, the world's clock would be real time.
+    // Stay inside the runtime until the end, because outside it the simulated clock would show real time.
     let _entered = runtime.enter();
     let setup = Setup::draw(case);
     let world: &'static World = Box::leak(Box::new(World::new(trace, case.broken, &setup)));
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seed_range_includes_both_ends() {
+    fn seed_range_includes_its_first_and_last_seed() {
         assert_eq!(range("1..400"), Some((1, 400)));
         assert_eq!(range("1..=400"), Some((1, 400)));
         assert_eq!(range("5..4"), None);

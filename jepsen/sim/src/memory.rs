@@ -144,7 +144,8 @@ impl Heap {
         }
     }
 
-    /// Cuts a new block from the current chunk after `lost` bytes of padding. A new chunk is aligned and needs none.
+    /// Allocates a block from the current chunk, after skipping `lost` bytes for alignment. A new chunk needs no
+    /// padding.
     fn carve(&mut self, size: usize, mut lost: usize) -> *mut u8 {
         if self.left < size + lost {
             if !self.grow() {
@@ -155,7 +156,7 @@ impl Heap {
         // SAFETY: `left` bytes are mapped from `rest` on, and `left >= size + lost`.
         let piece = unsafe { self.rest.add(lost) };
         self.left -= size + lost;
-        // SAFETY: as above.
+        // SAFETY: the block's `size` bytes lie within the mapped chunk.
         self.rest = unsafe { piece.add(size) };
         piece
     }
@@ -233,7 +234,7 @@ mod tests {
     use crate::chance::Stream;
 
     #[test]
-    fn size_classes_fit_requests_and_increase() {
+    fn allocator_size_class_is_always_large_enough_for_the_request() {
         let mut before = (0, 0);
         for bytes in 1..=MOST {
             let (at, size) = size_of(bytes);
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn live_blocks_never_overlap_and_keep_their_contents() {
+    fn allocated_blocks_keep_their_contents_until_freed() {
         let mut draw = Stream::new(1, "memory");
         let mut held: Vec<(*mut u8, Layout, u8)> = Vec::new();
         for turn in 0..20_000_u32 {

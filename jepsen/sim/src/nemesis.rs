@@ -50,7 +50,7 @@ pub(crate) const POINTS: [&str; 22] = [
     "snapshot.flipped",
 ];
 
-/// The failpoints passed while catching up from a snapshot. The first four are passed only then.
+/// The failpoints that a replica reaches while catching up from a snapshot. The first four occur nowhere else.
 static INSTALL: [&str; 7] = [
     "snapshot.receive",
     "snapshot.received",
@@ -116,7 +116,7 @@ async fn do_one(cluster: Rc<Cluster>, kind: Kind, victim: u64, mut draw: Stream)
         Kind::Power => cluster.kill(victim, true),
         Kind::PowerAll => {
             cluster.world.reach("power-all");
-            // Often slow the disks first, so that anything acknowledged before its sync is lost on all replicas.
+            // Often slow the disks first, so that data acknowledged before its sync is lost on all replicas.
             if draw.below(2) == 0 {
                 let slow = draw.between(40, 200);
                 let members = cluster.members().into_iter();
@@ -167,7 +167,7 @@ async fn do_one(cluster: Rc<Cluster>, kind: Kind, victim: u64, mut draw: Stream)
         Kind::StallDisk => cluster.world.stall_disk(victim, draw.between(100, STALL_MS)),
         Kind::HandOver => hand_over(cluster.clone(), victim).await,
         Kind::CatchUp => catch_up(cluster, victim, &mut draw).await,
-        // The caller handles the first two kinds, and the others are continuous faults.
+        // The caller handles `Replace` and `RuinDisk`. The other kinds are continuous, so they are never planned.
         Kind::Replace | Kind::RuinDisk | Kind::Loss | Kind::Repeat | Kind::Points | Kind::Drift => {}
     }
 }
@@ -181,7 +181,7 @@ async fn catch_up(cluster: &Rc<Cluster>, victim: u64, draw: &mut Stream) {
         .and_then(status)
         .map_or(0, |status| status.last_log);
     cluster.kill(victim, draw.percent(50));
-    // Keep a concurrent heal from restarting the replica too early.
+    // Prevent restarts, so that a concurrent recovery step does not start the replica too early.
     cluster.hold(victim, true);
     let purged = |leader: &(Life, Replica)| {
         leader.0.replica() != victim && status(leader).is_some_and(|status| status.purged > last)
@@ -206,7 +206,8 @@ async fn catch_up(cluster: &Rc<Cluster>, victim: u64, draw: &mut Stream) {
 }
 
 fn skew(cluster: &Cluster, victim: u64, draw: &mut Stream) {
-    // Usually the error of an unsynchronised clock; sometimes far more, but less than a join token's TTL.
+    // The offset is usually up to 4 s, as for an unsynchronised clock. Sometimes it is up to 30 minutes, which is still
+    // less than a join token's TTL.
     let most = if draw.percent(10) { 1_800_000 } else { 4_000 };
     let ms = i64::try_from(draw.below(2 * most)).unwrap_or(0) - i64::try_from(most).unwrap_or(0);
     cluster.world.note(format_args!("skew r{victim} {ms} ms"));
@@ -231,7 +232,7 @@ fn break_disk(cluster: &Cluster, victim: u64, draw: &mut Stream) {
     disk.inject(*fault);
 }
 
-/// Fills a disk for `ms`. Its replica exits and cannot start, and must recover once there is space.
+/// Fills a disk for `ms` milliseconds. Its replica exits and cannot start, but must recover once there is space.
 async fn fill_disk(cluster: &Rc<Cluster>, victim: u64, ms: u64) {
     let Some(disk) = cluster.disk(victim) else { return };
     cluster.world.note(format_args!("disk of r{victim} is full"));

@@ -1,8 +1,8 @@
 //! The [`Oracle`] checks invariants across replicas, independently of what clients saw.
 //!
-//! Replicas have the same state at each index, never go backwards, and never understate the time since their last
-//! quorum contact. Their final states are equal and satisfy the state machine's invariants. The oracle uses only what
-//! replicas expose publicly; `raft` checks logs and votes.
+//! Replicas must have the same state at each log index, and their term and index must not decrease. Each replica's last
+//! quorum contact must be at least as recent as it reports. Final states must be equal and satisfy the state machine's
+//! invariants. The oracle uses only the replicas' public API; the `raft` module checks logs and votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -53,8 +53,8 @@ impl Glimpse {
     }
 }
 
-/// Log entries between full invariant checks. A check reads the whole state, and one replica is enough because all have
-/// the same state at each index.
+/// Number of log entries between full invariant checks. Each check reads one replica's whole state, which is enough
+/// because all replicas have the same state at each index.
 const STRIDE: u64 = 100;
 
 /// Records the replicas' statuses and detects contradictions between them.
@@ -125,11 +125,11 @@ impl Oracle {
         problems
     }
 
-    /// Checks that a replica has applied everything acknowledged before its claimed last quorum contact. Replicas stop
-    /// serving nodes based on this age, which is how a revocation takes effect on a partitioned replica.
+    /// Checks that a replica has applied everything acknowledged before its reported last quorum contact. This matters
+    /// because a partitioned replica uses that time to stop serving nodes, including revoked ones.
     fn too_young(&self, id: u64, seen: &Glimpse, now_ms: u64) -> Option<String> {
         let age = u64::try_from(seen.quorum_age?.as_millis()).unwrap_or(u64::MAX);
-        // Allow for a slow clock, which understates the age. Two clocks may contribute to one age.
+        // Allow for clock drift: a slow clock measures too small an age, and the age may be measured by two clocks.
         let slack = if self.drift == 0 {
             0
         } else {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn diverging_state_and_regressing_index_are_detected() {
+    fn simulator_detects_a_replica_that_diverges_or_goes_backwards() {
         let (one, two) = (Life::of(1, 1), Life::of(2, 2));
         let mut oracle = Oracle::default();
         let mut look = |life, seen: Glimpse| oracle.look(life, &seen, 0).len();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn full_checks_are_due_once_per_stride() {
+    fn full_invariant_check_runs_once_every_hundred_log_entries() {
         let mut oracle = Oracle::default();
         let shown = [99, 100, 101, 260, 199, 359, 360];
         let due: Vec<u64> = shown.into_iter().filter(|index| oracle.is_due(*index)).collect();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn understated_quorum_age_is_detected() {
+    fn simulator_detects_a_replica_that_claims_to_be_fresher_than_it_is() {
         let mut oracle = Oracle::default();
         oracle.acknowledged(1_000, 7);
         oracle.acknowledged(2_000, 9);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn differing_final_states_are_detected() {
+    fn simulator_detects_replicas_with_different_final_states() {
         let mut other = MemRead::new();
         other.absorb(&Writes::from([(vec![0xee], Some(Bytes::from_static(b"x")))]));
         let found = agreement(&[(1, MemRead::new()), (2, other)]);

@@ -95,7 +95,7 @@ impl Papers {
         &STOCK.domain
     }
 
-    /// The root's certificate.
+    /// Returns the root CA's certificate.
     pub(crate) fn root_der(&self) -> Vec<u8> {
         STOCK.root.der().to_vec()
     }

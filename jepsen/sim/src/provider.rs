@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 
 use crate::chance;
 
-/// The only complete answer.
+/// The final answer of the simulated model, when it is not cut short.
 pub(crate) const ANSWER: &str = "Both jobs have ended, so the work is done.";
 /// The function that the model calls.
 pub(crate) const TOOL: &str = "work";
-/// Jobs before the answer.
+/// Number of tool calls (jobs) that the model makes before it answers.
 pub(crate) const JOBS: usize = 2;
 
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
@@ -41,7 +41,7 @@ fn respond(chat: &Value) -> Upstream {
     let messages = chat["messages"].as_array().into_iter().flatten();
     let (mut deltas, mut reason): (Vec<_>, _) = if messages.filter(|one| one["role"] == "tool").count() < JOBS
     {
-        // No two calls have the same arguments, so two jobs with the same input are one call started twice.
+        // Each call has unique arguments, so two jobs with the same input show that a call was started twice.
         let function = json!({"name": TOOL, "arguments": json!({ "call": number }).to_string()});
         (
             vec![json!({"tool_calls": [{"index": 0, "function": function}]})],
@@ -68,7 +68,7 @@ fn respond(chat: &Value) -> Upstream {
         events = vec![json!({"error": {"message": "overloaded"}})];
     } else if !breaks_off {
         let usage = json!({"prompt_tokens": 1, "completion_tokens": tokens, "total_tokens": tokens + 1});
-        // Without a usage, the cluster charges its own estimate.
+        // Sometimes omit the token usage, so that the cluster has to charge its own estimate.
         let usage = chance::percent(50).then_some(usage);
         events.push(json!({"choices": [{"delta": {}, "finish_reason": reason}], "usage": usage}));
     }

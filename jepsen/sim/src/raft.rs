@@ -101,7 +101,7 @@ pub(crate) struct Raft {
 }
 
 impl Raft {
-    /// Problems since the last call.
+    /// Returns and clears the violations found since the last call.
     pub(crate) fn take_problems(&mut self) -> Vec<String> {
         std::mem::take(&mut self.problems)
     }
@@ -184,8 +184,8 @@ impl Raft {
         }
     }
 
-    /// Returns an explanation if no quorum has this entry durable. Accepts the voters at the entry's commit, or those
-    /// of a later membership entry in any log, which may already have been in force.
+    /// Returns an explanation if this entry is not durable on a quorum. The quorum may be of the voters when the entry
+    /// was committed, or of a later membership entry in any log, which may already have been in effect.
     fn lacks_quorum(&self, place: LogPosition) -> Option<String> {
         let holders: BTreeSet<u64> = self
             .disks
@@ -198,8 +198,8 @@ impl Raft {
         let mut named = self.voters.iter().rev();
         let since = named.find(|(at, _)| at.index <= place.index && is_committed(at));
         let before = since.map(|(_, voters)| voters);
-        // A Raft leader uses the newest voters in its log, and openraft (`append_membership`) switches before any disk
-        // has that entry. So once a joint configuration is committed, later commits may need only the new voters.
+        // A leader uses the newest voters in its log, and openraft (`append_membership`) switches to them before any
+        // disk has that entry. So after a joint configuration commits, a quorum of only the new voters may be enough.
         let ends = since.filter(|(at, _)| at.index < place.index).and(before);
         let ended: Option<Vec<BTreeSet<u64>>> = ends.and_then(|sets| Some(vec![sets.last()?.clone()]));
         let has = |at: &LogPosition| {
@@ -311,7 +311,7 @@ mod tests {
         Record::Vote { term, replica: term }
     }
 
-    /// Three replicas that agree on two entries of term 1; two of them have them durable.
+    /// Builds three replicas that have the same two entries of term 1. The entries are durable on two of the replicas.
     fn three() -> Raft {
         let mut raft = Raft::default();
         for id in [1, 2, 3] {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_raft_history_passes() {
+    fn valid_raft_history_passes_the_safety_checks() {
         let mut raft = three();
         raft.wrote(1, vec![Record::Applied(place(1, 1))]);
         raft.leads(Life::of(1, 1), 1);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_payload_or_predecessor_and_log_hole_are_detected() {
+    fn raft_checker_detects_logs_that_conflict_or_have_holes() {
         let mut raft = three();
         raft.wrote(1, vec![entry(1, 2, 12)]);
         raft.wrote(2, vec![entry(1, 2, 99)]);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn applied_entry_must_be_unchanged_and_durable_on_quorum() {
+    fn raft_checker_detects_an_applied_entry_that_was_not_committed() {
         let mut raft = three();
         raft.wrote(1, vec![entry(1, 2, 12), Record::Applied(place(1, 2))]);
         assert_eq!(found(&mut raft), ["raft.quorum"], "nobody has it durable");
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn joint_config_needs_both_quorums_and_later_entries_only_new_one() {
+    fn joint_configuration_entry_needs_a_quorum_of_old_and_new_voters() {
         let joint = |index| Record::Entry {
             place: place(1, index),
             voters: Some(vec![[1, 2, 3].into(), [2, 3, 4].into()]),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_without_vote_election_or_entries_is_detected() {
+    fn raft_checker_detects_a_leader_that_was_not_properly_elected() {
         let mut raft = three();
         raft.leads(Life::of(1, 1), 1);
         raft.leads(Life::of(1, 5), 1);
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_without_vote_and_purge_of_unapplied_entry_are_detected() {
+    fn raft_checker_detects_disk_writes_made_in_an_unsafe_order() {
         let mut raft = three();
         raft.wrote(1, vec![entry(2, 2, 12)]);
         raft.synced(1);

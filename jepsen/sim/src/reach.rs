@@ -40,14 +40,14 @@ pub(crate) const NEEDED: &[&str] = &[
     "clock-drifted",
     "point-struck",
     "handed-over",
-    // Paths of Raft and of the replica.
+    // Code paths in Raft and in the replica.
     "leader-changed",
     "snapshot-installed",
     "log-purged",
     "log-truncated",
     "replica-joined",
     "replica-removed",
-    // Paths that every client takes.
+    // Code paths that the clients of every workload reach.
     "outcome-unknown",
     "answered-on-retry",
     "command-refused",
@@ -113,7 +113,7 @@ const WATCH: &[&str] = &["feed-moved"];
 /// A range of at least this many seeds must also reach every name in [`RARE`].
 pub(crate) const VERY_MANY_SEEDS: u64 = 1_000;
 
-/// Paths that few seeds reach.
+/// Coverage counters that only a few seeds reach.
 pub(crate) const RARE: &[&str] = &[
     "crash-at-snapshot.build",
     "crash-at-snapshot.receive",
@@ -166,7 +166,7 @@ impl Reached {
 
     /// Returns the names that a range of `seeds` seeds should have reached but did not.
     pub(crate) fn missing(&self, workload: Workload, seeds: u64) -> Vec<&'static str> {
-        // These workloads have none of the register clients, which reach the common paths.
+        // These workloads have no register clients, so they cannot reach the code paths in `NEEDED` and `RARE`.
         let has_clients = !matches!(workload, Workload::Schedule | Workload::Task);
         let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_add_up_and_missing_coverage_is_listed() {
+    fn coverage_report_lists_the_code_paths_that_no_seed_reached() {
         let mut one = Reached::default();
         one.note("kill");
         one.note("kill");

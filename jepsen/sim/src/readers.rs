@@ -22,7 +22,7 @@ const PAGE: usize = 40;
 /// Number of earlier cursors that a reader keeps, to go back to.
 const PLACES: usize = 16;
 
-/// Reads until faults end.
+/// Repeatedly reads the journal at random replicas until the faults end.
 pub(crate) async fn reader(cluster: Rc<Cluster>) {
     let (mut last, mut places): (Option<Cursor>, Vec<Cursor>) = (None, Vec::new());
     while cluster.phase.get() == Phase::Faults {

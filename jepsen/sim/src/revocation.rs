@@ -183,7 +183,7 @@ fn judge(cluster: &Cluster, at: u64, device: Id, invoked: u64, found: Probe) {
         }
         Probe::Revoked => {
             cluster.world.reach("probe-revoked");
-            // A replica that reports the revocation has applied it, so it is committed.
+            // A replica reported the revocation, so it is committed and the time limit for all replicas starts now.
             let binds = bound(cluster, cluster.world.elapsed_ms());
             cluster
                 .probed

@@ -37,11 +37,11 @@ use crate::watchers::Watcher;
 use crate::workers;
 use crate::world::{Life, World};
 
-/// Registers, each the label of one device.
+/// Number of registers. Each register is a label on one device.
 const REGISTERS: usize = 3;
 /// Number of writes and reads that each replica must serve at the end.
 const LAST_ASKED: usize = 5;
-/// Virtual time in which a healed cluster must finish what is open, and then agree and serve.
+/// Virtual time that the cluster gets after the faults to finish open work, and again to converge and serve requests.
 const SETTLE: Duration = Duration::from_secs(60);
 
 /// Runs the whole simulation on this process's paused Tokio runtime.
@@ -50,7 +50,7 @@ pub(crate) async fn whole(world: &'static World, setup: Setup, workload: Workloa
     world.note(format_args!("{} {:?}", workload.name(), cluster.load));
     spawn_local(cluster.clone().watch_over());
     let devices = birth(&cluster).await;
-    // Continue after Raft violations during bootstrap, because the run will show more of their effects.
+    // Continue if bootstrap found only Raft violations, because the rest of the run shows more of their effects.
     if cluster
         .problems()
         .iter()
@@ -220,7 +220,7 @@ async fn still_watching(cluster: &Cluster, tasks: Vec<JoinHandle<Watcher>>) -> V
     watchers
 }
 
-/// Runs the final operations on the healed cluster: one pairing, watcher catch-up, and reads of heads and members.
+/// Runs the final operations after recovery: pairs a machine, lets watchers catch up, and reads journals and members.
 async fn last_words(cluster: &Cluster, watchers: Vec<Watcher>) {
     if cluster.load.doors > 0 {
         enrol::alone_at_last(cluster).await;

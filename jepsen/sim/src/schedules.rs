@@ -23,21 +23,21 @@ use crate::{chance, commands, history, nemesis, oracle, run};
 
 const SCHEDULES: u64 = 1_000;
 const LEADER_CHANGES: u64 = 50;
-/// Duration of the full stop. It exceeds twice the longest interval, so each schedule misses an occurrence.
+/// How long all replicas are stopped. It is over twice the longest schedule interval, so every schedule misses a run.
 const STOP_MS: u64 = 130_000;
 /// The size of a simultaneous jump of all clocks, which is later reverted.
 const JUMP_MS: i64 = 20_000;
 /// Time allowed for a healed cluster to handle the due occurrences.
 const CALM_MS: u64 = 15_000;
 
-/// The clock of the majority.
+/// The wall clock that a majority of the replicas share.
 #[derive(Default)]
 struct Clock {
     /// The clock's offset from true time, in milliseconds.
     shift: Cell<i64>,
     /// The highest time that the clock has shown.
     latest: Cell<u64>,
-    /// `latest` when a replica was first seen to have applied a log index.
+    /// For each log index, the value of `latest` when a replica was first seen to have applied that index.
     seen: RefCell<BTreeMap<u64, u64>>,
 }
 
@@ -175,7 +175,7 @@ async fn strike(cluster: &Rc<Cluster>, clock: &Clock, accounts: &BTreeMap<String
         } else if round == jump_at + 3 {
             shift = 0;
         } else if round == jump_at + 6 {
-            // Replicas extrapolate from their last measurement for a few seconds after the clocks are set back.
+            // Update the expected clock only now, because replicas extrapolate the old time for a few seconds.
             clock.read(cluster);
             clock.shift.set(0);
         }
@@ -192,7 +192,7 @@ async fn strike(cluster: &Rc<Cluster>, clock: &Clock, accounts: &BTreeMap<String
             cluster.problem("healed, but no other replica leads".into());
             break;
         }
-        // Wait, so that no single clock measurement sees both this wrong clock and the next.
+        // Reset the clocks and wait, so that no single clock measurement sees two wrong clocks at once.
         set_clocks(shift);
         sleep(1_100).await;
         repeat_firing(cluster, accounts).await;
@@ -216,7 +216,7 @@ async fn leader(cluster: &Cluster, old: u64) -> Option<u64> {
     None
 }
 
-/// Kills or isolates the leader until it has a successor.
+/// Kills or isolates the leader until another replica is elected.
 async fn depose(cluster: &Rc<Cluster>) -> Option<u64> {
     let old = leader(cluster, 0).await?;
     let kind = [Kind::Kill, Kind::Power, Kind::IsolateLeader][chance::below(3) as usize];

@@ -26,7 +26,7 @@ pub(crate) struct Many<'a> {
     total: Total,
     reached: Reached,
     failures: Vec<Failure>,
-    /// The first results of the seeds that will be replayed.
+    /// The results of the seeds that will be replayed, for comparison with their replays.
     lines: BTreeMap<u64, Ended>,
 }
 
@@ -72,7 +72,7 @@ impl<'a> Many<'a> {
 
     /// Runs a range of seeds, prints each failure with the line that replays it, and the verdict.
     pub(crate) fn run(mut self, from: u64, to: u64) -> ExitCode {
-        // Subtract earlier children's CPU time: before `exec`, this process may have run a compiler.
+        // Subtract the CPU time of earlier child processes: before `exec`, this process may have run a compiler.
         let (started, before) = (Instant::now(), fork::processor_time());
         let count = to - from + 1;
         let (args, case) = (self.args, self.case);
@@ -172,7 +172,7 @@ impl<'a> Many<'a> {
         }
     }
 
-    /// Prints the verdict and gives the exit code.
+    /// Prints the verdict and returns the exit code.
     fn tell(self, from: u64, to: u64, cost: &Cost) -> ExitCode {
         let missing = self.reached.missing(self.args.workload, to - from + 1);
         let verdict = self.verdict(&missing);
@@ -420,7 +420,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_parsed_from_result_line() {
+    fn named_fields_are_parsed_from_a_simulator_result_line() {
         let line = "ok seed=7 digest=00ff ok=12 messages=90 reached=kill:2,power:1";
         assert_eq!(field(line, "ok"), "12");
         assert_eq!(field(line, "reached"), "kill:2,power:1");
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn junit_output_counts_failures_and_escapes_text() {
+    fn junit_report_escapes_xml_characters_in_failure_messages() {
         let violation = Violation {
             what: "a <b>".to_owned(),
             time: 1,

@@ -61,7 +61,7 @@ fn without_one(case: &Case) -> Vec<Case> {
     kinds.iter().map(leave).collect()
 }
 
-/// Returns shorter variants of the case, shortest first, ending just after each fault and at each half second.
+/// Returns shorter variants of the case, shortest first. Each ends just after a fault or at a multiple of 0.5 s.
 fn horizons(case: &Case) -> Vec<Case> {
     let plan = Plan::draw(case);
     let mut ends: BTreeSet<u64> = plan.strikes.iter().map(|strike| strike.at_ms + 1).collect();
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_that_differ_only_in_numbers_match() {
+    fn failure_messages_that_differ_only_in_numbers_count_as_the_same() {
         let one = brief("FAIL r2 has another state at index 51 than r1 had (3 problems) seed=4 ok=1");
         assert_eq!(one, "r2 has another state at index 51 than r1 had");
         assert_eq!(
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn shrink_candidates_are_smaller() {
+    fn shrinking_tries_runs_with_fewer_faults_or_a_shorter_duration() {
         let case = Case {
             seed: 9,
             only: Some([Kind::Kill, Kind::Power].into()),

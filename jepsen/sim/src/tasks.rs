@@ -32,12 +32,12 @@ pub(crate) const CHECKS: [&str; 5] = [
 
 /// The name of the provider, its model and the budget.
 const NAME: &str = "sim";
-/// The time that a healed cluster gets: enough for a task's turns with backoff, and for a lost reservation to expire.
+/// Time allowed after the faults for tasks to finish, including retries, and for lost token reservations to expire.
 const SETTLE: Duration = Duration::from_secs(300);
 
 /// Runs the workload and its checks on a bootstrapped cluster.
 pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
-    // Four in ten seeds run out of tokens.
+    // In 40 % of the seeds, use a budget so small that it runs out.
     let limit = if chance::percent(40) {
         chance::between(200, 1_500)
     } else {
@@ -103,7 +103,7 @@ async fn configure(cluster: &Cluster, limit: u64) {
         }],
         loopback: true,
         timeout_ms: 10_000,
-        // Small steps make an answer extend its reservation while it streams.
+        // Reserve few tokens at a time, so that a streaming answer has to extend its reservation.
         step: chance::between(4, 40) as u32,
         ..Provider::default()
     };
@@ -120,8 +120,8 @@ async fn configure(cluster: &Cluster, limit: u64) {
     let _ = cluster
         .insist(commands::envelope(commands::operator(), set))
         .await;
-    // The run begins at the turn of a month. An empty call opens the new window, so a slow clock cannot count in the
-    // previous one.
+    // The run starts exactly when a month begins. Make an empty call to open the new budget window, so that a replica
+    // with a slow clock cannot charge tokens to the previous month.
     let call_id = commands::fresh();
     let reserve = Reserve {
         call_id,

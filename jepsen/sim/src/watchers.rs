@@ -151,7 +151,7 @@ impl Watcher {
             loop {
                 match self.next(&mut stream, Duration::from_millis(1)).await {
                     Said::CaughtUp(_) => return self.close(stream),
-                    // The internal feed has no caught-up message; it just goes quiet.
+                    // The internal feed has no caught-up message, so a timeout means that the watcher has caught up.
                     Said::Nothing if self.inside => return self.close(stream),
                     Said::End => break,
                     _ => {}

@@ -64,7 +64,7 @@ struct Worker {
     reported: bool,
     admitted: bool,
     leases: BTreeMap<Id, Lease>,
-    /// Leases reported as cleaned up, even before a restart. The report may still be in flight.
+    /// Leases reported as cleaned up, including before a restart. Such a report may still be in flight.
     said_clean: BTreeSet<Id>,
     /// Leases from before a restart, each with its fencing token and the time at which to report its cleanup.
     unclean: BTreeMap<Id, (u64, u64)>,
@@ -136,7 +136,7 @@ impl Worker {
         self.line = None;
         self.reported = false;
         self.admitted = false;
-        // The cluster lists the unclean leases again in the next session.
+        // Forget the leases that await cleanup, because the cluster lists them again in the next session.
         self.unclean.clear();
         if let Some(report) = self.report.take() {
             self.cluster.complete(&report, Kind::Info, Answer::default());

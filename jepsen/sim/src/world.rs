@@ -23,12 +23,12 @@ use crate::setup::{IDS, Setup};
 /// Unix time at which every simulation begins, in milliseconds: 2026-01-01.
 pub(crate) const EPOCH_MS: u64 = 1_767_225_600_000;
 
-/// Identifies one process of a replica, and tags all of its tasks. A restart gets a new `Life`, so leftovers of the
-/// previous process cannot act for the new process or kill it.
+/// Identifies one process of a replica, and tags all of its tasks. Each restart gets a new `Life`, so that leftover
+/// tasks of the previous process cannot act for the new process or kill it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Life(u64);
 
-/// A `Life` is its sequence number times this step, plus the replica's id.
+/// The multiplier in the encoding of a `Life`: sequence number * `LIFE_STEP` + replica id.
 const LIFE_STEP: u64 = 16;
 
 impl Life {
@@ -110,7 +110,7 @@ enum Passage {
 
 /// The chance, in percent, that an enabled failpoint triggers.
 const POINT_PERCENT: u64 = 5;
-/// Maximum random failpoint crashes per run. Hot failpoints are passed thousands of times.
+/// Limits random crashes at failpoints in one run, because some failpoints are reached thousands of times.
 const POINT_DEATHS: u64 = 4;
 
 impl Points {
@@ -165,7 +165,7 @@ impl Inner {
             self.reached.note("point-struck");
             return passage;
         }
-        // Only disk writes and syncs take time. Delaying apply would slow the run without reordering anything.
+        // Only log writes and syncs are delayed. Delaying the state machine would slow the run but reorder nothing.
         if !name.starts_with("log.s") && !name.starts_with("log.w") {
             return Passage::Straight;
         }
@@ -201,7 +201,7 @@ fn scaled(time: Duration, by: u64, of: u64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// Converts a true duration to that of a clock running `parts` per thousand fast.
+/// Converts a true duration to the duration measured by a clock that is fast by `parts` per thousand.
 fn local_of(time: Duration, parts: i64) -> Duration {
     if parts == 0 {
         return time;
@@ -356,12 +356,12 @@ impl World {
         self.drift.get(at).copied().unwrap_or(0)
     }
 
-    /// A time that has passed, as this replica's clocks measure it.
+    /// Converts a true duration to the duration that this replica's drifting clock measures.
     fn drifted(&self, replica: u64, time: Duration) -> Duration {
         local_of(time, self.drift_of(replica))
     }
 
-    /// Moves a replica's wall clock by this much from now on.
+    /// Sets the offset of a replica's wall clock to `ms` milliseconds.
     pub(crate) fn skew(&self, replica: u64, ms: i64) {
         self.inner().skew_ms.insert(replica, ms);
     }
@@ -372,7 +372,8 @@ impl World {
         jumped || self.worst_drift() > 0
     }
 
-    /// Makes a replica crash at its `left`th failpoint from now, counting only those named `at` if given.
+    /// Makes a replica crash after it reaches `left` more failpoints. If `at` is set, only failpoints of that name
+    /// count.
     pub(crate) fn crash_at_io_point(&self, replica: u64, left: u64, at: Option<&'static str>) {
         self.note(format_args!(
             "r{replica} will crash at io point {left} {}",
@@ -440,7 +441,7 @@ impl World {
         self.died.notified().await;
     }
 
-    /// Deaths since the last call.
+    /// Returns and clears the replica crashes recorded since the last call.
     pub(crate) fn take_deaths(&self) -> Vec<Death> {
         std::mem::take(&mut self.inner().deaths)
     }
@@ -450,7 +451,7 @@ impl World {
         self.inner().panics.push(what);
     }
 
-    /// Panics so far.
+    /// Returns the messages of all panics so far.
     pub(crate) fn panics(&self) -> Vec<String> {
         self.inner().panics.clone()
     }
@@ -462,8 +463,8 @@ impl Hooks for World {
         let mut inner = self.inner();
         let Some(tasks) = inner.tasks.get_mut(&life) else {
             drop(inner);
-            // A dead process must do nothing. This spawn came from a dropped task, or from a caller unaware of the
-            // death.
+            // Abort the task, because its replica process is dead. It was spawned while a task was being dropped, or by
+            // a caller that has not noticed the crash.
             return task.abort();
         };
         if tasks.len() % 256 == 255 {
@@ -480,7 +481,7 @@ impl Hooks for World {
     }
 
     fn boot_ms(&self, tag: Option<u64>) -> u64 {
-        // Each machine counts from its own boot, so comparing two machines' boot clocks is off by hours.
+        // Give each machine a different boot time, hours apart, so that comparing two boot clocks gives wrong results.
         let machine = tag.map_or(0, |t| Life(t).replica());
         (1 + machine * 7) * 3_600_000 + ms(self.drifted(machine, self.start.elapsed()))
     }
@@ -550,7 +551,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sleep_on_drifting_clock_never_wakes_early() {
+    fn sleeping_on_a_drifting_clock_never_wakes_up_early() {
         let mut draw = Stream::new(1, "clocks");
         for _ in 0..100_000 {
             let local = Duration::from_nanos(draw.below(100_000_000_000));

@@ -17,7 +17,7 @@ fn sim(arguments: &str) -> (i32, String) {
 }
 
 #[test]
-fn same_seed_gives_same_trace_in_another_process() {
+fn same_seed_gives_the_same_simulator_trace_in_another_process() {
     let one = sim("--seed 7 --trace");
     let other = sim("--seed 7 --trace");
     assert_eq!(one.0, 0, "{}", one.1);
@@ -43,14 +43,14 @@ fn same_seed_gives_same_trace_in_another_process() {
 }
 
 #[test]
-fn forked_seed_is_replayed_in_fresh_process() {
+fn seed_gives_the_same_result_in_a_forked_and_a_fresh_process() {
     let (code, text) = sim("--seeds 49..50");
     assert_eq!(code, 0, "{text}");
     assert!(text.contains(" replayed=1/1 "), "{text}");
 }
 
 #[test]
-fn deliberate_defects_are_detected() {
+fn simulator_detects_deliberate_disk_and_client_bugs() {
     for name in [
         "ack-before-sync",
         "lose-vote",
@@ -69,7 +69,7 @@ fn deliberate_defects_are_detected() {
 }
 
 #[test]
-fn each_workload_passes_and_replays() {
+fn every_simulated_workload_passes_reproducibly() {
     for name in [
         "registry",
         "pairing",
@@ -88,7 +88,7 @@ fn each_workload_passes_and_replays() {
 }
 
 #[test]
-fn resource_ignoring_fencing_tokens_is_detected() {
+fn simulator_detects_a_resource_that_ignores_fencing_tokens() {
     let (code, text) = sim("--workload lease --seeds 1..200 --first --break ignore-fence");
     assert_eq!(code, 1, "{text}");
     assert!(text.contains("lease.fenced-resource"), "{text}");
@@ -97,7 +97,7 @@ fn resource_ignoring_fencing_tokens_is_detected() {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn range_without_faults_fails_coverage_check() {
+fn simulation_without_faults_fails_the_coverage_check() {
     let (code, text) = sim("--seeds 1..100 --break no-faults");
     assert_eq!(code, 2, "{text}");
     assert!(
@@ -107,7 +107,7 @@ fn range_without_faults_fails_coverage_check() {
 }
 
 #[test]
-fn failing_seed_shrinks_to_command_that_still_fails() {
+fn shrinking_a_failing_seed_prints_a_command_that_still_fails() {
     let (_, text) = sim("--seeds 1..60 --first --break ack-before-sync");
     let seed = text
         .split("first: seed ")
@@ -127,7 +127,7 @@ fn failing_seed_shrinks_to_command_that_still_fails() {
 }
 
 #[test]
-fn verdict_is_available_as_text_json_and_junit() {
+fn simulator_writes_its_verdict_as_text_json_or_junit() {
     let (code, text) = sim("--seeds 1..2 -o json");
     assert_eq!(code, 0, "{text}");
     let verdict: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -152,7 +152,7 @@ fn verdict_is_available_as_text_json_and_junit() {
 }
 
 #[test]
-fn invalid_arguments_exit_with_usage_error() {
+fn simulator_exits_with_a_usage_error_for_invalid_arguments() {
     for wrong in [
         "--seeds 9..3",
         "",

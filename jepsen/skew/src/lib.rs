@@ -40,7 +40,7 @@ struct Page {
 static PAGE: AtomicPtr<Page> = AtomicPtr::new(null_mut());
 
 const SECOND: i64 = 1_000_000_000;
-/// How often to reread a setting whose checksum is wrong. The writer needs only nanoseconds for its 32 bytes.
+/// Maximum number of rereads of a setting whose checksum is wrong. A concurrent write takes only nanoseconds.
 const TRIES: u32 = 10_000;
 
 /// Runs when the library is loaded, before the program's own code.
@@ -135,10 +135,10 @@ fn wall(clock: clockid_t) -> timespec {
     time
 }
 
-/// Stands in for the C library's `clock_gettime(2)`.
+/// Replaces the C library's `clock_gettime(2)`, and skews the wall clock.
 ///
 /// # Safety
-/// As the original: `time` must be valid for a write.
+/// `time` must be valid for a write, as in the C library.
 #[cfg_attr(not(test), unsafe(no_mangle))]
 pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     // SAFETY: the caller guarantees that `time` is valid for a write.
@@ -173,10 +173,10 @@ pub unsafe extern "C" fn gettimeofday(time: *mut timeval, zone: *mut c_void) -> 
     0
 }
 
-/// Stands in for the C library's `time(2)`, which is as coarse as the original.
+/// Replaces the C library's `time(2)`. Like the original, it reads the coarse wall clock.
 ///
 /// # Safety
-/// As the original: `time` must be null or valid for a write.
+/// `time` must be null or valid for a write, as in the C library.
 #[cfg_attr(not(test), unsafe(no_mangle))]
 pub unsafe extern "C" fn time(time: *mut time_t) -> time_t {
     let shown = wall(libc::CLOCK_REALTIME_COARSE).tv_sec;
@@ -206,14 +206,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_before_1970_have_positive_nanoseconds() {
+    fn timespec_before_1970_has_a_positive_nanosecond_part() {
         let time = moment(-1);
         assert_eq!((time.tv_sec, time.tv_nsec), (-1, SECOND - 1));
         assert_eq!(nanoseconds(&time), -1);
     }
 
     #[test]
-    fn clock_is_not_skewed_without_page() {
+    fn clock_is_not_skewed_without_a_shared_memory_page() {
         assert!(fault().is_none());
         let mut now = moment(5);
         skew(&mut now);

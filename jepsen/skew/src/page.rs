@@ -19,9 +19,9 @@
 pub const PAGE_LEN: usize = 4096;
 /// The first word: `jepsenSK`.
 pub const MAGIC: u64 = u64::from_be_bytes(*b"jepsenSK");
-/// Where the setting begins, in bytes.
+/// The byte offset of the [`Setting`] in the page.
 pub const SETTING_AT: usize = 8;
-/// Where the shim's counters begin, in bytes.
+/// The byte offset in the page of the counters that the preload library writes.
 pub const SEEN_AT: usize = 40;
 /// The environment variable that holds the path of the page's file.
 pub const VARIABLE: &str = "JEPSEN_SKEW";
@@ -104,7 +104,7 @@ mod tests {
     const NOW: i64 = 1_800_000_000_000_000_000;
 
     #[test]
-    fn offset_and_drift_add_up() {
+    fn skewed_time_includes_both_the_offset_and_the_drift() {
         let setting = Setting {
             offset: -5_000_000_000,
             drift: 1_000_000,
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn skewed_time_converts_back_to_real_time() {
+    fn skewed_time_can_be_converted_back_to_real_time() {
         let drifts = [-999_999_999, -500_000_000, -1, 0, 1, 250_000_000, 4_000_000_000];
         let offsets = [-3_600_000_000_000, 0, 7, 86_400_000_000_000];
         for (drift, offset) in drifts.into_iter().flat_map(|d| offsets.map(|o| (d, o))) {
@@ -132,7 +132,7 @@ mod tests {
             };
             let real = NOW + 12_345_678_901;
             let back = setting.real(setting.shown(real));
-            // A clock that nearly stands still shows the same nanosecond for a second.
+            // Allow a larger error for slow clocks: an almost stopped clock shows the same value for up to a second.
             let blur = 1_000_000_000 / (1_000_000_000 + drift).min(1_000_000_000) + 1;
             assert!(
                 (back - real).abs() <= blur,
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn extreme_settings_do_not_overflow() {
+    fn extreme_clock_skew_settings_do_not_overflow() {
         let wild = Setting {
             offset: i64::MAX,
             drift: i64::MAX,
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_written_setting_has_different_checksum() {
+    fn checksum_detects_a_partly_written_clock_setting() {
         let old = Setting::default();
         let new = Setting {
             offset: 3_600_000_000_000,

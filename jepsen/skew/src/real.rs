@@ -44,7 +44,7 @@ pub(crate) unsafe fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
         // SAFETY: the system call has the same contract. Its result, 0 or -1, fits a `c_int`.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as c_int;
     }
-    // SAFETY: the function of that name has this type.
+    // SAFETY: `address` points to the original `clock_gettime`, which has this signature.
     let next: extern "C" fn(clockid_t, *mut timespec) -> c_int = unsafe { std::mem::transmute(address) };
     next(clock, time)
 }

@@ -10,8 +10,8 @@ use libc::{c_int, clockid_t, timespec};
 use crate::real::Next;
 use crate::{fault, moment, nanoseconds};
 
-/// Deadlines below this many seconds (the year 2001) are taken as time since boot. A `pthread_cond_t` does not reveal
-/// which clock it uses, and no machine is up for 31 years.
+/// Deadlines below this many seconds (the year 2001) are treated as time since boot. This guess is needed because a
+/// `pthread_cond_t` does not reveal its clock, and is safe because no machine is up for 31 years.
 const EPOCH_FLOOR: i64 = 1_000_000_000;
 
 /// Converts a skewed deadline to real time. Returns `None` if it should be passed on unchanged.
@@ -40,7 +40,7 @@ macro_rules! wait_until {
             if address.is_null() {
                 return libc::ENOSYS;
             }
-            // SAFETY: the function of that name has this type.
+            // SAFETY: `address` points to the original C function, which has this signature.
             let next: extern "C" fn($($type,)* *const timespec) -> c_int = unsafe { std::mem::transmute(address) };
             match true_deadline(deadline) {
                 Some(until) => next($($argument,)* &raw const until),
@@ -51,24 +51,24 @@ macro_rules! wait_until {
 }
 
 wait_until!(
-    /// Stands in for `pthread_cond_timedwait(3)`.
+    /// Replaces `pthread_cond_timedwait(3)`.
     pthread_cond_timedwait, c"pthread_cond_timedwait", (condition: *mut c_void, mutex: *mut c_void)
 );
 wait_until!(
-    /// Stands in for `pthread_cond_clockwait(3)`.
+    /// Replaces `pthread_cond_clockwait(3)`.
     pthread_cond_clockwait, c"pthread_cond_clockwait",
     (condition: *mut c_void, mutex: *mut c_void, clock: clockid_t)
 );
 wait_until!(
-    /// Stands in for `pthread_mutex_timedlock(3)`.
+    /// Replaces `pthread_mutex_timedlock(3)`.
     pthread_mutex_timedlock, c"pthread_mutex_timedlock", (mutex: *mut c_void)
 );
 wait_until!(
-    /// Stands in for `pthread_rwlock_timedrdlock(3)`.
+    /// Replaces `pthread_rwlock_timedrdlock(3)`.
     pthread_rwlock_timedrdlock, c"pthread_rwlock_timedrdlock", (lock: *mut c_void)
 );
 wait_until!(
-    /// Stands in for `pthread_rwlock_timedwrlock(3)`.
+    /// Replaces `pthread_rwlock_timedwrlock(3)`.
     pthread_rwlock_timedwrlock, c"pthread_rwlock_timedwrlock", (lock: *mut c_void)
 );
 wait_until!(
@@ -93,7 +93,7 @@ pub unsafe extern "C" fn clock_nanosleep(
         return libc::ENOSYS;
     }
     type Sleep = extern "C" fn(clockid_t, c_int, *const timespec, *mut timespec) -> c_int;
-    // SAFETY: the function of that name has this type.
+    // SAFETY: `address` points to the original `clock_nanosleep`, which has this signature.
     let next: Sleep = unsafe { std::mem::transmute(address) };
     let moment = clock == libc::CLOCK_REALTIME && flags & libc::TIMER_ABSTIME != 0;
     match true_deadline(request).filter(|_| moment) {

@@ -172,7 +172,7 @@ fn ahead(shown: i64) -> i64 {
 }
 
 #[test]
-fn forward_and_backward_jumps_take_effect_immediately() {
+fn injected_clock_jumps_take_effect_immediately() {
     let mut helper = Helper::start(&page::blank());
     assert!(ahead(helper.ask("wall")).abs() < SLACK, "no fault yet");
     assert_eq!(helper.seen()[0], 0, "and none counted");
@@ -194,7 +194,7 @@ fn forward_and_backward_jumps_take_effect_immediately() {
 }
 
 #[test]
-fn child_process_inherits_skew() {
+fn child_process_inherits_the_clock_skew() {
     let mut helper = Helper::start(&page::blank());
     helper.set(Setting {
         offset: -9 * HOUR,
@@ -207,7 +207,7 @@ fn child_process_inherits_skew() {
 }
 
 #[test]
-fn drift_accumulates_with_real_time() {
+fn injected_clock_drift_accumulates_over_time() {
     let mut helper = Helper::start(&page::blank());
     // The clock has gained 9 seconds per second for the last 1,000 real seconds.
     helper.set(Setting {
@@ -220,7 +220,7 @@ fn drift_accumulates_with_real_time() {
 }
 
 #[test]
-fn monotonic_clock_and_relative_waits_are_unaffected() {
+fn clock_skew_does_not_affect_the_monotonic_clock_or_relative_waits() {
     let mut helper = Helper::start(&page::blank());
     let mut last = helper.ask("monotonic");
     for offset in [HOUR, -HOUR, 1000 * HOUR] {
@@ -238,7 +238,7 @@ fn monotonic_clock_and_relative_waits_are_unaffected() {
 }
 
 #[test]
-fn wall_clock_deadline_waits_keep_their_duration() {
+fn clock_skew_does_not_change_the_length_of_a_wait_for_a_deadline() {
     let mut helper = Helper::start(&page::blank());
     for offset in [-HOUR, HOUR] {
         helper.set(Setting {
@@ -252,7 +252,7 @@ fn wall_clock_deadline_waits_keep_their_duration() {
 }
 
 #[test]
-fn invalid_page_leaves_clock_unskewed() {
+fn invalid_shared_memory_page_causes_no_clock_skew() {
     let mut foreign = page::blank();
     foreign[0] ^= 1;
     let mut torn = page::blank();

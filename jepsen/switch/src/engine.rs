@@ -44,7 +44,7 @@ pub struct Counters {
     pub slowed: u64,
     /// Nanoseconds that delivered frames were held, in total.
     pub held_ns: u64,
-    /// The longest time by which a delivery missed its due time, in nanoseconds. Caused by machine load, not the rule.
+    /// The largest delay of a delivery past its due time, in nanoseconds. Machine load causes it, not the link's rule.
     pub late_ns_max: u64,
 }
 
@@ -137,7 +137,7 @@ pub struct Delivery {
 /// The switch's state and logic, without I/O.
 pub struct Engine {
     ports: usize,
-    /// Row `from`, column `to`; grown with the ports.
+    /// The links, indexed as `links[from][to]`. The table grows when a port is added.
     links: Vec<Vec<Link>>,
     held: BinaryHeap<Reverse<Held>>,
     learned: HashMap<Mac, Port>,
@@ -170,7 +170,7 @@ impl Engine {
         port
     }
 
-    /// How many ports there are.
+    /// Returns the number of ports.
     #[must_use]
     pub fn ports(&self) -> usize {
         self.ports

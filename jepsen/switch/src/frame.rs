@@ -197,7 +197,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn sealed_damage_flips_one_payload_bit_and_keeps_checksum_valid() {
+    fn undetectable_corruption_flips_one_bit_but_keeps_the_checksum_valid() {
         for protocol in [TCP, UDP] {
             for content in [b"a".as_slice(), b"even", b"odd", &[0xff; 1001], &[0; 64]] {
                 let whole = ipv4(protocol, content);
@@ -220,7 +220,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn sealed_damage_skips_frames_without_payload() {
+    fn payload_corruption_leaves_frames_without_a_payload_unchanged() {
         let arp = [mac(255).as_slice(), &mac(1), &[0x08, 0x06], &[0; 46]].concat();
         for whole in [ipv4(TCP, b""), arp, vec![0; 3], Vec::new()] {
             let mut frame = whole.clone();
@@ -230,7 +230,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn visible_damage_changes_frame_but_not_addresses() {
+    fn corrupting_a_frame_does_not_change_its_ethernet_addresses() {
         for draw in 0..2000 {
             let whole = ipv4(TCP, &[7; 40]);
             let mut frame = whole.clone();
@@ -242,7 +242,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn sealed_damage_skips_truncated_frames_and_invalid_lengths() {
+    fn payload_corruption_leaves_malformed_frames_unchanged() {
         let whole = ipv4(UDP, &[1; 100]);
         for length in 0..whole.len() {
             let mut frame = whole[..length].to_vec();

@@ -40,7 +40,7 @@ pub struct Rule {
     pub queue: usize,
 }
 
-/// The default queue length: one second of a busy replica link. Use less with `rate`, or frames wait for minutes.
+/// The default queue length, in frames: one second of traffic on a busy link. Rate-limited links need a shorter queue.
 pub const QUEUE: usize = 65_536;
 
 impl Default for Rule {
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_rule_is_rejected_with_field_name() {
+    fn error_for_an_invalid_link_rule_names_the_field() {
         let cases = [
             (
                 Rule {

@@ -60,7 +60,7 @@ impl Switch {
         let theirs = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("switch".to_owned());
         let thread = thread.spawn(move || {
-            // Timers of a thread are rounded by 50 microseconds unless it asks for less.
+            // Reduce the timer slack, because by default Linux may delay a thread's timers by 50 microseconds.
             let _ = nix::sys::prctl::set_timerslack(1);
             if let Err(error) = theirs.forward() {
                 *lock(&theirs.failure) = Some(error.to_string());
@@ -110,7 +110,7 @@ impl Switch {
         lock(&self.shared.engine).total()
     }
 
-    /// Frames that a device did not take, because it was down, full, or found them malformed.
+    /// Returns the number of frames that devices rejected, because a device was down or full or a frame was malformed.
     #[must_use]
     pub fn refused(&self) -> u64 {
         self.shared.refused.load(Ordering::Relaxed)

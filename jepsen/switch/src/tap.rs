@@ -66,7 +66,7 @@ impl Tap {
             *to = *from as libc::c_char;
         }
         request.ifr_ifru.ifru_flags = (libc::IFF_TAP | libc::IFF_NO_PI) as libc::c_short;
-        // SAFETY: an open descriptor of the right device, and a request that outlives the call.
+        // SAFETY: `file` is an open descriptor of the TUN device, and `request` outlives the call.
         let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF as _, &raw mut request) };
         if result != 0 {
             let error = io::Error::last_os_error();

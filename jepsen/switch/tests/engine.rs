@@ -201,7 +201,7 @@ fn sealed_damage_skips_frames_that_are_not_tcp_or_udp() {
 
 #[test]
 fn rate_limited_link_paces_frames_and_drops_overflow() {
-    // 1014 bytes a millisecond.
+    // The rate is 1014 bytes, or one frame, per millisecond.
     let rule = Rule {
         rate: Some(1_014_000),
         queue: 20,

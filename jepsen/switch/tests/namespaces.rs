@@ -53,7 +53,7 @@ fn sh(script: &str) {
     );
 }
 
-/// Two namespaces, `a` and `b`, at ports 0 and 1 of a switch.
+/// Creates a switch with two network namespaces, `a` and `b`, at ports 0 and 1.
 fn pair() -> Switch {
     sh("mkdir -p /run/netns; mount -t tmpfs none /run/netns");
     let switch = Switch::start(3).unwrap();
@@ -96,7 +96,7 @@ fn udp(name: &str, address: &str) -> UdpSocket {
     socket
 }
 
-/// A socket in each namespace, connected to one another.
+/// Returns two connected UDP sockets, one in each namespace.
 fn sockets() -> (UdpSocket, UdpSocket) {
     let (a, b) = (udp("a", "10.77.0.1:7000"), udp("b", "10.77.0.2:7000"));
     a.connect("10.77.0.2:7000").unwrap();

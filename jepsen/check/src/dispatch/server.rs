@@ -76,7 +76,7 @@ pub(super) fn assigned(rows: &Rows) -> BTreeMap<&str, usize> {
     counts
 }
 
-/// Checks journalled jobs against the submitted keys. Returns the violations and all job ids.
+/// Checks the jobs in the journal against the submitted idempotency keys. Returns the violations and all job ids.
 pub(super) fn keys<'r>(rows: &'r Rows, keys: &BTreeMap<&str, Vec<Op<'_>>>) -> Found<'r> {
     let mut found = Vec::new();
     let mut jobs = BTreeSet::new();

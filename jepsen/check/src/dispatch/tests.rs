@@ -103,14 +103,14 @@ fn alter_rows(sketch: &mut Sketch, alter: impl FnOnce(&mut Vec<Value>)) {
 }
 
 #[test]
-fn valid_history_passes() {
+fn valid_job_history_passes_all_checks() {
     let checks = check(&good().history());
     all_hold(&checks);
     assert_eq!(checks.len(), 7);
 }
 
 #[test]
-fn missing_stuck_or_twice_finished_job_is_detected() {
+fn checker_detects_a_job_that_does_not_finish_exactly_once() {
     assert_eq!(
         altered(|s| s.nth("job", 0).kind = Kind::Fail),
         ["dispatch.all-end"]
@@ -140,7 +140,7 @@ fn missing_stuck_or_twice_finished_job_is_detected() {
 }
 
 #[test]
-fn duplicate_delivery_is_detected() {
+fn checker_detects_a_job_attempt_delivered_twice() {
     let again = |s: &mut Sketch| {
         let known = json!({"job": "j2", "attempt": 1, "epoch": 12, "device": "d"});
         s.ok(200, 200, "deliver", known, json!({}));
@@ -154,7 +154,7 @@ fn duplicate_delivery_is_detected() {
 }
 
 #[test]
-fn accepted_result_of_stale_attempt_is_detected() {
+fn checker_detects_an_accepted_result_from_an_old_attempt() {
     let late = |s: &mut Sketch, kind| {
         let done = json!({"job": "j2", "attempt": 1, "epoch": 9, "device": "d", "outcome": "failed"});
         s.line(310, 320, kind, "complete", done, json!({}));
@@ -176,7 +176,7 @@ fn accepted_result_of_stale_attempt_is_detected() {
 }
 
 #[test]
-fn two_accepted_results_are_detected() {
+fn checker_detects_two_accepted_results_for_one_job() {
     let twice = |s: &mut Sketch| {
         let done = json!({"job": "j1", "attempt": 1, "epoch": 9, "device": "d", "outcome": "succeeded"});
         s.ok(170, 180, "complete", done, json!({}));
@@ -189,7 +189,7 @@ fn two_accepted_results_are_detected() {
 }
 
 #[test]
-fn extra_or_unrequested_job_start_is_detected() {
+fn checker_detects_a_job_that_starts_more_often_than_requested() {
     let effects = |list: Value| {
         move |s: &mut Sketch| {
             s.without("deliver");
@@ -231,7 +231,7 @@ fn extra_or_unrequested_job_start_is_detected() {
 }
 
 #[test]
-fn duplicate_job_for_key_or_job_from_rejected_submit_is_detected() {
+fn checker_detects_jobs_that_do_not_match_their_idempotency_keys() {
     assert_eq!(
         altered(|s| s.nth("submit", 4).answer["job"] = json!("j3")),
         ["dispatch.one-job-per-key"]
@@ -259,7 +259,7 @@ fn duplicate_job_for_key_or_job_from_rejected_submit_is_detected() {
 }
 
 #[test]
-fn start_of_cancelled_job_is_detected() {
+fn checker_detects_a_cancelled_job_that_still_starts() {
     let begins = |s: &mut Sketch| {
         s.ok(
             70,
@@ -282,7 +282,7 @@ fn start_of_cancelled_job_is_detected() {
 }
 
 #[test]
-fn missing_final_reads_give_unknown_verdict() {
+fn job_verdict_is_unknown_without_the_final_reads() {
     for f in ["rows", "job"] {
         let mut sketch = good();
         sketch.without(f);

@@ -131,7 +131,7 @@ fn string(to: &mut dyn Write, text: &str) -> io::Result<()> {
     write!(to, "\"")
 }
 
-/// Splits the history by register, with bare values. The map's keys are directory names.
+/// Splits the history by register, in the value format of knossos. The map's keys are directory names.
 #[must_use]
 pub fn independent(history: &History) -> BTreeMap<String, Vec<Event>> {
     let mut keys: BTreeMap<String, Vec<Event>> = BTreeMap::new();
@@ -157,7 +157,7 @@ pub fn independent(history: &History) -> BTreeMap<String, Vec<Event>> {
     keys
 }
 
-/// Converts an event to the operation and bare value that knossos' register model expects.
+/// Converts an event to the operation name and value that the register model of knossos expects.
 fn bare(event: &Event) -> Option<(&'static str, Value)> {
     let field = |name: &str| event.value.get(name).cloned().unwrap_or(Value::Null);
     match event.f.as_str() {

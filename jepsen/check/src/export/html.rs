@@ -25,7 +25,7 @@ const AROUND_FAULT: usize = 2_000;
 /// Maximum length of a displayed value: enough for a row or a register, but not for a journal page.
 const TEXT: usize = 300;
 
-/// Columns of the strip that shows the whole run.
+/// Number of columns in the overview chart of the whole run.
 const COLUMNS: usize = 240;
 
 /// Maximum number of violations listed on the page.
@@ -120,14 +120,14 @@ fn window(all: &[Op<'_>], history: &History, verdict: &Verdict) -> std::ops::Ran
     let last = verdict
         .first()
         .and_then(|(_, violation)| violation.events.iter().max());
-    // Include the violation's last event too, unless it is too far from the first.
+    // Also show the violation's last event, unless it is too far from the violation's first event.
     let last = last
         .map_or(middle, |last| at(*last))
         .clamp(middle, middle + WHOLE);
     middle.saturating_sub(around)..(last + around + 1).min(all.len())
 }
 
-/// Assigns a lane to each operation. A process keeps its lane, and a later process reuses the lane afterwards.
+/// Assigns each operation to a timeline row (lane). A process keeps one lane, which is reused after the process ends.
 fn lanes(ops: &[Op<'_>]) -> Vec<usize> {
     let mut ends: HashMap<u64, u64> = HashMap::new();
     for op in ops {
@@ -181,7 +181,8 @@ impl Names {
     }
 }
 
-/// `[lane, called, ended, kind, name, first event, last event, replica, revision, process, call, answer, error]`.
+/// Encodes an operation as `[lane, called, ended, kind, name, first event, last event, replica, revision, process,
+/// call, answer, error]`.
 fn row(op: &Op<'_>, lane: usize, names: &mut Names) -> Value {
     let kind = match op.kind() {
         Kind::Ok => 0,
@@ -288,7 +289,7 @@ fn marks(history: &History) -> Vec<Value> {
         .collect()
 }
 
-/// Returns the spans from each event named `f` to the next such event.
+/// Returns the time intervals between consecutive nemesis events named `f`.
 fn spans(history: &History, f: &str, end: u64, tell: fn(&Value) -> Value) -> Vec<Value> {
     let events: Vec<&Event> = history.faults().filter(|event| event.f == f).collect();
     let ends = events.iter().skip(1).map(|event| event.time).chain([end]);

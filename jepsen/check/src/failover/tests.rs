@@ -1,4 +1,4 @@
-//! Tests of the `failover` checker: timely failover passes, and each kind of long gap fails the matching check.
+//! Tests of the `failover` checker: a fast failover passes, and each kind of long outage fails the matching check.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::json;
@@ -14,7 +14,7 @@ enum What {
     Tell(&'static str, serde_json::Value),
 }
 
-/// Builds a 40 s history with these faults and a pulse every 100 ms, except during `silences`.
+/// Builds a 40 s history with these faults and a successful write every 100 ms, except during `silences`.
 fn history(silences: &[(u64, u64)], faults: &[(u64, u64, &str, &[&str])]) -> History {
     let mut all: Vec<(u64, What)> = Vec::new();
     for (at, phase) in [
@@ -83,7 +83,7 @@ fn finds(history: &History, name: &str) {
 }
 
 #[test]
-fn timely_failover_passes() {
+fn failover_within_the_time_limit_passes_all_checks() {
     let kills: [(u64, u64, &str, &[&str]); 3] = [
         (11_000, 12_500, "kill", &["r1"]),
         (14_000, 16_500, "pause", &["r2"]),
@@ -96,7 +96,7 @@ fn timely_failover_passes() {
 }
 
 #[test]
-fn long_gap_after_leader_fault_is_detected() {
+fn checker_detects_a_long_outage_after_a_leader_fault() {
     let history = history(&[(11_000, 13_800)], &[(11_000, 14_000, "kill", &["r1"])]);
     finds(&history, "failover.leader-faults");
     assert!(matches!(
@@ -106,7 +106,7 @@ fn long_gap_after_leader_fault_is_detected() {
 }
 
 #[test]
-fn gap_of_next_fault_is_not_charged_to_previous_fault() {
+fn outage_caused_by_a_later_fault_is_not_attributed_to_an_earlier_one() {
     let two: [(u64, u64, &str, &[&str]); 2] = [
         (11_000, 12_000, "pause", &["r3"]),
         (13_500, 15_000, "kill", &["r1"]),
@@ -118,7 +118,7 @@ fn gap_of_next_fault_is_not_charged_to_previous_fault() {
 }
 
 #[test]
-fn gap_during_follower_fault_is_detected() {
+fn checker_detects_an_outage_during_a_follower_fault() {
     finds(
         &history(&[(11_000, 11_800)], &[(11_000, 14_000, "pause", &["r3"])]),
         "failover.follower-faults",
@@ -126,7 +126,7 @@ fn gap_during_follower_fault_is_detected() {
 }
 
 #[test]
-fn majority_fault_is_bounded_only_after_it_ends() {
+fn recovery_time_limit_starts_only_when_a_majority_fault_ends() {
     let both: [&str; 2] = ["r1", "r2"];
     let long = [(11_000, 15_000, "kill", &both[..])];
     let history_of = |until: u64| history(&[(11_000, until)], &long);
@@ -138,7 +138,7 @@ fn majority_fault_is_bounded_only_after_it_ends() {
 }
 
 #[test]
-fn overlapping_faults_count_together() {
+fn overlapping_faults_are_treated_as_one_fault() {
     let two: [(u64, u64, &str, &[&str]); 2] = [
         (11_000, 14_000, "kill", &["r1"]),
         (12_000, 15_000, "pause", &["r2"]),
@@ -150,7 +150,7 @@ fn overlapping_faults_count_together() {
 }
 
 #[test]
-fn rate_that_does_not_recover_is_detected() {
+fn checker_detects_a_write_rate_that_does_not_recover() {
     let gone: Vec<(u64, u64)> = (0..40).map(|at| (21_000 + at * 500, 21_250 + at * 500)).collect();
     finds(
         &history(&gone, &[(11_000, 12_000, "kill", &["r2"])]),
@@ -159,7 +159,7 @@ fn rate_that_does_not_recover_is_detected() {
 }
 
 #[test]
-fn too_little_data_gives_unknown_verdict() {
+fn failover_verdict_is_unknown_with_too_little_data() {
     let mut history = history(&[], &[]);
     history.events.retain(|event| event.f != "phase");
     assert!(matches!(

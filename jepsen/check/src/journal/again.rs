@@ -14,7 +14,7 @@ use crate::history::{Event, Op};
 /// Maximum rows per response, so that references in an untrusted history cannot exhaust memory.
 const MAX_ROWS: usize = 100_000;
 
-/// A reference, in a response's `rows`, to identical rows of an earlier event.
+/// A reference that replaces journal rows in a response, when an earlier event already contains the same rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Again {
@@ -31,7 +31,7 @@ struct Again {
 pub(crate) struct Shown(HashMap<Cursor, (usize, usize)>);
 
 impl Shown {
-    /// Replaces rows in `value`, the next event's response, with references to earlier `events` where possible.
+    /// Replaces the rows in a new response (`value`) with references to the same rows in earlier `events`, if any.
     pub(crate) fn shorten(&mut self, events: &[Event], value: &mut Value) {
         let Some(rows) = value.get_mut("rows").and_then(Value::as_array_mut) else {
             return;

@@ -36,7 +36,7 @@ pub struct Row {
     /// Further details, by name.
     #[serde(default)]
     pub detail: BTreeMap<String, String>,
-    /// Hash of the row before.
+    /// Hash of the previous row.
     pub prev: String,
     /// Hash of this row.
     pub hash: String,
@@ -82,7 +82,7 @@ pub struct Book<'a> {
     pub answers: u64,
     /// Number of responses that reported trimmed rows.
     pub gaps: u64,
-    /// No row is missing between the first and the last that were read.
+    /// True if no row is missing between the first and the last row that were read.
     pub unbroken: bool,
     heads: Vec<Op<'a>>,
     neighbours: Vec<(Cursor, Cursor, Op<'a>)>,

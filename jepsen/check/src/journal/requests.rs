@@ -10,7 +10,7 @@ use crate::context::{Context, RegisterRows};
 use crate::history::{Kind, Op};
 use crate::verdict::{Check, Violation};
 
-/// Checks that each acknowledged write has one entry, each failed write none, and that no entry lacks a request.
+/// Checks that each acknowledged write has one journal entry, failed writes have none, and each entry was requested.
 pub(super) fn mutations(ops: &[Op<'_>], context: &Context, book: &Book<'_>) -> Check {
     let name = "journal.mutations";
     if book.rows.is_empty() {
@@ -84,7 +84,7 @@ fn is_covered(op: &Op<'_>, book: &Book<'_>) -> bool {
     book.unbroken && (book.whole || is_behind_first) && book.covers(op)
 }
 
-/// Finds entries by recorded actors that match no request in the history.
+/// Finds journal entries that no client requested. Considers only actors whose requests are all in the history.
 fn unasked(ops: &[Op<'_>], context: &Context, book: &Book<'_>) -> Vec<Violation> {
     let actors: BTreeSet<&str> = context.facts.actors.iter().map(String::as_str).collect();
     let asked: HashSet<&str> = ops.iter().filter_map(|op| op.invoke.request.as_deref()).collect();

@@ -9,7 +9,7 @@ use crate::history::{Answer, Kind, Recorder};
 use crate::resolve::Fate;
 use crate::verdict::Outcome;
 
-/// The request id with this number.
+/// Returns a fixed request id that is derived from `number`.
 pub(crate) fn request(number: u64) -> String {
     format!("01J{number:023}")
 }
@@ -26,7 +26,7 @@ pub(crate) fn chain(drafts: &mut [Value]) {
     }
 }
 
-/// A row without its hashes, about the register `a`.
+/// Builds a journal row for the register `a`, without its hashes.
 pub(crate) fn draft(index: u64, ordinal: u32, number: u64, version: u64) -> Value {
     json!({
         "index": index, "ordinal": ordinal, "at_ms": 1_000 + index, "actor": "operator/x",
@@ -166,7 +166,7 @@ fn violated(history: &History) -> Vec<String> {
 }
 
 #[test]
-fn valid_journal_passes_and_resolves_unknown_outcomes() {
+fn valid_journal_resolves_requests_with_unknown_outcomes() {
     let history = Story::new().tell();
     for check in check(&history, &context()) {
         assert!(check.holds(), "{check:#?}");
@@ -277,7 +277,7 @@ const LIES: &[(&str, &str, Alter)] = &[
     }),
 ];
 
-/// The same history as [`Recorder::sparing`] writes it.
+/// Returns the history with repeated journal rows replaced by references, as [`Recorder::sparing`] does.
 fn spared(history: &History) -> History {
     let (mut shown, mut told) = (again::Shown::default(), History::default());
     for event in &history.events {
@@ -291,7 +291,7 @@ fn spared(history: &History) -> History {
 }
 
 #[test]
-fn each_corrupted_response_is_detected() {
+fn checker_detects_each_kind_of_corrupted_journal_response() {
     for (lie, name, alter) in LIES {
         let mut history = Story::new().tell();
         alter(&mut history);
@@ -303,11 +303,11 @@ fn each_corrupted_response_is_detected() {
 }
 
 #[test]
-fn repeated_rows_are_stored_as_references() {
+fn history_stores_repeated_journal_rows_as_references() {
     let mut history = spared(&Story::new().tell());
     let first = answer(&mut history, "tail", 0).index;
     let second = answer(&mut history, "tail", 1);
-    // Of rows 3 to 5, only the first appeared in an earlier response.
+    // Among rows 3 to 5, only row 3 appeared in an earlier response.
     let rows = second.value["rows"].clone();
     assert_eq!(rows[0], json!({"event": first, "from": 2, "count": 1}));
     assert_eq!((&rows[1]["index"], &rows[2]["index"]), (&json!(14), &json!(16)));
@@ -322,7 +322,7 @@ fn repeated_rows_are_stored_as_references() {
 }
 
 #[test]
-fn invalid_row_reference_gives_unknown_verdict() {
+fn verdict_is_unknown_if_a_reference_points_to_missing_journal_rows() {
     for nowhere in [
         json!({"event": 1_000_000, "from": 0, "count": 1}),
         json!({"event": 7, "from": 2, "count": 2}),
@@ -350,7 +350,7 @@ fn invalid_row_reference_gives_unknown_verdict() {
 type Spoil = fn(&mut Vec<Value>);
 
 #[test]
-fn wrong_entry_is_detected_despite_valid_hash_chain() {
+fn checker_detects_a_wrong_journal_entry_in_a_valid_hash_chain() {
     let wrong: &[(&str, Spoil)] = &[
         ("a request takes effect twice", |drafts| {
             drafts.push(draft(18, 0, 2, 5))
@@ -385,7 +385,7 @@ fn wrong_entry_is_detected_despite_valid_hash_chain() {
 }
 
 #[test]
-fn unread_replica_gives_unknown_verdict() {
+fn convergence_verdict_is_unknown_if_a_replica_was_never_read() {
     let mut history = Story::new().tell();
     history.events.retain(|event| event.node.as_deref() != Some("r3"));
     for (index, event) in (0..).zip(&mut history.events) {
@@ -403,8 +403,8 @@ fn unread_replica_gives_unknown_verdict() {
 }
 
 #[test]
-fn row_hash_matches_published_definition() {
-    // The product pins the same row to the same hash (crates/state/src/domains/journal.rs).
+fn journal_row_hash_matches_the_published_definition() {
+    // A test in crates/state/src/domains/journal.rs expects the same hash for the same row.
     let row = Row {
         index: 258,
         ordinal: 3,

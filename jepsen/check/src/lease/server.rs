@@ -9,7 +9,7 @@ use crate::evidence::{MS, Row, Rows, Setting, field, seconds, violation};
 use crate::history::{Kind, Op};
 use crate::verdict::{Check, Violation};
 
-/// Bound of `lease.grantable-again`, beyond the time that faults and recovery take.
+/// How long after its deadline a lease may still hold its slot, not counting time lost to faults and recovery.
 const GRACE_MS: u64 = 2_000;
 
 /// Finds grants whose fencing tokens do not rise or differ from the tokens that workers received.
@@ -78,9 +78,9 @@ impl Seen {
     }
 }
 
-/// Finds rows that end an unreleased lease before the expiry promised to its holder. Rows carry the log's time, which
-/// can lag if a new leader learned it from a delayed message. So if responses carry indexes, one of them must also
-/// prove that the row existed before the expiry.
+/// Finds journal rows that end an unreleased lease before its promised expiry. A row's timestamp can be too early if a
+/// new leader learned the time from a delayed message. So if responses include log indexes, a response must also prove
+/// that the row existed before the expiry.
 pub(super) fn ended_early(
     rows: &Rows,
     ops: &[Op<'_>],
@@ -291,7 +291,7 @@ mod tests {
     use super::Seen;
 
     #[test]
-    fn response_at_later_index_bounds_time_of_row() {
+    fn log_index_was_reached_by_the_first_response_at_that_index_or_later() {
         let seen = Seen::of([(7, 500), (3, 100), (9, 300), (12, 900)]);
         assert_eq!(seen.by(1), Some(100));
         assert_eq!(seen.by(4), Some(300), "the answer at 9 came before the one at 7");

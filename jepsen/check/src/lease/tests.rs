@@ -133,14 +133,14 @@ fn alter_row(sketch: &mut Sketch, action: &str, at: usize, alter: impl FnOnce(&m
 }
 
 #[test]
-fn valid_history_passes() {
+fn valid_lease_history_passes_all_checks() {
     let checks = check(&good().history(), &setting());
     all_hold(&checks);
     assert_eq!(checks.len(), 8);
 }
 
 #[test]
-fn non_increasing_fencing_token_is_detected() {
+fn checker_detects_a_fencing_token_that_does_not_increase() {
     let same = |sketch: &mut Sketch| {
         alter_row(sketch, "lease.granted", 1, |row| {
             row["detail"]["fence"] = json!("4")
@@ -169,7 +169,7 @@ fn non_increasing_fencing_token_is_detected() {
 }
 
 #[test]
-fn stale_write_is_violation_only_if_accepted() {
+fn write_with_an_old_fencing_token_is_a_violation_only_if_accepted() {
     let stale = |s: &mut Sketch, kind| {
         let write = json!({"run": "r1", "slot": "a/0", "fence": 5});
         s.line(1_900, 1_901, kind, "touch", write, json!({}));
@@ -180,7 +180,7 @@ fn stale_write_is_violation_only_if_accepted() {
 }
 
 #[test]
-fn accepted_stale_message_is_violation_unless_it_is_retry() {
+fn accepting_an_old_fencing_token_is_a_violation_except_for_retries() {
     let late = |s: &mut Sketch, request: &str| {
         let offer = json!({"lease": "L1", "fence": 5, "run": "r1", "slot": "a/0"});
         s.ok(1_900, 1_910, "accept", offer, json!({})).request = Some(request.to_owned());
@@ -196,7 +196,7 @@ fn accepted_stale_message_is_violation_unless_it_is_retry() {
 }
 
 #[test]
-fn overlapping_holders_are_detected() {
+fn checker_detects_two_holders_of_a_lease_at_the_same_time() {
     // The first holder still considers its lease valid when the second holder starts.
     let long = |s: &mut Sketch| {
         s.nth("renew", 0).answer["until"] = json!(1_800 * MS);
@@ -220,7 +220,7 @@ fn overlapping_holders_are_detected() {
 }
 
 #[test]
-fn reassignment_before_lease_expiry_is_detected() {
+fn checker_detects_a_slot_reassigned_before_its_lease_expires() {
     let early = altered(|s| {
         s.nth("renew", 0).answer["until"] = json!(1_705 * MS);
     });
@@ -246,7 +246,7 @@ fn reassignment_before_lease_expiry_is_detected() {
 }
 
 #[test]
-fn late_slot_release_is_violation_unless_faults_explain_it() {
+fn freeing_a_slot_late_is_a_violation_unless_a_fault_explains_it() {
     let late = |s: &mut Sketch| {
         alter_row(s, "lease.ended", 0, |row| row["at_ms"] = json!(EPOCH + 3_500));
     };
@@ -266,7 +266,7 @@ fn late_slot_release_is_violation_unless_faults_explain_it() {
 }
 
 #[test]
-fn lost_or_duplicate_result_is_detected() {
+fn checker_detects_a_lost_or_duplicate_run_result() {
     let lost = altered(|s| {
         alter_row(s, "run.finished", 1, |row| row["detail"]["state"] = json!("lost"));
     });
@@ -281,7 +281,7 @@ fn lost_or_duplicate_result_is_detected() {
 }
 
 #[test]
-fn missing_stuck_or_unrequested_run_is_detected() {
+fn checker_detects_runs_that_are_missing_stuck_or_never_requested() {
     assert_eq!(altered(|s| s.nth("run", 0).kind = Kind::Fail), ["lease.runs-end"]);
     let hangs = altered(|s| s.nth("run", 0).answer["state"] = json!("queued"));
     assert_eq!(hangs, ["lease.runs-end"]);
@@ -298,7 +298,7 @@ fn missing_stuck_or_unrequested_run_is_detected() {
 }
 
 #[test]
-fn missing_or_malformed_data_gives_unknown_verdict() {
+fn lease_verdict_is_unknown_if_data_is_missing_or_malformed() {
     let mut sketch = good();
     sketch.without("rows");
     let checks = check(&sketch.history(), &setting());

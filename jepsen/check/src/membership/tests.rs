@@ -26,7 +26,7 @@ fn status(index: u64, number: u64, id: &str, from: &str, to: &str) -> Value {
     )
 }
 
-/// r1 alone; r2 joins and is a voter from 8 on; r3 joins; r1 is removed at 20, and r2 and r3 are left.
+/// Returns journal rows in which r1 starts alone, r2 joins (voter at index 8), r3 joins, and r1 is removed at index 20.
 fn rows() -> Vec<Value> {
     let allocated = "cluster.replica_allocated";
     let admitted = "cluster.replica_admitted";
@@ -116,14 +116,14 @@ fn answer(history: &mut History, nth: usize) -> &mut Event {
 }
 
 #[test]
-fn valid_history_passes() {
+fn valid_membership_history_passes_all_checks() {
     for check in check(&story(rows()), &context()) {
         assert!(check.holds(), "{check:?}");
     }
 }
 
 #[test]
-fn different_members_at_same_index_are_detected() {
+fn checker_detects_different_member_lists_at_the_same_log_index() {
     let mut history = story(rows());
     answer(&mut history, 2).value["members"] = json!([[1, "voter"], [2, "voter"]]);
     is_invalid(&history, "membership.one-config");
@@ -131,7 +131,7 @@ fn different_members_at_same_index_are_detected() {
 }
 
 #[test]
-fn member_without_journal_row_is_detected() {
+fn checker_detects_a_member_that_the_journal_never_added() {
     let mut history = story(rows());
     answer(&mut history, 3).value["members"] =
         json!([[1, "voter"], [2, "voter"], [3, "joining"], [4, "voter"]]);
@@ -139,14 +139,14 @@ fn member_without_journal_row_is_detected() {
 }
 
 #[test]
-fn change_visible_before_its_journal_row_is_detected() {
+fn checker_detects_a_membership_change_seen_before_its_journal_row() {
     let mut history = story(rows());
     answer(&mut history, 1).rev = Some(5);
     is_invalid(&history, "membership.chain");
 }
 
 #[test]
-fn removed_replica_reappearing_as_member_is_detected() {
+fn checker_detects_a_removed_replica_that_is_a_member_again() {
     let mut history = story(rows());
     answer(&mut history, 5).value["members"] = json!([[1, "learner"], [2, "voter"], [3, "voter"]]);
     is_invalid(&history, "membership.ids-once");
@@ -154,7 +154,7 @@ fn removed_replica_reappearing_as_member_is_detected() {
 }
 
 #[test]
-fn write_acknowledged_by_removed_replica_is_detected() {
+fn checker_detects_a_write_acknowledged_by_a_removed_replica() {
     let mut history = story(rows());
     let late = history
         .events
@@ -165,7 +165,7 @@ fn write_acknowledged_by_removed_replica_is_detected() {
 }
 
 #[test]
-fn member_that_is_not_voter_at_end_is_detected() {
+fn checker_detects_a_member_that_is_not_a_voter_at_the_end() {
     let mut history = story(rows());
     answer(&mut history, 6).value["members"] = json!([[2, "voter"], [3, "learner"]]);
     is_invalid(&history, "membership.settles");
@@ -173,7 +173,7 @@ fn member_that_is_not_voter_at_end_is_detected() {
 }
 
 #[test]
-fn missing_reads_give_unknown_verdict() {
+fn membership_verdict_is_unknown_if_reads_are_missing() {
     let mut history = story(rows());
     history.events.retain(|event| event.f != "rows");
     assert!(matches!(
@@ -190,7 +190,7 @@ fn missing_reads_give_unknown_verdict() {
 }
 
 #[test]
-fn malformed_rows_give_unknown_verdict() {
+fn membership_verdict_is_unknown_if_journal_rows_are_malformed() {
     let mut wrong = rows();
     wrong[3]["detail"] = json!({});
     assert!(matches!(

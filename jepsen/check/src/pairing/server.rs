@@ -7,7 +7,7 @@ use crate::evidence::{Row, Rows, field, violation};
 use crate::history::Kind;
 use crate::verdict::{Check, Violation};
 
-/// Checks that each code has one proof, by a device that tried, and each pairing has one certificate.
+/// Checks that each pairing code was used once, by a device that tried it, and that each pairing has one certificate.
 pub(super) fn one_certificate(account: &Account<'_>) -> Check {
     let name = "pairing.one-certificate";
     let Some(rows) = account.rows.as_ref().filter(|rows| rows.whole) else {
@@ -60,7 +60,7 @@ pub(super) fn one_certificate(account: &Account<'_>) -> Check {
         .fact("certificates", certificates.len())
 }
 
-/// Returns the proof rows by pairing. Reports second proofs of a code, and proofs by devices that never tried.
+/// Returns the `pairing.proved` rows by pairing. Reports codes that were used twice, or by a device that never tried.
 fn proofs<'r>(
     account: &Account<'_>,
     rows: &'r Rows,

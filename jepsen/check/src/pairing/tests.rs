@@ -112,14 +112,14 @@ fn has(found: &[String], name: &str) -> bool {
 }
 
 #[test]
-fn valid_history_passes() {
+fn valid_pairing_history_passes_all_checks() {
     let checks = check(&good().history(), &setting());
     all_hold(&checks);
     assert_eq!(checks.len(), 6);
 }
 
 #[test]
-fn code_redeemed_by_two_devices_is_detected() {
+fn checker_detects_a_pairing_code_used_by_two_devices() {
     let two = |s: &mut Sketch| {
         let line = s.nth("redeem", 1);
         (line.kind, line.answer) = (Kind::Ok, json!({"pairing": "p9"}));
@@ -144,7 +144,7 @@ fn code_redeemed_by_two_devices_is_detected() {
 }
 
 #[test]
-fn different_response_to_retry_is_detected() {
+fn checker_detects_a_retry_that_gets_a_different_response() {
     let other = altered(|s| s.nth("fetch", 1).answer["certificate"] = json!("another"));
     assert!(has(&other, "pairing.same-answer"), "{other:?}");
     let mint = |s: &mut Sketch| {
@@ -160,7 +160,7 @@ fn different_response_to_retry_is_detected() {
 }
 
 #[test]
-fn success_outside_validity_period_is_detected() {
+fn checker_detects_a_pairing_code_accepted_outside_its_validity_period() {
     let takes = |at: usize, pairing: &'static str| {
         move |s: &mut Sketch| {
             let line = s.nth("redeem", at);
@@ -205,7 +205,7 @@ fn success_outside_validity_period_is_detected() {
 }
 
 #[test]
-fn accepted_wrong_secret_is_detected() {
+fn checker_detects_a_successful_pairing_with_a_wrong_secret() {
     let wrong = |s: &mut Sketch| {
         let line = s.nth("redeem", 0);
         line.value["wrong"] = json!(true);
@@ -214,7 +214,7 @@ fn accepted_wrong_secret_is_detected() {
 }
 
 #[test]
-fn journal_contradicting_responses_is_detected() {
+fn checker_detects_a_journal_that_contradicts_pairing_responses() {
     let alter = |change: fn(&mut Vec<Value>)| {
         altered(move |s| change(s.nth("rows", 0).answer["rows"].as_array_mut().expect("rows")))
     };
@@ -233,7 +233,7 @@ fn journal_contradicting_responses_is_detected() {
 }
 
 #[test]
-fn valid_code_failing_without_faults_is_detected() {
+fn checker_detects_a_valid_pairing_code_that_fails_without_any_fault() {
     let fails = |s: &mut Sketch| {
         s.nth("redeem", 5).kind = Kind::Fail;
     };
@@ -262,7 +262,7 @@ fn valid_code_failing_without_faults_is_detected() {
 }
 
 #[test]
-fn nonce_eviction_is_allowed_only_with_many_competitors() {
+fn evicting_a_nonce_is_allowed_only_when_many_devices_pair_at_once() {
     for (rivals, expected) in [(3, vec!["pairing.live".to_owned()]), (15, Vec::new())] {
         let found = altered(|s| {
             s.without("fetch");
@@ -280,7 +280,7 @@ fn nonce_eviction_is_allowed_only_with_many_competitors() {
 }
 
 #[test]
-fn missing_or_malformed_data_gives_unknown_verdict() {
+fn pairing_verdict_is_unknown_if_data_is_missing_or_malformed() {
     let mut sketch = good();
     sketch.without("rows");
     let checks = check(&sketch.history(), &setting());

@@ -1,4 +1,4 @@
-//! Checks linearizability along the orders that responses claim: by version, which is decisive, and by revision.
+//! Checks whether ordering the operations by their reported version, or by their revision, is a linearization.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -175,8 +175,8 @@ pub(super) fn by_version<'k, 'a>(key: &'k Key<'a>) -> Option<Order<'k, 'a>> {
     Some(walk(&order))
 }
 
-/// Assigns unreported versions to writes with unknown outcomes: first by the value read at that version, then the
-/// earliest version to the earliest call, which constrains the rest least. Returns `None` if that is inconclusive.
+/// Assigns the versions that no response reported to writes with unknown outcomes. A write whose value was read gets
+/// the version of that read; the others get versions in call order. Returns `None` if the result is inconclusive.
 fn place_open<'k, 'a>(
     made: &mut BTreeMap<u64, &'k Access<'a>>,
     reads: &BTreeMap<u64, Vec<&'k Access<'a>>>,

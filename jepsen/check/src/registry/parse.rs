@@ -9,7 +9,7 @@ use crate::linear::Item;
 use crate::resolve::{Canonical, Fate};
 use crate::zones;
 
-/// The value number of an absent key. Values are interned as numbers to keep the search state small.
+/// The number that represents an absent key. Values are interned as numbers to keep the search state small.
 pub(super) const ABSENT: u32 = 0;
 
 /// A register operation together with its response.
@@ -111,7 +111,7 @@ impl Call {
 }
 
 impl Access<'_> {
-    /// Converts the operation for [`crate::zones`]; `None` for a cas or a delete.
+    /// Converts a read or write to the input type of the [`crate::zones`] checker; `None` for a cas or a delete.
     pub(super) fn access(&self) -> Option<zones::Access> {
         let (is_write, value) = match self.item.call {
             Call::Read { value, .. } => (false, value),
@@ -251,7 +251,7 @@ impl<'a> Registers<'a> {
         self.values.get(number as usize).cloned().unwrap_or_default()
     }
 
-    /// Returns a copy in which the canonical journal has resolved unknown outcomes.
+    /// Returns a copy in which unknown outcomes are resolved from the cluster's final journal.
     pub(super) fn resolve(&self, canonical: Option<&Canonical>) -> Self {
         let mut resolved = self.clone();
         let Some(canonical) = canonical else {

@@ -56,7 +56,7 @@ pub(super) fn check(registers: &Registers<'_>, context: &Context) -> Check {
 /// The writes to one key, ordered by revision.
 struct Chain<'k, 'a> {
     changes: Vec<(u64, &'k Access<'a>)>,
-    /// Values written at an unknown revision. A read that returns one of them cannot be refuted.
+    /// Values written at an unknown revision. A read that returns such a value cannot be proved wrong.
     open: Vec<u32>,
 }
 

@@ -86,7 +86,7 @@ fn altered(alter: impl FnOnce(&mut Sketch)) -> Vec<String> {
 }
 
 #[test]
-fn valid_history_passes() {
+fn valid_revocation_history_passes_all_checks() {
     let checks = check(&good().history(), &setting(), &Bounds::default());
     all_hold(&checks);
     assert_eq!(checks.len(), 6);
@@ -94,13 +94,13 @@ fn valid_history_passes() {
 }
 
 #[test]
-fn false_enforced_response_is_detected() {
+fn checker_detects_a_revocation_falsely_reported_as_enforced() {
     let found = altered(|s| s.nth("revoke", 0).answer = json!({"enforced": true}));
     assert_eq!(found, ["revocation.answer-true"]);
 }
 
 #[test]
-fn late_acceptance_is_detected_on_new_connections_and_open_sessions() {
+fn checker_detects_a_revoked_device_accepted_after_the_time_limit() {
     let late = |f: &'static str| {
         move |s: &mut Sketch| {
             s.nth("revoke", 1).kind = Kind::Info;
@@ -125,7 +125,7 @@ fn late_acceptance_is_detected_on_new_connections_and_open_sessions() {
 }
 
 #[test]
-fn isolated_replica_that_keeps_serving_is_detected() {
+fn checker_detects_an_isolated_replica_that_keeps_serving() {
     let alone = |at: u64| {
         altered(move |s| {
             probe(s, at, "b", "r3", json!({"accepted": true}));
@@ -137,7 +137,7 @@ fn isolated_replica_that_keeps_serving_is_detected() {
 }
 
 #[test]
-fn replica_that_forgets_revocation_is_detected() {
+fn checker_detects_a_replica_that_forgets_a_revocation() {
     let forgets = |s: &mut Sketch| {
         s.nth("revoke", 1).kind = Kind::Info;
         probe(s, 2_000, "a", "r1", json!({"accepted": true}));
@@ -156,7 +156,7 @@ fn replica_that_forgets_revocation_is_detected() {
 }
 
 #[test]
-fn session_left_open_after_revocation_is_detected() {
+fn checker_detects_a_session_left_open_after_revocation() {
     let stays = |s: &mut Sketch| s.nth("stream", 0).kind = Kind::Info;
     assert_eq!(altered(stays), ["revocation.streams-end"]);
     // The partition lasts until 9 s, recovery takes 5 s, and the bound is 6 s.
@@ -166,7 +166,7 @@ fn session_left_open_after_revocation_is_detected() {
 }
 
 #[test]
-fn rejecting_all_devices_is_detected() {
+fn checker_detects_a_cluster_that_rejects_all_devices() {
     let refuse = |s: &mut Sketch| {
         s.each("probe")
             .filter(|line| line.from == 30_000 && line.value["device"] == "b")
@@ -188,7 +188,7 @@ fn rejecting_all_devices_is_detected() {
 }
 
 #[test]
-fn missing_or_malformed_data_gives_unknown_verdict() {
+fn revocation_verdict_is_unknown_if_data_is_missing_or_malformed() {
     let mut sketch = good();
     sketch.without("revoke");
     let checks = check(&sketch.history(), &setting(), &Bounds::default());

@@ -86,7 +86,7 @@ fn rows(history: &mut History, nth: usize) -> &mut Vec<Value> {
 }
 
 #[test]
-fn valid_history_passes() {
+fn valid_watch_history_passes_all_checks() {
     let history = story();
     assert_eq!(history.problems(), []);
     for check in check(&history, &Context::default()) {
@@ -156,7 +156,7 @@ const LIES: &[(&str, &str, Alter)] = &[
 ];
 
 #[test]
-fn each_corrupted_stream_is_detected() {
+fn checker_detects_each_kind_of_corrupted_watch_stream() {
     for (lie, name, alter) in LIES {
         let mut history = story();
         alter(&mut history);
@@ -171,7 +171,7 @@ fn each_corrupted_stream_is_detected() {
 }
 
 #[test]
-fn completeness_checks_are_unknown_without_journal() {
+fn watch_completeness_is_unknown_if_the_journal_was_never_read() {
     let mut history = story();
     history.events.retain(|event| event.f != "rows");
     let checks = check(&history, &Context::default());

@@ -233,7 +233,7 @@ fn step(op: &Op<'_>, version: u64, value: &Value) -> Option<(u64, Value)> {
     fits.then_some((version + 1, next))
 }
 
-/// The check of this name.
+/// Returns the check with this name.
 pub(crate) fn named<'a>(checks: &'a [Check], name: &str) -> &'a Check {
     checks.iter().find(|check| check.name == name).unwrap()
 }

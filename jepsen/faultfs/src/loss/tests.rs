@@ -277,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn keep_nothing_leaves_exactly_synced_state(steps in steps(), seed: u64) {
+    fn power_loss_that_keeps_nothing_leaves_exactly_the_synced_state(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         let lost = lose(&mut account, Keep::Nothing, false, seed);
         prop_assert_eq!((lost.kept_edits, lost.kept_names, lost.torn), (0, 0, 0));
@@ -288,14 +288,14 @@ proptest! {
     }
 
     #[test]
-    fn keep_prefix_restores_single_past_moment(steps in steps(), seed: u64) {
+    fn power_loss_that_keeps_a_prefix_leaves_all_files_as_of_one_moment(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         lose(&mut account, Keep::Prefix, false, seed);
         prop_assert!(account.one_moment_explains(true));
     }
 
     #[test]
-    fn keep_per_file_leaves_each_file_in_past_state(steps in steps(), seed: u64) {
+    fn per_file_power_loss_leaves_each_file_in_one_of_its_past_states(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         lose(&mut account, Keep::PerFile, false, seed);
         for node in account.survivors() {
@@ -307,7 +307,7 @@ proptest! {
     }
 
     #[test]
-    fn keep_torn_tears_at_most_one_file(steps in steps(), seed: u64) {
+    fn power_loss_with_a_torn_write_damages_at_most_one_file(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         let lost = lose(&mut account, Keep::Torn, false, seed);
         prop_assert!(lost.torn <= 4096);
@@ -323,7 +323,7 @@ proptest! {
     }
 
     #[test]
-    fn strict_loss_leaves_each_directory_in_state_since_its_sync(steps in steps(), seed: u64, all: bool) {
+    fn strict_power_loss_never_reverts_a_directory_past_its_last_sync(steps in steps(), seed: u64, all: bool) {
         let mut account = history(&steps);
         let keep = if all { Keep::Nothing } else { Keep::Scatter };
         lose(&mut account, keep, true, seed);
@@ -334,7 +334,7 @@ proptest! {
     }
 
     #[test]
-    fn fully_synced_tree_survives_power_loss(steps in steps(), seed: u64) {
+    fn fully_synced_files_survive_a_power_loss(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         let files: Vec<u64> = account.survivors();
         for node in &files {
@@ -352,7 +352,7 @@ proptest! {
     }
 
     #[test]
-    fn same_seed_gives_same_power_loss(steps in steps(), seed: u64, strict: bool) {
+    fn power_loss_discards_the_same_data_for_the_same_seed(steps in steps(), seed: u64, strict: bool) {
         for keep in [Keep::Prefix, Keep::Torn, Keep::PerFile, Keep::Scatter] {
             let [one, two] = [(), ()].map(|()| {
                 let mut account = history(&steps);
@@ -387,7 +387,7 @@ fn nothing() -> PowerLoss {
 }
 
 #[test]
-fn sync_covers_only_earlier_writes() {
+fn sync_does_not_make_later_writes_durable() {
     let (mut store, node) = with_file(Limits::default());
     store.write(node, 0, b"early".as_slice().into()).unwrap();
     let upto = store.last_change();
@@ -398,7 +398,7 @@ fn sync_covers_only_earlier_writes() {
 }
 
 #[test]
-fn bytes_of_failed_sync_never_become_durable() {
+fn data_from_a_failed_sync_never_becomes_durable() {
     let (mut store, node) = with_file(Limits::default());
     store.write(node, 0, vec![1; 8192].into()).unwrap();
     assert_eq!(store.forget_edits(node, u64::MAX), 8192);
@@ -416,7 +416,7 @@ fn bytes_of_failed_sync_never_become_durable() {
 }
 
 #[test]
-fn oldest_changes_become_durable_above_unsynced_limit() {
+fn oldest_writes_become_durable_when_too_much_data_is_unsynced() {
     let limits = Limits {
         unsynced_bytes: 10_000,
         ..Limits::default()
@@ -439,7 +439,7 @@ fn oldest_changes_become_durable_above_unsynced_limit() {
 }
 
 #[test]
-fn file_deleted_in_both_images_frees_its_memory() {
+fn durably_deleted_file_frees_its_memory() {
     let mut store = Store::new(Limits::default(), 0, 0);
     for round in 0..10 {
         let at = Place {

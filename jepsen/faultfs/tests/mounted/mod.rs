@@ -18,10 +18,10 @@ pub(crate) struct Mounted {
 }
 
 impl Mounted {
-    /// Mounts both. Prints a skip message and returns `None` if this machine does not allow it.
+    /// Mounts a faultfs and a tmpfs. Prints a skip message and returns `None` if this machine does not allow mounts.
     pub(crate) fn new() -> Option<Mounted> {
         let skip = |what: &str, why: &dyn std::fmt::Display| {
-            // Bypass the test harness's output capture, so that the skip is counted.
+            // Write to stdout directly, because the test harness would capture `println!` and hide the skip message.
             let _ = writeln!(
                 std::io::stdout(),
                 "skipped: files on a faulty disk: {what}: {why}"

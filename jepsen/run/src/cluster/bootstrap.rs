@@ -67,7 +67,7 @@ impl Cluster {
         self.join_by(id, None).await
     }
 
-    /// [`Cluster::join`], with the given token in place of a new one.
+    /// Like [`Cluster::join`], but uses `token`, if given, instead of creating a new join token.
     pub(crate) async fn join_by(&self, id: u64, token: Option<&str>) -> Result<()> {
         let replica = self.replica(id);
         let members: Vec<u64> = self.replicas();
@@ -109,8 +109,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes a replica that will never start. Returns whether the cluster may have admitted it, which is assumed if
-    /// there is no leader.
+    /// Removes a replica that will never start. Returns whether the cluster had admitted the replica, or true if no
+    /// leader is available to ask.
     async fn dismiss(&self, id: u64) -> Result<bool> {
         let client = self.client_of_all(CALL)?;
         let until = Instant::now() + JOIN;
@@ -148,7 +148,7 @@ impl Cluster {
         removed.with_context(|| format!("r{id} can't be removed"))
     }
 
-    /// Retires the ids `id..=given`. A join gets an unexpected id if an abandoned join succeeded after all.
+    /// Marks the ids `id..=given` as removed. A join gets a higher id than expected if an abandoned join succeeded.
     async fn pass_over(&self, id: u64, given: u64) -> Result<()> {
         for passed in id..=given {
             if passed != id {
@@ -213,7 +213,7 @@ impl Cluster {
         self.with(id, |member| member.doubted = true)
     }
 
-    /// Marks replicas as removed if their removal was in doubt and the cluster does not list them.
+    /// Marks a replica as removed if its removal had an unknown outcome and the cluster status does not list it.
     async fn end_doubts(&self, status: &StatusResponse) -> Result<()> {
         for id in unnamed(status, &self.replicas()) {
             if self.with(id, |member| member.doubted)? {
@@ -225,7 +225,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The id that a replica's configuration has.
+    /// Reads the replica id from a replica's configuration file.
     fn given_id(&self, id: u64) -> Result<u64> {
         Ok(u64::try_from(self.replica(id).config_number("replica", "id")?)?)
     }
@@ -325,7 +325,7 @@ mod tests {
     use palyra_proto::cluster::v1::ReplicaStatus;
 
     #[test]
-    fn unsettled_names_unmet_condition() {
+    fn status_check_explains_why_the_cluster_is_not_ready() {
         let replica = |id, status: &str, applied_index| ReplicaStatus {
             id,
             status: status.to_owned(),

@@ -17,7 +17,7 @@ const READY: Duration = Duration::from_secs(60);
 /// How a replica is started, besides what its configuration says.
 #[derive(Clone, Debug, Default)]
 pub struct Launch {
-    /// Environment, for preloaded libraries and the like.
+    /// Extra environment variables, such as `LD_PRELOAD`.
     pub environment: BTreeMap<String, OsString>,
     /// A binary to use instead of the run's default.
     pub palyrad: Option<PathBuf>,

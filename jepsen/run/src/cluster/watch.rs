@@ -54,7 +54,7 @@ impl Leaders {
         })
     }
 
-    /// How many leaders there were.
+    /// Returns the number of Raft terms in which a leader was observed.
     #[must_use]
     pub fn count(&self) -> usize {
         self.lock().claims.len()
@@ -83,7 +83,8 @@ impl Leaders {
         self.lock().last.retain(|id, _| members.contains(id));
     }
 
-    /// Records a replica's metrics. Returns a leader if this process claims leadership of its term for the first time.
+    /// Records a replica's metrics. Returns the replica as leader the first time that its process claims to lead a
+    /// term.
     fn note(&self, id: u64, starts: u32, metrics: Option<Metrics>) -> Option<Leader> {
         let mut seen = self.lock();
         let Some(metrics) = metrics else {
@@ -136,8 +137,8 @@ pub async fn mind(cluster: Arc<Cluster>, record: Record, stop: CancellationToken
                 let (cluster, stop) = (Arc::clone(&cluster), stop.clone());
                 tokio::spawn(async move {
                     sleep(AGAIN).await;
-                    // A nemesis may have stopped or started the replica meanwhile. A failed start is detected later, by
-                    // the wait for the cluster to settle.
+                    // A nemesis may have stopped or started the replica meanwhile. Ignore a failed start, because the
+                    // final wait for a healthy cluster detects it.
                     if cluster.state(id) == State::Ended && !stop.is_cancelled() {
                         drop(cluster.start(id).await);
                     }
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removed_replica_is_not_reported_as_leader() {
+    fn removed_replica_is_not_reported_as_the_leader() {
         let leaders = Leaders::default();
         let says = Metrics::parse("palyra_role{role=\"leader\"} 1\npalyra_raft_term 7\n");
         assert!(leaders.note(3, 1, Some(says)).is_some());

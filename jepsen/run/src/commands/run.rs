@@ -250,7 +250,7 @@ fn planned(
     workload: &Arc<dyn Workload>,
 ) -> Result<(Vec<Asked>, Vec<Step>)> {
     let can = |kind: &nemesis::Kind| {
-        // With fewer than five replicas, a ring would not cut any link.
+        // With fewer than five replicas, a ring partition would not cut any link.
         let fits = kind.name != "partition:ring" || settings.replicas >= 5;
         fits && abilities.have(kind.needs).is_ok()
     };
@@ -277,7 +277,7 @@ async fn network(ground: Ground, settings: &Settings, asked: &[Asked]) -> Result
     if !ground.is_apart() {
         return Ok(Net::new(None));
     }
-    // Mount a private /run for namespaces and data, so that the host's stays unchanged.
+    // Mount a private /run for namespaces and data, so that the host's /run stays unchanged.
     crate::net::tool(&["mount", "-t", "tmpfs", "-o", "mode=755", "jepsen", "/run"], "").await?;
     Ok(Net::new(Some(equipment::fabric(settings, asked).await?)))
 }
@@ -421,7 +421,7 @@ pub(crate) fn tell(results: &Results, form: Form) -> Result<()> {
     Ok(())
 }
 
-/// A line for each check.
+/// Formats the results with one line per check.
 fn checks(results: &Results) -> String {
     let mut text = String::new();
     for check in &results.checks {
@@ -485,7 +485,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsupported_fault_is_rejected_before_run() {
+    fn unsupported_fault_is_rejected_before_the_run_starts() {
         let asked = nemesis::parse(&["kill".to_owned(), "partition:leader".to_owned()], |_| true).unwrap();
         let mut abilities = Abilities::default();
         abilities.no(Ability::Network, "there is no nft: apt-get install nftables");

@@ -22,7 +22,7 @@ struct Ended {
     code: u8,
     /// A human-readable summary.
     line: String,
-    /// The object that the command printed; null when it printed none.
+    /// The JSON object that the command printed, or null if there was none.
     object: Value,
 }
 
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn stage_outcome_is_compared_with_expectation() {
+    fn scenario_stage_passes_only_with_its_expected_outcome() {
         let valid = stage("level = \"sim\"\nseeds = \"1..2\"");
         for code in [0, 1, 2, 254, 255] {
             assert_eq!(judge(&valid, &end(code, Value::Null)), code);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn harness_failure_outranks_violation_and_unknown() {
+    fn harness_failure_takes_priority_over_other_exit_codes() {
         assert_eq!(worst(&[0, 0]), 0);
         assert_eq!(worst(&[0, 2, 1]), 1);
         assert_eq!(worst(&[1, 255]), 255);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn stage_output_is_summarised() {
+    fn summary_of_a_scenario_stage_lists_its_failed_seeds() {
         let object = json!({
             "valid": false, "workload": "mix", "seed": "1..400", "ops": {"ok": 5, "fail": 2, "info": 1}, "faults": 3,
             "failures": [{"seed": 7, "what": "two leaders", "replay": "jepsen-sim --seed 7 --trace"}],

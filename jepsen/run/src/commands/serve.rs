@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_outside_store_are_not_served() {
+    fn web_server_serves_no_file_outside_its_root_directory() {
         let outside = tempfile::tempdir().unwrap();
         let root = outside.path().join("store");
         std::fs::create_dir_all(root.join("registry/1-7")).unwrap();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn file_names_are_html_escaped() {
+    fn directory_listing_escapes_html_in_file_names() {
         let root = tempfile::tempdir().unwrap();
         std::fs::write(root.path().join("<b>"), "").unwrap();
         assert!(files(root.path(), "/x").contains("&lt;b&gt;"));

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::cli::Usage;
 
-/// The message from a `jepsen-sim` that was built without mutants.
+/// The error message that `jepsen-sim` prints if it was built without mutants.
 const HAS_NONE: &str = "no planted bugs";
 
 /// Paths of the programs that contain mutants.
@@ -89,7 +89,8 @@ fn found(folder: &Path, sim: bool, real: bool) -> Result<Planted> {
     Ok(planted)
 }
 
-/// Returns the current checkout, or else the one this program was built from. Clones may share a target directory.
+/// Returns the current source checkout, or else the one this program was built from (they may share a target
+/// directory).
 fn sources() -> PathBuf {
     let here = std::env::current_dir().unwrap_or_default();
     let mut above = here.ancestors();

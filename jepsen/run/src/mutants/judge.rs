@@ -28,9 +28,9 @@ pub struct Judged {
     pub fate: Fate,
     /// Number of seeds or runs tried.
     pub tries: u64,
-    /// The seed in which the expected check failed, or else one in which another check failed.
+    /// The seed for which the expected check failed. If it never failed, a seed for which another check failed.
     pub seed: Option<u64>,
-    /// Time that it took.
+    /// How long testing the mutant took.
     pub took: Duration,
     /// How often each check failed.
     pub failed: BTreeMap<String, u64>,
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn only_expected_check_kills_mutant() {
+    fn mutant_counts_as_killed_only_if_its_expected_check_fails() {
         let mut own = watch("vote-not-saved");
         let check = own.mutant.checks[0];
         assert!(!own.failed(3, &["sim.other"], "a"));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn coverage_rejection_kills_only_no_fault_mutants() {
+    fn run_rejected_for_low_coverage_does_not_kill_an_ordinary_mutant() {
         let mut blind = watch("nothing-strikes");
         blind.refused();
         assert!(blind.end().is_killed());

@@ -89,7 +89,7 @@ pub fn main(args: &MutantsArgs) -> Result<u8> {
     Ok(u8::from(!judged.iter().all(Judged::is_killed)))
 }
 
-/// The mutants that were asked for, in the table's order.
+/// Returns the requested mutants, in the order of the mutant table.
 fn chosen(args: &MutantsArgs) -> Result<Vec<Mutant>> {
     let known = |word: &String| mutants().any(|mutant| mutant.is(word));
     if let Some(word) = args.only.iter().find(|word| !known(word)) {

@@ -10,7 +10,7 @@ use super::build::Planted;
 use super::judge::{Judged, Watch};
 use super::table::Mutant;
 
-/// Runs each check without the bug, and then with it.
+/// Runs each of the mutant's tests twice: first with the mutant disabled, then with it enabled.
 pub(super) fn run(mutant: &Mutant, programs: &Planted) -> Result<Judged> {
     let program = programs
         .proxy

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_checks_lists_only_violations() {
+    fn list_of_failed_checks_excludes_passed_and_unknown_checks() {
         let result = serde_json::json!({"valid": false, "checks": [
             {"name": "lease.exclusive", "outcome": "invalid", "violations": []},
             {"name": "lease.runs-end", "outcome": "valid"},

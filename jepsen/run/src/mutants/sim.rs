@@ -11,7 +11,7 @@ use super::table::Mutant;
 use super::{MutantsArgs, table};
 use crate::cluster::prefixed;
 
-/// Pseudo-checks for a seed whose process crashed or hung, which is how some mutants show.
+/// Check names reported when a seed's process crashes or hangs. Some mutants are detected only in this way.
 const DIED: &str = "sim.died";
 const HUNG: &str = "sim.hung";
 
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_seed_lines_are_parsed() {
+    fn failed_seeds_are_parsed_from_simulator_output() {
         let read = |line| Failure::read(line).map(|failure| (failure.seed, failure.checks.join(" ")));
         let own = |seed, checks: &str| Some((seed, checks.to_owned()));
         assert_eq!(

@@ -48,11 +48,11 @@ impl Mutant {
     }
 }
 
-/// Pseudo-check: the run was rejected for lack of coverage.
+/// The check name that is reported when a run is rejected because it tested too little.
 pub(super) const NOTHING: &str = "exit 2";
-/// Pseudo-mutant: a simulated run in which no fault is injected.
+/// The name of a control case, not a real mutant: a simulated run in which no fault is injected.
 pub(super) const BLIND_SIM: &str = "nothing-strikes";
-/// Pseudo-mutant: a real run whose nemesis does nothing.
+/// The name of a control case, not a real mutant: a run on real processes whose nemesis does nothing.
 pub(super) const BLIND_REAL: &str = "nemesis-does-nothing";
 
 const fn sim(
@@ -494,7 +494,7 @@ mod tests {
 
     use super::*;
 
-    /// Not a bug: limits the journal to 2,000 rows, so that readers see gaps. For `jepsen run` with `PALYRA_PLANTED`.
+    /// A switch in `PALYRA_PLANTED` that is not a bug. It limits the journal to 2,000 rows, so that readers see gaps.
     const SHORT_JOURNAL: &str = "journal-short";
 
     /// Collects the mutant names used in the sources under `folder`.
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn table_matches_mutants_in_product() {
+    fn mutant_table_lists_exactly_the_mutants_in_the_source_code() {
         let mut found = BTreeSet::new();
         places(&Path::new(".").join("../../crates"), &mut found);
         let blind = [BLIND_SIM, BLIND_REAL];
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn table_entries_are_unique_and_well_formed() {
+    fn mutant_table_entries_are_unique_and_well_formed() {
         let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
         for mutant in mutants() {
             assert!(

@@ -31,7 +31,7 @@ const PURGE: Duration = Duration::from_secs(30);
 /// Timeout for the snapshot to arrive after the partition heals.
 const HEAL: Duration = Duration::from_secs(20);
 
-/// Runs one such fault at a time: two would leave three replicas without a quorum, and nothing would be purged.
+/// A nemesis that isolates one replica at a time. Isolating two of three would lose the quorum and stop log purging.
 #[derive(Default)]
 struct Behind {
     turn: Arc<Mutex<()>>,
@@ -100,7 +100,7 @@ impl Nemesis for Behind {
     }
 }
 
-/// Triggers snapshots on `others` until they have purged past `had`. Returns the purged index.
+/// Triggers snapshots on `others` until they have purged their logs past index `had`. Returns the purged index.
 async fn purge_past(run: &Arc<Run>, others: &[u64], had: u64, stop: &CancellationToken) -> u64 {
     let mut purged = 0;
     while purged <= had && !stop.is_cancelled() {
@@ -111,7 +111,7 @@ async fn purge_past(run: &Arc<Run>, others: &[u64], had: u64, stop: &Cancellatio
             }
         }
         tokio::time::sleep(Duration::from_millis(400)).await;
-        // Take the minimum, because any of them may be the leader after the partition heals.
+        // Use the lowest purged index, because any of these replicas may be the leader after the partition heals.
         let mut least = u64::MAX;
         for id in others {
             least = least.min(

@@ -155,8 +155,8 @@ impl Nemesis for Clock {
 
     fn targets(&self) -> &'static [Target] {
         match self.how {
-            // Not the leader: its timestamps advance the cluster's time permanently, which would expire all
-            // certificates.
+            // Never target the leader, because its timestamps would advance the cluster's time permanently and expire
+            // all certificates.
             How::Expire => &[Target::Follower],
             _ => &[Target::One, Target::Leader, Target::Minority, Target::All],
         }
@@ -263,7 +263,7 @@ async fn refusals(run: Arc<Run>, targets: Vec<u64>) -> BTreeMap<u64, String> {
     refused
 }
 
-/// Connects and makes one call. With TLS 1.3, a client learns only then that its certificate was rejected.
+/// Connects and makes one call, because a TLS 1.3 client learns of a rejected certificate only on its first call.
 async fn knock(door: &crate::door::Door, until: tokio::time::Instant) -> Result<(), Miss> {
     use palyra_proto::cluster::v1::{StatusRequest, cluster_service_client::ClusterServiceClient};
     let within = until.saturating_duration_since(tokio::time::Instant::now());
@@ -318,7 +318,7 @@ fn shown(moved: &Moved, now: Seen, real: i64) -> Evidence {
     )
 }
 
-/// Describes which replicas rejected the certificate as expired. Clears `happened` unless all targets did.
+/// Describes which replicas rejected the certificate as expired. Sets `happened` to false unless all targets did.
 async fn who_refused(
     run: &Arc<Run>,
     refused: JoinHandle<BTreeMap<u64, String>>,
@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clock_parameters_are_bounded_and_round_trip() {
+    fn random_clock_fault_parameters_stay_within_their_limits() {
         let scene = Scene {
             replicas: vec![1, 2, 3],
             hosts: 0,
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_are_shifted_in_opposite_directions() {
+    fn clock_fault_shifts_two_replicas_in_opposite_directions() {
         let drawn = Drawn {
             amount: 5 * SECOND,
             pause_ms: 0,
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn unread_clock_gives_no_evidence() {
+    fn clock_fault_counts_only_if_the_replica_read_its_clock() {
         let folder = tempfile::tempdir().unwrap();
         let wall = Wall::create(&folder.path().join("page")).unwrap();
         let before = Seen {

@@ -96,8 +96,8 @@ struct Found {
     newest: bool,
 }
 
-/// Random parameters, such as `log 512 3`: the file kind, a position in thousandths, and a number that picks file and
-/// bit.
+/// Random parameters for corrupting a file, such as `log 512 3`: the kind of file, the position in thousandths of its
+/// length, and a number that selects the file and the bit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Wish {
     sort: Sort,
@@ -290,8 +290,8 @@ impl Nemesis for Damage {
             match self.hurt(run, *id, &wish).await {
                 Ok(hurt) => replicas.push(hurt),
                 Err(error) => {
-                    // This fault stopped the replica, so it must restart it. Replicas that are already damaged stay in
-                    // the fault.
+                    // This fault stopped the replica, so it must restart it. The replicas that were already damaged are
+                    // repaired when the fault ends.
                     spared.push(format!("r{id}: {error:#}"));
                     if let Err(error) = revive::serves(run, *id).await {
                         spared.push(format!("{error:#}"));
@@ -354,7 +354,7 @@ impl Fault for Hurt {
 impl HurtReplica {
     async fn heal(&self, run: &Arc<Run>) -> Result<String> {
         let folder = run.cluster.folder(self.id);
-        // The supervisor may be restarting the replica in a loop, so take it over.
+        // The supervisor may be restarting the replica in a loop. Killing the replica here stops that loop.
         let up = run.cluster.state(self.id) == State::Up;
         drop(run.cluster.kill(self.id).await);
         let word = match &self.refused {
@@ -402,7 +402,7 @@ fn copy_into(from: &Path, to: &Path) -> Result<()> {
             fs::set_permissions(&target, fs::metadata(&path)?.permissions())?;
             copy_into(&path, &target)?;
         } else if path.is_file() {
-            // A replica that was killed leaves its socket behind.
+            // Copy only regular files, because a killed replica leaves its socket behind.
             fs::copy(&path, &target)?;
             File::open(&target)?.sync_all()?;
         }
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_parameters_round_trip() {
+    fn generated_file_corruption_parameters_can_be_parsed() {
         let mut chance = Chance::of(9);
         for _ in 0..100 {
             read(&draw(&mut chance, false)).unwrap();
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_spares_non_database_files_and_never_truncates_newest_log() {
+    fn truncation_fault_picks_only_table_files_and_older_logs() {
         let folder = folder();
         for number in 0..20 {
             for (_, sort) in SORTS {
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_detected_and_undone() {
+    fn injected_file_corruption_can_be_undone() {
         for cut in [false, true] {
             let (folder, copy) = (folder(), folder());
             for (_, sort) in SORTS {

@@ -66,7 +66,7 @@ pub(super) const KINDS: &[Kind] = &[
         argument: None,
         does: "syncs say yes and do nothing, then the power goes: breaks any consensus, to see that it shows",
         needs: &[Ability::Fuse],
-        // No replicated log survives a majority of such disks, nor always a minority.
+        // Excluded from `all`, because lost syncs break any replicated log on a majority, and sometimes on a minority.
         all: None,
         make: |_| made(Way::LostSync),
     },
@@ -113,7 +113,7 @@ impl Way {
         match self {
             Way::Eio => chance.one(MEETS).0.to_owned(),
             Way::SlowSync => chance.between(20, 500).to_string(),
-            // Free bytes left. Sometimes a few more writes fit.
+            // The number of bytes left free. A nonzero value lets a few more writes succeed.
             Way::Full => chance.one(&[0, 4096, 16_384]).to_string(),
             Way::SyncEioOnce | Way::LostSync | Way::Stall => String::new(),
         }
@@ -212,7 +212,7 @@ impl Nemesis for Disk {
     fn lasts(&self) -> (Duration, Duration) {
         let (shortest, longest) = match self.way {
             Way::Stall => (1, 8),
-            // The remaining space must fill up first.
+            // Last longer, because the remaining free space must fill up first.
             Way::Full => (3, 6),
             _ => (1, 5),
         };
@@ -266,8 +266,8 @@ impl Fault for Ill {
 }
 
 impl Ill {
-    /// Clears the fault on one disk and gets its replica serving again. Returns whether it had an effect, and a
-    /// description.
+    /// Clears the fault on one disk and waits for its replica to serve again. Returns whether the fault had an effect,
+    /// and a description.
     async fn heal(&self, run: &Arc<Run>, ill: &IllDisk) -> Result<(bool, String)> {
         let hits = ill.begun.hits(&ill.disk);
         let mut seen = format!("r{}: {hits} requests met it", ill.id);
@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_disk_fault_is_registered_and_draws_valid_parameters() {
+    fn each_disk_fault_generates_valid_random_parameters() {
         let ways = [
             Way::Eio,
             Way::SyncEioOnce,

@@ -223,7 +223,7 @@ impl Pointed {
         match (self.asked.does, passed) {
             (Does::Crash, _) if ended => {
                 revive::serves(run, id).await?;
-                // A kill by another fault is not recorded as an unexpected exit.
+                // Check for an unexpected exit, to distinguish a failpoint crash from a kill by another fault.
                 let ends = run.cluster.ended();
                 let own = ends
                     .iter()
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failpoint_argument_is_parsed_and_validated() {
+    fn failpoint_parser_accepts_only_valid_crash_and_sleep_arguments() {
         let crash = Failpoint::parse("log.sync=crash").unwrap();
         assert_eq!(
             (crash.name.as_str(), crash.arm().as_str()),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn is_alive_detects_running_and_missing_processes() {
+    fn liveness_check_distinguishes_running_from_missing_processes() {
         assert!(is_alive(std::process::id()));
         assert!(!is_alive(u32::MAX));
     }

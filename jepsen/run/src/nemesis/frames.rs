@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amount_is_parsed_and_error_names_fault() {
+    fn error_for_an_invalid_network_fault_amount_names_the_fault() {
         let delay = Frames::read("delay", What::Delay, "25").unwrap();
         assert_eq!((delay.name.as_str(), delay.rule().delay_us), ("delay:25", 25_000));
         let slow = Frames::read("slow-link", What::Rate, "512").unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_skip_clients_and_self_links() {
+    fn network_fault_rules_apply_only_between_distinct_non_client_hosts() {
         let rules = rules(
             &[1],
             &[1, 2, 3],
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn evidence_requires_requested_fault() {
+    fn network_fault_counts_only_if_the_link_counters_show_it() {
         let count = Counters {
             frames: 100,
             delivered: 100,

@@ -42,9 +42,9 @@ pub(super) const KINDS: &[Kind] = &[
 
 /// The cgroup mount point.
 const ROOT: &str = "/sys/fs/cgroup";
-/// The memory limit. It is small, so that the balloon process fills it at once.
+/// The cgroup's memory limit. It is small, so that the helper process that allocates memory reaches it at once.
 const MEMORY: u64 = 48 << 20;
-/// The kernel's usual period, in microseconds.
+/// The kernel's default CPU quota period, in microseconds.
 const PERIOD_US: u64 = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
@@ -104,7 +104,7 @@ impl Group {
         match (sort, self.unified) {
             (Sort::Memory, true) => {
                 self.write("memory.max", &amount.to_string())?;
-                // The file does not exist without swap.
+                // Ignore errors, because this file does not exist on a machine without swap.
                 drop(self.write("memory.swap.max", "0"));
                 Ok(())
             }
@@ -174,7 +174,7 @@ fn run_name() -> String {
     format!("{number}-{}", std::process::id())
 }
 
-/// Removes empty cgroups left by earlier runs, if they are too old to be about to be used.
+/// Removes empty cgroups left by earlier runs. Keeps recent ones, because another run may be about to use them.
 fn sweep(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with("jepsen-") {
@@ -215,7 +215,7 @@ fn parent(own: &str, sort: Sort, root: &Path) -> Result<(PathBuf, bool)> {
     )
 }
 
-/// The path within the tree if it can be seen from here, else the tree's root.
+/// Returns `path` under the cgroup mount `tree` if that directory exists, otherwise `tree` itself.
 fn existing(tree: &Path, path: &str) -> PathBuf {
     let full = tree.join(path);
     if full.is_dir() { full } else { tree.to_owned() }
@@ -251,7 +251,7 @@ struct LimitedReplica {
     _excuse: Option<Excuse>,
 }
 
-/// Starts a balloon process that fills the cgroup's memory.
+/// Starts a helper process (the balloon) that allocates memory until the cgroup's limit is reached.
 fn balloon(group: &Group) -> Result<Child> {
     let script = format!(
         "echo $$ > {}/cgroup.procs && exec tail /dev/zero",
@@ -308,7 +308,7 @@ impl Nemesis for Limit {
             let (mut balloon_of, mut excuse) = (None, None);
             if self.sort == Sort::Memory {
                 excuse = Some(run.cluster.may_end(*id)?);
-                // Make the OOM killer choose the replica, not the balloon.
+                // Make the OOM killer choose the replica, not the helper process that fills the memory.
                 let score = format!("/proc/{pid}/oom_score_adj");
                 fs::write(&score, "1000").with_context(|| format!("cannot write {score}"))?;
                 balloon_of = Some(balloon(&group)?);
@@ -363,13 +363,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cgroup_counter_matches_whole_key() {
+    fn cgroup_counter_is_looked_up_by_its_exact_name() {
         let page = "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n";
         assert_eq!((figure(page, "oom_kill"), figure(page, "oom")), (3, 0));
     }
 
     #[test]
-    fn own_cgroup_is_found_in_v1_and_v2() {
+    fn harness_finds_its_own_cgroup_with_cgroup_v1_and_v2() {
         let root = tempfile::tempdir().unwrap();
         let (memory, below) = (root.path().join("memory"), root.path().join("memory/user/x"));
         fs::create_dir_all(&below).unwrap();

@@ -49,7 +49,7 @@ struct Member {
 
 struct Changed {
     new: u64,
-    /// Whether to remove the new replica at the end, because it replaced none.
+    /// Whether to remove the new replica when the fault ends. True if it was added and did not replace another.
     remove: bool,
     seen: String,
 }
@@ -114,9 +114,9 @@ impl Nemesis for Member {
 }
 
 impl Member {
-    /// Joins a new replica. Returns its id and the result of starting it. A replacement is retried, because a clock
-    /// fault can fail the join and leave the cluster a member short. Failures are appended to `seen`, since they may be
-    /// product bugs.
+    /// Joins a new replica, and returns its id and the result of starting it. A replacement is retried, because a clock
+    /// fault can make the join fail and leave the cluster with too few members. Failures are appended to `seen`, since
+    /// they may be product bugs.
     async fn join(&self, run: &Arc<Run>, seen: &mut String) -> Result<(u64, Result<()>)> {
         let mut tries = if self.replace { JOINS } else { 1 };
         loop {
@@ -145,8 +145,8 @@ async fn remove(run: &Arc<Run>, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Starts a removed replica with its old data; it must not count as a member. Other checks bound how stale its
-/// responses may be before it learns of the removal.
+/// Starts a removed replica with its old data, and describes the result. It must not become a member again. Other
+/// checks limit how stale its responses may be before it learns of the removal.
 async fn old_self(run: &Arc<Run>, id: u64) -> Result<String> {
     let ended = run.cluster.try_removed(id, NOTICE).await?;
     Ok(match ended {

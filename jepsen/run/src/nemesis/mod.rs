@@ -61,7 +61,7 @@ pub trait Nemesis: Send + Sync {
         String::new()
     }
 
-    /// Starts the fault on `targets`, the replicas that the step's aim resolved to.
+    /// Starts the fault on `targets`, the ids of the replicas selected for this step.
     ///
     /// # Errors
     /// When the fault cannot start now. It is reported as *skipped*, and must leave nothing behind.
@@ -186,9 +186,9 @@ impl std::fmt::Debug for Asked {
     }
 }
 
-/// Parses nemesis names and expands groups: `all`, a workload's [`usual`] set, or a prefix such as `partition`. Groups
-/// include only the kinds that `can` accepts. If it accepts none of a prefix's kinds, all are returned, so that the
-/// caller can report why.
+/// Parses nemesis names and expands groups: `all`, a workload's [`usual`] set, or a prefix such as `partition`. A group
+/// includes only the kinds that `can` accepts. If `can` rejects every kind with a prefix, they are all returned, so
+/// that the caller can report why they are unsupported.
 ///
 /// # Errors
 /// When a name is unknown or an argument is invalid.
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn nemesis_names_and_groups_are_parsed() {
+    fn fault_group_name_expands_to_the_faults_in_the_group() {
         assert_eq!(names(&["kill", "pause", "kill"]).unwrap(), ["kill", "pause"]);
         let partitions = names(&["partition"]).unwrap();
         assert!(partitions.len() >= 6 && partitions.contains(&"partition:ring".to_owned()));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_group_contains_only_supported_nemeses() {
+    fn standard_faults_of_a_workload_exclude_unsupported_ones() {
         for kind in workloads::kinds() {
             let found = names(&[&usual(kind.name)]).unwrap();
             assert!(found.len() >= kind.usual.len(), "{}: {found:?}", kind.name);
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_description_and_matching_name() {
+    fn each_fault_injector_reports_the_name_it_is_registered_under() {
         for kind in kinds() {
             assert!(!kind.does.is_empty() && kind.does.len() < 110, "{}", kind.name);
             let Some(argument) = kind.all.or(kind.argument.is_none().then_some("")) else {

@@ -118,18 +118,18 @@ impl Nemesis for Partition {
             Shape::Alone(Target::Leader) | Shape::PeersOnly => &[Target::Leader],
             Shape::Alone(_) => &[Target::One],
             Shape::OneWay(_) => &[Target::Leader, Target::Follower],
-            // With the leader in the middle, the cut links would not matter.
+            // The bridging replica must be a follower: a leader in that position would still reach every replica.
             Shape::Bridge => &[Target::Follower],
             Shape::Halves | Shape::Ring | Shape::Hosts => &[],
         }
     }
 
     fn lasts(&self) -> (Duration, Duration) {
-        // Some partitions last longer than an isolated replica's authority.
+        // Some partitions last longer than the time for which an isolated replica may keep serving.
         (Duration::from_secs(1), Duration::from_secs(10))
     }
 
-    /// Draws a random order of the replicas, or for `hosts`, the machine and the replicas to cut it off from.
+    /// Picks a random order of the replicas. For a `hosts` partition, picks a machine and the replicas it cannot reach.
     fn draw(&self, chance: &mut Chance, scene: &Scene) -> String {
         let mut order = scene.replicas.clone();
         chance.shuffle(&mut order);
@@ -221,7 +221,7 @@ fn rules(shape: Shape, members: &[u64], hosts: &[u64], order: &str, targets: &[u
     })
 }
 
-/// Returns the members that lack two-way links to a majority.
+/// Returns the members that cannot exchange messages in both directions with a majority.
 fn isolated(rules: &Rules, members: &[u64]) -> Vec<u64> {
     let cut = |from: u64, to: u64| rules.contains_key(&(Seat::Replica(from), Seat::Replica(to)));
     let talks = |one: u64, other: u64| one == other || !cut(one, other) && !cut(other, one);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn halves_partition_keeps_majority_connected() {
+    fn partition_into_halves_keeps_the_majority_connected() {
         let rules = cut(Shape::Halves, &FIVE, "r3,r5,r1,r2,r4", &[]);
         assert!(hears(&rules, 3, 5) && hears(&rules, 1, 3) && hears(&rules, 2, 4));
         assert!(!hears(&rules, 3, 2) && !hears(&rules, 4, 1));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn isolated_replica_is_cut_from_replicas_and_machines() {
+    fn isolated_replica_is_cut_off_from_other_replicas_and_nodes() {
         let rules = cut(Shape::Alone(Target::Leader), &[1, 2, 3], "", &[2]);
         assert!(!hears(&rules, 2, 1) && !hears(&rules, 3, 2) && hears(&rules, 1, 3));
         assert!(rules.contains_key(&(Seat::Host(1), Seat::Replica(2))));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn one_way_partition_cuts_one_direction() {
+    fn one_way_partition_blocks_only_one_direction() {
         let deaf = cut(Shape::OneWay(true), &[1, 2, 3], "", &[1]);
         assert!(!hears(&deaf, 2, 1) && hears(&deaf, 1, 2));
         let mute = cut(Shape::OneWay(false), &[1, 2, 3], "", &[1]);
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn ring_gives_each_replica_different_majority() {
+    fn ring_partition_connects_each_replica_to_a_different_majority() {
         let rules = cut(Shape::Ring, &FIVE, "r1,r2,r3,r4,r5", &[]);
         let heard = |id: u64| -> Vec<u64> {
             FIVE.iter()
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn bridge_replica_reaches_both_sides() {
+    fn middle_replica_of_a_bridge_partition_reaches_both_sides() {
         let rules = cut(Shape::Bridge, &FIVE, "r1,r2,r3,r4,r5", &[3]);
         assert!(
             FIVE.iter()
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn isolated_lists_replicas_without_quorum() {
+    fn partition_reports_which_replicas_cannot_reach_a_quorum() {
         let halves = cut(Shape::Halves, &FIVE, "r3,r5,r1,r2,r4", &[]);
         assert_eq!(isolated(&halves, &FIVE), [2, 4]);
         let ring = cut(Shape::Ring, &FIVE, "r1,r2,r3,r4,r5", &[]);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_partition_cuts_drawn_machine_and_replica() {
+    fn host_partition_separates_the_chosen_machine_from_the_chosen_replica() {
         let rules = cut(Shape::Hosts, &[1, 2, 3], "r2,h1", &[]);
         assert_eq!(rules.len(), 2);
         assert!(rules.contains_key(&(Seat::Host(1), Seat::Replica(2))));

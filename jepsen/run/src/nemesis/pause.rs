@@ -38,7 +38,7 @@ impl Nemesis for Pause {
     }
 
     fn lasts(&self) -> (Duration, Duration) {
-        // Three elections are two and a half seconds; leases and freshness run out after five.
+        // The maximum is longer than three elections (2.5 s), and than leases and a replica's freshness last (5 s).
         (Duration::from_millis(200), Duration::from_secs(8))
     }
 

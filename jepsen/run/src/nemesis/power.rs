@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn power_loss_parameters_round_trip() {
+    fn generated_power_loss_parameters_can_be_parsed() {
         let mut chance = Chance::of(3);
         let mut keeps = Vec::new();
         for _ in 0..200 {

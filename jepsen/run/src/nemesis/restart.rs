@@ -138,7 +138,7 @@ impl Nemesis for Upgrade {
     }
 
     fn lasts(&self) -> (Duration, Duration) {
-        // Run both versions long enough for each to have been the leader.
+        // Run the old and the new version together for long enough that each can become the leader.
         (Duration::from_secs(10), Duration::from_secs(20))
     }
 

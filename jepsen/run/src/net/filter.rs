@@ -16,7 +16,7 @@ pub(crate) const FILTERS: &str = "command -v nft >/dev/null || { echo 'there is 
     numgen random mod 100 < 5 counter drop; meta l4proto tcp counter reject with tcp reset; }; }'; \
     nft -j list ruleset >/dev/null";
 
-/// The tables of all receivers.
+/// Manages the nftables table of each receiving endpoint.
 #[derive(Default)]
 pub(crate) struct Filter {
     state: Mutex<State>,
@@ -136,7 +136,7 @@ mod tests {
     use crate::net::between;
 
     #[test]
-    fn receiver_script_has_only_its_incoming_rules() {
+    fn nftables_script_for_a_host_contains_only_its_incoming_rules() {
         let [one, two, three] = [1, 2, 3].map(Seat::Replica);
         let mut rules = between(&[one], &[two], Rule::CUT);
         let lossy = Rule {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_parsed_by_sender() {
+    fn packet_counts_per_sender_are_parsed_from_nftables_output() {
         let json = r#"{"nftables":[{"metainfo":{}},{"rule":{"expr":[
             {"match":{"op":"==","left":{"payload":{"protocol":"ip","field":"saddr"}},"right":"10.77.1.2"}},
             {"counter":{"packets":41,"bytes":9}},{"drop":null}]}}]}"#;

@@ -17,7 +17,7 @@ use super::{Fabric, Rule, Rules, Seat, Way, tool};
 
 /// Minimum hold time of a reordered frame, so that several others can overtake it.
 const OVERTAKE: Duration = Duration::from_millis(10);
-/// Queue length of a rate-limited link, as transmission time. A home router's is similar.
+/// Maximum queueing delay on a rate-limited link, similar to that of a home router.
 const BACKLOG: Duration = Duration::from_millis(500);
 
 /// A fabric that forwards frames through a switch in this process.
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_rule_converts_to_switch_rule() {
+    fn link_fault_settings_are_converted_to_a_rule_for_the_virtual_switch() {
         let rule = Rule {
             delay_us: 25_000,
             jitter_us: 8_000,

@@ -54,7 +54,7 @@ pub(super) const ONCE: &str = "jepsen.once";
 /// The idempotent capability, which may run up to three times.
 pub(super) const AGAIN: &str = "jepsen.again";
 const ATTEMPTS: u32 = 3;
-/// Longest time that a program takes.
+/// Maximum time that a job's program runs, in milliseconds.
 const HOLD_MS: u64 = 900;
 /// A job's timeout, counted from its acceptance.
 const DEADLINE_MS: u64 = 30_000;

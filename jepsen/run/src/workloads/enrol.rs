@@ -22,7 +22,7 @@ use crate::door::{Miss, dial};
 use crate::record::End;
 use crate::run::Run;
 
-/// Timeout for a whole proof. A PIN costs tens of milliseconds on each side, and machines compete.
+/// Timeout for proving a pairing code. A PIN proof takes tens of milliseconds on each side, and many run at once.
 const PROOF: Duration = Duration::from_secs(6);
 /// How long a replica may wait for the operator's decision, in milliseconds.
 const WAIT_MS: u32 = 500;
@@ -79,7 +79,7 @@ impl Secret {
     }
 }
 
-/// Proves a code at one replica, as a new machine with its own key. `more` adds history fields: `alone`, `wrong`.
+/// Tries to pair a new machine at one replica with a pairing code. `more` adds history fields: `alone`, `wrong`.
 pub(super) async fn redeem(run: Arc<Run>, at: u64, secret: Secret, more: Value) -> Result<Option<Proved>> {
     let until = Instant::now() + PROOF;
     let mut me = Applicant::new("", until)?;

@@ -49,19 +49,19 @@ const CALL: Duration = Duration::from_millis(2_500);
 
 #[derive(Default)]
 pub(super) struct Failover {
-    /// The name of a pulse in the history, which decides its checker.
+    /// The operation name under which the writes are recorded. It determines which checker reads them.
     f: &'static str,
     ready: OnceCell<Ready>,
-    /// The last pulse's number.
+    /// The sequence number of the last write.
     last: AtomicU64,
 }
 
-/// State shared by all pulses.
+/// State shared by all writes of the workload.
 struct Ready {
     machines: Vec<Machine>,
-    /// Clients by replica and machine. One connection carries many pulses.
+    /// Clients by replica and machine. Many writes share one connection.
     doors: Mutex<BTreeMap<(u64, usize), Door>>,
-    /// History processes with no pulse in flight.
+    /// History processes that have no write in flight and can be reused.
     idle: Mutex<Vec<Process>>,
 }
 
@@ -112,7 +112,7 @@ impl Workload for Failover {
         let mut chance = run.chance(&format!("failover {number}"));
         let each = 1_000_000 * run.settings.concurrency.max(1) / run.settings.rate.max(1);
         let mut due = interval(Duration::from_micros(each.max(1_000)));
-        // If the harness falls behind, skip the missed pulses.
+        // If the harness falls behind, skip the missed writes.
         due.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut pulses = JoinSet::new();
         while run.is_loading() {
@@ -144,7 +144,7 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Ready {
-    /// Builds the next pulse, for a random replica.
+    /// Builds the next scheduled write, for a random replica.
     fn next(&self, run: &Arc<Run>, chance: &mut Chance, number: u64) -> Pulse {
         let at = run.pick(chance, None);
         let place = chance.place(self.machines.len());
@@ -164,7 +164,7 @@ impl Ready {
     }
 }
 
-/// Sends one pulse without retries. Returns its process for reuse.
+/// Sends one write without retries. Returns its history process for reuse.
 async fn pulse(f: &str, mut pulse: Pulse) -> Process {
     let (mut register, number) = (pulse.register, pulse.number);
     register.labels.insert("pulse".to_owned(), number.to_string());

@@ -59,7 +59,7 @@ impl Workload for Journal {
         "journal"
     }
 
-    /// This workload writes little, so the log must be very short to be purged during a fault.
+    /// Keeps the Raft log very short. This workload writes little, so a longer log would not be purged during a fault.
     fn settings(&self) -> &'static str {
         "[raft]\nsnapshot_entries = 100\nlog_entries = 20\n"
     }
@@ -228,7 +228,7 @@ async fn fetch(
         };
         page.index = page.index.max(part.read.map_or(0, |read| read.index));
         if part.gap_first.is_some() {
-            // A gap that follows rows is left for the next read.
+            // If the response has rows and then a gap, leave the gap for the next read to report.
             page.gap = part.gap_first.filter(|_| page.rows.is_empty());
             break;
         }

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_are_numbered_consecutively_per_workload() {
+    fn mixed_workload_numbers_the_clients_of_each_part_consecutively() {
         let dealt: Vec<(usize, u64)> = (0..8).map(|number| deal(&[2, 1, 1], number)).collect();
         assert_eq!(
             dealt,
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mix_part_is_known_workload() {
+    fn every_part_of_the_mixed_workload_is_a_known_workload() {
         for (name, clients) in PARTS {
             assert!(super::super::find(name).is_ok() && *clients > 0, "{name}");
         }

@@ -45,12 +45,12 @@ pub trait Workload: Send + Sync {
         0
     }
 
-    /// The fewest clients with which it can be run.
+    /// The minimum number of clients that the workload needs.
     fn clients(&self) -> u64 {
         1
     }
 
-    /// The default time between faults. Most faults last at most 0.7 of it.
+    /// The default time between faults. Most faults last at most 70 % of this time.
     fn interval(&self) -> Duration {
         Duration::from_secs(5)
     }
@@ -74,8 +74,8 @@ pub trait Workload: Send + Sync {
         false
     }
 
-    /// Runs an operator procedure once; the fault phase lasts until it finishes. Returns its observations. An error is
-    /// a violation.
+    /// Runs the workload's scripted operator procedure, if it has one, and returns what it observed. The fault phase
+    /// lasts until the procedure finishes. An error counts as a violation.
     async fn procedure(&self, _: &Arc<Run>) -> Option<Result<String>> {
         None
     }

@@ -37,7 +37,7 @@ pub(super) struct Operator {
     pub(super) run: Arc<Run>,
     /// This client's random number generator.
     pub(super) chance: Chance,
-    /// The replica that it currently calls.
+    /// The replica that this client currently calls.
     pub(super) at: u64,
     /// The history process that records this client's operations.
     pub(super) process: Process,
@@ -113,7 +113,7 @@ impl Operator {
         })
     }
 
-    /// Picks the next replica: a random one if `broke`, otherwise usually the same.
+    /// Picks the replica for the next call: a random one if the last call failed (`broke`), otherwise usually the same.
     pub(super) fn roam(&mut self, broke: bool) {
         let stay = (!broke).then_some(self.at);
         self.at = self.run.pick(&mut self.chance, stay);

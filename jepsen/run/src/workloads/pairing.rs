@@ -44,7 +44,7 @@ pub(super) const KIND: Kind = Kind {
 const SHORT: Duration = Duration::from_secs(30);
 /// The TTL of all other codes.
 const LONG: Duration = Duration::from_secs(60);
-/// Budget of failed attempts. Twenty within ten minutes would lock pairing for everybody.
+/// Maximum number of failed pairing attempts. Twenty failures within ten minutes would lock pairing for everybody.
 const SPENT_MAX: u64 = 14;
 /// How long an operator retries a request.
 const INSIST: Duration = Duration::from_secs(12);
@@ -141,7 +141,7 @@ impl Pairing {
 
     /// Lets two to six machines race for one code, each at a random replica.
     async fn race(&self, operator: &mut Operator) -> Result<()> {
-        // The losers of a race for a PIN count as failures.
+        // When machines race for one PIN, the server counts each loser as a failed attempt.
         let pin = operator.chance.percent(10) && self.may_spend(1);
         let Some(secret) = self.mint(operator, pin, LONG).await? else {
             return Ok(());

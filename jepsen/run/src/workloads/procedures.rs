@@ -37,7 +37,7 @@ pub(super) const UPGRADE: Kind = Kind {
 
 /// Timeout for one step, which may include a snapshot transfer on a busy machine.
 pub(super) const STEP: Duration = Duration::from_secs(60);
-/// How long clients run between steps. The replicas compare their hashes twice in this time.
+/// How long clients run between steps. Long enough for the replicas to compare their state hashes twice.
 pub(super) const DWELL: Duration = Duration::from_secs(2);
 
 type Steps = for<'a> fn(&'a Run) -> BoxFuture<'a, Result<String>>;
@@ -95,7 +95,7 @@ impl Workload for Procedure {
     }
 }
 
-/// Repeats `palyra cluster WORDS` of the build under test until its JSON is as wanted, as an operator would.
+/// Repeats `palyra cluster WORDS`, using the build under test, until its JSON output satisfies `wanted`.
 async fn until(run: &Run, words: &[&str], wanted: fn(&Value) -> bool) -> Result<Value> {
     let palyra = Programs::find(run.settings.binary.as_deref())?.palyra;
     let up: Vec<String> = run

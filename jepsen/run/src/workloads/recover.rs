@@ -1,7 +1,6 @@
-//! `recover`: the majority is lost twice under the load of `failover`, and `palyra cluster recover` makes a new cluster
-//! from the survivor: first a follower that was cut off (with `--target leader` the leader), then the leader.
-//!
-//! Conditions: `palyra_jepsen_check::recover`, and `cluster.procedure`.
+//! The `recover` workload: the cluster loses its majority twice during writes, and `palyra cluster recover` creates a
+//! new cluster from the surviving replica. The first survivor is a partitioned follower (the leader with `--target
+//! leader`), and the second is the leader. Checks: `palyra_jepsen_check::recover` and `cluster.procedure`.
 
 use std::sync::Arc;
 
@@ -91,7 +90,7 @@ async fn recover(run: &Run) -> Result<String> {
     Ok(seen.join("; "))
 }
 
-/// Kills every replica and returns the survivor. With `behind`, the others first go on without it.
+/// Kills every replica and returns the one to recover from. With `behind`, that replica first falls behind the others.
 async fn lose_majority(run: &Run, behind: bool) -> Result<u64> {
     let leader = run.cluster.settled(STEP).await?.leader_id;
     let leads = !behind || matches!(run.settings.target(), Some(Target::Leader));

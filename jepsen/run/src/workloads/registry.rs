@@ -51,12 +51,12 @@ pub(super) const KIND: Kind = Kind {
     make: || Box::new(Registry::named("n")),
 };
 
-/// Few keys, so that clients contend.
+/// The number of registers. It is small, so that clients contend for the same keys.
 const KEYS: u64 = 5;
 /// The key of the policy.
 const POLICY: &str = "policy";
-/// How much older than its reported age a stale read may be, in milliseconds. It covers the time between two clock
-/// reads.
+/// How much older than its reported age a stale read may be, in milliseconds. This allows for the time that passes
+/// between reading two different clocks.
 const STALE_SLACK_MS: f64 = 50.0;
 /// Call timeout. A healthy replica responds within it, even during an election.
 const CALL: Duration = Duration::from_millis(2_500);
@@ -65,7 +65,7 @@ const CALL: Duration = Duration::from_millis(2_500);
 pub(super) struct Registry {
     /// The prefix of the machines' names.
     prefix: &'static str,
-    /// Whether keys are device ids, as in the journal, and not machines' names.
+    /// Whether keys are device ids, as in the journal, instead of machine names.
     by_id: bool,
     ready: OnceCell<Ready>,
     /// The last value written. Every write uses a new value.
@@ -77,7 +77,7 @@ struct Ready {
     operator: Identity,
 }
 
-/// One client.
+/// One client of the register workload, with its connections.
 pub(super) struct Hand<'a> {
     ready: &'a Ready,
     by_id: bool,
@@ -155,7 +155,7 @@ impl Workload for Registry {
 }
 
 impl Registry {
-    /// Registers whose keys are machines' names.
+    /// Creates registers that are keyed by machine name.
     pub(super) fn named(prefix: &'static str) -> Registry {
         Registry {
             prefix,
@@ -196,7 +196,7 @@ impl Registry {
         self.ready.get().context("the workload was not prepared")
     }
 
-    /// A client of these registers.
+    /// Creates a client for these registers.
     pub(super) fn hand<'a>(&'a self, run: &'a Arc<Run>, name: &str) -> Result<Hand<'a>> {
         let mut chance = run.chance(name);
         let at = run.pick(&mut chance, None);
@@ -220,7 +220,7 @@ impl Hand<'_> {
     /// Performs one random operation. Returns whether the client should try another replica.
     async fn step(&mut self) -> bool {
         let key = self.chance.place(self.ready.machines.len());
-        // Leave the policy alone in `mix`, where it admits the `lease` workload's workers.
+        // Do not change the worker policy in the `mix` workload, because the `lease` workers need it to be admitted.
         let bound = if self.run.settings.workload == "mix" {
             72
         } else {
@@ -489,7 +489,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policy_round_trips_register_value() {
+    fn register_value_stored_in_a_worker_policy_can_be_read_back() {
         let mut policy = policy_with(77);
         policy.version = 4;
         assert_eq!(policy_of(Some(&policy)), (4, json!(77)));
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn read_record_has_fields_that_checker_needs() {
+    fn recorded_stale_read_includes_version_value_age_and_revision() {
         let info = node::NodeInfo {
             generation: 3,
             labels: [("value".to_owned(), "41".to_owned())].into(),

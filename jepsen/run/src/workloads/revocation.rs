@@ -55,9 +55,9 @@ const KEPT: usize = 4;
 const PERIOD: Duration = Duration::from_millis(2_500);
 /// Maximum number of devices to revoke. Each is paired before the run.
 const REVOKED: u32 = 300;
-/// How long a device is held and probed before it is revoked.
+/// How long a device is used for sessions and probes before it is revoked.
 const KNOWN: Duration = Duration::from_millis(1_200);
-/// How long a revocation waits for enforcement. It exceeds the time that an unreachable replica keeps its authority.
+/// How long a revocation waits to be enforced. It is longer than an unreachable replica may keep serving.
 const ENFORCE_MS: u32 = 9_000;
 /// How long a revoked certificate is probed often. Afterwards it is probed rarely.
 const HOT: Duration = Duration::from_secs(15);
@@ -110,7 +110,7 @@ impl Workload for Revocation {
         "revocation"
     }
 
-    /// This workload writes little, so the log must be very short to be purged during a fault.
+    /// Keeps the Raft log very short. This workload writes little, so a longer log would not be purged during a fault.
     fn settings(&self) -> &'static str {
         "[raft]\nsnapshot_entries = 100\nlog_entries = 20\n"
     }

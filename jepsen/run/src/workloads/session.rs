@@ -30,7 +30,7 @@ pub(super) fn transport(chance: &mut Chance, percent: u64) -> Transport {
     }
 }
 
-/// Whether simulated nodes should keep running. The workload sets `over` when it needs them no more.
+/// Whether simulated nodes should keep running. The workload sets `over` to stop them.
 pub(super) fn is_wanted(run: &Run, over: &AtomicBool) -> bool {
     !over.load(Ordering::Relaxed) && !run.stop.is_cancelled()
 }
@@ -43,7 +43,7 @@ pub(super) struct Reconnect {
 }
 
 impl Reconnect {
-    /// `first` is the position, among the members, of the replica to try first.
+    /// Creates the reconnect state. `first` is the position, among the members, of the replica to try first.
     pub(super) fn new(first: u64, capabilities: Vec<Capability>) -> Reconnect {
         Reconnect {
             next: first,

@@ -95,7 +95,8 @@ impl Workload for Lease {
     }
 
     fn floors(&self) -> &'static [&'static str] {
-        // A `touch` implies a renewal. After all replicas were killed, slots are freed only when leases expire.
+        // `renew` is not listed, because each `touch` requires a successful renewal. After all replicas were killed,
+        // slots are freed only when leases expire.
         &["start", "touch"]
     }
 

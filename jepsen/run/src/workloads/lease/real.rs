@@ -60,7 +60,7 @@ impl Real {
         let shop = run.cluster.data().join("shop");
         let beats = shop.join("workspace/beats");
         std::fs::create_dir_all(&beats)?;
-        // Slots run as users of their own.
+        // Each slot runs as a different user, so the directory must be writable by all.
         std::fs::set_permissions(&beats, std::fs::Permissions::from_mode(0o777))?;
         palyra_testkit::write_file(&shop.join("hold.sh"), HOLD, 0o755)?;
         let config = shop.join("worker.toml");
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uptime_and_beat_file_names_are_parsed() {
+    fn uptime_values_and_tool_log_file_names_are_parsed() {
         assert_eq!(nanos("12.34\n"), Some(12_340_000_000));
         assert_eq!(nanos("x"), None);
         assert_eq!(named(Path::new("/a/01RUN.77")), Some(("01RUN".to_owned(), 77)));

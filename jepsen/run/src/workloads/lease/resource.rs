@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lower_fencing_token_is_rejected_for_run_and_slot() {
+    fn fenced_resource_rejects_a_lower_token_for_the_same_run_or_slot() {
         let resource = Resource::default();
         assert!(resource.write("r", "a/0", 5));
         assert!(resource.write("r", "b/0", 7));

@@ -33,7 +33,7 @@ const MARGIN_NS: u64 = 250_000_000;
 const TICK: Duration = Duration::from_millis(50);
 /// How often a program writes.
 const WRITE: Duration = Duration::from_millis(300);
-/// Delay before resending a message that got no reply, or an undecided one.
+/// Delay before resending a message that got no reply, or a reply with an unknown outcome.
 const AGAIN: Duration = Duration::from_millis(800);
 
 /// A lease held by a worker.
@@ -343,7 +343,8 @@ impl Worker {
         Ok(())
     }
 
-    /// If a pause is due, sleeps past the lease TTL while the runs keep writing, then reports stale results.
+    /// Occasionally pauses the worker for longer than the lease TTL. Its runs keep writing and later report stale
+    /// results.
     async fn maybe_sleeps(&mut self, resource: &Resource) {
         if Instant::now() < self.sleep_at || !self.run.is_loading() {
             return;
