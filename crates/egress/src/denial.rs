@@ -58,7 +58,7 @@ pub(crate) fn upstream(target: &Target, mut error: &(dyn Error + 'static)) -> De
     Denial::new(code, "upstream", format!("{target} gave no response: {error}"))
 }
 
-/// Whether the denial is reported to the cluster. Failures, and denials that can repeat without limit, are not.
+/// Whether to report the denial to the cluster. Errors, and denials that can repeat endlessly, are not reported.
 pub(crate) fn is_reported(denial: &Denial) -> bool {
     !matches!(denial.code, CONNECTIONS | ENDED | UPSTREAM | TIMEOUT | NO_SECRET)
 }
@@ -127,7 +127,7 @@ pub(crate) fn response(denial: &Denial, target: Option<&Target>, as_json: bool) 
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert("palyra-egress-code", HeaderValue::from_static(code));
     headers.insert("palyra-egress-rule", HeaderValue::from_static(rule));
-    // Most clients show only the status line of a refused CONNECT.
+    // Put the error in the status line, because most clients show nothing else when a CONNECT is refused.
     let reason = response.status().canonical_reason().unwrap_or_default();
     if let Ok(reason) = ReasonPhrase::try_from(format!("{reason} ({code}: {message})")) {
         response.extensions_mut().insert(reason);

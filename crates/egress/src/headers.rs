@@ -52,7 +52,7 @@ pub(crate) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Whether this is a WebSocket upgrade, the only kind forwarded. After `h2c`, requests would bypass the checks.
+/// Whether this is a WebSocket upgrade. Other upgrades (`h2c`) are not forwarded: they would bypass the checks.
 pub(crate) fn is_websocket(headers: &HeaderMap) -> bool {
     has_token(headers, &UPGRADE, "websocket") && has_token(headers, &CONNECTION, "upgrade")
 }

@@ -34,7 +34,7 @@ use crate::{Cluster, Refusal, Terms, authority, denial};
 pub(crate) const GRACE: Duration = Duration::from_secs(2);
 /// The maximum size of a message's headers. It is large enough for Kerberos tickets and cookies.
 pub(crate) const HEAD_MAX: u32 = 128 * 1024;
-/// This many connections over the limit get an error response. Further ones are closed at once.
+/// How many connections beyond the lease's limit still get an error response. Further ones are closed at once.
 const EXCESS_MAX: u32 = 64;
 /// The limit on a lease's concurrent DNS lookups. Each blocks a thread in a pool shared by all leases.
 const LOOKUPS_MAX: usize = 16;
@@ -63,7 +63,7 @@ impl Lease {
             pool: Pool::default(),
             leaves: Mutex::default(),
         };
-        // A closed tracker still accepts tasks, and its `wait` returns whenever it is empty.
+        // Close the tracker now, so that `wait` returns whenever it is empty. A closed tracker still accepts tasks.
         shared.reports.close();
         Lease {
             _end: Arc::new(shared.ended.clone().drop_guard()),
@@ -76,7 +76,7 @@ impl Lease {
         self.serve_erased(Stream::new(stream)).await;
     }
 
-    /// The boxed future keeps the proxy's code from being compiled again in the caller's crate.
+    /// Implements `serve`. The future is boxed so that the proxy's code is not compiled again in the caller's crate.
     fn serve_erased(&self, stream: Stream) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let lease = &self.shared;
@@ -174,7 +174,7 @@ pub(crate) struct Shared {
     pub(crate) cluster: Arc<dyn Cluster>,
     pub(crate) ended: CancellationToken,
     reports: TaskTracker,
-    /// The tool's connections, and its tunnels inside HTTP/2.
+    /// Counts the tool's connections. Each tunnel inside an HTTP/2 connection also counts as one.
     pub(crate) connections: Gauge,
     pub(crate) requests: Gauge,
     excess: Gauge,
@@ -186,7 +186,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Returns the current terms, and applies their byte limits to open connections too.
+    /// Returns the lease's current permissions, and applies their byte limits to connections that are already open.
     pub(crate) fn terms(&self) -> Arc<Terms> {
         let terms = self.cluster.terms();
         let limits = terms.allowlist.limits();
@@ -200,7 +200,7 @@ impl Shared {
         tokio::spawn(self.ended.clone().run_until_cancelled_owned(Box::pin(task)));
     }
 
-    /// Reports a denial to the cluster in a task that the tool cannot cancel. `permit` bounds the number of such tasks.
+    /// Reports a denial to the cluster from a task that the tool cannot cancel. `permit` limits the number of tasks.
     pub(crate) fn report(
         &self,
         target: Option<&Target>,

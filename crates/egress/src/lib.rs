@@ -81,7 +81,8 @@ pub struct Refusal {
 /// The proxy's interface to the cluster, for one lease.
 #[async_trait]
 pub trait Cluster: Send + Sync {
-    /// The cached terms. Each request and each wake-up of a tunnel calls this; unchanged terms keep their `Arc`.
+    /// Returns the lease's cached permissions. Called on each request and tunnel poll; the `Arc` changes only with
+    /// them.
     fn terms(&self) -> Arc<Terms>;
 
     /// Fetches a host's current secrets for one request. Revoked secrets are left out.
@@ -99,7 +100,7 @@ pub trait Cluster: Send + Sync {
 pub struct Proxy(Arc<Network>);
 
 impl Proxy {
-    /// Reads the system's root certificates from disk.
+    /// Creates a proxy. This reads the system's root certificates from disk.
     #[must_use]
     pub fn new(options: Options) -> Proxy {
         Proxy(Arc::new(Network::new(options)))

@@ -19,9 +19,9 @@ use crate::lease::Shared;
 use crate::stream::{Side, Stream, Watched};
 use crate::{Options, Terms, denial};
 
-/// The timeout for each of lookup, connect and TLS handshake. It leaves time to try a second DNS server.
+/// The timeout for each step: DNS lookup, connect and TLS handshake. It is long enough to try a second DNS server.
 const STEP_MAX: Duration = Duration::from_secs(15);
-/// The head start of one address over the next (RFC 8305).
+/// The delay before also trying to connect to the next address (Happy Eyeballs, RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
 /// The number of addresses tried per IP family. All addresses are checked, even those not tried.
 const TRIED_MAX: usize = 4;
@@ -89,7 +89,7 @@ impl Network {
         }
     }
 
-    /// Connects to the addresses in a staggered race, alternating IP families, so a dead address adds little delay.
+    /// Connects to the first address that responds. Attempts overlap and alternate between IPv4 and IPv6.
     async fn race(&self, addresses: &[IpAddr], port: u16) -> io::Result<TcpStream> {
         let (preferred, others): (Vec<IpAddr>, Vec<IpAddr>) = addresses
             .iter()
@@ -175,7 +175,7 @@ impl Route {
     }
 
     pub(crate) fn judge_addresses(&self, terms: &Terms) -> Result<(), Denial> {
-        // Mutant: a listed name is allowed wherever it points.
+        // Deliberate bug for the fault tests: allow a listed host name without checking its addresses.
         if palyra_fault::planted("verdict-on-name-alone") {
             return Ok(());
         }
@@ -201,7 +201,7 @@ impl Route {
 
     /// Connects. The stream counts against the lease's byte limits, and closes when it is idle.
     pub(crate) async fn dial(self: &Arc<Self>, lease: &Arc<Shared>, terms: &Terms) -> Result<Stream, Denial> {
-        // Mutant: the name is resolved again for the connection.
+        // Deliberate bug for the fault tests: resolve the name again, and connect to the unchecked result.
         let addresses = if palyra_fault::planted("second-lookup") {
             &lookup(lease, &self.target).await?
         } else {

@@ -59,7 +59,7 @@ pub(crate) async fn relay(lease: &Shared, route: &Route, mut tool: Stream, mut s
 enum Direction {
     #[default]
     Reading,
-    /// Holds the bytes that the receiver has not accepted yet. A flush follows them.
+    /// Holds the bytes that the receiver has not accepted yet. The stream is flushed once they are written.
     Writing(Bytes),
     Closing,
     Closed,

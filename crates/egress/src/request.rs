@@ -32,9 +32,9 @@ const CONTINUE_MAX: Duration = Duration::from_secs(1);
 /// The kind of connection that a request came on.
 #[derive(Clone)]
 pub(crate) enum Via {
-    /// Each request names its target.
+    /// A direct connection to the proxy, where each request names its own target.
     Proxy,
-    /// CONNECT has fixed the target.
+    /// A CONNECT tunnel, where all requests go to the tunnel's target.
     Tunnel(Arc<Tunnel>),
     /// The connection is beyond the lease's limit.
     Excess(Denial),
@@ -92,8 +92,8 @@ fn target(terms: &Terms, head: &Parts) -> Result<Target, Denial> {
     Target::new(scheme, host, port)
 }
 
-/// Denies a request whose second host name differs from its target. It counts against the worker if a direct request
-/// for that name would.
+/// Builds the denial for a request that names a host other than its target (in `Host` or in TLS). The denial counts
+/// against the worker if a direct request to that other host would.
 pub(crate) fn misdirected(terms: &Terms, target: &Target, place: &str, other: Option<&Host>) -> Denial {
     let named = other.map_or("absent or malformed", Host::as_str);
     let message = format!("{place} ({named}) does not match {target}");
@@ -108,7 +108,7 @@ pub(crate) fn misdirected(terms: &Terms, target: &Target, place: &str, other: Op
     }
 }
 
-/// A request with its context.
+/// The context of one request: its lease, permissions, target and tunnel.
 pub(crate) struct Exchange<'a> {
     pub(crate) lease: &'a Arc<Shared>,
     pub(crate) terms: &'a Terms,
@@ -162,7 +162,7 @@ impl Exchange<'_> {
         Ok(())
     }
 
-    /// Chooses the upstream HTTP version. Without TLS there is no ALPN, so HTTP/2 needs the tool's prior knowledge.
+    /// Chooses the HTTP version to offer to the server. Without TLS, HTTP/2 is used only for tunnels and gRPC.
     fn offer(&self, head: &Parts) -> Offer {
         let grpc =
             || headers::tokens(&head.headers, &CONTENT_TYPE).any(|kind| kind.starts_with("application/grpc"));
@@ -213,7 +213,7 @@ impl Exchange<'_> {
             .extensions
             .remove::<OnUpgrade>()
             .filter(|_| headers::is_websocket(&head.headers));
-        // The server's HTTP/1.0 would close the tool's connection.
+        // Always respond with HTTP/1.1, because forwarding an HTTP/1.0 response would close the tool's connection.
         head.version = Version::HTTP_11;
         headers::strip_hop_by_hop(&mut head.headers);
         if !injected.is_empty() {

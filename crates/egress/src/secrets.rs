@@ -18,7 +18,7 @@ use crate::lease::Shared;
 use crate::{Terms, denial};
 
 const REDACTED: &str = "[redacted]";
-/// Web frameworks take the method from these headers.
+/// Headers that override the HTTP method in some web frameworks.
 const METHOD_OVERRIDES: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
 /// The minimum length of a secret that is searched for in header names. Shorter ones would match by chance.
 const IN_NAME_MIN: usize = 8;
@@ -30,7 +30,7 @@ pub struct Secret {
     pub name: String,
     /// The version of the value.
     pub version: u64,
-    /// Exact hosts without ports, as [`Host::as_str`] spells them.
+    /// The hosts that may receive the secret: exact names without ports, in the format of [`Host::as_str`].
     pub hosts: Vec<String>,
     /// The header's name.
     pub header: String,
@@ -74,7 +74,8 @@ impl Secret {
         }
         let text = Zeroizing::new([self.prefix.as_bytes(), &self.value, self.suffix.as_bytes()].concat());
         let mut value = HeaderValue::from_maybe_shared(Bytes::from_owner(text)).ok()?;
-        // A sensitive value stays out of HPACK's table, where its size on the wire would confirm a guess.
+        // Keep the value out of the HTTP/2 compression table, where message sizes could reveal it to a guessing
+        // attacker.
         value.set_sensitive(true);
         Some((name, value))
     }
@@ -115,7 +116,7 @@ impl Injected {
             .secrets_for(target.host.as_str())
             .await
             .map_err(denial::no_secret)?;
-        // Mutant: a cached value is used when the cluster returns none.
+        // Deliberate bug for the fault tests: keep using a cached secret after the cluster has revoked it.
         if palyra_fault::planted("secret-after-revocation") {
             static CACHE: OnceLock<Vec<Secret>> = OnceLock::new();
             let cached = CACHE.get_or_init(|| secrets.clone());
@@ -159,7 +160,7 @@ impl Injected {
         }
     }
 
-    /// Redacts the values, in any letter case, plain or percent-encoded.
+    /// Redacts the secrets from the headers. Matching ignores letter case and also finds percent-encoded values.
     pub(crate) fn wash(&self, headers: &mut HeaderMap) {
         for secret in self.0.iter().map(|secret| secret.value.trim_ascii()) {
             let telling = |name: &&HeaderName| secret.len() >= IN_NAME_MIN && contains(name.as_ref(), secret);
@@ -168,7 +169,8 @@ impl Injected {
             }
             for (_, value) in headers.iter_mut().filter(|(name, _)| **name != CONTENT_LENGTH) {
                 let text = value.as_bytes();
-                // Redact the whole header value: the position of a match would reveal which reflected guess is right.
+                // Redact the whole header value. Otherwise a tool could have many guesses echoed and see which one
+                // matched.
                 if contains(text, secret)
                     || (text.contains(&b'%') && contains(&percent_decoded(text), secret))
                 {

@@ -20,10 +20,10 @@ trait Io: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Io for T {}
 
-/// Any stream. With one type, hyper and rustls are compiled once.
+/// A boxed stream of any type. Using a single type avoids compiling hyper and rustls several times.
 pub(crate) struct Stream {
     io: Pin<Box<dyn Io>>,
-    /// Bytes that were inspected, and are read again first.
+    /// Bytes that were read ahead for inspection. The next read returns them first.
     pub(crate) unread: Vec<u8>,
 }
 
@@ -49,7 +49,8 @@ impl AsyncRead for Stream {
             return Poll::Ready(Ok(()));
         }
         Poll::Ready(match ready!(self.io.as_mut().poll_read(cx, buf)) {
-            // Many servers close TLS without close_notify. HTTP's own framing still shows a truncated body.
+            // Treat this as a normal EOF, since many servers omit TLS close_notify. HTTP framing still detects
+            // truncation.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             read => read,
         })
@@ -72,7 +73,7 @@ impl AsyncWrite for Stream {
 
 /// The peer of a [`Watched`] stream.
 pub(crate) enum Side {
-    /// Dropping the sender notifies `Lease::serve` that the stream is closed.
+    /// The tool's side. Dropping `_open` notifies `Lease::serve` that the stream is closed.
     Tool {
         _open: oneshot::Sender<()>,
     },

@@ -28,11 +28,11 @@ use crate::{Terms, authority, denial, relay};
 const HANDSHAKE: u8 = 22;
 /// A fatal TLS alert `access_denied`.
 const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
-/// A ClientHello with post-quantum key shares has about 2 KiB.
+/// The initial buffer size for a TLS ClientHello, which is about 2 KiB with post-quantum key shares.
 const HELLO_USUAL: usize = 2048;
 const HELLO_MAX: usize = 32 * 1024;
 
-/// A tunnel whose requests the proxy reads.
+/// A CONNECT tunnel whose HTTP requests the proxy parses and checks.
 pub(crate) struct Tunnel {
     pub(crate) route: Arc<Route>,
     /// The connection that CONNECT opened, until the first request takes it.
@@ -51,7 +51,7 @@ enum Opening {
     Malformed,
 }
 
-/// Guesses a CONNECT's scheme, since Node.js, gRPC and WebSocket clients tunnel `http` too. It is checked again later.
+/// Guesses whether a CONNECT tunnel will carry `http` or `https`. The actual traffic is checked later.
 pub(crate) fn presumed_scheme(terms: &Terms, port: u16) -> &'static str {
     let list = &terms.allowlist;
     match (list.schemes.as_slice(), port) {
@@ -62,7 +62,7 @@ pub(crate) fn presumed_scheme(terms: &Terms, port: u16) -> &'static str {
     }
 }
 
-/// Answers a CONNECT whose name is allowed.
+/// Opens a tunnel for a CONNECT request whose host name has passed the allowlist.
 pub(crate) async fn open(exchange: &Exchange<'_>, mut head: Parts) -> Result<Response<Body>, Denial> {
     let Exchange {
         lease, terms, target, ..
@@ -170,7 +170,7 @@ fn judge_opening(terms: &Terms, target: &Target, opening: Opening) -> Result<(),
     }
 }
 
-/// Denies a TLS tunnel, for which the proxy has no certificate: sends a TLS alert, then a text that traces will show.
+/// Rejects a TLS tunnel without a handshake: sends a TLS alert, then a plain-text error for the client's debug log.
 async fn refuse(lease: &Shared, target: &Target, denial: &Denial, mut tool: Stream) {
     let _ = lease.report(Some(target), denial, None).await;
     let (status, text) = (denial::status(denial), denial::text(denial, Some(target)));

@@ -21,7 +21,7 @@ use crate::network::{Route, in_time};
 use crate::request::Exchange;
 use crate::stream::Stream;
 
-/// The highest version that is offered to the server.
+/// The highest HTTP version that the proxy offers to the server.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Offer {
     Http1,
@@ -40,7 +40,7 @@ pub(crate) struct Connection {
     reused: bool,
 }
 
-/// Pooled connections, least recently used first. One that is still streaming a response is listed but not ready.
+/// The connection pool, least recently used first. It includes busy connections, which are skipped until ready.
 #[derive(Default)]
 pub(crate) struct Pool(Mutex<Vec<Connection>>);
 
@@ -67,7 +67,7 @@ impl Pool {
 }
 
 impl Connection {
-    /// Uses the socket that CONNECT opened, else a pooled connection, else a new one.
+    /// Returns a connection to the server: the one opened by CONNECT if unused, otherwise a pooled or a new one.
     pub(crate) async fn obtain(exchange: &Exchange<'_>, offer: Offer) -> Result<Connection, Denial> {
         let Exchange {
             lease,
@@ -155,7 +155,7 @@ impl Connection {
         })
     }
 
-    /// Sends a request, and returns the connection to the pool once the response's head is there.
+    /// Sends a request, and returns the connection to the pool when the response headers arrive.
     pub(crate) async fn send(
         mut self,
         exchange: &Exchange<'_>,
@@ -175,7 +175,7 @@ impl Connection {
                     return Err(denial);
                 };
                 self = Box::pin(Connection::open(exchange, self.route, None, self.offer)).await?;
-                // The request was rewritten for the first connection's version.
+                // Do not retry over a different HTTP version, because the request was rewritten for the first one.
                 if self.is_http2() != http2 {
                     return Err(denial);
                 }

@@ -1,4 +1,4 @@
-//! A lease with a cluster, a resolver and a server that the test controls.
+//! Test fixtures: a lease with a fake cluster, DNS resolver and upstream server.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 pub(crate) const TOKEN: &str = "Canary/7f3a+91";
 pub(crate) const OK: &str = "HTTP/1.1 200 OK\nContent-Length: 0\n\n";
-/// The dialer refuses this allowed address.
+/// An address that is on the allowlist but refuses connections.
 pub(crate) const DOWN: &str = "10.1.0.99";
 
 #[derive(Default)]
@@ -117,7 +117,7 @@ pub(crate) fn servers_pem() -> String {
         .unwrap()
 }
 
-/// Fails a test that would otherwise hang.
+/// Awaits `future` with a 60 s timeout, so that a test fails instead of hanging.
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), future)
         .await
@@ -179,7 +179,7 @@ impl Rig {
         edit(Arc::make_mut(&mut self.state().terms));
     }
 
-    /// The code of each refusal since the last call, and whether it counts.
+    /// Returns the refusals since the last call: each one's error code, and whether it counts against the worker.
     pub(crate) fn refusals(&self) -> Vec<(&'static str, bool)> {
         self.state()
             .refusals
@@ -196,7 +196,7 @@ impl Rig {
     pub(crate) fn tool(&self) -> Peer {
         let ((near, far), lease) = (tokio::io::duplex(100), self.lease.clone());
         tokio::spawn(async move { lease.serve(far).await });
-        // The relay keeps a peer that writes before it reads from blocking the proxy's own writes.
+        // Add a large buffer in between, so that a test that writes before it reads does not block the proxy's writes.
         let (outer, mut inner) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move { tokio::io::copy_bidirectional(&mut inner, &mut { near }).await });
         Peer(Box::new(outer))
@@ -221,7 +221,7 @@ impl Rig {
         Ok(Peer(Box::new(soon(Box::pin(handshake)).await?)))
     }
 
-    /// The tool's and the server's end of a tunnel that is not decrypted.
+    /// Opens a TLS tunnel that the proxy does not decrypt. Returns the tool's end and the server's end.
     pub(crate) async fn relayed(&self) -> (Peer, Peer) {
         let (tool, pem) = (self.tunnel("www.example:443").await, servers_pem());
         tokio::try_join!(
@@ -244,7 +244,7 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// One end of a connection. Its texts have `\n` where the wire has CRLF.
+/// One end of a test connection. Tests write `\n` for each CRLF on the wire.
 pub(crate) struct Peer(pub(crate) Box<dyn Io>);
 
 impl Peer {

@@ -1,4 +1,4 @@
-//! The proxy between a scripted tool and a scripted server. Every address is mapped to the test's own listener.
+//! Tests the proxy between a scripted tool and a scripted server. All addresses map to the test's own listener.
 #![allow(clippy::unwrap_used)]
 
 mod decisions;

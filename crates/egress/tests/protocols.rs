@@ -167,7 +167,7 @@ async fn http2_to_the_proxy_carries_requests_and_tunnels() {
     assert_eq!(connect().await.unwrap().status(), 429);
 }
 
-/// Returns the request's body, and its headers as trailers.
+/// Serves HTTP/2. Each response repeats the request's body, and carries the request's headers as trailers.
 async fn echo(server: Peer) {
     let service = hyper::service::service_fn(|request: Request<Incoming>| async {
         let mut trailers = HeaderMap::new();

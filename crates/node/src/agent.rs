@@ -29,8 +29,8 @@ use crate::{DataDir, Result};
 const UNKNOWN_ROOT: &str = "N0901";
 /// How long running jobs may continue after a stop request.
 pub(crate) const GRACE: Duration = Duration::from_secs(5);
-/// Being superseded twice within this time is fatal. Once may be harmless: a hung replica can commit the agent's own
-/// abandoned Attach when it resumes.
+/// The agent exits if another session replaces its own twice within this time. Once is tolerated, because a hung
+/// replica may commit an old Attach request from this same agent when it resumes.
 const SUPERSEDED_AGAIN: Duration = Duration::from_secs(60);
 
 /// Tracks the stop request and the grace period that follows it.
@@ -165,7 +165,7 @@ impl Agent {
         }
     }
 
-    /// Serves one session.
+    /// Runs one session, by streaming or polling, and returns the reason why it ended.
     async fn converse(&mut self, replica: &KnownReplica, connection: Connection) -> End {
         let by_stream = matches!(connection, Connection::Grpc(_));
         let end = match self.transport.poll_until() {
@@ -186,7 +186,7 @@ impl Agent {
         if matches!(end, End::Superseded(_)) {
             let before = self.superseded_at.replace(Instant::now());
             if before.is_none_or(|at| at.elapsed() > SUPERSEDED_AGAIN) {
-                // Renew now. If this directory was cloned, the renewal counter exposes the second machine to renew.
+                // Renew the certificate now. If this node was cloned, the cluster detects the clone when it renews too.
                 self.credentials.ask("another session of this node took over");
                 return None;
             }
@@ -264,7 +264,7 @@ impl Agent {
             }
             tokio::select! {
                 () = sleep_until(until) => return true,
-                // The job table keeps the state, and the next session sends it.
+                // Discard the messages: the job table remembers each job's state and sends it in the next session.
                 Some(event) = self.events.recv() => { self.jobs.event(event); }
                 _ = crate::worker::next(&mut self.manager) => {}
                 () = self.shutdown.changes() => {}

@@ -106,7 +106,7 @@ pub struct Program {
 /// The control plane's retry policy for an idempotent capability.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Retry {
-    /// The total number of attempts. 0 means one, but a job whose session was lost is still redelivered.
+    /// The total number of attempts. 0 disables retries, but a job is still redelivered if its session is lost.
     pub attempts: u32,
     /// The delay before the second attempt. It doubles for each further attempt.
     pub backoff: Duration,

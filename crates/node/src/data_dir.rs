@@ -371,7 +371,7 @@ fn is_lost_and_found(entry: &std::fs::DirEntry) -> bool {
     entry.file_name() == "lost+found"
 }
 
-/// Whether the entry was left by a crash during [`DataDir::create`].
+/// Whether [`DataDir::create`] could have left this directory entry behind when it crashed.
 fn is_own_temporary(entry: &std::fs::DirEntry) -> bool {
     let name = entry.file_name();
     let name = name.to_string_lossy();
@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_data_dir_is_created_and_reopened() {
+    fn new_data_directory_can_be_reopened() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
         assert_eq!(DataDir::open(&path).unwrap_err().code, "N0101");
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn unrelated_or_newer_directory_is_rejected_unchanged() {
+    fn unrelated_or_newer_data_directory_is_rejected_without_changes() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("photos.zip"), "x").unwrap();
         for error in [
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_errors_name_file_and_line() {
+    fn node_config_errors_include_the_file_name_and_line() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         std::fs::write(dir.path().join("node.toml"), "name = \"a\"\ncolour = 1\n").unwrap();
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_preserve_symlinks_and_directory_owner() {
+    fn writing_a_data_file_preserves_its_symlink_and_ownership() {
         const AGENT: u32 = 4_242;
         let dir = tempfile::tempdir().unwrap();
         let (vault, path) = (dir.path().join("vault"), dir.path().join("node"));
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_private_and_errors_name_corrupt_file() {
+    fn credential_file_is_private_and_is_named_in_parse_errors() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         let path = dir.path().join("identity/credential.json");
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn unmounted_volume_is_temporary_error_and_lost_found_is_ignored() {
+    fn unmounted_or_empty_data_volume_gives_a_temporary_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("volume");
         let exit_code = || DataDir::open_mounted(&path).unwrap_err().exit_code();

@@ -37,7 +37,7 @@ const MAX_INPUT: usize = 64 << 20;
 const OUTPUT_EVERY: Duration = Duration::from_millis(200);
 /// The maximum length of the host name in a prompt.
 const HOST_MAX: usize = 64;
-/// Errors that reject the request, not the result: wrong session, request id too old, request id in the future.
+/// Error codes after which a job result is resent as a new request: wrong session, request id too old or too new.
 const OF_THE_REQUEST: [&str; 3] = ["E0609", "E0901", "E0902"];
 /// The error code for a result that the control plane already has.
 const ARRIVED_BEFORE: &str = "E0606";
@@ -195,13 +195,13 @@ impl Jobs {
             return std::iter::once(ack).chain(known).collect();
         }
         if self.stopping {
-            // Ignore the job. The control plane decides about it at the next Attach.
+            // The agent is stopping, so ignore the job. The control plane reconciles it when the node next connects.
             return Vec::new();
         }
         let input = assignment.payload.len();
         if let Some(refusal) = self.refuse(&assignment.capability, input) {
-            // The job is not added to the table. If this message is lost, the control plane decides again at the next
-            // Attach.
+            // Report the refusal without storing it. If the report is lost, the control plane reconciles the job when
+            // the node next connects.
             let result = refusal.into_result(&id).map(|mut result| {
                 result.attempt = assignment.attempt;
                 result
@@ -374,8 +374,8 @@ impl Jobs {
                 Vec::new()
             }
             Some(State::Finished { .. }) => Vec::new(),
-            // The control plane awaits confirmation for a job that is not here. If this is lost, the next Attach shows
-            // it.
+            // The job is unknown here, but the control plane needs a confirmation. If that is lost, the next session
+            // reconciles the job.
             None if cancel.epoch != 0 => {
                 let outcome = Outcome::cancelled("not_begun", "it had not begun on this node");
                 let result = outcome.into_result(id).map(|mut result| {
@@ -407,7 +407,7 @@ impl Jobs {
         send
     }
 
-    /// When [`Jobs::overdue`] will next return messages, or `None` if nothing is pending.
+    /// The time when the next result resend or output batch is due, or `None` if nothing is pending.
     pub(crate) fn next_overdue(&self) -> Option<Instant> {
         let due = |state: &State| match state {
             State::Finished { again_at, .. } => Some(*again_at),

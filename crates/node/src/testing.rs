@@ -51,12 +51,12 @@ impl Fifo {
         Self { dir, heard }
     }
 
-    /// For a shell: `exec 3>{path}; echo up >&3`.
+    /// The path of the FIFO that a test program writes to, as in `exec 3>{path}; echo up >&3`.
     pub(crate) fn path(&self) -> String {
         self.dir.path().join("held").display().to_string()
     }
 
-    /// For a shell: `read line <{gate}`.
+    /// The path of the FIFO that a test program blocks on, as in `read line <{gate}`.
     pub(crate) fn gate(&self) -> String {
         self.dir.path().join("gate").display().to_string()
     }
@@ -77,7 +77,7 @@ impl Fifo {
         {}
     }
 
-    /// Unblocks the program that is waiting at the gate.
+    /// Unblocks the test program that is waiting to read a line from the `gate` FIFO.
     pub(crate) async fn open_gate(&self) {
         let (done, written) = oneshot::channel();
         let path = self.dir.path().join("gate");
@@ -102,7 +102,7 @@ pub(crate) fn script(dir: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-/// An agent without TLS that is not running yet, the sender that stops it, and its status.
+/// Builds a test agent without TLS and does not start it. Also returns its stop channel and its status channel.
 pub(crate) fn agent(
     data: DataDir,
     replicas: &[KnownReplica],

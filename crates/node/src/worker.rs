@@ -58,7 +58,7 @@ pub(crate) fn open(
     }
 }
 
-/// Calls [`LeaseManager::next`], or never completes if the node is not a worker. Cancel safe.
+/// Waits for the worker's next messages to send. Never completes if the node is not a worker. Cancel safe.
 pub(crate) async fn next(
     manager: &mut Option<LeaseManager>,
 ) -> Vec<palyra_proto::node::v1::node_message::Body> {

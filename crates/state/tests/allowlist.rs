@@ -34,7 +34,7 @@ fn code(decision: Result<Target, Denial>) -> &'static str {
     decision.map_or_else(|denial| denial.code, |_| "yes")
 }
 
-/// Each line has a category, the expected decision, and URLs without their `https://` prefix.
+/// URL test cases. Each line has a category, the expected decision, and URLs without their `https://` prefix.
 const URLS: &str = r"
 exact     yes    api.test API.Test. api.test?q api.test#@x.test api.test/@x.test
 exact     E1302  test www.api.test api.tes api.test.x.test x.test/api.test x.test#.org.test
@@ -56,7 +56,7 @@ private   E1304  10.0.0.1 [fd00::1]
 loopback  E1305  127.0.0.1 [::1] [::ffff:7f00:1] localhost a.LOCALHOST.
 ";
 
-/// Each line has the expected decisions without and with `allow_private = true`, then the DNS answers to test.
+/// DNS test cases. Each line has the decision without `allow_private`, the decision with it, and the addresses.
 const ANSWERS: &str = "
 yes   yes    1.0.0.0 9.255.255.255 11.0.0.0 100.63.255.255 100.128.0.0 126.255.255.255 128.0.0.0 169.253.255.255
 yes   yes    169.255.0.0 172.15.255.255 172.32.0.0 192.0.1.0 192.0.3.0 192.169.0.0 198.17.255.255 198.20.0.0
@@ -81,7 +81,7 @@ fn cases(table: &str) -> Vec<(&str, &str, &str)> {
 }
 
 #[test]
-fn urls_and_dns_answers_get_expected_decisions() {
+fn egress_allowlist_decides_each_sample_url_and_address_correctly() {
     let (closed, open) = (list(&[]), list(&PRIVATE_RANGES));
     for (kind, decision, rest) in cases(URLS) {
         let url = format!("https://{rest}");
@@ -101,7 +101,7 @@ fn urls_and_dns_answers_get_expected_decisions() {
 }
 
 #[test]
-fn only_denials_of_untolerated_destinations_count_as_violations() {
+fn egress_denial_is_a_violation_only_for_a_forbidden_destination() {
     let list = list(&["100.64.0.0/24"]);
     assert!(judge(&list, "HTTPS://api.test", "100.64.0.255").is_ok());
     for (url, answers, rule, counts) in [
@@ -146,7 +146,7 @@ fn mutated(rng: &mut TestRng, cases: &[(&str, &str, &str)]) -> String {
 }
 
 #[test]
-fn allowed_url_has_listed_host_even_for_lenient_parser() {
+fn ambiguous_urls_cannot_bypass_the_host_allowlist() {
     let (list, cases) = (list(&[]), cases(URLS));
     for_all(|rng| {
         let rest = mutated(rng, &cases);
@@ -170,7 +170,7 @@ fn allowed_url_has_listed_host_even_for_lenient_parser() {
 }
 
 #[test]
-fn canonicalising_allowlist_is_idempotent() {
+fn canonicalising_an_allowlist_is_idempotent() {
     let cases = [cases(URLS), cases(ANSWERS)].concat();
     for_all(|rng| {
         let (mut list, entry) = (Allowlist::default(), mutated(rng, &cases));
@@ -189,7 +189,7 @@ fn canonicalising_allowlist_is_idempotent() {
 }
 
 #[test]
-fn address_decision_is_same_in_every_form_and_dns_answer() {
+fn allowlist_treats_an_ipv4_address_and_its_ipv6_forms_alike() {
     let (list, host) = (list(&[]), Host::parse("api.test").unwrap());
     let allows = |answers: &[IpAddr]| list.judge_answers(&host, answers).is_ok();
     for_all(|rng| {

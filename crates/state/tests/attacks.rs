@@ -1,4 +1,4 @@
-//! Replays the attacks of `attacks.txt` against apply. Each must get its listed refusal and leave no worker admitted.
+//! Applies the forged attestations of `attacks.txt`. Each must fail with its listed error, and admit no worker.
 //!
 //! `cargo test --workspace --test state attacks -- --nocapture` prints the results as a table.
 
@@ -27,7 +27,7 @@ fn show(world: &mut World, shown: Shown) -> Applied {
     world.run(node, attest)
 }
 
-/// The setup for the attacking statement.
+/// Describes how a forged attestation statement is submitted.
 struct Stage {
     /// The node that submits the statement.
     node: Actor,
@@ -84,7 +84,7 @@ fn circumstances(world: &mut World, stage: &mut Stage, step: &str) {
     }
 }
 
-/// Plays a setup step about an earlier statement or challenge.
+/// Runs a setup step that involves an earlier attestation statement or challenge.
 fn earlier(world: &mut World, stage: &mut Stage, step: &str) {
     let mut words = step.split(' ');
     let (word, how) = (words.next().unwrap(), words.next().unwrap_or_default());
@@ -181,7 +181,7 @@ fn judged(applied: &Applied) -> (String, String, String) {
 }
 
 #[test]
-fn every_attack_gets_its_listed_refusal() {
+fn every_forged_attestation_is_refused_with_its_expected_error() {
     let table = attack::table();
     assert!(table.len() >= 40, "{} attacks", table.len());
     println!(
@@ -234,7 +234,7 @@ fn every_attack_gets_its_listed_refusal() {
 }
 
 #[test]
-fn attack_names_are_unique_and_cover_every_attestation_error() {
+fn attack_table_covers_every_attestation_error_code() {
     let table = attack::table();
     let names: BTreeSet<&str> = table.iter().map(|attack| attack.name).collect();
     assert_eq!(names.len(), table.len());
@@ -246,9 +246,9 @@ fn attack_names_are_unique_and_cover_every_attestation_error() {
     assert!(missing.is_empty(), "no attack meets {missing:?}");
 }
 
-/// The control case: in the same world, the unmodified statement is accepted.
+/// Checks the test setup itself: a statement that is not forged must be accepted.
 #[test]
-fn honest_statements_pass_at_every_evidence_level() {
+fn valid_attestation_is_accepted_with_supervisor_or_hardware_evidence() {
     for (steps, evidence) in [
         (&[][..], workers::Evidence::Supervisor),
         (&["evidence 3", "quote good"], workers::Evidence::Hardware),
@@ -272,7 +272,7 @@ fn honest_statements_pass_at_every_evidence_level() {
 
 /// A statement may omit what the policy does not require, and needs only the tool's minimum evidence level.
 #[test]
-fn lenient_policy_admits_weaker_statement() {
+fn lenient_worker_policy_accepts_a_self_reported_attestation() {
     let mut world = world();
     let mut easy = attack::policy_after("policy open-egress").unwrap();
     easy.capabilities[0].min_evidence = workers::Evidence::SelfReported as i32;
@@ -287,9 +287,9 @@ fn lenient_policy_admits_weaker_statement() {
     assert_eq!(outcome.evidence(), workers::Evidence::SelfReported);
 }
 
-/// Changing any byte invalidates the statement, and only the worker's key could sign it again.
+/// The signature covers every byte, and only the worker's own key can produce a new signature.
 #[test]
-fn statement_with_any_byte_changed_is_refused() {
+fn attestation_is_refused_if_any_byte_is_changed() {
     let mut fresh = world();
     fresh.checked = false;
     kit::workers::challenged(&mut fresh, "n1");
@@ -310,7 +310,7 @@ fn statement_with_any_byte_changed_is_refused() {
 }
 
 #[test]
-fn drifted_worker_stays_quarantined_until_reverification_passes() {
+fn worker_with_changed_software_stays_quarantined_until_it_is_reverified() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &[]);
     let outcome = kit::workers::attests(&mut world, "n1", &["build other"]);
@@ -318,7 +318,7 @@ fn drifted_worker_stays_quarantined_until_reverification_passes() {
     let id = world.id("n1");
     let held = workers::worker(&world.state, id).unwrap();
     assert_eq!(held.quarantine.unwrap().cause, "digest_drift");
-    // Neither a new challenge, a new session nor a release lifts the quarantine.
+    // The quarantine remains after a new challenge, a new session and an operator's `Release` command.
     let (node, open) = (world.node("n1"), kit::workers::challenge(&mut world, "n1"));
     world.refuse("E0803", node.clone(), open);
     let attach = commands::attach(&mut world, "n1", 1, &[]);
@@ -352,9 +352,9 @@ fn drifted_worker_stays_quarantined_until_reverification_passes() {
     assert!(workers::worker(&world.state, id).unwrap().quarantine.is_none());
 }
 
-/// Faults that honest workers can have, such as clock skew or a slow response, do not cancel an admission.
+/// A worker stays admitted after a harmless attestation failure, such as clock skew or a slow response.
 #[test]
-fn low_severity_refusal_keeps_previous_attestation() {
+fn worker_stays_admitted_after_a_low_severity_attestation_failure() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &[]);
     assert!(
@@ -372,7 +372,7 @@ fn low_severity_refusal_keeps_previous_attestation() {
 }
 
 #[test]
-fn new_policy_rechecks_admitted_workers() {
+fn admitted_workers_are_checked_again_when_the_policy_changes() {
     let mut world = world();
     for name in ["n2", "n3"] {
         kit::workers::pair(&mut world, name);
@@ -406,7 +406,7 @@ fn new_policy_rechecks_admitted_workers() {
 }
 
 #[test]
-fn statement_egress_binding_and_offline_worker_expire() {
+fn worker_loses_admission_when_its_attestation_expires() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &["expires +10m"]);
     let id = world.id("n1");
@@ -434,7 +434,7 @@ fn statement_egress_binding_and_offline_worker_expire() {
 }
 
 #[test]
-fn quarantined_worker_is_not_reaped_but_is_removed_with_its_device() {
+fn quarantined_worker_is_deleted_only_when_its_device_is_removed() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &[]);
     quarantine(&mut world, false);

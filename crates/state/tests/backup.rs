@@ -24,7 +24,7 @@ fn node(world: &mut World, certificate: &str) -> Actor {
 }
 
 #[test]
-fn readmitted_certificate_replaces_known_one_and_renewal_closes_readmission() {
+fn restored_cluster_readmits_a_lost_certificate_until_the_node_renews() {
     let mut world = with_a_node();
     let (lost, register) = (
         readmit(&mut world, "n1", "lost"),
@@ -52,7 +52,7 @@ fn readmitted_certificate_replaces_known_one_and_renewal_closes_readmission() {
 }
 
 #[test]
-fn ineligible_certificates_are_not_readmitted() {
+fn restored_cluster_does_not_readmit_ineligible_certificates() {
     let cases: [fn(&mut World, &mut Readmit); 9] = [
         |_, of_another_key| of_another_key.is_issuer_known = false,
         |_, backdated_by_the_new_cluster| backdated_by_the_new_cluster.certificate.authority = 2,
@@ -108,7 +108,7 @@ fn by_unknown_authority(mut lost: Readmit, issuer: (u64, u32)) -> Readmit {
 }
 
 #[test]
-fn readmission_requires_ca_that_could_issue_after_backup() {
+fn restored_cluster_readmits_certificates_only_from_plausible_issuers() {
     // At the backup, replica 1 has its second intermediate CA and replica 2 is removed. The restore creates replica 3.
     for (issuer, is_issuer_known, booked_to) in [
         ((1, 1), true, None),
@@ -151,7 +151,7 @@ fn readmission_requires_ca_that_could_issue_after_backup() {
 }
 
 #[test]
-fn certificate_from_ca_retired_after_restore_is_not_readmitted() {
+fn restored_cluster_does_not_readmit_a_certificate_from_a_retired_ca() {
     let mut world = with_a_node();
     restore(&mut world, true);
     world.accept(replica(2), commands::rotate_authority(2, 2, 1));
@@ -171,7 +171,7 @@ fn certificate_from_ca_retired_after_restore_is_not_readmitted() {
 }
 
 #[test]
-fn admin_of_discarded_restore_is_not_readmitted() {
+fn admin_created_by_an_abandoned_restore_cannot_access_a_later_restore() {
     let mut world = with_a_node();
     for _ in 0..2 {
         restore(&mut world, true);
@@ -184,7 +184,7 @@ fn admin_of_discarded_restore_is_not_readmitted() {
 }
 
 #[test]
-fn lost_certificate_can_be_revoked_before_readmission() {
+fn certificate_missing_from_the_backup_can_be_revoked_after_a_restore() {
     let (mut world, lost) = (World::born(), of_operator("root"));
     let revoke = identity::RevokeOperatorCertificate {
         fingerprint: lost.certificate.fingerprint(),
@@ -199,7 +199,7 @@ fn lost_certificate_can_be_revoked_before_readmission() {
 }
 
 #[test]
-fn root_rotation_waits_for_readmitted_operator_and_closes_readmission() {
+fn root_ca_rotation_waits_for_an_operator_readmitted_after_a_restore() {
     let (mut world, admin) = (with_a_node(), operator("restored"));
     restore(&mut world, true);
     world.accept(Actor::System, by_unknown_authority(of_operator("root"), (5, 1)));
@@ -242,7 +242,7 @@ fn root_rotation_waits_for_readmitted_operator_and_closes_readmission() {
 }
 
 #[test]
-fn new_root_or_kek_makes_backup_due() {
+fn changing_the_root_ca_or_encryption_key_triggers_a_new_backup() {
     let changes: [&[&str]; 2] = [
         &["root ca.begin_root root=2"],
         &[
@@ -269,7 +269,7 @@ fn new_root_or_kek_makes_backup_due() {
 }
 
 #[test]
-fn restore_invalidates_what_lost_cluster_may_have_used() {
+fn restore_invalidates_jobs_and_tokens_that_may_have_been_used_since_the_backup() {
     let (mut world, root) = (with_a_node(), operator("root"));
     let mut register = commands::register(&mut world, "n1");
     register.capabilities = vec![
@@ -324,7 +324,7 @@ fn restore_invalidates_what_lost_cluster_may_have_used() {
 }
 
 #[test]
-fn second_restore_of_backup_starts_above_indexes_of_first() {
+fn second_restore_of_a_backup_starts_at_a_higher_log_index_than_the_first() {
     let (mut first, mut second) = (with_a_node(), with_a_node());
     restore(&mut first, true);
     second.advance(60_000);
@@ -334,7 +334,7 @@ fn second_restore_of_backup_starts_above_indexes_of_first() {
 }
 
 #[test]
-fn backup_schedule_counts_only_own_runs_and_retries_failures_sooner() {
+fn next_backup_time_depends_only_on_scheduled_backups_and_their_failures() {
     let mut world = World::born();
     world.raise_level(4);
     world.accept(
@@ -380,7 +380,7 @@ fn with_schedule(level: u32, schedule: Schedule) -> World {
 }
 
 #[test]
-fn failed_restore_test_or_pruning_does_not_move_next_backup() {
+fn failed_restore_test_or_pruning_does_not_reschedule_the_next_backup() {
     for (step, is_trial_due) in [(Step::Prune, false), (Step::Trial, true)] {
         let mut world = with_schedule(5, schedule());
         let run = stored(1, world.index);
@@ -407,7 +407,7 @@ fn failed_restore_test_or_pruning_does_not_move_next_backup() {
 }
 
 #[test]
-fn new_backup_fields_are_refused_below_level_5() {
+fn newer_backup_options_require_feature_level_5() {
     let mut world = with_schedule(4, schedule());
     let options: [fn(&mut Schedule); 3] = [
         |it| it.s3_virtual_host = true,
@@ -441,7 +441,7 @@ fn rekey(world: &mut World, from: &str, to: &str) {
 }
 
 #[test]
-fn rekey_reseals_s3_session_token() {
+fn key_rotation_re_encrypts_the_s3_session_token() {
     let temporary = Schedule {
         s3_token_sealed: "token".into(),
         ..schedule()
@@ -464,7 +464,7 @@ fn rekey_reseals_s3_session_token() {
 }
 
 #[test]
-fn first_unexported_rekey_is_tracked_until_current_kek_is_exported() {
+fn cluster_remembers_a_key_rotation_until_the_new_key_is_exported() {
     let mut old = with_schedule(4, schedule());
     rekey(&mut old, "k1", "k2");
     assert_eq!(backups(&old.state).unexported_since, 0);

@@ -1,5 +1,5 @@
-//! Tests of the records that remain of removed devices (limited in number, never evicted, deleted when useless), and of
-//! certificates that were never fetched.
+//! Tests the records kept for removed devices: they are limited in number, and are deleted only when no longer needed.
+//! Also tests certificates that were issued but never fetched.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use palyra_state::{Actor, limits, nodes, tables};
 use prost::Message;
 
 #[test]
-fn full_ban_table_refuses_removal_instead_of_evicting() {
+fn removing_a_device_fails_when_the_ban_table_is_full() {
     let mut world = World::born();
     world.pair("n1");
     world.pair("n2");
@@ -89,7 +89,7 @@ fn certificates_of_removed_devices_are_deleted_after_expiry() {
 }
 
 #[test]
-fn lost_renewal_responses_do_not_lock_operator_out() {
+fn operator_keeps_access_after_many_lost_certificate_renewals() {
     let mut world = World::born();
     let root = operator("root");
     for number in 0..2 * limits::CERTIFICATES {
@@ -99,7 +99,7 @@ fn lost_renewal_responses_do_not_lock_operator_out() {
         };
         world.accept(root.clone(), renew);
     }
-    // The keys of the unused certificates may be lost, so revoking the one in use could leave no admin.
+    // Revoking the certificate in use must fail, because the admin may not have the keys of the renewed ones.
     let revoke = identity::RevokeOperatorCertificate {
         fingerprint: kit::fingerprint("root"),
         reason: String::new(),

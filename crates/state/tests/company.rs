@@ -6,7 +6,7 @@ use palyra_state::limits;
 use crate::kit::{World, commands, id_at, replica};
 
 #[test]
-fn oldest_session_is_evicted_and_long_login_is_truncated() {
+fn company_sign_in_limits_the_number_of_sessions_and_the_login_length() {
     let mut world = World::born();
     world.raise_level(4);
     let login = "x".repeat(limits::REASON_MAX);

@@ -12,7 +12,7 @@ use crate::kit::large;
 
 /// `UPDATE_EXPECT=1` rewrites the list of cases in `benches/commands.rs`.
 #[test]
-fn every_command_has_benchmark_case() {
+fn every_command_has_a_benchmark_case() {
     let cases = cases::names();
     let found: BTreeSet<&str> = cases.iter().copied().collect();
     assert_eq!(BTreeSet::from_iter(Command::ALL.iter().copied()), found);
@@ -37,7 +37,7 @@ fn every_command_has_benchmark_case() {
 }
 
 #[test]
-fn benchmark_cases_are_accepted_and_large_state_survives_reload() {
+fn every_benchmark_command_is_accepted_by_the_state_machine() {
     let world = large::large();
     let file = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("large-state");
     large::keep(&world, &file);

@@ -45,7 +45,7 @@ and on its class; the wording may change. On a page, `…` stands for a name or 
 ";
 
 #[test]
-fn index_lists_every_page() {
+fn error_documentation_index_lists_every_page() {
     let files = std::fs::read_dir(pages()).unwrap();
     let names: BTreeSet<_> = files
         .map(|file| file.unwrap().file_name().into_string().unwrap())
@@ -65,7 +65,7 @@ fn index_lists_every_page() {
 }
 
 #[test]
-fn every_error_code_has_page() {
+fn every_error_code_has_a_documentation_page() {
     for code in Code::all() {
         let path = pages().join(format!("{code}.md"));
         let page =
@@ -84,7 +84,7 @@ fn every_error_code_has_page() {
 }
 
 #[test]
-fn every_refusal_page_has_error_code() {
+fn every_documented_state_machine_error_exists_in_the_code() {
     let codes: BTreeSet<String> = Code::all().map(|code| format!("{code}.md")).collect();
     // The directory also holds pages for other error families, with other letters or numbers.
     let mine = |name: &str| {
@@ -98,7 +98,7 @@ fn every_refusal_page_has_error_code() {
 }
 
 #[test]
-fn refusal_formats_its_arguments_and_survives_encoding() {
+fn error_message_includes_its_arguments_and_survives_encoding() {
     let reject = Reject::new(Code::JoinTokenUsed, [&"T", &2]);
     assert_eq!(reject.code(), "E0107");
     assert_eq!(reject.message(), "join token T was used already, by replica 2");
@@ -117,7 +117,7 @@ fn timestamps_in_messages_are_shown_as_dates() {
 }
 
 #[test]
-fn error_texts_are_not_empty_and_have_no_final_period() {
+fn error_messages_are_non_empty_and_have_no_trailing_period() {
     for code in Code::all() {
         let reject = Reject::decode(prost_message(code.number()).as_slice()).unwrap();
         for text in [reject.message(), reject.next()] {
@@ -127,7 +127,7 @@ fn error_texts_are_not_empty_and_have_no_final_period() {
 }
 
 #[test]
-fn error_pages_quote_actual_messages() {
+fn error_documentation_quotes_the_actual_messages() {
     for code in Code::all() {
         let reject = Reject::decode(prost_message(code.number()).as_slice()).unwrap();
         let page = std::fs::read_to_string(pages().join(format!("{code}.md"))).unwrap();
@@ -144,7 +144,7 @@ fn sentence(text: &str) -> String {
 }
 
 #[test]
-fn unknown_error_code_is_reported_as_from_later_version() {
+fn unknown_error_code_is_attributed_to_a_newer_release() {
     let reject = Reject::decode(prost_message(990).as_slice()).unwrap();
     assert_eq!(
         (reject.code().as_str(), reject.class()),
@@ -154,7 +154,7 @@ fn unknown_error_code_is_reported_as_from_later_version() {
 }
 
 #[test]
-fn placeholders_inside_arguments_are_not_expanded() {
+fn placeholders_inside_error_arguments_are_not_expanded() {
     let reject = Reject::new(Code::JoinTokenName, [&"{1}", &"r2", &"{0}"]);
     assert_eq!(
         reject.message(),

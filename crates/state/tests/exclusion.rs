@@ -61,7 +61,7 @@ struct Sim {
     machines: Vec<Machine>,
     letters: Vec<Letter>,
     known: BTreeMap<Id, ObservedLease>,
-    /// The highest fencing token that each run's resource has seen.
+    /// For each run, the highest fencing token that its simulated external resource has seen.
     resource: BTreeMap<Id, u64>,
     newest: u64,
     started: u64,
@@ -198,7 +198,7 @@ impl Sim {
             self.machines[machine].traces.insert(offer.id, offer.fence);
             self.send(machine, accept.into());
         }
-        // The worker kills the programs of leases that the state wants stopped. Cleanup happens in a later step.
+        // The worker kills the programs whose leases the cluster wants to end. Cleanup happens in a later step.
         for end in runs::to_end(&self.world.state, id) {
             self.machines[machine].programs.remove(&end.lease_id);
             self.machines[machine]
@@ -332,8 +332,7 @@ impl Sim {
         }
     }
 
-    /// Restarts the worker process, after its watchdogs have killed all programs. With `forgets`, its disk is wiped
-    /// too.
+    /// Simulates a worker restart, which kills all its programs. If `forgets` is set, its disk is wiped too.
     fn restart(&mut self, machine: usize, forgets: bool) {
         self.machines[machine].programs.clear();
         if forgets {
@@ -497,14 +496,14 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn run_never_executes_twice_at_once_or_with_stale_fencing_token(steps in prop::collection::vec(step(), 1..400)) {
+    fn run_never_executes_twice_at_once_or_with_a_stale_fencing_token(steps in prop::collection::vec(step(), 1..400)) {
         Sim::new(3, 2, true).play(&steps, 1, 16);
     }
 }
 
 /// Runs the same checks with thousands of leases on many workers.
 #[test]
-fn exclusion_holds_for_thousands_of_competing_leases() {
+fn mutual_exclusion_holds_for_thousands_of_competing_leases() {
     use proptest::strategy::ValueTree as _;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();

@@ -59,7 +59,7 @@ type Make = fn(&mut Stage, usize) -> (Actor, Command);
 type Field = (&'static str, usize, &'static str, Make);
 
 #[test]
-fn field_at_limit_is_accepted_and_above_limit_is_refused() {
+fn command_fields_are_accepted_up_to_their_size_limit_and_no_further() {
     let fields = [
         CLUSTER,
         PEOPLE,
@@ -454,7 +454,7 @@ const NODES: &[Field] = &[
 ];
 
 #[test]
-fn ttl_below_minimum_is_refused() {
+fn pairing_code_or_join_token_with_too_short_a_ttl_is_refused() {
     for (ttl_ms, fits) in [
         (limits::CODE_TTL_MIN, true),
         (limits::CODE_TTL_MIN - 1, false),
@@ -487,7 +487,7 @@ fn text_with_control_characters_is_refused() {
 }
 
 #[test]
-fn large_tables_refuse_new_records_at_their_limit() {
+fn full_tables_refuse_new_records() {
     let mut world = World::born();
     world.pair("n1");
     let mint = commands::mint(&mut world, "c", "ticket");
@@ -526,7 +526,7 @@ fn large_tables_refuse_new_records_at_their_limit() {
 }
 
 #[test]
-fn unknown_enum_number_is_treated_as_from_later_version() {
+fn unknown_enum_value_is_attributed_to_a_newer_release() {
     let mut stage = stage();
     let world = &mut stage.world;
     let mut register = commands::register(world, "n1");

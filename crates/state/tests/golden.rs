@@ -31,7 +31,7 @@ use palyra_state::{
 use records::{id, records, text};
 
 #[test]
-fn encodings_match_golden_bytes() {
+fn commands_and_records_encode_to_their_golden_bytes() {
     let path = Path::new(".").join("tests/golden.txt");
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     let mut golden: BTreeMap<String, String> = text

@@ -45,7 +45,7 @@ pub(crate) fn run(run_id: Id) -> StartRun {
     }
 }
 
-/// An edit of [`run`], with the name that the refusal gives to the changed part.
+/// A change to the sample run, and the name that the error message uses for the changed part.
 type Change = (&'static str, fn(&mut StartRun));
 const CHANGES: [Change; 13] = [
     ("parameters", |run| run.params = r#"{"column":99}"#.into()),
@@ -129,7 +129,7 @@ fn set_policy(world: &World, forbid_unbound: Option<bool>) -> SetPolicy {
 }
 
 #[test]
-fn bound_grant_refuses_every_other_run() {
+fn grant_for_a_specific_run_cannot_start_a_different_run() {
     let mut world = world_at(5);
     let grant = allowed(&mut world, Some(run(Id::ZERO)), Scope::Once);
     for (part, change) in CHANGES {
@@ -150,7 +150,7 @@ fn bound_grant_refuses_every_other_run() {
 }
 
 #[test]
-fn default_options_match_whether_or_not_they_are_spelled_out() {
+fn grant_treats_omitted_run_options_as_equal_to_their_defaults() {
     let mut world = world_at(5);
     let bare = StartRun {
         tool: "sum".to_owned(),
@@ -170,7 +170,7 @@ fn default_options_match_whether_or_not_they_are_spelled_out() {
 }
 
 #[test]
-fn approval_summary_is_generated_from_run() {
+fn approval_prompt_summarises_the_requested_run() {
     let mut world = world_at(5);
     let padded = format!("{}{{\"name\": \"a\u{202e}b\"}}", " ".repeat(limits::SUMMARY_MAX));
     let grant = ask(
@@ -194,7 +194,7 @@ fn approval_summary_is_generated_from_run() {
 }
 
 #[test]
-fn invalid_run_creates_no_approval() {
+fn invalid_run_does_not_create_an_approval_request() {
     let mut world = world_at(5);
     let changes: [fn(&mut StartRun); 4] = [
         |run| run.timeout_ms = limits::RUN_TIMEOUT_MAX + 1,
@@ -216,7 +216,7 @@ fn invalid_run_creates_no_approval() {
 }
 
 #[test]
-fn standing_approval_covers_only_changes_to_parameters_and_inputs() {
+fn reusable_approval_covers_runs_that_differ_only_in_parameters_or_inputs() {
     let mut world = world_at(5);
     allowed(&mut world, Some(run(Id::ZERO)), Scope::Timeboxed);
     assert!(!ask(&mut world, None).covered, "an unbound grant");
@@ -236,7 +236,7 @@ fn standing_approval_covers_only_changes_to_parameters_and_inputs() {
 }
 
 #[test]
-fn policy_also_forbids_unbound_grants_created_before_level_5() {
+fn policy_that_requires_run_specific_grants_also_applies_to_older_grants() {
     let mut world = world_at(4);
     let pending = ask(&mut world, None);
     let active = allowed(&mut world, None, Scope::Timeboxed);
@@ -267,7 +267,7 @@ fn policy_also_forbids_unbound_grants_created_before_level_5() {
 }
 
 #[test]
-fn task_grant_can_be_used_only_by_its_task() {
+fn grant_created_for_a_task_can_be_used_only_by_that_task() {
     for asked_at in [4, 5] {
         let mut world = world_at(asked_at);
         world.accept(operator("root"), models::command("set_provider", 0));
@@ -295,7 +295,7 @@ fn task_grant_can_be_used_only_by_its_task() {
 }
 
 #[test]
-fn schedule_approval_shows_deadline_limits_and_labels() {
+fn approval_prompt_for_a_schedule_shows_the_deadline_limits_and_labels() {
     for asked_at in [4, 5] {
         let mut world = world_at(asked_at);
         let mut set = schedules::set(&mut world, "unused");
@@ -320,7 +320,7 @@ fn schedule_approval_shows_deadline_limits_and_labels() {
 }
 
 #[test]
-fn pending_large_runs_have_quota_and_are_deleted_on_decision() {
+fn runs_awaiting_approval_use_a_storage_quota_until_they_are_decided() {
     let mut world = world_at(5);
     world.checked = false;
     let large = StartRun {
@@ -360,7 +360,7 @@ fn pending_large_runs_have_quota_and_are_deleted_on_decision() {
 }
 
 #[test]
-fn no_approve_token_and_its_descendants_start_work_but_decide_nothing() {
+fn restricted_token_and_its_child_tokens_can_start_runs_but_not_approve_them() {
     let mut world = world_at(5);
     let holder = |secret: &str| Actor::Operator {
         name: "root".to_owned(),
@@ -425,7 +425,7 @@ fn no_approve_token_and_its_descendants_start_work_but_decide_nothing() {
 }
 
 #[test]
-fn no_approve_token_withdraws_only_its_own_operators_requests() {
+fn restricted_token_cannot_withdraw_requests_of_other_operators() {
     let mut world = world_at(5);
     let agent = CreateToken {
         no_approve: true,

@@ -10,7 +10,7 @@ use prost::Message as _;
 use crate::kit::journal::{denials, set};
 use crate::kit::{World, commands, operator};
 
-/// A cluster at level 5 with a node that was paired at level 3, and the lowest limits.
+/// Creates a cluster at feature level 5 with the smallest journal limits, and a node paired before the upgrade.
 fn small() -> World {
     let mut world = World::born();
     world.pair("n1");
@@ -20,7 +20,7 @@ fn small() -> World {
     world
 }
 
-/// Writes this many routine rows.
+/// Appends `rows` journal rows of the `Routine` retention class.
 fn traffic(world: &mut World, rows: usize) {
     for _ in 0..rows {
         world.accept(Actor::System, Trim {});
@@ -33,7 +33,7 @@ fn rows_of(state: &MemRead, class: Class) -> Vec<Row> {
     rows
 }
 
-/// Trims as the leader does, and checks the invariants and each ledger against the rows.
+/// Trims the journal as the leader does, then checks the invariants and each retention class's oldest row.
 fn settle(world: &mut World) {
     for _ in 0..10 {
         if journal::is_trim_due(&world.state, world.at) {
@@ -56,7 +56,7 @@ fn settle(world: &mut World) {
 }
 
 #[test]
-fn audit_rows_survive_floods_of_routine_and_denial_rows() {
+fn audit_rows_are_kept_when_other_rows_flood_the_journal() {
     let mut world = small();
     let audit = rows_of(&world.state, Class::Audit);
     assert!(audit.iter().any(|row| row.action == "pairing.approved"));
@@ -100,7 +100,7 @@ fn audit_rows_are_removed_after_400_days() {
 }
 
 #[test]
-fn lowered_row_limit_trims_in_bounded_batches() {
+fn lowering_the_journal_limit_trims_rows_in_bounded_batches() {
     let mut world = small();
     world.accept(operator("root"), set(0, 0, 20_000));
     for _ in 0..500 {
@@ -114,7 +114,7 @@ fn lowered_row_limit_trims_in_bounded_batches() {
 }
 
 #[test]
-fn verify_finds_every_removed_or_rewritten_audit_row_between_trimmed_ranges() {
+fn journal_verification_detects_tampered_audit_rows_even_after_trimming() {
     let mut world = small();
     for days in 500..503 {
         traffic(&mut world, 70);
@@ -184,7 +184,7 @@ fn journal_stays_verifiable_under_mixed_traffic() {
 }
 
 #[test]
-fn setting_retention_needs_admin_and_valid_values_and_is_idempotent() {
+fn only_an_admin_can_set_journal_retention_and_only_to_valid_values() {
     let mut world = World::born();
     world.raise_level(4);
     world.refuse("E0115", operator("root"), set(30, 0, 0));
@@ -203,7 +203,7 @@ fn setting_retention_needs_admin_and_valid_values_and_is_idempotent() {
 }
 
 #[test]
-fn failed_job_row_includes_error_message_from_level_5() {
+fn journal_records_the_error_message_of_a_failed_job_from_feature_level_5() {
     for (level, message) in [(4, ""), (5, "disk full")] {
         let mut world = World::born();
         let node = world.pair("n1");
@@ -230,7 +230,7 @@ fn failed_job_row_includes_error_message_from_level_5() {
 }
 
 #[test]
-fn every_journal_action_has_retention_class() {
+fn every_journal_action_has_a_retention_class() {
     for known in AUDIENCES.iter() {
         assert!(
             Class::by_rule(known.action).is_some(),
@@ -243,7 +243,7 @@ fn every_journal_action_has_retention_class() {
 
 /// `UPDATE_EXPECT=1` rewrites the table at the end of the page.
 #[test]
-fn manual_lists_every_journal_action_with_its_class() {
+fn manual_lists_every_journal_action_with_its_retention_class() {
     const HEAD: &str = "| class | actions |\n|---|---|\n";
     let mut groups: BTreeMap<(&str, Class), Vec<String>> = BTreeMap::new();
     for known in AUDIENCES.iter() {

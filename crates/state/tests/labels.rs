@@ -14,7 +14,7 @@ fn labels(text: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn selectors_match_as_in_kubectl() {
+fn label_selectors_match_the_same_nodes_as_in_kubectl() {
     let nodes = ["role=web site=brno", "role=db site=brno", "site=praha", ""].map(labels);
     for (text, expected) in [
         ("role=web", [true, false, false, false]),
@@ -40,7 +40,7 @@ fn selectors_match_as_in_kubectl() {
 }
 
 #[test]
-fn malformed_selectors_are_refused() {
+fn malformed_label_selectors_are_refused() {
     for text in [
         "",
         ",",
@@ -59,7 +59,7 @@ fn malformed_selectors_are_refused() {
 }
 
 #[test]
-fn equality_selectors_convert_to_labels() {
+fn selector_with_only_equality_terms_converts_to_a_label_map() {
     let read = |text| Selector::parse(text).unwrap();
     assert_eq!(
         read("role=web,site=brno,note=a=b").as_labels(),
@@ -160,7 +160,7 @@ proptest! {
     })]
 
     #[test]
-    fn random_selector_matches_reference_model_and_round_trips(
+    fn random_label_selectors_behave_like_the_reference_model(
         asked in prop::collection::vec(asked(), 1..4),
         labels in prop::collection::btree_map(word(), word(), 0..6),
     ) {

@@ -15,7 +15,7 @@ use palyra_state::{
 use prost::Message;
 
 #[test]
-fn open_pairing_codes_are_limited() {
+fn number_of_open_pairing_codes_is_limited() {
     let mut world = World::born();
     for number in 0..limits::CODES_OPEN {
         let mint = commands::mint(&mut world, &format!("c{number}"), "pin");
@@ -30,7 +30,7 @@ fn open_pairing_codes_are_limited() {
 }
 
 #[test]
-fn closed_codes_are_pruned_oldest_first() {
+fn closed_pairing_codes_are_pruned_oldest_first() {
     let mut world = World::born();
     world.checked = false;
     for number in 0..limits::CODES + 40 {
@@ -89,7 +89,7 @@ fn pending_and_stored_pairing_requests_are_limited() {
 }
 
 #[test]
-fn correct_proof_is_not_counted_as_failed_attempt() {
+fn successful_pairing_is_not_counted_as_a_failed_attempt() {
     let mut world = World::born();
     let mint = commands::mint(&mut world, "c1", "pin");
     let code_id = mint.code_id;
@@ -153,7 +153,7 @@ impl NewNotAfter {
 }
 
 #[test]
-fn node_queue_is_limited_and_drains_on_expiry_and_revocation() {
+fn job_queue_of_a_node_is_limited_and_is_emptied_by_expiry_or_revocation() {
     let mut world = World::born();
     let node = world.pair("n1");
     let register = commands::register(&mut world, "n1");
@@ -179,7 +179,7 @@ fn node_queue_is_limited_and_drains_on_expiry_and_revocation() {
     assert_eq!(due.len(), limits::EXPIRE_BATCH);
     assert_eq!(dispatch::next_deadline(&world.state), Some(kit::T0 + 1_000));
     world.accept(Actor::System, dispatch::Expire { ids: due });
-    // Filling the freed slots expires the other 44 overdue dispatches, instead of assigning them.
+    // The other 44 overdue jobs have expired too, instead of being assigned to the freed slots.
     assert_eq!(dispatch::due(&world.state, world.at, 1_000), []);
     let device_id = world.id("n1");
     assert_eq!(
@@ -193,7 +193,7 @@ fn node_queue_is_limited_and_drains_on_expiry_and_revocation() {
 }
 
 #[test]
-fn finished_dispatches_are_pruned_oldest_first() {
+fn finished_jobs_are_pruned_oldest_first() {
     let mut world = World::born();
     world.pair("n1");
     world.checked = false;
@@ -238,7 +238,7 @@ fn join_tokens_and_replicas_are_limited() {
 }
 
 #[test]
-fn batch_detach_of_lost_replica_spares_reconnected_nodes() {
+fn closing_the_sessions_of_a_lost_replica_skips_nodes_that_reconnected() {
     let mut world = World::born();
     let mut newest = 0;
     for number in 0..7 {
@@ -267,7 +267,7 @@ fn batch_detach_of_lost_replica_spares_reconnected_nodes() {
 }
 
 #[test]
-fn detach_and_lapse_batches_are_limited() {
+fn commands_that_mark_nodes_offline_have_a_batch_size_limit() {
     let mut world = World::born();
     let device_id = world.id("n1");
     let ended = nodes::SessionEnd {
@@ -302,9 +302,9 @@ fn detach_and_lapse_batches_are_limited() {
     world.refuse("E0906", replica(1), long);
 }
 
-/// One log entry cancels the queues of only a few gone nodes, so that its size stays bounded.
+/// When many nodes are lost, each log entry cancels the jobs of only a few of them, to keep its size bounded.
 #[test]
-fn one_entry_does_not_cancel_queues_of_many_nodes() {
+fn one_log_entry_cancels_the_jobs_of_only_a_few_lost_nodes() {
     let mut world = World::born();
     let names: Vec<String> = (0..3).map(|number| format!("n{number}")).collect();
     for name in &names {
@@ -383,7 +383,7 @@ fn put(world: &mut World, key: Vec<u8>, record: &impl Message) {
 }
 
 #[test]
-fn journal_trimming_keeps_up_with_large_entry() {
+fn journal_stays_within_its_limit_when_one_command_writes_many_rows() {
     let mut world = World::born();
     world.pair("n1");
     world.checked = false;
@@ -406,7 +406,7 @@ fn journal_trimming_keeps_up_with_large_entry() {
 }
 
 #[test]
-fn open_dispatch_byte_limit_includes_fixed_cost_per_dispatch() {
+fn byte_limit_for_open_jobs_includes_a_fixed_overhead_per_job() {
     let mut world = World::born();
     world.pair("n1");
     let submit = commands::submit(&mut world, "d1", "n1", "echo");
@@ -430,7 +430,7 @@ fn open_dispatch_byte_limit_includes_fixed_cost_per_dispatch() {
 }
 
 #[test]
-fn finished_dispatches_over_byte_limit_are_pruned_immediately() {
+fn finished_jobs_are_pruned_as_soon_as_they_exceed_their_byte_limit() {
     let mut world = World::born();
     world.pair("n1");
     world.checked = false;
@@ -445,7 +445,7 @@ fn finished_dispatches_over_byte_limit_are_pruned_immediately() {
         dispatch_id
     };
     let ids: Vec<_> = (0..200).map(|number| cancel(&mut world, number)).collect();
-    // Pretend that some were large: 150 must be pruned, plus one to make room for the next.
+    // Raise the byte total so that 150 jobs must be pruned, plus one more to make room for the next job.
     let sums = dispatch::Totals {
         finished_bytes: limits::FINISHED_BYTES + 149_500,
         ..dispatch::totals(&world.state)
@@ -462,7 +462,7 @@ fn finished_dispatches_over_byte_limit_are_pruned_immediately() {
 }
 
 #[test]
-fn deduplication_table_is_limited_in_total() {
+fn request_deduplication_table_has_a_size_limit() {
     let mut world = World::born();
     let kept = id_at(world.at, 1);
     let mint = commands::mint(&mut world, "c1", "ticket");
@@ -472,7 +472,7 @@ fn deduplication_table_is_limited_in_total() {
     let next = commands::mint(&mut world, "c2", "ticket");
     world.accept(operator("root"), next);
     assert!(meta(&world.state).requests_seen <= limits::DEDUP_MAX);
-    // The oldest request, after genesis, was evicted. Its retry is refused instead of being applied again.
+    // The first request has been evicted from the table, so its retry is refused instead of being applied twice.
     let more = commands::mint(&mut world, "c3", "ticket");
     world.accept(operator("root"), more);
     let again = world.apply(&first);
@@ -480,7 +480,7 @@ fn deduplication_table_is_limited_in_total() {
 }
 
 #[test]
-fn refusal_of_oversized_text_is_stored_truncated() {
+fn error_message_truncates_oversized_input() {
     let mut world = World::born();
     let node = world.pair("n1");
     let long = "\u{1b}[31m".repeat(40_000);
@@ -507,7 +507,7 @@ fn refusal_of_oversized_text_is_stored_truncated() {
 }
 
 #[test]
-fn anonymous_source_is_truncated_in_journal_row() {
+fn journal_truncates_the_source_address_of_an_anonymous_caller() {
     let mut world = World::born();
     let mint = commands::mint(&mut world, "c1", "pin");
     world.accept(operator("root"), mint);
@@ -566,7 +566,7 @@ fn ca_with_many_certificates_is_retired_in_steps() {
 }
 
 #[test]
-fn open_dispatch_bytes_are_limited_per_device() {
+fn total_size_of_open_jobs_is_limited_per_device() {
     let mut world = World::born();
     world.pair("n1");
     let submit = commands::submit(&mut world, "d1", "n1", "echo");

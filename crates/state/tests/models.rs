@@ -25,7 +25,7 @@ fn used(world: &World) -> (u64, u64) {
 }
 
 #[test]
-fn provider_settings_need_level_5_and_are_bounded() {
+fn model_provider_settings_require_feature_level_5_and_have_size_limits() {
     let (mut world, mut set) = (limited(|_| {}), provider_with_settings());
     world.refuse("E0115", operator("root"), set.clone());
     world.raise_level(5);
@@ -37,7 +37,7 @@ fn provider_settings_need_level_5_and_are_bounded() {
 }
 
 #[test]
-fn reservations_share_budget_and_repeated_commands_are_idempotent() {
+fn concurrent_model_calls_share_one_token_budget_without_double_counting() {
     let mut world = limited(|_| {});
     for number in [1, 1] {
         world.accept(operator("ann"), reserve(number, 1));
@@ -61,7 +61,7 @@ fn reservations_share_budget_and_repeated_commands_are_idempotent() {
 }
 
 #[test]
-fn lost_call_is_charged_as_reserved_and_refusal_explains_budget() {
+fn lost_model_call_is_charged_for_all_tokens_that_it_reserved() {
     let mut world = limited(|it| it.tokens = Some(650));
     world.accept(operator("ann"), reserve(1, 1));
     assert!(world.accept(Actor::System, command("expire", 0)).rows.is_empty());
@@ -88,7 +88,7 @@ fn lost_call_is_charged_as_reserved_and_refusal_explains_budget() {
 }
 
 #[test]
-fn budget_window_never_moves_back_and_open_calls_carry_over() {
+fn open_model_calls_carry_over_into_the_next_budget_period() {
     let mut world = limited(|_| {});
     world.accept(operator("ann"), reserve(1, 1));
     world.accept(Actor::System, settle(1, 400, 1));
@@ -112,7 +112,7 @@ fn budget_window_never_moves_back_and_open_calls_carry_over() {
 }
 
 #[test]
-fn changing_budget_limit_keeps_usage_unless_reset() {
+fn changing_a_budget_limit_keeps_the_usage_unless_a_reset_is_requested() {
     let mut world = limited(|it| (it.tokens, it.requests) = (None, Some(1)));
     let raised = budget(|it| (it.tokens, it.requests) = (None, Some(2)));
     world.accept(operator("ann"), reserve(1, 1));
@@ -156,7 +156,7 @@ fn budget_applies_only_to_its_principal_or_project() {
 }
 
 #[test]
-fn caller_can_use_only_own_projects() {
+fn caller_can_charge_model_calls_only_to_its_own_projects() {
     let (mut world, within) = (limited(|it| it.tokens = Some(9_000)), |name: &str| Reserve {
         project: name.to_owned(),
         ..reserve(1, 1)

@@ -107,7 +107,7 @@ fn send_again(world: &mut World, sent: &mut Sent) {
     let envelope = &sent.envelope;
     let again = world.apply(envelope);
     let name = envelope.command.name();
-    // Level 4 does not deduplicate a replica's sweeps, so a sweep that level 3 stored is decided again.
+    // From feature level 4, periodic cleanup commands are not deduplicated, even if they were first sent at level 3.
     let is_raised = palyra_state::cluster::cluster(&world.state).is_some_and(|born| born.feature_level >= 4);
     let by_operator = matches!(envelope.actor, palyra_state::Actor::Operator { .. });
     sent.remembered &= !is_raised || by_operator || !SWEEPS.contains(&name);
@@ -157,13 +157,13 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn invariants_hold_after_every_entry(steps in prop::collection::vec(step(), 1..240)) {
+    fn state_invariants_hold_after_every_log_entry(steps in prop::collection::vec(step(), 1..240)) {
         let world = play(&steps);
         prop_assert!(invariants::check(&world.state).is_empty());
     }
 
     #[test]
-    fn replaying_same_log_gives_same_state(
+    fn replaying_the_same_log_gives_the_same_state(
         steps in prop::collection::vec(step(), 1..120),
         cut in any::<prop::sample::Index>(),
     ) {
@@ -185,7 +185,7 @@ proptest! {
     }
 
     #[test]
-    fn changed_byte_fails_journal_verification(
+    fn journal_verification_detects_a_flipped_bit(
         steps in prop::collection::vec(step(), 20..80),
         at in any::<prop::sample::Index>(),
         bit in 0u8..8,
@@ -202,7 +202,7 @@ proptest! {
         let original = Row::decode(value.as_slice()).unwrap();
         let byte = at.index(value.len());
         value[byte] ^= 1 << bit;
-        // Skip flips that leave the decoded row unchanged, as in an unknown field.
+        // Skip bit flips that do not change the decoded row, such as those in an unknown field.
         prop_assume!(Row::decode(value.as_slice()).as_ref() != Ok(&original));
         let mut state = world.state.clone();
         state.absorb(&BTreeMap::from([(key, Some(value.into()))]));
@@ -210,7 +210,7 @@ proptest! {
     }
 }
 
-/// Journal rows that the histories must produce, and that a command writes only under certain conditions.
+/// Journal actions that commands write only under certain conditions. The random histories must produce each one.
 const ROWS: &[&str] = &[
     "approval.expired",
     "approval.lapsed",
@@ -256,9 +256,9 @@ const ROWS: &[&str] = &[
     "cluster.replica_staleness",
 ];
 
-/// The histories would prove little if most of their commands were refused, or had no effect.
+/// Checks the generator itself: random tests would prove little if their commands were refused or had no effect.
 #[test]
-fn histories_cover_every_command_and_outcome() {
+fn random_test_histories_cover_every_command_and_outcome() {
     use proptest::strategy::ValueTree as _;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();

@@ -12,7 +12,7 @@ fn mint(world: &mut World, request_id: Id, code: &str) -> palyra_state::Applied 
 }
 
 #[test]
-fn retry_gets_first_reply_even_if_it_was_refusal() {
+fn retried_request_gets_the_original_reply_even_if_that_was_an_error() {
     let mut world = World::born();
     let (one, two) = (id_at(world.at, 1), id_at(world.at, 2));
     let first = mint(&mut world, one, "c1");
@@ -28,12 +28,12 @@ fn retry_gets_first_reply_even_if_it_was_refusal() {
 }
 
 #[test]
-fn retry_of_evicted_request_is_refused() {
+fn retry_is_refused_once_its_deduplication_record_is_evicted() {
     let mut world = World::born();
     let old = id_at(world.at, 1);
     mint(&mut world, old, "c1").reply.unwrap();
     world.advance(2 * HOUR);
-    // The next request evicts the old one, whose id is then below the floor (the oldest id still accepted).
+    // The next request evicts the old one from the deduplication table, so the old id is now too old to accept.
     let fresh = id_at(world.at, 2);
     mint(&mut world, fresh, "c2").reply.unwrap();
     let late = mint(&mut world, old, "c3");
@@ -55,7 +55,7 @@ fn reused_request_id_with_different_command_is_refused() {
 }
 
 #[test]
-fn request_ids_are_scoped_per_actor() {
+fn different_callers_can_use_the_same_request_id() {
     let mut world = World::born();
     world.accept(
         operator("root"),
@@ -69,7 +69,7 @@ fn request_ids_are_scoped_per_actor() {
 }
 
 #[test]
-fn request_id_far_in_future_is_refused() {
+fn request_id_with_a_timestamp_far_in_the_future_is_refused() {
     let mut world = World::born();
     let ahead = id_at(world.at + limits::REQUEST_AHEAD_MAX + 1, 1);
     assert_eq!(mint(&mut world, ahead, "c1").reply.unwrap_err().code(), "E0902");
@@ -78,7 +78,7 @@ fn request_id_far_in_future_is_refused() {
 }
 
 #[test]
-fn leader_clock_ahead_does_not_block_later_requests() {
+fn leader_with_a_fast_clock_does_not_block_later_requests() {
     let mut world = World::born();
     world.advance(5 * HOUR);
     world.accept(
@@ -133,7 +133,7 @@ fn retry_is_deduplicated_despite_clock_skew() {
 }
 
 #[test]
-fn client_is_not_blocked_after_correcting_fast_clock() {
+fn client_is_not_blocked_after_correcting_its_fast_clock() {
     let mut world = World::born();
     let ahead = id_at(world.at + 20 * HOUR, 1);
     mint(&mut world, ahead, "c1").reply.unwrap();
@@ -152,7 +152,7 @@ fn client_is_not_blocked_after_correcting_fast_clock() {
 }
 
 #[test]
-fn unknown_actor_changes_only_state_metadata() {
+fn command_from_an_unknown_caller_writes_nothing_but_metadata() {
     let mut world = World::born();
     let before = world.state.clone();
     let stranger = Actor::Operator {
@@ -168,7 +168,7 @@ fn unknown_actor_changes_only_state_metadata() {
 }
 
 #[test]
-fn actor_cannot_evict_deduplicated_requests_of_another() {
+fn one_caller_cannot_evict_the_deduplication_records_of_another() {
     let mut world = World::born();
     let node = world.pair("n1");
     let kept = id_at(world.at, 1);
@@ -190,7 +190,7 @@ fn actor_cannot_evict_deduplicated_requests_of_another() {
 }
 
 #[test]
-fn sweeps_are_not_deduplicated() {
+fn periodic_cleanup_commands_are_not_deduplicated() {
     let mut world = World::born();
     let before = meta(&world.state).requests_seen;
     for _ in 0..5 {
@@ -200,7 +200,7 @@ fn sweeps_are_not_deduplicated() {
 }
 
 #[test]
-fn eviction_finds_oldest_request_even_below_earlier_evictions() {
+fn deduplication_table_always_evicts_the_oldest_request_id_first() {
     let mut world = World::born();
     world.checked = false;
     let pretend = |world: &mut World, seen: u64| {
@@ -230,13 +230,13 @@ fn eviction_finds_oldest_request_even_below_earlier_evictions() {
         mint(&mut world, id, "again").duplicate || by_alice(&mut world, id, "again").duplicate
     };
     assert!(!kept(&world, ahead[1]) && kept(&world, ahead[2]) && kept(&world, now));
-    // The newer request has an older id than the evicted ones, and is evicted before the remaining future ids.
+    // The request that was added last has the oldest id, so it is evicted before those with future timestamps.
     by_alice(&mut world, next, "b1").reply.unwrap();
     assert!(!kept(&world, now) && !kept(&world, ahead[4]) && kept(&world, ahead[5]) && kept(&world, next));
 }
 
 #[test]
-fn idempotency_keys_are_evicted_oldest_first_without_blocking_older_ids() {
+fn evicting_idempotency_keys_does_not_block_other_requests() {
     let mut world = World::born();
     let key = |number: u64| Id::from_key(&number.to_be_bytes());
     let ask = |world: &mut World, id: Id| {
@@ -275,7 +275,7 @@ fn idempotency_keys_are_evicted_oldest_first_without_blocking_older_ids() {
 }
 
 #[test]
-fn token_cannot_make_its_operators_request_ids_too_old() {
+fn token_with_future_request_ids_cannot_block_its_owner() {
     let mut world = World::born();
     for line in [
         "r1 cluster.update_replica_addresses id=1 host=r1 level=4",

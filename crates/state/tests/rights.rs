@@ -93,7 +93,7 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
     world.id("it").to_string()
 }
 
-/// Whether the record from [`make`] can still start work, according to its own domain.
+/// Whether the record that [`make`] created can still start work. It checks the record itself, not the rights table.
 fn is_live(world: &mut World, kind: Kind) -> bool {
     let (id, grant) = (world.id("it"), world.id("grant"));
     let (state, now) = (&world.state, world.at);
@@ -135,7 +135,7 @@ const REMOVE: &str = "root access.remove_operator name=ann";
 const REVOKE_SESSION: &str = "root access.revoke_token of=ann name=01J0000000000000000000SESS";
 const REVOKE_CERTIFICATE: &str = "root identity.revoke_operator_certificate cert=ann";
 
-/// Ways to lose access, as scripts: the setup, the record's creator, the loss, and how access is regained.
+/// Scenarios for losing access. Each has a setup script, an actor, a script that removes access, and one to restore it.
 const LOSSES: [[&str; 4]; 14] = [
     [
         "",
@@ -180,7 +180,7 @@ const LOSSES: [[&str; 4]; 14] = [
         "root access.revoke_token of=ann name=ci",
         "",
     ],
-    // The child has expired and is deleted before its parent is revoked.
+    // In this scenario the child token expires and is deleted before its parent token is revoked.
     [
         CHILD,
         "ann/token:child",
@@ -223,7 +223,7 @@ fn play(world: &mut World, script: &str) -> Option<Applied> {
 }
 
 #[test]
-fn every_record_kind_stops_permanently_on_every_loss_of_access() {
+fn all_pending_work_stops_permanently_when_its_creator_loses_access() {
     let numbers = (0..100).filter_map(|number| Kind::try_from(number).ok());
     assert_eq!(numbers.collect::<BTreeSet<_>>(), Kind::ALL.into());
     let base = cluster_at(5);
@@ -255,7 +255,7 @@ fn sign_out(world: &mut World, who: &str, name: &str, reason: &str) {
 }
 
 #[test]
-fn expiry_sign_out_renewal_and_other_credentials_stop_nothing() {
+fn pending_work_continues_after_sign_out_expiry_or_certificate_renewal() {
     let base = cluster_at(5);
     for kind in Kind::ALL {
         let mut world = base.clone();
@@ -285,7 +285,7 @@ fn expiry_sign_out_renewal_and_other_credentials_stop_nothing() {
 }
 
 #[test]
-fn revoking_replaced_certificate_keeps_work_of_its_successor() {
+fn revoking_an_old_certificate_does_not_stop_work_started_with_the_new_one() {
     let mut world = cluster_at(5);
     let old = make(&mut world, "ann", Kind::Schedule);
     run(
@@ -301,7 +301,7 @@ fn revoking_replaced_certificate_keeps_work_of_its_successor() {
 }
 
 #[test]
-fn demotion_to_operator_stops_only_admin_work() {
+fn demoting_an_admin_stops_only_the_work_that_needs_the_admin_role() {
     let base = cluster_at(5);
     for kind in Kind::ALL {
         let mut world = base.clone();
@@ -310,7 +310,7 @@ fn demotion_to_operator_stops_only_admin_work() {
         let needs_admin = matches!(kind, Kind::JoinToken | Kind::Occurrence);
         assert_eq!(is_live(&mut world, kind), !needs_admin, "{kind:?}");
     }
-    // An access policy may have allowed a job to admins only.
+    // Under an access policy, demotion stops jobs too, because the policy may have allowed them only to admins.
     let mut world = base;
     let rules = palyra_state::policy::Set {
         text: "rules".to_owned(),
@@ -325,7 +325,7 @@ fn demotion_to_operator_stops_only_admin_work() {
 }
 
 #[test]
-fn records_from_level_4_stop_with_their_operator() {
+fn work_created_before_an_upgrade_stops_when_its_creator_loses_access() {
     let base = cluster_at(4);
     for kind in Kind::ALL {
         // Below level 5, an occurrence does not record who requested it, so it belongs to the schedule's owner.
@@ -354,7 +354,7 @@ fn fire(world: &mut World) {
 }
 
 #[test]
-fn work_of_schedule_or_task_stops_when_its_credential_is_revoked() {
+fn revoking_a_credential_stops_the_work_of_its_schedules_and_tasks() {
     let mut world = cluster_at(5);
     play(&mut world, SESSION);
     make(&mut world, "ann/token:cookie", Kind::Schedule);
@@ -370,7 +370,7 @@ fn work_of_schedule_or_task_stops_when_its_credential_is_revoked() {
 }
 
 #[test]
-fn job_that_admin_triggered_through_schedule_stops_when_admin_is_removed() {
+fn manually_triggered_job_stops_when_the_admin_who_triggered_it_is_removed() {
     let mut world = cluster_at(5);
     make(&mut world, "ann", Kind::Occurrence);
     world.accept(Actor::System, tick::fire(&world, 2));
@@ -392,7 +392,7 @@ fn assigned_job_of_removed_operator_is_cancelled_and_not_retried() {
 }
 
 #[test]
-fn only_owner_can_resume_stopped_schedule_with_new_credential() {
+fn only_the_owner_can_resume_a_schedule_after_its_credential_is_revoked() {
     let mut world = cluster_at(5);
     play(&mut world, &format!("{SESSION}\n{TOKEN}"));
     make(&mut world, "ann/token:cookie", Kind::Schedule);
@@ -414,7 +414,7 @@ fn only_owner_can_resume_stopped_schedule_with_new_credential() {
 }
 
 #[test]
-fn schedule_outlives_browser_session_and_keeps_its_lower_role() {
+fn schedule_keeps_running_with_the_same_role_after_its_creator_signs_out() {
     let mut world = cluster_at(5);
     play(
         &mut world,
@@ -435,7 +435,7 @@ fn schedule_outlives_browser_session_and_keeps_its_lower_role() {
 }
 
 #[test]
-fn task_with_expired_token_lets_its_queued_run_finish() {
+fn queued_run_of_a_task_is_not_cancelled_when_the_task_token_expires() {
     let mut world = cluster_at(5);
     let short = CreateToken {
         role: Role::Admin.into(),
@@ -461,7 +461,7 @@ fn task_with_expired_token_lets_its_queued_run_finish() {
 }
 
 #[test]
-fn restoring_approver_does_not_revive_grant() {
+fn grant_stays_invalid_after_its_removed_approver_is_restored() {
     let mut world = cluster_at(5);
     let operator_role = CompanySignIn {
         role: Some(Role::Operator.into()),
@@ -478,7 +478,7 @@ fn restoring_approver_does_not_revive_grant() {
 }
 
 #[test]
-fn join_in_progress_fails_after_token_is_revoked() {
+fn replica_cannot_finish_joining_after_its_join_token_is_revoked() {
     for loss in ["root cluster.revoke_join_token token=it", REMOVE] {
         let mut world = cluster_at(5);
         make(&mut world, "ann", Kind::JoinToken);
@@ -493,7 +493,7 @@ fn join_in_progress_fails_after_token_is_revoked() {
 }
 
 #[test]
-fn long_list_of_stopped_records_is_truncated_with_total_count() {
+fn reply_truncates_a_long_list_of_stopped_work_but_reports_the_total() {
     let mut world = cluster_at(5);
     world.checked = false;
     make(&mut world, "ann", Kind::Task);
@@ -514,9 +514,9 @@ fn long_list_of_stopped_records_is_truncated_with_total_count() {
     assert_eq!(dispatch::totals(&world.state).open, 0);
 }
 
-/// A new table or command may hold a record that outlives its creator's access, so each must be classified.
+/// Each new table or command must be listed in `rights.txt`, since its records may outlive their creator's access.
 #[test]
-fn every_table_and_command_is_classified() {
+fn every_table_and_command_has_a_rule_for_when_its_creator_loses_access() {
     let lines = include_str!("rights.txt")
         .lines()
         .filter(|line| !line.starts_with('#'))

@@ -192,7 +192,7 @@ const SAID: &[(&str, usize, &str, Make)] = &[
 ];
 
 #[test]
-fn field_at_limit_is_accepted_and_above_limit_is_refused() {
+fn run_fields_are_accepted_up_to_their_size_limit_and_no_further() {
     for (by_worker, fields) in [(false, ASKED), (true, SAID)] {
         for (name, limit, code, make) in fields {
             for over in [0, 1] {
@@ -211,7 +211,7 @@ fn field_at_limit_is_accepted_and_above_limit_is_refused() {
 }
 
 #[test]
-fn lease_batch_sizes_are_limited() {
+fn oversized_batches_of_lease_operations_are_refused() {
     let (mut world, node, lease) = stage(1);
     let wish = LeaseRef {
         lease_id: lease.id,
@@ -238,10 +238,10 @@ fn lease_batch_sizes_are_limited() {
     world.refuse("E0907", node, report);
 }
 
-/// A batch of 1,024 renewals stays cheap, which bounds the cost of 10,000 leases: it writes three keys per lease, no
-/// journal row and no deduplication record.
+/// Renewals must be cheap enough for 10,000 leases. A batch of 1,024 writes only three keys per lease, with no journal
+/// row and no deduplication record.
 #[test]
-fn thousand_renewals_fit_in_one_small_entry() {
+fn a_thousand_lease_renewals_fit_in_one_small_log_entry() {
     let mut world = World::born();
     world.checked = false;
     kit::leasing::policy(&mut world, limits::SLOTS_PER_WORKER);
@@ -270,7 +270,7 @@ fn thousand_renewals_fit_in_one_small_entry() {
     world.advance(5_000);
     let applied = world.accept(replica(1), renew);
     assert!(applied.rows.is_empty(), "renewals are not in the journal");
-    // Per lease: its record, and its old and new deadline index keys. Plus the metadata that every entry writes.
+    // Each lease has three writes: its record, and its old and new deadline keys. One more is for the state's metadata.
     assert_eq!(applied.writes.len(), 3 * limits::RENEW_BATCH + 1);
     let Ok(Reply::LeasesRenewed(answer)) = applied.reply else {
         panic!("{:?}", applied.reply);
@@ -286,7 +286,7 @@ fn thousand_renewals_fit_in_one_small_entry() {
 }
 
 #[test]
-fn workers_are_chosen_by_evidence_then_load_then_idle_time() {
+fn scheduler_prefers_workers_with_stronger_attestation_then_lower_load() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 2);
     kit::leasing::lax(&mut world);
@@ -319,9 +319,9 @@ fn workers_are_chosen_by_evidence_then_load_then_idle_time() {
     );
 }
 
-/// The queue has more distinct label requirements than one search examines, but each is examined eventually.
+/// The scheduler examines only part of a long queue in each pass, but it must reach every run eventually.
 #[test]
-fn run_is_not_starved_by_many_unmatchable_runs() {
+fn run_is_not_starved_by_queued_runs_that_match_no_worker() {
     let mut world = World::born();
     world.checked = false;
     kit::leasing::policy(&mut world, 1);
@@ -347,7 +347,7 @@ fn run_is_not_starved_by_many_unmatchable_runs() {
 }
 
 #[test]
-fn queued_run_is_leased_when_worker_registers_its_labels() {
+fn queued_run_is_assigned_once_a_worker_gets_the_required_labels() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 1);
     let node = kit::leasing::ready(&mut world, "w", &["slots 1"]);
@@ -386,7 +386,7 @@ fn quarantined_worker_loses_leases_and_gets_no_new_ones() {
     assert_eq!(state_of(&world, waits), RunState::Queued);
 }
 
-/// Files of finished runs are pruned oldest first when space is needed. A run with a live lease is kept.
+/// When space is needed, the files of the oldest finished runs are deleted. Runs with a live lease are kept.
 #[test]
 fn finished_runs_are_pruned_to_make_room_for_files() {
     let (mut world, node, lease) = stage(1);
@@ -456,9 +456,9 @@ fn finished_runs_are_pruned_to_make_room_for_files() {
     );
 }
 
-/// Each expired offer uses up an attempt, so a run is not offered for ever.
+/// Each expired lease offer uses up one of the run's attempts, so the run is not retried forever.
 #[test]
-fn run_is_refused_after_all_offers_expire() {
+fn run_fails_after_all_of_its_lease_offers_expire() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 1);
     let node = kit::leasing::ready(&mut world, "w", &["slots 1"]);

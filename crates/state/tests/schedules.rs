@@ -1,4 +1,4 @@
-//! Tests that an occurrence starts once, follows the overlap policy, and needs its schedule's rights and approval.
+//! Tests schedules: work starts once per due time, follows the overlap policy, and needs permission and approval.
 
 use palyra_state::access::{RemoveOperator, Role};
 use palyra_state::limits::MINUTE;
@@ -75,7 +75,7 @@ fn time_out(world: &mut World) {
 }
 
 #[test]
-fn occurrence_starts_once_and_not_early() {
+fn scheduled_job_starts_exactly_once_and_never_early() {
     let (mut world, _) = scheduled(|_| {});
     let (due, mut early) = (fire(&world, MINUTE), fire(&world, MINUTE));
     early.wall_ms -= 1;
@@ -91,7 +91,7 @@ fn occurrence_starts_once_and_not_early() {
 }
 
 #[test]
-fn overlapping_occurrence_is_skipped_queued_or_replaces_previous() {
+fn schedule_follows_its_overlap_policy_while_the_previous_job_is_running() {
     for (overlap, counts, first) in [
         (Overlap::Forbid, (1, 2, 0), ""),
         (Overlap::QueueOne, (1, 1, 1), ""),
@@ -109,7 +109,7 @@ fn overlapping_occurrence_is_skipped_queued_or_replaces_previous() {
 }
 
 #[test]
-fn outage_starts_only_newest_occurrence_and_backfill_starts_others_once() {
+fn after_an_outage_a_schedule_starts_only_its_latest_job_unless_backfilled() {
     let (mut world, _) = scheduled(|_| {});
     assert_eq!(at(&mut world, 3 * MINUTE + 30_001), (0, 3, 0));
     assert_eq!(at(&mut world, 9 * MINUTE + 30_000), (1, 8, 0));
@@ -128,7 +128,7 @@ fn outage_starts_only_newest_occurrence_and_backfill_starts_others_once() {
 }
 
 #[test]
-fn schedule_refuses_other_operators_and_pauses_when_owner_is_removed() {
+fn schedule_is_protected_from_other_operators_and_pauses_without_its_owner() {
     let (mut world, set) = scheduled(|_| {});
     world.refuse(
         "E1701",
@@ -158,7 +158,7 @@ fn schedule_refuses_other_operators_and_pauses_when_owner_is_removed() {
 }
 
 #[test]
-fn approval_covers_every_run_until_schedule_changes() {
+fn one_approval_covers_all_runs_of_a_schedule_until_the_schedule_changes() {
     let (mut world, mut set) =
         scheduled(|set| (set.spec.target, set.spec.overlap) = (Some(run("1")), Overlap::Replace.into()));
     assert_eq!(at(&mut world, MINUTE), (0, 1, 0));
@@ -180,7 +180,7 @@ fn approval_covers_every_run_until_schedule_changes() {
 }
 
 #[test]
-fn occurrences_before_restore_need_explicit_backfill_at_any_log_time() {
+fn jobs_that_were_due_before_a_restore_start_only_on_explicit_request() {
     for log_is_behind in [false, true] {
         let (mut world, _) = scheduled(|_| {});
         let now = if log_is_behind {
@@ -206,7 +206,7 @@ fn occurrences_before_restore_need_explicit_backfill_at_any_log_time() {
 }
 
 #[test]
-fn restore_also_marks_occurrences_of_paused_schedule() {
+fn paused_schedule_cannot_backfill_jobs_from_before_a_restore_by_default() {
     let (mut world, _) = scheduled(|_| {});
     ask(&mut world, "pause");
     backup::restore(&mut world, true);
@@ -219,7 +219,7 @@ fn restore_also_marks_occurrences_of_paused_schedule() {
 }
 
 #[test]
-fn schedule_ahead_after_clock_jump_is_listed_and_can_be_rewound() {
+fn schedule_can_be_rewound_after_the_clock_jumped_forward() {
     let (mut world, _) = scheduled(|_| {});
     at(&mut world, 2 * MINUTE);
     let jump = fire(&world, 900 * MINUTE);
@@ -243,7 +243,7 @@ fn schedule_ahead_after_clock_jump_is_listed_and_can_be_rewound() {
 }
 
 #[test]
-fn pause_returns_unstarted_backfill_occurrences_to_gaps() {
+fn pausing_a_schedule_marks_its_unstarted_backfill_jobs_as_missed_again() {
     let (mut world, _) = scheduled(|_| {});
     at(&mut world, 300 * MINUTE);
     let before = tick(&world);
@@ -257,7 +257,7 @@ fn pause_returns_unstarted_backfill_occurrences_to_gaps() {
 }
 
 #[test]
-fn occurrence_does_not_replace_manually_triggered_work() {
+fn scheduled_job_does_not_replace_a_manually_triggered_one() {
     let (mut world, _) = scheduled(|set| set.spec.overlap = Overlap::Replace.into());
     ask(&mut world, "trigger");
     assert_eq!([2, MINUTE, MINUTE].map(|now| at(&mut world, now))[2], (1, 0, 1));
@@ -269,7 +269,7 @@ fn occurrence_does_not_replace_manually_triggered_work() {
 }
 
 #[test]
-fn new_expression_skips_due_occurrences_and_invalidates_stale_commands() {
+fn changing_the_cron_expression_skips_jobs_that_were_already_due() {
     let (mut world, mut set) = scheduled(|_| {});
     let (old, late) = (tick(&world), resume(&world, 3, false));
     "@hourly".clone_into(&mut set.spec.rhythm);
@@ -287,7 +287,7 @@ fn new_expression_skips_due_occurrences_and_invalidates_stale_commands() {
 }
 
 #[test]
-fn changed_target_inherits_no_skipped_or_paused_occurrences() {
+fn changing_what_a_schedule_runs_clears_its_list_of_missed_times() {
     let (mut world, mut set) = scheduled(|_| {});
     at(&mut world, 5 * MINUTE);
     ask(&mut world, "pause");
@@ -298,7 +298,7 @@ fn changed_target_inherits_no_skipped_or_paused_occurrences() {
 }
 
 #[test]
-fn four_eyes_approval_covers_no_occurrence_before_decision() {
+fn two_person_approval_does_not_cover_runs_that_were_due_before_it() {
     let (mut world, _) = scheduled(|set| set.spec.target = Some(run("1")));
     let policy = approvals::Policy {
         four_eyes: true,
@@ -312,13 +312,13 @@ fn four_eyes_approval_covers_no_occurrence_before_decision() {
     at(&mut world, 9 * MINUTE);
     world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[5]));
     world.accept(operator("ann"), backfill(&tick(&world), &[6]));
-    // A jump in log time makes the decision look older.
+    // The backfill is still refused after a jump in log time, which makes the approval look older than it is.
     world.advance(60 * MINUTE);
     world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[2]));
 }
 
 #[test]
-fn occurrence_is_skipped_after_three_retries_with_stale_policy_decision() {
+fn scheduled_job_is_skipped_if_its_policy_decision_stays_outdated() {
     let (mut world, _) = scheduled(|_| {});
     for minute in [1, 2] {
         let mut stale = fire(&world, minute * MINUTE);
@@ -331,7 +331,7 @@ fn occurrence_is_skipped_after_three_retries_with_stale_policy_decision() {
 }
 
 #[test]
-fn unparsable_expression_pauses_only_its_own_schedule() {
+fn invalid_cron_expression_pauses_only_its_own_schedule() {
     let (mut world, mut set) = scheduled(|_| {});
     "broken".clone_into(&mut set.name);
     world.accept(operator("ann"), set);

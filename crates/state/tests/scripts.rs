@@ -14,7 +14,7 @@ use crate::times::relative_times;
 use palyra_state::Envelope;
 
 #[test]
-fn scripts_produce_expected_output() {
+fn state_machine_scripts_produce_their_expected_output() {
     let folder = Path::new(".").join("tests/scripts");
     let mut paths: Vec<_> = std::fs::read_dir(&folder)
         .unwrap()

@@ -1,4 +1,4 @@
-//! Tests of per-operator shares of the pools, rate limits, nested tokens and the limit on the number of operators.
+//! Tests per-operator quotas, rate limits, child tokens and the limit on the number of operators.
 
 use palyra_state::access::{self, CreateToken, Role};
 use palyra_state::runs::{self, Manifest, ManifestEntry};
@@ -65,7 +65,7 @@ fn run(world: &mut World, who: &Actor) -> runs::StartRun {
     }
 }
 
-/// Builds a command with which `who` uses part of the pool.
+/// Builds a command that makes `who` consume some of the shared resource `pool`.
 fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
     let piece = bytes::Bytes::from(vec![b'1'; limits::ARTIFACT_CHUNK]);
     match pool {
@@ -116,7 +116,7 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
     }
 }
 
-/// Uses the pool until a command is refused. Returns the number of accepted commands and the error code.
+/// Consumes a shared resource until a command is refused. Returns how many were accepted, and the error code.
 fn fill(world: &mut World, who: &Actor, pool: Pool) -> (usize, String) {
     for accepted in 0..1_000 {
         let command = take(world, who, pool);
@@ -128,7 +128,7 @@ fn fill(world: &mut World, who: &Actor, pool: Pool) -> (usize, String) {
 }
 
 #[test]
-fn every_pool_limits_operator_and_its_tokens_to_one_share() {
+fn operator_and_its_tokens_share_one_quota_for_each_resource() {
     for pool in Pool::ALL {
         let mut world = cluster(5);
         world.accept(operator("root"), share("ann", 1));
@@ -152,7 +152,7 @@ fn every_pool_limits_operator_and_its_tokens_to_one_share() {
 }
 
 #[test]
-fn default_shares_leave_room_for_other_operators_and_admins() {
+fn default_quotas_leave_capacity_for_other_operators_and_admins() {
     let mut world = cluster(5);
     world.accept(operator("root"), commands::add_operator("cy", Role::Operator));
     let taken = ["ann", "bob", "cy", "root"].map(|name| fill(&mut world, &operator(name), Pool::Tasks).0);
@@ -170,7 +170,7 @@ fn default_shares_leave_room_for_other_operators_and_admins() {
 }
 
 #[test]
-fn level_4_records_count_towards_shares_after_upgrade_and_restore() {
+fn records_created_before_an_upgrade_count_towards_quotas() {
     let mut old = cluster(4);
     for pool in Pool::ALL {
         let command = take(&mut old, &operator("ann"), pool);
@@ -193,7 +193,7 @@ fn level_4_records_count_towards_shares_after_upgrade_and_restore() {
 }
 
 #[test]
-fn jobs_and_runs_share_rate_limit_and_refused_request_can_be_retried() {
+fn jobs_and_runs_count_towards_the_same_rate_limit() {
     let mut world = cluster(5);
     world.accept(operator("root"), jobs("*", 2));
     let (ann, first) = (operator("ann"), job(&mut world));
@@ -224,7 +224,7 @@ fn jobs_and_runs_share_rate_limit_and_refused_request_can_be_retried() {
 }
 
 #[test]
-fn token_rate_limit_covers_its_child_tokens_and_schedules() {
+fn rate_limit_of_a_token_also_applies_to_its_child_tokens_and_schedules() {
     let mut world = cluster(5);
     world.accept(operator("ann"), commands::create_token("ci", limits::DAY));
     let ci = token_of("ann", "ci");
@@ -247,7 +247,7 @@ fn token_rate_limit_covers_its_child_tokens_and_schedules() {
 }
 
 #[test]
-fn ineffective_or_invalid_limit_is_refused() {
+fn invalid_or_useless_rate_limits_and_quotas_are_refused() {
     let mut world = cluster(5);
     world.accept(operator("ann"), commands::create_token("ci", limits::DAY));
     world.accept(
@@ -307,7 +307,7 @@ fn make_tokens(world: &mut World, who: &Actor, browser: bool) -> (usize, String)
 }
 
 #[test]
-fn viewer_token_cannot_exhaust_tokens_or_sessions_of_its_owner() {
+fn read_only_token_cannot_use_up_the_token_or_session_quota_of_its_owner() {
     for (browser, full) in [(false, "E0211"), (true, "E0217")] {
         let mut world = cluster(4);
         let viewer = CreateToken {
@@ -343,7 +343,7 @@ fn sign_in(number: usize) -> access::CompanySignIn {
     commands::company_sign_in(&name, &name, &name)
 }
 
-/// Writes operator records directly, because adding each by command would read all the others.
+/// Writes many operator records directly into the state, because adding them by command would be too slow.
 fn crowd(world: &mut World, numbers: std::ops::Range<usize>, are_people: bool) {
     for number in numbers {
         let record = access::Operator {
@@ -359,7 +359,7 @@ fn crowd(world: &mut World, numbers: std::ops::Range<usize>, are_people: bool) {
 }
 
 #[test]
-fn full_level_4_cluster_can_add_operators_and_recover_admins_at_level_5() {
+fn cluster_at_its_operator_limit_can_add_admins_after_an_upgrade() {
     let mut world = cluster(4);
     crowd(&mut world, 3..limits::OPERATORS, true);
     world.refuse("E0205", replica(1), commands::recover_admin("rescue"));
@@ -388,7 +388,7 @@ fn full_level_4_cluster_can_add_operators_and_recover_admins_at_level_5() {
 }
 
 #[test]
-fn forgotten_account_stays_locked_out_and_keeps_its_name_until_restored() {
+fn deleted_company_account_cannot_sign_in_until_it_is_restored() {
     let mut world = cluster(5);
     world.checked = true;
     world.accept(replica(1), sign_in(1));
@@ -414,7 +414,7 @@ fn forgotten_account_stays_locked_out_and_keeps_its_name_until_restored() {
 }
 
 #[test]
-fn removing_operator_deletes_its_limits() {
+fn removing_an_operator_deletes_its_quota_settings() {
     let mut world = cluster(5);
     for name in ["ann", "bob"] {
         let limit = Limit {

@@ -32,7 +32,7 @@ fn last_text(world: &World) -> String {
 }
 
 #[test]
-fn step_is_appended_once_and_only_by_current_driver() {
+fn task_step_is_recorded_once_and_only_by_the_replica_that_runs_the_task() {
     let mut world = running();
     let former = newest(&world).epoch;
     claim(&mut world);
@@ -57,7 +57,7 @@ fn step_is_appended_once_and_only_by_current_driver() {
 }
 
 #[test]
-fn unapproved_run_is_refused_and_recorded_on_tape() {
+fn task_cannot_start_a_run_that_was_not_approved() {
     let mut world = running();
     for kind in [Kind::Approval, Kind::Run] {
         world.accept(Actor::System, append(&world, kind));
@@ -67,7 +67,7 @@ fn unapproved_run_is_refused_and_recorded_on_tape() {
 }
 
 #[test]
-fn finishing_task_in_any_way_stops_its_open_step() {
+fn task_that_is_cancelled_times_out_or_fails_also_stops_its_current_step() {
     for end in [State::Cancelled, State::TimedOut, State::Failed] {
         let mut world = running();
         world.accept(Actor::System, append(&world, Kind::Approval));
@@ -101,7 +101,7 @@ fn finishing_task_in_any_way_stops_its_open_step() {
 }
 
 #[test]
-fn task_model_calls_are_charged_to_owner_and_made_only_by_replicas() {
+fn model_calls_of_a_task_are_charged_to_the_task_owner() {
     let mut world = running();
     let call = Reserve {
         task_id: Some(newest(&world).id),
@@ -116,7 +116,7 @@ fn task_model_calls_are_charged_to_owner_and_made_only_by_replicas() {
 }
 
 #[test]
-fn task_stops_when_its_tape_is_full() {
+fn task_stops_when_its_step_log_is_full() {
     let mut world = running();
     for _ in 0..20 {
         world.accept(
@@ -132,7 +132,7 @@ fn task_stops_when_its_tape_is_full() {
 }
 
 #[test]
-fn task_approval_marks_truncated_summary_and_covers_only_its_task() {
+fn approval_for_a_task_cannot_be_reused_outside_that_task() {
     let mut world = running();
     world.accept(
         Actor::System,

@@ -1,4 +1,4 @@
-//! Tests of which secrets a run gets, of resealing, and of the vault's limits.
+//! Tests which secrets a run receives, re-encryption under a new key, and the vault's limits.
 
 use palyra_state::{Code, Reject, Reply, limits, runs, vault};
 
@@ -23,7 +23,7 @@ fn with_secret() -> World {
 }
 
 #[test]
-fn run_gets_new_secret_versions_only_within_approved_scope() {
+fn run_receives_an_updated_secret_only_for_the_hosts_that_were_approved() {
     let mut world = with_secret();
     runs_script::given(&mut world, "grant a lint");
     run(
@@ -59,7 +59,7 @@ fn run_gets_new_secret_versions_only_within_approved_scope() {
 }
 
 #[test]
-fn resealing_covers_every_blob_and_restores_no_destroyed_one() {
+fn key_rotation_re_encrypts_all_secrets_except_destroyed_ones() {
     let mut world = with_secret();
     run(&mut world, "root vault.set_secret name=git version=1").unwrap();
     run(&mut world, "root cluster.mint_join_token token=t name=r2").unwrap();
@@ -75,7 +75,7 @@ fn resealing_covers_every_blob_and_restores_no_destroyed_one() {
 }
 
 #[test]
-fn secret_versions_and_secrets_per_tool_are_limited_and_seed_is_kept() {
+fn vault_limits_the_versions_per_secret_and_the_secrets_per_tool() {
     let mut world = with_secret();
     let seed = vault::keks(&world.state).seed_sealed;
     for version in 1..=limits::SECRET_VERSIONS {

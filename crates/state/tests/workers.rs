@@ -16,7 +16,7 @@ fn document(path: &str) -> String {
 }
 
 #[test]
-fn docs_match_lifecycle_transition_table() {
+fn documented_worker_state_transitions_match_the_code() {
     let text = document("reference/runs.md");
     let table = text.split("| from | to |\n|---|---|\n").nth(1).unwrap();
     let rows: Vec<&str> = table.lines().take_while(|line| line.starts_with('|')).collect();
@@ -28,7 +28,7 @@ fn docs_match_lifecycle_transition_table() {
 }
 
 #[test]
-fn every_lifecycle_state_can_be_entered_and_left_and_has_no_self_transition() {
+fn every_worker_state_has_transitions_to_and_from_other_states() {
     for state in Lifecycle::ALL {
         assert!(!allowed(state, state));
         assert!(
@@ -59,7 +59,7 @@ fn ready() -> Worker {
 
 /// The conditions are listed by priority: each overrides all later ones.
 #[test]
-fn highest_priority_condition_determines_lifecycle() {
+fn worker_state_is_determined_by_its_highest_priority_condition() {
     let hold = || {
         Some(Hold {
             cause: "operator".to_owned(),
@@ -90,7 +90,7 @@ fn highest_priority_condition_determines_lifecycle() {
 }
 
 #[test]
-fn expiry_or_new_policy_invalidates_attestation() {
+fn attestation_becomes_invalid_when_it_expires_or_the_policy_changes() {
     let worker = ready();
     assert_eq!(of(&worker, 99, 1), (Lifecycle::Available, "ready"));
     assert_eq!(of(&worker, 100, 1), (Lifecycle::Registered, "statement_expired"));
@@ -109,7 +109,7 @@ fn expiry_or_new_policy_invalidates_attestation() {
 
 /// The documented test vector must equal the golden record and the bytes that a worker signs.
 #[test]
-fn docs_match_attestation_test_vector() {
+fn documented_attestation_example_matches_the_real_encoding() {
     let text = document("design/protocol/attestation.md");
     let hex = text.split("```\n").nth(1).unwrap().replace('\n', "");
     let bytes: Vec<u8> = (0..hex.len() / 2)
@@ -123,7 +123,7 @@ fn docs_match_attestation_test_vector() {
 }
 
 #[test]
-fn policy_is_stored_sorted_and_diff_lists_each_change() {
+fn worker_policy_diff_lists_each_changed_setting() {
     let mut world = World::born();
     let mut policy = attack::policy();
     policy.images = vec![attack::digest("b"), attack::digest("a")];
@@ -265,7 +265,7 @@ fn cleaned(lease: &runs::Lease, ok: bool) -> runs::Cleaned {
 }
 
 #[test]
-fn violation_quarantines_worker_only_with_current_fencing_token() {
+fn violation_report_quarantines_a_worker_only_if_its_fencing_token_is_current() {
     let (mut world, node, lease) = leased();
     let mut stale = violate(&mut world, &lease);
     stale.fence -= 1;
@@ -289,7 +289,7 @@ fn violation_quarantines_worker_only_with_current_fencing_token() {
 }
 
 #[test]
-fn worker_lost_with_lease_is_orphaned_until_reconciled() {
+fn worker_lost_during_a_lease_stays_orphaned_until_it_reports_its_leases() {
     let (mut world, node, lease) = leased();
     let epoch = kit::workers::epoch(&mut world, "n1");
     let detach = commands::detach(&mut world, "n1", epoch);
@@ -330,7 +330,7 @@ fn worker_stays_failed_until_requested_cleanup_succeeds() {
     kit::workers::ask(&mut world, revoke);
     world.accept(node.clone(), cleaned(&lease, false));
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Failed);
-    // A new attestation proves which software runs, not that the cleanup succeeded.
+    // Attesting again does not clear the failure: it proves only which software runs, not that the cleanup succeeded.
     assert_eq!(kit::workers::attests(&mut world, "n1", &[]).refusal, None);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Failed);
     let cleanup = workers::Cleanup {
@@ -351,7 +351,7 @@ fn worker_stays_failed_until_requested_cleanup_succeeds() {
 }
 
 #[test]
-fn operator_can_force_worker_to_count_as_clean() {
+fn operator_can_override_a_failed_cleanup_on_a_worker() {
     let (mut world, node, lease) = leased();
     let revoke = runs::RevokeLease {
         lease_id: lease.id,
@@ -382,7 +382,7 @@ fn operator_can_force_worker_to_count_as_clean() {
 }
 
 #[test]
-fn drain_stops_leases_at_deadline_or_immediately_with_force() {
+fn draining_a_worker_ends_its_leases_at_the_deadline_or_at_once_if_forced() {
     for force in [false, true] {
         let (mut world, _, lease) = leased();
         let drain = workers::Drain {
@@ -406,7 +406,7 @@ fn drain_stops_leases_at_deadline_or_immediately_with_force() {
 }
 
 #[test]
-fn pairing_again_with_worker_id_requires_new_attestation() {
+fn worker_must_attest_again_after_it_is_paired_again() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 1);
     kit::leasing::ready(&mut world, "w1", &[]);

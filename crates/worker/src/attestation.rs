@@ -92,7 +92,7 @@ impl Attestation {
         vec![Body::Challenge(wire::ChallengeRequest { request_id })]
     }
 
-    /// Answers a challenge, requested or not, with a signed statement.
+    /// Responds to an attestation challenge with a signed statement, whether or not the worker asked for the challenge.
     pub(crate) fn challenged(
         &mut self,
         shared: &Shared,

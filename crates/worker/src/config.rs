@@ -22,9 +22,9 @@ const MIB: u64 = 1 << 20;
 const TOOLS_MAX: usize = 64;
 /// The maximum number of files in one tool.
 const FILES_MAX: usize = 1024;
-/// The maximum grace period of a tool, in seconds. `systemctl stop` and `palyra node stop` must wait for it.
+/// The longest grace period that a tool may configure, in seconds. Stopping the agent can take this long.
 pub const GRACE_MAX_S: u64 = 60;
-/// The parts of a sandbox that may be required.
+/// The sandbox features that the `require` setting may list.
 pub const PARTS: [&str; 14] = [
     "landlock",
     "pidns",
@@ -41,7 +41,7 @@ pub const PARTS: [&str; 14] = [
     "cgroup:pids",
     "cgroup:cpu",
 ];
-/// The first uid for leases when the worker is root. Distributions reserve this range for dynamic users.
+/// The first uid used for tools when the worker runs as root. Linux distributions reserve this range for dynamic users.
 const UID_BASE: u32 = 61_184;
 /// The default `PATH` of a tool.
 const PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
@@ -55,7 +55,7 @@ pub enum Level {
     /// The worker computes the digests.
     #[default]
     Supervisor,
-    /// A quote provider vouches for the digests.
+    /// A quote provider (in the role of a TPM) signs the digests.
     Hardware,
 }
 
@@ -91,7 +91,7 @@ pub struct DeclaredDigests {
     pub artifact: String,
 }
 
-/// A software quote provider: a key in a file, for tests and experiments.
+/// A software replacement for a TPM, for tests and experiments. It signs attestation quotes with a key from a file.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Provider {
@@ -135,9 +135,9 @@ impl Default for Defaults {
 pub struct Tool {
     /// The tool's name, as used in grants.
     pub name: String,
-    /// The authority that vouches for the tool, as named in the policy.
+    /// The name of the organisation or team that vouches for the tool. The worker policy must list it.
     pub authority: String,
-    /// The program and its arguments. A word that starts with `./` names one of the tool's files.
+    /// The program and its arguments. An element that starts with `./` is the path of one of the tool's own files.
     pub command: Vec<String>,
     /// Additional files of the tool, relative to `dir`.
     #[serde(default)]
@@ -195,7 +195,7 @@ pub struct Config {
     pub digests: Option<DeclaredDigests>,
     /// The quote provider for `evidence = "hardware"`.
     pub provider: Option<Provider>,
-    /// Whether tools go through egress proxies, and where the binding comes from.
+    /// Whether tools reach the network through egress proxies, and where the proxy's signed statement comes from.
     #[serde(default)]
     pub egress: Setting,
     /// Version of the SDK's protocol.
@@ -204,7 +204,7 @@ pub struct Config {
     /// Version of the WIT ABI.
     #[serde(default = "wit_abi")]
     pub wit_abi: String,
-    /// The sandbox parts without which no tool starts; see [`PARTS`].
+    /// The sandbox features that must be available for a tool to start; see [`PARTS`].
     #[serde(default = "required")]
     pub require: Vec<String>,
     /// Whether a run may use this machine's network directly. Ignored if `egress` is on.
@@ -243,9 +243,9 @@ impl Config {
         config.checked(path.parent().unwrap_or(Path::new("/")))
     }
 
-    /// Checks what was read from a file in `dir`, and makes its paths absolute.
+    /// Validates a configuration that was read from a file in `dir`, and makes its paths absolute.
     ///
-    /// Errors: as [`Config::read`].
+    /// Errors: a setting is invalid. The error names it.
     pub fn checked(mut self, dir: &Path) -> Result<Self> {
         if !(1..=SLOTS_PER_WORKER).contains(&self.slots) {
             return Err(bad(format!(
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_relative_to_file_and_defaults_are_safe() {
+    fn worker_config_has_safe_defaults_and_paths_relative_to_its_file() {
         let config = parse(GOOD).unwrap();
         let tool = config.tool("sum").unwrap();
         assert_eq!(tool.own_files(), ["lib/a.txt", "lib/b.txt", "sum.sh"]);
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_settings_are_named_in_error() {
+    fn worker_config_error_names_the_invalid_setting() {
         let more = |text: &str| format!("{text}\n{GOOD}").replace("slots = 2\n", "");
         for (text, named) in [
             (GOOD.replace("= 2", "= 0"), "slots = 0"),
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn run_gets_requested_limits_or_is_refused() {
+    fn run_cannot_request_more_resources_than_the_worker_allows() {
         let config = parse(GOOD).unwrap();
         let mut asked = palyra_proto::run::v1::Limits::default();
         assert_eq!(config.bounds(&asked).unwrap().memory_bytes, 512 * MIB);

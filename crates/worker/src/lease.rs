@@ -39,11 +39,11 @@ use outcome::{Failure, outcome, paths, stopped};
 
 /// The maximum length of an error message, in bytes.
 const MESSAGE_MAX: usize = 1_000;
-/// The maximum number of sandbox parts in a report, and the maximum length of each in bytes.
+/// The maximum number of sandbox features in a run's report, and the maximum length of each in bytes.
 const SANDBOX_MAX: usize = palyra_types::limits::RUN_USAGE;
 const PART_MAX: usize = 120;
 
-/// Error codes that suggest a fault of this machine, which would also fail the next run.
+/// Error codes that point to a problem with this machine, so the next run would probably fail too.
 const NOT_BEGUN: [&str; 4] = ["disk", "warden", "sandbox_unavailable", "program_not_started"];
 
 /// Starts tools. Production uses [`crate::Wardens`]; protocol tests simulate the tools.
@@ -101,7 +101,7 @@ pub(crate) enum TaskEvent {
         body: Box<Body>,
         answer: oneshot::Sender<Reply>,
     },
-    /// The lease's new state: `running`, `finished`, `cleaned` or `unclean`.
+    /// The lease has entered a new state: `running`, `finished`, `cleaned` or `unclean`.
     State {
         lease_id: String,
         state: &'static str,
@@ -111,9 +111,9 @@ pub(crate) enum TaskEvent {
     Renew(String),
     /// A file differs from its attested digest, so the worker must measure and attest again.
     Drifted(String),
-    /// The egress binding for the next statement. It is sent before `Measured`.
+    /// The egress binding for the next attestation was fetched. This event always comes before `Measured`.
     Bound(Box<crate::Result<Option<wire::EgressBinding>>>),
-    /// The result of measuring the tools again.
+    /// The tools' digests were computed again, with this result.
     Measured(Box<Result<Measured, String>>),
     /// The lease is cleaned up, and the control plane has acknowledged that.
     Gone(String),
@@ -139,7 +139,7 @@ pub(crate) struct Task {
     pub(crate) signals: Signals,
     pub(crate) output: Arc<Output>,
     pub(crate) record: Record,
-    /// The kind and description of a violation that the tool committed.
+    /// The kind and description of the sandbox rule that the tool broke, if any.
     pub(crate) violation: Option<(&'static str, String)>,
 }
 
@@ -425,7 +425,8 @@ impl Task {
         if outcome.code == "lost" {
             return Err(outcome);
         }
-        // Report the violation after the result, because it ends the lease and the run would lose its error.
+        // Report the violation later, after the result. Reporting it ends the lease, which would discard the run's
+        // error.
         if !ended.left.is_empty() {
             let message = format!("processes {:?} of the lease could not be ended", ended.left);
             self.violation = Some(("escape", message));
@@ -542,7 +543,7 @@ impl Task {
     async fn report(&mut self, mut finish: wire::LeaseFinish) {
         finish.log_tail = self.output.tail().into_bytes().into();
         if finish.error_code == "worker_stopped" && self.offer.effect == "idempotent" {
-            // Hand the run back, so that another worker may retry it.
+            // Report the run as cancelled, so that another worker can retry it.
             finish.outcome = "cancelled".to_owned();
         }
         self.record.finish = Some(hex::encode(finish.encode_to_vec()));

@@ -74,13 +74,14 @@ pub struct LeaseManager {
     phase: Phase,
     pub(crate) attestation: Attestation,
     sequence: u64,
-    /// Unanswered renewals by sequence number: the send time on the boot clock, and the wall clock's offset then.
+    /// Renewals awaiting a response, by sequence number. Each has its send time and the wall clock's offset at that
+    /// time.
     sent: BTreeMap<u64, (u64, i64)>,
     stopping: bool,
-    /// Whether the current measurement is new, and not yet used in a statement.
+    /// Whether the tools' digests were just computed, and have not been used in an attestation yet.
     fresh: bool,
     measuring: bool,
-    /// A challenge that waits for the measurement.
+    /// An attestation challenge that will be answered once the tools' digests are computed.
     challenge: Option<wire::Challenge>,
 }
 
@@ -109,7 +110,8 @@ impl LeaseManager {
             sequence: 0,
             sent: BTreeMap::new(),
             stopping: false,
-            // The startup measurement is usable only without egress, because no binding was fetched.
+            // The first attestation can reuse the digests from startup, unless it also needs to fetch an egress
+            // binding.
             fresh: is_unbound,
             measuring: false,
             challenge: None,
@@ -453,13 +455,14 @@ impl LeaseManager {
         Vec::new()
     }
 
-    /// Measures and attests again after a file has changed, even if the new digests will be rejected.
+    /// Recomputes the tools' digests after a file has changed, and attests again even if the cluster will reject them.
     fn measure_again(&mut self, why: &str) {
         tracing::error!(why, "a tool differs from what was attested; attesting again");
         self.measure();
     }
 
-    /// Answers a challenge. Each statement needs a fresh measurement, so this may start one and defer the answer.
+    /// Responds to an attestation challenge. If the tools' digests must be recomputed first, the response is sent
+    /// later.
     fn challenged(&mut self, challenge: &wire::Challenge, sign: &Signer<'_>) -> Vec<Body> {
         if std::mem::take(&mut self.fresh) {
             return self.attestation.challenged(&self.shared, challenge, sign);
@@ -469,7 +472,7 @@ impl LeaseManager {
         Vec::new()
     }
 
-    /// Returns the statement for a deferred challenge once its measurement has finished.
+    /// Returns the delayed response to an attestation challenge, once the tools' digests have been computed.
     pub fn statement(&mut self, sign: &Signer<'_>) -> Vec<Outer> {
         if !self.fresh {
             return Vec::new();

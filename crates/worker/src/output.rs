@@ -16,14 +16,14 @@ use palyra_types::limits::LOG_TAIL;
 const PROGRESS: &str = "::progress ";
 /// The longest line, in bytes; a longer one is cut.
 const LINE_MAX: usize = 1024;
-/// The bytes of recent lines that are buffered.
+/// The maximum total size of the buffered log lines, in bytes.
 const KEPT: usize = 32 * 1024;
-/// The number of recent lines that are buffered. Empty lines use memory but do not count as bytes.
+/// The maximum number of buffered log lines. It is needed because the byte limit does not count empty lines.
 const KEPT_LINES: usize = 4096;
-/// The limits for one message.
+/// The maximum number of log lines, and of bytes, in one message.
 const BATCH_LINES: usize = 128;
 const BATCH_BYTES: usize = 16 * 1024;
-/// The bytes of recent lines that are resent in a new session.
+/// How many bytes of recent log lines are resent after a reconnect.
 const AGAIN: usize = 16 * 1024;
 
 /// The buffered stderr of one running program.
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_numbered_and_exclude_progress() {
+    fn log_lines_are_numbered_and_do_not_include_progress_lines() {
         let (output, events) = output();
         output.write(b"one\ntw");
         output.write(b"o\r\n::progress 40 half\n");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_has_percentage_or_message_or_both() {
+    fn progress_line_can_have_a_percentage_a_message_or_both() {
         assert_eq!(parse_progress("7"), (Some(7), String::new()));
         assert_eq!(
             parse_progress(" 120% more than all"),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_lines_use_bounded_memory() {
+    fn log_buffer_stays_bounded_when_a_program_writes_only_empty_lines() {
         let (output, _events) = output();
         for _ in 0..3 * KEPT_LINES {
             output.write(b"\n");
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_lines_leave_gap_in_numbers() {
+    fn dropped_log_lines_leave_a_gap_in_the_line_numbers() {
         let (output, _events) = output();
         let line = format!("{}\n", "x".repeat(3 * LINE_MAX));
         for _ in 0..100 {

@@ -1,10 +1,10 @@
-//! Confines the calling process, in this order: cgroups, namespaces, a private root, resource limits, another user
+//! Sandboxes the calling process, in this order: cgroups, namespaces, a private root, resource limits, another user
 //! without capabilities, Landlock.
 //!
-//! Unavailable parts are listed with their cause, and the `require` setting decides whether to go on (see [`missing`]).
+//! Unavailable features are listed with their cause. If the `require` setting names one, the tool does not start.
 //!
-//! Invariants: a dropped privilege is never regained; each part works without the others, for defence in depth; only
-//! the scope's paths, `/tmp` and `/dev/null` are writable.
+//! Invariants: a dropped privilege is never regained; each feature works without the others, for defence in depth; only
+//! the run's allowed paths, `/tmp` and `/dev/null` are writable.
 
 pub(crate) mod cgroup;
 pub(crate) mod directory;
@@ -32,8 +32,8 @@ use crate::warden::spec::Spec;
 
 /// The newest Landlock ABI that this code uses. An older kernel enforces the subset that it supports.
 const KNOWN: ABI = ABI::V6;
-/// What a tool may read of the machine's configuration: Debian keeps certificates in `/etc/ssl`, Fedora in
-/// `/etc/pki`, openSUSE in `/var/lib`.
+/// The host's configuration files that a tool may read. They include the CA certificate locations of Debian, Fedora and
+/// openSUSE.
 pub(crate) const ETC: [&str; 19] = [
     "/etc/alternatives",
     "/etc/ca-certificates",
@@ -74,7 +74,7 @@ pub(crate) struct View {
     pub(crate) own_root: bool,
 }
 
-/// Applies every available part of the sandbox to this process. Lists each part in `held`, or `-part: cause`.
+/// Applies all available sandbox features to this process. Adds each to `held`, as `name` or `-name: why it failed`.
 ///
 /// Errors: a step failed halfway, so the tool must not start.
 pub(crate) fn enter(spec: &Spec, held: &mut Vec<String>) -> Result<View, String> {
@@ -88,7 +88,7 @@ pub(crate) fn enter(spec: &Spec, held: &mut Vec<String>) -> Result<View, String>
     }
     namespaces(spec, held);
     if let Some(egress) = &spec.egress {
-        // On the host network a tool could bypass the proxy, so this check ignores `require`.
+        // Egress always needs a network namespace, whatever `require` says. Without one, a tool could bypass the proxy.
         if !held.iter().any(|part| part == "netns") {
             return Err("egress needs a network namespace, which is not available".to_owned());
         }
@@ -104,7 +104,7 @@ pub(crate) fn enter(spec: &Spec, held: &mut Vec<String>) -> Result<View, String>
     Ok(view)
 }
 
-/// Returns an error message if a required part of the sandbox is missing.
+/// Returns an error message if a required sandbox feature is missing.
 pub(crate) fn missing(require: &[String], held: &[String]) -> Option<String> {
     let has = |part: &String| {
         held.iter().any(|one| {
@@ -120,7 +120,7 @@ pub(crate) fn missing(require: &[String], held: &[String]) -> Option<String> {
     if gone.is_empty() {
         return None;
     }
-    // Always include a `userns` failure, because it may have caused the others.
+    // Always mention a user namespace failure, because it may be the reason why the other features failed.
     let told = |why: &&str| {
         let part = why.split_once(": ").map_or(*why, |(part, _)| part);
         part == "userns" || gone.contains(&part)
@@ -203,7 +203,7 @@ fn without_root(spec: &Spec, view: View) -> Result<View, String> {
     }
     fs::create_dir_all(&view.tmp).map_err(|error| format!("{}: {error}", view.tmp.display()))?;
     if spec.uid.is_some() {
-        // The directories belong to the lease's uid, but without a private root the tool runs as the worker.
+        // Without a private root the tool runs as the worker's user, so give these directories back to that user.
         for name in ["in", "out"] {
             let path = spec.work_dir.join(name);
             let own = nix::unistd::geteuid().as_raw();
@@ -224,11 +224,11 @@ fn limits(spec: &Spec, held: &mut Vec<String>) -> Result<(), String> {
     ];
     let has = |part: &str| held.iter().any(|one| one == part);
     if !has("cgroup:memory") {
-        // Limit data rather than address space, since Node.js and Java reserve more addresses than there is memory.
+        // Limit the data size, not the address space: Node.js and Java reserve far more address space than they use.
         wanted.push((Resource::RLIMIT_DATA, bounds.memory_bytes));
     }
     if !has("cgroup:pids") {
-        // This limit is per user, so it is per lease only if the lease has its own uid.
+        // The kernel counts processes per user, so this limits a single lease only if the lease has its own uid.
         wanted.push((Resource::RLIMIT_NPROC, u64::from(bounds.processes)));
     }
     for (resource, most) in wanted {
@@ -284,7 +284,7 @@ fn identity(spec: &Spec, view: &View, held: &mut Vec<String>) -> Result<(), Stri
     Ok(())
 }
 
-/// Landlock: read and execute programs, read little else, write what the scope names.
+/// Applies Landlock rules: the tool may run programs, read a few system files, and write only to its allowed paths.
 fn confine(spec: &Spec, view: &View, held: &mut Vec<String>) -> Result<(), String> {
     if left_out(spec, "landlock") {
         held.push("-landlock: left out".to_owned());
@@ -305,7 +305,7 @@ fn ruleset(spec: &Spec, view: &View) -> Result<landlock::RestrictionStatus, land
     let all = AccessFs::from_all(KNOWN);
     let execute = AccessFs::ReadFile | AccessFs::ReadDir | AccessFs::Execute;
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
-    // Writable paths allow neither devices nor execution.
+    // In writable paths, the tool may not create devices or execute files.
     let write = all & !(AccessFs::MakeBlock | AccessFs::MakeChar | AccessFs::Execute | AccessFs::IoctlDev);
     let mut rules = Ruleset::default()
         .handle_access(all)?
@@ -341,7 +341,7 @@ fn ruleset(spec: &Spec, view: &View) -> Result<landlock::RestrictionStatus, land
     let mut rules = rules.create()?;
     let parts = spec.allowed.iter().map(|path| (path, write));
     for (path, access) in parts.chain(spec.read_only.iter().map(|path| (path, read))) {
-        // An earlier tool may have left links in a workspace.
+        // Open the path without following symlinks, because an earlier tool may have left some in the workspace.
         let Ok(held) = directory::hold_below(&view.workspace, path) else {
             continue;
         };
@@ -375,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_required_parts_are_named_with_cause() {
+    fn sandbox_error_names_each_missing_required_feature_and_its_cause() {
         let held: Vec<String> = ["pidns", "landlock:7", "-netns: EPERM"].map(str::to_owned).into();
         let require = |parts: &[&str]| parts.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>();
         assert_eq!(missing(&require(&["landlock", "pidns"]), &held), None);

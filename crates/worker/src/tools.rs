@@ -254,7 +254,7 @@ fn walk(root: &Path, visit: &mut Visit<'_>) -> Result<()> {
             let meta = fs::symlink_metadata(&whole).map_err(|error| unreadable(&whole, &error))?;
             visit(&whole, name, &meta).map_err(|error| unreadable(&whole, &error))?;
         }
-        // The last one is popped first.
+        // Push in reverse order, so that the stack yields the directories in sorted order.
         open.extend(
             names
                 .into_iter()
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_tool_file_is_refused() {
+    fn tool_is_refused_if_its_files_changed_after_attestation() {
         let dir = tempfile::tempdir().unwrap();
         files(dir.path());
         let config = config(dir.path());

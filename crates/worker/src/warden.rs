@@ -82,7 +82,7 @@ fn refuse(socket: &mut UnixStream, code: &str, message: &str) {
     let _ = say(socket, &Event::Gone);
 }
 
-/// Creates a PID namespace for child processes if possible. Returns the parts in the format of [`Event::Sandbox`].
+/// Creates a PID namespace for child processes if possible. Returns which namespaces were created and which failed.
 fn namespaces(spec: &Spec) -> Vec<String> {
     let mut held = Vec::new();
     let root = crate::sandbox::machine::is_privileged();
@@ -162,7 +162,7 @@ impl Warden {
         if supervisor.set_nonblocking(true).is_err() {
             return Err((supervisor, "the supervisor's socket cannot be used".to_owned()));
         }
-        // The warden uses little memory and must be the OOM killer's last choice.
+        // Make the OOM killer avoid the warden, which uses little memory and must survive to stop the tool.
         let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
         let _ = supervisor.set_write_timeout(Some(SAY_WITHIN));
         let disk_before = spec
@@ -202,7 +202,7 @@ impl Warden {
     }
 
     fn tell(&mut self, event: &Event) {
-        // Block for this message, up to the write timeout, because a lost event would lose the result.
+        // Use a blocking write with a timeout, because dropping this event could lose the run's result.
         let _ = self.supervisor.set_nonblocking(false);
         let _ = say(&mut self.supervisor, event);
         let _ = self.supervisor.set_nonblocking(true);
@@ -261,8 +261,8 @@ impl Warden {
     fn obey(&mut self, order: Order) {
         match order {
             Order::Extend(term) => {
-                // Discard the old deadline if the clock has missed time since it was computed, because it would be too
-                // late.
+                // Ignore the old deadline if the clock has fallen behind since (as in a VM pause), because it would now
+                // be too late.
                 let known = if self.term.counts() {
                     self.term.kill_at_ms
                 } else {
@@ -271,7 +271,7 @@ impl Warden {
                 let kill_at_ms = term.kill_at_ms.max(known);
                 self.term = Term { kill_at_ms, ..term };
                 self.arm();
-                // Init enforces the deadline too, in case the warden is stopped.
+                // Forward the deadline to the sandbox's init process, which enforces it if the warden is frozen.
                 let _ = say(&mut self.init_socket, &order);
             }
             Order::Stop { grace_ms } => {
@@ -282,7 +282,7 @@ impl Warden {
         }
     }
 
-    /// Pauses the tool while its last renewal is not valid, and resumes it after a valid one.
+    /// Pauses the tool if a clock jump has invalidated its lease deadline, and resumes it after the next renewal.
     fn hold(&mut self) {
         let hold = !self.term.counts();
         if !hold && !self.holding {
@@ -361,7 +361,7 @@ impl Warden {
         ExitCode::SUCCESS
     }
 
-    /// Returns the next event that init sent before it exited. Its side of the socket is closed by now.
+    /// Returns the next unread event from the sandbox's init process, which has already exited.
     fn next_late(&mut self) -> Option<Event> {
         for _ in 0..64 {
             if let Some(event) = self.events.next() {

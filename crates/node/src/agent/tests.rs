@@ -55,7 +55,7 @@ fn script(name: &str, script: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_grace_is_extended_once_for_running_tools() {
+async fn shutdown_grace_period_can_be_extended_only_once() {
     let (ask, asked) = watch::channel(true);
     let mut shutdown = Shutdown::new(asked);
     let begun = Instant::now();
@@ -71,7 +71,7 @@ async fn shutdown_grace_is_extended_once_for_running_tools() {
 }
 
 #[tokio::test]
-async fn agent_registers_attaches_runs_job_and_stops() {
+async fn agent_connects_and_runs_an_assigned_job() {
     let mut replica = Replica::start().await;
     let mut node = Node::start(&[replica.known(1)], "");
     let mut session = replica.session().await;
@@ -132,7 +132,7 @@ async fn job_survives_failover_to_another_replica() {
 }
 
 #[tokio::test]
-async fn result_is_resent_until_accepted() {
+async fn job_result_is_resent_until_the_cluster_accepts_it() {
     let mut replica = Replica::start().await;
     let mut node = Node::start(&[replica.known(1)], "");
     let mut session = replica.session().await;
@@ -199,10 +199,10 @@ async fn revoked_node_exits() {
 }
 
 #[tokio::test]
-async fn repeatedly_superseded_node_exits() {
+async fn agent_exits_when_another_agent_takes_over_its_session_twice() {
     let mut replica = Replica::start().await;
     let node = Node::start(&[replica.known(1)], "");
-    // The first time may be caused by the agent's own abandoned Attach, committed late.
+    // The agent survives the first takeover, because its own delayed Attach request may have caused it.
     let mut first = replica.session().await;
     first.attach(7, vec![]).await;
     first.goodbye("superseded").await;
@@ -225,7 +225,7 @@ async fn revoked_node_exits_when_it_reconnects() {
 }
 
 #[tokio::test]
-async fn unknown_node_registers_again() {
+async fn node_registers_again_if_the_cluster_has_no_registration_for_it() {
     let mut replica = Replica::start().await;
     replica.notes.lock().unwrap().refuse_stream = Some(refusal("E0501", "precondition"));
     let _node = Node::start(&[replica.known(1)], "");
@@ -247,7 +247,7 @@ async fn expired_certificate_stops_agent_only_if_recovery_fails() {
 }
 
 #[tokio::test]
-async fn node_leaves_draining_or_silent_replica() {
+async fn node_switches_replica_when_its_replica_drains_or_stops_responding() {
     let mut first = Replica::start().await;
     let mut second = Replica::start().await;
     let _node = Node::start(&[first.known(1)], "");
@@ -265,7 +265,7 @@ async fn node_leaves_draining_or_silent_replica() {
 }
 
 #[tokio::test]
-async fn broken_streams_fall_back_to_polling() {
+async fn agent_falls_back_to_polling_when_streams_keep_breaking() {
     let mut replica = Replica::start().await;
     replica.notes.lock().unwrap().no_streams = true;
     replica.notes.lock().unwrap().polled.push(wire::ServerMessage {
@@ -296,7 +296,7 @@ async fn broken_streams_fall_back_to_polling() {
 }
 
 #[tokio::test]
-async fn agent_stops_promptly_without_reachable_replica() {
+async fn agent_stops_promptly_when_no_replica_is_reachable() {
     let nobody = KnownReplica {
         replica_id: 1,
         node_addr: "127.0.0.1:1".to_owned(),
@@ -310,14 +310,14 @@ async fn agent_stops_promptly_without_reachable_replica() {
 }
 
 #[tokio::test]
-async fn stop_does_not_wait_for_hung_replica() {
+async fn stopping_agent_does_not_wait_for_a_hung_replica() {
     let mut replica = Replica::start().await;
     let node = Node::start(&[replica.known(1)], "");
     // The replica receives Attach and never responds.
     let mut session = replica.session().await;
     assert!(matches!(session.hear().await, Body::Attach(_)));
     node.stop.send_replace(true);
-    // Shorter than the agent's timeout for the response.
+    // Wait less than the agent's request timeout, to show that the agent did not wait for the response.
     let ended = timeout(session::CALL - Duration::from_secs(1), node.end()).await;
     ended.expect("it waited").unwrap();
 }

@@ -1,6 +1,6 @@
 //! Finds a capability's program, and explains why an existing file cannot be executed.
 //!
-//! Invariant: nothing is executed for the diagnosis, so only certain failures are reported.
+//! Invariant: the diagnosis never runs the program, so it reports only problems that are sure to cause a failure.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,7 +13,7 @@ use nix::unistd::{AccessFlags, access};
 
 use super::Program;
 
-/// The bytes of a program that are inspected. Enough for a `#!` line (256 bytes) and for an ELF loader's name.
+/// How many bytes to read from the start of a program: enough for a `#!` line (256 bytes) or an ELF loader's path.
 const HEAD: u64 = 4096;
 /// Where the C library looks for programs when there is no `PATH`.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_interpreter_line_is_explained() {
+    fn script_with_a_bad_shebang_line_gets_an_explanation() {
         let dir = tempfile::tempdir().unwrap();
         for (text, word) in [
             ("#!/bin/sh\r\necho 1\r\n", "the interpreter \"/bin/sh\\r\""),
@@ -229,12 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn sudo_is_flagged_under_no_new_privs() {
+    fn sudo_is_reported_as_unusable_under_no_new_privs() {
         let dir = tempfile::tempdir().unwrap();
         let sudo = program(dir.path(), "sudo", b"#!/bin/sh\n");
         let other = program(dir.path(), "sudoku", b"#!/bin/sh\n");
         assert_eq!(sudo.obstacle(), None);
-        // The flag is per thread.
+        // Use a separate thread, because `no_new_privs` applies per thread.
         let barred = std::thread::spawn(move || {
             nix::sys::prctl::set_no_new_privs().unwrap();
             (sudo.obstacle(), other.obstacle())
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_dynamic_loader_is_named() {
+    fn program_check_reports_a_missing_dynamic_loader() {
         let dir = tempfile::tempdir().unwrap();
         let this = std::fs::read("/proc/self/exe").unwrap();
         let named = loader(&this[..4096]).unwrap();

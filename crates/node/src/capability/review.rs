@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn review_reports_each_entry_independently() {
+    fn capability_file_check_reports_every_invalid_entry() {
         let dir = tempfile::tempdir().unwrap();
         let entry = |name: &str, program: &str| {
             format!("[[capability]]\nname = \"{name}\"\nprogram = \"{program}\"\neffect = \"once\"\n")

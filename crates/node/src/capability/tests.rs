@@ -16,7 +16,7 @@ fn refusal(text: &str) -> String {
 }
 
 #[test]
-fn entry_with_all_fields_is_parsed() {
+fn capability_with_optional_fields_is_parsed() {
     let all = load_text(
         "[[capability]]\nname = \"logs.tail\"\nprogram = \"/bin/sh\"\n\
          args = [\"-c\", \"cat\"]\neffect = \"once\"\n\
@@ -37,7 +37,7 @@ fn entry_with_all_fields_is_parsed() {
 }
 
 #[test]
-fn refusals_name_file_and_line() {
+fn capability_file_errors_include_the_file_name_and_line() {
     let head = "# a comment\n[[capability]]\nname = \"a\"\nprogram = \"/bin/sh\"\neffect = \"once\"\n";
     for (tail, line, word) in [
         ("colour = 1\n", 6, "colour"),
@@ -67,7 +67,7 @@ fn refusals_name_file_and_line() {
 }
 
 #[test]
-fn invalid_names_programs_and_duplicates_are_rejected() {
+fn capability_with_invalid_name_or_program_is_rejected() {
     let entry = |name: &str, program: &str| {
         format!("[[capability]]\nname = \"{name}\"\nprogram = \"{program}\"\neffect = \"idempotent\"\n")
     };
@@ -83,7 +83,7 @@ fn invalid_names_programs_and_duplicates_are_rejected() {
 }
 
 #[test]
-fn program_path_is_relative_to_file_and_symlink_is_kept() {
+fn relative_program_path_is_resolved_without_following_symlinks() {
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("/bin/sh", dir.path().join("applet")).unwrap();
     let path = dir.path().join("caps.toml");

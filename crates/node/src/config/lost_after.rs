@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_after_accepts_bounded_durations_and_never() {
+    fn offline_timeout_must_be_a_duration_within_limits_or_never() {
         assert_eq!(parse_lost_after("24h"), Ok(86_400_000));
         assert_eq!(parse_lost_after("30d"), Ok(30 * 86_400_000));
         assert_eq!(

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_options_round_trip() {
+    fn saved_agent_options_are_read_back_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         assert_eq!(remembered(data.dir()).unwrap(), Options::default());
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn unset_options_keep_previous_values() {
+    fn omitted_agent_options_keep_their_previous_values() {
         assert_eq!(Options::default().over(full()), full());
         let named = Options {
             labels: [("role".to_owned(), "db".to_owned())].into(),

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_rejects_what_agent_would_reject() {
+    fn config_check_rejects_settings_that_would_stop_the_agent_from_starting() {
         let dir = tempfile::tempdir().unwrap();
         let typo = dir.path().join("typo.toml");
         std::fs::write(&typo, "[[capability]]\ncolour = 1\n").unwrap();

@@ -9,7 +9,7 @@ use palyra_client::{Connection, Incoming};
 use palyra_proto::journal::v1::StreamEventsRequest;
 use palyra_proto::node::v1 as wire;
 
-/// The feed's heartbeat interval. It is long because the session has its own heartbeats and nothing waits for these.
+/// The event feed's heartbeat interval. It can be long, because only the session's heartbeats detect failures.
 const HEARTBEAT_MS: u32 = 60_000;
 
 type Opened = Result<Incoming<wire::NodeEventsResponse>, Failure>;

@@ -77,7 +77,8 @@ pub(crate) async fn run(agent: &mut Agent, connection: Connection, until: Instan
                         return End::Again;
                     }
                 }
-                // Lease messages need a stream and are dropped here. Running tools continue until their deadline.
+                // Drop lease messages, because polling cannot carry them. Running tools continue until their lease
+                // expires.
                 _ = crate::worker::next(&mut agent.manager) => {}
                 () = agent.shutdown.changes() => {}
             }
@@ -146,8 +147,8 @@ fn absorb(agent: &mut Agent, answer: wire::PollResponse) -> std::result::Result<
     Ok(send)
 }
 
-/// Reports each result in its own call. Other messages are dropped: the poll serves as the heartbeat, and polling does
-/// not acknowledge deliveries separately.
+/// Sends each job result in its own request. Other messages are dropped, because polling needs no heartbeats or
+/// acknowledgements.
 fn report(
     agent: &Agent,
     connection: &Connection,

@@ -15,8 +15,8 @@ const FIRST_MS: u64 = 100;
 const LAST_MS: u64 = 5_000;
 /// A session that lasts this long resets the count of consecutive failures.
 const STEADY: Duration = Duration::from_secs(5);
-/// The maximum retry interval while only an operator can help. The node still returns within the hour, and a thousand
-/// such nodes add little load.
+/// The longest retry interval for errors that only an operator can fix. It is short enough for the node to reconnect
+/// within an hour of the fix, and long enough that a thousand such nodes add little load.
 const REST: Duration = Duration::from_mins(20);
 /// The cap on a retry delay that a replica requests.
 const LONGEST_TOLD: Duration = Duration::from_secs(60);
@@ -31,11 +31,11 @@ pub(crate) struct Route {
     flaps: u32,
     /// The retry delay that a replica requested.
     told: Option<Pace>,
-    /// Set while retries will fail until an operator acts.
+    /// Whether to retry slowly, because the error will persist until an operator fixes it.
     rests: bool,
 }
 
-/// The retry delay and jitter that a replica requests when it turns a node away.
+/// The retry delay and jitter that a replica requests when it rejects or disconnects a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pace {
     after: Duration,
@@ -99,7 +99,7 @@ impl Route {
         self.rests = rests;
     }
 
-    /// Records that the current replica turned the node away and requested a retry delay.
+    /// Records that the current replica rejected or disconnected the node, and requested a retry delay.
     pub(crate) fn sent_away(&mut self, now: Instant, pace: Pace) {
         self.failed(now);
         self.told = Some(pace);
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_replica_moves_last_and_working_one_stays_first() {
+    fn node_switches_to_the_next_replica_only_after_a_failure() {
         let mut route = Route::new((1..=3).map(replica).collect());
         let now = Instant::now();
         let first = route.replica().unwrap().node_addr;
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn only_long_session_resets_failure_count() {
+    fn only_a_long_session_resets_the_reconnect_backoff() {
         let mut route = Route::new(vec![replica(1)]);
         let now = Instant::now();
         for _ in 0..20 {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn backoff_is_jittered_and_below_ceiling() {
+    fn reconnect_backoff_is_random_and_capped() {
         let mut route = Route::new(vec![replica(1)]);
         for failures in 1..40 {
             route.failed(Instant::now());
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn new_replica_list_keeps_order_and_empty_list_is_ignored() {
+    fn updating_the_replica_list_keeps_the_current_replica_first() {
         let mut route = Route::new(vec![replica(2)]);
         assert!(!route.learn(vec![]));
         assert!(!route.learn(vec![replica(2)]));

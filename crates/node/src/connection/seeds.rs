@@ -51,7 +51,7 @@ pub(crate) fn add(data: &DataDir, record: &mut NodeRecord, named: &[KnownReplica
     if new.is_empty() {
         return Ok(());
     }
-    // Drop earlier seeds, which never led to the cluster.
+    // Remove the seed addresses from earlier runs, since the node never reached the cluster through them.
     record.replicas.retain(|known| known.replica_id != 0);
     record.replicas.extend(new);
     data.set_record(record)
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_ports_are_derived_from_given_port() {
+    fn replica_ports_are_derived_from_the_port_of_a_seed_address() {
         let texts = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let both = replicas_at(&texts(&["r1.example:7442"]), &texts(&["[::1]:7451"])).unwrap();
         assert_eq!(both[0].node_addr, "r1.example:7441");
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_are_kept_until_new_seeds_replace_them() {
+    fn new_seed_addresses_replace_old_seeds_but_not_known_replicas() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         let known = KnownReplica {

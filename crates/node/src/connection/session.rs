@@ -36,7 +36,7 @@ pub(crate) enum End {
     Lost {
         /// The reason, for the log and the status.
         why: String,
-        /// The stream itself failed before anything came through it, though the connection works.
+        /// Whether the connection worked but the stream failed before its first message.
         no_stream: bool,
     },
     /// The node must register first.
@@ -68,7 +68,7 @@ impl End {
         }
     }
 
-    /// Maps a failed call to the reason for closing the session.
+    /// Converts a failed RPC into the reason why the session ended.
     pub(crate) fn of_failure(failure: Failure) -> Self {
         match failure {
             Failure::Answered(error) => Self::of_refusal(&error),
@@ -82,7 +82,7 @@ impl End {
 
     fn of_refusal(error: &ClientError) -> Self {
         match error.code.as_str() {
-            // Device revoked, certificate revoked.
+            // The device or its certificate was revoked.
             "E0302" | "E0304" => Self::Revoked(error.to_string()),
             // Certificate expired, or replaced by a newer one.
             "E0305" | "E0312" => Self::CredentialRefused(error.to_string()),
@@ -246,7 +246,7 @@ async fn attach(
 
 fn before_attached(failure: Failure) -> End {
     match failure {
-        // There is no structured error, so a middlebox broke the stream.
+        // The error did not come from the replica, so assume that a proxy or firewall broke the stream.
         Failure::Lost {
             cause,
             refused: false,
@@ -335,7 +335,7 @@ async fn converse(
     }
 }
 
-/// Appends the worker's attestation statement if the measurement that it was waiting for has finished.
+/// Appends the worker's attestation statement to `bodies`, once the worker has finished measuring its software.
 fn with_statement(agent: &mut Agent, mut bodies: Vec<Body>) -> Vec<Body> {
     if let Some(manager) = &mut agent.manager {
         bodies.extend(manager.statement(&|bytes| agent.credentials.sign_statement(bytes)));
@@ -374,8 +374,8 @@ pub(crate) fn take(agent: &mut Agent, message: wire::ServerMessage) -> std::resu
                 return Ok(manager.hear(order, &|bytes| agent.credentials.sign_statement(bytes)));
             }
         }
-        // A heartbeat response only shows liveness. This agent registers before the session, so it expects no Register
-        // response. Messages from newer releases are ignored.
+        // Nothing to do: heartbeat responses only show liveness, registration uses a separate RPC, and unknown messages
+        // come from newer releases.
         Some(Heard::Heartbeat(_) | Heard::Register(_)) | None => {}
     }
     Ok(Vec::new())
@@ -461,7 +461,7 @@ pub(crate) fn known(endpoints: &[wire::NodeEndpoint]) -> Vec<KnownReplica> {
     known.collect()
 }
 
-/// Returns the error that the agent exits with if `end` is fatal. A rejected certificate is not: see `recover`.
+/// Returns the error that the agent exits with if `end` is fatal. A rejected certificate leads to recovery instead.
 pub(crate) fn final_error(end: &End) -> Option<Error> {
     use crate::Kind::{Auth, Conflict};
     match end {

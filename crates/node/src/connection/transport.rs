@@ -17,7 +17,7 @@ use crate::data_dir::KnownReplica;
 use crate::identity::credentials::Credentials;
 use crate::{Error, Kind, Result};
 
-/// The head start that QUIC gets before gRPC is tried in parallel.
+/// How long QUIC is tried alone before gRPC is tried in parallel.
 const ALONE: Duration = Duration::from_millis(500);
 /// The initial and maximum backoff before QUIC is retried on a replica where it failed.
 const FIRST: Duration = Duration::from_secs(60);
@@ -131,7 +131,7 @@ impl Transport {
         self.blocked.remove(quic_addr);
     }
 
-    /// Whether it is time to try QUIC again, beside a session over gRPC.
+    /// Whether it is time to retry QUIC in the background while the session runs over gRPC.
     pub(crate) fn is_probe_due(&self, replica: &KnownReplica, now: Instant) -> bool {
         self.choice == Choice::Auto
             && !replica.quic_addr.is_empty()

@@ -23,7 +23,7 @@ fn written(data: &DataDir, name: &str) -> String {
 }
 
 #[test]
-fn released_node_record_round_trips() {
+fn node_record_from_an_earlier_release_is_rewritten_unchanged() {
     let text = include_str!("../../tests/golden/node.json");
     let (_dir, data) = folder("identity/node.json", text);
     let record = data.record().unwrap().unwrap();
@@ -33,7 +33,7 @@ fn released_node_record_round_trips() {
 }
 
 #[test]
-fn released_pending_renewal_round_trips() {
+fn pending_renewal_from_an_earlier_release_can_be_resumed() {
     let text = include_str!("../../tests/golden/renewal.json");
     let (_dir, data) = folder("identity/renewal.json", text);
     let request = renewal::prepare(&data, &[]).unwrap();
@@ -48,7 +48,7 @@ fn released_pending_renewal_round_trips() {
 }
 
 #[test]
-fn released_pending_pairing_round_trips() {
+fn pending_pairing_from_an_earlier_release_is_rewritten_unchanged() {
     let text = include_str!("../../tests/golden/pending.json");
     let (_dir, data) = folder("identity/pending.json", text);
     let pending: Pending = data.read_json("identity/pending.json").unwrap().unwrap();

@@ -33,7 +33,7 @@ use crate::{DataDir, Error, Kind, Result};
 pub const PORT: u16 = 7446;
 /// How often the proxy asks the cluster whether it is still trusted.
 const POLL: Duration = Duration::from_secs(2);
-/// The lifetime of an egress binding. A worker's statement expires with it, so a shorter one means more attestations.
+/// How long the proxy's signed promise to serve a worker is valid. The worker must attest again when it expires.
 const BINDING_LIFE_MS: u64 = 2 * 24 * 3_600_000;
 /// The limit on connections that have not authenticated yet, and the timeout for each handshake step.
 const STRANGERS: usize = 1_024;
@@ -116,7 +116,7 @@ fn harden() -> nix::Result<()> {
     nix::sys::prctl::set_dumpable(false)
 }
 
-/// Loads or creates the proxy's key. It is kept on disk, because workers hold bindings that it signed.
+/// Loads or creates the proxy's signing key. It is stored on disk so that its signatures stay valid after a restart.
 fn own_key(data: &DataDir) -> Result<KeyPair> {
     let path = data.dir().join("egress.key");
     match palyra_client::context::read_text(&path) {
@@ -132,7 +132,7 @@ fn own_key(data: &DataDir) -> Result<KeyPair> {
     }
 }
 
-/// Resolves the cluster's own addresses. A failed lookup keeps the old ones, so that tools stay blocked from them.
+/// Resolves the cluster's addresses, which tools may not access. If a lookup fails, the previous result is kept.
 async fn resolve(names: &[String], known: Option<&Listeners>) -> Listeners {
     let lookups = names.iter().cloned().map(|name| async move {
         let addresses = match timeout(POLL, lookup_host(name.clone())).await {
@@ -253,7 +253,7 @@ impl Proxy {
     }
 
     async fn serve(&self, socket: TcpStream, stranger: OwnedSemaphorePermit) -> io::Result<()> {
-        // Wait briefly: workers can learn of an attestation just before its certificate arrives here.
+        // Wait briefly for the proxy's certificate, because a worker may connect just before it arrives.
         let _ = timeout(POLL, self.attested.subscribe().wait_for(Option::is_some)).await;
         let attested = self
             .attested

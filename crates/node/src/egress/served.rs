@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use zeroize::Zeroizing;
 
-/// The attempts to report a refusal. Without a quorum each takes seconds, so together they outlast a typical lease.
+/// How many times to try reporting a refusal. Without a quorum, these attempts take longer than a typical lease.
 const REPORT_TRIES: usize = 20;
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -29,11 +29,11 @@ pub(super) struct Leases {
 
 struct Entry {
     lease: Lease,
-    /// The worker's certificate that was confirmed last.
+    /// The worker certificate that the cluster most recently confirmed for this lease.
     certificate: Vec<u8>,
 }
 
-/// One lease's view of the cluster.
+/// The [`Cluster`] implementation for one lease.
 struct Served {
     uplink: Arc<Uplink>,
     claim: wire::LeaseClaim,
@@ -105,7 +105,7 @@ impl Leases {
     }
 }
 
-/// Fetches a lease's terms and deadline. The deadline counts from sending, so it is never later than the cluster's.
+/// Fetches a lease's permissions and deadline. Time counts from the request, so the local deadline is never late.
 async fn fetch_terms(
     uplink: &Uplink,
     request: wire::GetTermsRequest,
@@ -142,7 +142,7 @@ fn secret_of(injection: wire::Injection) -> Secret {
 }
 
 impl Served {
-    /// Keeps the terms up to date until the lease ends, and returns the reason.
+    /// Keeps the lease's permissions up to date. Returns an error that explains why the lease ended.
     async fn follow(&self, mut deadline: Instant) -> io::Error {
         let mut request = wire::GetTermsRequest {
             lease: Some(self.claim.clone()),
@@ -214,7 +214,7 @@ impl Cluster for Served {
             cause: denial.message,
         };
         let uplink = Arc::clone(&self.uplink);
-        // The report is a task of its own, so that a tool cannot withdraw it by hanging up.
+        // Report from a separate task, so that a tool cannot cancel the report by disconnecting.
         let report = tokio::spawn(async move {
             for _ in 0..REPORT_TRIES {
                 let sent = uplink.call(request.clone(), |mut service, request| async move {

@@ -273,7 +273,7 @@ impl Credentials for TlsCredentials {
         if generation <= self.trust_generation() {
             return Ok(());
         }
-        // Write the renewed credential last, so that the node reports the older generation until both are updated.
+        // Update the renewed credential last, so that the node reports the new trust bundle only when both have it.
         let current = with_roots(&self.current.credential, generation, &roots)?;
         let next = self
             .next

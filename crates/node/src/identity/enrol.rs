@@ -26,22 +26,22 @@ use tonic::{Response, Status};
 use crate::identity::pair::{PairEvent, PairMethod, PairUi, Pending, bundle, replicas_of};
 use crate::{Error, Kind, Result};
 
-/// The timeout for one call to one replica. Stretching the PIN takes tens of milliseconds on each side.
+/// The timeout for one request to one replica. It includes hashing the PIN, which takes tens of milliseconds.
 const CALL: Duration = Duration::from_secs(10);
 /// How long to search for a replica that accepts the proof.
 const SEARCH: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(500);
-/// How many times a proof is sent while its outcome is unknown. The retries outlast a leader election.
+/// How many times to send a pairing proof while its outcome is unknown. This is enough to wait out an election.
 const PROOF_TRIES: u32 = 8;
-/// The limit on PIN attempts with an unknown outcome. Each may count, and five invalidate the code.
+/// The most PIN attempts with an unknown outcome. Each may count as a failure, and five failures cancel the code.
 const SPENT_MAX: u32 = 2;
 const ASK_AGAIN: &str = "ask the operator for a new code: palyra pairing code";
 
 /// The reason why one attempt at one replica failed.
 enum Try {
-    /// Another replica may succeed.
+    /// This replica failed without using up a PIN attempt. Another replica may succeed.
     Next(String),
-    /// Another replica may succeed, but this attempt may have counted against the PIN.
+    /// This replica failed and may have used up one of the PIN's attempts. Another replica may succeed.
     Spent(String),
     /// The address is not an enrolment port.
     Elsewhere(WrongPort),
@@ -50,7 +50,7 @@ enum Try {
 }
 
 impl Try {
-    /// Converts `Spent` to `Next`, for calls that do not count against the PIN.
+    /// Converts `Spent` to `Next`, for requests that cannot use up a PIN attempt.
     fn uncounted(self) -> Self {
         match self {
             Self::Spent(why) => Self::Next(why),
@@ -101,7 +101,7 @@ struct Me<'a> {
     csr: Vec<u8>,
 }
 
-/// Proves the secret to one of the replicas. Returns the state to keep until the operator decides.
+/// Proves to a replica that this node knows the PIN or ticket. Returns the pairing, which now awaits approval.
 pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> Result<Pending> {
     let secret = Secret::parse(method)?;
     let key = KeyPair::generate(&mut fill_random).map_err(Error::internal)?;
@@ -301,7 +301,7 @@ async fn finish_pin(
     end_point: &[u8; 32],
 ) -> Result<(Vec<u8>, palyra_pki::pin::SessionKey)> {
     let (pin, context, ke2) = (pin.clone(), transcript.context().to_vec(), begun.ke2.clone());
-    // Argon2id takes tens of milliseconds of CPU.
+    // Run on a blocking thread, because Argon2id takes tens of milliseconds of CPU time.
     let finished =
         tokio::task::spawn_blocking(move || client_finish(state, &pin, &context, &ke2, &mut fill_random))
             .await;
@@ -413,7 +413,7 @@ fn believe(
         trust_domain: parts.trust_domain.clone(),
         roots: parts.roots.iter().map(hex::encode).collect(),
         replicas,
-        // Compute the digits locally. Comparing digits supplied by the server would prove nothing.
+        // Compute the check digits locally, because a fake server could supply digits that match the operator's.
         sas: transcript.sas(key),
         expires_at_ms: if accepted.expires_at_ms == 0 {
             wall_ms() + 600_000
@@ -455,7 +455,7 @@ async fn answer<T>(
         Err(_) => return Err(Try::Spent(format!("no answer within {} s", CALL.as_secs()))),
     };
     match classify(&status) {
-        // A replica that lost its quorum after the commit returns a stale error.
+        // The outcome is unknown: a replica returns `Stale` even if it lost its quorum after committing the request.
         Failure::Answered(error) if error.unknown || error.class == Class::Stale => {
             Err(Try::Spent(error.message))
         }

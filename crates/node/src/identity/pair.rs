@@ -1,7 +1,7 @@
-//! Pairing: waits for the operator's approval and stores the resulting identity. `enrol` makes the proof.
+//! Pairing: waits for the operator's approval and stores the new identity. The `enrol` module does the handshake.
 //!
-//! Invariants: an accepted proof is on disk before it is shown to the user, so an interrupted pairing can resume; a
-//! certificate is stored only if it chains to the proven root CAs, names this device and contains the local key.
+//! Invariants: once the cluster accepts the PIN or ticket, the pairing is saved before the user is told, so it can be
+//! resumed; a certificate is stored only if it chains to the verified root CAs and has this device's id and key.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::process::lock::DirLock;
 use crate::{Error, Kind, Result};
 
 const PENDING: &str = "identity/pending.json";
-/// How long a replica may hold one request for the operator's decision.
+/// The long-poll timeout when asking a replica for the operator's decision.
 const FETCH_WAIT_MS: u32 = 15_000;
 /// The error code for a pairing that the cluster does not know.
 const FORGOTTEN: &str = "E1026";
@@ -36,12 +36,12 @@ pub enum PairMethod {
     Pin {
         /// The digits; blanks and dashes are ignored.
         pin: Zeroizing<String>,
-        /// The code's number (`C3` is 3); 0 for the only open code.
+        /// The number of the pairing code (3 for `C3`). If only one code is open, 0 selects it.
         code: u32,
         /// Enrol addresses of replicas, `host:port`; tried in order.
         endpoints: Vec<String>,
     },
-    /// The text of a ticket, which names the endpoints itself.
+    /// A ticket in text form. It includes the replicas' addresses.
     Ticket(Zeroizing<String>),
     /// Resume the unfinished pairing in the data directory.
     Resume,
@@ -55,7 +55,7 @@ impl PairMethod {
     ///
     /// Errors: a malformed address, or too many addresses.
     pub fn ticket_at(text: Zeroizing<String>, enrol: &[String]) -> Result<PairMethod> {
-        // A ticket that cannot be read is reported by the pairing itself.
+        // Pass an invalid ticket on unchanged, because the pairing reports the parse error later.
         let (Ok(mut ticket), false) = (Ticket::parse(&text), enrol.is_empty()) else {
             return Ok(PairMethod::Ticket(text));
         };
@@ -123,7 +123,7 @@ pub enum PairEvent {
         /// The cause of the failure.
         why: String,
     },
-    /// The proof was accepted and the server's proof verified: the operator's screen shows the same digits.
+    /// The node and the server have authenticated each other. The operator now sees the same check digits.
     Proved {
         /// Six digits, to be compared by people.
         sas: String,
@@ -161,7 +161,7 @@ pub struct Paired {
     pub not_after_ms: u64,
 }
 
-/// A pairing whose proof was accepted.
+/// A pairing whose PIN or ticket was accepted, and which awaits the operator's approval.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Pending {
     pub(crate) pairing_id: String,
@@ -297,7 +297,7 @@ pub(crate) fn bundle(
     TrustBundle::new(cluster_id, domain, roots).map_err(|error| error.to_string())
 }
 
-/// Returns a pool of the replicas to ask for the decision: those in `named`, and those saved with the proof.
+/// Returns a connection pool for fetching the operator's decision, from the `named` and the saved replicas.
 fn enrolling(pending: &Pending, named: &[String]) -> Result<Pool> {
     let tls = connect::enrol_trusted(SharedTrust::new(trust_of(pending)?))
         .map_err(|error| broken(&error.to_string()))?;
@@ -447,8 +447,8 @@ fn store(data: &DataDir, pending: &Pending, key: &KeyPair, answer: &wire::FetchR
             "report this to the operator; nothing was stored",
         )
     };
-    // The connection was verified against the proven root CAs, so the response's bundle, which may be newer, is
-    // trusted.
+    // Prefer the response's trust bundle, which may be newer. This is safe because the connection was verified against
+    // the known root CAs.
     let (trust, replicas) = match answer
         .trust
         .as_ref()

@@ -26,11 +26,11 @@ const CALL: Duration = Duration::from_secs(10);
 /// The result of a recovery attempt.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// A new credential is stored as the next one.
+    /// Recovery succeeded, and the new credential is stored.
     Done,
     /// No replica could serve the request. A retry may succeed.
     Later(Error),
-    /// The recovery window has closed, unless an operator extends it.
+    /// The certificate expired too long ago. Recovery fails until an operator extends the time limit.
     Closed(Error),
     /// Recovery was refused permanently.
     Never(Error),
@@ -55,7 +55,7 @@ pub(crate) async fn recover(data: &DataDir, known: &[Candidate], enrol: &[String
             last = match one(data, with, &request, address).await {
                 Ok(()) => return Outcome::Done,
                 Err(Try::Later(error)) => Outcome::Later(error),
-                // Another certificate of this node may be the one that the cluster has in use.
+                // Try the node's next certificate, because the cluster may consider that one current.
                 Err(Try::Unknown(error)) => {
                     last = Outcome::Never(error);
                     continue;
@@ -141,7 +141,7 @@ fn signed(
         .try_into()
         .map_err(|_| unreachable_error("the server's nonce has the wrong length"))?;
     let device_id = with.peer.id.id();
-    // Use the cluster id of the roots that verified the server, not the one in its response.
+    // Use the cluster id from the node's own credential, because the id in the server's response is not trusted.
     let recovery = Recovery {
         cluster_id: &with.credential.cluster_id,
         device_id,
@@ -196,7 +196,7 @@ fn refused(error: palyra_client::Error) -> Try {
     let words = error.to_string();
     let auth = |code: &str, message: String, next: &str| Error::new(Kind::Auth, code, message, next);
     match error.code.as_str() {
-        // Revoked, or forgotten together with its certificates.
+        // The node was revoked, or the cluster has deleted its record and certificates.
         "E0301" | "E0302" | "E0304" | "E0320" => Try::Never(auth(
             "N0501",
             format!("this node was revoked ({words})"),
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn only_permanent_rejections_stop_recovery() {
+    fn certificate_recovery_gives_up_only_on_permanent_errors() {
         for (code, expected) in [("E0302", "N0501"), ("E0314", "N0801")] {
             let Try::Never(error) = refused(refusal(code)) else {
                 panic!("{code} is final");

@@ -43,7 +43,7 @@ pub(crate) struct Request {
     pub(crate) counter: u64,
 }
 
-/// Saves and returns the next request. A pending request is complete if its key is in `held`, the stored keys.
+/// Saves and returns the next renewal request. A pending one is reused, unless `held` shows that it has completed.
 pub(crate) fn prepare(data: &DataDir, held: &[[u8; 32]]) -> Result<Request> {
     let mut kept: Kept = data.read_json(FILE)?.unwrap_or_default();
     if let Some(pending) = &kept.pending {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn request_is_repeated_until_its_certificate_is_stored() {
+    fn renewal_request_is_reused_until_its_certificate_is_stored() {
         let (_dir, data) = data();
         let first = prepare(&data, &[]).unwrap();
         let again = prepare(&data, &[[7; 32]]).unwrap();
@@ -132,10 +132,10 @@ mod tests {
     }
 
     #[test]
-    fn stored_certificate_completes_pending_request() {
+    fn new_renewal_request_starts_once_the_previous_certificate_is_stored() {
         let (_dir, data) = data();
         let first = prepare(&data, &[]).unwrap();
-        // The cluster's counter differs because an operator vouched for this machine.
+        // The cluster returns a higher counter than requested, as it does when an operator has confirmed this machine.
         answered(&data, 9).unwrap();
         let next = prepare(&data, &[first.key.spki_sha256()]).unwrap();
         assert_ne!(next.key.spki_sha256(), first.key.spki_sha256());
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn request_fails_if_it_cannot_be_saved() {
+    fn renewal_fails_if_its_request_cannot_be_saved() {
         let (_dir, data) = data();
         std::fs::create_dir(data.dir().join("identity/renewal.json.tmp")).unwrap();
         assert_eq!(prepare(&data, &[]).unwrap_err().code, "N0001");

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_is_due_at_half_lifetime_plus_jitter() {
+    fn certificate_renewal_is_due_shortly_after_half_of_the_lifetime() {
         let now = Instant::now();
         let dues: std::collections::BTreeSet<u64> = (0..50).map(|_| timer(0).wall_ms).collect();
         assert!(dues.len() > 10, "a fleet does not renew in step");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn lifetime_reported_by_replica_overrides_wrong_clock() {
+    fn certificate_is_renewed_on_time_despite_a_wrong_local_clock() {
         let now = Instant::now();
         // By this machine's clock the certificate is not even valid yet.
         let mut timer = timer(100 * HOUR);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn backoff_shrinks_near_expiry() {
+    fn renewal_backoff_shrinks_as_the_certificate_nears_expiry() {
         let now = Instant::now();
         let mut calm = timer(0);
         for _ in 0..20 {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_renewal_is_immediate_and_failure_backs_off() {
+    fn manual_renewal_starts_at_once_but_backs_off_after_a_failure() {
         let now = Instant::now();
         let mut timer = timer(0);
         assert!(!timer.is_due(HOUR, now));

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn health_reports_load_memory_disk_and_uptime() {
+    fn health_capability_reports_load_memory_disk_and_uptime() {
         let Outcome::Succeeded(bytes) = run(
             Builtin::SystemHealth,
             b"",
@@ -119,14 +119,14 @@ mod tests {
     }
 
     #[test]
-    fn malformed_proc_files_yield_null() {
+    fn health_capability_reports_null_for_malformed_proc_files() {
         assert_eq!(parse_load("0.1 x"), Value::Null);
         assert_eq!(parse_uptime(""), Value::Null);
         assert_eq!(parse_memory("MemTotal: many kB")["total_bytes"], Value::Null);
     }
 
     #[test]
-    fn echo_returns_its_input() {
+    fn echo_capability_returns_its_input() {
         let got = run(Builtin::Echo, b"[1,2]", Path::new("/"), &AgentStatus::default());
         assert_eq!(got, Outcome::Succeeded(b"[1,2]".to_vec()));
     }

@@ -205,7 +205,7 @@ struct Collector {
 }
 
 impl Collector {
-    /// `keep` adds each chunk to the buffer and returns whether to continue reading.
+    /// Starts reading `pipe`. The `keep` callback adds each chunk to the buffer, and returns whether to continue.
     fn start(
         pipe: Option<impl AsyncRead + Send + Unpin + 'static>,
         mut keep: impl FnMut(&mut Vec<u8>, &[u8]) -> bool + Send + 'static,
@@ -225,7 +225,7 @@ impl Collector {
         Self { kept, reading }
     }
 
-    /// Returns the bytes read by the end of the pipe, or by `until` if it stays open.
+    /// Waits until the pipe closes or the time `until` is reached, and returns the bytes read.
     async fn finish(mut self, until: Instant) -> Vec<u8> {
         let _ = timeout_at(until, &mut self.reading).await;
         std::mem::take(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner))

@@ -136,7 +136,7 @@ impl Ledger {
                 one.result = Some(Arc::new(interrupted(id)));
             }
         }
-        // The rewrite also makes the failures above durable, so that their request ids stay the same.
+        // Rewrite the file, which also saves the results of interrupted jobs, so their request ids survive restarts.
         let text = render(&held).map_err(|error| Error::io("write", &path, &error))?;
         write_atomic(&path, &text, 0o600)?;
         let file = open_append(&path)?;
@@ -154,7 +154,7 @@ impl Ledger {
         ))
     }
 
-    /// Records a job's start, durably if `effect` is `once`. An idempotent job starts even if the write fails.
+    /// Records a job's start. A `once` job needs a synced write; an idempotent job starts even if the write fails.
     pub(crate) fn begin(
         &mut self,
         id: &str,
@@ -226,7 +226,7 @@ impl Ledger {
             return Ok(());
         };
         self.bytes -= size_of_held(&gone);
-        // Losing this line is harmless: the result is sent once more and refused as known.
+        // Do not sync: if this line is lost, the result is only sent again and rejected as a duplicate.
         self.append(&Line::Forgotten { id: id.to_owned() }, false)?;
         if self.length > COMPACT_AT && self.length > 4 * self.bytes as u64 {
             self.compact()

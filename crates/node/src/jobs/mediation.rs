@@ -24,7 +24,7 @@ pub struct Pending {
     pub description: String,
     /// The job's JSON input. Beyond 4 KiB it is truncated, with a note at the end.
     pub payload: String,
-    /// Waiting since (Unix ms).
+    /// When the job started waiting (Unix ms).
     pub since_ms: u64,
     /// When the job is rejected if nobody has decided (Unix ms).
     pub deadline_at_ms: u64,
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn prompt_is_answered_once_by_unique_prefix() {
+    async fn approval_prompt_is_answered_once_using_a_unique_job_id_prefix() {
         let prompts = Prompts::default();
         let first = prompts.ask(pending("01AA", 2));
         let second = prompts.ask(pending("01AB", 1));

@@ -109,7 +109,8 @@ impl Outcome {
             outcome: outcome.to_owned(),
             payload,
             error_code,
-            // The control plane rejects control characters, so a newline from stderr would lose the result.
+            // Replace control characters such as newlines, because the control plane rejects a result that contains
+            // them.
             error_message: plain(&error_message, MESSAGE_MAX),
             log_tail: String::new(),
             attempt: 0,
@@ -396,7 +397,7 @@ impl Runner {
     }
 }
 
-/// Returns `Once` if either the control plane or the capability requires it.
+/// Returns `Effect::Once` (never run twice) if either the job or its capability has that effect.
 fn effect_of(task: &Task, capability: &Capability) -> Effect {
     if task.effect == Effect::Once {
         Effect::Once
@@ -452,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_messages_are_single_line_and_bounded() {
+    fn job_error_message_is_one_line_of_limited_length() {
         let result = Outcome::failed("c", format!("a\nb\t\u{1b}[31m{}", "ü".repeat(5000))).into_result("A");
         let message = result.unwrap().error_message;
         assert!(
@@ -464,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_input_shows_hidden_byte_count() {
+    fn truncated_job_input_shows_how_many_bytes_are_hidden() {
         assert_eq!(excerpt(b"{}"), "{}");
         assert_eq!(excerpt(&[b'x'; SHOWN]).len(), SHOWN);
         assert!(excerpt(&[b'x'; SHOWN + 7]).ends_with("x… and 7 bytes more"));

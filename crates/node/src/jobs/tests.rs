@@ -87,7 +87,7 @@ fn runs(path: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn redelivered_job_runs_once_and_result_is_resent_until_accepted() {
+async fn redelivered_job_resends_its_result_without_running_again() {
     let mut bench = bench(&entry("count", "echo x >> runs; echo 1", ""));
     bench.jobs.attached(7);
     assert_eq!(bench.jobs.assign(assignment("A", "count")).len(), 1);
@@ -122,7 +122,7 @@ async fn redelivered_job_runs_once_and_result_is_resent_until_accepted() {
 }
 
 #[tokio::test]
-async fn after_crash_results_survive_and_once_job_is_not_rerun() {
+async fn non_idempotent_job_is_not_rerun_after_an_agent_crash() {
     let mut held = Fifo::new();
     let mut first = bench(&(entry("quick", "echo 1", "") + &slow(&held)));
     first.jobs.assign(assignment("A", "quick"));
@@ -180,7 +180,7 @@ async fn cancelled_job_reports_how_it_was_stopped() {
 }
 
 #[tokio::test]
-async fn cancelling_unknown_job_reports_not_begun() {
+async fn cancelling_an_unknown_job_reports_that_it_never_started() {
     let mut bench = bench("");
     bench.jobs.attached(7);
     let mut cancel = wire::CancelDispatch {
@@ -201,7 +201,7 @@ async fn cancelling_unknown_job_reports_not_begun() {
 }
 
 #[tokio::test]
-async fn new_attempt_reruns_failed_job_but_adopts_running_or_successful_one() {
+async fn new_attempt_reruns_a_job_only_if_the_previous_attempt_failed() {
     let gate = Fifo::new();
     let script = format!("echo x >> runs; read line <{}; echo 1", gate.gate());
     let files = entry("fails", "echo x >> runs; exit 75", "") + &entry("waits", &script, "");
@@ -238,7 +238,7 @@ async fn new_attempt_reruns_failed_job_but_adopts_running_or_successful_one() {
 }
 
 #[tokio::test]
-async fn output_is_streamed_and_resent_to_next_replica() {
+async fn job_output_is_resent_after_the_node_reconnects() {
     let gate = Fifo::new();
     let script = format!(
         "echo one >&2; echo ::progress 50 half >&2; read line <{}; echo two >&2; echo 1",
@@ -289,7 +289,7 @@ async fn output_is_streamed_and_resent_to_next_replica() {
 }
 
 #[tokio::test]
-async fn local_user_allows_or_denies_job() {
+async fn job_that_needs_local_approval_runs_only_if_the_user_allows_it() {
     let mut bench = bench(&entry("ask", "echo x >> runs; echo 1", "local_mediation = true"));
     for (id, allow) in [("A", true), ("B", false)] {
         bench.jobs.assign(assignment(id, "ask"));
@@ -308,7 +308,7 @@ async fn local_user_allows_or_denies_job() {
 }
 
 #[tokio::test]
-async fn unanswered_prompt_rejects_job() {
+async fn job_is_rejected_if_the_local_user_does_not_answer_in_time() {
     let mut bench = bench(&entry("ask", "echo 1", "local_mediation = true"));
     bench.jobs.assign(wire::Assignment {
         remaining_ms: 50,
@@ -342,7 +342,7 @@ async fn job_waiting_for_slot_fails_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn unknown_capability_is_rejected_and_stopping_agent_accepts_no_jobs() {
+async fn job_is_not_started_if_its_capability_is_unknown_or_the_agent_is_stopping() {
     let mut bench = bench("");
     let sent = bench.jobs.assign(assignment("A", "nope"));
     assert!(matches!(&sent[1], Body::Result(r) if r.error_code == "unknown_capability"));
@@ -361,7 +361,7 @@ fn refusal(code: &str, retry: bool) -> wire::ResultAnswer {
 }
 
 #[tokio::test]
-async fn rejected_request_id_is_not_reused() {
+async fn job_result_is_resent_without_its_request_id_if_that_id_was_rejected() {
     let mut bench = bench(&entry("quick", "echo 1", ""));
     bench.jobs.assign(assignment("A", "quick"));
     let first = result_of(&mut bench).await;
@@ -382,7 +382,7 @@ async fn rejected_request_id_is_not_reused() {
 }
 
 #[tokio::test]
-async fn permanently_rejected_result_is_dropped() {
+async fn permanently_rejected_job_result_is_not_resent() {
     for code in ["E0605", "E0606", "E0607", "E0608", "E0603", "E0906", ""] {
         let mut bench = bench(&entry("quick", "echo 1", ""));
         bench.jobs.assign(assignment("A", "quick"));
@@ -396,7 +396,7 @@ async fn permanently_rejected_result_is_dropped() {
 }
 
 #[tokio::test]
-async fn held_jobs_and_input_bytes_are_bounded() {
+async fn node_rejects_jobs_beyond_its_limits_on_job_count_and_input_size() {
     let mut bench = bench(&entry("ask", "echo 1", "local_mediation = true\nconcurrency = 1"));
     let large = || wire::Assignment {
         payload: vec![b' '; capability::MAX_OUTPUT].into(),
@@ -428,7 +428,7 @@ async fn held_jobs_and_input_bytes_are_bounded() {
 }
 
 #[tokio::test]
-async fn once_job_stopped_by_shutdown_is_reported_as_failed() {
+async fn non_idempotent_job_stopped_by_shutdown_is_reported_as_failed() {
     let mut held = Fifo::new();
     let mut bench = bench(&slow(&held));
     bench.jobs.assign(assignment("A", "slow"));

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn reused_process_id_is_not_same_process() {
+    fn process_that_reuses_a_pid_is_not_mistaken_for_the_original() {
         let me = identify(std::process::id()).unwrap();
         assert!(is_alive(&me));
         assert!(!is_alive(&Started {

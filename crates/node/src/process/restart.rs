@@ -25,7 +25,7 @@ use crate::{DataDir, Error, Kind, Result};
 /// How long the restart waits for the cluster to accept the job's result. After a timeout the next agent reports the
 /// result, which is on disk.
 const REPORT_WAIT: Duration = Duration::from_secs(5);
-/// A command line that survives the agent's stop, for agents that cannot restart themselves.
+/// A shell command, suggested to the user, that restarts the agent from outside the job's process group.
 const DETACHED: &str = "setsid sh -c 'sleep 2; palyra node restart' >/dev/null 2>&1 </dev/null &";
 
 /// Asks the agent to restart itself.
@@ -33,7 +33,7 @@ const DETACHED: &str = "setsid sh -c 'sleep 2; palyra node restart' >/dev/null 2
 pub(crate) struct Request {
     /// The `palyra` executable that sent the request. It may be newer than the running agent.
     program: PathBuf,
-    /// See [`Options::arguments`].
+    /// The new agent's command-line arguments; see [`Options::arguments`].
     arguments: Vec<String>,
     replicas: Vec<KnownReplica>,
     /// The requesting job. `None` if its environment was cleared, as `sudo` does; the restart then waits for all jobs.
@@ -64,7 +64,7 @@ pub(crate) async fn request(data: &DataDir, config: StartConfig) -> Result<Agent
     }
 }
 
-/// The error if the agent is from an older release, or is an egress proxy, whose options a restart would lose.
+/// The error for an agent that cannot restart itself: an older release, or an egress proxy (it would lose its options).
 pub(crate) fn unsupported() -> Error {
     Error::new(
         Kind::Precondition,
@@ -115,8 +115,8 @@ pub(crate) async fn due(
 }
 
 impl Request {
-    /// Replaces this process by the new agent, or by the same agent again if the new one cannot be started. Returns
-    /// only if neither can.
+    /// Replaces this process with the new agent program. If that fails, executes the current program again. Returns
+    /// only if both fail.
     pub(crate) fn execute(self, data: &DataDir, detached: bool) -> Error {
         let options = Options::parse(&self.arguments);
         if let Err(error) = self.remember(data, &options) {

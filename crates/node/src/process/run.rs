@@ -31,10 +31,10 @@ use crate::process::service::{AgentStatus, rotate};
 use crate::process::{restart, socket};
 use crate::{Error, Kind, Result};
 
-/// The retries for a lock that is held by a process other than an agent.
+/// How many times to retry the data directory's lock while a process other than an agent holds it.
 const LOCK_TRIES: u32 = 20;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
-/// Restart requests that may wait while an earlier one waits for its job.
+/// The capacity of the queue of restart requests.
 const RESTART_REQUESTS: usize = 16;
 /// How often the log's size is checked.
 const LOG_LOOK: Duration = Duration::from_secs(30);
@@ -140,7 +140,7 @@ async fn stop_when(
     restart
 }
 
-/// Locks the data directory, with retries, because `status` and `stop` hold the lock briefly to test it.
+/// Locks the data directory. It retries because the `status` and `stop` commands also take the lock for a moment.
 async fn lock_data_dir(data: &DataDir) -> Result<DirLock> {
     for _ in 0..LOCK_TRIES {
         if let Some(lock) = DirLock::agent(data)? {
@@ -318,7 +318,7 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
     Ok(stopped)
 }
 
-/// Whether SIGHUP is ignored, by the mask in `/proc/self/status`. Its lowest bit is signal 1, SIGHUP.
+/// Whether the process ignores SIGHUP, according to the `SigIgn` mask in `/proc/self/status` (its lowest bit).
 #[must_use]
 pub fn ignores_hangup(status: &str) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -333,7 +333,7 @@ mod tests {
     use crate::testing::Fifo;
 
     #[test]
-    fn ignored_sighup_is_read_from_signal_mask() {
+    fn ignored_sighup_is_detected_from_the_process_signal_mask() {
         assert!(ignores_hangup(
             "Name:\tx\nSigIgn:\t0000000000001001\nSigCgt:\t0\n"
         ));
@@ -344,7 +344,7 @@ mod tests {
     #[tokio::test]
     async fn orphaned_children_of_exited_program_are_killed() {
         use std::os::unix::process::CommandExt;
-        // A group without the agent's variable is unrelated and must not be killed.
+        // A process group without the agent's environment variable is unrelated, and must not be killed.
         for (mark, ours) in [("ANOTHER", false), ("PALYRA_DISPATCH_ID", true)] {
             let mut held = Fifo::new();
             let (path, gate) = (held.path(), held.gate());
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn briefly_held_lock_does_not_prevent_start() {
+    async fn agent_starts_even_if_its_directory_is_briefly_locked() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         let look = DirLock::agent(&data).unwrap().unwrap();

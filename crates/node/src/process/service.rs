@@ -30,11 +30,11 @@ pub use crate::process::unit::{Installed, Removed, Scope, install, keeper, unins
 /// The size at which the log is rotated, at startup and while the agent runs. Three old logs are kept.
 const LOG_LIMIT: u64 = 8 << 20;
 const OLD_LOGS: u32 = 3;
-/// How long a stopping agent gets before SIGKILL. It covers its own 5 s and up to 60 s for a worker's tool.
+/// How long to wait for a stopping agent before SIGKILL. The agent needs up to 5 s, plus 60 s for a worker's tools.
 pub const STOP_WAIT: Duration = Duration::from_secs(75);
 const _: () = assert!(STOP_WAIT.as_secs() > agent::GRACE.as_secs() + capability::MAX_GRACE.as_secs());
 const _: () = assert!(STOP_WAIT.as_secs() > agent::GRACE.as_secs() + GRACE_MAX_S);
-/// How long `start` waits for a responding agent to connect, or to exit because it is revoked.
+/// How long `start` waits for a newly started agent to connect to the cluster, or to exit because it is revoked.
 const SETTLE: Duration = Duration::from_secs(3);
 /// The initial and maximum polling interval while an agent starts or stops, which usually takes milliseconds.
 const LOOK_FIRST: Duration = Duration::from_millis(2);
@@ -65,7 +65,7 @@ pub struct AgentStatus {
     pub uptime_ms: u64,
     /// The node's id.
     pub device_id: String,
-    /// The node's name in the cluster as of its last connection; before that, the name that it paired with.
+    /// The node's name as last reported by the cluster. Before the first connection, it is the name used for pairing.
     pub name: String,
     /// `connected`, `connecting`, `stopping`; `restarting` in the result of a [`restart()`] inside a job.
     pub state: String,
@@ -75,7 +75,7 @@ pub struct AgentStatus {
     pub endpoint: String,
     /// The session's epoch; 0 when none.
     pub epoch: u64,
-    /// `quic`, `stream` or `poll`.
+    /// The session's transport: `quic`, `stream` (gRPC) or `poll`.
     pub transport: String,
     /// The reason for falling back from QUIC. Empty if QUIC is in use or disabled.
     #[serde(default)]
@@ -332,7 +332,7 @@ impl Looks {
     }
 }
 
-/// Refuses if this process belongs to a job of the agent in `data_dir`: [`stop`] would kill the caller too.
+/// Returns an error if this process runs inside one of the agent's jobs, because [`stop`] would then kill it too.
 pub fn check_outside_job(data_dir: &Path) -> Result<()> {
     if restart::is_inside_job(&DataDir::open(data_dir)?)? {
         return Err(restart::stop_refused());
@@ -340,8 +340,8 @@ pub fn check_outside_job(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// [`stop`], then [`start`]. A running agent is left alone if the new one would refuse its configuration. Inside one of
-/// the agent's jobs this returns at once, and the agent restarts itself when the job has finished.
+/// Restarts the agent, unless the new configuration is invalid. If called from one of the agent's jobs, it returns at
+/// once, and the agent restarts itself when that job has finished.
 pub async fn restart(config: StartConfig, stop_wait: Duration) -> Result<AgentStatus> {
     let data = DataDir::open(&config.data_dir)?;
     if let Err(mut error) = setup::check(data.dir(), &config.options) {
@@ -393,14 +393,14 @@ mod tests {
     }
 
     #[test]
-    fn packaged_unit_uses_same_stop_timeout() {
+    fn packaged_systemd_unit_has_the_same_stop_timeout_as_the_agent() {
         let unit = std::fs::read_to_string("../../packaging/palyra-node.service").unwrap();
         let wait = format!("TimeoutStopSec={}", STOP_WAIT.as_secs());
         assert!(unit.lines().any(|line| line == wait), "{unit}");
     }
 
     #[tokio::test]
-    async fn start_error_includes_log_of_agent_that_exited() {
+    async fn failed_agent_start_includes_the_agent_log_in_the_error() {
         let (dir, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = DataDir::create(dir.path()).unwrap();
         std::fs::write(data.log_file(), "an old line\n").unwrap();
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn start_saves_its_options() {
+    async fn starting_the_agent_saves_its_options() {
         let (dir, bin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = DataDir::create(dir.path()).unwrap();
         let program = script(bin.path(), "program", "echo \"with: $*\" >&2; exit 7");
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unidentified_lock_holder_is_not_signalled() {
+    async fn stop_command_does_not_signal_a_process_that_is_not_the_agent() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         let _lock = DirLock::agent(&data).unwrap().unwrap();

@@ -61,7 +61,7 @@ pub(crate) enum Answer {
     },
 }
 
-/// The socket's path through a directory descriptor, because the real path may exceed the limit for sockets.
+/// A short path to the socket via `/proc/self/fd`, because the real path may be too long for a Unix socket.
 struct Address {
     _dir: File,
     path: PathBuf,
@@ -133,7 +133,7 @@ async fn converse(
     let answer = match serde_json::from_slice(&question) {
         Ok(Question::Status) => current(),
         Ok(Question::Restart(request)) => match restarts.try_send(request) {
-            // A full queue holds enough requests to cause the restart.
+            // If the queue is full, this request can be dropped: the queued ones will cause the restart.
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => current(),
             Err(mpsc::error::TrySendError::Closed(_)) => refused(&restart::unsupported()),
         },
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn socket_works_under_long_path() {
+    async fn control_socket_works_in_a_directory_with_a_long_path() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(&dir.path().join("x".repeat(120))).unwrap();
         assert_eq!(ask(&data, &Question::Status).await.unwrap_err().code, "N0108");
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn malformed_request_is_rejected_and_agent_keeps_serving() {
+    async fn control_socket_keeps_working_after_a_malformed_request() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         let (_task, _prompts, _status) = agent(&data);

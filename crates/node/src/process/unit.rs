@@ -20,7 +20,7 @@ const RECORD: &str = "run/installed.json";
 const NAME: &str = "palyra-node.service";
 const USER_TARGET: &str = "default.target";
 const SYSTEM_TARGET: &str = "multi-user.target";
-/// Exit codes that a restart cannot fix: configuration, revoked, unsupported machine, not paired, superseded.
+/// Exit codes after which systemd must not restart the agent, because the error is permanent (such as revocation).
 const FINAL_EXIT_CODES: &str = "2 3 5 7 11";
 const FIRST_LINE: &str = "# Made by `palyra node install`; remove it with `palyra node uninstall`.\n";
 
@@ -107,7 +107,7 @@ fn check_place(data: &DataDir, path: &Path) -> Result<()> {
         .as_ref()
         .filter(|before| before.path != path && before.path.exists());
     if let Some(other) = other {
-        // The earlier installation's record would be lost, so it could not be uninstalled.
+        // Refuse a second installation, because it would overwrite the record that is needed to uninstall the first.
         let message = format!("it is installed already, at {}", other.path.display());
         return conflict(message, "run `palyra node uninstall`, then retry");
     }
@@ -127,8 +127,8 @@ pub(crate) fn installed(data: &DataDir) -> Result<Option<Installed>> {
     data.read_json(RECORD)
 }
 
-/// Returns the `systemctl start` command if systemd started the running agent. An agent that is restarted by hand loses
-/// systemd's supervision.
+/// Returns the `systemctl start` command if systemd manages the running agent. Restarting such an agent by hand would
+/// take it out of systemd's supervision.
 ///
 /// Errors: the directory does not exist.
 pub fn keeper(data_dir: &Path) -> Result<Option<&'static str>> {
@@ -219,7 +219,7 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
     } else {
         SYSTEM_TARGET
     };
-    // systemd expands variables in command lines only.
+    // Undo the escaping of `$`, because systemd expands variables only in command lines.
     let folder = systemd_quote(data.dir().as_os_str()).replace("$$", "$");
     // Programs keep the same privileges as under `palyra node start`, including sudo. `Delegate=yes` lets a worker
     // create cgroups inside the unit's cgroup.
@@ -243,7 +243,7 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
 }
 
 fn start_script(data: &DataDir, config: &StartConfig) -> String {
-    // `start` has no option for the worker file. It uses the one saved in the data directory.
+    // `palyra node start` has no flag for the worker's config file. It uses the path saved in the data directory.
     let options = Options {
         worker: None,
         ..config.options.clone()
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn unit_is_written_rewritten_and_removed() {
+    fn systemd_unit_can_be_installed_reinstalled_and_uninstalled() {
         let (dir, units) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = DataDir::create(dir.path()).unwrap();
         let units = units.path().join("systemd/user");
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_agent_is_detected_by_cgroup() {
+    fn agent_started_by_systemd_is_recognised_by_its_cgroup() {
         let groups = |group: &str| format!("1:cpu:/\n0::{group}\n");
         let own = "/user.slice/user-1000.slice/user@1000.service/app.slice/palyra-node.service";
         assert_eq!(
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn start_script_is_written_without_systemd() {
+    fn install_writes_a_start_script_if_systemd_is_absent() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(dir.path()).unwrap();
         let made = install_at(&data, &config(&data), Scope::System, None).unwrap();
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn unrelated_files_are_not_replaced_or_removed() {
+    fn install_and_uninstall_never_touch_unrelated_files() {
         let (dir, units) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = DataDir::create(dir.path()).unwrap();
         let path = units.path().join("palyra-node.service");
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn units_and_manual_list_same_final_exit_codes() {
+    fn systemd_units_and_manual_agree_on_which_exit_codes_prevent_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::create(&dir.path().join("a $5%")).unwrap();
         let written = unit(&data, &config(&data), Scope::System);

@@ -27,7 +27,7 @@ use crate::{Error, Result};
 
 /// The timeout for an expected event. Only a failing test reaches it.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
-/// The heartbeat interval, long enough that a busy machine does not miss three.
+/// The heartbeat interval. It is long so that sessions do not time out on a busy test machine.
 const INTERVAL_MS: u64 = 20_000;
 
 type Say = mpsc::Sender<std::result::Result<wire::ServerMessage, Status>>;
@@ -176,7 +176,7 @@ impl Session {
 pub(crate) struct Notes {
     pub(crate) registered: Vec<wire::RegisterRequest>,
     pub(crate) refuse_register: Option<Status>,
-    /// The next stream is refused with this.
+    /// The error with which to reject the next stream.
     pub(crate) refuse_stream: Option<Status>,
     pub(crate) no_streams: bool,
     pub(crate) polled: Vec<wire::ServerMessage>,
@@ -307,7 +307,7 @@ impl NodeService for Fake {
         }
         let (say, said) = mpsc::channel(64);
         let session = Session::new(request.into_inner(), say);
-        // The test may be over.
+        // Ignore send errors, because the test may already have finished.
         let _ = self.sessions.send(session).await;
         Ok(Response::new(ReceiverStream::new(said)))
     }

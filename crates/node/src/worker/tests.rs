@@ -16,7 +16,7 @@ use crate::testing::fake::{Replica, SOON, Session};
 use kit::*;
 
 #[tokio::test]
-async fn statement_contains_measured_digests() {
+async fn attestation_statement_contains_the_digests_that_the_worker_measured() {
     let (machine, mut replica) = (Machine::new(), Replica::start().await);
     let _node = machine.start(&[replica.known(1)]);
     let mut session = replica.session().await;
@@ -47,7 +47,7 @@ async fn admitted(replica: &mut Replica) -> Session {
     session
 }
 
-/// Sends the one input, `1,2`.
+/// Serves the worker's request for its only input file, whose content is `1,2`.
 async fn fetched(session: &mut Session) {
     let Body::Get(get) = hear_other(session).await else {
         panic!("no input was fetched")
@@ -63,7 +63,7 @@ async fn fetched(session: &mut Session) {
 }
 
 #[tokio::test]
-async fn lease_runs_from_offer_to_cleanup() {
+async fn worker_takes_a_lease_from_offer_through_execution_to_cleanup() {
     let (machine, mut replica) = (Machine::new(), Replica::start().await);
     let mut node = machine.start(&[replica.known(1)]);
     let mut session = admitted(&mut replica).await;
@@ -85,7 +85,7 @@ async fn lease_runs_from_offer_to_cleanup() {
     fetched(&mut session).await;
     let playing = node.plays().await;
     let kill_at = playing.spec.term.kill_at_ms;
-    // The deadline is at most the request time plus the remaining time that the cluster reported, minus the margin.
+    // The worker must kill the tool at least 2 s before the lease's deadline, which is 60 s away.
     let latest = boot_ms() + 60_000 - 2_000;
     assert!(kill_at <= latest && kill_at >= before, "{kill_at}");
     let work = playing.spec.work_dir.clone();
@@ -126,7 +126,7 @@ async fn lease_runs_from_offer_to_cleanup() {
 }
 
 #[tokio::test]
-async fn lease_ended_before_first_renewal_never_runs() {
+async fn tool_never_starts_if_its_lease_ends_before_the_first_renewal() {
     let (machine, mut replica) = (Machine::new(), Replica::start().await);
     let mut node = machine.start(&[replica.known(1)]);
     let mut session = admitted(&mut replica).await;
@@ -156,7 +156,7 @@ async fn lease_ended_before_first_renewal_never_runs() {
 }
 
 #[tokio::test]
-async fn lease_survives_session_and_is_renewed_in_next() {
+async fn worker_keeps_its_lease_after_reconnecting_to_another_replica() {
     let (machine, mut one, mut two) = (Machine::new(), Replica::start().await, Replica::start().await);
     let mut node = machine.start(&[one.known(1), two.known(2)]);
     let (mut session, other) = tokio::select! {
@@ -205,7 +205,7 @@ async fn lease_survives_session_and_is_renewed_in_next() {
 }
 
 #[tokio::test]
-async fn lost_lease_is_stopped_and_cleaned_without_result() {
+async fn worker_stops_the_tool_and_reports_no_result_when_it_loses_the_lease() {
     for by_renewal in [true, false] {
         let (machine, mut replica) = (Machine::new(), Replica::start().await);
         let mut node = machine.start(&[replica.known(1)]);
@@ -229,7 +229,7 @@ async fn lost_lease_is_stopped_and_cleaned_without_result() {
 }
 
 #[tokio::test]
-async fn restarted_worker_cleans_up_first_and_resends_result() {
+async fn restarted_worker_cleans_up_old_leases_and_resends_their_results() {
     let (machine, mut replica) = (Machine::new(), Replica::start().await);
     // Crash while the tool runs, so there is no result.
     let mut node = machine.start(&[replica.known(1)]);
@@ -266,7 +266,7 @@ async fn restarted_worker_cleans_up_first_and_resends_result() {
 }
 
 #[tokio::test]
-async fn modified_tool_is_refused_and_attested_again() {
+async fn worker_refuses_to_run_a_tool_that_changed_since_attestation() {
     let (machine, mut replica) = (Machine::new(), Replica::start().await);
     let mut node = machine.start(&[replica.known(1)]);
     let mut session = replica.session().await;
@@ -314,7 +314,7 @@ async fn modified_tool_is_refused_and_attested_again() {
 }
 
 #[tokio::test]
-async fn offer_beyond_slots_is_refused_and_shutdown_reports_results() {
+async fn full_worker_refuses_a_new_lease_and_reports_running_ones_at_shutdown() {
     let (machine, mut replica) = (Machine::new(), Replica::start().await);
     let mut node = machine.start(&[replica.known(1)]);
     let mut session = admitted(&mut replica).await;
@@ -339,7 +339,7 @@ async fn offer_beyond_slots_is_refused_and_shutdown_reports_results() {
 }
 
 #[tokio::test]
-async fn failed_cleanup_is_reported_and_retried_on_request() {
+async fn worker_reports_a_failed_cleanup_and_retries_it_on_request() {
     let (machine, mut replica) = (Machine::new(), Replica::start().await);
     let mut node = machine.start(&[replica.known(1)]);
     let mut session = admitted(&mut replica).await;

@@ -1,5 +1,5 @@
-//! The checkers of the exclusion test. They compare apply's journal rows and replies with the earlier ones for each
-//! lease, and with the running programs.
+//! Checks for the lease exclusion test. Each new journal row and reply must be consistent with the lease's history and
+//! with the programs that are running.
 
 use palyra_state::reply::Reply;
 use palyra_state::runs::{self, LeaseRef};

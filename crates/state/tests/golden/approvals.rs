@@ -1,4 +1,4 @@
-//! Golden samples of approvals and grants. A new field must be filled in here: the literals name every field.
+//! Golden samples of approvals and grants. Struct literals list every field, so that new fields cannot be missed.
 
 use std::collections::BTreeMap;
 
@@ -93,7 +93,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "reply.grant_created", &seen);
 }
 
-/// Samples of the fields of feature level 5. The grant scope's bytes also pin how its digests are computed.
+/// Adds samples of the fields that feature level 5 introduced. They also pin how a grant scope is hashed.
 fn bound_records(all: &mut BTreeMap<String, Vec<u8>>, approval: Approval, grant: Grant) {
     let run = crate::grants::run(id(3));
     let (binding, note) = (Some(Box::new(GrantScope::of(&run))), text("thumbnails"));

@@ -11,7 +11,7 @@ use super::samples;
 use crate::kit::World;
 
 #[test]
-fn first_feature_level_allows_only_commands_of_first_release() {
+fn initial_feature_level_allows_only_commands_from_the_first_release() {
     let first: BTreeSet<&str> = include_str!("level-3.txt").lines().collect();
     let at_first = World::born().state;
     let samples = samples();

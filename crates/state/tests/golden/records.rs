@@ -1,4 +1,4 @@
-//! Samples of records and replies. A new field must be filled in here: the literals name every field.
+//! Golden samples of records and replies. Struct literals list every field, so that new fields cannot be missed.
 
 use std::collections::BTreeMap;
 

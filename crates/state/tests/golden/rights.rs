@@ -1,4 +1,4 @@
-//! Golden samples of origins, stopped records, revoked join tokens, and policy decisions on a schedule's caller.
+//! Golden samples of the records that track who started some work, and of the revocations that stop it.
 
 use std::collections::BTreeMap;
 

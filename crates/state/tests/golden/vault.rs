@@ -1,4 +1,4 @@
-//! Golden samples of the vault. A new field must be filled in here: the literals name every field.
+//! Golden samples of the vault. Struct literals list every field, so that new fields cannot be missed.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Golden samples of workers. A new field must be filled in here: the literals name every field.
+//! Golden samples of workers. Struct literals list every field, so that new fields cannot be missed.
 
 use std::collections::BTreeMap;
 

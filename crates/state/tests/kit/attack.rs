@@ -110,7 +110,7 @@ pub fn key(name: &str) -> SigningKey {
     SigningKey::from_slice(&digest(name).to_bytes()).unwrap()
 }
 
-/// SubjectPublicKeyInfo of a key.
+/// Encodes the key's public part as a DER `SubjectPublicKeyInfo`.
 pub fn public_key(key: &SigningKey) -> Bytes {
     let mut spki = vec![
         0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86,

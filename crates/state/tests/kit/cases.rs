@@ -72,7 +72,7 @@ pub(crate) fn case(mut world: World, name: &str) -> Case {
     }
 }
 
-/// Expands the placeholders of a line: `@node` to the node's session epoch, `@run/1` to the lease's fencing token.
+/// Expands placeholders in a line: `@node` becomes its session epoch, and `@run/1` that lease's fencing token.
 fn looked_up(world: &mut World, line: &str) -> String {
     if !line.contains("=@") {
         return line.to_owned();

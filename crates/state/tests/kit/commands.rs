@@ -319,7 +319,7 @@ pub fn complete(
     }
 }
 
-/// Returns the registration with other slot counts and queue limits, each given as `[node, capability]`.
+/// Sets a registration's concurrency and queue limits. Each array is `[per node, per capability]`.
 pub fn limited(mut register: nodes::Register, slots: [u32; 2], queues: [u32; 2]) -> nodes::Register {
     [register.max_concurrency, register.queue_limit] = [slots[0], queues[0]];
     for capability in &mut register.capabilities {
@@ -335,7 +335,7 @@ pub fn revoke(world: &mut World, device: &str) -> identity::RevokeDevice {
     }
 }
 
-/// Builds a command that removes a revoked device or purges a removed one. Uses `other` if there is none.
+/// Builds a command that removes a revoked device or purges a removed one. With no such device, it targets `other`.
 pub fn end_of_some(world: &World, other: Id, remove: bool, chance: u8) -> Command {
     if remove {
         let revoked = |device: &identity::Device| device.revoked_index != 0;
@@ -345,7 +345,7 @@ pub fn end_of_some(world: &World, other: Id, remove: bool, chance: u8) -> Comman
         let remove = identity::RemoveDevice {
             device_id: found.map_or(other, |device| device.id),
             reason: "sold".to_owned(),
-            // Rarely revoke as well: most removals are of devices that are already revoked.
+            // Set `revoke` only rarely, because most removed devices are already revoked.
             revoke: chance == 0,
         };
         return remove.into();

@@ -31,7 +31,7 @@ pub fn trust(device_id: Id, name: &str, build: &str) -> egress::TrustProxy {
     }
 }
 
-/// An attestation over `nonce`, or over the open challenge.
+/// Builds a proxy's attestation. It signs `nonce` if given, or else the nonce of the proxy's open challenge.
 pub fn attest(world: &World, proxy_id: Id, build: &str, nonce: Option<Digest>) -> egress::AttestProxy {
     let nonce = nonce.unwrap_or(egress::proxy(&world.state, proxy_id).unwrap_or_default().nonce);
     let (key, build, address) = (key("proxy"), digest(build), "proxy.example:7446".to_owned());

@@ -9,7 +9,7 @@ use palyra_state::Command;
 use super::World;
 use super::samples::Samples;
 
-/// Every extra domain, in the order in which random histories step them.
+/// All optional domains (schedules, models, tasks), in the order in which random tests run their steps.
 pub const EXTRAS: &[Extra] = &[schedules::EXTRA, models::EXTRA, tasks::EXTRA];
 
 /// The `key=value` arguments of a script line.
@@ -23,7 +23,7 @@ pub struct Extra {
     pub errors: (&'static str, &'static str),
     /// Builds the command of a script line from the command's name and arguments.
     pub command: fn(&mut World, &str, Arguments<'_>) -> Command,
-    /// The domain takes part in random histories whose length modulo 8 is this: 0 or 4.
+    /// Selects the random histories that include this domain: those whose length modulo 8 equals this (0 or 4).
     pub histories: usize,
     /// Applies one step of a random history, chosen by a random number.
     pub step: fn(&mut World, u8),

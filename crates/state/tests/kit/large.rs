@@ -77,7 +77,7 @@ fn second_replica(world: &mut World) {
     }
 }
 
-/// Of every nine connected nodes, one gets no dispatch, one a finished dispatch, and seven get two open ones.
+/// Creates jobs. Of every nine connected nodes, one gets none, one gets a finished job, and seven get two open jobs.
 fn dispatches(world: &mut World) {
     for number in 0..CONNECTED {
         let (name, count) = (node(number), number % 9);

@@ -44,8 +44,8 @@ pub fn attach(world: &mut World, name: &str, held: Vec<runs::HeldLease>) {
     report(world, name, held);
 }
 
-/// Creates a reconciled and admitted worker that offers `echo` and `lint`. `steps` edit its statement, as in the attack
-/// table.
+/// Creates a worker that is ready for leases and offers `echo` and `lint`. `steps` modify its attestation statement,
+/// using the syntax of `attacks.txt`.
 pub fn ready(world: &mut World, name: &str, steps: &[&str]) -> Actor {
     let node = kit::workers::pair(world, name);
     report(world, name, Vec::new());

@@ -206,12 +206,12 @@ pub fn replica(id: u64) -> Actor {
     Actor::Replica { id }
 }
 
-/// The fingerprint of [`certificate`] with this name.
+/// Returns the fingerprint of the test certificate with this name.
 pub fn fingerprint(name: &str) -> Fingerprint {
     certificate(name).fingerprint()
 }
 
-/// The key of [`certificate`] with this name.
+/// Returns the key digest of the test certificate with this name.
 pub fn key(name: &str) -> Digest {
     Digest::of(format!("key of {name}").as_bytes())
 }

@@ -9,7 +9,7 @@ pub fn target(world: &World, id: Id) -> Option<Target> {
     Resource::of(&world.state, id).map(|node| node.target())
 }
 
-/// Builds an allowing decision under the current policy version.
+/// Builds an "allow" decision for the current version of the access policy.
 pub fn policy_decision(world: &World, actor: &Actor, node: Id) -> PolicyDecision {
     PolicyDecision {
         version: policy::head(&world.state).version,
@@ -20,7 +20,7 @@ pub fn policy_decision(world: &World, actor: &Actor, node: Id) -> PolicyDecision
     }
 }
 
-/// Attaches the decision that `judge` returns to a dispatch or run. `judge` gets the target node, or `None` for a run.
+/// Attaches a policy decision to a job or run command. `judge` makes it, given the job's node (`None` for a run).
 pub fn judge(command: &mut Command, judge: impl FnOnce(Option<Id>) -> PolicyDecision) {
     match command {
         Command::Dispatch(dispatch::Command {

@@ -40,7 +40,7 @@ pub fn forget(name: &str) -> ForgetOperator {
     }
 }
 
-/// Sets a rate limit that no history reaches, and creates, removes and forgets the company account `gone`.
+/// Sets a rate limit too high for any test to reach. Then creates, removes and forgets a company account.
 pub fn prepare(world: &mut World) {
     world.accept(operator("root"), jobs("*", 1_000));
     world.accept(replica(1), commands::company_sign_in("gone", "gone", "gone"));

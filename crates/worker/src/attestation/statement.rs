@@ -1,7 +1,7 @@
-//! Builds the worker's attestation statement. The node's key signs it elsewhere.
+//! Builds the worker's attestation statement. The caller signs it with the node's key.
 //!
-//! Invariants: the statement contains the digests that runs are checked against (see `tools`); it claims an egress
-//! binding or a quote only if it includes one.
+//! Invariants: the statement has the same digests that tool files are checked against before a run (see the `tools`
+//! module); it never claims an egress binding or a hardware quote that it does not include.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use crate::config::Config;
 use crate::tools::{Digests, Measured};
 use crate::{Error, Result};
 
-/// Signs quotes that vouch for the worker's digests.
+/// A signer that certifies the worker's digests, in the role of a TPM.
 pub(crate) type Provider = dyn QuoteProvider + Send + Sync;
 
-/// Loads the configured quote provider. It is only a key in a file, meant for tests, and proves nothing about the
-/// machine. There is no hardware driver.
+/// Loads the configured quote provider, which stands in for a TPM. Only a test provider exists: it signs with a key
+/// from a file, and proves nothing about the machine.
 ///
 /// Errors: the key cannot be read.
 pub(crate) fn provider(config: &Config) -> Result<Option<Arc<Provider>>> {

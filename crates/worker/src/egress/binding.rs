@@ -1,4 +1,4 @@
-//! The worker's egress binding: a signed statement fetched from a proxy, or read from a file signed by hand.
+//! Loads the worker's egress binding: a proxy's signed statement that it serves this worker.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::{Error, Kind, Result};
     expecting = "egress takes true, false, or the file of a binding; the cluster names the proxies"
 )]
 pub enum Setting {
-    /// Whether tools go through the cluster's proxies, one of which signs the binding.
+    /// Whether tools must use the cluster's egress proxies. If so, the worker fetches a signed binding from a proxy.
     Switch(bool),
     /// Tools go through the cluster's proxies, and the binding is read from this file.
     File(PathBuf),
@@ -38,7 +38,7 @@ impl Setting {
     }
 }
 
-/// Returns the binding for the next statement. A file is reread each time, since it is renewed while the worker runs.
+/// Returns the egress binding for the next attestation. A binding file is read each time, as it may have been renewed.
 pub(crate) async fn current(shared: &Shared) -> Result<Option<EgressBinding>> {
     match &shared.config.egress {
         Setting::Switch(false) => Ok(None),

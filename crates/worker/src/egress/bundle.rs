@@ -36,7 +36,7 @@ const BUNDLE_VARIABLES: [&str; 10] = [
 /// Writes a bundle of the system's CAs and the lease's CA into the tool's directory.
 pub(crate) fn write(spec: &Spec, authority: &str) -> io::Result<()> {
     let root = directory::open_dir(spec.image.as_deref().unwrap_or(Path::new("/")))?;
-    // A link in an image could lead to any file of this machine.
+    // Do not follow symlinks in an image, because they could point to any file on the host.
     let read = |path: &&str| match &spec.image {
         Some(_) => directory::open_below(&root, Path::new(path))
             .and_then(io::read_to_string)
@@ -49,11 +49,11 @@ pub(crate) fn write(spec: &Spec, authority: &str) -> io::Result<()> {
     );
     directory::create(&spec.tool_dir.join(KEYSTORE), 0o444)?.write_all(&keystore(&pem))?;
     directory::create(&spec.tool_dir.join(PEM), 0o444)?.write_all(pem.as_bytes())?;
-    // `create` made the directory private, so reopen it for the tool's user.
+    // `create` made the directory private, so make it readable again for the tool's user.
     directory::make(&spec.tool_dir, 0o755)
 }
 
-/// The certificates in Java's JKS format. Java reads the closing digest only with a password, so there is none.
+/// Encodes the certificates as a Java keystore (JKS). The checksum is omitted: Java checks it only with a password.
 fn keystore(pem: &str) -> Vec<u8> {
     const MAGIC: u32 = 0xFEED_FEED;
     const VERSION: u32 = 2;
@@ -83,7 +83,7 @@ pub(crate) fn environment(spec: &Spec, tool_dir: &Path) -> Vec<(String, String)>
     let url = format!("http://{HOST}:{PORT}");
     let mut all = vec![("NODE_USE_ENV_PROXY".to_owned(), "1".to_owned())];
     let proxies = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"].map(|name| (name, url.as_str()));
-    // A tool's own servers are on its own loopback; asking the proxy for them would quarantine the worker.
+    // Bypass the proxy for loopback, where a tool's own servers run. A denial there would quarantine the worker.
     for (name, value) in proxies
         .into_iter()
         .chain([("no_proxy", "localhost,127.0.0.1,::1")])

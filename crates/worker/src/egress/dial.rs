@@ -24,7 +24,7 @@ const HANDSHAKE: Duration = Duration::from_secs(3);
 /// The timeout for the proxy's Welcome, which may have to wait for a leader election.
 const GREETING: Duration = Duration::from_secs(12);
 
-/// Each search costs the cluster a read, so a lease without a proxy searches at most this often.
+/// The minimum interval between a lease's searches for a proxy, because each search costs the cluster a read.
 const PAUSE: Duration = Duration::from_millis(100);
 
 type Greeted = (TlsStream<TcpStream>, wire::Welcome);
@@ -33,7 +33,7 @@ type Greeted = (TlsStream<TcpStream>, wire::Welcome);
 pub(crate) struct Dialer {
     uplink: Arc<Uplink>,
     hello: wire::Hello,
-    /// A lease keeps using one proxy while it responds, so that its limits are counted in one place.
+    /// The proxy in use. A lease stays with one proxy while it works, so that one proxy counts all of its traffic.
     chosen: Mutex<Option<Arc<Target>>>,
 }
 
@@ -60,7 +60,7 @@ impl Dialer {
                 Err(error) => tracing::warn!(proxy = target.proxy.name, %error, "the egress proxy failed"),
             }
         }
-        // The lock keeps the connections of one lease from each choosing a proxy of their own.
+        // Hold the lock while choosing, so that concurrent connections of one lease all get the same proxy.
         let mut choice = self.chosen.lock().await;
         let is_new = |now: &Arc<Target>| chosen.as_ref().is_none_or(|failed| !Arc::ptr_eq(failed, now));
         if let Some(target) = choice.clone().filter(is_new) {

@@ -32,7 +32,7 @@ pub(crate) const HOST: &str = "127.0.0.1";
 pub(crate) const PORT: u16 = 3128;
 /// The limit on a lease's concurrent connections, which protects the supervisor's descriptors. Others wait.
 const CONNECTIONS: usize = 256;
-/// How long a run waits for a proxy, so that a restart of the only proxy does not waste a grant.
+/// How long a run waits for a proxy. It allows for a proxy restart, which would otherwise waste the run's approval.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The relay's buffer size: one TLS record.
 const BUFFER: usize = 16 * 1024;
@@ -89,7 +89,7 @@ async fn first_welcome(task: &Task, dialer: &Dialer) -> io::Result<Welcome> {
     }
 }
 
-/// Calls `act` with a short path to the socket. Socket paths are limited to 107 bytes, so it uses a descriptor.
+/// Calls `act` with a path to the socket. The path goes via `/proc/self/fd` to stay within the 107-byte limit.
 fn at_socket<T>(folder: &Path, act: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
     let folder = File::open(folder)?;
     act(format!("/proc/self/fd/{}/egress.sock", folder.as_raw_fd()))
@@ -110,7 +110,7 @@ pub(crate) fn hand_over(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// One netlink request does what `ip link set lo up` does; the ioctl for it would need unsafe code.
+/// Brings up the loopback interface. It uses netlink, because the equivalent ioctl would need unsafe code.
 fn loopback_up() -> io::Result<()> {
     const RTM_NEWLINK: u16 = 16;
     const REQUEST_WITH_ACK: u16 = 1 | 4;
@@ -163,7 +163,7 @@ async fn accept(handover: UnixDatagram, dialer: Arc<Dialer>, output: &Arc<Output
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS => match accepted {
                 Ok((tool, _)) => drop(connections.spawn(relay(tool, Arc::clone(&dialer), Arc::clone(output)))),
-                // Probably out of descriptors. Wait for connections to close.
+                // The process has probably run out of file descriptors, so wait for some connections to close.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             },
         }

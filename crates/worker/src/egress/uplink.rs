@@ -11,12 +11,12 @@ use tokio::sync::Mutex;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-/// The total outlasts a leader election. One attempt outlasts the one-second long poll for unchanged terms.
+/// Timeouts for cluster requests. `total` is longer than a leader election, and `attempt` than the 1 s long poll.
 const LIMITS: Limits = Limits {
     total: Duration::from_secs(10),
     attempt: Duration::from_millis(2_500),
 };
-/// The retry interval while the cluster already requires a renewed certificate that the agent has not promoted yet.
+/// The retry interval while the cluster rejects the old certificate and the agent has not yet saved the new one.
 const PROMOTION: Duration = Duration::from_millis(200);
 const PROMOTION_RETRIES: usize = 25;
 const CERTIFICATE_SUPERSEDED: &str = "E0312";
@@ -28,7 +28,7 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    /// `load` reads the node's current credential, with the replicas as its endpoints. It may block.
+    /// Creates the client. `load` must return the node's current credential and replica addresses, and may block.
     pub fn new(load: impl Fn() -> io::Result<Credential> + Send + Sync + 'static) -> Uplink {
         Uplink {
             load: Arc::new(load),

@@ -19,7 +19,7 @@ use crate::sandbox::self_test;
 /// The delay before a failed cleanup is retried.
 const CLEAN_AGAIN: Duration = Duration::from_secs(15);
 
-/// Resends a result that an earlier worker process stored but did not get acknowledged.
+/// Resends a run's result if the previous worker process stored it but received no acknowledgement.
 pub(crate) async fn owed(shared: &Arc<Shared>, record: &mut Record) {
     let bytes = record.finish.as_deref().and_then(|text| hex::decode(text).ok());
     if let Some(finish) = bytes.and_then(|bytes| wire::LeaseFinish::decode(bytes.as_slice()).ok()) {
@@ -29,8 +29,8 @@ pub(crate) async fn owed(shared: &Arc<Shared>, record: &mut Record) {
     record.finish = None;
 }
 
-/// Cleans up and reports, and retries until the cleanup succeeds and is acknowledged. If `doubt` is set, the sandbox
-/// self-test must also pass.
+/// Cleans up a lease and reports it, retrying until both succeed. With `doubt`, the cleanup counts as successful only
+/// if the sandbox self-test also passes.
 pub(crate) async fn clean(
     shared: &Arc<Shared>,
     mut record: Record,

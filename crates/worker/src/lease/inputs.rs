@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn input_must_match_its_manifest_entry() {
+    fn downloaded_input_must_match_the_size_and_digest_in_its_manifest() {
         let work = tempfile::tempdir().unwrap();
         let mut fetched = Fetched::begin(work.path(), &entry("a/b", b"12345")).unwrap();
         fetched.take(0, b"123").unwrap();

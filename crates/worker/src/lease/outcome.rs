@@ -34,7 +34,7 @@ impl Failure {
     }
 }
 
-/// The failure for a stopped lease. Only a worker shutdown produces a result; otherwise the lease is lost.
+/// Builds the failure for a stopped run. It is reported only on worker shutdown; otherwise the lease counts as lost.
 pub(super) fn stopped(why: &str, message: &str) -> Failure {
     let code = if why == "worker_stopped" { why } else { "lost" };
     Failure::failed(code, message)
@@ -68,7 +68,7 @@ pub(super) fn outcome(ended: &Execution, out_of_memory: bool) -> Failure {
         Exit::Refused { code, .. } if code == "lease_over" => stopped("lost", ""),
         Exit::Refused { code, message } if code == "program_not_started" => failed(code, message.clone()),
         Exit::Refused { code, message } => Failure::refused(code, message.clone()),
-        // Under cgroup v2 the OOM killer takes the whole group, including the process that reports the exit.
+        // With cgroup v2, an OOM kill also kills the process that would report the tool's exit, so `Lost` can mean OOM.
         Exit::Lost | Exit::Exited(_) if out_of_memory => {
             failed("memory_exceeded", "it used more memory than it may".to_owned())
         }

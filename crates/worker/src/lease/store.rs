@@ -68,7 +68,7 @@ impl Store {
         write_atomic(&self.path(&record.lease_id), &text, 0o600)
     }
 
-    /// Deletes a record. It is not synced: after a crash the lease is just reported clean again.
+    /// Deletes a lease's record without syncing. If a crash undoes this, the cleanup is only reported a second time.
     pub(crate) fn forget(&self, lease_id: &str) -> Result<()> {
         let path = self.path(lease_id);
         match std::fs::remove_file(&path) {
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_round_trip_and_damaged_one_is_named() {
+    fn lease_store_reads_back_its_records_and_reports_a_damaged_one() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let record = Record {
@@ -139,7 +139,7 @@ mod tests {
 
     /// Uses a record left by a killed worker of release 9dfe7bb.
     #[test]
-    fn released_record_round_trips() {
+    fn lease_record_from_an_earlier_release_is_rewritten_unchanged() {
         let text = include_str!("../../tests/golden/lease.json");
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();

@@ -13,7 +13,7 @@ pub(crate) fn margin(ttl_ms: u64) -> u64 {
     (ttl_ms / 8).clamp(100, 2_000)
 }
 
-/// The milliseconds that the boot clock may miss after a renewal: half of the margin. The rest is for the kernel.
+/// How far the boot clock may fall behind after a renewal, as in a VM pause, in ms. It is half of the safety margin.
 pub(crate) fn uncounted(ttl_ms: u64) -> i64 {
     i64::try_from(margin(ttl_ms) / 2).unwrap_or(0)
 }
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_deadline_precedes_control_plane_deadline() {
-        // The renewal is handled any time after it was sent, and its answer comes any time after that.
+    fn worker_kills_a_tool_before_its_lease_expires_in_the_cluster() {
+        // Try different delays between sending a renewal and the control plane handling it.
         for ttl in [1_000, 30_000, 3_600_000] {
             for way in [0, 10, 900, 50_000] {
                 let (sent, handled) = (1_000_000, 1_000_000 + way);
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_survives_two_failed_renewals() {
+    fn renewal_interval_allows_two_attempts_before_the_lease_expires() {
         for ttl in [1_000, 30_000, 3_600_000] {
             let every = u64::try_from(renew_every(ttl).as_millis()).unwrap();
             assert!(2 * every + margin(ttl) < ttl);

@@ -161,7 +161,7 @@ impl LeaseManager {
                     ahead_max_ms: ahead_ms.saturating_add(timing::uncounted(held.ttl_ms)),
                 };
                 held.term.send_if_modified(|known| {
-                    // The answer to a later renewal may have overtaken this one.
+                    // Responses can arrive out of order, so never replace a valid deadline with an earlier one.
                     let newer = term.kill_at_ms > known.kill_at_ms || !known.counts();
                     if newer {
                         *known = term;

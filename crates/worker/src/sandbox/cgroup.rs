@@ -20,11 +20,11 @@ const CONTROLLERS: [&str; 3] = ["memory", "pids", "cpu"];
 /// The period of the CPU quota, in microseconds.
 const PERIOD: u64 = 100_000;
 
-/// The groups of one lease.
+/// The cgroups of one lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Groups {
     pub(crate) dirs: Vec<PathBuf>,
-    /// The applied and the unavailable controllers, in the format of [`crate::warden::spec::Event::Sandbox`].
+    /// Which cgroup controllers were applied and which were unavailable; see [`crate::warden::spec::Event::Sandbox`].
     pub(crate) held: Vec<String>,
 }
 
@@ -114,7 +114,7 @@ fn settings(one: bool, name: &str, bounds: &Bounds) -> Vec<(&'static str, String
             ("memory.swap.max", "0".to_owned(), false),
             ("memory.oom.group", "1".to_owned(), false),
         ],
-        // The sandbox's first process and its threads are in there too.
+        // Allow three extra tasks for the sandbox's init process and its threads, which are in the same cgroup.
         (_, "pids") => vec![("pids.max", (u64::from(bounds.processes) + 3).to_string(), true)],
         (true, _) => vec![
             ("cpu.cfs_period_us", PERIOD.to_string(), false),
@@ -124,8 +124,8 @@ fn settings(one: bool, name: &str, bounds: &Bounds) -> Vec<(&'static str, String
     }
 }
 
-/// Enables the v2 controllers for the leases' cgroups. v2 forbids that while the parent group has processes, so the
-/// worker moves into its own child group, and moves back if no controller can be enabled.
+/// Enables the cgroup v2 controllers for leases. The kernel requires an empty parent cgroup for this, so the worker
+/// first moves itself into a child cgroup. It moves back if no controller can be enabled.
 pub(crate) fn prepare() {
     let Some((_, parent)) = parents().into_iter().find(|(name, _)| name.is_empty()) else {
         return;
@@ -167,7 +167,7 @@ fn make(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns where this process can create cgroups, as (v1 controller, or empty for v2; directory).
+/// Returns the directories in which this process can create cgroups, each with its v1 controller name (empty for v2).
 fn parents() -> Vec<(String, PathBuf)> {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -245,7 +245,7 @@ pub(crate) fn wait_empty(procs: &[PathBuf], within: Duration) -> Vec<i32> {
     }
 }
 
-/// Removes groups that are empty.
+/// Removes these cgroups, which must be empty.
 pub(crate) fn remove(dirs: &[PathBuf]) -> io::Result<()> {
     for dir in dirs {
         match fs::remove_dir(dir) {
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cgroup_v1_and_v2_parents_are_found() {
+    fn parent_cgroup_is_found_under_both_cgroup_v1_and_v2() {
         let mounts = "cgroup /sys/fs/cgroup/memory cgroup rw,memory 0 0\n\
                       cgroup /sys/fs/cgroup/cpu cgroup rw,cpu,cpuacct 0 0\n\
                       cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n\

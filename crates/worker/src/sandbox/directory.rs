@@ -115,7 +115,7 @@ pub(crate) fn open_dir(path: &Path) -> io::Result<File> {
     Ok(File::from(nix::fcntl::open(path, flags, Mode::empty())?))
 }
 
-/// Opens a directory without following a symlink. A tool could have replaced it with a link to the node's key.
+/// Opens a directory, but not through a symlink: a tool could have replaced it with a link to the node's private key.
 pub(crate) fn open_left(path: &Path) -> io::Result<File> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW;
     Ok(File::from(nix::fcntl::open(path, flags, Mode::empty())?))
@@ -272,7 +272,7 @@ pub(crate) struct Removed {
     pub(crate) bytes: u64,
 }
 
-/// Removes a directory tree without following symlinks. Restores permissions that the tool removed first.
+/// Removes a directory tree without following symlinks. It first restores any permissions that the tool took away.
 pub(crate) fn remove(path: &Path) -> io::Result<Removed> {
     let before = fs::symlink_metadata(path);
     match before {
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn open_below_rejects_symlinks_and_escapes() {
+    fn opening_a_file_in_a_workspace_rejects_symlinks_and_paths_outside_it() {
         let dir = tempfile::tempdir().unwrap();
         let space = dir.path().join("space");
         fs::create_dir_all(space.join("a/b")).unwrap();
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn only_regular_files_with_one_link_are_outputs() {
+    fn only_regular_files_with_one_hard_link_are_collected_as_outputs() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("out");
         fs::create_dir_all(out.join("sub")).unwrap();
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn number_of_outputs_is_bounded() {
+    fn number_of_output_files_is_limited() {
         let dir = tempfile::tempdir().unwrap();
         for at in 0..300 {
             fs::write(dir.path().join(format!("{at:03}")), "x").unwrap();
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_skips_symlink_targets_and_unlocks_directories() {
+    fn cleanup_removes_unreadable_directories_and_does_not_follow_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let (gone, kept) = (dir.path().join("gone"), dir.path().join("kept"));
         fs::create_dir_all(gone.join("a/b")).unwrap();
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_counts_files_and_allocated_bytes() {
+    fn disk_usage_includes_the_file_count_and_allocated_bytes() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(used(dir.path()).files, 0);
         fs::write(dir.path().join("a"), vec![1u8; 300_000]).unwrap();

@@ -1,8 +1,8 @@
-//! The minimum Linux version for each part of the sandbox, which the worker logs at startup.
+//! The minimum Linux version for each sandbox feature, which the worker logs at startup.
 //!
 //! The version is informational, because distributions backport features. Only the self-test can reject a machine.
 
-/// The parts, as docs/guides/workers.md names them, with major and minor version.
+/// Each sandbox feature and the minimum Linux version (major, minor) that it needs, as in docs/guides/workers.md.
 const LEAST: [(&str, (u32, u32)); 6] = [
     ("namespaces", (3, 8)),
     ("any run", (3, 15)),
@@ -12,7 +12,7 @@ const LEAST: [(&str, (u32, u32)); 6] = [
     ("landlock for signals", (6, 12)),
 ];
 
-/// Names the running kernel and the parts that need a newer one.
+/// Describes the running kernel's version, and lists the sandbox features that need a newer kernel.
 pub(crate) fn summary() -> String {
     summary_of(
         std::fs::read_to_string("/proc/sys/kernel/osrelease")
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_compared_as_numbers() {
+    fn kernel_versions_are_compared_numerically() {
         assert!(summary_of("6.12.0+deb13").contains("new enough"));
         assert!(summary_of("6.8.0-45-generic").ends_with("need: landlock for signals (6.12)"));
         assert!(summary_of("4.18.0-553.el8").contains("need: landlock (5.13), "));
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn manual_lists_same_minimum_versions() {
+    fn manual_lists_the_same_minimum_kernel_versions_as_the_code() {
         let manual = std::fs::read_to_string("../../docs/guides/workers.md")
             .unwrap()
             .replace('`', "");

@@ -100,7 +100,7 @@ pub fn may_become(uid: u32) -> bool {
     is_privileged() && known("uid_map") && known("gid_map")
 }
 
-/// Whether this process needs no user namespace to make the others.
+/// Whether this process can create namespaces directly, without first creating a user namespace.
 pub(crate) fn is_privileged() -> bool {
     let may = caps::has_cap(None, caps::CapSet::Effective, caps::Capability::CAP_SYS_ADMIN);
     nix::unistd::geteuid().is_root() && may.unwrap_or(false)
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uid_map_may_contain_only_one_user() {
+    fn uid_counts_as_mapped_only_if_the_uid_map_covers_it() {
         assert!(is_mapped("         0          0 4294967295\n", 61_184));
         assert!(is_mapped("0 1000 1\n1 100000 65536\n", 61_184));
         for (map, id) in [("0 1000 1\n", 61_184), ("0 1000 1\n", 1), ("", 0)] {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn each_sandbox_failure_has_remedy() {
+    fn each_sandbox_failure_comes_with_a_suggested_fix() {
         let none = Machine {
             landlock: true,
             ..Machine::default()

@@ -29,7 +29,8 @@ const ACCOUNTS_MAX: usize = 256 << 10;
 /// Top-level directories that the sandbox creates itself instead of taking them from the image.
 const OWN: [&str; 7] = ["proc", "dev", "tmp", "sys", "work", "workspace", "palyra"];
 
-/// A mount error: whether it is fatal (no fallback without a private root), and the message.
+/// A mount error and its message. The flag is true if it is fatal, and false if the tool can run without a private
+/// root.
 type Broken = (bool, String);
 
 /// The paths that a tool may execute, inside the sandbox.
@@ -75,12 +76,12 @@ pub(crate) fn build(spec: &Spec, held: &mut Vec<String>) -> Result<View, Broken>
         Some("size=1m,mode=755"),
     )
     .map_err(early("a root of its own".to_owned()))?;
-    // Mount these first, because host paths that are mounted later may be under `/tmp`.
+    // Mount `/tmp`, `/proc` and `/dev` first, so that they do not hide host paths that are mounted under `/tmp`.
     private(spec, root, held)?;
     system(spec, root)?;
     authorities(spec, root)?;
     accounts(spec, root)?;
-    // A missing scope path is fatal, and must not trigger the fallback without a private root.
+    // A missing workspace path is fatal. It must not cause a fallback to a sandbox without a private root.
     work(spec, root).map_err(|(_, why)| (true, why))?;
     pivot(root).map_err(|why| (true, why))?;
     Ok(View {
@@ -140,14 +141,14 @@ fn authorities(spec: &Spec, root: &Path) -> Result<(), Broken> {
     files.try_for_each(|path| bind(&spec.tool_dir.join(bundle::PEM), &path, false))
 }
 
-/// Gives the tool's user and group the name `tool`: `whoami`, Python and Node.js fail for an id without an entry.
+/// Adds a user and group named `tool` to the sandbox, because `whoami`, Python and Node.js fail on an unknown uid.
 fn accounts(spec: &Spec, root: &Path) -> Result<(), Broken> {
     let Some(id) = spec.uid else { return Ok(()) };
     let entries = [
         ("passwd", format!("tool:x:{id}:{id}::/tmp:/bin/sh\n")),
         ("group", format!("tool:x:{id}:\n")),
     ];
-    // An image may have links here that lead out of the root.
+    // Skip symlinks, because in an image they could point outside the sandbox's root.
     let is_plain = |path: &Path| {
         fs::canonicalize(root)
             .is_ok_and(|real| fs::canonicalize(root.join(path)).is_ok_and(|found| found == real.join(path)))
@@ -159,7 +160,8 @@ fn accounts(spec: &Spec, root: &Path) -> Result<(), Broken> {
         };
         let copy = root.join("palyra").join(name);
         fs::create_dir_all(root.join("palyra")).map_err(io(root))?;
-        // The root holds 1 MiB: a larger list of accounts is left out.
+        // Leave out the existing accounts if their file is too large, because the sandbox's root has only 1 MiB of
+        // space.
         let known = if known.len() < ACCOUNTS_MAX {
             &known[..]
         } else {
@@ -171,8 +173,8 @@ fn accounts(spec: &Spec, root: &Path) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Resolves a symlink whose target is not mounted, such as `/etc/resolv.conf` into `/run`, so that the target is
-/// mounted in its place.
+/// Returns the path to mount for `path`. That is the symlink's target if the target would be missing in the sandbox (as
+/// when `/etc/resolv.conf` points into `/run`), and otherwise `path` itself.
 fn leads_to(path: &Path, shown: &[PathBuf]) -> PathBuf {
     match fs::canonicalize(path) {
         Ok(real) if path.is_symlink() && !shown.iter().any(|one| real.starts_with(one)) => real,

@@ -55,7 +55,8 @@ fn one(shared: &Shared, tool: &Tool) -> Result<std::result::Result<(), String>> 
     let id = format!("trial-{}", shared.device_id);
     let resources = Resources::make(&shared.base, &id, &bounds).map_err(disk)?;
     let tried = || -> Result<std::result::Result<(), String>> {
-        // Skip a tool that changed since it was attested. Its next run reports that and triggers attestation.
+        // Skip a tool whose files changed since attestation. Its next run reports the change and triggers a new
+        // attestation.
         let Ok(argv) = shared.measured().install(config, &tool.name, &resources.tool()) else {
             return Ok(Ok(()));
         };

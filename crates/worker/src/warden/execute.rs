@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::spec::{Event, Order, Spec, Term, boot_ms};
 use super::supervise::{Program, Warden};
 
-/// How long after the lease's deadline to wait for the warden's final event.
+/// How long to wait for the warden's final event after the lease's deadline has passed.
 const LAST_WORD: Duration = Duration::from_secs(10);
 /// How long to keep reading the pipes after the tool's processes have exited.
 const DRAIN: Duration = Duration::from_secs(2);
@@ -63,7 +63,7 @@ pub enum Exit {
 pub struct Execution {
     /// How the tool finished.
     pub how: Exit,
-    /// The sandbox's parts, in the format of [`Event::Sandbox`].
+    /// Which sandbox features were applied and which were unavailable; see [`Event::Sandbox`].
     pub sandbox: Vec<String>,
     /// The tool's standard output.
     pub stdout: Vec<u8>,
@@ -123,7 +123,7 @@ impl Execution {
                 (self.cpu_ms, self.max_rss_bytes) = (cpu_ms, max_rss_bytes);
                 self.how = early.take().unwrap_or(Exit::Exited(code));
             }
-            // Prefer the reason for which the stop was ordered over the way the tool then died.
+            // If the worker ordered the stop, report its reason instead of the warden's.
             Event::Killed { why, message } => {
                 self.how = early.take().unwrap_or(Exit::Killed { why, message });
             }

@@ -1,7 +1,7 @@
 //! The init process of a lease's PID namespace: enters the sandbox, starts the tool and reaps orphans. When it exits,
 //! the kernel kills everything in the namespace.
 //!
-//! Invariant: the tool starts only if every required part of the sandbox is in place.
+//! Invariant: the tool starts only if every required sandbox feature is in place.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -27,7 +27,7 @@ use nix::unistd::{AccessFlags, Pid, access};
 use super::spec::{Arg, Event, Lines, Order, Spec, boot_ms, say};
 use crate::sandbox::{self, View};
 
-/// The entry point of init. It opens the tool's standard input before the root changes.
+/// The entry point of the sandbox's init process. It opens the tool's standard input before entering the sandbox.
 pub(crate) fn run(spec: &Spec, mut socket: UnixStream, mut lines: Lines) -> ExitCode {
     close_others(socket.as_raw_fd());
     // Die when the warden dies. A change of user clears this setting, so it is set again afterwards.
@@ -100,8 +100,8 @@ pub(crate) fn run(spec: &Spec, mut socket: UnixStream, mut lines: Lines) -> Exit
     ExitCode::SUCCESS
 }
 
-/// Copies the parameters into a sealed file in memory. Opening `/dev/stdin` checks the file's mode and the Landlock
-/// rules again, which a file in the lease's private directory would fail.
+/// Copies the tool's parameters into a read-only memfd, for use as stdin. The original file would not work, because its
+/// permissions and the Landlock rules would stop the tool from opening `/dev/stdin`.
 fn standard_input(params: &Path) -> std::io::Result<File> {
     let flags = MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING;
     let mut input = File::from(memfd_create(c"params", flags)?);
@@ -113,18 +113,18 @@ fn standard_input(params: &Path) -> std::io::Result<File> {
     Ok(input)
 }
 
-/// Lets the tool's user open `/dev/stdout` and `/dev/stderr`, whose pipes belong to the worker's user. A pipe has no
-/// path, so only processes that hold it already can reach it.
+/// Makes the output pipes writable by any user, so that the tool can open `/dev/stdout` and `/dev/stderr`. This is safe
+/// because only processes that already have a pipe open can reach it.
 fn share_output_pipes() {
     for stream in [std::io::stdout().as_fd(), std::io::stderr().as_fd()] {
         if fstat(stream).is_ok_and(|stat| stat.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFIFO.bits()) {
-            // Without this the tool can still write to the descriptors that it inherits.
+            // Ignore a failure, because the tool can still write to its inherited descriptors.
             let _ = fchmod(stream, Mode::from_bits_truncate(0o622));
         }
     }
 }
 
-/// Exits at the deadline. This backs up the warden, in case the warden is stopped.
+/// Exits at the lease's deadline, which kills the tool. This is a fallback in case the warden process is frozen.
 fn hold_deadline(kill_at: &AtomicU64) {
     loop {
         let left = kill_at.load(Ordering::Relaxed).saturating_sub(boot_ms());
@@ -160,8 +160,8 @@ fn start(command: &mut Command) -> std::result::Result<Child, String> {
     })
 }
 
-/// Whether this process may execute a program and, if it is a script, its interpreter, which the kernel's own error
-/// does not name.
+/// Checks that this process may execute a program and, for a script, its interpreter. Unlike the kernel's error, the
+/// message says which of the two is the problem.
 fn startable(program: &Path) -> std::result::Result<(), String> {
     let may = |path: &Path| access(path, AccessFlags::X_OK).map_err(std::io::Error::from);
     may(program).map_err(|error| format!("cannot start {}: {error}", program.display()))?;

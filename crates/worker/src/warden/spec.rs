@@ -21,11 +21,11 @@ pub fn boot_ms() -> u64 {
     u64::try_from(now.tv_sec()).unwrap_or(0) * 1000 + u64::try_from(now.tv_nsec()).unwrap_or(0) / 1_000_000
 }
 
-/// The wall clock minus the boot clock, in milliseconds. A virtual machine's clocks miss the time that it was paused,
-/// moved or restored. Once its host or NTP corrects the wall clock, this value grows by the missed time.
+/// Returns the wall clock minus the boot clock, in milliseconds. An increase shows that the boot clock lost time: when
+/// a virtual machine is paused or migrated, only its wall clock is corrected afterwards.
 #[must_use]
 pub fn ahead_ms() -> i64 {
-    // The reading bypasses libc: a library preloaded into the supervisor alone would give the warden another clock.
+    // Bypass libc, so that an `LD_PRELOAD` library cannot make the worker and the warden see different times.
     let wall = || {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
         now.tv_sec * 1000 + now.tv_nsec / 1_000_000
@@ -43,12 +43,12 @@ pub fn ahead_ms() -> i64 {
 pub struct Term {
     /// The boot-clock time at which the lease's processes must be dead. 0 until a renewal is confirmed.
     pub kill_at_ms: u64,
-    /// The term is valid only while [`ahead_ms`] is at most this. A larger value means that the clock missed time.
+    /// The deadline is valid only while [`ahead_ms`] is at most this value. Above it, the boot clock has lost time.
     pub ahead_max_ms: i64,
 }
 
 impl Term {
-    /// Whether the term is valid. If not, the tool must wait for another renewal.
+    /// Whether the deadline is valid. If it is not, the tool must wait for another lease renewal.
     #[must_use]
     pub fn counts(&self) -> bool {
         self.kill_at_ms > 0 && ahead_ms() <= self.ahead_max_ms
@@ -84,7 +84,7 @@ pub struct Bounds {
 /// A lease's egress settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Egress {
-    /// The directory of the socket through which the supervisor receives the listener.
+    /// The directory of the Unix socket over which the sandbox passes its listening socket to the worker.
     pub folder: PathBuf,
     /// Whether the tool's directory contains a CA bundle with the lease's CA.
     pub has_bundle: bool,
@@ -123,11 +123,11 @@ pub struct Spec {
     pub bounds: Bounds,
     /// The `cgroup.procs` files of the cgroups to join.
     pub cgroup_procs: Vec<PathBuf>,
-    /// The applied and the unavailable cgroup controllers, in the format of [`Event::Sandbox`].
+    /// Which cgroup controllers were applied and which were unavailable; see [`Event::Sandbox`].
     pub cgroups: Vec<String>,
     /// The uid and gid to run as. `None` keeps the supervisor's.
     pub uid: Option<u32>,
-    /// The sandbox parts without which the tool is not started.
+    /// The sandbox features that must be available for the tool to start.
     pub require: Vec<String>,
     /// The egress settings, if the tool uses a proxy.
     #[serde(default)]
@@ -135,7 +135,7 @@ pub struct Spec {
     /// Self-test: only check that the tool could start.
     #[serde(default)]
     pub trial: bool,
-    /// Sandbox parts to leave out, so that tests can check the others alone.
+    /// Sandbox features to disable, so that tests can check the remaining ones on their own.
     #[serde(default)]
     pub without: Vec<String>,
 }
@@ -155,7 +155,7 @@ pub enum Order {
 /// A message from the warden to the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// The sandbox parts that are in place. An entry `-part: cause` names one that is missing.
+    /// Lists the sandbox features that were applied. An unavailable feature is listed as `-name: cause`.
     Sandbox(Vec<String>),
     /// The tool was not started.
     Refused {
@@ -166,7 +166,7 @@ pub enum Event {
     },
     /// The tool has started.
     Started,
-    /// The tool is paused until the lease is renewed, because this machine's clock has missed time.
+    /// The tool is paused until the lease is renewed, because this machine's clock lost time (as in a VM pause).
     Held,
     /// The tool exited or was terminated by a signal.
     Exited {
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partial_lines_are_reassembled_and_garbage_ends_stream() {
+    fn json_line_reader_joins_partial_lines_and_stops_at_invalid_data() {
         let (mut one, mut other) = UnixStream::pair().unwrap();
         let order = Order::Extend(Term {
             kill_at_ms: 7,

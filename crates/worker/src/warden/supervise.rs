@@ -29,7 +29,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// The running executable, even if its file has been replaced, so that the warden is the attested program.
+    /// Uses the running executable, even if its file was replaced, so that the warden is the program that was attested.
     #[must_use]
     pub fn this() -> Self {
         Self {

@@ -13,7 +13,7 @@ use palyra_worker::warden::spec::{Arg, Bounds, Spec, Term, ahead_ms, boot_ms};
 use palyra_worker::warden::supervise::Program;
 use tokio::sync::{Notify, watch};
 
-/// Longer than any test.
+/// A lease duration in milliseconds that is longer than any test.
 pub(crate) const LONG: u64 = 60_000;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -43,11 +43,11 @@ pub(crate) fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// The term that a renewal confirmed now would give.
+/// Returns a lease deadline `ms` milliseconds from now, as if a renewal had just been confirmed.
 pub(crate) fn term(ms: u64) -> Term {
     Term {
         kill_at_ms: boot_ms() + ms,
-        // A second, for the clocks of a busy machine.
+        // Tolerate one second of clock drift, because the test machine may be busy.
         ahead_max_ms: ahead_ms() + 1_000,
     }
 }
@@ -118,7 +118,7 @@ impl Lease {
         }
     }
 
-    /// Leaves these parts out of the sandbox.
+    /// Disables these sandbox features.
     pub(crate) fn without(mut self, parts: &[&str]) -> Self {
         self.spec.without = parts.iter().map(|part| (*part).to_owned()).collect();
         self.spec.require.clear();

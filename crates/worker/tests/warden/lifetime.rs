@@ -27,7 +27,7 @@ pub(crate) const TESTS: &[crate::Test] = tests![
 const BEAT: &str = "trap '' TERM INT HUP; while :; do read up rest < /proc/uptime; echo $up > out/beat.new\n\
                     mv out/beat.new out/beat; done";
 
-/// The last beat, in milliseconds since boot.
+/// Returns the time of the test tool's last heartbeat, in milliseconds since boot.
 fn last_beat(lease: &Lease) -> u64 {
     let text = read(&lease.out("beat"));
     let (seconds, hundredths) = text.trim().split_once('.').unwrap_or(("0", "0"));
@@ -45,7 +45,7 @@ fn tool_is_killed_at_lease_deadline() {
     let after = i128::from(last) - i128::from(end);
     println!("  the last sign of life was {} ms before the end", -after);
     assert!(last > 0, "it never ran");
-    // 100 ms is the smallest safety margin of a lease, not a figure tuned to this machine.
+    // The tool must stop within 100 ms of its deadline, because that is the smallest safety margin of a lease.
     assert!(after < 100, "it lived {after} ms beyond its end");
 }
 
@@ -83,7 +83,7 @@ fn clock_jump_pauses_tool_until_renewal() {
                 tokio::time::sleep(std::time::Duration::from_millis(2)).await;
             }
             assert!(goes_on());
-            // As if the wall clock had been set forward by a second since the renewal.
+            // Simulate a wall clock that has jumped forward by one second since the renewal.
             renewals.send_replace(Term {
                 ahead_max_ms: ahead_ms() - 1_000,
                 ..term(60_000)

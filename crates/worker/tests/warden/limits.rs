@@ -12,7 +12,7 @@ pub(crate) const TESTS: &[crate::Test] = tests![
     tool_with_endless_stdout_is_killed,
 ];
 
-/// Whether the sandbox has this part. If not, prints that the test is skipped.
+/// Whether the sandbox supports this feature. If not, prints that the test is skipped.
 fn has(part: &str) -> bool {
     let ended = Lease::new("true").run();
     let has = ended.sandbox.iter().any(|one| one == part);
@@ -45,7 +45,7 @@ fn tool_exceeding_disk_limit_is_killed() {
         why == "disk" && message.contains("8388608 are allowed"),
         "{why} {message}"
     );
-    // One file alone cannot be larger either.
+    // The disk limit also applies to a single large file.
     let mut lease = Lease::with("head -c 20000000 /dev/zero > out/big; stat -c %s out/big", bounds);
     assert!(lease.said().trim().parse::<u64>().unwrap() <= 8 << 20);
 }

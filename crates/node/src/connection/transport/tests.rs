@@ -39,7 +39,7 @@ fn quic_is_preferred_when_offered_and_allowed() {
 }
 
 #[test]
-fn quic_backoff_doubles_and_probe_follows_it() {
+fn quic_is_retried_with_exponential_backoff() {
     let (mut transport, here) = (Transport::new(Choice::Auto), replica("r2:7443"));
     let mut now = Instant::now();
     let mut pause = FIRST;
@@ -71,7 +71,7 @@ fn quic_backoff_doubles_and_probe_follows_it() {
 }
 
 #[test]
-fn working_stream_resets_broken_stream_count() {
+fn agent_switches_to_polling_only_after_consecutive_stream_failures() {
     let broken = End::Lost {
         why: "a proxy".to_owned(),
         no_stream: true,
@@ -159,7 +159,7 @@ impl Credentials for Ways {
 }
 
 #[tokio::test]
-async fn fallback_reason_is_recorded_only_if_grpc_works() {
+async fn quic_failure_is_recorded_only_if_grpc_to_the_same_replica_works() {
     let here = replica("r2:7443");
     let dialled = dial(&mut Ways { grpc: true }, &here, &Way::Either)
         .await

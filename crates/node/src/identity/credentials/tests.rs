@@ -128,7 +128,7 @@ async fn rejected_renewed_certificate_falls_back_to_old_one() {
     assert!(credentials.renewed(outcome));
     assert!(credentials.refused(), "the old one is there to fall back on");
     assert_eq!(credentials.describe(), old);
-    // The renewed one is kept: if the cluster considers it current, recovery needs its key.
+    // The rejected certificate stays on disk, because recovery needs its key if the cluster considers it current.
     assert!(data.next_credential().unwrap().is_some());
     assert!(!credentials.refused(), "there is no third");
     credentials.served().unwrap();
@@ -140,7 +140,7 @@ async fn rejected_renewed_certificate_falls_back_to_old_one() {
 }
 
 #[tokio::test]
-async fn renewal_with_lost_response_is_retried_unchanged() {
+async fn certificate_renewal_is_retried_unchanged_after_a_lost_response() {
     let (issuer, dir) = (Issuer::new(), tempfile::tempdir().unwrap());
     let (data, mut credentials) = paired(&issuer, &dir, wall_ms());
     let (connection, asked) = losing(&issuer, DEVICE, 2).await;
@@ -200,7 +200,7 @@ async fn renewed_credential_survives_crash_before_first_use() {
 }
 
 #[tokio::test]
-async fn failed_disk_write_keeps_old_certificate() {
+async fn node_keeps_its_old_certificate_if_the_renewal_cannot_be_saved() {
     let (issuer, dir) = (Issuer::new(), tempfile::tempdir().unwrap());
     let (data, mut credentials) = paired(&issuer, &dir, wall_ms());
     let (connection, asked) = losing(&issuer, DEVICE, 0).await;
@@ -227,7 +227,7 @@ async fn failed_disk_write_keeps_old_certificate() {
 }
 
 #[tokio::test]
-async fn certificate_of_other_device_or_cluster_is_rejected() {
+async fn renewed_certificate_for_another_device_or_cluster_is_rejected() {
     let (issuer, dir) = (Issuer::new(), tempfile::tempdir().unwrap());
     let (data, mut credentials) = paired(&issuer, &dir, wall_ms());
     let before = credentials.describe();
@@ -241,7 +241,7 @@ async fn certificate_of_other_device_or_cluster_is_rejected() {
 }
 
 #[test]
-fn trust_bundle_is_stored_for_both_credentials() {
+fn new_trust_bundle_is_saved_in_both_current_and_renewed_credentials() {
     let issuer = Issuer::new();
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::create(dir.path()).unwrap();

@@ -28,20 +28,20 @@ pub(crate) enum Lie {
     /// Man in the middle: the transcript contains another server's certificate.
     OtherCertificate,
     ServerProof,
-    /// It sends a different root CA together with the real server's proof.
+    /// The server sends a different root CA together with the real server's proof.
     OtherRoot,
-    /// It reports wrong comparison digits.
+    /// The server reports wrong check digits.
     Digits,
     ShortNonce,
     NoClusterId,
     ShortSecondMessage,
-    /// It belongs to a different cluster than it claims.
+    /// The server belongs to a cluster other than the one that it claims.
     OtherCluster,
-    /// Its first response to the final message is lost.
+    /// The server's first response to the node's proof is lost.
     LosesFirstProof,
-    /// All its responses to the opening message are lost.
+    /// All of the server's responses to the first pairing message are lost.
     LosesEveryBegin,
-    /// Its clock is an hour ahead.
+    /// The server's clock is an hour ahead.
     ClockAhead,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// A node's chain, leaf first, without the root.
+    /// Issues a node certificate. Returns the chain, leaf first, without the root CA.
     fn issue(&self, device_id: &str, csr: &[u8]) -> Vec<Vec<u8>> {
         let id = SpiffeId::new(self.trust.trust_domain().clone(), Role::Node, device_id).unwrap();
         let (now, none) = (wall_ms(), HostNames::default());
@@ -121,12 +121,12 @@ pub(crate) struct Heard {
     pub(crate) begun: u32,
     exchange: Option<(ServerState, Transcript, Vec<u8>)>,
     device_id: String,
-    /// Device and CSR of the last proof.
+    /// The device id and certificate signing request from the node's last pairing proof.
     proved: (String, Vec<u8>),
     finished: Vec<wire::FinishPinRequest>,
     answer: Option<wire::ProofAccepted>,
     server_nonce: [u8; 32],
-    /// The comparison digits of the real transcript.
+    /// The correct check digits, computed from the server's handshake transcript.
     sas: String,
 }
 
@@ -380,7 +380,7 @@ fn code(proved: Result<Pending>) -> String {
 }
 
 #[tokio::test]
-async fn comparison_digits_are_computed_locally() {
+async fn node_computes_the_pairing_check_digits_itself() {
     for lie in [Lie::Nothing, Lie::Digits] {
         let (fake, endpoint) = listener(lie).await;
         let pending = with_pin(&endpoint, PIN).await.unwrap();
@@ -392,7 +392,7 @@ async fn comparison_digits_are_computed_locally() {
 }
 
 #[tokio::test]
-async fn wrong_pin_or_man_in_the_middle_fails_without_retry() {
+async fn pairing_is_not_retried_after_a_wrong_pin_or_an_intercepted_connection() {
     for (lie, typed) in [(Lie::Nothing, "4821 9035"), (Lie::OtherCertificate, PIN)] {
         let (fake, endpoint) = listener(lie).await;
         let error = with_pin(&endpoint, typed).await.map(drop).unwrap_err();
@@ -408,7 +408,7 @@ async fn wrong_pin_or_man_in_the_middle_fails_without_retry() {
 }
 
 #[tokio::test]
-async fn server_that_cannot_prove_its_roots_is_rejected() {
+async fn pairing_fails_if_the_server_cannot_authenticate_its_root_ca() {
     for lie in [Lie::ServerProof, Lie::OtherRoot] {
         let (fake, endpoint) = listener(lie).await;
         assert_eq!(code(with_pin(&endpoint, PIN).await), "N0206", "{lie:?}");
@@ -417,7 +417,7 @@ async fn server_that_cannot_prove_its_roots_is_rejected() {
 }
 
 #[tokio::test]
-async fn malformed_responses_are_reported() {
+async fn pairing_reports_a_malformed_server_response() {
     for lie in [Lie::ShortNonce, Lie::NoClusterId, Lie::ShortSecondMessage] {
         let (_fake, endpoint) = listener(lie).await;
         assert_eq!(code(with_pin(&endpoint, PIN).await), "N0207", "{lie:?}");
@@ -425,7 +425,7 @@ async fn malformed_responses_are_reported() {
 }
 
 #[tokio::test]
-async fn proof_with_lost_response_is_resent_unchanged() {
+async fn pairing_proof_is_resent_unchanged_after_a_lost_response() {
     let (fake, endpoint) = listener(Lie::LosesFirstProof).await;
     with_pin(&endpoint, PIN).await.unwrap();
     let heard = fake.heard.lock().unwrap();
@@ -434,7 +434,7 @@ async fn proof_with_lost_response_is_resent_unchanged() {
 }
 
 #[tokio::test]
-async fn unknown_outcomes_do_not_use_up_pin_attempts() {
+async fn pairing_gives_up_before_lost_responses_exhaust_the_pin_attempts() {
     let (fake, endpoint) = listener(Lie::LosesEveryBegin).await;
     let error = with_pin(&endpoint, PIN).await.map(drop).unwrap_err();
     assert_eq!((error.code.as_str(), error.exit_code()), ("N0201", 4), "{error}");
@@ -443,7 +443,7 @@ async fn unknown_outcomes_do_not_use_up_pin_attempts() {
 }
 
 #[tokio::test]
-async fn pairing_at_node_port_suggests_enrolment_port() {
+async fn pairing_at_the_wrong_port_suggests_the_enrolment_port() {
     let (fake, _) = listener(Lie::Nothing).await;
     let chain = certificates_to_pem(&fake.cluster.chain);
     let root = Certificate::from_pem(certificates_to_pem(&fake.cluster.chain[2..]));
@@ -471,7 +471,7 @@ async fn pairing_at_node_port_suggests_enrolment_port() {
 }
 
 #[tokio::test]
-async fn ticket_is_proved_only_to_its_own_cluster() {
+async fn pairing_ticket_works_only_with_the_cluster_that_issued_it() {
     let (fake, _) = listener(Lie::Nothing).await;
     let pending = with_ticket(&fake.ticket).await.unwrap();
     assert_eq!(pending.sas, fake.heard.lock().unwrap().sas);

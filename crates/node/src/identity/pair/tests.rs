@@ -34,7 +34,7 @@ fn is_pending(dir: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn approval_stores_identity_and_removes_pending_state() {
+async fn approved_pairing_stores_the_node_identity() {
     let (dir, fake, paired) = decided(Decision::Approved).await;
     let paired = paired.unwrap();
     assert_eq!(paired.cluster_id, fake.cluster.id);
@@ -46,7 +46,7 @@ async fn approval_stores_identity_and_removes_pending_state() {
 }
 
 #[tokio::test]
-async fn certificate_of_another_machine_is_not_stored() {
+async fn pairing_does_not_store_a_certificate_for_another_machine() {
     for decision in [Decision::OtherDevice, Decision::OtherKey, Decision::OtherCluster] {
         let (dir, fake, paired) = decided(decision).await;
         let error = paired.unwrap_err();
@@ -64,7 +64,7 @@ async fn certificate_of_another_machine_is_not_stored() {
 }
 
 #[tokio::test]
-async fn rejected_expired_or_unknown_pairing_is_reported_and_removed() {
+async fn pairing_is_discarded_when_rejected_expired_or_unknown() {
     for (decision, code) in [
         (Decision::Rejected, "N0211"),
         (Decision::Expired, "N0212"),
@@ -84,7 +84,7 @@ async fn rejected_expired_or_unknown_pairing_is_reported_and_removed() {
 }
 
 #[tokio::test]
-async fn unresponsive_replica_is_reported_as_unreachable() {
+async fn pairing_reports_an_unresponsive_replica_as_unreachable() {
     let (dir, fake, paired) = decided(Decision::Silence).await;
     let error = paired.unwrap_err();
     assert_eq!((error.code.as_str(), error.exit_code()), ("N0201", 4), "{error}");

@@ -54,7 +54,7 @@ async fn program_reads_json_from_stdin_and_writes_json_to_stdout() {
 }
 
 #[tokio::test]
-async fn failures_carry_code_and_stderr() {
+async fn failed_program_reports_its_exit_code_and_stderr() {
     let (code, message) = failure(outcome(&sh("echo oh no >&2; exit 3"), b"", LONG).await);
     assert_eq!(code, "program_failed");
     assert!(
@@ -87,7 +87,7 @@ async fn failures_carry_code_and_stderr() {
 }
 
 #[tokio::test]
-async fn output_is_checked_and_bounded() {
+async fn job_fails_if_its_output_is_invalid_or_too_large() {
     let (code, message) = failure(outcome(&sh("printf '\"\\377\"'"), b"", LONG).await);
     assert!(
         code == "output_not_json" && message.contains("UTF-8"),
@@ -146,9 +146,9 @@ async fn background_children_are_killed_when_program_exits() {
 }
 
 #[tokio::test]
-async fn result_is_returned_while_escaped_child_holds_pipe() {
+async fn job_finishes_even_if_a_detached_child_keeps_stdout_open() {
     let mut held = Fifo::new();
-    // The script waits at the gate, so the child has left the group before the program exits.
+    // The script blocks until the test releases it, so its child leaves the process group before the script exits.
     let script = format!(
         "setsid sh -c 'exec 3>{}; echo up >&3; exec sleep 5' & read line <{}; echo true",
         held.path(),
@@ -178,7 +178,7 @@ async fn cancelled_program_receives_sigterm() {
 }
 
 #[tokio::test]
-async fn environment_contains_only_allowed_variables() {
+async fn job_program_sees_only_the_allowed_environment_variables() {
     let program = Program {
         env: vec!["HOME".to_owned()],
         ..sh("env | cut -d= -f1 | sort | tr '\\n' ' ' | sed 's/.*/\"&\"/'")

@@ -46,7 +46,7 @@ fn reopened(dir: &Path) -> Vec<(String, String)> {
 }
 
 #[test]
-fn started_jobs_and_unreported_results_survive_reopening() {
+fn ledger_keeps_started_jobs_and_unreported_results_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
     story(dir.path());
     let expected = vec![
@@ -65,7 +65,7 @@ fn started_jobs_and_unreported_results_survive_reopening() {
 }
 
 #[test]
-fn truncation_at_any_byte_leaves_valid_prefix() {
+fn truncated_ledger_keeps_all_of_its_complete_lines() {
     let dir = tempfile::tempdir().unwrap();
     story(dir.path());
     let path = dir.path().join("ledger.log");
@@ -93,7 +93,7 @@ fn truncation_at_any_byte_leaves_valid_prefix() {
 }
 
 #[test]
-fn corruption_in_middle_is_reported_not_skipped() {
+fn corruption_in_the_middle_of_the_ledger_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     story(dir.path());
     let path = dir.path().join("ledger.log");
@@ -114,7 +114,7 @@ fn corruption_in_middle_is_reported_not_skipped() {
 }
 
 #[test]
-fn power_loss_may_damage_only_unsynced_lines() {
+fn ledger_tolerates_damage_only_in_unsynced_lines() {
     let dir = tempfile::tempdir().unwrap();
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
     ledger.begin("A", 1, Effect::Once).unwrap();
@@ -141,7 +141,7 @@ fn power_loss_may_damage_only_unsynced_lines() {
             "what was synced is there"
         );
     }
-    // A power loss cannot zero bytes that precede a synced line.
+    // Damage to lines that were already synced cannot come from a power loss, so it is an error.
     let mut rotten = whole.clone();
     rotten[10..40].fill(0);
     std::fs::write(&path, &rotten).unwrap();
@@ -149,7 +149,7 @@ fn power_loss_may_damage_only_unsynced_lines() {
 }
 
 #[test]
-fn failed_write_blocks_once_jobs_but_not_idempotent_ones() {
+fn only_idempotent_jobs_can_start_when_the_ledger_is_unwritable() {
     let dir = tempfile::tempdir().unwrap();
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
     // Every write fails.
@@ -161,7 +161,7 @@ fn failed_write_blocks_once_jobs_but_not_idempotent_ones() {
 }
 
 #[test]
-fn reopening_returns_processes_of_crashed_agent() {
+fn reopened_ledger_lists_the_processes_left_by_a_crashed_agent() {
     let dir = tempfile::tempdir().unwrap();
     let process = Started {
         pid: 7,
@@ -181,7 +181,7 @@ fn reopening_returns_processes_of_crashed_agent() {
 }
 
 #[test]
-fn number_of_held_jobs_is_bounded() {
+fn ledger_rejects_new_jobs_when_it_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
     for number in 0..MAX_HELD {
@@ -196,7 +196,7 @@ fn number_of_held_jobs_is_bounded() {
 }
 
 #[test]
-fn file_is_compacted_when_mostly_obsolete() {
+fn ledger_is_compacted_when_most_of_its_lines_are_obsolete() {
     let dir = tempfile::tempdir().unwrap();
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
     let big = StoredResult {
@@ -216,7 +216,7 @@ fn file_is_compacted_when_mostly_obsolete() {
 
 /// Uses a ledger written by release 9dfe7bb.
 #[test]
-fn released_ledger_round_trips() {
+fn ledger_from_an_earlier_release_is_rewritten_unchanged() {
     let text = include_str!("../../../tests/golden/ledger.log");
     let lines = parse(text.as_bytes()).unwrap();
     let written: String = lines.iter().map(|line| encode(line).unwrap()).collect();

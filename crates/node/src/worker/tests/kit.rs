@@ -229,7 +229,7 @@ pub(super) async fn renewed(session: &Session, renew: &wire::LeaseRenew, renewed
     say(session, Order::Renewed(wire::RenewAnswer { sequence, leases })).await;
 }
 
-/// Accepts Attach, and answers the Report with the leases to keep and to end.
+/// Accepts the worker's session, and responds to its lease report with the leases to keep and those to end.
 pub(super) async fn reconcile(
     session: &mut Session,
     epoch: u64,
@@ -258,7 +258,7 @@ pub(super) async fn reconcile(
     report.held
 }
 
-/// Sends a challenge on request, admits or rejects the worker's statement, and returns it.
+/// Plays the replica's side of an attestation, admitting or rejecting the worker. Returns the worker's statement.
 pub(super) async fn attested(session: &mut Session, admitted: bool) -> wire::Statement {
     let Body::Challenge(_) = hear(session).await else {
         panic!("no challenge was asked for")

@@ -1,4 +1,4 @@
-//! Approvals and grants in random histories. Few tools, runs and operators are used, so that commands interact.
+//! Generates approval and grant commands for random histories. Few names are used, so that the commands interact.
 
 use palyra_state::approvals::{
     self, ApprovalState, CreateGrant, Decide, Expire, GrantState, Policy, RevokeGrant, SetPolicy, Withdraw,

@@ -1,4 +1,4 @@
-//! CA commands in random histories.
+//! Generates CA commands for random test histories.
 
 use palyra_state::{Actor, Command, ca, cluster};
 

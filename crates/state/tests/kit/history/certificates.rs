@@ -1,4 +1,4 @@
-//! Certificates in random histories: renewals, clones, recoveries and rotations.
+//! Generates certificate commands for random test histories: renewals, clones, recoveries and rotations.
 
 use bytes::Bytes;
 use palyra_state::{Actor, Command, Id, cluster, identity};
@@ -24,7 +24,7 @@ pub(super) fn renewal(
 
 /// Picks an operator's command about certificates, or a device's recovery.
 pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
-    // Prefer a device that is suspected of being cloned, so that suspicions get cleared.
+    // Prefer a device that is suspected of being cloned, so that the command that clears the suspicion gets tested.
     let suspected = |world: &mut World, name: &String| {
         let id = world.id(name);
         identity::device(&world.state, id).is_some_and(|device| device.suspicion.is_some())

@@ -1,4 +1,4 @@
-//! Dispatch commands in random histories.
+//! Generates job commands for random test histories.
 
 use bytes::Bytes;
 use palyra_state::{Actor, Command, Id, dispatch, nodes};

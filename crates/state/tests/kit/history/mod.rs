@@ -134,7 +134,7 @@ fn pairing_command(world: &mut World, step: &Step) -> (Actor, Command) {
         .get(usize::from(one) % open.len().max(1))
         .cloned()
         .unwrap_or_default();
-    // Treat the PIN of every second code as unknown.
+    // Simulate a node that knows the PIN of only the odd-numbered pairing codes.
     let is_known = |code: &&pairing::Code| code.number % 2 == 1;
     let tried: Vec<(&pairing::Code, &pairing::Attempt)> = open
         .iter()
@@ -296,7 +296,7 @@ fn nodes_command(world: &mut World, step: &Step) -> (Actor, Command) {
     }
 }
 
-/// Builds a `Lapse` for all overdue nodes, plus some that are not overdue.
+/// Builds a timeout command (`Lapse`) for all overdue nodes, plus some that are not overdue.
 fn lapse_command(world: &World, step: &Step) -> (Actor, Command) {
     let mut ids = nodes::due(&world.state, world.at, 50);
     ids.extend(
@@ -528,7 +528,7 @@ fn replica_command(world: &mut World, step: &Step) -> (Actor, Command) {
     }
 }
 
-/// Returns the command if the feature level allows it, or else a step towards raising the level.
+/// Returns `command` if the cluster's feature level allows it. Otherwise returns a command that helps raise the level.
 fn later(world: &World, actor: Actor, command: impl Into<Command>) -> (Actor, Command) {
     let command = command.into();
     match cluster::check_level(&world.state, &command) {

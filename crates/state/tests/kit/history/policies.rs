@@ -1,4 +1,4 @@
-//! The access policy in random histories.
+//! Generates access policy commands for random test histories.
 
 use palyra_state::{Actor, Command, Id, policy, runs, workers};
 
@@ -6,7 +6,7 @@ use super::{Step, later};
 use crate::kit::policy::{judge, policy_decision, target};
 use crate::kit::{World, operator};
 
-/// Picks a permit for a queued run or, rarely, a policy change. Never replaces the rare run and worker steps.
+/// May pick a permit for a queued run or, rarely, a policy change. Returns `None` for run and worker steps.
 pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
     let head = policy::head(&world.state);
     if step.actor == u8::MAX && step.kind < 164 {

@@ -1,4 +1,4 @@
-//! Egress in random histories.
+//! Generates egress proxy commands for random test histories.
 
 use palyra_state::egress::{Claim, RemoveProxy, proxy};
 use palyra_state::runs::LeaseState;
@@ -36,7 +36,7 @@ pub(crate) fn begin_leases(world: &mut World) {
     }
 }
 
-/// Picks a proxy's next step towards a report on an active lease. Never replaces the rare run and worker steps.
+/// May pick the next command that a proxy needs to report on an active lease. Returns `None` for run and worker steps.
 pub(super) fn command(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
     if step.kind >= 164 || step.actor.is_multiple_of(3) || cluster::cluster(&world.state)?.feature_level < 4 {
         return None;

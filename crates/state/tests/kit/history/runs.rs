@@ -1,4 +1,4 @@
-//! Run and lease commands in random histories.
+//! Generates run and lease commands for random test histories.
 
 use bytes::Bytes;
 use palyra_state::dispatch::{Effect, Failure};
@@ -78,7 +78,7 @@ fn worker(world: &mut World, id: Id) -> Actor {
     shown(world, &name.unwrap_or_else(|| "n0".to_owned()))
 }
 
-/// Builds a worker's lease report if it has sent none in this session, and sometimes a repeated one.
+/// Builds a worker's lease report: always if it has sent none in this session, and otherwise only sometimes.
 fn report(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
     let name = format!("n{}", step.two);
     let worker_id = world.id(&name);

@@ -1,4 +1,4 @@
-//! The vault in random histories.
+//! Generates vault commands for random test histories.
 
 use palyra_state::{Actor, Command, cluster, vault};
 
@@ -6,7 +6,7 @@ use super::Step;
 use crate::kit::World;
 use crate::script;
 
-/// Picks a vault command to run before some steps. It replaces no step, so other domains keep their coverage.
+/// May pick a vault command. It runs in addition to the step's own command, so other domains lose no test coverage.
 pub(crate) fn command(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
     if step.actor < 236 {
         return None;

@@ -1,4 +1,4 @@
-//! Worker commands in random histories.
+//! Generates worker commands for random test histories.
 
 use bytes::Bytes;
 use palyra_state::{Actor, Command, Id, identity, nodes, workers};

@@ -38,7 +38,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
     }
 }
 
-/// Parses `verdict=VERSION on=NODE`. `deny=CAUSE` denies, and `stale=node` or `stale=role` makes an input outdated.
+/// Adds a policy decision from `verdict=VERSION on=NODE`. `deny=` makes it a denial, and `stale=` makes it outdated.
 pub(crate) fn add_policy_decision(args: &mut Args<'_>, actor: &Actor, command: &mut Command) {
     if args.has("verdict").is_none() {
         return;

@@ -22,8 +22,8 @@ pub(crate) fn name_all(world: &mut World) {
     }
 }
 
-/// Plays a `given` line: `policy 2` (slots per worker), `lax policy` (self-reported evidence is enough), `worker w1
-/// slots 1, evidence 1` (statement edits, as in the attack table) or `grant run lint`.
+/// Runs a `given` (setup) line of a script. Examples: `policy 2` (slots per worker), `lax policy` (accept self-reported
+/// evidence), `worker w1 slots 1, evidence 1` (a worker with an edited statement), `grant run lint`.
 pub(crate) fn given(world: &mut World, made: &str) {
     let mut words = made.splitn(3, ' ');
     let (what, name, rest) = (
