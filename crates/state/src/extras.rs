@@ -1,7 +1,7 @@
-//! Domains that build on the core, one module each. The crate root re-exports them.
+//! Features built on the core domains: language models, schedules and tasks. The crate root re-exports them.
 //!
-//! A new domain adds its module here and its [`Extra`] to [`EXTRAS`]. Its commands go into `machine/commands.rs` and
-//! its tables into `machine/tables.rs`, which keep the tags unique. Its limits, refusals, journal actions and
+//! To add one, declare its module here and add its [`Extra`] to [`EXTRAS`]. Its commands go into `machine/commands.rs`
+//! and its tables into `machine/tables.rs`, which keep the tags unique. Its limits, error codes, journal actions and
 //! invariants stay in its own files.
 
 pub mod models;
@@ -15,12 +15,12 @@ use crate::read::Read;
 use crate::reject::Refusal;
 use crate::txn::Txn;
 
-/// Every extra domain.
+/// The hooks of every feature that is built on the core domains.
 pub(crate) const EXTRAS: &[Extra] = &[schedules::hooks::EXTRA, models::hooks::EXTRA, tasks::hooks::EXTRA];
 
-/// The data and hooks through which the core uses an extra domain without naming it.
+/// The data and hooks that a feature registers, so that the core can use the feature without depending on it.
 pub(crate) struct Extra {
-    /// The rows of the domain's `refusals!`.
+    /// The error codes that the domain declares with `refusals!`.
     pub(crate) refusals: &'static [Refusal],
     /// Each journal action of the domain, with the readers who may see it.
     pub(crate) audiences: &'static [Audience],

@@ -111,7 +111,7 @@ pub(crate) fn keys<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<
     table.suffixes(r, (), usize::MAX)
 }
 
-/// The keys of an index, without its tag.
+/// The keys of an index, without the table's tag byte.
 type Keys = BTreeSet<Vec<u8>>;
 
 /// Checks that an index holds exactly the expected keys.

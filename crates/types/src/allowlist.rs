@@ -28,7 +28,7 @@ pub struct Allowlist {
     /// TCP ports.
     #[prost(uint32, repeated, tag = "4")]
     pub ports: Vec<u32>,
-    /// The CIDR ranges inside [`PRIVATE_RANGES`] or 100.64.0.0/10 that a listed host may resolve to.
+    /// The private CIDR ranges that a listed host may resolve to. Each must be in [`PRIVATE_RANGES`] or 100.64.0.0/10.
     #[prost(string, repeated, tag = "5")]
     pub allow_private: Vec<String>,
     /// Addresses and domains (with subdomains) for which a denial does not quarantine the worker.
@@ -66,7 +66,7 @@ pub struct Limits {
 pub struct Denial {
     /// The stable code, which has a page in `docs/errors`.
     pub code: &'static str,
-    /// `form`, `schemes`, `hosts`, `ports`, `allow_private`, `address` or `dns`; the proxy has further ones.
+    /// The rule that denied it: `form`, `schemes`, `hosts`, `ports`, `allow_private`, `address`, `dns` or a proxy rule.
     pub rule: &'static str,
     /// The cause, in printable ASCII.
     pub message: String,
@@ -102,9 +102,9 @@ impl Denial {
 /// The entry that allows a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed<'a> {
-    /// `hosts` or `dns_suffixes`.
+    /// The list that contains the entry: `hosts` or `dns_suffixes`.
     pub rule: &'static str,
-    /// The entry of that list.
+    /// The list entry that matches the host.
     pub entry: &'a str,
 }
 
@@ -189,7 +189,7 @@ impl Allowlist {
                 None => format!("{host} resolves to {address}, which"),
             };
             match address::scope(address) {
-                // A special address outranks a private one, because widening `allow_private` would not help.
+                // Report a special-purpose address before a private one, because `allow_private` cannot allow it.
                 Scope::Special(purpose) => {
                     let message = format!("{} is never allowed ({purpose})", subject());
                     return Err(self.deny(host, "E1305", "address", message));

@@ -6,7 +6,7 @@ use crate::limits;
 pub const ATTESTATION_LABEL: &[u8] = b"palyra egress attestation v1\0";
 /// The lifetime of an attestation and of its certificate, in milliseconds.
 pub const ATTESTATION_LIFE: u64 = 6 * limits::HOUR;
-/// The most refusals journaled per lease, plus the one that ends the lease, so that no tool can flood the journal.
+/// The limit on denied requests that are journaled per lease. A denial that ends the lease is journaled in addition.
 pub const REFUSALS: u32 = 32;
 
 /// Returns the bytes that a proxy signs.

@@ -66,8 +66,7 @@ impl Id {
         self.hi >> 16
     }
 
-    /// The request id for an idempotency key: the maximum timestamp, which no clock shows, and 80 bits of the key's
-    /// hash.
+    /// Derives a request id from an idempotency key: the maximum timestamp as a marker, then 80 bits of the key's hash.
     #[must_use]
     pub fn from_key(key: &[u8]) -> Id {
         let mut bytes = [0xff; 16];
@@ -138,7 +137,7 @@ pub struct Digest {
 pub type Fingerprint = Digest;
 
 impl Digest {
-    /// All zeroes: what a hash chain starts from, and "none".
+    /// The all-zero digest. It starts a hash chain and also means "none".
     pub const ZERO: Digest = Digest {
         a: 0,
         b: 0,
@@ -248,7 +247,7 @@ impl Checksum {
 }
 
 impl fmt::Display for Checksum {
-    /// 32 hexadecimal characters.
+    /// Formats the checksum as 32 hexadecimal characters.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:016x}", self.hi, self.lo)
     }
@@ -274,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_rejects_invalid_ulids() {
+    fn invalid_ulid_text_is_rejected() {
         for text in [
             "",
             "01ARZ3NDEKTSV4RRFFQ69G5FA",
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_range_covers_only_matching_ids() {
+    fn id_prefix_search_covers_only_ids_with_that_prefix() {
         let id = Id::parse("01ARZ3NDEKTSV4RRFFQ69G5FAV").unwrap();
         let (first, last) = Id::prefix_range("01arz3").unwrap();
         assert!(first <= id && id <= last);

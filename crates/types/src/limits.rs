@@ -18,7 +18,7 @@ pub const FEATURE_LEVEL: u32 = 5;
 /// binary must not serve them.
 pub const FIRST_FEATURE_LEVEL: u32 = 3;
 
-/// Largest encoded envelope.
+/// The maximum size of an encoded command, including its actor and request id.
 pub const ENVELOPE_MAX: usize = 1024 * 1024;
 
 /// How long a request's reply is stored for deduplication.
@@ -32,9 +32,9 @@ pub const DEDUP_EVICT: usize = 4;
 /// How far the time in a request id may be ahead of the state's clock.
 pub const REQUEST_AHEAD_MAX: u64 = DAY;
 
-/// How many routine journal rows are kept by default. Below level 5, how many rows of all classes.
+/// The default limit on routine journal rows. Below feature level 5, it limits the rows of all classes together.
 pub const JOURNAL_ROWS: u64 = 200_000;
-/// How long journal rows are kept by default: a year, and time for the audit of that year.
+/// How long journal rows are kept by default: one year, plus time to audit that year.
 pub const JOURNAL_AGE: u64 = 400 * DAY;
 /// The allowed range of the journal's maximum age. The minimum stops an admin from erasing recent actions.
 pub const JOURNAL_AGE_RANGE: std::ops::RangeInclusive<u64> = DAY..=3_660 * DAY;
@@ -43,7 +43,7 @@ pub const JOURNAL_AGE_RANGE: std::ops::RangeInclusive<u64> = DAY..=3_660 * DAY;
 pub const JOURNAL_AUTOMATIC_ROWS: u64 = 500_000;
 /// The allowed range of a journal row limit. One entry can write about a thousand rows.
 pub const JOURNAL_ROWS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=50_000_000;
-/// The rows that one entry reads to trim a class, on top of as many as it adds. This costs a few milliseconds.
+/// The extra journal rows that one log entry may scan when trimming a class. Scanning them takes a few milliseconds.
 pub const JOURNAL_SCAN: usize = 4_096;
 /// How many rows about denied calls one replica writes in a minute.
 pub const DENIAL_ROWS: usize = 20;
@@ -87,7 +87,7 @@ pub const OCCURRENCES_WAITING: usize = 100;
 pub const OCCURRENCE_GAPS: usize = 128;
 /// The delay after which an occurrence counts as overdue.
 pub const OCCURRENCE_OVERDUE: u64 = MINUTE;
-/// The minimum `start_within` of a schedule, so that a leader election cannot cost an occurrence.
+/// The minimum `start_within` of a schedule, so that a leader election cannot cause an occurrence to be skipped.
 pub const OCCURRENCE_WITHIN_MIN: u64 = 10_000;
 /// The maximum number of model providers. Each call reads all providers, projects and budgets.
 pub const PROVIDERS: usize = 64;
@@ -113,11 +113,11 @@ pub const TASKS_OPEN: usize = 256;
 pub const TASK_TOOLS: usize = 32;
 /// The maximum timeout of a task. Its grants must be able to last until its deadline.
 pub const TASK_TIMEOUT_MAX: u64 = GRANT_TTL_MAX;
-/// The maximum number of entries on a tape.
+/// The maximum number of entries in a task's step history (tape).
 pub const TAPE_ENTRIES: u32 = 1_000;
 /// The maximum size of a tape entry's text, and of a task's spec.
 pub const TAPE_TEXT: usize = 64 * 1024;
-/// The maximum size of a tape, which is more than most models can read.
+/// The maximum size of a task's step history (tape). It exceeds the context size of most models.
 pub const TAPE_BYTES: u64 = 1024 * 1024;
 /// The total size of all tapes above which a new task evicts finished ones.
 pub const TAPES_BYTES: u64 = 256 * TAPE_BYTES;
@@ -136,32 +136,33 @@ pub const JOIN_TOKEN_TTL_MAX: u64 = DAY;
 /// The minimum lifetime of a join token.
 pub const JOIN_TOKEN_TTL_MIN: u64 = 30 * SECOND;
 
-/// The percentage that one operator may hold of the pool capacity that the others leave free. It is high because one
-/// operator often drives a whole fleet.
+/// The percentage of a pool that one operator may use, after subtracting the other operators' usage. It is high because
+/// one operator often runs a whole fleet.
 pub const SHARE_PERCENT: u32 = 75;
-/// Like [`SHARE_PERCENT`], for an admin.
+/// The percentage of a pool that an admin may use, after subtracting the other operators' usage.
 pub const ADMIN_SHARE_PERCENT: u32 = 90;
-/// Percent of each pool that only admins may use, however many other operators hold their shares.
+/// The percentage of each pool that is reserved for admins.
 pub const ADMIN_RESERVE_PERCENT: u32 = 5;
 /// The maximum number of principals with their own limits. Each new job and run reads all of them.
 pub const PRINCIPAL_LIMITS: usize = 256;
-/// The maximum count of a rate limit, so that even with a one-second period each event takes a whole microsecond.
+/// The maximum count of a rate limit. It keeps the interval between events at one microsecond or more.
 pub const RATE_COUNT_MAX: u32 = 1_000_000;
 
 /// The maximum number of operators, including removed ones. From feature level 5, this applies separately to
 /// certificate operators and company sign-in users.
 pub const OPERATORS: usize = 1_000;
-/// The maximum number of forgotten people, who stay locked out. None is evicted: a full table rejects another.
+/// The maximum number of people removed with `ForgetOperator`. At the limit, that command is rejected.
 pub const FORGOTTEN: usize = 100_000;
-/// The maximum API tokens per operator, and also browser sessions. From level 5, its tokens may create as many again.
+/// The maximum number of API tokens per operator, and separately of browser sessions. From feature level 5, those that
+/// the operator's tokens create have a second quota of this size.
 pub const TOKENS: usize = 100;
-/// The longest possible chain of tokens and sessions that created each other: all that one operator can have.
+/// The maximum length of a chain of tokens and sessions, which is the most that one operator can have in total.
 pub const TOKEN_CHAIN: usize = 4 * TOKENS;
 /// The minimum lifetime of a token.
 pub const TOKEN_TTL_MIN: u64 = SECOND;
 /// The maximum lifetime of a token.
 pub const TOKEN_TTL_MAX: u64 = 366 * DAY;
-/// The lifetime of a sign-in secret: enough to open a browser, yet a link left in terminal scrollback is useless.
+/// The lifetime of a sign-in secret. It is short, so that a link left in a terminal soon becomes useless.
 pub const SIGN_IN_TTL: u64 = 60 * SECOND;
 /// The maximum lifetime of a browser session.
 pub const BROWSER_SESSION_TTL_MAX: u64 = 30 * DAY;
@@ -171,24 +172,24 @@ pub const STOPPED_LISTED: usize = 1_000;
 pub const POLICY_TEXT: usize = 64 * 1024;
 /// The number of access policy versions that are kept.
 pub const POLICY_VERSIONS: u64 = 100;
-/// The maximum number of stored permits, of 33 bytes each. An evicted one delays a run until the leader's next pass.
+/// The maximum number of stored policy permits (33 bytes each). Evicting one delays a run until the leader re-adds it.
 pub const PERMITS: u64 = 131_072;
-/// The maximum number of workers that one entry permits, so that their ids fit in one journal detail.
+/// The maximum number of workers in one `Permit` command, so that their ids fit in one journal detail.
 pub const PERMIT_BATCH: usize = 16;
 /// The maximum number of stored certificates per device or operator.
 pub const CERTIFICATES: usize = 8;
 /// The maximum number of devices, including revoked ones.
 pub const DEVICES: u64 = 2_000_000;
-/// The maximum number of bans of removed devices. None is evicted: a full table rejects another removal.
+/// The maximum number of banned devices. Bans are never evicted, so at the limit no more devices can be removed.
 pub const BANS: u64 = 100_000;
-/// The number of removed devices whose expired certificates each removal deletes.
+/// How many previously removed devices have their expired certificates deleted each time a device is removed.
 pub const BANS_SWEPT: usize = 4;
 /// The default time after certificate expiry within which a device may recover.
 pub const RECOVERY_WINDOW: u64 = 30 * DAY;
 /// The maximum recovery window that the policy may set.
 pub const RECOVERY_WINDOW_MAX: u64 = 366 * DAY;
-/// How far a renewal's counter may exceed the last accepted one. A node can be ahead after a restore, but an unbounded
-/// jump would leave no numbers for later renewals.
+/// How far a renewal's counter may exceed the last accepted one. A node can be ahead after a restore, but without this
+/// limit it could exhaust the counter's range.
 pub const COUNTER_AHEAD: u64 = 1_000_000;
 /// The default time within which a device should complete a certificate rotation.
 pub const ROTATION_DEADLINE: u64 = DAY;
@@ -209,9 +210,9 @@ pub const CODE_TTL: u64 = 10 * MINUTE;
 pub const CODE_TTL_MAX: u64 = DAY;
 /// The number of failed attempts that invalidate a pairing code.
 pub const ATTEMPTS: u32 = 5;
-/// How long a machine has to prove a pairing attempt.
+/// How long a machine has to complete a pairing attempt.
 pub const ATTEMPT_TTL: u64 = 2 * MINUTE;
-/// The number of unproved attempts within [`FAILURE_WINDOW`] that suspend pairing.
+/// The number of unsuccessful pairing attempts within [`FAILURE_WINDOW`] after which pairing is suspended.
 pub const FAILURES: usize = 20;
 /// The window in which failures are counted.
 pub const FAILURE_WINDOW: u64 = 10 * MINUTE;
@@ -235,7 +236,7 @@ pub const LAPSE_BATCH: usize = 256;
 /// The default time that a node has to reconnect before it becomes offline. A node notices a lost session within 7 s,
 /// and its reconnect backoff is at most 5 s.
 pub const SUSPECT_FOR: u64 = 15 * SECOND;
-/// The default time that a node may be offline before it is declared gone.
+/// The default time that a node may be offline before its status becomes `Gone`.
 pub const LOST_AFTER: u64 = DAY;
 /// The minimum `lost_after` that a node may request.
 pub const LOST_AFTER_MIN: u64 = SECOND;
@@ -250,10 +251,10 @@ pub const JSON_DEPTH: usize = 64;
 pub const PAYLOAD: usize = 512 * 1024;
 /// The maximum number of unfinished dispatches per device.
 pub const OPEN_PER_DEVICE: u32 = 1_024;
-/// The maximum number of dispatches assigned to one device, whatever it declares. This bounds the work of an attach.
+/// The hard limit on dispatches assigned to one device. It bounds the work needed when the device reconnects.
 pub const BOUND_PER_DEVICE: u32 = 256;
-/// The head start of each priority class: a dispatch overtakes those of the next class that are at most this much
-/// older.
+/// The head start of each priority class. A dispatch runs before one of the next lower class, unless that one is older
+/// by more than this.
 pub const PRIORITY_LEAD: u64 = 5 * MINUTE;
 /// The maximum number of deliveries of one dispatch.
 pub const DELIVERIES: u32 = 100;
@@ -273,7 +274,7 @@ pub const CANCEL_PATIENCE: u64 = MINUTE;
 pub const OPEN_BYTES: u64 = 512 * 1024 * 1024;
 /// One device's share of [`OPEN_BYTES`], so that an offline node's queue cannot use up the space of all others.
 pub const OPEN_BYTES_PER_DEVICE: u64 = OPEN_BYTES / 8;
-/// The bytes that a dispatch counts for in addition to its payload, so that empty dispatches are bounded too.
+/// A fixed size that is charged per dispatch in addition to its payload, so that empty dispatches are limited too.
 pub const DISPATCH_COST: u64 = 1024;
 /// The maximum number of finished dispatches that are kept.
 pub const FINISHED: u64 = 10_000;
@@ -315,7 +316,7 @@ pub const STATEMENT_MAX: usize = 32 * 1024;
 pub const KEY_MAX: usize = 256;
 /// The maximum number of entries in each list of the worker policy (digests, keys or tools).
 pub const POLICY_ENTRIES: usize = 256;
-/// The maximum number of authorities that may vouch for one tool.
+/// The maximum number of authorities that the worker policy may trust to endorse one tool.
 pub const AUTHORITIES_PER_TOOL: usize = 16;
 /// The default time that a worker may be without a session before it is declared lost.
 pub const HEARTBEAT_TIMEOUT: u64 = 15 * SECOND;
@@ -329,7 +330,7 @@ pub const DRAIN: u64 = HOUR;
 pub const DRAIN_MAX: u64 = 7 * DAY;
 /// The default time that a worker must be offline before it may be deleted.
 pub const REAP_AFTER: u64 = DAY;
-/// The maximum statements that one entry rechecks. Each may need two signature checks of a quarter of a millisecond.
+/// The maximum number of attestations that one log entry rechecks. Each may need two signature checks of 0.25 ms.
 pub const RECHECK_BATCH: usize = 64;
 /// The maximum number of leases without a cleanup report per worker. Beyond this, the worker is marked as failed.
 pub const UNCLEAN: usize = 128;
@@ -378,11 +379,11 @@ pub const RUNS_ENDED: u64 = 10_000;
 pub const RUNS_OPEN_BYTES: u64 = 512 * 1024 * 1024;
 /// The maximum total size of the finished runs that are kept, excluding their files.
 pub const RUNS_ENDED_BYTES: u64 = 256 * 1024 * 1024;
-/// The part of [`ARTIFACT_BYTES`] that inputs may fill. The rest is for outputs, or else no run could finish.
+/// The part of [`ARTIFACT_BYTES`] that input files may use. The rest is reserved for outputs, so that runs can finish.
 pub const INPUT_BYTES: u64 = ARTIFACT_BYTES / 2;
 /// The maximum number of candidates that one search for a worker or a run examines.
 pub const SELECTION: usize = 64;
-/// Like [`SELECTION`], for a run that requires labels. It is higher because most workers may not match.
+/// The maximum number of workers examined for a run that requires labels. It is high because most may not match.
 pub const SELECTION_LABELS: usize = 1_024;
 /// The maximum number of usage figures, and of sandbox mechanisms, that a worker reports for a run.
 pub const RUN_USAGE: usize = 16;
@@ -395,7 +396,7 @@ pub const APPROVALS: u64 = 16_384;
 pub const APPROVALS_FORGET: usize = 4;
 /// The maximum pending or active grants per operator. This bounds the work of the entry that removes the operator.
 pub const GRANTS_LIVE: usize = 1_024;
-/// The maximum standing decisions per operator. This bounds the work of the entry that removes the operator.
+/// The maximum number of reusable (standing) approvals per operator. It bounds the work of removing the operator.
 pub const STANDING: usize = 64;
 /// The default time that a grant's approval waits for a decision.
 pub const APPROVAL_TIMEOUT: u64 = HOUR;
@@ -405,15 +406,15 @@ pub const GRANT_TTL: u64 = HOUR;
 pub const GRANT_TTL_MAX: u64 = 7 * DAY;
 /// The minimum approval timeout that the policy may set.
 pub const APPROVAL_TIMEOUT_MIN: u64 = SECOND;
-/// The default lifetime of a standing decision.
+/// The default time for which an approval may be reused for later requests.
 pub const TIMEBOX: u64 = HOUR;
-/// The maximum lifetime of a standing decision under the default policy.
+/// The maximum time for which an approval may be reused for later requests, under the default policy.
 pub const TIMEBOX_MAX: u64 = DAY;
 /// The maximum length of an approval's summary.
 pub const SUMMARY_MAX: usize = 2_048;
-/// A run up to this size is kept as long as its approval: 64 MiB for all approvals that are kept.
+/// The maximum size of a run that stays stored after its approval is decided. Such runs total at most 64 MiB.
 pub const APPROVAL_RUN_SMALL: u64 = 4 * 1024;
-/// The maximum total size of larger runs that await approval. They are deleted when the approval is decided.
+/// The maximum total size of large runs that await approval. Each is deleted when its approval is decided.
 pub const APPROVAL_RUNS_BYTES: u64 = 64 * 1024 * 1024;
 /// One operator's share of [`APPROVAL_RUNS_BYTES`]: about 30 runs of the largest size.
 pub const APPROVAL_RUNS_SHARE: u64 = APPROVAL_RUNS_BYTES / 8;
@@ -434,9 +435,9 @@ pub const SECRET_HOST: usize = 253;
 pub const SECRET_TOOLS: usize = 16;
 /// The maximum length of a secret's header template.
 pub const SECRET_TEMPLATE: usize = 256;
-/// The number of replaced KEKs that are kept to unseal blobs that arrive late.
+/// The number of old KEKs that are kept, to decrypt data that arrives after a key rotation.
 pub const KEK_PREDECESSORS: usize = 32;
-/// The maximum number of blobs that one entry reseals. This many of [`SEALED_MAX`] fit in [`ENVELOPE_MAX`].
+/// The maximum number of blobs that one log entry re-encrypts. A full batch fits in [`ENVELOPE_MAX`].
 pub const RESEAL_BATCH: usize = 100;
 
 /// The default page size of a list.
@@ -446,7 +447,7 @@ pub const PAGE_MAX: usize = 1_000;
 
 const _: () = {
     assert!(FIRST_FEATURE_LEVEL <= FEATURE_LEVEL);
-    // A stored reply must outlast any wait that a client can be told to make before it retries.
+    // A stored reply must be kept for longer than any delay that a client may be told to wait before retrying.
     assert!(DEDUP_WINDOW >= 2 * FAILURE_WINDOW);
     assert!(DEDUP_PER_ACTOR < DEDUP_MAX);
     // Eviction must be faster than insertion, or the table grows without bound.

@@ -28,7 +28,7 @@ use crate::read::Read;
 pub use crate::shares::SetLimit;
 use crate::tables;
 
-/// An operator's permissions. Roles are ordered, and each includes the lower ones.
+/// An operator's role. Roles are ordered, and each role includes the permissions of the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -36,9 +36,9 @@ use crate::tables;
 pub enum Role {
     /// Has read-only access.
     Viewer = 0,
-    /// Also pairs nodes, submits jobs and revokes devices.
+    /// Has a viewer's access, and can pair nodes, submit jobs and revoke devices.
     Operator = 1,
-    /// Also manages operators and replicas.
+    /// Has an operator's access, and can manage operators and replicas.
     Admin = 2,
 }
 
@@ -85,7 +85,7 @@ pub struct Operator {
 }
 
 impl Operator {
-    /// Whether the operator is active and uses certificates (so holds the root CAs), not the company sign-in.
+    /// Whether the operator is active and authenticates with certificates rather than the company sign-in.
     #[must_use]
     pub fn uses_certificates(&self) -> bool {
         self.status() == OperatorStatus::Active && self.company.is_none()

@@ -1,13 +1,13 @@
-//! Approvals and grants. An [`Approval`] is a question that a person decides; a [`Grant`] permits one run.
+//! Approvals and grants. An [`Approval`] is a request that a person allows or denies; a [`Grant`] permits one run.
 //!
-//! Each pending pairing request (`pairing`) has a pending approval with the same id. Runs (`runs`) use grants.
+//! Each pending pairing request has a pending approval with the same id. A *standing* decision also covers later runs.
 //!
 //! Invariants: an approval is decided once, before it expires. Under the four-eyes rule, operators may deny but not
 //! allow their own request, or a pairing with a code that they minted. A grant becomes active only through an allowed
 //! approval, and starts one run, once, before it expires; with a [`GrantScope`], only the run that the approver saw. A
 //! standing decision never covers another operator, tool or session, or a higher risk. It stops applying when it
-//! expires, its requester is removed or its approver loses the right to decide. The due index holds exactly the pending
-//! and standing approvals of grants.
+//! expires, its requester is removed or its approver loses the right to decide. The deadline index holds exactly the
+//! grant approvals that are pending or standing.
 
 mod approved_run;
 mod decide;
@@ -91,7 +91,7 @@ pub enum ApprovalState {
     Denied = 2,
     /// Nobody decided in time.
     Expired = 3,
-    /// The request was cancelled, or a standing decision was withdrawn.
+    /// The request was cancelled, or a decision that covers later requests was withdrawn.
     Withdrawn = 4,
 }
 
@@ -186,7 +186,7 @@ pub struct Approval {
     /// Which requests the decision covers.
     #[prost(enumeration = "Scope", tag = "12")]
     pub scope: i32,
-    /// When a standing decision expires; 0 if the decision covers only this request.
+    /// When the decision stops covering later requests; 0 if it covers only this request.
     #[prost(uint64, tag = "13")]
     pub valid_until: u64,
     /// The session named in the request; may be empty.
@@ -201,13 +201,13 @@ pub struct Approval {
     /// Whether this is a standing decision: allowed, and still covering further requests.
     #[prost(bool, tag = "17")]
     pub standing: bool,
-    /// The time from which no grant can depend on the approval, so it may be deleted; 0 while pending.
+    /// When the approval may be deleted, because grants cannot depend on it after that; 0 while pending.
     #[prost(uint64, tag = "18")]
     pub over_at: u64,
     /// The tool's secrets at the time of the request.
     #[prost(message, repeated, tag = "23")]
     pub secrets: Vec<crate::vault::Usage>,
-    /// The requested run. If `None`, a grant's summary is the requester's own text.
+    /// The scope of the requested run. If `None`, the summary in the prompt is the requester's own text.
     #[prost(message, optional, boxed, tag = "30")]
     pub binding: Option<Box<GrantScope>>,
     /// The requester's own text, if the summary was generated from the run.
@@ -273,7 +273,7 @@ pub struct Grant {
     /// The reason why the grant was denied, revoked or expired.
     #[prost(string, tag = "11")]
     pub reason: String,
-    /// Whether an earlier standing decision covered the grant.
+    /// Whether the grant was allowed by an earlier decision that also covers later requests.
     #[prost(bool, tag = "12")]
     pub covered: bool,
     /// When the run was started, even if the grant was revoked later; 0 if unused.
@@ -285,7 +285,7 @@ pub struct Grant {
     /// The secrets that the run may use.
     #[prost(message, repeated, tag = "19")]
     pub secrets: Vec<crate::vault::Usage>,
-    /// The run that the grant may start. If `None`, the grant is unbound: any parameters, any network.
+    /// The only run that the grant may start. If `None`, the grant allows any parameters and network access.
     #[prost(message, optional, boxed, tag = "30")]
     pub binding: Option<Box<GrantScope>>,
 }
@@ -299,7 +299,7 @@ pub struct Policy {
     /// How long a grant's approval waits for a decision, in milliseconds.
     #[prost(uint64, tag = "2")]
     pub timeout: u64,
-    /// The maximum lifetime of a standing decision, in milliseconds; 0 disables standing decisions.
+    /// How long a decision may cover later requests, in milliseconds; 0 disables such standing decisions.
     #[prost(uint64, tag = "3")]
     pub max_timebox: u64,
     /// When the policy was set; 0 if never.
@@ -308,8 +308,8 @@ pub struct Policy {
     /// The actor that set the policy.
     #[prost(string, tag = "5")]
     pub set_by: String,
-    /// Whether unbound grants are rejected. In [`SetPolicy`], `None` keeps the current setting, because older clients
-    /// send the whole policy without this field.
+    /// Whether to reject grants that are not bound to a specific run. In [`SetPolicy`], `None` keeps the current
+    /// setting, because older clients omit this field.
     #[prost(bool, optional, tag = "6")]
     pub forbid_unbound: Option<bool>,
 }
@@ -353,7 +353,7 @@ pub struct CreateGrant {
     /// The operator's session name; may be empty.
     #[prost(string, tag = "4")]
     pub session: String,
-    /// How long from now the run may be started; 0 means `limits::GRANT_TTL`.
+    /// The grant's lifetime in milliseconds, within which the run must start; 0 means `limits::GRANT_TTL`.
     #[prost(uint64, tag = "5")]
     pub ttl_ms: u64,
     /// The requester's note to the approver. It does not restrict the run.
@@ -365,7 +365,7 @@ pub struct CreateGrant {
     /// The id for the approval, if one is needed.
     #[prost(message, required, tag = "8")]
     pub approval_id: Id,
-    /// The run to bind the grant to, with the id and tool above; `None` for an unbound grant. Needs feature level 5.
+    /// The only run that the grant may start; its id and tool must match. `None` allows any. Needs feature level 5.
     #[prost(message, optional, boxed, tag = "9")]
     pub run: Option<Box<StartRun>>,
 }
@@ -398,7 +398,7 @@ pub struct Decide {
     /// Which requests the decision covers.
     #[prost(enumeration = "Scope", tag = "3")]
     pub scope: i32,
-    /// The lifetime of a standing decision in milliseconds; 0 means one hour.
+    /// How long the decision covers later requests, in milliseconds; 0 means one hour.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
     /// The reason for the decision.
@@ -421,7 +421,7 @@ pub struct Expire {
 /// Sets the approval policy. Pending approvals keep their deadlines. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetPolicy {
-    /// The new policy. Apply fills in `set_at` and `set_by`.
+    /// The new policy. The state machine fills in `set_at` and `set_by`.
     #[prost(message, required, tag = "1")]
     pub policy: Policy,
 }

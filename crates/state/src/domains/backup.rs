@@ -77,7 +77,7 @@ impl Schedule {
 pub enum Step {
     /// Producing and storing a valid file. If this fails, there is no new backup.
     Write = 0,
-    /// Running the trial restore. A trial that runs and finds damage is a failure of [`Step::Write`].
+    /// Running a trial restore. If the trial finds the backup corrupt, that counts as a failure of [`Step::Write`].
     Trial = 1,
     /// Deleting older files.
     Prune = 2,
@@ -91,7 +91,7 @@ pub struct Backup {
     /// The index of the last log entry in the backup.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// When the backup was taken, by the log's clock.
+    /// When the backup was taken, according to the timestamps in the Raft log.
     #[prost(uint64, tag = "2")]
     pub taken_at: u64,
     /// The file's location, for display.
@@ -108,7 +108,7 @@ pub struct Backups {
     /// The backup schedule, if any.
     #[prost(message, optional, tag = "1")]
     pub schedule: Option<Schedule>,
-    /// The log index of the entry that set the schedule or made it due.
+    /// The log index of the entry that last set the schedule or requested an immediate backup.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     /// When the last scheduled backup finished or failed; 0 if none has.
@@ -126,11 +126,11 @@ pub struct Backups {
     /// When an admin last asked for a backup.
     #[prost(uint64, tag = "7")]
     pub exported_at: u64,
-    /// The step that `failure` is about. From feature level 5.
+    /// The backup step that produced the error in `failure`. Requires feature level 5.
     #[prost(enumeration = "Step", tag = "8")]
     pub failed_step: i32,
-    /// The log index of the first rekey to a KEK that was not exported, or 0. The newest file before this index is not
-    /// pruned, because the exported key cannot decrypt later files. From feature level 5.
+    /// The log index of the first switch to a KEK that was never exported, or 0. The last backup before this index is
+    /// kept, because the exported KEK cannot decrypt later backups. Requires feature level 5.
     #[prost(uint64, tag = "9")]
     pub unexported_since: u64,
 }
@@ -190,11 +190,11 @@ pub struct Record {
     /// The error message, if a step failed.
     #[prost(string, tag = "4")]
     pub failure: String,
-    /// The step that `failure` is about. From feature level 5.
+    /// The backup step that produced the error in `failure`. Requires feature level 5.
     #[prost(enumeration = "Step", tag = "5")]
     pub failed_step: i32,
-    /// Whether this is a retry of the trial or the pruning of a recorded backup. A retry does not postpone the next
-    /// backup. From feature level 5.
+    /// Whether this only retries the trial restore or pruning for a backup that is already recorded. A retry does not
+    /// postpone the next backup. Requires feature level 5.
     #[prost(bool, tag = "6")]
     pub is_retry: bool,
 }

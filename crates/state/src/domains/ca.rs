@@ -109,7 +109,7 @@ pub struct Root {
     /// When the root was retired; 0 while it is trusted.
     #[prost(uint64, tag = "6")]
     pub retired_at: u64,
-    /// The log index of the last entry that the root's CRL must reflect; 0 if there is none.
+    /// The log index of the last change that must be included in the root's CRL; 0 if there is none.
     #[prost(uint64, tag = "7")]
     pub revoked_index: u64,
 }
@@ -177,7 +177,7 @@ pub struct Authority {
     /// The number of certificates that the CA issued.
     #[prost(uint64, tag = "9")]
     pub issued: u64,
-    /// The log index of the last entry that the CA's CRL must reflect; 0 if there is none.
+    /// The log index of the last change that must be included in the CA's CRL; 0 if there is none.
     #[prost(uint64, tag = "10")]
     pub revoked_index: u64,
 }
@@ -190,7 +190,7 @@ impl Authority {
     }
 }
 
-/// An acknowledgement from a device, an operator or a replica.
+/// An acknowledgement of a trust bundle or root rotation step, from a device, an operator or a replica.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Ack {
     /// The trust bundle generation that is stored durably; for a replica, the rotation step that it completed.
@@ -307,7 +307,7 @@ pub struct CertifyAuthority {
     pub der: Bytes,
 }
 
-/// Gives a replica a new intermediate CA and stops the previous one issuing. Actor: that replica. Reply: `Done`.
+/// Replaces a replica's intermediate CA; the previous one stops issuing. Actor: that replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RotateAuthority {
     /// The replica's id.
@@ -324,7 +324,7 @@ pub struct RotateAuthority {
     pub der: Bytes,
 }
 
-/// Asks a replica to rotate its intermediate CA, which it does once it is running. Actor: admin. Reply: `Counted`.
+/// Asks a replica to rotate its intermediate CA; a stopped replica does so on restart. Actor: admin. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AskRotation {
     /// The replica's id; 0 means all members.

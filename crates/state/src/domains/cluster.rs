@@ -23,7 +23,7 @@ pub struct Cluster {
     /// The id assigned at bootstrap.
     #[prost(message, required, tag = "1")]
     pub cluster_id: Id,
-    /// Authority part of every SPIFFE id in the cluster.
+    /// The trust domain in every SPIFFE id of the cluster.
     #[prost(string, tag = "2")]
     pub trust_domain: String,
     /// Root certificate, DER.
@@ -46,22 +46,22 @@ pub struct Cluster {
 /// A replica's listener addresses. Each is `host:port`, or empty if that listener is off.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Addresses {
-    /// Traffic between replicas.
+    /// The address for traffic between replicas.
     #[prost(string, tag = "1")]
     pub peer: String,
-    /// gRPC for nodes and operators.
+    /// The gRPC address for nodes and operators.
     #[prost(string, tag = "2")]
     pub node: String,
-    /// Enrolment of nodes and replicas.
+    /// The address where nodes and replicas enrol.
     #[prost(string, tag = "3")]
     pub enrol: String,
-    /// HTTPS API.
+    /// The address of the HTTPS API.
     #[prost(string, tag = "4")]
     pub http: String,
-    /// Metrics and health.
+    /// The address for metrics and health checks.
     #[prost(string, tag = "5")]
     pub metrics: String,
-    /// QUIC for nodes, UDP.
+    /// The QUIC (UDP) address for nodes.
     #[prost(string, tag = "6")]
     pub quic: String,
 }
@@ -116,7 +116,7 @@ pub struct Replica {
     /// The feature level that the replica last reported; 0 if it reported none. See [`Replica::understands`].
     #[prost(uint32, tag = "9")]
     pub feature_level: u32,
-    /// The `max_staleness` for serving nodes that the replica last reported, in milliseconds; 0 if it reported none.
+    /// The replica's last reported `max_staleness` for serving nodes, in milliseconds; 0 if it reported none.
     #[prost(uint64, tag = "20")]
     pub max_staleness_ms: u64,
     /// The expiry of the certificate that the replica last announced; 0 if it announced none since admission.
@@ -147,7 +147,7 @@ pub struct JoinToken {
     /// The token's id, which is not secret.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// The secret's key, sealed under the cluster's KEK.
+    /// The key derived from the token's secret, encrypted with the cluster's KEK.
     #[prost(bytes = "bytes", tag = "2")]
     pub secret_key_sealed: Bytes,
     /// The only replica name that may join with this token.
@@ -268,7 +268,7 @@ pub struct MintJoinToken {
     /// The token's id.
     #[prost(message, required, tag = "1")]
     pub token_id: Id,
-    /// Key of the secret, sealed.
+    /// The key derived from the token's secret, in encrypted form.
     #[prost(bytes = "bytes", tag = "2")]
     pub secret_key_sealed: Bytes,
     /// The name of the replica that may join.
@@ -282,7 +282,7 @@ pub struct MintJoinToken {
 /// Consumes a join token and allocates a replica id. Actor: the serving replica. Reply: `ReplicaAllocated`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AllocateReplica {
-    /// The token whose secret the joining replica has proved it holds.
+    /// The id of the join token. The joining replica has already proved that it knows the secret.
     #[prost(message, required, tag = "1")]
     pub token_id: Id,
     /// The new replica's name.
@@ -360,7 +360,7 @@ pub fn cluster(r: &dyn Read) -> Option<Cluster> {
     tables::CLUSTER.get(r, ())
 }
 
-/// The one field of [`Cluster`] that every entry reads, decoded without the rest.
+/// A partial decoding of [`Cluster`] with only the feature level, which every log entry needs.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Level {
     #[prost(uint32, tag = "6")]
@@ -373,15 +373,15 @@ pub(crate) fn level(r: &dyn Read) -> u32 {
     born.map_or(limits::FIRST_FEATURE_LEVEL, |born| born.feature_level)
 }
 
-/// Whether the rules of feature level 5 apply. Below it, apply must write exactly the bytes that a replica of level 4
-/// writes, or the state hashes of a cluster in the middle of an upgrade would differ.
+/// Whether the cluster is at feature level 5 or higher. Until then, this replica must write exactly the same bytes as a
+/// level 4 replica, or their state hashes would differ during an upgrade.
 #[must_use]
 pub fn has_level_5(r: &dyn Read) -> bool {
     level(r) >= 5
 }
 
-/// Rejects a command that needs a higher feature level than the cluster has, because older replicas would halt on its
-/// entry. Proposers check this first, and apply checks it again.
+/// Rejects a command that needs a higher feature level than the cluster has, because older replicas would halt on it.
+/// The check runs both before a command is proposed and when it is applied.
 ///
 /// # Errors
 /// [`Code::FeatureMissing`].

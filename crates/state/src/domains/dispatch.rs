@@ -53,7 +53,7 @@ pub enum State {
     Rejected = 6,
     /// Cancelled by an operator or by a revocation.
     Cancelled = 7,
-    /// The node's session was lost, and it is unknown whether this `once` dispatch ran.
+    /// The node's session was lost, and it is unknown whether this at-most-once dispatch ran.
     SessionLost = 8,
     /// Assigned to a node; cancellation was requested and the node has not reported the outcome yet.
     Cancelling = 9,
@@ -125,7 +125,7 @@ pub struct Dispatch {
     /// The name of the invoked capability.
     #[prost(string, tag = "3")]
     pub capability: String,
-    /// The capability's declared effect at submission time.
+    /// Whether the capability was declared idempotent or at-most-once (`once`) when the dispatch was submitted.
     #[prost(enumeration = "Effect", tag = "4")]
     pub effect: i32,
     /// The dispatch's state.
@@ -173,7 +173,7 @@ pub struct Dispatch {
     /// During a retry backoff, the earliest time of the next attempt; 0 if it may run at once.
     #[prost(uint64, tag = "19")]
     pub not_before: u64,
-    /// The retry policy; `None` for `once` work.
+    /// The retry policy; `None` if the dispatch must run at most once.
     #[prost(message, optional, tag = "20")]
     pub retry: Option<Retry>,
     /// Earlier attempts, oldest first, at most `limits::ATTEMPTS_KEPT`.
@@ -217,7 +217,7 @@ pub struct Totals {
     /// The total payload and result bytes of stored finished dispatches.
     #[prost(uint64, tag = "4")]
     pub finished_bytes: u64,
-    /// A lower bound on their finish times. Pruning starts its search for the oldest dispatch here.
+    /// A lower bound on when any stored dispatch finished. Pruning starts its search for the oldest dispatch here.
     #[prost(uint64, tag = "5")]
     pub finished_oldest: u64,
 }
@@ -243,7 +243,7 @@ pub struct Submit {
     /// The dispatch's priority class.
     #[prost(enumeration = "Priority", tag = "6")]
     pub priority: i32,
-    /// Lowers the capability's declared maximum of attempts; 0 keeps it. `once` work has one attempt.
+    /// A limit on attempts that can only lower the capability's own; 0 sets none. `once` dispatches get one attempt.
     #[prost(uint32, tag = "7")]
     pub max_attempts: u32,
     /// The access policy's decision, if a policy is in force.

@@ -19,7 +19,7 @@ use crate::reject::{Code, Reject};
 use crate::runs::{self, Lease, Run};
 use crate::{tables, workers};
 
-/// The quarantine cause that lets the worker's other leases finish.
+/// The cause recorded when an egress violation quarantines a worker. The worker's other leases may still finish.
 pub(crate) const QUARANTINE_CAUSE: &str = "egress_violation";
 /// The feature level that introduced proxies.
 pub(crate) const LEVEL: u32 = 4;
@@ -167,10 +167,10 @@ pub struct Refuse {
     /// The rule that denied the request.
     #[prost(string, tag = "6")]
     pub rule: String,
-    /// Whether this is a violation, which fails the run and quarantines its worker.
+    /// Whether the request is a violation, which fails the run and quarantines its worker.
     #[prost(bool, tag = "7")]
     pub counts: bool,
-    /// The cause, including the address or other host name that was denied.
+    /// The reason for the denial, including the denied address or host name.
     #[prost(string, tag = "8")]
     pub cause: String,
 }
@@ -199,8 +199,8 @@ impl Proxy {
         identity::device(r, self.device_id).is_none_or(|device| device.status() != DeviceStatus::Trusted)
     }
 
-    /// Whether `required_egress` lets workers use this proxy. A key that signs bindings manually carries no traffic, so
-    /// if such a key is admitted, every proxy is.
+    /// Whether `required_egress` lets workers use this proxy. If it allows a manual signing key, which cannot forward
+    /// traffic itself, then every proxy is allowed.
     #[must_use]
     pub fn is_admitted(&self, r: &dyn Read) -> bool {
         let policy = workers::policy(r).unwrap_or_default();
@@ -232,7 +232,7 @@ impl Claim {
     }
 
     /// The lease and its run, if the proxy may report on them. Reports are accepted until the lease's deadline, so that
-    /// a tool cannot escape a violation by exiting first.
+    /// a violation is recorded even if the tool exits first.
     ///
     /// # Errors
     /// The same as [`Claim::check`].
@@ -289,7 +289,7 @@ pub fn trusted(r: &dyn Read, device_id: Id, build: Digest) -> Result<Proxy, Reje
         .ok_or_else(|| Reject::new(Code::ProxyUntrusted, [&device_id, &build]))
 }
 
-/// Adds the proxies' keys to the worker policy, so that they verify egress bindings like keys listed by an admin.
+/// Adds the proxies' keys to the worker policy, so that their signatures are trusted like those of admin-listed keys.
 pub(crate) fn with_proxy_keys(r: &dyn Read, mut policy: workers::Policy) -> workers::Policy {
     let trusted = proxies(r).into_iter().filter(|proxy| !proxy.is_revoked(r));
     policy

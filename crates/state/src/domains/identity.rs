@@ -169,11 +169,11 @@ pub struct Certificate {
     /// The SHA-256 of the certificate's SubjectPublicKeyInfo.
     #[prost(message, required, tag = "12")]
     pub spki: Fingerprint,
-    /// The log index at which the certificate was recorded, which orders a holder's certificates; 0 if it was the
-    /// holder's only certificate from the start.
+    /// The log index at which the certificate was recorded, used to order a holder's certificates; 0 if the certificate
+    /// was active immediately.
     #[prost(uint64, tag = "20")]
     pub issued_index: u64,
-    /// When the certificate was first used; 0 if unused, or active from the start.
+    /// When the certificate was first used; 0 if it is unused or was active immediately.
     #[prost(uint64, tag = "21")]
     pub used_at: u64,
     /// When a newer certificate superseded this one; 0 if none has.
@@ -317,7 +317,7 @@ pub struct RenewCertificate {
     pub source: String,
 }
 
-/// A no-op that counts as a use of the caller's certificate, superseding older ones. Actor: operator. Reply: `Done`.
+/// Uses the caller's certificate, which invalidates older ones. Has no other effect. Actor: operator. Reply: `Done`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct ConfirmCertificate {}
 
@@ -331,7 +331,7 @@ pub struct RotateDevice {
     /// The reason for the rotation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// Milliseconds until the rotation is overdue unless the new certificate is in use; 0 means one day.
+    /// The time allowed for starting to use the new certificate, in milliseconds; 0 means one day.
     #[prost(uint64, tag = "3")]
     pub deadline_ms: u64,
 }

@@ -293,7 +293,7 @@ mod tests {
     use crate::actor::Actor;
     use crate::read::MemRead;
 
-    /// Appends one entry of `count` rows.
+    /// Applies one log entry that writes `count` journal rows.
     fn entry(state: &mut MemRead, index: u64, count: usize, rows_held: Option<u64>) {
         let mut meta = meta(state);
         meta.journal_rows = rows_held.unwrap_or(meta.journal_rows);
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn trimmed_journal_verifies_and_reports_gap() {
+    fn reader_is_told_about_the_gap_when_the_journal_is_trimmed() {
         let mut state = MemRead::new();
         for index in 1..=5 {
             entry(&mut state, index, 30, None);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn verify_detects_rows_missing_at_start_middle_or_end() {
+    fn journal_verification_detects_missing_rows() {
         let mut state = MemRead::new();
         for index in 1..=3 {
             entry(&mut state, index, 2, None);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn verify_detects_corrupt_or_misplaced_rows() {
+    fn journal_verification_detects_corrupt_or_misplaced_rows() {
         let mut state = MemRead::new();
         for index in 1..=3 {
             entry(&mut state, index, 2, None);
@@ -388,10 +388,10 @@ mod tests {
         assert_eq!(broken.problem, "it is not where it says");
     }
 
-    /// The fault harness has its own implementation, and pins this row to the same hash
-    /// (`jepsen/check/src/journal/tests.rs`).
+    /// The fault harness implements this hash separately. Its test in `jepsen/check/src/journal/tests.rs` expects the
+    /// same value for this row.
     #[test]
-    fn row_hash_matches_pinned_value() {
+    fn journal_row_hash_matches_a_known_value() {
         let detail = [("generation", "2"), ("platform", "linux/x86_64")];
         let row = Row {
             index: 258,
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn last_rows_are_returned_oldest_first() {
+    fn latest_journal_rows_are_returned_oldest_first() {
         let mut state = MemRead::new();
         entry(&mut state, 1, 3, None);
         entry(&mut state, 2, 2, None);

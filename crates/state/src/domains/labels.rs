@@ -83,15 +83,15 @@ impl Selector {
         self.matches_with(|key| labels.get(key).map(String::as_str))
     }
 
-    /// [`Selector::matches`] for labels that are not in a map: `value_of` looks one up.
+    /// Whether a node's labels satisfy the selector. `value_of` returns the value of a label, given its name.
     pub fn matches_with<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.requirements
             .iter()
             .all(|asked| asked.matches(value_of(&asked.key)))
     }
 
-    /// The `name=value` requirements, which every matching node has as labels. If the selector requires two values for
-    /// one label, only one is returned.
+    /// The labels that the selector requires to have one exact value (`name=value`). If it requires two different
+    /// values for one label, only one is returned.
     #[must_use]
     pub fn equalities(&self) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
@@ -179,7 +179,7 @@ fn is_sign(c: char) -> bool {
     c.is_whitespace() || "\\,()=!<>".contains(c)
 }
 
-/// A character, and whether it is unescaped and so can act as syntax.
+/// A character, and a flag that is true if the character is not escaped.
 type Character = (char, bool);
 
 fn characters(text: &str) -> Vec<Character> {

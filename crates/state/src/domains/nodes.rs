@@ -61,7 +61,7 @@ pub struct Capability {
     /// The maximum number of waiting dispatches; 0 means only the node's limit applies.
     #[prost(uint32, tag = "7")]
     pub queue_limit: u32,
-    /// The maximum attempts if idempotent; with 0, only a lost session causes a retry. See `dispatch::Retry`.
+    /// The attempt limit of an idempotent capability. With 0, a dispatch is retried only if its session is lost.
     #[prost(uint32, tag = "8")]
     pub max_attempts: u32,
     /// The backoff before the second attempt, in milliseconds. Doubles with each attempt.
@@ -75,7 +75,7 @@ pub struct Capability {
 /// One live authenticated connection of a node.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Session {
-    /// Log index of the attach.
+    /// The log index of the `Attach` command that opened the session.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// Replica that holds the connection.
@@ -84,7 +84,7 @@ pub struct Session {
     /// When the session was attached.
     #[prost(uint64, tag = "3")]
     pub attached_at: u64,
-    /// `stream`, `quic` or `poll`.
+    /// The transport in use: `stream`, `quic` or `poll`.
     #[prost(string, tag = "4")]
     pub transport: String,
     /// Why the node is not using its preferred transport; empty if it is.
@@ -131,8 +131,8 @@ pub struct Node {
     /// Epoch of the newest session, live or ended; 0 when there was none.
     #[prost(uint64, tag = "12")]
     pub last_epoch: u64,
-    /// Milliseconds offline before the node is declared gone; 0 uses the cluster's default, `limits::NEVER` disables
-    /// this.
+    /// How many milliseconds the node may be offline before its status becomes `Gone`. 0 uses the cluster's default,
+    /// and `limits::NEVER` means no limit.
     #[prost(uint64, tag = "20")]
     pub lost_after: u64,
     /// The conditions that explain the status, one of each kind.
@@ -183,8 +183,8 @@ pub struct Register {
     /// User-defined labels.
     #[prost(btree_map = "string, string", tag = "5")]
     pub labels: BTreeMap<String, String>,
-    /// Milliseconds offline before the node is declared gone; 0 uses the cluster's default, `limits::NEVER` disables
-    /// this.
+    /// How many milliseconds the node may be offline before its status becomes `Gone`. 0 uses the cluster's default,
+    /// and `limits::NEVER` means no limit.
     #[prost(uint64, tag = "10")]
     pub lost_after: u64,
     /// The maximum number of concurrent dispatches; 0 means the highest allowed.
@@ -195,7 +195,7 @@ pub struct Register {
     pub queue_limit: u32,
 }
 
-/// Opens a session, closes the previous one, and moves the open dispatches over (see `dispatch`). Actor: that node.
+/// Opens a node's session, closes its previous one, and moves its open dispatches to the new session. Actor: that node.
 /// Reply: `Attached`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Attach {
@@ -205,7 +205,7 @@ pub struct Attach {
     /// Replica that holds the connection.
     #[prost(uint64, tag = "2")]
     pub replica_id: u64,
-    /// `stream`, `quic` or `poll`.
+    /// The transport in use: `stream`, `quic` or `poll`.
     #[prost(string, tag = "3")]
     pub transport: String,
     /// Dispatches that the node has begun, or has finished without an accepted result.
@@ -219,8 +219,8 @@ pub struct Attach {
     pub fallback: String,
 }
 
-/// Closes a session if it is still the node's current one. The node becomes offline if it detaches itself, and suspect
-/// otherwise. Actor: that node, its replica, or system. Reply: `Counted`.
+/// Closes a session if it is still the node's current one. The node's status becomes `Offline` if the node sent this
+/// command, and `Suspect` otherwise. Actor: that node, its replica, or system. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Detach {
     /// The node's device id.
@@ -253,7 +253,7 @@ pub struct DetachReplica {
     /// Milliseconds that the nodes have to reconnect before they become offline; 0 means `limits::SUSPECT_FOR`.
     #[prost(uint64, tag = "5")]
     pub suspect_for: u64,
-    /// Milliseconds since the replica was last seen. None of its nodes was seen more recently.
+    /// Milliseconds since the replica was last seen, which is also used as the last-seen time of its nodes.
     #[prost(uint64, tag = "6")]
     pub silent_for: u64,
 }
@@ -266,7 +266,7 @@ pub enum How {
     Lost = 0,
     /// The node announced that it was leaving, so it becomes offline.
     Left = 1,
-    /// The replica redirected the node to another replica. It stays online unless it reconnects too late.
+    /// The replica redirected the node to another replica. The node stays online if it reconnects in time.
     Moving = 2,
 }
 
@@ -299,20 +299,20 @@ pub struct DetachMany {
     /// Milliseconds that the nodes have to reconnect before they become offline; 0 means `limits::SUSPECT_FOR`.
     #[prost(uint64, tag = "2")]
     pub suspect_for: u64,
-    /// Milliseconds offline before a node without its own setting is declared gone; 0 means `limits::LOST_AFTER`, and
-    /// `limits::NEVER` disables this.
+    /// The default for how many milliseconds a node may be offline before its status becomes `Gone`. 0 means
+    /// `limits::LOST_AFTER`, and `limits::NEVER` means no limit.
     #[prost(uint64, tag = "3")]
     pub lost_after: u64,
 }
 
-/// Moves the listed nodes that are due to their next status (suspect to offline, offline to gone), and ignores the
-/// rest. Actor: system or a replica. Reply: `Counted`.
+/// Advances the status of each listed node whose timer has expired (`Suspect` to `Offline`, `Offline` to `Gone`).
+/// Actor: system or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Lapse {
     /// The nodes to check, at most `limits::LAPSE_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub ids: Vec<Id>,
-    /// See [`DetachMany::lost_after`].
+    /// The default time in milliseconds until an offline node becomes `Gone`, as in [`DetachMany::lost_after`].
     #[prost(uint64, tag = "2")]
     pub lost_after: u64,
 }
@@ -347,7 +347,7 @@ pub struct Totals {
     /// Devices, revoked ones included.
     #[prost(uint64, tag = "3")]
     pub devices: u64,
-    /// The number of suspect nodes.
+    /// The number of nodes with the status `suspect`, which means that they just lost their session.
     #[prost(uint64, tag = "20")]
     pub suspect: u64,
     /// The number of nodes with the status `gone`.

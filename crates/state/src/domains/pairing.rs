@@ -1,11 +1,11 @@
-//! Pairing: an operator mints a [`Code`], a machine proves that it knows the code, and an operator decides the
-//! resulting [`Request`].
+//! Pairing: an operator creates a [`Code`], a machine proves that it knows the code, and an operator approves or
+//! rejects the resulting [`Request`].
 //!
-//! PINs, tickets and keys are not stored in plaintext: a code holds a sealed blob that only the serving replica opens.
-//! Invariants: an attempt is counted before the machine gets a response; a code produces at most one request; at most
-//! `limits::CODES_OPEN` codes are open; an approved request has exactly one certificate, recorded in the same entry; a
-//! pending request has its own approval (`approvals`), closed with it; `limits::FAILURES` unproved attempts within the
-//! window suspend pairing for everybody.
+//! PINs, tickets and keys are stored encrypted, and only the serving replica decrypts them. Invariants: an attempt is
+//! counted before the machine gets a response; a code produces at most one request; at most `limits::CODES_OPEN` codes
+//! are open; an approved request has exactly one certificate, recorded in the same entry; a pending request has its own
+//! approval, and both are closed together; `limits::FAILURES` unsuccessful attempts within the failure window suspend
+//! pairing for everybody.
 
 mod attempts;
 mod codes;
@@ -34,9 +34,9 @@ use crate::tables;
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Method {
-    /// An eight-digit PIN, proved with OPAQUE.
+    /// An eight-digit PIN, verified with the OPAQUE password protocol.
     Pin = 0,
-    /// A 128-bit secret, proved with HMAC.
+    /// A 128-bit secret, verified with HMAC.
     Ticket = 1,
 }
 
@@ -79,7 +79,7 @@ pub struct Attempt {
     pub device_id: Id,
 }
 
-/// An invitation: a PIN or a ticket.
+/// A pairing code (a PIN or a ticket) that invites one machine to join.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Code {
     /// The code's id.
@@ -140,7 +140,7 @@ pub enum RequestStatus {
 
 named!(RequestStatus);
 
-/// A machine's request for a certificate, made after it proved a pairing code.
+/// A machine's request for a certificate, made after it proved that it knows a pairing code.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Request {
     /// The pairing id.
@@ -149,7 +149,7 @@ pub struct Request {
     /// The code that the machine used.
     #[prost(message, required, tag = "2")]
     pub code_id: Id,
-    /// The id that the machine wants.
+    /// The device id that the machine requested.
     #[prost(message, required, tag = "3")]
     pub device_id: Id,
     /// The device name from the code if it has one, otherwise the name that the machine reported.
@@ -258,8 +258,8 @@ pub struct RevokeCode {
     pub reason: String,
 }
 
-/// Counts an attempt before the machine gets any response. Actor: a replica. Reply: `Attempt`, even if the code is
-/// burned by too many attempts, so that the count is committed.
+/// Counts a pairing attempt before the machine gets any response. Actor: a replica. Reply: `Attempt`. Using up the
+/// code's attempts is not a rejection, because the count must still be committed.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BeginAttempt {
     /// The attempt's id.
@@ -271,7 +271,7 @@ pub struct BeginAttempt {
     /// The code's number; 0 selects the only open PIN code.
     #[prost(uint32, tag = "3")]
     pub code_number: u32,
-    /// The id that the machine wants.
+    /// The device id that the machine requested.
     #[prost(message, required, tag = "4")]
     pub device_id: Id,
     /// The address that the attempt came from.
@@ -282,8 +282,8 @@ pub struct BeginAttempt {
     pub method: i32,
 }
 
-/// Records that an already counted attempt had a wrong proof. Burns the code if that was its last attempt. Actor: a
-/// replica. Reply: `Attempt`.
+/// Marks a pairing attempt as failed because its proof was wrong. Invalidates the code if that was its last attempt.
+/// Actor: a replica. Reply: `Attempt`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct FailAttempt {
     /// The attempt's id.
@@ -297,8 +297,8 @@ pub struct FailAttempt {
     pub source: String,
 }
 
-/// Records that a machine proved a code: uncounts the attempt, consumes the code and opens a request for an operator.
-/// If two machines prove one code, the first in the log wins. Actor: a replica. Reply: `Proved`.
+/// Records a correct proof of a pairing code: consumes the code and opens a pairing request. The attempt stops counting
+/// as a failure. If two machines use one code, the first in the log wins. Actor: a replica. Reply: `Proved`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Prove {
     /// The id of the new pairing request.
@@ -307,10 +307,10 @@ pub struct Prove {
     /// The attempt's id; optional for tickets.
     #[prost(message, optional, tag = "2")]
     pub attempt_id: Option<Id>,
-    /// The id of the proved code.
+    /// The id of the pairing code that the machine proved it knows.
     #[prost(message, required, tag = "3")]
     pub code_id: Id,
-    /// The id that the machine wants.
+    /// The device id that the machine requested.
     #[prost(message, required, tag = "4")]
     pub device_id: Id,
     /// The name that the machine reported.

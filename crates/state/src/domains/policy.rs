@@ -1,9 +1,9 @@
 //! The access policy: its versions ([`Revision`]), and the [`PolicyDecision`]s that replicas make with it.
 //!
-//! Apply never runs Cedar. A replica evaluates the policy, the command carries the decision, and apply checks the
-//! decision's inputs against the state. Invariants: versions only increase, and a removal is a version too; while a
-//! policy is in force, every new dispatch or run needs a decision of that version; a run accepted under a policy is
-//! leased only with a permit of the newest version; the policy does not govern the commands that change it.
+//! The state machine never evaluates the Cedar policy. A replica evaluates it and puts the decision in the command, and
+//! apply checks the decision's inputs against the state. Invariants: versions only increase, and a removal is a version
+//! too; while a policy is in force, every new dispatch or run needs a decision of that version; a run accepted under a
+//! policy is leased only with a permit of the newest version; the policy does not govern changes to itself.
 
 mod rules;
 mod subjects;
@@ -75,7 +75,7 @@ pub struct PolicyDecision {
 /// Replaces the policy. Setting the current text again creates no new version. Actor: admin. Reply: `PolicySet`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Set {
-    /// Cedar that the proposing replica has validated, at most `limits::POLICY_TEXT` bytes.
+    /// The Cedar policy text, already validated by the proposing replica. At most `limits::POLICY_TEXT` bytes.
     #[prost(string, tag = "1")]
     pub text: String,
     /// If set, the command is rejected unless this is the current version.
@@ -97,8 +97,8 @@ pub struct Remove {
     pub reason: String,
 }
 
-/// Records that a principal may run a tool on these workers, and gives them waiting runs. Actor: replica.
-/// Reply: `Done`.
+/// Records that a principal may run a tool on these workers, and assigns queued runs to them. Actor: replica. Reply:
+/// `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Permit {
     /// The policy's version.

@@ -1,8 +1,8 @@
 //! Stops an operator's outstanding work when the operator loses the right to it.
 //!
-//! Each open record of a [`Kind`] has an [`Origin`]: the operator and credential that created it. A domain calls
-//! `record` when it opens such a record and `release` when it closes one. Removal, demotion and revocation call `end`,
-//! which reads only that operator's origins. Expiry and signing out do not call it.
+//! Each open record of a [`Kind`] has an [`Origin`]: the operator and credential that created it. Other modules call
+//! `record` when they open such a record and `release` when they close it. Removing or demoting an operator, or
+//! revoking a credential, calls `end` to stop the affected records. Expiry and signing out do not.
 //!
 //! Invariants: from feature level 5, every record that can still start work has an origin whose operator has the
 //! required role; an origin is deleted when the right is lost, so restoring the operator restarts nothing.
@@ -25,7 +25,7 @@ use crate::tables::{ORIGINS, ORIGINS_OF, Text};
 use crate::txn::Txn;
 use crate::{approvals, cluster, limits};
 
-/// The prefix that, followed by a run's id, forms the id of the [`Kind::Decision`] that an open run depends on.
+/// The id prefix of a [`Kind::Decision`] record that links an open run to its approver. The run's id follows it.
 const APPROVED_RUN: &str = "run/";
 
 /// The operator and the credential that made a record.
@@ -38,7 +38,7 @@ pub struct Origin {
     /// expired tokens are deleted. It is empty if the record was made below feature level 5 and names no token.
     #[prost(fixed64, repeated, tag = "2")]
     pub credentials: Vec<u64>,
-    /// The record stops when the operator's role falls below this one.
+    /// The minimum role that the operator must keep; otherwise the record is stopped.
     #[prost(enumeration = "Role", tag = "3")]
     pub role: i32,
 }
@@ -46,7 +46,7 @@ pub struct Origin {
 /// The records that a removal, demotion or revocation has stopped.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Stopped {
-    /// At most `limits::STOPPED_LISTED`, jobs and runs last.
+    /// The stopped records, with jobs and runs last. At most `limits::STOPPED_LISTED` are listed.
     #[prost(message, repeated, tag = "1")]
     pub records: Vec<StoppedRecord>,
     /// The number of stopped records, including unlisted ones.
@@ -82,7 +82,7 @@ pub(crate) enum Loss {
     Certificate,
 }
 
-/// An eight-byte id that distinguishes one operator's credentials, so that a long chain of tokens stays small.
+/// An eight-byte id for one of an operator's credentials. It is short so that a long chain of tokens stays small.
 #[must_use]
 pub fn credential_id(key: Fingerprint) -> u64 {
     let [.., a, b, c, d, e, f, g, h] = key.to_bytes();
@@ -97,7 +97,7 @@ pub fn origin(r: &dyn Read, kind: Kind, id: &str) -> Option<Origin> {
 
 fn chain(r: &dyn Read, shown: Option<Fingerprint>) -> Vec<u64> {
     let parent = |key: &Fingerprint| access::is_token_key(*key).then(|| access::token(r, *key)?.parent)?;
-    // The tokens and sessions, and one certificate above them.
+    // Take the chain of tokens and sessions, plus the certificate that created the first one.
     let keys = std::iter::successors(shown, parent).take(limits::TOKEN_CHAIN + 1);
     keys.map(credential_id).collect()
 }
@@ -119,7 +119,7 @@ pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     };
     let id = id.to_string();
     if matches!(kind, Kind::Schedule | Kind::Occurrence) {
-        // Another operator may have made the record that this one replaces.
+        // This record may replace one with the same id that another operator created.
         release(txn, kind, &id);
     }
     let origin = Origin {
@@ -135,14 +135,14 @@ pub(crate) fn act_for(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     txn.origin = origin(txn, kind, &id.to_string());
 }
 
-/// Makes a run depend on its approver's right too, because the approval may be deleted once its grant is used.
+/// Records who approved a run, so that it stops if they lose that right. The approval itself may be deleted earlier.
 pub(crate) fn record_approver(txn: &mut Txn<'_>, approval_id: Id, run_id: Id) {
     if let Some(approver) = origin(txn, Kind::Decision, &approval_id.to_string()) {
         store(txn, Kind::Decision, &format!("{APPROVED_RUN}{run_id}"), &approver);
     }
 }
 
-/// Deletes both origins of a run that has closed.
+/// Deletes the records of who started and who approved a run, once the run has finished.
 pub(crate) fn release_run(txn: &mut Txn<'_>, run_id: Id) {
     release(txn, Kind::Run, run_id);
     release(txn, Kind::Decision, format_args!("{APPROVED_RUN}{run_id}"));
@@ -189,7 +189,7 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
         }
     }
     if matches!(loss, Loss::Removal | Loss::Demotion(Role::Viewer)) {
-        // Also withdraw the standing decisions that others made for this operator's future runs.
+        // Also withdraw the approvals that others gave for this operator's future runs.
         let standing = approvals::operator_gone(txn, operator, reason).into_iter();
         records.extend(standing.map(|it| StoppedRecord {
             kind: Kind::Decision.into(),

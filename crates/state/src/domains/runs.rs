@@ -1,13 +1,13 @@
 //! Runs and leases. A [`Run`] is one execution of one tool, permitted by one grant.
 //!
-//! A [`Lease`] gives one slot of one worker to one attempt of a run until a deadline on the log's clock. Renewals
-//! extend the deadline; a change of leader does not. Every message of the attempt carries the lease's fencing token
-//! (`fence`). Which workers may get work is decided in `workers`.
+//! A [`Lease`] assigns one worker slot to one attempt of a run until a deadline in log time. Renewals extend the
+//! deadline; a change of leader does not. Every message of the attempt carries the lease's fencing token (`fence`). The
+//! `workers` module decides which workers may get work.
 //!
-//! Invariants: a slot and a run each have at most one unended lease; fencing tokens strictly increase; a message is
-//! accepted only with the token of the run's current lease, and only before that lease ends; a lease that is not
-//! reported clean keeps its slot and run until its deadline; a run finishes once; the deadline index holds exactly the
-//! unended leases.
+//! Invariants: a slot and a run each have at most one open lease; fencing tokens strictly increase; a message is
+//! accepted only with the token of the run's current lease, and only before that lease ends; a lease without a
+//! successful cleanup report keeps its slot and run until its deadline; a run finishes once; the deadline index holds
+//! exactly the open leases.
 
 mod artifacts;
 mod ends;
@@ -153,7 +153,7 @@ pub struct Lease {
     /// When the lease ended; 0 if it has not.
     #[prost(uint64, tag = "18")]
     pub ended_at: u64,
-    /// The cleanup report from the worker, or from an operator who vouched for it.
+    /// The cleanup report from the worker, or from an operator who confirmed the cleanup manually.
     #[prost(message, optional, tag = "19")]
     pub cleanup: Option<Cleanup>,
     /// The run's tool.
@@ -205,7 +205,7 @@ pub struct Totals {
     /// The total bytes of stored files.
     #[prost(uint64, tag = "5")]
     pub artifact_bytes: u64,
-    /// The total bytes of unfinished runs; see [`Run::weight`].
+    /// The total size in bytes of unfinished runs, excluding their files (see [`Run::weight`]).
     #[prost(uint64, tag = "6")]
     pub open_bytes: u64,
     /// The total bytes of finished runs that are still stored.
@@ -253,10 +253,10 @@ pub struct StartRun {
     /// The run's timeout, counted from acceptance; 0 means `limits::RUN_TIMEOUT`.
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
-    /// The minimum evidence level of the worker's attestation, in addition to the policy's minimum.
+    /// The minimum attestation level that the worker must have. The policy's minimum also applies.
     #[prost(enumeration = "Evidence", tag = "11")]
     pub min_evidence: i32,
-    /// Labels of the worker's node, all of which must match.
+    /// The labels that the worker's node must have.
     #[prost(btree_map = "string, string", tag = "12")]
     pub labels: BTreeMap<String, String>,
     /// The access policy's decision, if a policy is in force.
@@ -485,9 +485,9 @@ pub struct HeldLease {
     pub message: String,
 }
 
-/// Reports a worker's leases at the start of a session. Live leases that it holds continue, and those that it does not
-/// hold end as `worker_restarted`. The reply lists the leases that the worker must stop. Only after this does the
-/// worker get new work. Actor: that worker. Reply: `Reconciled`.
+/// Reports a worker's leases at the start of a session; the worker gets no new work before this. Live leases that it
+/// lists continue, and the others end as `worker_restarted`. The reply names the leases that the worker must stop.
+/// Actor: that worker. Reply: `Reconciled`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reconcile {
     /// The worker's id.

@@ -26,7 +26,7 @@ use crate::{cluster, limits, pairing, tables, tasks};
 /// A bounded pool in the replicated state. The numbers are part of stored keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray)]
 pub enum Pool {
-    /// Payload bytes of open jobs, and [`limits::DISPATCH_COST`] for each.
+    /// The payload bytes of unfinished jobs, plus a fixed [`limits::DISPATCH_COST`] per job.
     #[strum(serialize = "open_job_bytes")]
     JobBytes = 0,
     /// Open runs.
@@ -94,7 +94,7 @@ impl Pool {
         }
     }
 
-    /// The amount of the pool that one operator holds. The two small pools are counted on demand.
+    /// The amount of the pool that one operator holds. Tasks and pairing codes are few, so they are counted on demand.
     #[must_use]
     pub fn held(self, r: &dyn Read, operator: &str, now: u64) -> u64 {
         match self {
@@ -123,7 +123,7 @@ impl Pool {
         let free = self.bound().saturating_sub(others);
         let percent = match limits_in_force(r).setting(operator, |limit| limit.share_percent) {
             Some((_, percent)) => percent,
-            // Provisioning scripts use all of these few codes at once.
+            // Admins may use the whole pool, because it is small and provisioning scripts need all its codes.
             None if role == Role::Admin && self == Pool::PairingCodes => 100,
             None if role == Role::Admin => limits::ADMIN_SHARE_PERCENT,
             None => limits::SHARE_PERCENT,
@@ -273,7 +273,7 @@ pub(crate) fn tally(r: &dyn Read) -> BTreeMap<(Pool, String), u64> {
     sums
 }
 
-/// Counts the records that were written below level 5. Called by the entry that reaches that level.
+/// Computes each operator's usage from the existing records. Called when the cluster reaches feature level 5.
 pub(crate) fn count_existing(txn: &mut Txn<'_>) {
     for ((pool, operator), amount) in tally(txn) {
         txn.put(

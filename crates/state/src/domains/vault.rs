@@ -1,8 +1,8 @@
 //! The vault: [`Secret`]s that the egress proxy injects into requests, and rotation of the key encryption key (KEK).
 //!
-//! The state holds no plaintext value or key; replicas seal them before proposing. Invariants: a version keeps the
-//! scope that it was set with, so a value is never sent to other hosts; a run gets no secret or host that its approval
-//! did not show; a tool has at most one secret per host and header.
+//! The state holds no plaintext value or key; replicas encrypt them before proposing. Invariants: a version's scope
+//! never changes, so its value is never sent to other hosts; a run gets only the secrets and hosts that its approval
+//! showed; a tool has at most one secret per host and header.
 
 mod keys;
 mod rekey;
@@ -34,7 +34,7 @@ pub struct SecretScope {
     /// The name of the header that carries the secret.
     #[prost(string, tag = "2")]
     pub header: String,
-    /// The header's value, with [`PLACEHOLDER`] once.
+    /// The template for the header's value. It contains [`PLACEHOLDER`] exactly once.
     #[prost(string, tag = "3")]
     pub template: String,
     /// The tools whose runs may use the secret.
@@ -114,7 +114,7 @@ pub struct Usage {
     /// The secret's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// [`Secret::serial`].
+    /// The log index that created the secret, which distinguishes it from an earlier secret of the same name.
     #[prost(uint64, tag = "2")]
     pub serial: u64,
     /// The hosts that the secret is sent to.
@@ -143,8 +143,8 @@ pub struct SetSecret {
     /// The expected current version; 0 for a new secret.
     #[prost(uint64, tag = "2")]
     pub replaces: u64,
-    /// The scope, validated by the proposing replica. Empty fields are inherited, and `plain` is inherited with
-    /// `hosts`.
+    /// The secret's scope, validated by the proposing replica. Empty fields keep their previous values, and `plain`
+    /// keeps its value if `hosts` is empty.
     #[prost(message, required, tag = "3")]
     pub binding: SecretScope,
     /// A fresh data key, sealed under the KEK.
@@ -153,7 +153,7 @@ pub struct SetSecret {
     /// The value, sealed under the data key.
     #[prost(bytes = "bytes", tag = "5")]
     pub value_sealed: Bytes,
-    /// Becomes [`Keks::seed_sealed`] if there is none yet.
+    /// The encrypted key for deriving lease seeds. It is stored in [`Keks::seed_sealed`] only if that is empty.
     #[prost(bytes = "bytes", tag = "6")]
     pub seed_sealed: Bytes,
     /// The reason for the change; may be empty.

@@ -49,9 +49,9 @@ pub enum Evidence {
     /// The worker computed and signed the digests itself.
     #[strum(serialize = "self-reported")]
     SelfReported = 1,
-    /// The supervisor that starts the tools computed the digests itself, and the policy names its build.
+    /// The digests were computed by the supervisor process that starts the tools, whose binary the policy trusts.
     Supervisor = 2,
-    /// A provider that the policy names vouches for the digests.
+    /// A hardware provider that the policy trusts has signed the digests.
     Hardware = 3,
 }
 
@@ -69,7 +69,7 @@ pub struct Worker {
     /// When the lifecycle state last changed.
     #[prost(uint64, tag = "3")]
     pub lifecycle_since: u64,
-    /// The reason for the lifecycle state, as a short stable word.
+    /// The reason for the lifecycle state, as a stable machine-readable word.
     #[prost(string, tag = "4")]
     pub lifecycle_reason: String,
     /// The actor of the entry that last changed the lifecycle state.
@@ -78,7 +78,7 @@ pub struct Worker {
     /// When the worker first requested a challenge.
     #[prost(uint64, tag = "6")]
     pub registered_at: u64,
-    /// The newest statement that was accepted.
+    /// The worker's latest accepted attestation.
     #[prost(message, optional, tag = "7")]
     pub attested: Option<Attested>,
     /// The open challenge, whose nonce the next statement must contain.
@@ -90,7 +90,7 @@ pub struct Worker {
     /// Set while the worker is draining and gets no new work.
     #[prost(message, optional, tag = "10")]
     pub drain: Option<Hold>,
-    /// Set while a cleanup has failed.
+    /// Set from a failed cleanup until the failure is resolved.
     #[prost(message, optional, tag = "11")]
     pub failure: Option<Hold>,
     /// The epoch of the session in which the worker's leases were reconciled. It gets work only in that session.
@@ -114,7 +114,7 @@ pub struct Worker {
     /// The actor that requested the new attestation.
     #[prost(string, tag = "18")]
     pub reverify_by: String,
-    /// The latest rejected statement; cleared when a statement is accepted.
+    /// The latest rejected attestation; cleared when an attestation is accepted.
     #[prost(message, optional, tag = "19")]
     pub refusal: Option<Refusal>,
     /// The worker's next deadline, as indexed in `WORKERS_DUE`; 0 if it has none.
@@ -161,9 +161,8 @@ pub struct Attested {
     /// The log index at which the statement was accepted.
     #[prost(uint64, tag = "6")]
     pub index: u64,
-    /// The policy version that the statement was last checked against. 0 means void: it expired, the worker is
-    /// quarantined or barred, or a later statement was rejected. While non-zero, the worker is admitted and in
-    /// `WORKERS_CHECKED`.
+    /// The policy version that the statement was last checked against; the worker is admitted while this is non-zero.
+    /// It is reset to 0 when the statement expires, a later one is rejected, or the worker is quarantined or revoked.
     #[prost(uint64, tag = "7")]
     pub policy_version: u64,
     /// When the statement or its egress binding expires, whichever is first.
@@ -194,10 +193,10 @@ pub struct Challenge {
 /// A quarantine, drain or cleanup failure that keeps work away from a worker.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Hold {
-    /// When the hold began.
+    /// When the quarantine, drain or failure began.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// The actor that placed the hold.
+    /// The actor that caused the quarantine, drain or failure.
     #[prost(string, tag = "2")]
     pub by: String,
     /// The cause: `operator`, `digest_drift`, `scope_violation`, `egress_violation` or `cleanup`.
@@ -242,11 +241,11 @@ pub struct Refusal {
 pub enum Severity {
     /// Can happen to an honest worker, such as clock skew or an expired nonce.
     Low = 0,
-    /// A version or capability that is not trusted.
+    /// The worker reported a version or capability that the policy does not trust.
     Medium = 1,
     /// The worker runs software that the policy does not allow.
     High = 2,
-    /// Somebody forged or replayed something.
+    /// The statement, or a signature in it, was forged or replayed.
     Critical = 3,
 }
 
@@ -264,7 +263,7 @@ pub struct Totals {
     /// The number of occupied slots on all workers.
     #[prost(uint64, tag = "3")]
     pub slots_used: u64,
-    /// The number of workers with a valid statement, which `Policy::max_workers` limits.
+    /// The number of workers with a valid attestation. `Policy::max_workers` limits this number.
     #[prost(uint64, tag = "4")]
     pub admitted: u64,
 }
@@ -273,7 +272,7 @@ pub struct Totals {
 /// Reply: `PolicySet`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetPolicy {
-    /// The new policy. Apply fills in its version, time and actor.
+    /// The new policy. The state machine fills in its version, time and actor.
     #[prost(message, required, tag = "1")]
     pub policy: Policy,
     /// The expected current version. A mismatch is rejected as a conflict.
@@ -315,7 +314,7 @@ pub struct Attest {
     /// SubjectPublicKeyInfo of the signer.
     #[prost(bytes = "bytes", tag = "4")]
     pub public_key: Bytes,
-    /// ECDSA P-256 with SHA-256, ASN.1, over the label and the statement.
+    /// The ECDSA P-256 signature (SHA-256, ASN.1) over `STATEMENT_LABEL` and the statement.
     #[prost(bytes = "bytes", tag = "5")]
     pub signature: Bytes,
 }
@@ -331,7 +330,7 @@ pub struct Quarantine {
     pub reason: String,
 }
 
-/// Asks a worker to attest again. The next accepted statement lifts a quarantine. Actor: operator. Reply: `Done`.
+/// Asks a worker to attest again. If that attestation passes, it lifts a quarantine. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reverify {
     /// The worker that must attest.
@@ -371,8 +370,8 @@ pub struct Drain {
     pub force: bool,
 }
 
-/// Asks a worker to retry a failed cleanup, or marks it clean on an operator's authority. Actor: operator. Reply:
-/// `Done`.
+/// Asks a worker to retry a failed cleanup, or records that an operator has confirmed the cleanup manually. Actor:
+/// operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cleanup {
     /// The worker whose cleanup failed.
@@ -406,8 +405,8 @@ pub struct Violate {
     pub message: String,
 }
 
-/// Handles the listed workers' passed deadlines (heartbeat timeout, statement expiry, end of a drain). Workers that are
-/// not due are ignored. Actor: system or a replica. Reply: `Counted`.
+/// Handles the listed workers' expired timers: heartbeat timeout, attestation expiry and drain deadline. Other workers
+/// are ignored. Actor: system or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Lapse {
     /// The workers to check, at most `limits::LAPSE_BATCH`.
@@ -415,8 +414,8 @@ pub struct Lapse {
     pub ids: Vec<Id>,
 }
 
-/// Rechecks the listed workers' statements against the current policy, and quarantines workers that fail for
-/// `digest_drift`. Actor: system or a replica. Reply: `Counted`.
+/// Rechecks the listed workers' attestations against the current policy. Workers that fail are quarantined with the
+/// cause `digest_drift`. Actor: system or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Recheck {
     /// The workers to recheck, at most `limits::RECHECK_BATCH`.
@@ -434,7 +433,7 @@ pub struct Reap {
 }
 
 impl Worker {
-    /// Whether the worker is under a quarantine that ended all its leases. An egress violation ends only one lease.
+    /// Whether the worker is in a quarantine that ended all its leases. That is any cause except an egress violation.
     pub(crate) fn is_stopped_by_quarantine(&self) -> bool {
         self.quarantine
             .as_ref()

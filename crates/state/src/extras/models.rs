@@ -1,7 +1,7 @@
 //! Language models: [`Provider`]s, the [`Project`]s that use them, [`Budget`]s, and the [`Call`]s in progress.
 //!
-//! Prompts and responses are not stored here. Invariants: no reservation takes spent plus reserved tokens past a limit;
-//! a usage's reserved tokens equal those of its open calls; a budget window never moves backwards.
+//! Prompts and responses are not stored here. Invariants: a reservation never makes spent plus reserved tokens exceed a
+//! limit; a budget's reserved tokens equal the sum over its open calls; a budget window never moves backwards.
 
 mod calls;
 pub(super) mod hooks;
@@ -50,7 +50,7 @@ pub struct Provider {
     /// The name of the vault secret that holds the API key; may be empty.
     #[prost(string, tag = "4")]
     pub secret: String,
-    /// Providers of one model are tried from the lowest number up, then by name.
+    /// The provider's priority. Providers of the same model are tried in ascending order of this number, then by name.
     #[prost(uint32, tag = "5")]
     pub priority: u32,
     /// Whether the provider listens on the loopback address of each replica.
@@ -62,7 +62,7 @@ pub struct Provider {
     /// The number of response tokens that are reserved at a time.
     #[prost(uint32, tag = "8")]
     pub step: u32,
-    /// `None` if all settings have their defaults. Needs feature level 5.
+    /// Overrides for requests to this provider; `None` uses the defaults. Needs feature level 5.
     #[prost(message, optional, tag = "9")]
     pub settings: Option<Settings>,
 }
@@ -112,7 +112,7 @@ pub(crate) fn has_settings(command: &crate::Command) -> bool {
     )
 }
 
-/// Principals whose calls are counted together.
+/// A group of operators and tokens whose model calls are counted together.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Project {
     /// The project's name.
@@ -129,7 +129,7 @@ pub struct Budget {
     /// The budget's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Filter by caller: an operator, a token, or [`EACH`].
+    /// Filter by caller: an operator, a token, or [`EACH`] for a separate allowance per operator.
     #[prost(string, tag = "2")]
     pub principal: String,
     /// Filter by project name.
@@ -147,7 +147,7 @@ pub struct Budget {
     /// The maximum number of calls per window.
     #[prost(uint64, optional, tag = "7")]
     pub requests: Option<u64>,
-    /// The log index from which the budget counts; set by apply.
+    /// The log index from which the budget counts usage. The state machine sets this field.
     #[prost(uint64, tag = "8")]
     pub serial: u64,
 }
@@ -155,13 +155,13 @@ pub struct Budget {
 /// The usage counted against a budget.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Usage {
-    /// The operator, in a budget for [`EACH`]; else empty.
+    /// The operator's name if the budget gives each operator a separate allowance; otherwise empty.
     #[prost(string, tag = "1")]
     pub holder: String,
     /// When the window ends, in cluster wall time.
     #[prost(uint64, tag = "2")]
     pub until: u64,
-    /// Tokens of the calls that were settled in the window.
+    /// The tokens used by calls that finished in the window.
     #[prost(uint64, tag = "3")]
     pub spent: u64,
     /// Calls that began in the window.
@@ -178,21 +178,21 @@ pub struct Charge {
     /// The budget's name.
     #[prost(string, tag = "1")]
     pub budget: String,
-    /// [`Budget::serial`].
+    /// The budget's `serial` when the call began, used to detect that the budget was redefined.
     #[prost(uint64, tag = "2")]
     pub serial: u64,
-    /// [`Usage::holder`].
+    /// The operator's name if the budget gives each operator a separate allowance; otherwise empty.
     #[prost(string, tag = "3")]
     pub holder: String,
 }
 
-/// A model call that is in progress and not settled yet.
+/// A model call that is in progress and has not been charged yet.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Call {
     /// The call's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// The caller: `ann` or `ann/ci`.
+    /// The caller: an operator (`ann`) or a token (`ann/ci`).
     #[prost(string, tag = "2")]
     pub principal: String,
     /// The project that the call counts for; may be empty.
@@ -207,7 +207,7 @@ pub struct Call {
     /// The budgets that the reservation counts against.
     #[prost(message, repeated, tag = "6")]
     pub charges: Vec<Charge>,
-    /// When an unsettled call is charged its full reservation, by the log's clock.
+    /// The log time at which the call is charged its full reservation if it has not finished.
     #[prost(uint64, tag = "7")]
     pub deadline_at: u64,
 }
@@ -321,7 +321,7 @@ pub struct Settle {
     /// The provider that was asked last.
     #[prost(string, tag = "4")]
     pub provider: String,
-    /// `answered`, `cut`, `abandoned` or `failed`.
+    /// How the call ended: `answered`, `cut`, `abandoned` or `failed`.
     #[prost(string, tag = "5")]
     pub outcome: String,
     /// The current cluster wall time.
@@ -373,7 +373,7 @@ pub fn budgets(r: &dyn Read) -> Vec<Budget> {
     BUDGETS.list(r, (), limits::BUDGETS)
 }
 
-/// The usages of a budget as they were last written, by holder.
+/// The stored usage records of a budget, ordered by holder. They may belong to an earlier window.
 #[must_use]
 pub fn usages(r: &dyn Read, budget: &str) -> Vec<Usage> {
     BUDGET_USAGE.list(r, Text(budget), usize::MAX)

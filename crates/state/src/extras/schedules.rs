@@ -1,10 +1,10 @@
-//! Schedules: a [`Schedule`] starts a job or run at each occurrence, by cluster wall time (the median of the voters'
-//! clocks).
+//! Schedules: a [`Schedule`] starts a job or run at each occurrence (due time). Time is the cluster wall time, the
+//! median of the voters' clocks.
 //!
 //! Replicas evaluate cron expressions and time zones; apply only compares integers. Invariants: an occurrence is
-//! consumed only while the record still expects it, and occurrences only advance unless an operator rewinds them; every
-//! due occurrence has started, is waiting, or was skipped with a reason; a schedule has at most one job or run in
-//! progress.
+//! handled only if the schedule has not changed since it was computed; occurrences only move forward unless an operator
+//! rewinds them; every due occurrence has started, is waiting, or was skipped with a reason; a schedule has at most one
+//! job or run in progress.
 
 mod fire;
 mod health;
@@ -58,7 +58,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// The JSON that the program gets.
+    /// The JSON input for the job or run.
     #[must_use]
     pub fn input(&self) -> &[u8] {
         match self {
@@ -85,7 +85,7 @@ pub struct Spec {
     /// The time zone of the schedule expression.
     #[prost(string, tag = "2")]
     pub zone: String,
-    /// See [`Overlap`].
+    /// What happens to an occurrence while the schedule's earlier work is still in progress ([`Overlap`]).
     #[prost(enumeration = "Overlap", tag = "3")]
     pub overlap: i32,
     /// How many milliseconds late an occurrence may still start.
@@ -145,7 +145,7 @@ pub struct Waiting {
     /// Whether an operator requested the occurrence. If so, a later occurrence never replaces it.
     #[prost(bool, tag = "2")]
     pub by_hand: bool,
-    /// The range that a backfill may fill if the occurrence is skipped; `None` for a manual trigger.
+    /// The time range to offer for backfill if this occurrence is skipped; `None` for a manual trigger.
     #[prost(message, optional, tag = "3")]
     pub gap: Option<Gap>,
 }
@@ -165,10 +165,10 @@ pub struct Schedule {
     /// The operator that the schedule acts as.
     #[prost(string, tag = "4")]
     pub owner: String,
-    /// The token that set the schedule, which limits its rights and lifetime.
+    /// The token that was used to set the schedule. The schedule has only that token's rights and lifetime.
     #[prost(message, optional, tag = "5")]
     pub token: Option<Fingerprint>,
-    /// When the schedule was set, by the log's clock.
+    /// When the schedule was set, in log time.
     #[prost(uint64, tag = "6")]
     pub set_at: u64,
     /// The approval that covers the schedule's runs.
@@ -189,7 +189,7 @@ pub struct Schedule {
     /// The occurrences that start after `current`, in this order.
     #[prost(message, repeated, tag = "12")]
     pub waiting: Vec<Waiting>,
-    /// The most recent ranges that a backfill may fill, ascending and disjoint.
+    /// The most recent time ranges with skipped occurrences, available for backfill. Ascending and disjoint.
     #[prost(message, repeated, tag = "13")]
     pub gaps: Vec<Gap>,
     /// The most recent occurrences, oldest first.
@@ -210,19 +210,19 @@ pub struct Schedule {
     /// Whether an operator requested `current`. If so, a later occurrence never cancels it.
     #[prost(bool, tag = "19")]
     pub current_by_hand: bool,
-    /// A lost cluster may have started occurrences up to this wall time; see [`Schedule::is_just_restored`].
+    /// After a restore, the wall time up to which the old cluster may already have started occurrences.
     #[prost(uint64, tag = "20")]
     pub restored_at: u64,
     /// The latest cluster wall time at which the approval is known to have been pending.
     #[prost(uint64, tag = "21")]
     pub undecided_at: u64,
-    /// The number of consecutive firings that were rolled back because of a stale policy decision.
+    /// How many times in a row a start was postponed because its access policy decision was out of date.
     #[prost(uint32, tag = "22")]
     pub deferrals: u32,
 }
 
 impl Schedule {
-    /// The actor of the schedule's work. It has no real certificate, because a schedule outlives certificates.
+    /// The actor that the schedule's work runs as. It has no real certificate, because schedules outlive certificates.
     #[must_use]
     pub fn actor(&self) -> Actor {
         Actor::Operator {
@@ -231,13 +231,13 @@ impl Schedule {
         }
     }
 
-    /// Whether the next firing must still set `restored_at`. A restore knows only the log's clock, not the wall time.
+    /// Whether `restored_at` still needs to be set. A restore does not know the wall time, so the next firing sets it.
     #[must_use]
     pub fn is_just_restored(&self) -> bool {
         self.restored_at == u64::MAX
     }
 
-    /// Whether the schedule has consumed future occurrences, as happens while most clocks are ahead.
+    /// Whether the schedule has already handled future occurrences, which happens if most replicas' clocks ran fast.
     #[must_use]
     pub fn is_ahead(&self, wall_ms: u64) -> bool {
         self.settled_at >= wall_ms.saturating_add(limits::OCCURRENCE_OVERDUE)
@@ -281,7 +281,7 @@ pub struct Set {
     /// [`Schedule::next_at`] of the replaced schedule, as the proposing replica saw it.
     #[prost(uint64, tag = "6")]
     pub old_next_at: u64,
-    /// The number of the replaced schedule's occurrences that were due after `old_next_at`.
+    /// The number of further occurrences of the replaced schedule that have been due since `old_next_at`.
     #[prost(uint64, tag = "7")]
     pub old_missed: u64,
 }
@@ -323,7 +323,7 @@ pub struct Resume {
     pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
-/// Starts a schedule's work now, outside its expression. Actor: the owner or an admin. Reply: `Done`.
+/// Starts a schedule's work immediately, even if it is not due. Actor: the owner or an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Trigger {
     /// The schedule's name.
@@ -387,7 +387,7 @@ pub struct Remove {
     pub reason: String,
 }
 
-/// Consumes due occurrences and starts their work. An outdated firing is ignored. Actor: system. Reply: `Counted`.
+/// Starts the work of due schedules. Entries computed from outdated state are ignored. Actor: system. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Fire {
     /// The current cluster wall time.
@@ -404,10 +404,10 @@ pub struct Firing {
     /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// [`Schedule::revision`] as the leader saw it.
+    /// The schedule's `revision` as the leader saw it, used to detect a concurrent change.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// [`Schedule::settled_at`] as the leader saw it.
+    /// The schedule's `settled_at` as the leader saw it, used to detect a concurrent change.
     #[prost(uint64, tag = "3")]
     pub settled_at: u64,
     /// The latest due occurrence; 0 if none is due.

@@ -1,7 +1,7 @@
-//! Tasks: in a [`Task`], a language model works on a prompt with the given tools, and a tape records each step.
+//! Tasks: in a [`Task`], a language model works on a prompt with the given tools. Its steps are logged on a *tape*.
 //!
-//! The driving replica, not apply, chooses the next step from the tape. Invariants: a step's job, grant or run starts
-//! in the log entry that records the step; a tape accepts entries only from the current epoch, and each position once.
+//! One replica, the *driver*, reads the tape and chooses the next step. Invariants: a step's job, grant or run starts
+//! in the log entry that records the step; only the current driver's epoch may append, and only once per position.
 
 pub(super) mod hooks;
 mod invariants;
@@ -27,9 +27,9 @@ use crate::{access, limits};
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum State {
-    /// No replica is driving the task yet.
+    /// No replica is executing the task yet.
     Accepted = 0,
-    /// A replica is driving the task.
+    /// A replica is executing the task.
     Running = 1,
     /// The model has given its answer.
     Succeeded = 2,
@@ -74,7 +74,7 @@ pub struct Spec {
     pub max_turns: u32,
 }
 
-/// A task, without its spec and tape.
+/// A task's status record. Its spec and step history (tape) are stored separately.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Task {
     /// The task's id.
@@ -89,7 +89,7 @@ pub struct Task {
     /// The operator that the task acts as.
     #[prost(string, tag = "4")]
     pub owner: String,
-    /// The token that started the task, which limits its rights and lifetime.
+    /// The token that started the task. The task has only that token's rights and lifetime.
     #[prost(message, optional, tag = "5")]
     pub token: Option<Fingerprint>,
     /// When the task was accepted.
@@ -101,7 +101,7 @@ pub struct Task {
     /// When the task finished; 0 while it is open.
     #[prost(uint64, tag = "8")]
     pub ended_at: u64,
-    /// The replica that drives the task.
+    /// The replica that executes the task.
     #[prost(uint64, tag = "9")]
     pub driver: u64,
     /// The log index at which the driver claimed the task.
@@ -116,7 +116,7 @@ pub struct Task {
     /// Hash of the tape's last entry.
     #[prost(message, required, tag = "13")]
     pub head: Digest,
-    /// The kind of the last tape entry, ignoring claims.
+    /// The kind of the last tape entry, ignoring `Claimed` entries.
     #[prost(enumeration = "Kind", tag = "14")]
     pub step: i32,
     /// The job or run of the current step, which may be waiting for approval.
@@ -236,7 +236,7 @@ impl Task {
         })
     }
 
-    /// The kind and cause of the final tape entry, if the task may not take another step.
+    /// The kind and cause of the task's final tape entry if the task must end now; `None` if it may continue.
     #[must_use]
     pub fn lapse(&self, r: &dyn Read, now: u64) -> Option<(Kind, &'static str)> {
         if now >= self.deadline_at {
@@ -245,7 +245,7 @@ impl Task {
         let is_full = self.entries + 1 >= limits::TAPE_ENTRIES
             || self.bytes + 2 * limits::TAPE_TEXT as u64 > limits::TAPE_BYTES;
         let cause = access::owner::loss_of_rights(r, &self.owner, self.token, self.created_at, now);
-        // A revocation stops the task in the revoking entry. A token's expiry lets the current job or run finish first.
+        // If the task's token has expired, let the current job or run finish. A revocation stops the task immediately.
         let waits = || crate::cluster::has_level_5(r) && self.has_open_work(r);
         cause
             .filter(|cause| *cause != access::owner::TOKEN_ENDED || !waits())

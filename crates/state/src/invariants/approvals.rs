@@ -182,7 +182,7 @@ fn counts(r: &dyn Read, asked: &[Approval], given: &[Grant], findings: &mut Find
         grants: given.len() as u64,
     };
     findings.equal("approvals are counted", "totals", approvals::totals(r), expected);
-    // Pairing requests have extra room, so that grants can never crowd them out.
+    // Pairing requests have their own extra quota, so that grant approvals can never block them.
     let beside = limits::REQUESTS_PENDING;
     let bounded = expected.pending <= limits::APPROVALS_PENDING + beside
         && expected.approvals <= limits::APPROVALS + beside

@@ -97,7 +97,7 @@ fn operators(r: &dyn Read, findings: &mut Findings) {
             0,
         );
     }
-    // From level 5, recovered admins may exceed the limit on certificate operators, so only company users are checked.
+    // From feature level 5, admin recovery may exceed the operator limit, so only company sign-in users are counted.
     let count = if crate::cluster::has_level_5(r) {
         access::places(r).people
     } else {

@@ -1,4 +1,4 @@
-//! Invariant checks for the origins of records: no work outlives the right that it was created with.
+//! Invariant check that all open work belongs to an operator who still has the right to run it.
 
 use super::{Findings, all, keys};
 use crate::access::{self, Action};
@@ -37,7 +37,7 @@ fn holds(r: &dyn Read, origin: &Origin) -> bool {
     !is_revoked && access::active(r, &origin.operator).is_ok_and(|one| one.role() >= origin.role())
 }
 
-/// A revoked token is deleted, so only the entry that revokes it can be checked.
+/// Checks that revoking a token stops its work. This is checked per entry, because a revoked token is deleted.
 pub(super) fn check_step(before: &dyn Read, after: &dyn Read, envelope: &Envelope, findings: &mut Findings) {
     let Command::Access(access::Command {
         action: Some(Action::RevokeToken(command)),

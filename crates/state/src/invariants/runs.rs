@@ -352,7 +352,7 @@ fn is_renewal(envelope: &Envelope) -> bool {
     matches!(&envelope.command, Command::Runs(command) if matches!(command.action, Some(Action::Renew(_))))
 }
 
-/// Whether the command can report a lease as clean, either from its worker or from an operator who vouches for it.
+/// Whether the command can confirm a lease's cleanup, either from its worker or from an operator.
 fn is_word_of_cleanup(envelope: &Envelope) -> bool {
     match &envelope.command {
         Command::Runs(command) => {

@@ -1,4 +1,4 @@
-//! Invariant checks for the operators' shares of pools, and for forgotten people.
+//! Invariant checks for the operators' shares of resource pools, and for people removed with `ForgetOperator`.
 
 use super::{Findings, all, keys};
 use crate::read::Read;

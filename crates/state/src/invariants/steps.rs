@@ -75,7 +75,7 @@ fn actor_was_valid(before: &dyn Read, envelope: &Envelope, applied: &Applied, fi
     );
 }
 
-/// Checks that the certificate of an actor whose command had an effect is marked as in use afterwards.
+/// Checks that a certificate is marked as in use after its holder's command has had an effect.
 fn a_used_certificate_is_alone(
     after: &dyn Read,
     envelope: &Envelope,
@@ -258,7 +258,7 @@ fn bans_are_final(before: &dyn Read, after: &dyn Read, applied: &Applied, findin
     }
 }
 
-/// Checks that a node becomes offline or gone only when that is due, or because it left, was revoked or paired again.
+/// Checks that a node becomes `Offline` or `Gone` only after its timeout, or when it leaves, is revoked or re-paired.
 fn nodes_are_waited_for(before: &dyn Read, after: &dyn Read, findings: &mut Findings) {
     let clock = meta::clock(after);
     for old in all(before, &tables::NODES) {

@@ -75,8 +75,8 @@ fn check_one(r: &dyn Read, worker: &Worker, findings: &mut Findings) {
     let (clock, policy) = (meta::clock(r), workers::policy(r));
     let version = policy.as_ref().map_or(0, |policy| policy.version);
     let (state, _) = lifecycle::of(worker, clock, version);
-    // Time or a new policy can change the derived state without a write. The record is then due for `Lapse` or
-    // `Recheck`.
+    // The stored state may be stale after time passes or the policy changes, but only while a `Lapse` or `Recheck`
+    // command is due for the worker.
     let is_due = worker.due_at != 0 && worker.due_at <= clock;
     let waits = is_due || (checked(worker) != 0 && checked(worker) < version);
     findings.expect(
@@ -156,13 +156,13 @@ impl Expected {
     }
 }
 
-/// Checks one entry's changes to workers: transitions are allowed and journaled; only a requested, accepted attestation
-/// lifts a quarantine; an open nonce is either closed or kept.
+/// Checks one entry's changes to workers: transitions are allowed and journaled; a quarantine is lifted only by an
+/// attestation that an operator requested; an open challenge is either closed or unchanged.
 pub(super) fn check_step(before: &dyn Read, after: &dyn Read, applied: &Applied, findings: &mut Findings) {
     for old in all(before, &tables::WORKERS) {
         let Some(new) = workers::worker(after, old.id) else {
             let barred = identity::device(after, old.id).is_none();
-            // The leases of a removed device simply expire.
+            // A removed device's worker may be deleted while it holds leases, because they will expire.
             let forgettable = barred || (old.slots_used == 0 && old.lifecycle() == Lifecycle::Offline);
             findings.expect("what holds a worker is not forgotten", forgettable, || {
                 format!("{old:?}")

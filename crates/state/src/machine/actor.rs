@@ -10,7 +10,7 @@ use crate::ids::{Digest, Fingerprint, Id};
 /// The authenticated sender of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Actor {
-    /// The leader's reconcilers, and cluster bootstrap.
+    /// The leader's background loops, and cluster bootstrap.
     System,
     /// A replica acting for itself, such as when it serves a pairing, detaches a node or admits another replica.
     Replica {
@@ -24,7 +24,7 @@ pub enum Actor {
         /// The fingerprint of the presented certificate, or the key of the presented token.
         fingerprint: Fingerprint,
     },
-    /// A paired node, by its certificate.
+    /// A paired node, identified by its certificate.
     Node {
         /// Device id, as in the certificate.
         device_id: Id,
@@ -53,7 +53,8 @@ impl Actor {
         let name = match self {
             // All anonymous callers share one key, or they could fill the table by varying their address.
             Actor::Anonymous { .. } => "anonymous".to_owned(),
-            // Keep tokens separate, or one could raise its operator's request id floor and so block its own revocation.
+            // Give tokens their own key. Otherwise a token could get its operator's request ids rejected as too old,
+            // and so block its own revocation.
             Actor::Operator { fingerprint, .. } if crate::access::is_token_key(*fingerprint) => {
                 format!("{self}/token")
             }
@@ -67,7 +68,7 @@ impl Actor {
 }
 
 impl fmt::Display for Actor {
-    /// `system`, `replica/2`, `operator/alice`, `node/<device id>`, `anonymous/<source>`.
+    /// Formats the actor as `system`, `replica/2`, `operator/alice`, `node/<device id>` or `anonymous/<source>`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Actor::System => f.write_str("system"),

@@ -18,7 +18,7 @@ pub(crate) enum Need {
     ReplicaOr(Role),
     /// An operator with this role.
     Role(Role),
-    /// An admin with a certificate, or with a token that may issue credentials. For results that outlive a token.
+    /// An admin with a certificate, or with a token that may issue credentials. Used for effects that outlive a token.
     Issuer,
     /// An operator with this role, unless its token or session may not decide approvals.
     Approver(Role),
@@ -67,7 +67,7 @@ fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
                 None => Ok(()),
             }
         }
-        // A token that could obtain a certificate would escape its own expiry and role.
+        // Refuse tokens, because a token that could obtain a certificate would bypass its own expiry and role.
         (Need::Certificate(_), Actor::Operator { fingerprint, .. }) if access::is_token_key(*fingerprint) => {
             refused()
         }

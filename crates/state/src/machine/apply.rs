@@ -94,7 +94,7 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
     (answer, false)
 }
 
-/// The new state hash: of the previous hash (in `meta`), the entry's bytes, and all writes in key order.
+/// Computes the new state hash from the previous one (in `meta`), the entry's bytes, and all writes in key order.
 pub(crate) fn state_hash(meta: &Meta, writes: &Writes, encoded: &[u8]) -> Checksum {
     let mut all = Vec::with_capacity(HASHED);
     let mut field = |bytes: &[u8]| {

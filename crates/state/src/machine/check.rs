@@ -19,7 +19,7 @@ pub(crate) fn text(field: &str, value: &str, max: usize) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Like [`text`], but also rejects an empty text.
+/// Checks that a text is not empty, has at most `max` bytes and has no control characters.
 pub(crate) fn filled(field: &str, value: &str, max: usize) -> Result<(), Reject> {
     if value.is_empty() {
         return Err(invalid(field, &"it is empty"));
@@ -93,14 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cut_truncates_at_character_boundary() {
+    fn text_is_truncated_at_a_character_boundary() {
         assert_eq!(cut("grün".to_owned(), 3), "gr");
         assert_eq!(cut("grün".to_owned(), 4), "grü");
         assert_eq!(cut("grün".to_owned(), 9), "grün");
     }
 
     #[test]
-    fn quoted_name_is_ascii_escaped_and_truncated() {
+    fn invalid_name_is_escaped_and_truncated_for_error_messages() {
         assert_eq!(quoted("Bob"), "\"Bob\"");
         assert_eq!(quoted("ü\n\u{1b}"), r#""\u{fc}\n\u{1b}""#);
         assert_eq!(quoted(&"x".repeat(1_000)).len(), limits::SHORT_NAME_MAX + 3);

@@ -55,11 +55,11 @@ impl Envelope {
 pub enum Undecodable {
     /// The bytes are not valid protobuf, or are truncated.
     Malformed(String),
-    /// Over `limits::ENVELOPE_MAX` bytes.
+    /// The entry is larger than `limits::ENVELOPE_MAX` bytes.
     TooLarge(usize),
-    /// An actor of a later version.
+    /// The entry has a kind of actor that only a newer release knows.
     UnknownActor,
-    /// A command of a later version, or one with an enum value of a later version.
+    /// The entry has a command or enum value that only a newer release knows.
     UnknownCommand,
 }
 
@@ -108,7 +108,7 @@ pub fn decode(bytes: &[u8]) -> Result<Envelope, Undecodable> {
 }
 
 impl Command {
-    /// Stable dotted name, such as `pairing.approve`; `unknown` for what [`decode`] refuses.
+    /// The command's stable name, such as `pairing.approve`; `unknown` for a command that [`decode`] rejects.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.row().map_or("unknown", |row| row.name)
@@ -131,7 +131,7 @@ impl Command {
         self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level)
     }
 
-    /// Whether the command has a field about approvals that a replica of level 4 would ignore.
+    /// Whether the command sets an approval-related field that a replica at feature level 4 would ignore.
     fn binds_or_limits_approvals(&self) -> bool {
         match self {
             Command::Approvals(command) => match &command.action {

@@ -19,7 +19,7 @@ pub(crate) enum Remembered {
     Always,
     /// The reply is not stored, because the command is idempotent or too frequent.
     Never,
-    /// Stored for operators, but not for a replica's periodic sweeps. Below feature level 4, stored for both.
+    /// The reply is stored only if an operator sent the command. Below feature level 4, it is always stored.
     Asked,
 }
 
@@ -31,8 +31,8 @@ pub(crate) struct Row {
     pub(crate) remembered: Remembered,
 }
 
-/// The last column of a command without enum fields to check. Any other command must check each of them there: prost
-/// reads a value from a later release as the default, so this replica would diverge where it must halt.
+/// Marks a command that has no enum fields to validate. Other commands must validate theirs, because prost decodes an
+/// unknown enum value as the default, and the replica would then diverge instead of halting.
 const NO_ENUMS: bool = true;
 
 macro_rules! commands {
@@ -274,7 +274,7 @@ commands! {
             if command.lease_id.is_none() { Need::Role(Role::Operator) } else { Need::AnyNode }, NO_ENUMS;
         3 CancelRun(_) "leases.cancel_run" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
         4 Accept(_) "leases.accept" 3 Always, Need::AnyNode, NO_ENUMS;
-        // A repeated renewal is harmless: it only extends the deadline beyond what the worker relies on.
+        // Not deduplicated, because a repeated renewal is harmless: it only moves the deadline later.
         5 Renew(_) "leases.renew" 3 Never, Need::Replica, NO_ENUMS;
         6 Finish(command) "leases.finish" 3 Always, Need::AnyNode, crate::runs::Outcome::is_valid(command.outcome);
         7 Cleaned(_) "leases.cleaned" 3 Always, Need::AnyNode, NO_ENUMS;
@@ -310,7 +310,7 @@ commands! {
         6 UseSecret(command) "egress.use_secret" 4 Never, Need::Node(command.claim.proxy_id), NO_ENUMS;
     }
     23 Backup backup {
-        // Needs an issuer, because a backup schedule outlives a token and tells replicas where to write.
+        // Needs the right to issue credentials, because the schedule outlives a token and decides where backups go.
         1 SetSchedule(_) "backup.set_schedule" 4 Always, Need::Issuer, NO_ENUMS;
         2 Export(_) "backup.export" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
         3 Record(command) "backup.record" 4 Always, Need::ReplicaOr(Role::Admin),
@@ -334,7 +334,7 @@ commands! {
             crate::models::Window::is_valid(command.budget.window);
         4 Remove(command) "models.remove" 4 Always, Need::Role(Role::Admin),
             crate::models::Kind::is_valid(command.kind);
-        // A viewer needs a project, which the domain checks.
+        // A viewer must also be a member of a project; the command's handler checks that.
         5 Reserve(command) "models.reserve" 4 Never,
             if command.task_id.is_none() { Need::Role(Role::Viewer) } else { Need::Replica }, NO_ENUMS;
         6 Extend(_) "models.extend" 4 Never, Need::Replica, NO_ENUMS;

@@ -3,10 +3,9 @@
 //! A request is identified by (actor, request id). Stored replies are evicted oldest first. Each actor has a *floor*,
 //! its highest evicted id, and unknown ids up to the floor are rejected, so eviction cannot make a request run twice.
 //!
-//! A request's age is the time of the decision, which protects a client whose clock is behind, or the time in its id if
-//! that is later, so a client whose clock was ahead is not locked out by its own ids. The floor is per actor, so
-//! nobody's ids can lock others out. It comes from evicted ids and not from the clock, so a fast replica clock cannot
-//! either.
+//! A request is dated by its decision, or by the timestamp in its id if that is later. So a client is not locked out if
+//! its clock runs behind or ahead. The floor is per actor, so one actor's ids cannot lock out another. It is taken from
+//! evicted ids and not from the clock, so a fast replica clock cannot lock anyone out.
 //!
 //! An idempotency key ([`Id::from_key`]) has no order and so no floor: after eviction, it counts as a new request.
 
@@ -24,7 +23,7 @@ use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
 use crate::txn::Txn;
 use crate::{cluster, limits};
 
-/// The feature level from which replicas' sweeps are not stored, so they cannot evict operators' replies.
+/// The feature level from which replies to replicas' periodic commands are not stored, so they cannot evict others.
 const ASKED: u32 = 4;
 /// The feature level from which a request id may be an idempotency key.
 const KEYS: u32 = 4;
@@ -98,7 +97,7 @@ fn is_final(answer: &Result<Reply, Reject>) -> bool {
     )
 }
 
-/// The account that stores a request. Idempotency keys have a separate one, so they never raise the actor's floor.
+/// The id under which a request is stored. Idempotency keys use a separate id, so they never make ULIDs too old.
 pub(crate) fn requester(envelope: &Envelope) -> Id {
     let actor = envelope.actor.dedup_key();
     if envelope.request_id.is_key() {
@@ -108,13 +107,13 @@ pub(crate) fn requester(envelope: &Envelope) -> Id {
     }
 }
 
-/// Looks a request up in the account of its [`requester`].
+/// Looks up a request among the stored replies of its [`requester`].
 pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Lookup {
     let (id, command) = (envelope.request_id, envelope.command.name());
     if !remembers(txn, envelope) {
         return Lookup::New;
     }
-    // Mutant: a retry is treated as a new request.
+    // Deliberate bug for the fault harness: a retry is treated as a new request.
     if palyra_fault::planted("retry-applied-again") {
         return Lookup::New;
     }
@@ -183,7 +182,7 @@ pub(crate) fn remember(
     record.remembered += 1;
     txn.put(&REQUESTERS, requester, &record);
     meta.requests_seen += 1;
-    // The new age can be lower than evicted ones if ids from the far future had filled the table.
+    // Lower the bound if needed: after evicting ids dated in the future, it can be later than this request.
     meta.requests_oldest = meta.requests_oldest.min(age);
 }
 
@@ -209,8 +208,8 @@ fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
     REQUESTERS.get(txn, requester).unwrap_or_default()
 }
 
-/// Evicts up to [`limits::DEDUP_EVICT`] requests, oldest first. A full table evicts all of them, so that not every
-/// entry has to scan; otherwise only those older than `before` go.
+/// Evicts up to [`limits::DEDUP_EVICT`] requests, oldest first, stopping at the time `before`. If the table is full,
+/// evicts the whole batch regardless of age, so that the next entries need not scan.
 fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
     let full = meta.requests_seen >= limits::DEDUP_MAX;
     let mut oldest = Vec::new();
@@ -232,7 +231,7 @@ fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
     }
 }
 
-/// Age, request id and requester of a key of [`REQUESTS_BY_AGE`].
+/// Splits a key of [`REQUESTS_BY_AGE`] into its age, request id and requester.
 pub(crate) fn split(key: &[u8]) -> Option<(u64, Id, Id)> {
     let (age, rest) = key.split_first_chunk::<8>()?;
     let (id, requester) = rest.split_first_chunk::<16>()?;

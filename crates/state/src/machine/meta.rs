@@ -41,8 +41,8 @@ pub struct Meta {
     /// The number of requests stored for deduplication.
     #[prost(uint64, tag = "9")]
     pub requests_seen: u64,
-    /// A lower bound on the age of stored requests, where eviction starts its scan. This avoids stepping over deleted
-    /// keys that are not compacted yet.
+    /// A lower bound on the timestamps of stored requests. Eviction starts its scan here, to avoid stepping over
+    /// deleted keys that are not compacted yet.
     #[prost(uint64, tag = "12")]
     pub requests_oldest: u64,
 }

@@ -1,6 +1,6 @@
 //! [`Read`], the state machine's view of storage, and [`MemRead`], an in-memory version for tests and simulation.
 //!
-//! Reads are infallible. A disk error halts the replica below this trait, so that no entry is ever half applied.
+//! Reads are infallible: on a disk error the storage layer halts the replica, so no entry is ever half applied.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

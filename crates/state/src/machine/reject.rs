@@ -113,7 +113,7 @@ impl Reject {
         self.fill(self.displayed().map_or(self.text().1, |[message, _]| message))
     }
 
-    /// The message as it was released. Apply stores this one, so that replicas of all releases write the same bytes.
+    /// The message in its originally released wording. It is stored in the state, so it must be equal in all releases.
     pub(crate) fn stored_message(&self) -> String {
         self.fill(self.text().1)
     }
@@ -135,8 +135,8 @@ impl Reject {
         format!("{}: {message}; {next}", self.code()).replace("policy set -f FILE", "policy set")
     }
 
-    /// Makes [`Code::RoleTooLow`] name the token or session that lowers the caller's role, if the operator's own role
-    /// would have been enough. Apply never calls this, so stored refusals keep their arguments.
+    /// Adds the token's or session's name to a [`Code::RoleTooLow`] error, if the operator's own role would have been
+    /// enough. This is for display only, so stored errors do not change.
     #[must_use]
     pub fn naming_credential(mut self, r: &dyn Read, shown: Fingerprint) -> Reject {
         let (Code::RoleTooLow, [_, _, needed]) = (self.kind(), self.args.as_slice()) else {
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_messages_never_change() {
+    fn released_error_messages_never_change() {
         for line in include_str!("../../tests/golden/messages.txt").lines() {
             let code = Code::all()
                 .find(|code| line.starts_with(&code.to_string()))
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_shown_as_typed_and_stored_as_released() {
+    fn error_shows_readable_durations_but_stores_milliseconds() {
         let reject = Reject::new(Code::BadDeadline, [&(30 * limits::DAY), &limits::DAY]);
         assert_eq!(reject.message(), "a deadline of 30d is over the limit of 24h");
         assert_eq!(
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_worker_refusal_texts_never_change() {
+    fn error_texts_stored_in_worker_records_never_change() {
         for line in include_str!("../../tests/golden/noted.txt").lines() {
             let code = Code::all().find(|code| line.starts_with(&code.to_string()));
             let kept = Reject {

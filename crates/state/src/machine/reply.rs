@@ -76,7 +76,7 @@ replies! {
     SecretSet(SecretSet) = 40,
     /// A task was accepted.
     TaskStarted(TaskStarted) = 41,
-    /// A right was lost, and these records were stopped. If none were, the reply is `Done`.
+    /// An operator or credential lost a right, which stopped these records. If none stopped, the reply is `Done`.
     Stopped(crate::rights::Stopped) = 45,
 }
 
@@ -268,7 +268,7 @@ pub enum RenewalOutcome {
     Issued = 0,
     /// The request repeated an earlier one, so the earlier certificate is returned.
     Repeated = 1,
-    /// Refused: the counter was used before, with another key.
+    /// The request was refused because its counter was already used with another key.
     CloneSuspected = 2,
 }
 
@@ -292,7 +292,7 @@ pub struct RotationRequested {
     /// The log index of the rotation request, which may be an earlier entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// An earlier request is open: this one changed nothing.
+    /// Whether a rotation was already in progress, so this request changed nothing.
     #[prost(bool, tag = "2")]
     pub already: bool,
     /// When the rotation becomes overdue.

@@ -38,7 +38,7 @@ tables! {
     0x04 REQUESTERS "requesters": dedup::Requester;
     /// Journal rows by cursor.
     0x05 JOURNAL "journal": journal::Row;
-    /// Idempotency keys in each account's eviction order: by (account, log index, request id).
+    /// Idempotency keys in eviction order: by (requester, log index, request id).
     0x0A REQUEST_KEYS "request_keys": Present;
     /// The cluster's identity.
     0x10 CLUSTER "cluster": cluster::Cluster;
@@ -166,9 +166,9 @@ tables! {
     0x5F RUNS_ENDED "runs_ended": Present;
     /// Leases by id.
     0x60 LEASES "leases": runs::Lease;
-    /// Unended leases by (deadline, id).
+    /// Leases that have not ended, by (deadline, id).
     0x61 LEASES_DUE "leases_due": Present;
-    /// Unended leases by (worker, slot).
+    /// Leases that have not ended, by (worker, slot).
     0x62 SLOTS "slots": runs::LeaseRef;
     /// All leases by (run, id).
     0x63 LEASES_OF "leases_of": Present;
@@ -186,8 +186,8 @@ tables! {
     0x69 APPROVALS_BY_STATE "approvals_by_state": Present;
     /// Pending and standing approvals of grants, by (expiry, id).
     0x6A APPROVALS_DUE "approvals_due": Present;
-    /// Standing decisions by (operator, tool, session or empty, risk, u64::MAX - expiry, id), so the latest expiry is
-    /// first.
+    /// Approvals that also cover later requests, by (operator, tool, session or empty, risk, u64::MAX - expiry, id).
+    /// The latest expiry sorts first.
     0x6B APPROVALS_STANDING "approvals_standing": Present;
     /// Grants by id.
     0x6C GRANTS "grants": approvals::Grant;
@@ -219,7 +219,7 @@ tables! {
     0x80 SECRETS "secrets": vault::Secret;
     /// Sealed values by (the secret's serial, version).
     0x81 SECRET_VALUES "secret_values": Blob;
-    /// Secrets whose version in use is live, by (tool, name).
+    /// Secrets whose current version is not destroyed, by (tool, name).
     0x82 SECRETS_OF_TOOLS "secrets_of_tools": Present;
     /// The egress policy in force.
     0x89 EGRESS_POLICY "egress_policy": egress::Policy;
@@ -277,7 +277,7 @@ tables! {
     0xC4 SHARES "shares": shares::Holding;
     /// The limits that an admin has set.
     0xC5 LIMITS "limits": shares::Limits;
-    /// Token buckets of the rate of jobs by (principal of the limit, principal that is counted).
+    /// Token buckets for the job rate limit, by (principal that the limit was set for, principal being limited).
     0xC6 RATE_USAGE "rate_usage": shares::RateUsage;
     /// Removed company users who do not count towards the operator limit, by name.
     0xC7 FORGOTTEN "forgotten": access::Operator;
@@ -328,7 +328,7 @@ pub struct Table<V> {
     value: PhantomData<fn() -> V>,
 }
 
-/// The first key after all that begin with `prefix`.
+/// The smallest key that sorts after every key with this `prefix`.
 fn end_of(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

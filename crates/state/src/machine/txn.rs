@@ -18,7 +18,7 @@ use crate::tables::{Key, Present, Table};
 /// An emitted event that has not been given its position in the journal yet.
 #[derive(Debug)]
 pub(crate) struct Draft {
-    /// The actor of a nested transaction, where it is not the entry's.
+    /// The actor of the nested transaction that emitted the event; `None` means the log entry's actor.
     pub(crate) actor: Option<String>,
     pub(crate) action: &'static str,
     pub(crate) subject: String,
@@ -38,7 +38,7 @@ pub(crate) struct Txn<'a> {
     pub(crate) actor: &'a Actor,
     /// The id of the request being applied.
     pub(crate) request_id: Id,
-    /// The origin that new records inherit; see [`crate::rights::act_for`].
+    /// If set, new records are attributed to this operator and credential instead of the actor.
     pub(crate) origin: Option<crate::rights::Origin>,
 }
 

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// The ranges that `allow_private = true` stands for, in canonical order.
 pub const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"];
 
-/// The ranges that a policy can allow. The shared space (100.64.0.0/10), used by overlay networks, must be named.
+/// The ranges that a policy can allow. 100.64.0.0/10, which overlay networks use, must be listed explicitly.
 const PRIVATE: [Range; 5] = [
     v4([10, 0, 0, 0], 8),
     v4([100, 64, 0, 0], 10),
@@ -46,7 +46,7 @@ const SPECIAL: &[(Range, &str)] = &[
     (v6([0x3fff, 0, 0], 20), "documentation"),
     (v6([0xfe80, 0, 0], 10), "link-local"),
     (v6([0xff00, 0, 0], 8), "multicast"),
-    // These services hand out the proxy machine's credentials, and are outside the link-local block.
+    // Cloud metadata services outside the link-local block. They would expose the proxy machine's credentials.
     (v4([100, 100, 100, 200], 32), "cloud metadata"),
     (v4([168, 63, 129, 16], 32), "cloud metadata"),
     (v6([0xfd00, 0xc1, 0], 64), "cloud metadata"),
@@ -71,7 +71,7 @@ pub(super) fn scope(address: IpAddr) -> Scope {
         return Scope::Private;
     }
     match address {
-        // A DNS64 resolver gives such an answer for every server without IPv6.
+        // A DNS64 resolver returns a NAT64 address for every IPv4-only server, so classify the embedded address.
         IpAddr::V6(translated) if NAT64.contains(address) => {
             let [.., a, b, c, d] = translated.octets();
             match scope(IpAddr::from([a, b, c, d])) {

@@ -1,6 +1,6 @@
-//! The canonical form of an allowlist, its bounds, and warnings about entries that have no effect.
+//! The canonical form of an allowlist, its size limits, and warnings about entries that have no effect.
 //!
-//! Invariant: the canonical form of a canonical allowlist is that allowlist.
+//! Invariant: canonicalisation is idempotent.
 
 use std::collections::BTreeSet;
 
@@ -85,7 +85,7 @@ impl Allowlist {
         warnings
     }
 
-    /// The entries that `other` lacks, as `key=value`.
+    /// The entries of this allowlist that are not in `other`, formatted as `key=value`.
     #[must_use]
     pub fn beyond(&self, other: &Allowlist) -> Vec<String> {
         self.entries().difference(&other.entries()).cloned().collect()

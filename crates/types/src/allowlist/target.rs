@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use super::Denial;
 
-/// The limits of DNS (RFC 1035, 2.3.4).
+/// The maximum lengths of a DNS name and of a label (RFC 1035, 2.3.4).
 const NAME_MAX: usize = 253;
 const LABEL_MAX: usize = 63;
 /// The maximum length of a scheme, because a denied scheme is quoted in the journal.
@@ -51,7 +51,7 @@ impl Host {
         &self.text
     }
 
-    /// The address, if the host is one.
+    /// The IP address; `None` if the host is a DNS name.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         self.address
@@ -63,7 +63,7 @@ impl Host {
     }
 }
 
-/// The form inside a URL: an IPv6 address has brackets.
+/// Formats the host as in a URL, with brackets around an IPv6 address.
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address {

@@ -1,8 +1,8 @@
-//! Limits on the number of operators, and [`ForgetOperator`], which frees a removed person's place.
+//! Limits on the number of operators, and [`ForgetOperator`], which stops counting a removed person towards them.
 //!
-//! From feature level 5, company sign-in users and certificate operators each have [`limits::OPERATORS`] places, so
-//! neither group can lock the other out, and `palyrad admin-recover` needs no place. Invariant: a forgotten person
-//! stays locked out and keeps the name, which policies and projects may still mention.
+//! From feature level 5, [`limits::OPERATORS`] applies separately to company sign-in users and certificate operators,
+//! so neither group can lock the other out; `palyrad admin-recover` is exempt. Invariant: a forgotten person stays
+//! locked out and keeps their name, because policies and projects may still mention it.
 
 use super::{CompanyIdentity, Operator, OperatorStatus, operator, operators};
 use crate::ids::Digest;
@@ -21,7 +21,7 @@ pub struct ForgetOperator {
     pub name: String,
 }
 
-/// Index entry that maps an issuer and subject to a forgotten person.
+/// Index entry that maps a sign-in identity (issuer and subject) to a person who was removed with `ForgetOperator`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Lockout {
     /// The person's operator name.
@@ -75,7 +75,7 @@ pub(super) fn check_room(r: &dyn Read, admission: Admission) -> Result<(), Rejec
     Ok(())
 }
 
-/// The operator record with this name, even if it was forgotten.
+/// The operator record with this name, even if `ForgetOperator` has moved it out of the operator table.
 pub(super) fn name_holder(r: &dyn Read, name: &str) -> Option<Operator> {
     operator(r, name).or_else(|| FORGOTTEN.get(r, name))
 }
@@ -84,7 +84,7 @@ fn identity_key(person: &CompanyIdentity) -> Digest {
     Digest::of(format!("{}\n{}", person.issuer, person.subject).as_bytes())
 }
 
-/// Rejects a person who was removed and then forgotten.
+/// Rejects a person who is locked out, although `ForgetOperator` has moved their record out of the operator table.
 pub(super) fn check_lockout(r: &dyn Read, person: &CompanyIdentity) -> Result<(), Reject> {
     match LOCKOUTS.get(r, identity_key(person)) {
         Some(lockout) => Err(Reject::new(Code::LockedOut, [&lockout.name])),
@@ -113,7 +113,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, command: &ForgetOperator) -> Result<Repl
     Ok(Reply::done())
 }
 
-/// Moves a forgotten person back to the operator table, still as removed. Does nothing for any other name.
+/// Undoes `ForgetOperator` for this name, if it was applied. The operator's status stays `Removed`.
 pub(super) fn recall(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
     let Some(record) = FORGOTTEN.get(txn, name) else {
         return Ok(());
@@ -128,7 +128,7 @@ pub(super) fn recall(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Adds `change` to the count of forgotten people and returns the new count.
+/// Adds `change` to the number of people that `ForgetOperator` was applied to, and returns the new number.
 fn count(txn: &mut Txn<'_>, change: i64) -> u64 {
     let total = FORGOTTEN_TOTAL
         .get(txn, ())

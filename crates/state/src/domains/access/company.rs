@@ -122,7 +122,7 @@ fn first_sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Operator,
     })
 }
 
-/// Derives an unused operator name from the login. Removed names count as used, as policies may still mention them.
+/// Derives an unused operator name from the login. Removed operators' names stay taken, as policies may mention them.
 fn free_name(r: &dyn Read, person: &CompanyIdentity) -> Result<String, Reject> {
     let login = person
         .login

@@ -9,7 +9,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::{cluster, limits, shares};
 
-/// The name of the first delegate in the chain of credentials that ends with `shown`.
+/// The name of the first delegate (API token or lower-role session) in the credential chain that ends with `shown`.
 fn first_delegate(r: &dyn Read, owner: &str, shown: Fingerprint) -> Option<String> {
     let last = token(r, shown)?;
     let role = operator(r, owner)?.role();
@@ -18,13 +18,13 @@ fn first_delegate(r: &dyn Read, owner: &str, shown: Fingerprint) -> Option<Strin
     first.map(|it| it.name)
 }
 
-/// Whether the credential `shown` is a delegate of this operator, or was created by a delegate.
+/// Whether the credential `shown` is, or descends from, a delegate: an API token or lower-role session of `owner`.
 #[must_use]
 pub fn is_delegated(r: &dyn Read, owner: &str, shown: Fingerprint) -> bool {
     first_delegate(r, owner, shown).is_some()
 }
 
-/// The delegate whose quota is charged for a token created by `parent`; `None` if the operator's own quota is.
+/// The token or session whose quota a new child of `parent` counts against; `None` means the operator's own quota.
 pub(super) fn delegate(r: &dyn Read, owner: &str, parent: Option<Fingerprint>) -> Option<String> {
     let parent = parent.filter(|parent| super::is_token_key(*parent) && cluster::has_level_5(r))?;
     first_delegate(r, owner, parent)

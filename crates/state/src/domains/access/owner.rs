@@ -1,4 +1,4 @@
-//! The owner of a schedule or task: the operator whose rights it keeps using after the creating request returns.
+//! Ownership of schedules and tasks. They keep using their owner's rights after the request that created them returns.
 
 use super::{Role, active, check_token, role_with, token};
 use crate::actor::Actor;
@@ -11,13 +11,13 @@ use crate::txn::Txn;
 /// The cause that [`loss_of_rights`] returns for a token that expired, signed out or was revoked.
 pub(crate) const TOKEN_ENDED: &str = "the token that made it has ended";
 
-/// Placeholder token for a schedule or task that an admin created in a session with the operator role. It keeps the
-/// lower role and never expires. It matches neither a token key nor a known certificate's hash.
+/// A placeholder token that has the operator role and never expires. It is stored for a schedule or task that an admin
+/// created in a session limited to that role. It cannot collide with a real token key or certificate hash.
 pub(crate) fn operator_role_only() -> Fingerprint {
     Fingerprint::from_bytes([1; 32])
 }
 
-/// The credential whose rights and lifetime limit the caller's work. Work started in a browser outlives the session.
+/// The credential that limits the rights and lifetime of the caller's work. The work may outlive a browser session.
 fn binding(r: &dyn Read, who: &Principal, shown: Fingerprint) -> Fingerprint {
     if who.token.is_empty() {
         return operator_role_only();
@@ -28,7 +28,7 @@ fn binding(r: &dyn Read, who: &Principal, shown: Fingerprint) -> Fingerprint {
     sessions.last().filter(has_same_role).unwrap_or(shown)
 }
 
-/// The caller, and also its token if the token may have fewer rights than its operator.
+/// Returns the caller's principal, and the caller's token if that token may have fewer rights than its operator.
 pub(crate) fn caller(txn: &Txn<'_>) -> Result<(Principal, Option<Fingerprint>), Reject> {
     let (Some(who), Actor::Operator { name, fingerprint }) = (Principal::of(txn, txn.actor), txn.actor)
     else {
@@ -42,7 +42,7 @@ pub(crate) fn caller(txn: &Txn<'_>) -> Result<(Principal, Option<Fingerprint>), 
     Ok((who, bound))
 }
 
-/// Why the owner of a record created at `made_at` may not start work now; `None` if the owner still may.
+/// The reason why the owner of a record created at `made_at` may not start work now; `None` if work is allowed.
 pub(crate) fn loss_of_rights(
     r: &dyn Read,
     owner: &str,

@@ -36,8 +36,8 @@ pub(crate) fn active(r: &dyn Read, name: &str) -> Result<Operator, Reject> {
         .ok_or_else(|| Reject::new(Code::NoSuchOperator, [&name]))
 }
 
-/// Whether this operator is an admin and no other admin has a certificate that is valid at `now`. Without this admin,
-/// nobody could manage operators.
+/// Whether this operator is an admin and no other admin has a valid certificate at `now`. Removing such an admin would
+/// leave nobody to manage operators.
 pub(crate) fn is_last_admin(r: &dyn Read, name: &str, now: u64) -> bool {
     let (own, others): (Vec<Operator>, Vec<Operator>) =
         admins(r).into_iter().partition(|operator| operator.name == name);

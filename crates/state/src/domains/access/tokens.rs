@@ -20,9 +20,9 @@ use crate::{check, limits};
 /// The prefix of every token key, which distinguishes it from a certificate fingerprint.
 const MARK: [u8; 8] = *b"\0token\0\0";
 
-/// The revocation reason that a session gives when it signs out. Signing out does not stop any work.
+/// The revocation reason recorded when a browser session signs out. Signing out does not stop any work.
 pub const SIGNED_OUT: &str = "signed out";
-/// Like [`SIGNED_OUT`], for the token of `palyra login`. Released clients send this text, so it cannot change.
+/// The revocation reason for logging out after `palyra login`. Released clients send this text, so it cannot change.
 pub const LOGGED_OUT: &str = "logged out";
 
 /// How a token's secret is used.
@@ -61,7 +61,7 @@ pub struct Token {
     /// The certificate or token that created this token; `None` for a company sign-in session.
     #[prost(message, optional, tag = "7")]
     pub parent: Option<Fingerprint>,
-    /// Whether the token may add operators, replicas and root CAs, all of which outlive it.
+    /// Whether the token may add operators, replicas and root CAs. These stay valid after the token expires.
     #[prost(bool, tag = "8")]
     pub issue_credentials: bool,
     /// The address that a session signed in from.
@@ -73,7 +73,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// When the secret stops being accepted. For a sign-in secret, `expires_at` is the future session's expiry instead.
+    /// When the secret stops being accepted. For a sign-in secret, this may be earlier than `expires_at`.
     #[must_use]
     pub fn ends_at(&self) -> u64 {
         match self.kind() {
@@ -94,7 +94,7 @@ impl Token {
 /// Index entry that maps (operator, token name) to the token's key.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct TokenKey {
-    /// See [`token_key`].
+    /// The token's storage key, derived from the hash of its secret by [`token_key`].
     #[prost(message, required, tag = "1")]
     pub key: Fingerprint,
 }
@@ -108,19 +108,19 @@ pub struct CreateToken {
     /// The token's role, at most the caller's.
     #[prost(enumeration = "Role", tag = "2")]
     pub role: i32,
-    /// See [`token_key`].
+    /// The token's storage key, derived from the hash of its secret by [`token_key`].
     #[prost(message, required, tag = "3")]
     pub key: Fingerprint,
     /// The token's lifetime in milliseconds.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// Create a sign-in secret instead: `name` is then the session's ULID, and `ttl_ms` the session's lifetime.
+    /// If set, creates a browser sign-in secret; `name` and `ttl_ms` are then the session's ULID and lifetime.
     #[prost(bool, tag = "5")]
     pub browser: bool,
-    /// See [`Token::issue_credentials`].
+    /// Whether the token may add operators, replicas and root CAs.
     #[prost(bool, tag = "6")]
     pub issue_credentials: bool,
-    /// See [`Token::no_approve`]. Needs feature level 5.
+    /// Forbids the token and its descendants to decide approvals or change the approval policy. Needs feature level 5.
     #[prost(bool, tag = "7")]
     pub no_approve: bool,
 }
@@ -165,7 +165,7 @@ pub fn token_key(secret: &[u8]) -> Fingerprint {
     Digest::from_bytes(bytes)
 }
 
-/// The six check digits that `palyra login` shows for the key in its link.
+/// The six check digits that `palyra login` displays, derived from the token key in its login link.
 #[must_use]
 pub fn login_digits(key: Fingerprint) -> String {
     let [a, b, c, d, ..] = Digest::of(format!("palyra login v1 {key}").as_bytes()).to_bytes();
@@ -384,7 +384,7 @@ pub(super) fn open_company_session(
     if TOKENS_OF.has(txn, (Text(owner), name.as_str())) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
     }
-    // Evict the oldest session, because the person has no certificate with which to revoke one.
+    // Evict the oldest session, because a company sign-in user has no certificate to use for revoking old sessions.
     let mut sessions = tokens(txn, Some(owner));
     sessions.retain(|(_, token)| token.is_browser() && delegate(txn, owner, token.parent).is_none());
     if let Some((key, oldest)) = sessions.first().filter(|_| sessions.len() >= limits::TOKENS) {
@@ -439,7 +439,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
         false => Reject::new(Code::NoSuchToken, [&check::quoted(name), &check::quoted(owner)]),
     })?;
     if let Some(acting) = token(txn, shown).filter(|_| key != shown && found.parent != Some(shown)) {
-        // A session not created by a token counts as the operator in person. Programs must not revoke other tokens.
+        // Programs need the admin role to revoke other tokens. A session that no token created counts as a person.
         let in_person = acting.is_browser() && acting.parent.is_none_or(|parent| !is_token_key(parent));
         let needed = if in_person { found.role() } else { Role::Admin };
         need_role(txn, asker, shown, needed)?;

@@ -23,7 +23,7 @@ pub struct GrantScope {
     /// Digest of the input manifest, which has each file's path, SHA-256 and executable bit.
     #[prost(message, required, tag = "2")]
     pub inputs: Digest,
-    /// Whether the run has a network.
+    /// Whether the run has network access.
     #[prost(bool, tag = "3")]
     pub network: bool,
     /// Digest of the workspace scope.
@@ -32,13 +32,13 @@ pub struct GrantScope {
     /// Digest of the resource limits.
     #[prost(message, required, tag = "5")]
     pub limits: Digest,
-    /// Digest of the labels and the evidence level that select the worker.
+    /// Digest of the worker selection: the required labels and minimum attestation level.
     #[prost(message, required, tag = "6")]
     pub worker: Digest,
-    /// Digest of the effect and the number of attempts.
+    /// Digest of the run's effect (`once` or idempotent) and maximum number of attempts.
     #[prost(message, required, tag = "7")]
     pub attempts: Digest,
-    /// The longest deadline in milliseconds. A shorter one is accepted, because the run could be cancelled anyway.
+    /// The maximum timeout in milliseconds. A shorter one is accepted, because the run could be cancelled anyway.
     #[prost(uint64, tag = "8")]
     pub timeout_ms: u64,
 }
@@ -52,7 +52,7 @@ pub struct RunSize {
 }
 
 impl GrantScope {
-    /// Computes the scope of a run. It omits the lease TTL, which the worker policy limits.
+    /// Computes the scope of a run. The lease TTL is omitted, because the worker policy already limits it.
     #[must_use]
     pub fn of(run: &StartRun) -> GrantScope {
         let digest = |bytes: Vec<u8>| Digest::of(&bytes);
@@ -109,7 +109,7 @@ impl GrantScope {
             .collect()
     }
 
-    /// Whether a standing decision on this run covers `asked`: only the parameters and input files may differ.
+    /// Whether an approval of this run can be reused for `asked`: only the parameters and input files may differ.
     pub(super) fn covers(&self, asked: &GrantScope) -> bool {
         let relaxed = GrantScope {
             params: asked.params,
@@ -120,8 +120,8 @@ impl GrantScope {
     }
 }
 
-/// JSON without the white space between its tokens. Clients format the same value differently, and padding must not
-/// push a value out of the approver's view.
+/// Removes the white space between JSON tokens. Clients format the same value differently, and a requester must not be
+/// able to hide a value from the approver with padding.
 pub(super) fn compact(json: &[u8]) -> Vec<u8> {
     let (mut in_string, mut escaped) = (false, false);
     let keeps = |byte: &u8| {
@@ -137,14 +137,14 @@ pub(super) fn compact(json: &[u8]) -> Vec<u8> {
     json.iter().copied().filter(keeps).collect()
 }
 
-/// The task that a session names. Only tasks can use their id as a session.
+/// The id of the task that has this session name, if any. Only a task may use its id as a session name.
 #[must_use]
 pub fn task_of_session(r: &dyn Read, session: &str) -> Option<Id> {
     Id::parse(session).filter(|id| TASKS.has(r, *id))
 }
 
-/// Whether the policy forbids this grant because its approval is unbound (any parameters, any network). A task's grant
-/// from before feature level 5 is unbound too, but is allowed because only the task can use it.
+/// Whether the policy forbids this grant because its approval is not bound to a specific run. Grants that tasks created
+/// before feature level 5 are exempt, because only the task can use them.
 pub(super) fn is_forbidden(r: &dyn Read, grant: &Grant, approval: &Approval) -> bool {
     approval.binding.is_none()
         && approval.subject() == Subject::Grant
@@ -233,7 +233,7 @@ mod tests {
     use super::compact;
 
     #[test]
-    fn compact_removes_white_space_only_between_tokens() {
+    fn compact_json_removes_white_space_only_between_tokens() {
         // Try every ordered pair of tokens with every kind of padding.
         let tokens = [r#""a b""#, r#""\" ""#, r#""\\""#, r#""\\\" \\""#, "12", "{}"];
         for (first, second) in tokens.iter().flat_map(|a| tokens.map(|b| (a, b))) {

@@ -67,7 +67,7 @@ pub(super) fn check_room(txn: &Txn<'_>) -> Result<(), Reject> {
     shares::check(txn, Pool::Approvals, 1)
 }
 
-/// The standing decision that covers this request. If several do, returns the one that expires last.
+/// The earlier decision that also covers this request. If several do, returns the one that expires last.
 pub(super) fn covering(txn: &Txn<'_>, asker: &str, asked: &super::Grant, risk: Risk) -> Option<Approval> {
     let four_eyes = policy(txn).four_eyes;
     let (tool, session) = (asked.tool.as_str(), asked.session.as_str());
@@ -99,7 +99,7 @@ pub(super) fn covering(txn: &Txn<'_>, asker: &str, asked: &super::Grant, risk: R
         .max_by_key(|known| (known.valid_until, known.id))
 }
 
-/// The approval, if it can be decided now.
+/// Returns the approval, or rejects the command if the approval is missing, expired or already decided.
 fn waiting(txn: &Txn<'_>, id: Id) -> Result<Approval, Reject> {
     let found = approval(txn, id).ok_or_else(|| Reject::new(Code::NoSuchApproval, [&id]))?;
     match (found.state(), approval_status(&found, txn.now)) {
@@ -184,7 +184,7 @@ fn validity(txn: &Txn<'_>, command: &Decide, found: &Approval) -> Result<u64, Re
     Ok(txn.now + ttl)
 }
 
-/// Closes an approval so that it permits nothing.
+/// Closes an approval, after which it cannot allow any request.
 pub(super) fn end(txn: &mut Txn<'_>, found: Approval, state: ApprovalState, reason: &str) -> Approval {
     let ended = Approval {
         standing: false,
@@ -265,7 +265,7 @@ pub(super) fn withdraw(txn: &mut Txn<'_>, command: &Withdraw) -> Result<Reply, R
     }
 }
 
-/// Withdrawing another operator's request amounts to denying it, which a `no_approve` token must not do.
+/// Stops a `no_approve` token from withdrawing another operator's request, which would amount to denying it.
 pub(super) fn check_no_veto(txn: &Txn<'_>, requested_by: &str) -> Result<(), Reject> {
     // A grant stores the requester as `NAME`, and an approval as `operator/NAME`.
     let requester = requested_by.strip_prefix("operator/").unwrap_or(requested_by);
@@ -291,7 +291,7 @@ pub(super) fn take_back(txn: &mut Txn<'_>, found: Approval, reason: &str) {
 /// Prefix of the reason stored in an approval and its grants when the approver has lost the right to decide.
 pub(super) const VOID: &str = "the decision is void: ";
 
-/// Withdraws a decision whose approver lost the right to decide. Returns its tool if it could still start a run.
+/// Withdraws a decision whose approver lost the right to decide. Returns the tool's name if the decision was in effect.
 pub(crate) fn void(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let found = approval(txn, id).filter(|found| txn.now < found.over_at)?;
     let (tool, reason) = (found.tool.clone(), format!("{VOID}{reason}"));
@@ -315,7 +315,7 @@ pub(super) fn expire(txn: &mut Txn<'_>, id: Id) -> bool {
     };
     if found.state() == ApprovalState::Pending && txn.now >= found.expires_at {
         if found.subject() == Subject::Pairing {
-            // A pairing's approval expires in the entry that expires its request.
+            // A pairing's approval is expired together with its pairing request, not here.
             return false;
         }
         let found = end(txn, found, ApprovalState::Expired, "nobody decided in time");

@@ -14,7 +14,7 @@ use crate::runs::StartRun;
 use crate::txn::Txn;
 use crate::{check, limits, runs, vault};
 
-/// Creates a grant for an operator's direct request. It must not reuse decisions made for a task's runs.
+/// Creates a grant that an operator requested directly. Such a grant must not reuse a task's approvals.
 pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
     if task_of_session(txn, &command.session).is_some() {
         return Err(check::invalid("the session", &"it is a task's"));
@@ -154,7 +154,7 @@ fn check_run(txn: &mut Txn<'_>, run_id: Id) -> Result<(), Reject> {
     }
 }
 
-/// Activates a grant under a standing decision, and caps its expiry at that decision's.
+/// Activates a grant under an earlier decision that covers it. The grant expires no later than that decision.
 fn cover(txn: &mut Txn<'_>, new: &mut Grant, known: &Approval) {
     new.approval_id = known.id;
     new.covered = true;

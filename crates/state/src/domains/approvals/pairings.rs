@@ -9,7 +9,7 @@ use crate::pairing::Request;
 use crate::reject::Reject;
 use crate::txn::Txn;
 
-/// Opens the approval for a new pairing request, with the same id. `minted_by` is the actor that minted the code.
+/// Opens the approval for a new pairing request, with the same id. `minted_by` is the creator of the pairing code.
 pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) -> Result<(), Reject> {
     if approval(txn, new.id).is_some() {
         return Err(check::invalid("the pairing id", &"it exists already"));
@@ -28,7 +28,7 @@ pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) ->
     };
     let prompt = Prompt {
         title: format!("{name} asks to be paired as node {}", new.device_id),
-        // A wrongly admitted machine would hold a valid cluster certificate.
+        // High risk, because a wrongly admitted machine would hold a valid cluster certificate.
         risk: Risk::High as i32,
         summary: format!(
             "Check digits {}; key {}; from {}, by {}",
@@ -53,7 +53,7 @@ pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) ->
     Ok(())
 }
 
-/// Under the four-eyes rule, rejects the operator who minted the request's code.
+/// Under the four-eyes rule, stops the operator who created a pairing code from approving a request that uses it.
 pub(crate) fn check_pairing(txn: &Txn<'_>, pairing_id: Id) -> Result<(), Reject> {
     match approval(txn, pairing_id) {
         Some(found) => check_four_eyes(txn, &found),

@@ -1,4 +1,4 @@
-//! Queries on approvals and grants, including their effective state given the time and the current operators.
+//! Queries on approvals and grants. Their effective state depends on the time and on the approver's current rights.
 
 use super::approved_run::is_forbidden;
 use super::{Approval, ApprovalState, Grant, GrantState, Policy, Totals};
@@ -117,7 +117,7 @@ pub fn grant_status(r: &dyn Read, grant: &Grant, now: u64) -> GrantState {
     }
 }
 
-/// Whether the approver has been active ever since the decision and still has the role to decide.
+/// Whether the approver has been active ever since the decision and still has a role that may decide approvals.
 pub(super) fn may_decide(r: &dyn Read, approval: &Approval) -> bool {
     let name = approval.decided_by.strip_prefix("operator/");
     name.and_then(|name| access::operator(r, name))

@@ -69,7 +69,7 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
         ..after
     };
     txn.put(&tables::APPROVAL_POLICY, (), &set);
-    // Empty details are omitted, so a cluster that never forbade unbound grants writes the same row as level 4.
+    // Empty details are omitted, so the journal row is the same as at feature level 4 unless this setting was used.
     let has_forbidden = set.forbid_unbound() || before.forbid_unbound();
     let forbids = |policy: &Policy| {
         if has_forbidden {

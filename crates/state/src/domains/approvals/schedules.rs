@@ -1,4 +1,4 @@
-//! The approval of a schedule: one decision for all of its runs, until the schedule changes.
+//! Approvals of schedules. One decision covers all of a schedule's runs, until the schedule changes.
 
 use super::approved_run::bind;
 use super::queries::may_decide;
@@ -97,7 +97,7 @@ pub(crate) fn end_of_schedule(txn: &mut Txn<'_>, id: Option<Id>, reason: &str) {
     }
 }
 
-/// Creates the grant that a scheduled run uses in the same entry, with the secrets shown in the approval.
+/// Creates the grant for a scheduled run that starts in the same log entry. It permits the secrets in the approval.
 pub(crate) fn grant_for_schedule(
     txn: &mut Txn<'_>,
     approval_id: Id,

@@ -89,7 +89,7 @@ pub(super) fn put_grant(txn: &mut Txn<'_>, before: Option<&Grant>, after: &Grant
     }
 }
 
-/// The approval's key in the due index, if it has a deadline.
+/// The approval's key in the deadline index, if it has a deadline.
 pub(crate) fn approval_due(it: &Approval) -> Option<(u64, Id)> {
     if it.state() == ApprovalState::Pending {
         // A pairing's approval expires with its request, which has its own deadline.
@@ -99,7 +99,7 @@ pub(crate) fn approval_due(it: &Approval) -> Option<(u64, Id)> {
     }
 }
 
-/// The grant's key in the due index, if it has a deadline.
+/// The grant's key in the deadline index, if it has a deadline.
 pub(crate) fn grant_due(it: &Grant) -> Option<(u64, Id)> {
     is_live(it).then_some((it.expires_at, it.id))
 }
@@ -156,7 +156,7 @@ pub(super) fn count_live(r: &dyn Read, operator: &str) -> usize {
     tables::GRANTS_LIVE_OF.ids(r, Text(operator), None, limit).len()
 }
 
-/// The standing decisions for a requester.
+/// The decisions that still cover later requests by this requester.
 pub(super) fn standing_of(r: &dyn Read, asker: &str) -> Vec<Approval> {
     let mut ids = Vec::new();
     tables::APPROVALS_STANDING.visit(r, Text(asker), None, &mut |key, _| {

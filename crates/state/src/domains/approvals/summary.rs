@@ -1,11 +1,11 @@
-//! The text that an approver reads about a run. It is written from the run, never taken from the requester.
+//! The summary of a run that is shown to its approver. It is generated from the run, not written by the requester.
 
 use super::approved_run::compact;
 use crate::ids::Id;
 use crate::runs::{Limits, Scope, StartRun};
 use crate::{check, limits};
 
-/// Everything that a grant restricts, as names and values. Long values come last, so truncation hides the least.
+/// Lists the run's properties that a grant restricts. Long values come last, so truncation hides as little as possible.
 #[must_use]
 pub fn terms(run: &StartRun) -> Vec<(&'static str, String)> {
     let limits = run.limits.unwrap_or_default();
@@ -51,7 +51,7 @@ pub fn terms(run: &StartRun) -> Vec<(&'static str, String)> {
     terms
 }
 
-/// Formats the run's terms on one line. A truncated summary starts with a warning.
+/// Formats the run's restricted properties on one line. A truncated summary starts with a warning.
 pub(super) fn bound_summary(origin: &str, run: &StartRun, approval_id: Id) -> String {
     let with = if run.limits.is_some_and(|limits| limits.network) {
         "with"
@@ -132,7 +132,7 @@ fn quoted_list(items: impl Iterator<Item = String>) -> String {
     }
 }
 
-/// Quotes the requester's text, so that it cannot pose as a further term.
+/// Quotes the requester's text, so that it cannot be mistaken for another field of the summary.
 fn quoted(text: &str) -> String {
     format!(
         "\"{}\"",
@@ -157,7 +157,7 @@ fn escaped(text: &str) -> String {
     shown
 }
 
-/// The summary below feature level 5, whose bytes must not change. `whole` is the command that shows all parameters.
+/// The summary used below feature level 5; its bytes must not change. `whole` is the CLI command that shows it in full.
 pub(crate) fn summary_of(origin: &str, run: &StartRun, params: &str, whole: &str) -> String {
     let network = if run.limits.is_some_and(|limits| limits.network) {
         "with"

@@ -16,7 +16,7 @@ fn id(number: u8) -> Id {
     Id::from_bytes([number; 16])
 }
 
-/// A state in which bob has allowed anna's grant 1 for run 2 through approval 3, valid until time 2,000.
+/// Builds a state in which anna holds grant 1 for run 2, valid until time 2,000. Bob allowed it in approval 3.
 fn state() -> MemRead {
     let actor = Actor::System;
     let base = MemRead::new();
@@ -122,7 +122,7 @@ fn grant_can_be_used_only_once() {
 }
 
 #[test]
-fn each_unusable_grant_has_distinct_error_code() {
+fn each_reason_for_rejecting_a_grant_has_its_own_error_code() {
     type Change = fn(&mut Txn<'_>);
     let revoked: Change = |txn| ended(txn, GrantState::Revoked);
     let cases: [(Code, u64, Change); 10] = [

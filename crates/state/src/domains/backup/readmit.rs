@@ -1,4 +1,4 @@
-//! Readmission of lost certificates: those issued after a backup, which the restored registry does not know.
+//! Readmits lost certificates: those issued after a backup was taken, and so unknown to the restored cluster.
 //!
 //! Invariants: an unknown or revoked holder is never readmitted. Nor is a certificate that is revoked, older than the
 //! holder's current one, or from an intermediate CA that had stopped issuing. Each holder is readmitted once.
@@ -14,7 +14,7 @@ use crate::{Command, access, ca, check, cluster, tables};
 
 /// The clock skew that certificates allow for. They are backdated by this much.
 const SKEW: u64 = 5 * MINUTE;
-/// The maximum number of lost certificates that can be revoked. They are all stored in one record.
+/// The maximum number of revoked certificates that the restored cluster has no record of. One record lists them all.
 const REVOKED_MAX: usize = 256;
 
 /// Identifies an intermediate CA, by the name that the root CA gave it.
@@ -28,8 +28,8 @@ pub struct Issuer {
     pub number: u32,
 }
 
-/// Records a lost certificate as its holder's only one. The replica has verified its chain, and that the caller has
-/// its key. Actor: replica. Reply: `Done`.
+/// Records a certificate that was issued after the restored backup, replacing its holder's others. The replica has
+/// verified the chain and the caller's possession of the key. Actor: replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Readmit {
     /// Whether the holder is a node or an operator.
@@ -41,24 +41,24 @@ pub struct Readmit {
     /// The certificate, which may have expired, with the intermediate CA named in its chain.
     #[prost(message, required, tag = "3")]
     pub certificate: NewCertificate,
-    /// Whether this cluster's CA of that name signed it. Clusters restored from one backup reuse the same CA names.
+    /// Whether this cluster's own CA signed the certificate. Clusters restored from one backup reuse CA names.
     #[prost(bool, tag = "4")]
     pub is_issuer_known: bool,
 }
 
-/// Recovers the signing time. A certificate is backdated by [`SKEW`], or by a fifth of its validity if less.
+/// Computes when a certificate was signed. It was backdated by [`SKEW`] or a fifth of its validity, whichever is less.
 fn signed_at(not_before: u64, not_after: u64) -> u64 {
     not_before.saturating_add(SKEW.min(not_after.saturating_sub(not_before) / 5))
 }
 
-/// The last restore, if it still readmits lost certificates.
+/// The record of the last restore, if certificates issued after its backup are still being accepted.
 #[must_use]
 pub fn readmission(r: &dyn Read, now: u64) -> Option<Restoration> {
     restoration(r)
         .filter(|restored| now < restored.readmits_until && ca::ca(r).trusted().contains(&restored.root))
 }
 
-/// Whether the operator was readmitted under an unknown intermediate CA, which a new root CA cannot cross-sign.
+/// Whether the operator must renew a certificate because its CA was lost in a restore and cannot be cross-signed.
 #[must_use]
 pub fn must_renew(r: &dyn Read, name: &str) -> bool {
     restoration(r).is_some()
@@ -69,7 +69,7 @@ pub fn must_renew(r: &dyn Read, name: &str) -> bool {
             })
 }
 
-/// Whether the CA could have issued certificates after the backup. The leaf's dates are no proof: the CA chose them.
+/// Whether the CA could have issued certificates after the backup. Leaf dates are ignored, as the CA can forge them.
 fn may_have_issued(r: &dyn Read, restored: &Restoration, command: &Readmit) -> bool {
     let (replica_id, number) = (
         command.certificate.authority,
@@ -88,7 +88,7 @@ fn may_have_issued(r: &dyn Read, restored: &Restoration, command: &Readmit) -> b
             .iter()
             .any(|last| last.replica_id == replica_id && last.number < number);
     }
-    // A CA that this cluster retired is also unknown.
+    // The CA may also be unknown because this cluster retired it.
     let may_be_retired = cluster::cluster(r).is_some_and(|born| replica_id < born.next_replica_id)
         && ca::authority(r, replica_id, number).is_none()
         && ca::active_authority(r, replica_id).is_none_or(|active| number < active.number);
@@ -188,7 +188,7 @@ pub(super) fn readmit(txn: &mut Txn<'_>, command: &Readmit) -> Result<(), Reject
     identity::claim_key(txn, certificate.spki, device.id)?;
     (device.spki, device.rotation) = (certificate.spki, None);
     txn.put(&tables::DEVICES, device.id, &device);
-    // A renewal updates the device's counter and gives it an issuer that the cluster knows.
+    // Request a renewal, which updates the device's counter and gives it a certificate from a known CA.
     let rotate = identity::RotateDevice {
         device_id: device.id,
         reason: "readmitted after a restore".to_owned(),

@@ -31,7 +31,7 @@ const ENTRIES_PER_MS: u64 = 100;
 const JUMP: u64 = 1_000_000;
 /// The minimum jump of the trust bundle's generation. Nodes ignore a bundle that is not newer than theirs.
 const GENERATIONS: u64 = 100;
-/// How long lost certificates are readmitted: the usual window in which a node may recover.
+/// How long after a restore unknown certificates are readmitted. Equals the default recovery window for nodes.
 const READMISSION: u64 = 30 * DAY;
 const REASON: &str = "the cluster was restored, and does not know what became of it";
 
@@ -47,7 +47,7 @@ pub struct Restoration {
     /// The id of the replica created by the restore. Lower ids belonged to the lost cluster.
     #[prost(uint64, tag = "3")]
     pub first_replica: u64,
-    /// When readmission of lost certificates stops; 0 if it was disabled.
+    /// When the cluster stops accepting certificates issued after the backup; 0 if it never accepted them.
     #[prost(uint64, tag = "4")]
     pub readmits_until: u64,
     /// The log index of the restore.
@@ -62,7 +62,7 @@ pub struct Restoration {
     /// The admins created by this and earlier restores.
     #[prost(string, repeated, tag = "8")]
     pub admins: Vec<String>,
-    /// Lost certificates that were revoked before anyone presented them.
+    /// Certificates issued after the backup that were revoked before anyone presented them to this cluster.
     #[prost(message, repeated, tag = "9")]
     pub revoked: Vec<Fingerprint>,
 }
@@ -86,7 +86,7 @@ pub struct Restore {
     pub replica_certificate: NewCertificate,
     /// Name of a new admin.
     pub operator_name: String,
-    /// That admin's certificate.
+    /// The new admin's certificate.
     pub operator_certificate: NewCertificate,
     /// Whether to readmit certificates that were issued after the backup.
     pub readmits: bool,
@@ -167,7 +167,7 @@ pub fn restore(
     ))
 }
 
-/// Warnings for the restore report about trust changes that this state cannot know of.
+/// Warnings for the restore report, about changes to CAs and certificates that may have happened after the backup.
 #[must_use]
 pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
     let roots = if ca::ca(r).phase() == ca::Phase::Idle {
@@ -194,7 +194,7 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
     all
 }
 
-/// Stores the [`Restoration`]. Must run while the lost replicas' intermediate CAs are still active.
+/// Stores the [`Restoration`]. Must be called while the old cluster's intermediate CAs are still marked active.
 fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64) -> Restoration {
     let mut restored = Restoration {
         cluster_id: restore.cluster_id,
@@ -233,7 +233,7 @@ fn renew_trust(txn: &mut Txn<'_>, restore: &Restore, age_ms: u64) -> Result<(), 
     authorities.generation = authorities.generation.max(age_ms) + GENERATIONS;
     authorities.devices_acked = 0;
     txn.put(&tables::CA, (), &authorities);
-    // Only the lost replicas had the next KEK.
+    // Abort any key rotation in progress, because only the old cluster's replicas had the next KEK.
     if !vault::keks(txn).next.is_empty() {
         Command::from(vault::AbortRekey {
             reason: REASON.to_owned(),

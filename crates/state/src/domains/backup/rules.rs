@@ -48,7 +48,7 @@ pub(crate) fn make_due(txn: &mut Txn<'_>) {
     }
 }
 
-/// Called when a new KEK comes into use.
+/// Requests a backup when a new KEK comes into use, and records whether that KEK has been exported.
 pub(crate) fn on_rekey(txn: &mut Txn<'_>, is_exported: bool) {
     make_due(txn);
     if is_exported {
@@ -62,7 +62,7 @@ pub(crate) fn on_rekey(txn: &mut Txn<'_>, is_exported: bool) {
     }
 }
 
-/// Called when the KEK in use is exported.
+/// Clears `unexported_since` when the current KEK is exported.
 pub(crate) fn on_kek_exported(txn: &mut Txn<'_>) {
     let mut known = backups(txn);
     if std::mem::take(&mut known.unexported_since) != 0 {

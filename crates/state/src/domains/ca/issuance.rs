@@ -10,7 +10,7 @@ use crate::tables::{self, Table};
 use crate::txn::Txn;
 use std::ops::ControlFlow;
 
-/// The maximum number of expired certificate rows that one entry deletes from each of the two tables.
+/// The maximum number of expired certificates that one log entry deletes from each of `ISSUED` and `REVOKED`.
 const FORGET: usize = 4;
 
 /// Stores the first root CA at bootstrap.
@@ -54,7 +54,7 @@ pub(crate) fn issued(txn: &mut Txn<'_>, certificate: &Certificate) {
 
 /// Adds a certificate to its issuer's revocation list, unless it has expired.
 pub(crate) fn revoked(txn: &mut Txn<'_>, certificate: &Certificate) {
-    // Mutant: the revocation list stays empty.
+    // Deliberate bug for the fault harness: the revocation list stays empty.
     if certificate.not_after <= txn.now || palyra_fault::planted("crl-forgets") {
         return;
     }

@@ -157,7 +157,7 @@ fn to_end(
     command: &AdvanceRoot,
     behind: &[String],
 ) -> Result<Reply, Reject> {
-    // `force` cannot skip this check: the CA's certificates would become invalid, and the leader can sign it unaided.
+    // `force` cannot skip this check, as certificates would become invalid. The leader can always sign the missing CA.
     let unsigned = |one: &Authority| one.under(state.issuing).is_none();
     if let Some(one) = authorities(txn).into_iter().find(unsigned) {
         let names = format!(

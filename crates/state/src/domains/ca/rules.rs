@@ -171,7 +171,7 @@ pub(crate) fn replica_removed(txn: &mut Txn<'_>, replica_id: u64) {
         active.since = txn.now;
         txn.put(&tables::AUTHORITIES, (replica_id, active.number), &active);
     }
-    // Nobody can sign this CA's CRL now, so the roots' CRLs list the CA itself.
+    // Nobody can sign the removed replica's CRL now, so the roots' CRLs revoke its whole intermediate CA.
     for number in ca(txn).trusted() {
         list_changed(txn, number);
     }

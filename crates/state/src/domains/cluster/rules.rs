@@ -117,7 +117,7 @@ fn check_genesis(command: &Genesis) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Replaces all replicas with the single replica of a restore, at this release's feature level.
+/// Replaces all replicas with the one that a restore creates, and raises the feature level to this release's.
 pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -> Result<(), Reject> {
     check_replica_name(&restore.replica_name)?;
     check_addresses(&restore.addresses)?;
@@ -185,7 +185,7 @@ fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Rejec
     if join_token(txn, id).is_some() {
         return Err(check::invalid("the token id", &"it exists already"));
     }
-    // Mutant: a replica that lost its disk rejoins with its old identity.
+    // Deliberate bug for the fault harness: a replica that lost its disk rejoins with its old identity.
     let comes_back = palyra_fault::planted("wiped-comes-back");
     let is_taken = |replica: &Replica| replica.status() != ReplicaStatus::Allocated && !comes_back;
     if let Some(taken) = replica_named(txn, &command.name).filter(is_taken) {
@@ -245,7 +245,7 @@ fn revoke(txn: &mut Txn<'_>, command: &RevokeJoinToken) -> Result<Reply, Reject>
     Ok(Reply::done())
 }
 
-/// A used token is revoked too, because a retry of its join would return the KEK again.
+/// Revokes a join token. This matters even for a used token, because retrying its join would return the KEK again.
 pub(crate) fn revoke_token(txn: &mut Txn<'_>, mut token: JoinToken, reason: &str) {
     token.revoked_at = txn.now;
     txn.put(&tables::JOIN_TOKENS, token.id, &token);
@@ -261,11 +261,11 @@ fn allocate(txn: &mut Txn<'_>, command: &AllocateReplica) -> Result<Reply, Rejec
     check_addresses(&command.addresses)?;
     let mut token = usable_token(txn, command.token_id, &command.name)?;
     match replica_named(txn, &command.name) {
-        // An earlier join stopped between allocation and admission, so its record only holds the name.
+        // An earlier join was interrupted before admission. Remove its record to free the name.
         Some(mut left) if left.status() == ReplicaStatus::Allocated => {
             set_removed(txn, &mut left);
         }
-        // Mutant: a replica that lost its disk rejoins with its old identity.
+        // Deliberate bug for the fault harness: a replica that lost its disk rejoins with its old identity.
         Some(mut known) if palyra_fault::planted("wiped-comes-back") => {
             known.set_status(ReplicaStatus::Allocated);
             txn.put(&tables::REPLICAS, known.id, &known);
@@ -380,7 +380,7 @@ fn announce(txn: &mut Txn<'_>, command: &AnnounceCertificate) -> Result<Reply, R
     if !replica.is_member() {
         return Err(Reject::new(Code::ReplicaUnknown, [&id]));
     }
-    // This is informational: a replica is authenticated by its certificate chain and its membership.
+    // Stored for display only: a replica is authenticated by its certificate chain and its membership.
     replica.certificate = command.certificate;
     replica.certificate_not_after = command.not_after;
     txn.put(&tables::REPLICAS, id, &replica);
@@ -514,7 +514,7 @@ fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, 
     if before == after {
         return Ok(Reply::done());
     }
-    // Use the levels that members reported, never this binary's own: replicas of two versions apply this entry.
+    // Use the levels that members reported, not this binary's, so that replicas of all versions get the same result.
     if next_feature_level(txn).is_none_or(|common| after > common) || after < before {
         return Err(Reject::new(Code::FeatureLevel, [&before, &after]));
     }

@@ -7,8 +7,8 @@ use crate::ids::{Digest, Id};
 use crate::limits;
 use crate::nodes::Capability;
 
-/// A dispatch's priority class. A higher class gets a head start in the node's queue, not strict precedence; see
-/// [`Priority::rank`].
+/// A dispatch's priority class. A higher class is queued as if it had been submitted earlier, so it does not always run
+/// first; see [`Priority::rank`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr)]
@@ -42,7 +42,7 @@ impl Priority {
     }
 
     /// The dispatch's sort key in its node's queue: the submission time, plus [`limits::PRIORITY_LEAD`] for each class
-    /// below `high`. A higher class thus overtakes only dispatches that are older by less than its lead, so nothing
+    /// below `high`. So a dispatch that has waited long enough runs before newer ones of a higher class, and nothing
     /// starves.
     #[must_use]
     pub fn rank(self, submitted_at: u64) -> u64 {
@@ -70,9 +70,9 @@ pub struct Retry {
     pub on: Vec<String>,
 }
 
-/// In [`Retry::on`]: the node reconnected without the dispatch.
+/// The [`Retry::on`] value that retries a dispatch when its node reconnects without it.
 pub const SESSION_LOST: &str = "session_lost";
-/// In [`Retry::on`]: the node reported a failure, whatever its code.
+/// The [`Retry::on`] value that retries every failure that the node reports, whatever the error code.
 pub const ANY_FAILURE: &str = "failed";
 /// The failures retried if a capability sets `max_attempts` but not `retry_on`: a lost session, the capability's own
 /// timeout, and a failure that the program reported as temporary.
@@ -126,7 +126,7 @@ impl Retry {
     }
 }
 
-/// An earlier delivery that did not finish its dispatch.
+/// An earlier attempt to run a dispatch, after which the dispatch was requeued.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Attempt {
     /// The attempt's number, from 1.
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn higher_priority_overtakes_only_within_its_lead_time() {
+    fn high_priority_job_does_not_overtake_a_much_older_job() {
         let lead = limits::PRIORITY_LEAD;
         assert!(Priority::High.rank(lead) <= Priority::Normal.rank(0));
         assert!(

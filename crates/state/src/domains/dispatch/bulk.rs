@@ -26,8 +26,8 @@ pub(crate) fn cancel_all(txn: &mut Txn<'_>, device_id: Id, reason: &str) -> u32 
     count
 }
 
-/// Finishes the open dispatches of a node that was declared gone, and returns their number. `once` work that may have
-/// started becomes `session_lost`; the rest is cancelled.
+/// Finishes the open dispatches of a node that has been offline too long, and returns their number. At-most-once
+/// dispatches that may have started become `session_lost`; the rest are cancelled.
 pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
     let open = open_of_device(txn, device_id, None, usize::MAX);
     let count = open.len() as u32;
@@ -41,8 +41,8 @@ pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
     count
 }
 
-/// Finishes queued `once` dispatches, because the lost cluster may have run them. Assigned dispatches are resolved when
-/// their nodes attach.
+/// Finishes queued at-most-once dispatches after a restore, because the old cluster may have run them. Assigned
+/// dispatches are resolved when their nodes reconnect.
 pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
     for found in super::by_state(txn, State::Queued, None, usize::MAX) {
         if found.effect() == Effect::Once {
@@ -73,7 +73,7 @@ pub(crate) fn on_attach(txn: &mut Txn<'_>, device_id: Id, held: &BTreeMap<Id, u3
             continue;
         }
         let attempt = held.get(&found.id).copied();
-        // Mutant: earlier dispatches are delivered again, whether or not the node still holds them.
+        // Deliberate bug for the fault harness: dispatches are delivered again even if the node has lost them.
         let given_again = palyra_fault::planted("given-again");
         if given_again || attempt.is_some_and(|attempt| attempt == 0 || attempt == found.attempt) {
             rebind(txn, &found);

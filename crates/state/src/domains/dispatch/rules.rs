@@ -46,7 +46,7 @@ fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
     }
     let node = check_target(txn, command)?;
     policy::check_invoke(txn, command)?;
-    // Taking a free slot cannot jump the queue: while a slot is free, no waiting dispatch could use it.
+    // This does not jump the queue: if a waiting dispatch could use a free slot, it would already have it.
     let session = node.session.clone().unwrap_or_default();
     let bound = session.epoch != 0 && has_room(txn, &node, &command.capability);
     check_queues(txn, command, &node, bound)?;
@@ -192,7 +192,7 @@ pub(super) fn own(txn: &Txn<'_>, id: Id, epoch: u64) -> Result<Dispatch, Reject>
     if txn.now >= found.deadline_at {
         return Err(Reject::new(Code::ResultLate, [&id, &overdue(&found).as_str()]));
     }
-    // Mutant: a result is accepted from any session.
+    // Deliberate bug for the fault harness: a result is accepted from any session.
     let any_session = palyra_fault::planted("epoch-ignored");
     if (found.epoch != epoch && !any_session) || state == State::Queued {
         return Err(Reject::new(Code::EpochStale, [&id, &found.epoch, &epoch]));
@@ -323,7 +323,7 @@ fn again(txn: &Txn<'_>, found: &Dispatch, command: &Complete) -> Option<u64> {
 
 /// When the next attempt may start, if the retry policy and the deadline allow one after the failure `why`.
 pub(super) fn next_attempt(found: &Dispatch, why: &str, failed: bool, now: u64) -> Option<u64> {
-    // Mutant: `once` work is retried like idempotent work.
+    // Deliberate bug for the fault harness: at-most-once dispatches are retried like idempotent ones.
     let once_more = palyra_fault::planted("once-tried-again").then(|| Retry {
         max_attempts: 3,
         on: vec![why.to_owned()],
@@ -404,7 +404,7 @@ fn note_late(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) -> Result<R
     Ok(Reply::Late(crate::reply::Late { state }))
 }
 
-/// Checks only the length, because a program's output may contain line breaks.
+/// Validates an error message. Only its length is checked, because a program's output may contain line breaks.
 fn check_message(message: &str) -> Result<(), Reject> {
     let size = message.len();
     if size > limits::ERROR_MESSAGE_MAX {
@@ -419,7 +419,7 @@ fn cancel(txn: &mut Txn<'_>, command: &Cancel) -> Result<Reply, Reject> {
     let id = command.dispatch_id;
     let found = dispatch(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDispatch, [&id]))?;
     match found.state() {
-        // Mutant: the cancellation is acknowledged, but the dispatch stays queued.
+        // Deliberate bug for the fault harness: the cancellation is acknowledged, but the dispatch stays queued.
         State::Queued if palyra_fault::planted("cancelled-delivered") => {}
         State::Queued => {
             finish(txn, found, State::Cancelled, &command.reason);
@@ -461,7 +461,7 @@ fn expire(txn: &mut Txn<'_>, command: &Expire) -> Result<Reply, Reject> {
     check::count("the list of dispatches", command.ids.len(), limits::EXPIRE_BATCH)?;
     let mut count = 0;
     let mut devices = BTreeSet::new();
-    // Mutant: the sweeper's clock, not the log's, decides which dispatches are overdue.
+    // Deliberate bug for the fault harness: listed dispatches are expired without checking their deadlines.
     let believed = palyra_fault::planted("deadline-by-sweeper");
     for id in &command.ids {
         let late = |found: &Dispatch| believed || txn.now >= found.deadline_at;

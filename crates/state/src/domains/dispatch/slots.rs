@@ -25,8 +25,8 @@ pub fn device_slots(node: &Node) -> u32 {
     }
 }
 
-/// The maximum number of dispatches of one capability that a node runs at a time. A capability that the node has
-/// stopped offering is unlimited, because the node rejects its dispatches.
+/// The maximum number of dispatches of one capability that a node runs at a time. There is no limit if the node has
+/// stopped offering the capability, because the node will reject those dispatches anyway.
 #[must_use]
 pub fn capability_slots(node: &Node, capability: &str) -> u32 {
     match node

@@ -89,7 +89,7 @@ pub fn next_deadline(r: &dyn Read) -> Option<u64> {
         .min()
 }
 
-/// Which index and counters a dispatch belongs to. Derived from its record alone.
+/// The stage of a dispatch, which decides the index and counters that include it. Derived from its record alone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// Waiting for a slot or a session.

@@ -14,11 +14,12 @@ use crate::{check, limits, runs, vault, workers};
 
 /// The maximum number of proxies. Kept small because each worker attestation reads them all.
 const PROXIES: usize = 32;
-/// The maximum number of builds per proxy. An upgrade needs two for a while.
+/// The maximum number of trusted binaries per proxy. During an upgrade, both the old and the new one are trusted.
 const BUILDS: usize = 8;
 /// The maximum length of a DNS name plus a port.
 const HOST_MAX: usize = 260;
-/// The maximum number of secret uses stored in a lease, which each renewal rewrites. An evicted use is journaled again.
+/// The maximum number of secret uses stored in a lease, kept small because every renewal rewrites the lease. A use that
+/// was evicted from the list is written to the journal again.
 const USES: usize = 64;
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
@@ -188,7 +189,7 @@ fn attest(txn: &mut Txn<'_>, command: &AttestProxy) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Escapes and truncates text from a tool, so that it cannot avoid quarantine by making the report invalid.
+/// Escapes and truncates text from a tool, so that the tool cannot avoid quarantine by making the report invalid.
 fn printable(text: &str) -> String {
     text.chars()
         .flat_map(char::escape_default)
@@ -199,7 +200,7 @@ fn printable(text: &str) -> String {
 fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
     let (before, run) = command.claim.check_report(txn, txn.now)?;
     let is_free = workers::worker(txn, before.worker_id).is_some_and(|worker| worker.quarantine.is_none());
-    // A lease ended by a quarantine must not quarantine the worker again after an operator has released it.
+    // If a quarantine ended this lease, a late report must not quarantine the worker again after its release.
     let is_late = is_free && before.end_reason() != runs::EndReason::Quarantined;
     let quarantines = command.counts && (before.is_live() || is_late);
     if !quarantines && before.refusals >= REFUSALS {
@@ -233,7 +234,7 @@ fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
             code: "egress_refused".to_owned(),
             message: format!("{message}; see `palyra egress log`"),
         };
-        // Another attempt would quarantine the next worker too.
+        // Fail the run without a retry, because another attempt would get the next worker quarantined too.
         runs::fail(txn, &lease, &run, failure);
     }
     if quarantines {

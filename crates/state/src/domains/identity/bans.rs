@@ -1,4 +1,4 @@
-//! Removed devices. A [`Ban`] keeps rejecting a removed device's id and keys. Revocation (`rules`) comes first.
+//! Removal of revoked devices. A [`Ban`] record keeps a removed device's id and keys from being used again.
 //!
 //! Invariants: a ban lasts until it is purged and is never evicted, so no more devices can be removed when the table is
 //! full; a removed device's certificates stay recorded as revoked until they expire.
@@ -158,7 +158,7 @@ fn insert(txn: &mut Txn<'_>, known: &Device, reason: &str) {
     );
 }
 
-/// Deletes the expired certificates of a few removed devices: more than one entry adds, so they do not pile up.
+/// Deletes the expired certificates of a few removed devices. Each removal cleans up more than it adds.
 fn forget_expired(txn: &mut Txn<'_>) {
     for (at, id) in tables::BANS_DUE.due_keys(txn, txn.now, limits::BANS_SWEPT) {
         txn.delete(&tables::BANS_DUE, (at, id));

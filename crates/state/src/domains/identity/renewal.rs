@@ -297,7 +297,7 @@ const OFF_IS_NO_DELAY: u32 = 4;
 fn check_window(txn: &Txn<'_>, id: Id, shown: &Certificate) -> Result<(), Reject> {
     let window = policy(txn).recovery_ms;
     let is_over = |delay: u64| txn.now >= shown.not_after.saturating_add(window).saturating_add(delay);
-    // The device could not have recovered while the cluster was down.
+    // Extend the window by the cluster's downtime, during which the device could not have recovered.
     let off = || match cluster::level(txn) {
         OFF_IS_NO_DELAY.. => journal::off_between(txn, shown.not_after, txn.now),
         _ => 0,
@@ -338,8 +338,8 @@ fn next_certificate(txn: &mut Txn<'_>, mut device: Device, asked: &Asked<'_>) ->
         if !same && !device.resync {
             return suspect(txn, device, asked);
         }
-        // Either a retry whose certificate has since expired, which does not advance the counter, or the first request
-        // after an operator vouched for the machine.
+        // This is either a retry whose certificate has expired, or the first request after an operator allowed a
+        // counter resync. Only the second case advances the counter.
         counter = device.counter + u64::from(!same);
     }
     issue(txn, &mut device, asked, counter)

@@ -24,7 +24,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::RenewOperatorCertificate(command) => renew_operator(txn, command),
         Action::RemoveDevice(command) => bans::remove(txn, command),
         Action::PurgeDevice(command) => bans::purge(txn, command),
-        // The command only exists to use the certificate; see `renewal::note_use`.
+        // Nothing to do: `renewal::note_use` records the use of the certificate, which is this command's purpose.
         Action::ConfirmCertificate(_) => Ok(Reply::done()),
         Action::RotateDevice(command) => renewal::rotate(txn, command),
         Action::RecoverDevice(command) => renewal::recover(txn, command),
@@ -61,7 +61,7 @@ pub(crate) fn is_valid(r: &dyn Read, actor: &Actor, now: u64) -> Result<bool, Re
         } => match tables::DEVICES.part::<Standing>(r, *device_id) {
             None if bans::ban(r, *device_id).is_some() => Err(Reject::new(Code::DeviceRevoked, [device_id])),
             None => Err(Reject::new(Code::CertificateUnknown, [fingerprint])),
-            // Mutant: revocation is ignored, for the device and for its certificate.
+            // Deliberate bug for the fault harness: the revocation of the device and its certificate is ignored.
             Some(device)
                 if device.status() == DeviceStatus::Revoked && !palyra_fault::planted("revoked-let-in") =>
             {
@@ -166,7 +166,7 @@ fn rename_device(txn: &mut Txn<'_>, command: &RenameDevice) -> Result<Reply, Rej
         id,
         [("before", before), ("name", name.to_owned())],
     );
-    // A worker that returns to an earlier name regains its earlier permits.
+    // The new name may match existing policy permits, so try to assign queued runs to this worker.
     crate::runs::fill(txn, id);
     Ok(Reply::done())
 }
@@ -194,7 +194,8 @@ pub(crate) fn record(
     Ok(fingerprint)
 }
 
-/// Like [`record`], for a certificate lost in a restore. It may have expired, as its key still lets a node recover.
+/// Records a certificate that was lost in a restore. It may have expired, because a node can still recover with its
+/// key.
 pub(crate) fn record_lost(
     txn: &mut Txn<'_>,
     kind: CertificateKind,
@@ -272,7 +273,7 @@ fn store(
     Ok(fingerprint)
 }
 
-/// Validates a new certificate. One lost in a restore may have expired, and its signer may have been removed.
+/// Validates a new certificate. If it was lost in a restore, it may be expired or signed by a removed replica.
 fn check_new(
     txn: &Txn<'_>,
     new: &NewCertificate,
@@ -301,9 +302,9 @@ fn check_new(
     Ok(())
 }
 
-/// Deletes unusable certificates, oldest first, until another fits. The active one stays even if expired, because the
-/// holder needs its key to recover. As a last resort, deletes an operator's oldest unused certificate: each renewal
-/// whose response was lost leaves one behind, and nobody has its key.
+/// Deletes a holder's unusable certificates, oldest first, to make room for a new one. The active certificate is kept
+/// even if expired, because recovery needs its key. As a last resort, deletes an operator's oldest unused certificate,
+/// which is left over from a renewal whose response was lost.
 fn make_room(txn: &mut Txn<'_>, kind: CertificateKind, subject: &str) -> Result<(), Reject> {
     let mut kept = certificates_of(txn, kind, subject);
     while kept.len() >= limits::CERTIFICATES {
@@ -465,7 +466,7 @@ fn revoke_operator_certificate(
             ("reason", command.reason.clone()),
         ],
     );
-    // Tokens created under a superseded certificate are on the same machine, and that certificate cannot be revoked.
+    // Also revoke tokens of superseded certificates: they are on the same machine, and their parent cannot be revoked.
     let tokens = access::tokens(txn, Some(&certificate.subject));
     for parent in tokens.iter().filter_map(|(_, token)| token.parent) {
         let is_replaced = !access::is_token_key(parent)

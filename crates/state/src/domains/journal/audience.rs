@@ -46,7 +46,7 @@ pub(crate) const fn of(action: &'static str, nodes: Nodes, shown: &'static [&'st
     }
 }
 
-/// An action that no node sees.
+/// Builds the visibility rule for a journal action that is hidden from all nodes.
 pub(crate) const fn operators(action: &'static str, hidden: &'static [&'static str]) -> Audience {
     Audience {
         action,
@@ -56,19 +56,19 @@ pub(crate) const fn operators(action: &'static str, hidden: &'static [&'static s
     }
 }
 
-/// Every action that is ever written, sorted by name.
+/// The visibility rules of all journal actions, sorted by action name.
 pub static AUDIENCES: LazyLock<Vec<Audience>> = LazyLock::new(|| {
     let mut sorted: Vec<Audience> = all().copied().collect();
     sorted.sort_by_key(|known| known.action);
     sorted
 });
 
-/// The actions of the core domains, then those of the extras.
+/// The visibility rules of the core domains' journal actions, followed by those of the optional features.
 pub(super) fn all() -> impl Iterator<Item = &'static Audience> {
     CORE.iter().chain(EXTRAS.iter().flat_map(|extra| extra.audiences))
 }
 
-/// The actions of the core domains, sorted by name.
+/// The visibility rules of the core domains' journal actions, sorted by action name.
 const CORE: &[Audience] = &[
     operators("access.admin_recovered", &[]),
     operators("access.denied", &["source", "message"]),
@@ -186,7 +186,7 @@ const CORE: &[Audience] = &[
             &["fingerprint", "not_after"],
         )
     },
-    // Hidden from nodes, because a clone can read the original machine's feed.
+    // Hidden from nodes, because a cloned node can read the same journal rows as the original machine.
     operators("identity.clone_cleared", &[]),
     operators("identity.clone_suspected", &["taken_from", "refused_from"]),
     of("identity.device_purged", Nodes::Subject, &[]),

@@ -54,11 +54,11 @@ pub struct Summary {
     pub last: Cursor,
     /// The hash of the last row, or the starting hash if there are no rows.
     pub head: Digest,
-    /// SHA-256 over the chains of all classes of audit rows; zero below feature level 5.
+    /// The SHA-256 of the latest chain hash of every audit class; zero below feature level 5.
     pub audit_head: Digest,
 }
 
-/// Where a chain breaks.
+/// Describes where and why a hash chain fails verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
     /// The cursor of the offending row.
@@ -152,7 +152,7 @@ fn read_row(key: &[u8], value: &[u8]) -> Result<Row, Broken> {
     Ok(row)
 }
 
-/// Checks each class's row count and chain against its ledger. Returns the audit classes' heads, concatenated.
+/// Checks each retention class's row count and hash against its ledger. Returns the audit classes' hashes, joined.
 fn check_classes(ledgers: &[super::Ledger], chains: Vec<(u64, Digest, Cursor)>) -> Result<Vec<u8>, Broken> {
     let mut heads = Vec::new();
     for ((class, it), (rows, head, last)) in Class::ALL.into_iter().zip(ledgers).zip(chains) {
@@ -186,7 +186,7 @@ pub fn verify_all(r: &dyn Read) -> Result<Summary, Broken> {
         ..Summary::default()
     };
     let ledgers: Option<Vec<_>> = Class::ALL.into_iter().map(|class| ledger(r, class)).collect();
-    // Number of rows, chain and newest row of each class.
+    // For each retention class: the row count, the running hash and the newest row's cursor.
     let mut chains: Vec<_> = ledgers
         .iter()
         .flatten()

@@ -1,7 +1,7 @@
-//! The retention [`Class`] of each action.
+//! Maps each journal action to its retention [`Class`].
 //!
-//! Invariant: the class of an action that a release has written never changes. Apply trims by it and `verify` follows
-//! each class's hash chain, so replicas that disagreed about a class would diverge.
+//! Invariant: once a release has written an action, its class never changes. Trimming and hash verification both depend
+//! on the class, so replicas that disagreed about it would diverge.
 
 use crate::extras::EXTRAS;
 
@@ -11,15 +11,16 @@ use crate::extras::EXTRAS;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Class {
-    /// Changes of access, policy, secrets, certificates and membership. Only age removes them.
+    /// Changes to access, policy, secrets, certificates and membership. These rows have an age limit but no count
+    /// limit.
     Audit = 0,
-    /// Jobs, runs, model calls and the presence of nodes.
+    /// Jobs, runs, model calls and node status changes.
     Routine = 1,
     /// Automatic renewals of certificates.
     Renewal = 2,
     /// Uses of secrets by runs.
     SecretUse = 3,
-    /// The grant of each run.
+    /// The creation, activation, use and expiry of grants.
     Grant = 4,
     /// Requests that were refused.
     Denial = 5,
@@ -28,7 +29,7 @@ pub enum Class {
 named!(Class);
 
 impl Class {
-    /// The class of an action. An action without a rule is an audit row, so that it is not lost early.
+    /// The retention class of a journal action. It defaults to `Audit`, so that unlisted rows are not deleted early.
     #[must_use]
     pub fn of(action: &str) -> Class {
         Class::by_rule(action).unwrap_or(Class::Audit)

@@ -1,6 +1,6 @@
 //! Infers cluster downtime from the journal.
 //!
-//! A cluster that can write signs a CRL every twelve hours, and each one adds an audit row that only age removes. So a
+//! A running cluster signs a CRL every twelve hours, and each CRL adds a journal row that is only trimmed by age. So a
 //! day without any row means that the cluster was down. Invariant: the result depends only on the rows, so it is the
 //! same on every replica.
 
@@ -79,7 +79,7 @@ mod tests {
     use crate::journal::Row;
     use crate::read::MemRead;
 
-    /// A journal with a row at each of these hours, three entries apart.
+    /// Builds a journal with one row at each of the given hours. The rows' log indexes are three apart.
     fn journal(hours: &[u64]) -> MemRead {
         let rows = (1u64..).zip(hours).map(|(at, hour)| {
             let row = Row {
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn only_gaps_longer_than_one_day_count_as_downtime() {
+    fn only_journal_gaps_longer_than_a_day_count_as_downtime() {
         let running: Vec<u64> = (0..200).map(|at| at * 12).collect();
         let off = |hours: &[u64], since: u64, now: u64| {
             off_between(&journal(hours), since * limits::HOUR, now * limits::HOUR) / limits::HOUR

@@ -1,11 +1,11 @@
-//! Retention from feature level 5 on: the [`Retention`] settings, and a [`Ledger`] for each [`Class`] of rows.
+//! Journal retention from feature level 5: the [`Retention`] settings, and a [`Ledger`] for each [`Class`] of rows.
 //!
-//! All rows share one table and one hash chain. Trimming a class leaves holes in that chain, so each class also has a
-//! chain of its own over the hashes of its rows, whose two ends are in its ledger. A class is trimmed from its oldest
-//! row on, which keeps its chain whole.
+//! All rows share one table and one hash chain. Trimming a class leaves gaps in that chain, so each class also has its
+//! own hash chain, and its ledger stores the first and last hash. The oldest rows of a class are trimmed first, so the
+//! class's own chain has no gaps.
 //!
-//! Invariants: a ledger exists for every class or for none; the work of one entry is bounded, except for the entry
-//! that opens the ledgers, which reads the at most [`limits::JOURNAL_ROWS`] rows of a lower level once.
+//! Invariants: either every class has a ledger or none has; the work per log entry is bounded. The one exception is the
+//! entry that creates the ledgers, which reads all existing rows (at most [`limits::JOURNAL_ROWS`]).
 
 use std::ops::ControlFlow;
 
@@ -71,7 +71,7 @@ pub struct Ledger {
     /// Time of the row at `oldest`.
     #[prost(uint64, tag = "5")]
     pub oldest_at: u64,
-    /// Trimming stopped at its budget, so the row at `oldest` may be of another class or due for removal.
+    /// Whether trimming hit its scan limit. If so, the row at `oldest` may be of another class or due for removal.
     #[prost(bool, tag = "6")]
     pub unfinished: bool,
     /// The class's rows up to this cursor were trimmed; zero if none were.
@@ -110,7 +110,7 @@ pub fn ledger(r: &dyn Read, class: Class) -> Option<Ledger> {
     tables::JOURNAL_LEDGERS.get(r, class as u32)
 }
 
-/// Whether the leader should propose [`super::Trim`]. An entry trims only the classes that it adds rows to.
+/// Whether the leader should propose [`super::Trim`]. It is needed because other entries trim only classes they add to.
 #[must_use]
 pub fn is_trim_due(r: &dyn Read, now: u64) -> bool {
     let retention = retention(r);
@@ -138,7 +138,7 @@ pub fn complete_after_for(r: &dyn Read, prefixes: &str) -> Cursor {
         .unwrap_or_default()
 }
 
-/// Whether rows are trimmed by class. The fault harness's short journal is trimmed as below level 5.
+/// Whether the journal is trimmed per retention class. It is not when the fault harness forces a short journal.
 pub(super) fn is_by_class(r: &dyn Read) -> bool {
     cluster::has_level_5(r) && !palyra_fault::planted("journal-short")
 }

@@ -1,6 +1,6 @@
 //! The journal's own commands: [`SetRetention`], [`Trim`] and [`RecordDenials`].
 //!
-//! None of them removes a row itself. An entry with a `journal.` row trims every class (`retention::account`).
+//! These commands do not delete rows directly: writing a `journal.*` row makes `retention::account` trim every class.
 
 use super::Action;
 use super::retention::{Retention, retention};

@@ -1,6 +1,6 @@
-//! Cordons: a cordoned node takes no new dispatch and no new lease, and keeps those that it has.
+//! Cordoning of nodes. A cordoned node gets no new dispatches or leases, but keeps those that it has.
 //!
-//! Invariants: only an operator lifts a cordon, never the node by registering or attaching; a worker is cordoned
+//! Invariants: only an operator can lift a cordon, and registering or reconnecting does not; a worker is cordoned
 //! exactly when its node is.
 
 use super::{Node, node};

@@ -183,7 +183,7 @@ fn attach(txn: &mut Txn<'_>, command: &Attach) -> Result<Reply, Reject> {
         return Err(Reject::new(Code::ReplicaUnknown, [&command.replica_id]));
     }
     let mut node = node(txn, id).ok_or_else(|| Reject::new(Code::NodeNotRegistered, [&id]))?;
-    // Mutant: epochs are counted per node, so a device that registers again can reuse an earlier epoch.
+    // Deliberate bug for the fault harness: epochs are counted per node, so a re-registered device can reuse one.
     let counted = palyra_fault::planted("epoch-by-node");
     let epoch = if counted { node.last_epoch + 1 } else { txn.index };
     if let Some(old) = node.session.take() {
@@ -279,7 +279,7 @@ fn detach_replica(txn: &mut Txn<'_>, command: &DetachReplica) -> Result<Reply, R
     };
     let mut count = 0;
     let mut after = None;
-    // Keep paging until the batch is full, so that spared sessions do not hide later ones.
+    // Keep paging until the batch is full, because a page may hold only newer sessions, which are skipped.
     while count < limit {
         let page = sessions_of(txn, command.replica_id, after, limit);
         let Some(last) = page.last() else { break };
@@ -320,7 +320,7 @@ impl Patience {
         now.saturating_add(wait)
     }
 
-    /// When an offline node is declared gone; 0 means never.
+    /// When an offline node's status becomes `Gone`; 0 means never.
     fn gone_at(self, now: u64, node: &Node) -> u64 {
         let wait = match (node.lost_after, self.lost_after) {
             (0, 0) => limits::LOST_AFTER,
@@ -376,7 +376,7 @@ fn close(txn: &mut Txn<'_>, node: &mut Node, to: NodeStatus, reason: &str, due_a
         return;
     };
     let id = node.device_id;
-    // Never earlier than the attach, however long the replica reports that the node was silent.
+    // The last-seen time is never before the session began, even if the replica reports a longer silence.
     node.last_seen_at = txn.now.saturating_sub(silent_for).max(session.attached_at);
     turn(txn, node, to, reason, due_at);
     txn.put(&tables::NODES, id, node);
@@ -403,7 +403,7 @@ fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject> {
     };
     let (mut count, mut ended) = (0, 0);
     for id in &command.ids {
-        // Declaring a node gone can finish its whole queue, so limit that work per entry.
+        // Marking a node `Gone` can cancel all its queued dispatches, so limit that work per log entry.
         if ended >= limits::EXPIRE_BATCH as u32 {
             break;
         }

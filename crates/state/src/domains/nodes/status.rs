@@ -1,7 +1,7 @@
 //! A node's status ([`NodeStatus`]), the [`Condition`]s that explain it, and the indexes derived from both.
 //!
-//! Deadlines use the state machine's clock; commands are validated in `rules`. Invariants: only [`turn`] changes a
-//! status, so indexes and counters cannot fall out of step; a condition's `since` changes only when its truth does.
+//! Deadlines use the state machine's clock. Invariants: only [`turn`] changes a status, so indexes and counters stay
+//! consistent with it; a condition's `since` changes only when its `truth` value does.
 
 use super::{Node, node, totals};
 use crate::ids::Id;
@@ -21,7 +21,7 @@ pub enum NodeStatus {
     Online = 1,
     /// The session broke without notice; the node may reconnect at any moment.
     Suspect = 2,
-    /// Offline for longer than its `lost_after`, so no work waits for the node.
+    /// The node has been offline for longer than `lost_after`, so no work is queued for it.
     Gone = 3,
 }
 
@@ -86,7 +86,7 @@ pub struct Condition {
     /// Whether the condition holds.
     #[prost(enumeration = "Truth", tag = "2")]
     pub truth: i32,
-    /// The reason, as one stable word.
+    /// The reason, as a stable machine-readable word.
     #[prost(string, tag = "3")]
     pub reason: String,
     /// A human-readable message; may be empty.

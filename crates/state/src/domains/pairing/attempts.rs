@@ -1,4 +1,4 @@
-//! Pairing attempts. Each is counted before the machine gets a response, and uncounted by a correct proof.
+//! Pairing attempts. Each counts as a failure from the start, until the machine sends a correct proof.
 
 use super::codes::{is_over, is_recent, open_pins};
 use super::rules::{change_totals, check_method, close, known, shown, usable};
@@ -125,7 +125,7 @@ fn burn(txn: &mut Txn<'_>, found: Code, source: &str) {
     );
 }
 
-/// The attempt's position in the code's list, if it can still be proved or failed.
+/// The attempt's position in the code's list. Rejects an attempt that is unknown, has failed or has timed out.
 fn open_attempt(txn: &Txn<'_>, found: &Code, id: Id) -> Result<usize, Reject> {
     found
         .attempts
@@ -160,7 +160,7 @@ pub(super) fn refuse_revoked(txn: &Txn<'_>, device_id: Id) -> Result<(), Reject>
 pub(super) fn prove(txn: &mut Txn<'_>, command: &Prove) -> Result<Reply, Reject> {
     check_fields(txn, command)?;
     let mut found = known(txn, command.code_id)?;
-    // Mutant: the code is checked to be open only before the proposal, not in apply.
+    // Deliberate bug for the fault harness: apply does not check that the pairing code is still open.
     if !palyra_fault::planted("code-checked-before-log") {
         found = usable(txn, found)?;
     }
@@ -221,8 +221,8 @@ fn check_fields(txn: &Txn<'_>, command: &Prove) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Uncounts a proved attempt. A ticket cannot be guessed, so it needs no attempt; but while pairing is suspended, only
-/// attempts that began earlier can succeed.
+/// Stops counting a successful attempt as a failure. A ticket cannot be guessed, so it may be used without a recorded
+/// attempt, except while pairing is suspended.
 fn give_back(txn: &mut Txn<'_>, found: &mut Code, command: &Prove) -> Result<(), Reject> {
     let Some(id) = command.attempt_id else {
         return match found.method() {

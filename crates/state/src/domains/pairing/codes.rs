@@ -15,7 +15,7 @@ pub fn code(r: &dyn Read, id: Id) -> Option<Code> {
 /// The newest code with this number.
 #[must_use]
 pub fn code_by_number(r: &dyn Read, number: u32) -> Option<Code> {
-    // There are at most `limits::CODES` rows. An index would cost each mint more than this scan costs its rare callers.
+    // There are at most `limits::CODES` rows and callers are rare, so a scan is cheaper than maintaining an index.
     tables::CODES
         .list(r, (), usize::MAX)
         .into_iter()
@@ -48,7 +48,7 @@ pub fn due_codes(r: &dyn Read, now: u64) -> Vec<Id> {
         .collect()
 }
 
-/// The code's effective status at `now`. An open code may have expired, or be burned as its last attempt timed out.
+/// The code's effective status at `now`. A code stored as open may have expired or used up all its attempts.
 #[must_use]
 pub fn code_status(code: &Code, now: u64) -> CodeStatus {
     if code.status() != CodeStatus::Open {
@@ -99,7 +99,7 @@ pub(super) fn is_over(at: u64, now: u64) -> bool {
     now >= at.saturating_add(limits::ATTEMPT_TTL)
 }
 
-/// Whether a failure at `at` still counts.
+/// Whether a failed attempt at time `at` is still within the failure window.
 pub(super) fn is_recent(at: u64, now: u64) -> bool {
     now < at.saturating_add(limits::FAILURE_WINDOW)
 }

@@ -99,7 +99,7 @@ fn open(txn: &Txn<'_>, id: Id) -> Result<Request, Reject> {
     let found = request(txn, id).ok_or_else(|| Reject::new(Code::NoSuchPairing, [&id]))?;
     match (found.status(), request_status(&found, txn.now)) {
         (_, RequestStatus::PendingApproval) => Ok(found),
-        // Mutant: an approved request can be decided again.
+        // Deliberate bug for the fault harness: an approved request can be decided again.
         (RequestStatus::Approved, _) if palyra_fault::planted("approval-used-twice") => Ok(found),
         (RequestStatus::PendingApproval, _) => {
             Err(Reject::new(Code::PairingExpired, [&id, &found.expires_at]))
@@ -126,7 +126,7 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
     let subject = device_id.to_string();
     let before = identity::device(txn, device_id);
     if before.is_some() {
-        // Another machine takes over this id and gets a name, and so gains whatever a policy grants to either.
+        // The new machine gains whatever the access policy grants to this id or name, so check it like a rename.
         crate::policy::check_rename(txn)?;
         // Pairing a known device again means that its key was lost or stolen.
         identity::revoke_all(txn, CertificateKind::Node, &subject);
@@ -148,7 +148,7 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
         paired_at: txn.now,
         paired_by: txn.actor.to_string(),
         spki: certificate.spki,
-        // The counter never decreases, but the newly paired machine counts from the start, so it must resync.
+        // Keep the old renewal counter, which must never decrease. The new machine starts from zero, so allow a resync.
         counter: before.as_ref().map_or(0, |before| before.counter),
         resync: before.is_some_and(|before| before.counter > 0),
         ..Device::default()

@@ -153,7 +153,7 @@ fn expire(txn: &mut Txn<'_>, command: &Expire) -> Result<Reply, Reject> {
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// Closes an open code that has expired or is burned. Returns whether it did.
+/// Closes an open code that has expired or used up its attempts. Returns whether it was closed.
 fn close_due(txn: &mut Txn<'_>, id: Id) -> bool {
     let Some(found) = code(txn, id).filter(|found| found.status() == CodeStatus::Open) else {
         return false;

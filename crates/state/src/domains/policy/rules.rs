@@ -163,7 +163,7 @@ pub(crate) fn check_run(txn: &Txn<'_>, start: &StartRun) -> Result<(), Reject> {
     }
 }
 
-/// Lets only admins rename devices while a policy is in force, because a new name would evade the rules.
+/// Lets only admins rename devices while a policy is in force, because renaming could bypass name-based rules.
 pub(crate) fn check_rename(txn: &Txn<'_>) -> Result<(), Reject> {
     if head(txn).in_force && Principal::of(txn, txn.actor).is_none_or(|asker| asker.role() < Role::Admin) {
         return Err(Reject::new(Code::RenameNeedsAdmin, []));
@@ -171,7 +171,7 @@ pub(crate) fn check_rename(txn: &Txn<'_>) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Journal details of an accepted dispatch or run. A dry run needs the token, which the row's actor does not name.
+/// The journal details of an accepted dispatch or run. They name the token, which a policy dry run needs to know.
 pub(crate) fn audit(txn: &Txn<'_>, policy_decision: Option<&PolicyDecision>) -> [(&'static str, String); 4] {
     let by_token =
         matches!(txn.actor, Actor::Operator { fingerprint, .. } if access::is_token_key(*fingerprint));
@@ -214,7 +214,7 @@ pub(crate) fn may_place(r: &dyn Read, run: &Run, worker_id: Id) -> bool {
     })
 }
 
-/// Records permits of the newest version, and gives their workers the runs that wait.
+/// Stores permits for the current policy version, and assigns queued runs to the permitted workers.
 pub(crate) fn add_permits(txn: &mut Txn<'_>, principal: &Principal, tool: &str, workers: &[Target]) {
     let mut head = head(txn);
     let mut added = Vec::new();
@@ -228,7 +228,7 @@ pub(crate) fn add_permits(txn: &mut Txn<'_>, principal: &Principal, tool: &str, 
         } else if let Some(evicted) =
             permit_after(txn, Some(&key.to_bytes())).or_else(|| permit_after(txn, None))
         {
-            // Keys are hashes, so the neighbour is a random permit. The leader restores one that is still needed.
+            // Evict the next key, which is a random choice since keys are hashes. The leader re-adds it if needed.
             txn.delete(&POLICY_PERMITS, evicted);
         }
         txn.mark(&POLICY_PERMITS, key);
@@ -263,7 +263,7 @@ mod tests {
     use crate::read::MemRead;
 
     #[test]
-    fn stored_versions_and_permits_are_bounded() {
+    fn stored_policy_versions_and_permits_stay_within_their_limits() {
         let state = MemRead::new();
         let mut txn = Txn::new(&state, 1, 1, &Actor::System, Id::ZERO);
         let nearly_full = Head {

@@ -1,4 +1,4 @@
-//! Principals and nodes as the policy sees them. Replicas and apply read them with the same functions.
+//! The principals and nodes that the access policy evaluates. Policy evaluation and apply share these functions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -61,7 +61,7 @@ impl fmt::Display for Principal {
     }
 }
 
-/// The attributes of a node that rules can read. Apply compares their digest, so a new field needs a feature level.
+/// The node attributes that policy rules can read. Apply compares their hash, so a new field needs a feature level.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Resource {
     /// The device id.

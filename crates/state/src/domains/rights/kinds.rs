@@ -1,6 +1,6 @@
 //! The kinds of record that outlive their request ([`Kind`]): the role each needs, how to list it and how to stop it.
 //!
-//! Every `match` here is exhaustive. `tests/rights.txt` explains why the other tables and commands need no kind.
+//! Every `match` here is exhaustive. `tests/rights.txt` explains why the other tables and commands need no `Kind`.
 
 use super::APPROVED_RUN;
 use crate::access::Role;
@@ -15,8 +15,8 @@ use crate::{Command, cluster, dispatch, schedules, tables, tasks};
 
 /// A kind of record that can act after the request that created it has returned.
 ///
-/// Kinds are stopped in this order. Jobs, runs and grants come before the records whose stopping would close them, so
-/// that they appear in the reply.
+/// Records are stopped in the order of this enum. Jobs, runs and grants come before the records that would close them
+/// indirectly, so that they are listed in the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -26,7 +26,7 @@ pub enum Kind {
     JoinToken = 0,
     /// An open pairing code.
     PairingCode = 1,
-    /// A pairing request that waits for its approval. It has the origin of its code.
+    /// A pairing request that waits for approval. Its origin is the operator who created the pairing code.
     PairingRequest = 2,
     /// A schedule, with the approval that it asked for.
     Schedule = 3,
@@ -36,7 +36,7 @@ pub enum Kind {
     Job = 5,
     /// An open run. If a schedule or task started it, it inherits that origin.
     Run = 6,
-    /// An occurrence that `schedule run` or `backfill` asked for. Its id is `SCHEDULE@TIME`.
+    /// An extra run of a schedule, requested with `schedule run` or `backfill`. Its id is `SCHEDULE@TIME`.
     Occurrence = 7,
     /// An open task.
     Task = 8,
@@ -63,7 +63,7 @@ impl Kind {
         }
     }
 
-    /// The stable word for what happens to such a record when the right is lost, such as `revoked`.
+    /// The stable word, such as `revoked`, for what happens to this kind of record when its operator loses the right.
     #[must_use]
     pub fn outcome(self) -> &'static str {
         self.facts().0
@@ -88,7 +88,7 @@ pub(super) fn role_needed(txn: &Txn<'_>, kind: Kind, id: &str, operator: &str) -
     caller.map_or(kind.role(), |caller| caller.role())
 }
 
-/// A record that may have an origin, as its own table describes it.
+/// The creator and status of an open record, read from the record's own table.
 pub(crate) struct Open {
     pub(crate) id: String,
     pub(crate) operator: String,
@@ -182,7 +182,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
     }
 }
 
-/// The approval decision that an open run depends on. Runs from below feature level 5 have none recorded.
+/// The approver of an open run, as an [`Open`] record. It is not stored for runs started below feature level 5.
 fn approved_run(r: &dyn Read, run_id: Id) -> Option<Open> {
     let id = format!("{APPROVED_RUN}{run_id}");
     let approver = super::origin(r, Kind::Decision, &id)?.operator;

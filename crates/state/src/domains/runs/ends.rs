@@ -2,8 +2,8 @@
 //!
 //! A lease ends in two steps. After [`begin`], only its cleanup report is accepted. [`close`] then frees the slot and
 //! lets the run be retried or finished. In between, the worker may still be running the tool. Invariants: a lease is
-//! closed when its worker reports it clean or does not hold it, or when its deadline passes; until then, the run of an
-//! ending lease is finished, `fenced` or `cancelling`.
+//! closed when its worker reports a successful cleanup or reconnects without it, or when its deadline passes; until
+//! then, its run is finished, `fenced` or `cancelling`.
 
 use super::store::{put_lease, put_run};
 use super::{
@@ -24,7 +24,7 @@ const NOT_BEGUN: &str = "not_begun";
 #[derive(Default)]
 pub(super) struct Conclusion {
     pub(super) state: RunState,
-    /// The reason, as a stable word for the journal.
+    /// The reason, as a stable machine-readable word for the journal.
     pub(super) why: String,
     pub(super) error: Option<Failure>,
 }
@@ -102,8 +102,8 @@ pub(super) fn begin(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Leas
     ending
 }
 
-/// Moves a lease without a result to `ending`, and holds its run until the lease is closed. A lease past its deadline
-/// is closed at once.
+/// Moves a lease that has no result to `ending`. Its run cannot be retried until the lease is closed, which happens at
+/// once if the deadline has passed.
 pub(super) fn fence(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Lease {
     let ending = begin(txn, found, reason);
     if let Some(before) = run(txn, found.run_id).filter(|run| !run.state().is_terminal()) {
@@ -156,8 +156,8 @@ fn goes_again(run: &Run, found: &Lease) -> bool {
     found.accepted_at == 0 || (run.effect() == Effect::Idempotent && run.tried < run.max_attempts)
 }
 
-/// Frees the slot of an ending lease, and requeues or finishes its run. If the lease was not reported clean, the worker
-/// gets no work until it is.
+/// Frees the slot of an ending lease, and requeues or finishes its run. Without a successful cleanup report, the worker
+/// gets no work until it sends one.
 pub(super) fn close(txn: &mut Txn<'_>, found: &Lease) -> Lease {
     let clean = found.cleanup.as_ref().is_some_and(|cleanup| cleanup.ok);
     let mut over = found.clone();
@@ -183,7 +183,7 @@ pub(super) fn close(txn: &mut Txn<'_>, found: &Lease) -> Lease {
         workers::note_unclean(txn, over.worker_id, over.id);
     }
     workers::free_slot(txn, over.worker_id);
-    // Fill the worker first: it takes the oldest waiting run, which may not be this run.
+    // Give the worker the oldest queued run first, which may be a different run from this one.
     select::fill(txn, over.worker_id);
     if waits {
         select::place(txn, over.run_id);
@@ -204,7 +204,7 @@ fn settle(txn: &mut Txn<'_>, over: &Lease) -> bool {
         RunState::Fenced if txn.now >= before.deadline_at => {
             end_run(txn, &before, after, ended(RunState::TimedOut, None));
         }
-        // If the worker returned the run, the retry was already decided when it did.
+        // `Finished` here means that the worker handed the run back, and the retry was decided at that point.
         RunState::Fenced if over.end_reason() == EndReason::Finished || goes_again(&before, over) => {
             requeue(txn, &before, over);
             return true;
@@ -390,7 +390,7 @@ pub(super) fn expire(txn: &mut Txn<'_>, command: &Expire) -> Result<Reply, Rejec
     check::count("the list of runs", command.runs.len(), limits::EXPIRE_BATCH)?;
     let mut count = 0;
     for id in &command.leases {
-        // Mutant: every lease that the sweeper lists expires, even if it was renewed in the meantime.
+        // Deliberate bug for the fault harness: every listed lease expires, even if it has just been renewed.
         let believed = palyra_fault::planted("sweeper-decides");
         let due = |lease: &Lease| !lease.is_over() && (believed || txn.now >= lease.deadline_at);
         if let Some(found) = lease(txn, *id).filter(due) {

@@ -112,7 +112,7 @@ pub(super) fn check_scope(scope: &Scope) -> Result<(), Reject> {
 }
 
 pub(super) fn check_limits(wanted: &Limits) -> Result<(), Reject> {
-    // More cores than any machine has must be a typo.
+    // Reject a CPU limit above 1,024 cores, which must be a typo.
     const CPU_MAX: u32 = 100 * 1_024;
     if wanted.cpu_percent > CPU_MAX {
         let cause = format_args!("it is {}; the limit is {CPU_MAX}", wanted.cpu_percent);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn manifest_rejects_absolute_escaping_and_malformed_paths() {
+    fn manifest_with_an_unsafe_or_malformed_path_is_rejected() {
         let fine = vec![
             entry("a", b"1", true),
             entry("b/c", b"", true),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn manifest_rejects_duplicate_unsorted_and_nested_files() {
+    fn manifest_with_duplicate_unsorted_or_conflicting_paths_is_rejected() {
         assert!(cause(vec![entry("a", b"1", true), entry("a", b"2", true)]).contains("is not after"));
         assert!(cause(vec![entry("b", b"1", true), entry("a", b"2", true)]).contains("is not after"));
         let nested = vec![
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn manifest_rejects_inconsistent_or_excessive_sizes() {
+    fn manifest_with_inconsistent_or_excessive_file_sizes_is_rejected() {
         let mut lies = entry("a", b"1", true);
         lies.size = 0;
         assert!(cause(vec![lies.clone()]).contains("another digest"));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn scope_cannot_escape_workspace() {
+    fn run_cannot_request_paths_outside_its_workspace() {
         let scope = |root: &str, allowed: &[&str], read_only: &[&str]| Scope {
             root: root.to_owned(),
             allowed: allowed.iter().map(|path| (*path).to_owned()).collect(),

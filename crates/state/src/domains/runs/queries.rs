@@ -89,14 +89,14 @@ pub fn leases_between(r: &dyn Read, first: Id, last: Id, limit: usize) -> Vec<Le
     tables::LEASES.between(r, first, last, limit)
 }
 
-/// Up to `limit` unended leases in (worker, slot) order, starting after `after`.
+/// Up to `limit` leases that have not ended, in (worker, slot) order, starting after `after`.
 #[must_use]
 pub fn live(r: &dyn Read, after: Option<(Id, u32)>, limit: usize) -> Vec<Lease> {
     let held = tables::SLOTS.page(r, (), after, limit);
     held.iter().filter_map(|held| lease(r, held.lease_id)).collect()
 }
 
-/// A worker's unended leases, in slot order.
+/// A worker's leases that have not ended, in slot order.
 #[must_use]
 pub fn live_of(r: &dyn Read, worker_id: Id) -> Vec<Lease> {
     let held = tables::SLOTS.list(r, worker_id, limits::SLOTS_PER_WORKER as usize);
@@ -169,8 +169,8 @@ pub fn offers(r: &dyn Read, worker_id: Id, epoch: u64) -> Vec<Lease> {
     found
 }
 
-/// The leases that a worker must stop and report clean: ending or ended leases without a cleanup report. The session
-/// sends this list when it starts, and whenever the journal shows that one of the worker's leases is ending.
+/// The leases that a worker must stop and clean up: those that are ending or ended and have no cleanup report. This
+/// list is sent when the worker's session starts, and whenever one of its leases starts ending.
 #[must_use]
 pub fn to_end(r: &dyn Read, worker_id: Id) -> Vec<MustEnd> {
     let ending = live_of(r, worker_id).into_iter();
@@ -206,7 +206,7 @@ pub enum Waits {
     Input(Vec<Digest>),
     /// The run is waiting for a worker.
     Worker {
-        /// The number of older queued runs of the same tool, among at most 16 times `limits::SELECTION` examined.
+        /// The number of older queued runs of the same tool. At most 16 × `limits::SELECTION` runs are examined.
         ahead: usize,
         /// The number of free workers that offer the tool but do not fit the run, up to `limits::SELECTION`.
         free: usize,

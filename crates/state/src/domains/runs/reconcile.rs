@@ -24,13 +24,13 @@ use crate::reply::{MustEnd, Reconciled, Reply};
 use crate::txn::Txn;
 use crate::{check, limits, nodes, workers};
 
-/// Stop reason: the cluster has no record of the lease.
+/// Tells a worker to stop a lease because the cluster has no record of it.
 const UNKNOWN: &str = "unknown";
-/// Stop reason: the lease belongs to another worker.
+/// Tells a worker to stop a lease because it belongs to another worker.
 const FOREIGN: &str = "foreign";
-/// Stop reason: the worker has the wrong fencing token.
+/// Tells a worker to stop a lease because the worker has the wrong fencing token.
 const FENCE_STALE: &str = "fence_stale";
-/// Stop reason: the lease ended without a cleanup report.
+/// Tells a worker to clean up a lease that ended without a cleanup report.
 pub(super) const UNCLEAN: &str = "unclean";
 
 pub(super) fn reconcile(txn: &mut Txn<'_>, command: &Reconcile) -> Result<Reply, Reject> {
@@ -73,7 +73,7 @@ pub(super) fn reconcile(txn: &mut Txn<'_>, command: &Reconcile) -> Result<Reply,
         }
     }
     name_unclean(txn, worker_id, &mut answer);
-    // A repeat in the same session changes only individual leases, which write their own journal rows.
+    // Journal only a session's first reconciliation. Later ones change single leases, which write their own rows.
     let first = workers::worker(txn, worker_id)
         .is_none_or(|worker| worker.reconciled_epoch != command.epoch || worker.orphaned);
     if first {
@@ -131,7 +131,7 @@ fn compare(txn: &mut Txn<'_>, worker_id: Id, held: &HeldLease, answer: &mut Reco
         (_, _) if held.state() == HeldState::Unclean => {
             tell_fleet(txn, worker_id, held.lease_id, false, &held.message);
         }
-        // A clean report matters only if the lease was pruned while the worker's record still lists it as unclean.
+        // The lease's record was pruned, so its cleanup report matters only if the worker is still blocked on it.
         (_, _) if is_unclean(txn, worker_id, held.lease_id) => {
             tell_fleet(txn, worker_id, held.lease_id, true, "");
         }
@@ -162,7 +162,7 @@ fn rebind(txn: &mut Txn<'_>, found: &Lease, session: &nodes::Session) {
 }
 
 /// Closes a lease that the reconnected worker did not list. Nothing is running, so there is no need to wait for the
-/// deadline. The lease counts as clean only if it was never accepted.
+/// deadline. A cleanup report is still required, unless the lease was never accepted.
 fn not_held(txn: &mut Txn<'_>, found: &Lease) {
     if found.end_reason() == EndReason::DeviceRevoked && txn.now < found.deadline_at {
         return anothers(txn, found);
@@ -186,8 +186,8 @@ fn not_held(txn: &mut Txn<'_>, found: &Lease) {
     }
 }
 
-/// Marks as clean a lease from before the device was paired again. The previous machine may run it until its deadline,
-/// but this machine has nothing to clean up.
+/// Records a successful cleanup for a lease that was granted before the device was paired again. The previous machine
+/// may run it until its deadline, but the new machine has nothing to clean up.
 fn anothers(txn: &mut Txn<'_>, found: &Lease) {
     if found.cleanup.is_some() {
         return;
@@ -203,7 +203,7 @@ fn anothers(txn: &mut Txn<'_>, found: &Lease) {
     put_lease(txn, Some(found), &noted);
 }
 
-/// Adds the worker's unclean leases to the reply's stop list, unless they are already in it.
+/// Adds the leases that still need a cleanup report to the reply's list of leases to stop, without duplicates.
 fn name_unclean(txn: &Txn<'_>, worker_id: Id, answer: &mut Reconciled) {
     let unclean = workers::worker(txn, worker_id)
         .map(|worker| worker.unclean)

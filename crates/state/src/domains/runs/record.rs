@@ -20,7 +20,7 @@ pub enum RunState {
     Leased = 2,
     /// The worker has started the run.
     Running = 3,
-    /// The lease is ending without a result. The run waits until the worker cannot be running it.
+    /// The lease is ending without a result. The run waits until the worker has certainly stopped executing it.
     Fenced = 4,
     /// Finished with a result.
     Succeeded = 5,
@@ -139,7 +139,7 @@ pub struct Cleanup {
     /// The total size of the removed files in bytes.
     #[prost(uint64, tag = "5")]
     pub removed_bytes: u64,
-    /// The actor that reported: the worker, or an operator who vouched for it.
+    /// The actor that reported the cleanup: the worker, or an operator who confirmed it manually.
     #[prost(string, tag = "6")]
     pub by: String,
 }
@@ -239,7 +239,7 @@ pub struct Run {
     /// Earlier attempts, oldest first.
     #[prost(message, repeated, tag = "22")]
     pub attempts: Vec<Attempt>,
-    /// The minimum evidence level of the worker's attestation, in addition to the policy's minimum.
+    /// The minimum attestation level that the worker must have. The policy's minimum also applies.
     #[prost(enumeration = "Evidence", tag = "23")]
     pub min_evidence: i32,
     /// The labels that the worker's node must have.
@@ -269,8 +269,7 @@ pub struct Run {
     /// The total bytes of the run's stored files.
     #[prost(uint64, tag = "32")]
     pub artifact_bytes: u64,
-    /// The attempts that count towards `max_attempts`: leases that a worker accepted or refused, but not unanswered
-    /// ones.
+    /// The number of attempts that count towards `max_attempts`. A lease counts once a worker accepts or refuses it.
     #[prost(uint32, tag = "33")]
     pub tried: u32,
     /// The size in bytes of the program's last output lines.
@@ -299,7 +298,7 @@ pub struct Artifact {
     /// Bytes that have arrived.
     #[prost(uint64, tag = "3")]
     pub received: u64,
-    /// Every byte has arrived, and the digest is right.
+    /// Whether every byte has arrived and the digest matches.
     #[prost(bool, tag = "4")]
     pub complete: bool,
     /// For an output, the fencing token of the lease that uploaded it; 0 for an input.

@@ -16,7 +16,7 @@ use crate::txn::Txn;
 use crate::workers::{self, Evidence, Worker};
 use crate::{limits, nodes, policy};
 
-/// The length of a queue key after the tool name: demand, order and id.
+/// The length of a queue key without the tool name: the requirements hash, the log index and the run id.
 const PLACE: usize = 8 + 8 + 16;
 
 /// The run's (order, id), decoded from the part of its queue key after the tool name.
@@ -87,7 +87,7 @@ pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
     best
 }
 
-/// The queue heads that a free worker would examine, for all trusted tools, oldest first.
+/// The first run of each queue that a free worker would examine, for all trusted tools, oldest first.
 #[must_use]
 pub fn queue_heads(r: &dyn Read) -> Vec<Run> {
     let tools = workers::policy(r).unwrap_or_default().capabilities;
@@ -113,12 +113,12 @@ fn heads(r: &dyn Read, tool: &str) -> Vec<Id> {
     found
 }
 
-/// The first runs of the queues of a tool whose demand is `from` or above, at most [`limits::SELECTION`].
+/// The first run of up to [`limits::SELECTION`] queues of a tool, starting at the requirements hash `from`.
 fn heads_from(r: &dyn Read, tool: &str, from: u64) -> Vec<Id> {
     let mut found = Vec::new();
     let mut from = Some(from);
     while let Some(demand) = from.filter(|_| found.len() < limits::SELECTION) {
-        // Real keys are longer than this start key, so the first key with this demand is not skipped.
+        // This start key is shorter than real keys, so the scan includes the first run with this requirements hash.
         let mut after = Vec::new();
         demand.write(&mut after);
         let mut head: Option<[u8; PLACE]> = None;
@@ -160,7 +160,7 @@ fn has_labels(r: &dyn Read, worker_id: Id, found: &Run) -> bool {
 /// Leases a queued run to a worker with a free slot.
 fn give(txn: &mut Txn<'_>, found: &Run, worker_id: Id) {
     let mut fence = (totals(txn).last_fence + 1).max(txn.index);
-    // Mutant: fencing tokens are derived from the number of live leases, so they are reused.
+    // Deliberate bug for the fault harness: fencing tokens follow the number of live leases, so they are reused.
     if palyra_fault::planted("fence-forgets") {
         fence = totals(txn).live + 1;
     }

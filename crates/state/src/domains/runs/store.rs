@@ -14,7 +14,8 @@ use crate::txn::Txn;
 const FORGET_PAGE: usize = 64;
 
 impl Run {
-    /// The bytes that the run counts for, excluding files: parameters, result, log tail, manifests, scope and labels.
+    /// The run's size in bytes for quota purposes: parameters, result, log tail, manifests, scope and labels, not
+    /// files.
     #[must_use]
     pub fn weight(&self) -> u64 {
         use prost::Message as _;
@@ -32,7 +33,7 @@ impl Run {
 }
 
 /// An 8-byte hash of the run's worker requirements other than the tool; 0 if it has none. Runs with the same tool and
-/// demand share a queue.
+/// hash share a queue.
 fn demand(run: &Run) -> u64 {
     if run.labels.is_empty() && run.min_evidence == 0 && run.principal.is_none() {
         return 0;
@@ -56,7 +57,7 @@ fn demand(run: &Run) -> u64 {
         .fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
 }
 
-/// The key of a run in the queue: tool, demand, age.
+/// The key of a run in the queue: tool, requirements hash, log index and id.
 pub(crate) fn queue_key(run: &Run) -> impl Key + '_ {
     (Text(&run.tool), demand(run), run.order, run.id)
 }

@@ -43,7 +43,7 @@ fn check_fence(found: &Lease, fence: u64) -> Result<(), Reject> {
 /// Returns the lease if it is live, belongs to the calling worker and has this fencing token.
 pub(super) fn own(txn: &Txn<'_>, id: Id, fence: u64) -> Result<Lease, Reject> {
     let found = of_actor(txn, id, fence)?;
-    // Mutant: a worker whose lease has ended can still report on the run.
+    // Deliberate bug for the fault harness: a worker whose lease has ended can still report on the run.
     if !palyra_fault::planted("fence-ignored") {
         is_present(txn, &found, txn.now)?;
     }
@@ -186,7 +186,7 @@ pub(super) fn finish(txn: &mut Txn<'_>, command: &Finish) -> Result<Reply, Rejec
         end_with(txn, &before, run, command);
     }
     begin(txn, &found, EndReason::Finished);
-    // Only a refusal shows that this session is stopping. A result with this code may be reported after a restart.
+    // Only a refusal proves that the worker is stopping now. A result with this code may predate a restart.
     if code == STOPPED && command.outcome() == Outcome::Refused {
         workers::note_stopping(txn, found.worker_id);
     }
@@ -286,7 +286,7 @@ pub(super) fn cleaned(txn: &mut Txn<'_>, command: &Cleaned) -> Result<Reply, Rej
         return Err(Reject::new(Code::LeaseForeign, [&id]));
     };
     if lease(txn, id).is_none() {
-        // The run and its lease were pruned, but the worker's record may still list the lease as unclean.
+        // The run and its lease were pruned, but the worker may still be waiting to report this lease's cleanup.
         let worker_id = *device_id;
         if !is_unclean(txn, worker_id, id) {
             return Err(Reject::new(Code::NoSuchLease, [&id]));
@@ -307,7 +307,7 @@ pub(super) fn cleaned(txn: &mut Txn<'_>, command: &Cleaned) -> Result<Reply, Rej
     Ok(Reply::done())
 }
 
-/// Whether the cluster is waiting for this worker to report this lease clean.
+/// Whether the cluster is waiting for this worker to report a successful cleanup of this lease.
 pub(super) fn is_unclean(r: &dyn Read, worker_id: Id, lease_id: Id) -> bool {
     workers::worker(r, worker_id).is_some_and(|worker| worker.unclean.contains(&lease_id))
 }
@@ -321,8 +321,8 @@ pub(super) fn note_cleanup(txn: &mut Txn<'_>, found: &Lease, cleanup: Cleanup) {
         found.clone()
     };
     if found.cleanup.as_ref().is_some_and(|known| known.ok) {
-        // The lease is already marked clean, by the worker or an operator, so its record does not change. But the
-        // worker gets no work while it reports leftovers.
+        // A successful cleanup is already recorded, so the lease does not change. But if the worker now reports
+        // leftovers, it must get no work.
         if ok && is_unclean(txn, found.worker_id, found.id) {
             say_cleaned(txn, &found, ok, &message);
         }
@@ -354,7 +354,7 @@ fn say_cleaned(txn: &mut Txn<'_>, found: &Lease, ok: bool, message: &str) {
     );
 }
 
-/// Marks a worker's failed cleanups as clean because an operator vouched for them, and closes those leases.
+/// Marks a worker's failed cleanups as successful on an operator's confirmation, and closes those leases.
 pub(crate) fn vouch(txn: &mut Txn<'_>, worker_id: Id, reason: &str) {
     for found in live_of(txn, worker_id) {
         let failed = found.cleanup.as_ref().is_some_and(|cleanup| !cleanup.ok);
@@ -374,7 +374,7 @@ pub(crate) fn vouch(txn: &mut Txn<'_>, worker_id: Id, reason: &str) {
     }
 }
 
-/// Updates the worker after a cleanup report: if clean, it may get work again; otherwise it is marked as failed.
+/// Updates the worker after a cleanup report. On success it may get work again; otherwise it is marked as failed.
 pub(super) fn tell_fleet(txn: &mut Txn<'_>, worker_id: Id, lease_id: Id, ok: bool, message: &str) {
     if ok {
         workers::note_clean(txn, worker_id, lease_id);

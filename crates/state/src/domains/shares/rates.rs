@@ -61,11 +61,11 @@ impl fmt::Display for Rate {
     }
 }
 
-/// The limits of one principal. An unset field falls back to [`EACH`], and then to the default.
+/// The limits of one principal. An unset field falls back to the limit for all operators ([`EACH`]), then the default.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Limit {
-    /// [`EACH`], an operator, or `OPERATOR/TOKEN`. A token's limit has only `jobs`, and applies in addition to its
-    /// operator's.
+    /// Whom the limit applies to: [`EACH`] (all operators), an operator, or `OPERATOR/TOKEN`. A token's limit can set
+    /// only `jobs`, and its operator's limit applies too.
     #[prost(string, tag = "1")]
     pub principal: String,
     /// The rate limit on starting jobs and runs.
@@ -95,7 +95,7 @@ impl Limits {
         self.limits.iter().find(|limit| limit.principal == principal)
     }
 
-    /// An operator's own setting or else that for [`EACH`], with the principal that it was set for.
+    /// An operator's own setting, or else the one for all operators. Also returns the principal it was set for.
     pub fn setting<T>(&self, operator: &str, pick: impl Fn(&Limit) -> Option<T>) -> Option<(&str, T)> {
         let mut found = [operator, EACH]
             .into_iter()
@@ -150,7 +150,7 @@ pub(crate) fn charge_job(txn: &mut Txn<'_>) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Deletes an operator's bucket under the limit for [`EACH`].
+/// Deletes an operator's token bucket for the default rate limit ([`EACH`]).
 pub(crate) fn forget_usage(txn: &mut Txn<'_>, operator: &str) {
     txn.delete(&RATE_USAGE, (Text(EACH), operator));
 }

@@ -23,7 +23,7 @@ pub struct Keks {
     /// The replicas that have stored the newest KEK durably.
     #[prost(uint64, repeated, tag = "4")]
     pub stored: Vec<u64>,
-    /// The replicas that need only the newest KEK to start.
+    /// The replicas that have re-encrypted their own files with the newest KEK, and so can start without older ones.
     #[prost(uint64, repeated, tag = "5")]
     pub switched: Vec<u64>,
     /// When the current KEK replaced another; 0: never.
@@ -32,7 +32,7 @@ pub struct Keks {
     /// Id of the KEK that was exported last.
     #[prost(string, tag = "7")]
     pub exported: String,
-    /// The key that the seeds of leases are derived from, sealed under the KEK; empty before the first secret.
+    /// The key from which each lease's seed is derived, encrypted with the KEK; empty until the first secret is set.
     #[prost(bytes = "bytes", tag = "8")]
     pub seed_sealed: Bytes,
 }
@@ -91,7 +91,7 @@ pub struct AdvanceRekey {
     pub reason: String,
 }
 
-/// Discards the next KEK, under which nothing is sealed yet. Actor: admin. Reply: `Done`.
+/// Aborts a key rotation by discarding the next KEK, which has encrypted nothing yet. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct AbortRekey {
     /// The reason for aborting; may be empty.
@@ -147,10 +147,10 @@ pub enum SealedRecord {
     /// A secret, by its name.
     #[prost(string, tag = "6")]
     Secret(String),
-    /// [`Keks::seed_sealed`].
+    /// The key from which lease seeds are derived ([`Keks::seed_sealed`]).
     #[prost(message, tag = "7")]
     Seed(()),
-    /// The secret key or the session token of the store that backups go to.
+    /// The S3 secret key or session token for backups.
     #[prost(message, tag = "8")]
     StoreKey(()),
 }
@@ -161,7 +161,7 @@ pub fn keks(r: &dyn Read) -> Keks {
     tables::KEKS.get(r, ()).unwrap_or_default()
 }
 
-/// Every blob that a rekey must reseal. A domain that seals data under the KEK must list it here.
+/// Every blob that must be re-encrypted when the KEK is rotated. All data encrypted with the KEK must be listed here.
 #[must_use]
 pub fn sealed(r: &dyn Read) -> Vec<(SealedRecord, Bytes)> {
     let mut all = vec![(SealedRecord::Seed(()), keks(r).seed_sealed)];

@@ -61,7 +61,7 @@ fn set(txn: &mut Txn<'_>, command: &SetSecret) -> Result<Reply, Reject> {
     Ok(Reply::SecretSet(SecretSet { version: number }))
 }
 
-/// The record that the command expects; for a new secret, one without versions.
+/// The secret that the command updates, after checking its version. For a new secret, a record without versions.
 fn replaced(txn: &Txn<'_>, command: &SetSecret) -> Result<Secret, Reject> {
     let name = &command.name;
     match secret(txn, name) {
@@ -215,7 +215,7 @@ fn store(txn: &mut Txn<'_>, record: &Secret) -> Result<(), Reject> {
     Ok(())
 }
 
-/// A host at which both secrets would fill the same header.
+/// A host for which both secrets would set the same header.
 fn overlap<'a>(one: &'a Secret, other: &Secret) -> Option<&'a String> {
     let (one, other) = (&one.live()?.binding, &other.live()?.binding);
     let shared = one.hosts.iter().find(|host| other.hosts.contains(host));

@@ -103,7 +103,7 @@ pub(crate) fn free_slot(txn: &mut Txn<'_>, id: Id) {
     }
 }
 
-/// Records that a lease ended without a cleanup report. The worker gets no work until it reports the lease clean.
+/// Records that a lease ended without a cleanup report. The worker gets no work until it reports a successful cleanup.
 pub(crate) fn note_unclean(txn: &mut Txn<'_>, id: Id, lease_id: Id) {
     let Some(known) = worker(txn, id) else { return };
     if known.unclean.contains(&lease_id) {
@@ -120,7 +120,7 @@ pub(crate) fn note_unclean(txn: &mut Txn<'_>, id: Id, lease_id: Id) {
     change(txn, id, |worker| worker.unclean.push(lease_id));
 }
 
-/// Records that a lease is clean. The last such report clears a cleanup failure, if an operator requested a retry.
+/// Records a lease's successful cleanup. Clears the worker's failure if none is outstanding and a retry was requested.
 pub(crate) fn note_clean(txn: &mut Txn<'_>, id: Id, lease_id: Id) {
     let Some(known) = worker(txn, id) else { return };
     let listed = known.unclean.contains(&lease_id);
@@ -217,7 +217,7 @@ pub(super) fn change(txn: &mut Txn<'_>, id: Id, facts: impl FnOnce(&mut Worker))
     update(txn, &before, after);
 }
 
-/// The worker's node was cordoned, or uncordoned.
+/// Called when the worker's node is cordoned or uncordoned.
 pub(crate) fn on_cordon(txn: &mut Txn<'_>, id: Id, cordoned: bool) {
     change(txn, id, |worker| worker.cordoned = cordoned);
 }

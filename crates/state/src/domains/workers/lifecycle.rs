@@ -33,7 +33,7 @@ pub enum Lifecycle {
 
 named!(Lifecycle);
 
-/// A worker's state at `now` under this policy version, and the reason as a stable word. The first state that applies
+/// A worker's state at `now` under this policy version, and a machine-readable reason. The first state that applies
 /// wins: failed, quarantined, offline (revoked), orphaned, draining, offline, degraded, registered, busy, available.
 #[must_use]
 pub fn of(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &'static str) {
@@ -62,7 +62,7 @@ pub fn of(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &'stati
         (Lifecycle::Degraded, "away")
     } else if worker.reconciled_epoch == 0 {
         (Lifecycle::Degraded, "not_reconciled")
-    // Mutant: a worker that owes a cleanup report is given work.
+    // Deliberate bug for the fault harness: a worker that has not reported its cleanup is given work.
     } else if !worker.unclean.is_empty() && !palyra_fault::planted("unclean-given-work") {
         (Lifecycle::Degraded, "unclean")
     } else {
@@ -89,9 +89,9 @@ fn by_statement(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &
 
 /// The allowed transitions from each state. `docs/reference/runs.md` has the same table, and a test compares them.
 ///
-/// Missing transitions cannot occur. A quarantine is lifted by an accepted statement in a session, so neither offline
-/// nor registered can follow it. A reconnecting worker is degraded until it reconciles. A worker is degraded before it
-/// is lost, because its session closes first.
+/// Other transitions cannot occur. Lifting a quarantine needs an accepted attestation in a live session, so `Offline`
+/// and `Registered` cannot follow `Quarantined`. A worker is `Degraded` after reconnecting until it reconciles, and
+/// also between losing its session and being declared lost.
 pub const TRANSITIONS: [(Lifecycle, &[Lifecycle]); 9] = {
     use Lifecycle::{
         Available, Busy, Degraded, Draining, Failed, Offline, Orphaned, Quarantined, Registered,

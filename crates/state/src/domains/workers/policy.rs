@@ -22,7 +22,7 @@ pub struct Policy {
     /// The actor that set the policy.
     #[prost(string, tag = "3")]
     pub set_by: String,
-    /// SHA-256 of images that may run; an empty list allows none. Sorted, as the lists below are.
+    /// The SHA-256 digests of the allowed images; an empty list allows none. All lists in the policy are sorted.
     #[prost(message, repeated, tag = "4")]
     pub images: Vec<Digest>,
     /// The SHA-256 digests of the allowed worker binaries.
@@ -34,8 +34,8 @@ pub struct Policy {
     /// The SHA-256 digests of the supervisors whose measurements are trusted.
     #[prost(message, repeated, tag = "7")]
     pub supervisors: Vec<Digest>,
-    /// Comma-separated proxy names; every worker must be bound to one of them. If empty, an egress binding is optional
-    /// but is still verified.
+    /// Comma-separated names of egress proxies, one of which every worker must use. If empty, a proxy is optional, but
+    /// a worker's egress binding is still verified.
     #[prost(string, tag = "8")]
     pub required_egress: String,
     /// The proxies whose egress bindings are trusted.
@@ -47,7 +47,7 @@ pub struct Policy {
     /// Highest version of the SDK's protocol.
     #[prost(uint32, tag = "11")]
     pub sdk_protocol_max: u32,
-    /// The allowed versions of the WIT ABI.
+    /// The allowed versions of the WIT (WebAssembly interface) ABI.
     #[prost(string, repeated, tag = "12")]
     pub wit_abis: Vec<String>,
     /// Tools that may be offered.
@@ -65,7 +65,7 @@ pub struct Policy {
     /// The maximum number of slots per worker.
     #[prost(uint32, tag = "17")]
     pub leases_per_worker: u32,
-    /// The hardware (or test) providers whose quotes are trusted.
+    /// The hardware (or test) providers whose attestation quotes are trusted.
     #[prost(message, repeated, tag = "18")]
     pub hardware_providers: Vec<TrustedKey>,
     /// The maximum lifetime of a statement, in milliseconds.
@@ -90,7 +90,7 @@ pub struct TrustedCapability {
     /// Name of the tool.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The authorities that may vouch for the tool.
+    /// The names of the authorities that the policy trusts to endorse the tool.
     #[prost(string, repeated, tag = "2")]
     pub authorities: Vec<String>,
     /// The minimum evidence level that a worker needs to run the tool.
@@ -208,12 +208,12 @@ fn entries(policy: &Policy) -> Vec<(String, String, String)> {
     all
 }
 
-/// A list entry, which can only be added or removed.
+/// Builds a diff entry for a list item, which can only be added or removed.
 fn listed(field: &str, value: String) -> (String, String, String) {
     (format!("{field} {value}"), field.to_owned(), value)
 }
 
-/// A named entry, whose value can change.
+/// Builds a diff entry for a named item, whose value can change.
 fn named(field: &str, name: &str, value: String) -> (String, String, String) {
     let field = format!("{field}.{name}");
     (field.clone(), field, value)

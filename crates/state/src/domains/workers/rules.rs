@@ -165,7 +165,7 @@ fn attest(txn: &mut Txn<'_>, command: &Attest) -> Result<Reply, Reject> {
     check_session(txn, id, command.epoch)?;
     check_heard(&known)?;
     let Some(challenge) = known.challenge else {
-        // A replay is worth a journal row. Any other statement without a challenge is simply rejected.
+        // Record a replayed statement in the journal. Any other statement without a challenge is just rejected.
         let replayed = |nonce: &_| verify::is_over(&command.statement, *nonce);
         if known.last_nonce.as_ref().is_some_and(replayed) {
             return Ok(refuse(txn, &known, Reject::new(Code::StatementReplayed, [&id])));
@@ -246,15 +246,15 @@ fn say_attested(txn: &mut Txn<'_>, id: Id, attested: &Attested) {
     );
 }
 
-/// Consumes the challenge, which is valid for one statement whether or not that is accepted.
+/// Consumes the challenge. It is valid for a single statement, even if that statement is rejected.
 fn close_challenge(worker: &mut Worker) {
     if let Some(challenge) = worker.challenge.take() {
         worker.last_nonce = Some(challenge.nonce);
     }
 }
 
-/// Records a rejected statement. An admitted worker that now runs disallowed software is quarantined. Any fault above
-/// low severity also voids the worker's earlier statement.
+/// Records a rejected attestation. An admitted worker that now runs disallowed software is quarantined. Any fault above
+/// low severity also invalidates the worker's earlier attestation.
 fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
     let (id, now) = (known.id, txn.now);
     let severity = verify::severity(fault.kind());
@@ -296,7 +296,7 @@ fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
     })
 }
 
-/// Quarantines a worker and ends its leases, except after an egress violation. Returns the number of leases ended.
+/// Quarantines a worker and returns how many of its leases were ended. An egress violation ends none here.
 pub(crate) fn hold_back(txn: &mut Txn<'_>, id: Id, cause: &str, reason: &str, lease_id: Option<Id>) -> u32 {
     let hold = Hold {
         at: txn.now,
@@ -431,7 +431,7 @@ fn cleanup(txn: &mut Txn<'_>, command: &Cleanup) -> Result<Reply, Reject> {
         }
         txn.emit("worker.cleanup_asked", id, [("reason", command.reason.clone())]);
         if known.unclean.is_empty() {
-            // The worker has since reported every lease clean, so only the operator's request was missing.
+            // The worker has already cleaned up every lease, so the operator's request clears the failure at once.
             change(txn, id, |worker| worker.failure = None);
             txn.emit("worker.cleaned", id, [("lease", String::new())]);
             runs::fill(txn, id);
@@ -453,7 +453,7 @@ fn cleanup(txn: &mut Txn<'_>, command: &Cleanup) -> Result<Reply, Reject> {
         worker.cleanup_at = 0;
         worker.unclean.clear();
     });
-    // The operator vouches for the cleanup, so the leases close before their deadline.
+    // The operator has confirmed the cleanup, so close the leases without waiting for their deadline.
     runs::vouch(txn, id, &command.reason);
     runs::fill(txn, id);
     Ok(Reply::done())

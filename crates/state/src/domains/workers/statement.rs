@@ -1,4 +1,4 @@
-//! The exact format of a worker's signed attestation [`Statement`], and of the bindings and quotes inside it.
+//! The exact format of a worker's signed attestation [`Statement`], including its egress binding and hardware quote.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -40,7 +40,7 @@ pub struct Statement {
     /// The worker's binding to an egress proxy.
     #[prost(message, optional, tag = "9")]
     pub egress: Option<EgressBinding>,
-    /// Tools that it offers, by name.
+    /// The tools that the worker offers, sorted by name.
     #[prost(message, repeated, tag = "10")]
     pub capabilities: Vec<ClaimedCapability>,
     /// Version of the SDK's protocol.
@@ -69,7 +69,7 @@ pub struct ClaimedCapability {
     /// The tool's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The authority that vouches for the tool.
+    /// The name of the authority that endorses the tool.
     #[prost(string, tag = "2")]
     pub authority: String,
 }

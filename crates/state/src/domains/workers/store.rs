@@ -1,7 +1,7 @@
 //! Storage of workers: the record, its indexes and counters, and the queries on them.
 //!
-//! Invariants: every change to a stored worker goes through [`update`], so indexes, counters and the lifecycle cannot
-//! fall out of step; a statement that is void, or has expired when the record is written, is in no index.
+//! Invariants: every change to a stored worker goes through [`update`], so indexes, counters and the lifecycle stay
+//! consistent; an attestation that is invalid or expired when the record is written is in no index.
 
 use super::lifecycle::{self, Lifecycle};
 use super::{Evidence, Policy, Totals, Worker};
@@ -62,7 +62,7 @@ pub struct Snapshot {
     pub slots: u64,
     /// The number of occupied slots on all workers.
     pub slots_used: u64,
-    /// The number of workers with a valid statement.
+    /// The number of workers with a valid attestation.
     pub admitted: u64,
     /// Version of the policy; 0: there is none.
     pub policy_version: u64,
@@ -228,7 +228,7 @@ pub(crate) fn due_at(worker: &Worker) -> u64 {
         .unwrap_or_default()
 }
 
-/// The worker's key in `WORKERS_READY`, after the name of each tool that it offers; `None` unless it is available.
+/// The sort key that follows each tool name in the `WORKERS_READY` index; `None` unless the worker is available.
 pub(crate) fn ready_place(worker: &Worker) -> Option<(u32, u32, (u64, Id))> {
     let attested = worker
         .attested
@@ -238,7 +238,7 @@ pub(crate) fn ready_place(worker: &Worker) -> Option<(u32, u32, (u64, Id))> {
     Some((rank, worker.slots_used, (worker.last_fence, worker.id)))
 }
 
-/// Tools that a worker's statement names.
+/// The tools listed in a worker's attestation.
 pub(crate) fn tools(worker: &Worker) -> &[String] {
     worker.attested.as_ref().map_or(&[], |attested| &attested.tools)
 }

@@ -1,6 +1,6 @@
-//! Batches that the leader proposes when worker deadlines pass or the policy changes. Each limits the leases it ends.
+//! Batch commands that the leader proposes when worker deadlines pass or the policy changes.
 //!
-//! Invariant: workers that are not due or were already checked are skipped, so a batch is idempotent.
+//! Each batch ends a bounded number of leases. It is idempotent, as it skips workers that are not due or are checked.
 
 use prost::Message as _;
 
@@ -80,7 +80,7 @@ fn lapse_one(txn: &mut Txn<'_>, due: &Worker) -> u32 {
         );
         ended += lost;
     }
-    // Any write of the record voids an expired statement.
+    // Rewrite the record unchanged, because every write invalidates an expired attestation.
     change(txn, id, |_| {});
     ended
 }
@@ -129,7 +129,7 @@ pub(super) fn recheck(txn: &mut Txn<'_>, command: &Recheck) -> Result<Reply, Rej
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// Whether the fault only means that the worker's proxy was replaced, which is not the worker's choice.
+/// Whether an attestation failed only because the worker's egress proxy was replaced, which is not the worker's fault.
 fn needs_another_proxy(r: &dyn Read, fault: &Reject) -> bool {
     matches!(
         fault.kind(),
@@ -137,7 +137,7 @@ fn needs_another_proxy(r: &dyn Read, fault: &Reject) -> bool {
     ) && !egress::proxies(r).is_empty()
 }
 
-/// Voids a statement, so that the worker attests again with another egress binding.
+/// Invalidates a worker's attestation, so that the worker attests again with another egress proxy.
 fn unbind(txn: &mut Txn<'_>, id: Id, fault: &Reject) {
     txn.emit("worker.rechecked", id, [("code", fault.code())]);
     change(txn, id, |worker| {
@@ -147,7 +147,7 @@ fn unbind(txn: &mut Txn<'_>, id: Id, fault: &Reject) {
     });
 }
 
-/// Records that a statement also passes the new policy.
+/// Records that a worker's attestation also satisfies the new policy.
 fn keep(txn: &mut Txn<'_>, id: Id, version: u64, passed: verify::Passed) {
     txn.emit("worker.rechecked", id, [("policy_version", version.to_string())]);
     change(txn, id, |worker| {
@@ -192,7 +192,7 @@ pub(super) fn reap(txn: &mut Txn<'_>, command: &Reap) -> Result<Reply, Reject> {
         let away = found.away_since != 0 && found.away_since.saturating_add(age) <= now;
         away && found.slots_used == 0 && found.unclean.is_empty()
     };
-    // Failed and quarantined workers do not count as offline, so their holds are never lost by reaping.
+    // Failed and quarantined workers are not `Offline`, so deleting offline workers cannot lift a quarantine.
     let offline = by_lifecycle(txn, Lifecycle::Offline, None, limits::WORKERS as usize);
     let mut count = 0;
     for found in offline

@@ -1,10 +1,10 @@
 //! Verifies attestation statements. Checks run in a fixed order, and each fault has its own code and severity.
 //!
-//! Verification is deterministic, and `rules` acts on the result. The order is: policy present; decoding; cluster and
-//! worker ids; the challenge's nonce, session and expiry; signer and signature; validity period; versions and slots;
-//! digests; evidence; egress; tools; worker limit. A fault found before the signature check shows only that somebody
-//! used the worker's session. Invariants: an unproven evidence level is rejected, never downgraded; an empty allowlist
-//! allows nothing.
+//! Verification is deterministic; the `rules` module acts on the result. The order is: policy present; decoding;
+//! cluster and worker ids; the challenge's nonce, session and expiry; signer and signature; validity period; versions
+//! and slots; digests; evidence; egress; tools; worker limit. A fault found before the signature check shows only that
+//! somebody used the worker's session. Invariants: an unproven evidence level is rejected, never downgraded; an empty
+//! allowlist allows nothing.
 
 use p256::ecdsa::signature::Verifier as _;
 use p256::ecdsa::{Signature, VerifyingKey};
@@ -62,7 +62,7 @@ pub fn severity(code: Code) -> Severity {
     }
 }
 
-/// Whether the code means that the worker runs disallowed software. For an admitted worker, that is drift.
+/// Whether the error code means that the worker runs software that the policy does not allow.
 pub(super) fn is_drift(code: Code) -> bool {
     matches!(
         code,
@@ -315,7 +315,7 @@ fn allows(id: Id, kind: &str, allowed: &[Digest], shown: &[u8], code: Code) -> R
     Err(Reject::new(code, [&id, &shown]))
 }
 
-/// The level that is claimed, if it is proven.
+/// Returns the evidence level that the statement claims, or rejects the statement if it does not prove that level.
 fn evidence(id: Id, policy: &Policy, statement: &Statement) -> Result<Evidence, Reject> {
     let level = i32::try_from(statement.evidence)
         .ok()
@@ -402,7 +402,7 @@ fn is_bound(now: u64, id: Id, binding: &EgressBinding) -> Result<(), Reject> {
     Ok(())
 }
 
-/// The tools that are offered, if every one is trusted.
+/// Returns the tools that the worker offers, or rejects the statement if the policy does not trust all of them.
 fn tools(id: Id, policy: &Policy, statement: &Statement, proven: Evidence) -> Result<Vec<String>, Reject> {
     let list = &statement.capabilities;
     let bad = |cause: String| Err(Reject::new(Code::CapabilityList, [&id, &cause]));

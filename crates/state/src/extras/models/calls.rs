@@ -15,7 +15,7 @@ use crate::{check, limits, vault};
 /// The maximum number of admins that a rejection message names.
 const ADMINS_NAMED: usize = 3;
 
-/// A budget with one holder's usage in the present window.
+/// A budget, together with one holder's usage in the current window.
 struct Account {
     budget: Budget,
     usage: Usage,
@@ -57,8 +57,8 @@ impl Account {
         );
     }
 
-    /// Why this budget cannot cover the call. If other reservations leave too little, the call waits rather than being
-    /// truncated.
+    /// The reason why this budget cannot cover the call, if any. If other calls' reservations leave too few tokens, the
+    /// call is told to wait instead of getting a shorter response.
     fn refusal(&self, r: &dyn Read, least: u64, wanted: u64) -> Option<Reject> {
         let Account { budget, usage } = self;
         let (unit, limit, used, held, needed) = match (budget.requests, budget.tokens) {
@@ -124,7 +124,7 @@ fn name_of(who: &Principal) -> String {
         .to_owned()
 }
 
-/// The project that a principal's call counts for. A member cannot call outside its projects and their budgets.
+/// The project that a call is charged to. A project member can only make calls within their own projects.
 pub(crate) fn project_of(r: &dyn Read, who: &Principal, named: &str) -> Result<String, Reject> {
     let (name, all) = (name_of(who), projects(r));
     let listing = |member: &String| -> Vec<&str> {
@@ -178,7 +178,7 @@ pub(super) fn reserve(txn: &mut Txn<'_>, command: &Reserve) -> Result<Reply, Rej
         Account::open(txn, budget, holder, command.wall_ms)
     };
     let mut accounts: Vec<_> = budgets(txn).into_iter().filter(applies).map(open).collect();
-    // Prefer a lasting rejection to a rate limit, so that the client does not wait in vain.
+    // Report an exhausted budget in preference to a rate limit, so that the client does not wait and retry in vain.
     let refusals = accounts
         .iter()
         .filter_map(|account| account.refusal(txn, command.least.into(), command.wanted.into()));

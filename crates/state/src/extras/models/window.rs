@@ -1,4 +1,4 @@
-//! The windows of budgets, in UTC.
+//! The calendar windows (minute, hour, day or month, in UTC) over which budgets are counted.
 
 use time::OffsetDateTime;
 

@@ -17,7 +17,7 @@ pub(super) const TOO_LATE: &str = "it was too late";
 pub(super) const BUSY: &str = "earlier work was under way";
 pub(super) const QUEUE_TAKEN: &str = "an earlier slot was waiting";
 const RESTORED: &str = "it lies before a restore, and may have run";
-/// The limit on consecutive deferrals. A decision goes stale only by a concurrent change, so more mean a lasting cause.
+/// How often in a row a start may be postponed by an outdated policy decision. More suggests a permanent problem.
 const DEFERRALS: u32 = 3;
 
 pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
@@ -35,7 +35,7 @@ pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
             fire_one(txn, it.clone(), firing, command.wall_ms)
         }) {
             Ok(has_changed) => count += u32::from(has_changed),
-            // A stale policy decision rolls the firing back, and the leader proposes it again.
+            // The policy decision was out of date, so the start was rolled back. The leader will propose it again.
             Err(reject) => {
                 it.deferrals += 1;
                 txn.emit(
@@ -98,13 +98,13 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) 
     Ok(txn.has_news())
 }
 
-/// Consumes the due occurrences, queuing at most the latest. Returns whether it replaces the current work.
+/// Handles the due occurrences and queues at most the latest. Returns whether the current work must be cancelled.
 fn take_occurrence(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, wall_ms: u64) -> bool {
     let (at, late) = (firing.occurrence, wall_ms.saturating_sub(it.next_at));
     if late >= limits::OCCURRENCE_OVERDUE {
         txn.emit("schedule.overdue", &it.name, [("late_ms", late.to_string())]);
     }
-    // Extend a gap that reaches the previous occurrence, so that a long series of skips stays one gap.
+    // Extend a gap that ends at the previous occurrence, so that consecutive skipped occurrences form one gap.
     if let Some(gap) = it.gaps.last_mut().filter(|gap| gap.to == it.settled_at) {
         gap.to = at - 1;
     }
@@ -347,7 +347,7 @@ pub(crate) fn on_end(txn: &mut Txn<'_>, name: &str, work: Id, state: &str) {
     put(txn, name, Some(&it));
 }
 
-/// Skips the waiting occurrences and flags all earlier ones, because the lost cluster may have started any of them.
+/// After a restore, skips waiting occurrences and flags all earlier ones, as the old cluster may have started them.
 pub(crate) fn on_restore(txn: &mut Txn<'_>) {
     for mut it in schedules(txn, "", usize::MAX) {
         it.restored_at = u64::MAX;

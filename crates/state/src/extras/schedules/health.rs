@@ -1,4 +1,4 @@
-//! Queries about whether a schedule gets its work done. Apply never uses them.
+//! Queries about the health of schedules. They are for monitoring and are never used when applying log entries.
 
 use super::Schedule;
 use super::fire::{BUSY, QUEUE_TAKEN, REPLACED, TOO_LATE};
@@ -31,8 +31,8 @@ impl Schedule {
         access::token(r, self.token?).filter(|token| self.owner_problem(r, token.expires_at).is_some())
     }
 
-    /// The reasons, newest first, for the latest consecutive occurrences that were too late or lost to overlapping
-    /// work. Ignores the occurrence in progress, and those up to the wall time `since`.
+    /// Why the latest consecutive occurrences were missed (too late, or overlapping work), newest first. Ignores the
+    /// occurrence in progress and those up to the wall time `since`.
     #[must_use]
     pub fn lost_in_a_row(&self, since: u64) -> Vec<&str> {
         let ended = self.history.iter().rev();

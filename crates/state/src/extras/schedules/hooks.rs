@@ -1,4 +1,4 @@
-//! The refusals, journal actions and hooks that schedules register with the core.
+//! The error codes, journal actions and hooks that the schedule feature registers with the core.
 
 use crate::extras::Extra;
 use crate::journal::Class;
@@ -32,7 +32,7 @@ pub(crate) const EXTRA: Extra = Extra {
     },
     unjournaled: &[],
     invariants: super::invariants::check,
-    // The restore calls `schedules::on_restore` earlier, before it cancels the dispatches.
+    // Nothing to do here: a restore calls `schedules::on_restore` directly, before it cancels dispatches.
     on_restore: |_, _| {},
 };
 

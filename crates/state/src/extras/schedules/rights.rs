@@ -1,4 +1,4 @@
-//! How a schedule, and the occurrences that operators asked for, stop when a right ends. See [`crate::rights`].
+//! Stops a schedule, or a manually requested occurrence, when its operator loses the right to it ([`crate::rights`]).
 
 use super::store::put;
 use super::{Schedule, Target, fire, schedule};
@@ -34,7 +34,7 @@ pub(crate) fn occurrence_id(it: &Schedule, at: u64) -> String {
     format!("{}@{at}", it.name)
 }
 
-/// Releases the origins of the requested occurrences, or of the schedule, that this write closes.
+/// Deletes the [`rights::Origin`] records of the manual occurrences, or of the schedule, that this update removes.
 pub(super) fn release(txn: &mut Txn<'_>, before: &Schedule, after: Option<&Schedule>) {
     for at in requested(before) {
         if !after.is_some_and(|after| requested(after).any(|kept| kept == at)) {
@@ -46,7 +46,7 @@ pub(super) fn release(txn: &mut Txn<'_>, before: &Schedule, after: Option<&Sched
     }
 }
 
-/// Pauses a schedule and withdraws its approval. The reason replaces that of an earlier pause.
+/// Pauses a schedule and withdraws its approval. If it is already paused, `reason` replaces the earlier reason.
 pub(crate) fn suspend(txn: &mut Txn<'_>, name: &str, reason: &str) -> bool {
     let Some(mut it) = schedule(txn, name) else {
         return false;
@@ -78,7 +78,7 @@ pub(super) fn is_suspended(r: &dyn Read, it: &Schedule) -> bool {
     cluster::has_level_5(r) && rights::origin(r, Kind::Schedule, &it.name).is_none()
 }
 
-/// Binds a suspended schedule to the caller's credential, if the caller is its owner and has all of its rights.
+/// Lets the owner of a suspended schedule reactivate it with their current credential, if that has enough rights.
 pub(super) fn reclaim(txn: &mut Txn<'_>, it: &Schedule) -> Result<(), Reject> {
     let (who, token) = caller(txn)?;
     if is_suspended(txn, it) && who.operator == it.owner && (token.is_none() || token == it.token) {
@@ -87,7 +87,7 @@ pub(super) fn reclaim(txn: &mut Txn<'_>, it: &Schedule) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Refuses a caller whom the access policy would not let start the schedule's work directly.
+/// Rejects the caller unless the access policy would allow them to start the schedule's work directly.
 pub(super) fn check_caller(
     txn: &Txn<'_>,
     it: &Schedule,

@@ -40,7 +40,7 @@ fn known(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
 /// Returns the schedule if the caller is an admin, or is its owner with at least the schedule's rights.
 fn owned(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
     let (found, (who, token)) = (known(txn, name, reason)?, caller(txn)?);
-    // If the schedule stopped with its token, another of the owner's tokens may take it over.
+    // If the schedule's own token is not valid any more, another token of the same owner may manage it.
     let has_rights = token.is_none() || token == found.token || fire::check_owner(txn, &found).is_err();
     if who.role() == Role::Admin || (who.operator == found.owner && has_rights) {
         return Ok(found);
@@ -91,7 +91,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
         ));
     }
     let target = check_spec(&command.spec)?;
-    // Checked before `count`, which would make the new schedule look like another operator's.
+    // Check the quota before `count` adds the schedule, or it would be counted as another operator's.
     let within_share = shares::check(txn, Pool::Schedules, 1);
     let mut it = match schedule(txn, name) {
         Some(_) if command.replace => owned(txn, name, "")?,
@@ -101,7 +101,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
             ..Schedule::default()
         })?,
     };
-    // Dry-run the work, so that a mistake shows now and not at the first occurrence. The grant is checked last.
+    // Dry-run the work to report mistakes early. A missing grant is checked last, so that error can be ignored.
     let work = fire::work(target.clone(), new_id(txn, &it, "trial"));
     match work.apply(&mut Txn::new(txn, txn.index, txn.now, txn.actor, txn.request_id)) {
         Err(reject) if !matches!(reject.kind(), Code::NoGrant | Code::JobRateExceeded) => return Err(reject),
@@ -129,7 +129,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
-/// Settles the old spec's occurrences, so that a backfill cannot fill them with different work.
+/// Closes the old spec's pending and skipped occurrences, so that a backfill cannot run the new work for them.
 fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     const CHANGED: &str = "the schedule was changed";
     fire::drop_waiting(txn, it, CHANGED);
@@ -142,7 +142,7 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
         return;
     }
     if it.paused.is_empty() && (1..=command.wall_ms).contains(&it.next_at) {
-        // If a firing came in between, it has already counted the missed occurrences.
+        // If the schedule fired since the command was prepared, the missed occurrences are already counted.
         let missed = if command.old_next_at == it.next_at {
             command.old_missed
         } else {
@@ -154,7 +154,7 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     plan(it, command.wall_ms, command.next_at);
 }
 
-/// Sets the next occurrence, never before `settled_at`, so that a clock that moved back cannot repeat one.
+/// Sets the next occurrence. It is always after `settled_at`, so a clock that moves back cannot repeat an occurrence.
 fn plan(it: &mut Schedule, wall_ms: u64, next_at: u64) {
     it.settled_at = it.settled_at.max(wall_ms);
     it.next_at = next_at.max(it.settled_at.saturating_add(1));
@@ -293,7 +293,7 @@ fn cut_gaps(it: &mut Schedule, first: u64, last: u64) {
     }
 }
 
-/// Rejects a backfill whose first occurrence may already have run, or predates its four-eyes approval.
+/// Rejects a backfill that starts before a restore, or before the schedule's approval if the four-eyes rule applies.
 fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> Result<(), Reject> {
     if first <= it.restored_at && !command.include_restored {
         let cause = "slots from before the restore may have run; --include-restored runs them anyway";
@@ -301,7 +301,7 @@ fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> 
     }
     let approval = it.approval_id.and_then(|id| approvals::approval(txn, id));
     if let Some(approval) = approval.filter(|_| approvals::policy(txn).four_eyes) {
-        // The decision's timestamp uses the log's clock, so only its age can be compared with wall time.
+        // The decision's timestamp is in log time, so convert it to an age before comparing it with wall time.
         let age = txn.now.saturating_sub(approval.decided_at);
         if first <= command.wall_ms.saturating_sub(age).max(it.undecided_at) {
             let cause = "four eyes are required, and cover no slot before the decision; use a later --from";
@@ -315,7 +315,7 @@ fn backfill(txn: &mut Txn<'_>, command: &Backfill) -> Result<Schedule, Reject> {
     let (mut it, occurrences) = (owned(txn, &command.name, "")?, &command.occurrences);
     check_revision(&it, command.revision)?;
     check_caller(txn, &it, command.policy_decision.as_deref())?;
-    // Each occurrence keeps its part of the gap, so that the parts merge again if the backfill is interrupted.
+    // Store each occurrence's part of the gap, so that the gap can be rebuilt if the backfill is interrupted.
     let mut end = None;
     let piece = |&at: &u64| {
         let whole = it.gaps.iter().find(|gap| (gap.from..=gap.to).contains(&at))?;

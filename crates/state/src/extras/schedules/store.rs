@@ -44,7 +44,7 @@ fn due_names(r: &dyn Read, from: u64, until: u64, limit: usize) -> Vec<String> {
     )
 }
 
-/// The names of the unpaused schedules that are ahead of this wall time; see [`Schedule::is_ahead`].
+/// The names of unpaused schedules that have already handled occurrences after this wall time ([`Schedule::is_ahead`]).
 #[must_use]
 pub fn ahead(r: &dyn Read, wall_ms: u64) -> Vec<String> {
     let from = SCHEDULES_SETTLED.key(wall_ms.saturating_add(limits::OCCURRENCE_OVERDUE));

@@ -1,4 +1,4 @@
-//! The refusals, journal actions and hooks that tasks register with the core.
+//! The error codes, journal actions and hooks that the task feature registers with the core.
 
 use crate::extras::Extra;
 use crate::journal::Class;

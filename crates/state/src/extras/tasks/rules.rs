@@ -153,7 +153,7 @@ pub(crate) fn fail(txn: &mut Txn<'_>, id: Id, cause: &str) -> Option<String> {
     Some(model)
 }
 
-/// Cancels all open tasks, because the lost cluster may already have taken their next steps.
+/// Cancels all open tasks after a restore, because the old cluster may already have executed their next steps.
 pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
     for it in open_tasks(txn) {
         end(txn, it, Kind::Cancelled, reason);

@@ -1,4 +1,4 @@
-//! The jobs, approvals and runs of a task. The model chooses a tool and its input, and the spec everything else.
+//! Starts and stops a task's jobs, approvals and runs. The model chooses only the tool and its input.
 
 use super::tape::{record, record_step};
 use super::{Append, Kind, Task, Tool, spec};
@@ -34,7 +34,7 @@ fn run_with(run: StartRun, run_id: Id, input: &str) -> StartRun {
     }
 }
 
-/// Dry-runs each tool, so that a mistake shows before any tokens are spent. The grant is checked last.
+/// Dry-runs each tool, so that mistakes are reported before any model tokens are spent. A missing grant is ignored.
 pub(super) fn check_tools(txn: &Txn<'_>, tools: &[Tool]) -> Result<(), Reject> {
     check::count("the list of tools", tools.len(), limits::TASK_TOOLS)?;
     for (at, tool) in tools.iter().enumerate() {
@@ -102,7 +102,7 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
     let (Kind::Approval, Target::Run(run)) = (command.kind(), &target) else {
         target.policy_decision().clone_from(&command.policy_decision);
         let started = match target {
-            // The command `StartRun` refuses a task's grant.
+            // Call `start_run` directly, because the `StartRun` command rejects grants that belong to a task.
             Target::Run(run) => runs::start_run(txn, &run_with(run, id, &command.text)),
             job @ Target::Job(_) => work(job, id, &command.text).apply(txn),
         };

@@ -66,7 +66,7 @@ pub struct Entry {
     /// The entry's content, whose meaning depends on its [`Kind`].
     #[prost(string, tag = "6")]
     pub text: String,
-    /// The entry's chain hash; see [`link`].
+    /// The hash that chains this entry to the previous one, computed by [`link`].
     #[prost(message, required, tag = "7")]
     pub hash: Digest,
 }
@@ -105,7 +105,7 @@ impl Kind {
     }
 }
 
-/// Like [`record_step`], for an entry that involves no tool.
+/// Appends an entry that involves no tool to the task's tape.
 pub(super) fn record(txn: &mut Txn<'_>, it: &mut Task, kind: Kind, text: &str) {
     record_step(txn, it, kind, ("", None), text);
 }
@@ -180,7 +180,7 @@ pub(super) fn record_step(
     txn.put(&TASKS, it.id, it);
 }
 
-/// Deletes the oldest finished tasks while the limits are exceeded, up to about one full tape of entries per call.
+/// Deletes the oldest finished tasks while the limits are exceeded. One call deletes about `TAPE_ENTRIES` entries.
 pub(super) fn forget(txn: &mut Txn<'_>, mut totals: Totals) {
     let mut deleted = 0;
     while (totals.tasks > limits::TASKS || totals.bytes > limits::TAPES_BYTES)
@@ -211,7 +211,7 @@ mod tests {
     use crate::read::MemRead;
 
     #[test]
-    fn pruning_deletes_oldest_finished_task_and_keeps_open_ones() {
+    fn pruning_deletes_only_finished_tasks_oldest_first() {
         let (state, ids) = (MemRead::new(), [1, 2, 3].map(|byte| Id::from_bytes([byte; 16])));
         let txn = &mut Txn::new(&state, 1, 9, &Actor::System, Id::ZERO);
         for (id, kind) in ids.into_iter().zip([Kind::Failed, Kind::Succeeded, Kind::Prompt]) {

@@ -3,9 +3,9 @@
 //! A row holds the number, the name, the [`Class`], the message and the next step. In the texts, `{0}` is the first
 //! argument, `{0@}` shows it as a time and `{0~}` as a duration.
 //!
-//! Apply copies some texts into the state, such as the reason why a schedule skipped an occurrence, and replicas of two
-//! releases must write the same bytes. So never edit a released message, nor a next step in `tests/golden/noted.txt`.
-//! To reword them for people, append `displayed "message"` or `displayed "message", "next step"` to the row.
+//! Some texts are stored in the replicated state, where replicas of different releases must write the same bytes. So
+//! never edit a released message, or a next step that is listed in `tests/golden/noted.txt`. To change what users see,
+//! append `displayed "message"` or `displayed "message", "next step"` to the row.
 
 use std::fmt;
 
@@ -16,12 +16,12 @@ use crate::extras::EXTRAS;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Code(pub(crate) i32);
 
-/// One row of `refusals!`.
+/// The definition of one error code, as declared in a row of `refusals!`.
 pub(crate) struct Refusal {
     pub(crate) code: Code,
     pub(crate) name: &'static str,
     pub(crate) class: Class,
-    /// The message and the next step as apply stores them.
+    /// The message and suggested next step as they are stored in the replicated state.
     pub(crate) stored: [&'static str; 2],
     /// The message and the next step for people, if they differ from the stored ones.
     pub(crate) displayed: Option<[&'static str; 2]>,
@@ -52,14 +52,14 @@ macro_rules! refusals {
 }
 pub(crate) use refusals;
 
-/// The rows of each use of `refusals!`.
+/// The error code definitions, with one slice for each use of the `refusals!` macro.
 fn groups() -> impl Iterator<Item = &'static [Refusal]> {
     CORE.iter()
         .copied()
         .chain(EXTRAS.iter().map(|extra| extra.refusals))
 }
 
-/// The row of a number; `None` for a code of a later version.
+/// The definition of the error code with this number; `None` if only a newer release knows it.
 pub(super) fn find(number: i32) -> Option<&'static Refusal> {
     groups().find_map(|rows| rows.get(rows.binary_search_by_key(&number, |row| row.code.0).ok()?))
 }
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_has_its_own_number_and_row() {
+    fn every_error_code_has_a_unique_number() {
         assert!(groups().all(|rows| rows.is_sorted_by_key(|row| row.code)));
         for row in groups().flatten() {
             assert_eq!(row.code.row().name, row.name, "{} is used twice", row.code);

@@ -1,4 +1,4 @@
-//! The parts of keys, encoded so that bytes sort as values do.
+//! Key encoding for tables. The encoded bytes sort in the same order as the values.
 
 use crate::ids::{Digest, Id};
 

@@ -1,4 +1,4 @@
-//! Tests that every action has an audience, and that readers see only what they may.
+//! Tests that every journal action has a visibility rule, and that readers see only the rows permitted to them.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +67,7 @@ fn written() -> Vec<String> {
 }
 
 #[test]
-fn every_emitted_action_is_listed_exactly_once() {
+fn every_journal_action_has_exactly_one_visibility_rule() {
     let names: Vec<&str> = AUDIENCES.iter().map(|known| known.action).collect();
     assert!(names.windows(2).all(|pair| pair[0] < pair[1]), "{names:?}");
     let written = written();
@@ -81,7 +81,7 @@ fn every_emitted_action_is_listed_exactly_once() {
 }
 
 #[test]
-fn node_sees_only_its_own_rows() {
+fn node_sees_only_its_own_journal_rows() {
     let (own, other) = (Id::from_bytes([1; 16]), Id::from_bytes([2; 16]));
     let device = own.to_string();
     let finished = row(
@@ -114,7 +114,7 @@ fn node_sees_only_its_own_rows() {
 }
 
 #[test]
-fn cluster_rows_reach_all_nodes_without_peer_addresses() {
+fn nodes_see_cluster_journal_rows_without_peer_addresses() {
     let moved = row(
         "cluster.replica_moved",
         "operator/anna",
@@ -126,7 +126,7 @@ fn cluster_rows_reach_all_nodes_without_peer_addresses() {
 }
 
 #[test]
-fn unlisted_action_is_hidden_from_nodes_and_redacted_for_viewers() {
+fn details_of_an_unknown_journal_action_are_hidden_from_nodes_and_viewers() {
     let odd = row("odd.thing", "system", "x", &[("device", "y"), ("source", "z")]);
     assert_eq!(concerns(&odd), Concerns::Nobody);
     assert_eq!(for_node(&odd, Id::from_bytes([1; 16])), None);
