@@ -125,7 +125,7 @@ struct Inner {
     endpoint_cache: EndpointCache,
     draining: AtomicBool,
     disk: watch::Sender<DiskReport>,
-    /// A cached lower bound of the cluster's feature level.
+    /// The cluster's feature level when it was last checked. The real level may be higher, but never lower.
     level: AtomicU32,
     stopping: watch::Sender<bool>,
 }
@@ -293,13 +293,13 @@ impl Control {
         &self.inner.config.timings
     }
 
-    /// How many sessions of nodes this replica holds.
+    /// Returns the number of node sessions on this replica.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.registry().count()
     }
 
-    /// How many readers of the feed this replica has.
+    /// Returns the number of event feed subscriptions on this replica.
     #[must_use]
     pub fn reader_count(&self) -> usize {
         self.readers().count()
@@ -340,7 +340,8 @@ impl Control {
         self.inner.draining.load(Ordering::SeqCst)
     }
 
-    /// Stores the latest disk measurement. The cluster status shows it, and a full disk refuses new work.
+    /// Stores the latest disk measurement, which is shown in the cluster status and blocks new work if the disk is
+    /// full.
     pub fn note_disk(&self, disk: DiskReport) {
         self.inner.disk.send_replace(disk);
     }
@@ -353,8 +354,8 @@ impl Control {
         *self.inner.stopping.borrow()
     }
 
-    /// Returns the log time used for expiry. It is never before the state's clock, which a leader with a fast clock may
-    /// have advanced.
+    /// Returns the current log time, for expiry checks. It is at least the time of the last applied entry, which may
+    /// come from a leader with a fast clock.
     pub(crate) fn now_ms(&self, view: &dyn Read) -> u64 {
         self.replica().log_ms().max(palyra_state::clock(view))
     }
@@ -453,7 +454,7 @@ impl Control {
         arrived.map_err(|_| receipt.unknown())
     }
 
-    /// Like [`Control::check_fresh`], after a write: staleness is reported as an unknown outcome.
+    /// Checks for recent quorum contact after a write. Because the write is committed, a failure is `Error::Unknown`.
     pub(crate) fn fresh_after(&self, receipt: Receipt) -> Result<(), Error> {
         self.check_fresh().map_err(|_| receipt.unknown())
     }
@@ -526,7 +527,7 @@ impl Control {
     }
 }
 
-/// Returns a caller's requested wait, capped at `most`. A request of 0 means `default`.
+/// Returns the requested wait time, capped at `most`. If `asked_ms` is 0, uses `default`.
 pub(crate) fn bounded_wait(asked_ms: u64, default: Duration, most: Duration) -> Duration {
     let asked = if asked_ms == 0 {
         default

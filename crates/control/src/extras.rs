@@ -16,7 +16,7 @@ use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::control::Control;
 
-/// Wraps each function `(&Handle, &Caller, request)` in a method of the same name, which the table of calls names.
+/// Wraps each function `(&Handle, &Caller, request)` in a `Control` method of the same name, for the router to call.
 macro_rules! handlers {
     ($($module:ident::$name:ident($request:ty) -> $response:ty;)*) => {
         impl Control {$(
@@ -47,7 +47,7 @@ impl Control {
         );
     }
 
-    /// Runs only the loop of model calls. The simulator uses this in place of [`Control::run_extras`].
+    /// Runs only the background loop for model calls. The simulator uses this instead of [`Control::run_extras`].
     pub async fn keep_model_calls(self) {
         models::upkeep::run(self.handle()).await;
     }

@@ -63,7 +63,7 @@ impl Control {
     }
 }
 
-/// Spawns a loop that the replica cannot work without. If it died unnoticed, the replica would only look healthy.
+/// Spawns an essential background loop. Its failure must not go unnoticed, or the replica would wrongly look healthy.
 fn run_vital(what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
     platform::spawn(platform::vital(what, task)).detach();
 }

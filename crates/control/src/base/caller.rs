@@ -35,7 +35,7 @@ pub enum Caller {
     Peer(u64),
 }
 
-/// The credential and connection of an operator's call. A stream keeps it, to authorise each response again.
+/// The credential and connection of an operator's call. Streams keep them in order to authorise every response.
 #[derive(Debug, Clone)]
 pub struct Origin {
     /// The identity in the presented certificate or token.
@@ -54,7 +54,7 @@ pub struct EnrolSource {
     pub connection: u64,
     /// The machine's address, without the port.
     pub address: String,
-    /// `tls-server-end-point` of the certificate that the listener showed on this connection.
+    /// The `tls-server-end-point` channel binding: a hash of the server certificate used on this connection.
     pub end_point: [u8; 32],
 }
 
@@ -69,7 +69,7 @@ pub fn network_of(address: IpAddr) -> IpAddr {
 }
 
 impl Caller {
-    /// The actor that goes into the log.
+    /// Returns the caller as the [`Actor`] that is recorded in the Raft log.
     #[must_use]
     pub fn actor(&self) -> Actor {
         match self {

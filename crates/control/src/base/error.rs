@@ -26,7 +26,7 @@ use crate::base::pace::SessionRefusal;
 pub enum Error {
     /// The state machine refused; nothing changed.
     Rejected(Reject),
-    /// The control plane refused before it asked the state machine; nothing changed.
+    /// The control plane refused the request before proposing it to Raft; nothing changed.
     Refused(Refusal),
     /// No leader can be reached; nothing changed.
     Unavailable {
@@ -111,7 +111,7 @@ pub enum Refusal {
     WrongTicket,
     /// The server nonce was not issued to this connection, is already used, or has expired.
     UnknownNonce,
-    /// The CSR is not the one that the exchange began with.
+    /// The CSR differs from the CSR that was sent at the start of the pairing exchange.
     OtherCsr,
     /// The token that fetches a pairing's outcome is wrong, or there is no such pairing.
     WrongFetchToken,
@@ -135,17 +135,17 @@ pub enum Refusal {
     DiskFull,
     /// This replica's disk cannot hold a backup's temporary files; another replica's may.
     Disk {
-        /// The directory and what it lacks.
+        /// The directory and the problem with it.
         cause: String,
     },
     /// The test write to a new backup target failed.
     BackupTarget {
-        /// The replica that tried, and the error.
+        /// The replica that attempted the write, and the error.
         cause: String,
     },
     /// The session is closed.
     SessionEnded {
-        /// The reason, as in the session's goodbye.
+        /// The reason code, the same as in the session's `Goodbye` message.
         code: &'static str,
     },
     /// A message violates the session protocol.

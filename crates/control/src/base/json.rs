@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_json_passes_and_invalid_json_is_rejected() {
+    fn json_check_accepts_only_valid_json() {
         for good in [
             "{}",
             "null",

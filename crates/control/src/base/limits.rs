@@ -12,8 +12,8 @@ pub struct Timings {
     pub heartbeat_interval: Duration,
     /// How long a node may be silent before its session is closed.
     pub heartbeat_timeout: Duration,
-    /// How long this replica keeps serving without quorum contact. Revocations wait for this time, so it should be the
-    /// same on all replicas.
+    /// How long this replica keeps serving without quorum contact. A revocation may have to wait this long for an
+    /// unreachable replica, so the value should be the same on all replicas.
     pub max_staleness: Duration,
     /// Time without contact after which the leader detaches a replica's sessions.
     pub replica_lost_after: Duration,
@@ -21,13 +21,13 @@ pub struct Timings {
     pub call_timeout: Duration,
     /// How long a session's outbound message may wait for a reader that stalls.
     pub stall_timeout: Duration,
-    /// How long a node whose session ended is suspect before it is offline.
+    /// How long a node keeps the status `suspect` after its session ends, before it becomes `offline`.
     pub suspect_for: Duration,
     /// How long a node may be offline before it counts as gone, unless it sets its own value. `None` means no limit.
     pub lost_after: Option<Duration>,
     /// The time over which a stopping replica spreads the closing of its sessions.
     pub drain: Duration,
-    /// How long an attach may wait in the queue. Less than the node's own timeout of 10 s.
+    /// How long a node's request to open a session may wait in the queue. Less than the node's own 10 s timeout.
     pub attach_wait: Duration,
     /// The lifetime of the node certificates that this replica signs.
     pub node_validity: Duration,
@@ -108,9 +108,9 @@ pub struct Limits {
     pub exchanges_per_source: usize,
     /// The maximum number of PINs being created at once. Each takes 19 MiB and tens of milliseconds.
     pub minting: usize,
-    /// The maximum number of concurrent attaches: about as many as one log write handles well.
+    /// The maximum number of sessions being opened at once: about as many as fit well in one Raft log write.
     pub attaches: usize,
-    /// The maximum number of attaches that wait in the queue.
+    /// The maximum number of queued requests to open a session.
     pub attach_queue: usize,
 }
 
@@ -134,10 +134,10 @@ impl Default for Limits {
     }
 }
 
-/// The limit on concurrent lists and searches: (total, per caller). Scans are queued, so the second number also bounds
-/// how many scans of one caller others may wait for.
+/// The limit on concurrent list and search calls: (total, per caller). Scans share one queue, so the per-caller limit
+/// also bounds how long one caller can delay the others.
 pub const LISTS: (u64, u64) = (2_048, 128);
-/// The limit on journal streams: (total, per caller). The second number is the same as for event feeds.
+/// The limit on open journal streams: (total, per caller). Event feeds have the same per-caller limit.
 pub const FOLLOWERS: (u64, u64) = (1_024, 64);
 /// The limit on downloads of run files: (total, per caller). Each holds a 256 KiB chunk in memory.
 pub const DOWNLOADS: (u64, u64) = (1_024, 256);
@@ -149,9 +149,9 @@ pub const LIVE_PAGES: (u64, u64) = (256, 64);
 pub const MODEL_CALLS: (u64, u64) = (1_024, 768);
 /// The limit on the bytes of model requests and responses in memory: (total, per caller).
 pub const MODEL_BYTES: (u64, u64) = (1 << 30, 768 << 20);
-/// Longest wait for the end of a dispatch.
+/// The longest time that a caller may wait for a job to finish.
 pub const DISPATCH_WAIT_MAX: Duration = Duration::from_secs(300);
-/// Longest wait for the outcome of a pairing, and for messages of a polling node.
+/// The longest wait of a long poll, either for a pairing's outcome or for a node's next messages.
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The longest wait for new output of a program.
 pub const LOGS_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -163,31 +163,31 @@ pub const OUTPUT_LINES: usize = 512;
 pub const OUTPUT_BYTES: usize = 64 * 1024;
 /// The maximum length of an output line. Longer lines are truncated.
 pub const OUTPUT_LINE_MAX: usize = 1024;
-/// The maximum number of output messages per second for one dispatch. A node sends five.
+/// The maximum number of output messages per second for one job. Nodes normally send five per second.
 pub const OUTPUT_BATCHES: usize = 32;
-/// The default wait for the enforcement of a revocation.
+/// How long a caller waits by default for all replicas to enforce a revocation.
 pub const ENFORCE_WAIT: Duration = Duration::from_secs(10);
-/// Longest wait for the enforcement of a revocation.
+/// The longest time that a caller may wait for all replicas to enforce a revocation.
 pub const ENFORCE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// The margin added to `max_staleness` before a silent replica counts as unable to serve. It covers clock drift, and
 /// the up to [`WATCH_PAUSE`] that a replica needs to notice that it is stale.
 pub const LAPSE_MARGIN: Duration = Duration::from_secs(2);
-/// How long a removed replica still has to confirm revocations. It serves nodes until it learns of its removal or
-/// becomes stale.
+/// How long after its removal a replica must still confirm revocations. This is needed because it keeps serving nodes
+/// until it learns of its removal or loses quorum contact.
 pub const REMOVED_LINGERS: Duration = Duration::from_secs(120);
 /// The longest interval between two checks of this replica's staleness and its sessions.
 pub const WATCH_PAUSE: Duration = Duration::from_secs(1);
-/// How often a replica sends its liveness digest to the leader.
+/// How often a replica sends its liveness report to the leader.
 pub const DIGEST_EVERY: Duration = Duration::from_secs(1);
-/// The maximum number of attaching devices listed in a digest. While there are more, the leader marks no node as gone.
+/// The maximum number of connecting nodes in a liveness report. If there are more, the leader marks no node `gone`.
 pub const DIGEST_ATTACHING: usize = 1_024;
 /// The timeout for asking another replica when it last saw some nodes.
 pub const SEEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between closing two sessions at shutdown, unless that would exceed [`Timings::drain`].
 pub const GOODBYE_PAUSE: Duration = Duration::from_millis(2);
-/// The jitter with which nodes that were sent away together reconnect to another replica.
+/// The jitter for reconnecting to another replica, when many sessions are closed at once.
 pub const MOVE_SPREAD: Duration = Duration::from_millis(250);
-/// The longest interval between two searches for sessions that the state records but this replica does not hold.
+/// The longest interval between checks for orphaned sessions: recorded in the state, but not open on this replica.
 pub const ORPHANS_PAUSE: Duration = Duration::from_secs(2);
 /// How long renewals of leases are gathered before they are committed together.
 pub const RENEW_EVERY: Duration = Duration::from_millis(250);
@@ -205,15 +205,15 @@ pub const OPERATOR_VALIDITY: Duration = Duration::from_millis(30 * palyra_state:
 pub const OPERATOR_TTL_MAX_MS: u64 = 366 * palyra_state::limits::DAY;
 /// The default lifetime of a node certificate.
 pub const NODE_VALIDITY: Duration = Duration::from_millis(palyra_pki::ca::NODE_VALIDITY_MS);
-/// The lifetime of a replica certificate, in milliseconds. It equals that of the replica's intermediate CA.
+/// The lifetime of a replica certificate in milliseconds, the same as for the replica's intermediate CA.
 pub const REPLICA_TTL_MS: u64 = palyra_pki::ca::AUTHORITY_VALIDITY_MS;
-/// Journal rows that one step of a tail reads.
+/// The number of rows that a journal stream reads at a time.
 pub const TAIL_ROWS: usize = 256;
-/// The maximum bytes of rows in one feed message, unless a single row is larger. It fits every transport's frame.
+/// The maximum size in bytes of one feed message, chosen to fit every transport's frame. A single row may exceed it.
 pub const EVENT_BYTES: usize = 256 * 1024;
-/// The maximum number of past rows that a tail can start with. To read more, give a cursor.
+/// The maximum number of past rows at the start of a journal stream. A client that wants more must pass a cursor.
 pub const NEWEST_ROWS: usize = 4_096;
-/// The maximum size of a list page in bytes. A larger page ends early. One node registration may have 30 KiB.
+/// The maximum size of a list page in bytes. It is needed because one node's record can be as large as 30 KiB.
 pub const PAGE_BYTES: usize = 4 << 20;
 /// The maximum number of concurrent scans. Further ones wait, so that `apply` keeps its share of the CPU.
 pub const SEARCHES: usize = 2;
@@ -234,7 +234,7 @@ const _: () = {
     assert!(WATCH_PAUSE.as_millis() < LAPSE_MARGIN.as_millis());
 };
 
-/// The permits of the semaphore that counts commits in progress. It is not meant as a limit.
+/// The size of the semaphore that counts commits in progress. It is so large that it never acts as a limit.
 pub(crate) const COMMITS: u32 = 1 << 20;
 
 #[cfg(test)]
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_timings_are_valid_and_errors_name_field() {
+    fn timings_check_accepts_defaults_and_names_the_invalid_field() {
         assert_eq!(Timings::default().check(), Ok(()));
         let hasty = Timings {
             heartbeat_timeout: Duration::from_secs(3),

@@ -18,7 +18,7 @@ pub struct Pace {
 }
 
 impl Error {
-    /// Returns when to retry, if this replica has advice on that.
+    /// Returns the suggested retry delay, if the error has one.
     #[must_use]
     pub fn pace(&self) -> Option<Pace> {
         match self {
@@ -59,7 +59,7 @@ pub enum SessionRefusal {
         /// When to retry.
         pace: Pace,
     },
-    /// More nodes wait to be attached than this replica can serve in time.
+    /// Too many nodes are waiting for a session, so this replica cannot serve them all in time.
     TooManyAttaches {
         /// The number of nodes that are waiting.
         waiting: usize,

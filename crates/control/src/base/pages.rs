@@ -14,7 +14,7 @@ pub(crate) fn page_size(page: Option<&Page>) -> usize {
     }
 }
 
-/// The id that a page begins after.
+/// Parses the page cursor: the id after which the page starts, or `None` for the first page.
 pub(crate) fn page_start(page: Option<&Page>) -> Result<Option<Id>, Error> {
     let after = page.map_or("", |page| &page.after);
     if after.is_empty() {

@@ -1,15 +1,15 @@
-//! Adds names to refusals about a node before they reach the caller.
+//! Replaces node ids with node names in error messages before they reach the caller.
 //!
-//! The state machine stores refusals with ids, and every release must store the same bytes, so names are added here.
+//! The state machine cannot do this itself: it stores its rejections, and every release must store the same bytes.
 
 use palyra_state::{Code, Id, Read, Reject, identity, nodes};
 
 use crate::base::selector::with_device_name;
 
-/// A refusal lists this many capabilities, so that it stays readable.
+/// The maximum number of capabilities that an error message lists, to keep it readable.
 const LISTED: usize = 16;
 
-/// The refusal with the node's name in place of its id. For a missing capability it lists those that the node offers.
+/// Replaces the node's id with its name in a rejection. If a capability is missing, also lists the available ones.
 pub(crate) fn with_names(view: &dyn Read, mut reject: Reject) -> Reject {
     let words = reject.args.iter().flat_map(|arg| arg.split(' '));
     let mut ids = words.filter_map(Id::parse);

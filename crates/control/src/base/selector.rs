@@ -11,7 +11,7 @@ use palyra_state::{
 
 use crate::base::error::{Error, Refusal};
 
-/// How many matches an ambiguous selector shows.
+/// The number of matches listed in the error for an ambiguous selector.
 const SHOWN: usize = 5;
 
 /// Parses a ULID from a request field.
@@ -40,7 +40,7 @@ pub(crate) fn parse_exact_id(field: &'static str, text: &str) -> Result<Id, Erro
     ))
 }
 
-/// Like [`device`], but among devices with the same name, prefers the one in use. For reading a node or giving it work.
+/// Like [`device`], but if several devices share the name, prefers the active node. Used for reads and new jobs.
 pub(crate) fn node(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if Id::parse(selector).is_none()
         && let [only] = in_use(view, devices_named(view, selector))[..]
@@ -55,14 +55,14 @@ pub(crate) fn node_if_named(view: &dyn Read, selector: &str) -> Result<Option<Id
     (!selector.is_empty()).then(|| node(view, selector)).transpose()
 }
 
-/// Returns those of the devices that are registered nodes and not gone, or all of them if none is.
+/// Keeps the devices that are registered nodes and not `gone`. If that would leave none, keeps all of them.
 fn in_use(view: &dyn Read, named: Vec<Id>) -> Vec<Id> {
     let is_used = |id: &Id| nodes::node(view, *id).is_some_and(|node| node.status() != NodeStatus::Gone);
     let used: Vec<Id> = named.iter().copied().filter(is_used).collect();
     if used.is_empty() { named } else { used }
 }
 
-/// The device that a selector names.
+/// Resolves a device's id, name or id prefix to its id.
 pub(crate) fn device(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
@@ -85,7 +85,7 @@ pub(crate) fn device(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     one_device(view, "device", selector, found)
 }
 
-/// Like [`one`], but an ambiguity error also shows each device's status, which helps users to tell them apart.
+/// Returns the only device in `found`. If there are several, the error shows each one's status to tell them apart.
 fn one_device(view: &dyn Read, kind: &'static str, selector: &str, found: Vec<Id>) -> Result<Id, Error> {
     let stands = |id: &Id| match (identity::device(view, *id), nodes::node(view, *id)) {
         (None, _) => "removed",
@@ -96,7 +96,7 @@ fn one_device(view: &dyn Read, kind: &'static str, selector: &str, found: Vec<Id
     one_of(kind, selector, found, |id| format!("{id} ({})", stands(id)))
 }
 
-/// Removed devices of this name.
+/// Returns the ids of the removed devices with this name.
 fn removed_named(view: &dyn Read, name: &str) -> Vec<Id> {
     let mut found = Vec::new();
     let mut after = None;
@@ -108,8 +108,7 @@ fn removed_named(view: &dyn Read, name: &str) -> Vec<Id> {
     }
 }
 
-/// Trusted devices of this name; if there are none, revoked ones: a repeated revocation still finds its
-/// device.
+/// Returns the trusted devices with this name. Falls back to revoked ones, so that a revocation can be retried.
 fn devices_named(view: &dyn Read, name: &str) -> Vec<Id> {
     let (mut trusted, mut revoked) = (Vec::new(), Vec::new());
     let mut after = None;
@@ -176,7 +175,7 @@ fn requests_of(view: &dyn Read, wanted: impl Fn(&pairing::Request) -> bool) -> V
     }
 }
 
-/// The code that a selector names: its id, a prefix, or its number with or without the `C`.
+/// Resolves a pairing code by its id, an id prefix, or its number (with or without the leading `C`).
 pub(crate) fn code(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
@@ -197,7 +196,7 @@ pub(crate) fn code(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     one("pairing code", selector, matching.map(|code| code.id).collect())
 }
 
-/// The dispatch that a selector names: its id, or a prefix of one.
+/// Resolves a job's id or id prefix to the full id.
 pub(crate) fn dispatch_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
@@ -217,7 +216,7 @@ pub(crate) fn dispatch_id(view: &dyn Read, selector: &str) -> Result<Id, Error> 
     one("dispatch", selector, found)
 }
 
-/// The approval that a selector names: its id, or a prefix of one.
+/// Resolves an approval's id or id prefix to the full id.
 pub(crate) fn approval(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
@@ -227,7 +226,7 @@ pub(crate) fn approval(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     one("approval", selector, found.into_iter().map(|it| it.id).collect())
 }
 
-/// The grant that a selector names: its id, or a prefix of one.
+/// Resolves a grant's id or id prefix to the full id.
 pub(crate) fn grant(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
@@ -237,7 +236,7 @@ pub(crate) fn grant(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     one("grant", selector, found.into_iter().map(|it| it.id).collect())
 }
 
-/// The worker that a selector names: its id, a prefix of one, or the name of its device.
+/// Resolves a worker's id, id prefix or device name to the full id.
 pub(crate) fn worker(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
@@ -252,7 +251,7 @@ pub(crate) fn worker(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     one_device(view, "worker", selector, named)
 }
 
-/// The run that a selector names: its id, or a prefix of one.
+/// Resolves a run's id or id prefix to the full id.
 pub(crate) fn run_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     by_prefix("run", selector, |first, last| {
         let found = runs::runs_between(view, first, last, SHOWN + 1);
@@ -260,7 +259,7 @@ pub(crate) fn run_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     })
 }
 
-/// The lease that a selector names: its id, or a prefix of one.
+/// Resolves a lease's id or id prefix to the full id.
 pub(crate) fn lease_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     by_prefix("lease", selector, |first, last| {
         let found = runs::leases_between(view, first, last, SHOWN + 1);
@@ -268,7 +267,7 @@ pub(crate) fn lease_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     })
 }
 
-/// The task that a selector names: its id, or a prefix of one.
+/// Resolves a task's id or id prefix to the full id.
 pub(crate) fn task_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     by_prefix("task", selector, |first, last| {
         let found = palyra_state::tables::TASKS.between(view, first, last, SHOWN + 1);
@@ -348,7 +347,7 @@ pub(crate) fn device_name(view: &dyn Read, id: Id) -> String {
         .unwrap_or_default()
 }
 
-/// The name of a device for messages, also after it was removed; its id once it is purged.
+/// Returns a device's name for use in messages, even if it was removed. Falls back to the id if it was purged.
 pub(crate) fn device_label(view: &dyn Read, id: Id) -> String {
     let name = identity::device(view, id).map(|device| device.name);
     name.or_else(|| identity::ban(view, id).map(|ban| ban.name))
@@ -356,7 +355,7 @@ pub(crate) fn device_label(view: &dyn Read, id: Id) -> String {
         .unwrap_or_else(|| id.to_string())
 }
 
-/// The text with the device's name in place of its id, if the name selects this device when pasted into a shell.
+/// Replaces the device's id in `text` with its name, if the name is unambiguous and safe to paste into a shell.
 pub(crate) fn with_device_name(view: &dyn Read, id: Id, text: &str) -> String {
     let name = device_label(view, id);
     let is_plain = name

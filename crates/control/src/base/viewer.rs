@@ -16,12 +16,12 @@ use palyra_state::access::Role;
 
 use crate::base::caller::Caller;
 
-/// Whether the caller has no role above viewer. A token's role counts, not its operator's.
+/// Whether the caller has at most the viewer role. For a token, this checks the token's role, not its owner's.
 pub(crate) fn is_viewer(caller: &Caller) -> bool {
     !matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer)
 }
 
-/// The reply as this caller may see it.
+/// Removes the fields that viewers may not see from the reply, if the caller is a viewer.
 pub(crate) fn redact<A: 'static>(caller: &Caller, mut reply: A) -> A {
     if is_viewer(caller) {
         hide(&mut reply);
@@ -68,7 +68,7 @@ fn hide_in_device(device: &mut DeviceInfo) {
     }
 }
 
-/// The stored summary of a pairing ends with "; from ADDRESS, by METHOD".
+/// Hides the client address in a pairing approval, by cutting "; from ADDRESS, by METHOD" off its summary.
 fn hide_in_approval(approval: &mut ApprovalInfo) {
     if approval.subject == "pairing"
         && let Some(prompt) = &mut approval.prompt

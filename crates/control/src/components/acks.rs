@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn returned_batch_is_kept_unless_generation_changed() {
+    fn failed_ack_batch_is_requeued_unless_trust_bundle_changed() {
         let mut acks = Acks::default();
         acks.turn_to(2);
         acks.devices

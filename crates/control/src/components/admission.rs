@@ -1,8 +1,8 @@
-//! [`Admission`]: a FIFO queue that limits how many nodes attach at the same time.
+//! [`Admission`]: a FIFO queue that limits how many nodes attach (open a session) at the same time.
 //!
 //! Each attach is a log entry, and when a replica dies thousands of nodes reconnect at once. The queue is bounded in
-//! length and in waiting time. A node that does not get a turn is refused with a retry delay. A cancelled attach leaves
-//! nothing behind. Messages of existing sessions do not pass through this queue.
+//! length and in waiting time; beyond that, a node is refused with a retry delay. A cancelled attach leaves no state.
+//! Messages of existing sessions do not pass through this queue.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn attach_times_out_in_queue() {
+    async fn queued_attach_request_times_out() {
         let admission = small();
         let _held = admission.turn(id(1)).await.unwrap();
         let refused = admission.turn(id(2)).await.unwrap_err();

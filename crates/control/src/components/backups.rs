@@ -23,7 +23,7 @@ pub trait BackupWriter: Send + Sync {
     /// Writes a small file to a schedule's target and deletes it. Takes at most [`PROBE_LIMIT`].
     fn probe(&self, schedule: Schedule, keys: Keyring) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Whether `kek.command` supplies the KEK, which then outlives the cluster without an export.
+    /// Whether the KEK comes from the configured `kek.command`. If so, it survives the cluster without being exported.
     fn has_kek_command(&self) -> bool;
 }
 

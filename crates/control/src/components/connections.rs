@@ -34,7 +34,7 @@ pub struct Unwelcome {
     /// Why the connection is refused.
     pub error: Error,
     /// If set, the connection may stay open until [`ConnectionGuard::closed`] resolves, only so that the client can
-    /// learn the reason. If `None`, it must be closed now.
+    /// read the error. If `None`, the connection must be closed now.
     pub stays: Option<ConnectionGuard>,
 }
 
@@ -84,15 +84,15 @@ struct Connection {
 }
 
 impl Connection {
-    /// Whether a revocation waits for this connection to close. It ignores refused ones that arrived later, because a
-    /// client could otherwise delay it forever by reconnecting.
+    /// Whether a revocation must wait for this connection to close. Connections that arrived later and were refused do
+    /// not count, because a client could otherwise delay the revocation forever by reconnecting.
     fn is_awaited(&self) -> bool {
         !self.refused || self.close.borrow().is_some()
     }
 }
 
-/// The maximum number of connections of one node, with room for dead ones that are not noticed yet. Beyond it, the
-/// oldest is closed.
+/// The maximum number of connections per node; beyond it, the oldest is closed. It allows for dead connections that
+/// have not been detected yet.
 const PER_NODE: usize = 16;
 
 #[derive(Debug, Default)]
@@ -199,7 +199,7 @@ impl Connections {
         guard.leaves = Some((platform::now() + REFUSED_STAY, end));
     }
 
-    /// The identities of the connections of one subject, with their ids.
+    /// Returns the id and peer identity of each connection from `subject`.
     pub(crate) fn of_subject(&self, subject: &str) -> Vec<(u64, PeerIdentity)> {
         let live = self.live.lock();
         let matching = live

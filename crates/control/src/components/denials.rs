@@ -17,7 +17,7 @@ pub(crate) const WINDOW: Duration = Duration::from_secs(60);
 const CALLS: usize = 12;
 /// The caller name of the overflow group, used when the queue is full. No operator can have this name.
 const OTHERS: &str = "(others)";
-/// Why calls are denied, as the metric labels it.
+/// The values of the `reason` label in the metric for denied calls.
 const REASONS: [&str; 4] = ["credential", "other", "policy", "role"];
 
 /// A caller and an error code.
@@ -31,7 +31,7 @@ pub(crate) struct Denials(Mutex<Counts>);
 struct Counts {
     totals: BTreeMap<&'static str, u64>,
     waiting: BTreeMap<Key, Denial>,
-    /// The groups that already got a row in this window.
+    /// The (caller, error code) pairs that already have a journal row in the current time window.
     recorded: BTreeSet<Key>,
 }
 
@@ -67,7 +67,7 @@ impl Denials {
         }
     }
 
-    /// Takes the groups that may get a row now.
+    /// Removes and returns the grouped denials that may be written to the journal now.
     pub(crate) fn take(&self, is_new_window: bool) -> Vec<Denial> {
         let Counts {
             waiting, recorded, ..
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn denial_flood_yields_bounded_rows_with_exact_count() {
+    fn many_denied_calls_are_all_counted_in_few_journal_rows() {
         let (denials, mut rows) = (Denials::default(), Vec::new());
         for number in 0..5_000 {
             let caller = format!("caller-{}", number % 100);

@@ -5,10 +5,10 @@
 use palyra_state::Command;
 
 const MIB: u64 = 1 << 20;
-/// A mean sync of this length takes more than half of the shortest election timeout.
+/// The mean fsync time at which a disk counts as slow: more than half of the shortest election timeout.
 const SLOW_SYNC_US: u64 = 250_000;
-/// The commands that a full disk refuses. All others still work, so that running work can finish and access can be
-/// revoked.
+/// The commands that are refused when the disk is full. All others still work, so that running work can finish and
+/// access can be revoked.
 const NEW_WORK: [&str; 6] = [
     "approvals.create_grant",
     "dispatch.submit",
@@ -36,9 +36,9 @@ pub struct DiskReport {
 }
 
 impl DiskReport {
-    /// Bytes that a backup leaves free on a disk, which a replica may be using.
+    /// The free space, in bytes, that a backup must leave, because a replica may be using the same disk.
     pub const BACKUP_RESERVE: u64 = 256 * MIB;
-    /// Inodes that a backup leaves free, and below which no new work is taken. Each flush of the database needs some.
+    /// The minimum number of free inodes, below which backups and new work are refused. Database flushes need inodes.
     const INODE_RESERVE: u64 = 100;
 
     /// Whether so few inodes are free that the database will soon fail.
@@ -51,18 +51,18 @@ impl DiskReport {
         self.available_bytes < (self.size_bytes / 100 * percent).min(cap)
     }
 
-    /// Whether only the reserve is left, so that new work is refused.
+    /// Whether free space is so low (under 5 %, capped at 256 MiB) that new work is refused.
     fn is_full(&self) -> bool {
         self.is_below(5, 256 * MIB)
     }
 
-    /// Whether the reserve is used up as well, so that the next flush of the database would fail.
+    /// Whether the disk has so little free space that the next database flush would fail.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.is_below(1, 32 * MIB)
     }
 
-    /// The names of the conditions that hold.
+    /// Returns the names of the disk's current conditions, such as `DiskLow`.
     #[must_use]
     pub fn conditions(&self) -> Vec<&'static str> {
         let refuses_backups = self.size_bytes > 0 && self.available_bytes < Self::BACKUP_RESERVE;
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn thresholds_suit_small_and_large_disks() {
+    fn free_space_thresholds_scale_with_disk_size() {
         for (available, size, conditions, is_exhausted) in [
             (0, 0, "", false),
             (1_500, 10_000, "", false),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn low_inodes_warn_and_then_refuse_new_work() {
+    fn inode_shortage_causes_a_warning_before_new_work_is_refused() {
         let submit = palyra_state::dispatch::Submit::default().into();
         for (available_inodes, inodes, conditions, refuses) in [
             (0, 0, "", false),

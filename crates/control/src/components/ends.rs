@@ -1,4 +1,4 @@
-//! [`Ends`]: the queue of closed sessions whose end is not committed yet.
+//! [`Ends`]: the queue of sessions that are closed here but still open in the replicated state.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::base::sync::Mutex;
 use crate::components::outbox::End;
 use crate::components::registry::Entry;
 
-/// Closed sessions that wait for `loops::ends` to commit them.
+/// Closed sessions that the `loops::ends` task has yet to record in the Raft log.
 #[derive(Debug, Default)]
 pub(crate) struct Ends {
     queue: Mutex<VecDeque<(Arc<Entry>, End)>>,
@@ -18,7 +18,7 @@ pub(crate) struct Ends {
 }
 
 impl Ends {
-    /// Queues a session's end. The entry is marked as settled once the end is committed.
+    /// Queues a closed session, to be recorded in the Raft log. After the commit, its entry is marked as settled.
     pub(crate) fn tell(&self, entry: Arc<Entry>, end: End) {
         self.queue.lock().push_back((entry, end));
         self.arrived.notify_one();

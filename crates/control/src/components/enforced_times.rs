@@ -7,12 +7,12 @@ use palyra_platform::{self as platform, Instant};
 
 use crate::base::sync::Mutex;
 
-/// The resolution of the recorded times. The newest [`MARKS`] of them are kept.
+/// The resolution of the recorded enforcement times.
 const MARK: Duration = Duration::from_millis(100);
 
 const MARKS: usize = 4_096;
 
-/// Maps log indexes to the time at which this replica had enforced them. A time may be too late, never too early.
+/// Maps each log index to the time when this replica enforced it. A recorded time can be late, but never early.
 #[derive(Debug)]
 pub(crate) struct EnforcedTimes(Mutex<VecDeque<Mark>>);
 
@@ -33,7 +33,7 @@ impl EnforcedTimes {
         let now = platform::now();
         let mut enforced_times = self.0.lock();
         match enforced_times.back_mut() {
-            // Merging makes the mark's earlier indexes look up to `MARK` later than they were, which is safe.
+            // Merging into the last entry makes its older indexes appear enforced up to `MARK` later, which is safe.
             Some(last) if now.saturating_duration_since(last.opened) < MARK => {
                 last.index = last.index.max(index);
                 last.at = now;
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn enforcement_time_is_never_too_early() {
+    async fn recorded_enforcement_time_is_never_before_the_real_time() {
         let enforced_times = EnforcedTimes::new();
         let start = platform::now();
         enforced_times.note(5);

@@ -23,7 +23,7 @@ pub(crate) struct Policies {
     newest: Mutex<Arc<Evaluator>>,
     /// Limits concurrent evaluations, so that a burst of calls cannot take all blocking threads.
     pub(crate) evaluating: Arc<Semaphore>,
-    /// The leader makes one pass over waiting runs at a time.
+    /// Ensures that the leader runs only one placement pass over the waiting runs at a time.
     pub(crate) placing: Arc<Semaphore>,
 }
 
@@ -36,7 +36,7 @@ impl Policies {
         }
     }
 
-    /// The evaluator of the view's version. The lock is held while parsing, so that a version is parsed once.
+    /// Returns the evaluator for the policy version in `view`. Parses under the lock, so each version is parsed once.
     pub(crate) fn evaluator(&self, view: &dyn Read) -> Arc<Evaluator> {
         let head = policy::head(view);
         let mut newest = self.newest.lock();
@@ -105,7 +105,7 @@ impl Evaluator {
                 };
             }
         };
-        // No capability or tool has a longer name, and the cache must not hold a caller's megabytes.
+        // No capability or tool can have such a long name. Deny it early, so that huge names never enter the cache.
         if usage.name.len() > limits::NAME_MAX {
             return Decision::default();
         }
@@ -134,8 +134,8 @@ impl Evaluator {
         decision
     }
 
-    /// Returns the first worker on which a tool is allowed, or else the first on which it is denied. Free workers come
-    /// first, in the order that `apply` uses. Returns `None` if no worker has the tool, labels and evidence.
+    /// Returns the first suitable worker on which the policy allows the tool, or else the first on which it denies it.
+    /// Free workers are tried first, in the same order as in `apply`. Returns `None` if no worker is suitable.
     pub(crate) fn find_worker(
         &self,
         view: &dyn Read,

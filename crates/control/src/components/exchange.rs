@@ -1,8 +1,8 @@
 //! [`Exchanges`]: the pairing handshakes in progress on this replica, kept in memory for two minutes.
 //!
-//! An exchange belongs to the connection that started it. It is removed when used, so two messages cannot both use it.
-//! A correct proof may be resent unchanged on the same connection, and gets the same response. The number of exchanges
-//! is bounded, in total and per source. A PIN exchange has cost an attempt, so it is never evicted.
+//! An exchange belongs to the connection that started it, and is removed when used. A client may resend a correct proof
+//! on the same connection, and gets the same response. The number of exchanges is bounded, in total and per source. A
+//! PIN exchange is never evicted, because starting it used up one of the PIN's limited attempts.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -44,13 +44,13 @@ pub(crate) struct Proof {
     pub(crate) transcript: Transcript,
 }
 
-/// How far an exchange has come.
+/// The current stage of a pairing handshake.
 pub(crate) enum Stage {
     /// The server has issued a nonce.
     Nonce,
     /// The server has sent the second OPAQUE message.
     Pin(Box<PinExchange>),
-    /// The proof was right.
+    /// The client's proof has been verified.
     Proved(Box<Proof>),
 }
 
@@ -83,9 +83,8 @@ impl Exchanges {
         }
     }
 
-    /// Makes room for one more exchange. Within a network, evicts the oldest nonce or the oldest cached proof,
-    /// whichever kind is more numerous. From other networks, evicts only nonces. Fails with [`Error::Busy`] if nothing
-    /// can go.
+    /// Makes room for one more exchange, or fails with [`Error::Busy`]. From the caller's network, it evicts the oldest
+    /// nonce or the oldest cached proof, whichever kind is more numerous. From other networks, it evicts only nonces.
     pub(crate) fn make_room(&self, source: &EnrolSource) -> Result<(), Error> {
         self.clear(&mut self.open.lock(), &network(&source.address))
     }
@@ -136,7 +135,7 @@ impl Exchanges {
     }
 }
 
-/// Evicts the oldest exchange whose loss costs no pairing attempt. Returns whether there was one.
+/// Evicts the oldest exchange that can be restarted without using up a pairing attempt. Returns false if none can.
 fn push_out(open: &mut BTreeMap<Key, Exchange>, network: Option<&str>) -> bool {
     // When many machines pair from one address, cached proofs would fill its quota, and each new nonce would evict the
     // previous one. So evict from the more numerous kind first.
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn exchange_is_single_use_bound_to_connection_and_expires() {
+    async fn pairing_exchange_is_usable_once_on_its_own_connection_until_expiry() {
         let exchanges = Exchanges::new(8, 4);
         let mine = source(1, "a");
         exchanges.put([1; 32], &mine, Stage::Nonce).unwrap();
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn source_evicts_only_its_own_oldest_exchange() {
+    async fn client_address_evicts_only_its_own_oldest_pairing_exchange() {
         let exchanges = Exchanges::new(8, 2);
         let (mine, other) = (source(1, "a"), source(2, "b"));
         exchanges.put([9; 32], &other, Stage::Nonce).unwrap();
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cached_proofs_leave_room_for_nonces() {
+    async fn cached_pairing_proofs_do_not_crowd_out_new_nonces() {
         let proved = || {
             Stage::Proved(Box::new(Proof {
                 message: [0; 32],
@@ -304,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pin_exchange_is_never_evicted() {
+    async fn pin_pairing_exchange_is_never_evicted() {
         let exchanges = Exchanges::new(2, 2);
         let (mine, other) = (source(1, "a"), source(2, "b"));
         exchanges.put([1; 32], &mine, pin_stage()).unwrap();
@@ -321,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ipv6_prefix_counts_as_one_source() {
+    async fn addresses_in_one_ipv6_prefix_share_a_pairing_limit() {
         let exchanges = Exchanges::new(8, 1);
         let (first, second) = (source(1, "2001:db8:1:2::1"), source(2, "2001:db8:1:2:ffff::9"));
         exchanges.put([1; 32], &first, Stage::Nonce).unwrap();

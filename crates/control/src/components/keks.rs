@@ -37,15 +37,15 @@ impl HeldKeks {
         self.ring.lock().get(id).cloned()
     }
 
-    /// Returns the KEKs in memory, together with their predecessors from the state.
+    /// Returns the KEKs in memory, plus the older KEKs that are stored in the replicated state.
     pub(crate) fn all(&self, view: &dyn Read) -> Keyring {
         let mut ring = self.ring.lock().clone();
         ring.add_predecessors(&vault::keks(view).predecessors);
         ring
     }
 
-    /// Returns the current KEK. If this replica has not fetched it yet, returns `Unavailable`, so that callers try
-    /// another.
+    /// Returns the current KEK. If it is not fetched yet, fails with `Unavailable`, so that clients try another
+    /// replica.
     pub(crate) fn current(&self, view: &dyn Read) -> Result<Kek, Error> {
         match vault::keks(view).current.as_str() {
             "" => Ok(self.first.clone()),
@@ -53,7 +53,7 @@ impl HeldKeks {
         }
     }
 
-    /// Unseals a blob with whichever KEK sealed it.
+    /// Decrypts a blob with whichever KEK encrypted it.
     pub(crate) fn open(
         &self,
         view: &dyn Read,

@@ -23,7 +23,7 @@ pub(crate) type KeyName = [u8; 32];
 pub struct Installed {
     /// The CA rotation step that these certificates belong to.
     pub step: u64,
-    /// The trusted roots, DER, the one that signs first.
+    /// The trusted root CA certificates in DER, starting with the root that currently signs.
     pub roots: Vec<Vec<u8>>,
     /// The certificates of all intermediate CAs, DER. A peer may omit them from its chain.
     pub authorities: Vec<Vec<u8>>,
@@ -31,7 +31,7 @@ pub struct Installed {
     pub own: Vec<Vec<u8>>,
     /// This replica's intermediate CA.
     pub authority: Arc<Authority>,
-    /// The sealed key of that intermediate CA.
+    /// The encrypted private key of this replica's intermediate CA.
     pub key_sealed: Vec<u8>,
 }
 
@@ -55,7 +55,7 @@ pub trait KeyStore: Send + Sync + fmt::Debug {
     /// Stores a key encryption key, so that the next startup finds it too. May block.
     fn store_kek(&self, kek: &Kek) -> Result<(), String>;
 
-    /// Reseals the stored keys, and seals future ones, under a stored KEK, and deletes the other KEKs. May block.
+    /// Switches to an already stored KEK: re-encrypts the stored keys with it and deletes the other KEKs. May block.
     fn switch_kek(&self, kek: &Kek) -> Result<(), String>;
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct Authorities {
     pub(crate) acks: Mutex<Acks>,
     /// Notified when there are acknowledgements to commit.
     pub(crate) wake: Notify,
-    /// Parsed certificates by their DER. Every pass of the CA loop needs the same few.
+    /// A cache of parsed certificates, keyed by DER, because the CA loop reads the same few on every pass.
     described: Mutex<BTreeMap<Vec<u8>, Described>>,
 }
 
@@ -114,14 +114,14 @@ const REMEMBERED: usize = 256;
 pub(crate) struct CaState {
     /// All keys by name, loaded on first use.
     pub(crate) keys: Option<BTreeMap<KeyName, HeldKey>>,
-    /// The number of the intermediate CA that issues certificates, and that CA.
+    /// The intermediate CA that currently issues certificates, with its number.
     pub(crate) issuing: Option<(u32, Arc<Authority>)>,
     pub(crate) installed: Option<Installed>,
     /// A newly generated key whose certificate is not committed yet.
     pub(crate) pending: Option<KeyName>,
 }
 
-/// A key pair, both open and sealed.
+/// A key pair, in both plaintext and encrypted form.
 pub(crate) struct HeldKey {
     pub(crate) key: Arc<KeyPair>,
     pub(crate) sealed: Vec<u8>,
@@ -164,7 +164,7 @@ impl Authorities {
         first.is_some_and(|first| first.not_after_ms <= palyra_platform::wall_ms())
     }
 
-    /// The name of the key in a certificate.
+    /// Returns the SHA-256 of the certificate's public key.
     pub(crate) fn key_of(&self, der: &[u8]) -> Option<KeyName> {
         self.describe(der).map(|described| described.spki_sha256)
     }

@@ -1,4 +1,4 @@
-//! Replicas that have lost their vote and are about to be removed.
+//! Tracks replicas that were demoted from voter and are about to be removed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

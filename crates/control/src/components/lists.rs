@@ -36,11 +36,11 @@ struct Item<'a> {
     id: Id,
     name: &'a str,
     state: &'static str,
-    /// A second state beside the first, such as `cordoned`.
+    /// An additional state, such as `cordoned`.
     flag: Option<&'static str>,
     created: u64,
     changed: u64,
-    /// The texts that are searched beside the name of the item and that of its node.
+    /// Extra texts to search, in addition to the item's name and its node's name.
     texts: &'a [&'a str],
     node_id: Option<Id>,
     /// The item's node, if already loaded. Otherwise it is read when the query needs it.
@@ -161,7 +161,7 @@ struct Collector<'a> {
     now: u64,
     query: &'a Query,
     hits: Vec<Hit>,
-    /// An item that sorts after this key cannot be on the page.
+    /// The upper bound for sort keys: items that sort after it cannot be on the page.
     cutoff: Option<Vec<u8>>,
     total: u64,
     counts: BTreeMap<&'static str, u64>,
@@ -221,7 +221,7 @@ impl Collector<'_> {
             state: item.state,
         });
         if self.hits.len() > 2 * limit {
-            // Keep one hit more than the page holds, to know that another page follows.
+            // Keep one extra hit, to detect whether there is a next page.
             self.hits
                 .select_nth_unstable_by(*limit, |a, b| order.compare(&a.key, &b.key));
             self.hits.truncate(limit + 1);

@@ -1,4 +1,4 @@
-//! [`Liveness`]: the digests and last contact times that this replica has from the other replicas.
+//! [`Liveness`]: the liveness reports (digests) from the other replicas, and when each replica was last in contact.
 
 use std::collections::BTreeMap;
 use std::sync::MutexGuard;
@@ -11,7 +11,7 @@ use palyra_state::Id;
 use crate::base::sync::Mutex;
 use crate::components::peer_messages::Digest;
 
-/// This replica's view of the other replicas, and its time settings derived from them.
+/// What this replica knows about its peers' liveness, and the clock offset and staleness limit derived from them.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
     /// Cluster wall time minus the boot clock, as last measured. 0 before the first measurement.
@@ -27,7 +27,7 @@ pub(crate) struct PeerReports {
     digests: BTreeMap<u64, (Instant, Digest)>,
     /// When a call or response last arrived from each replica.
     heard: BTreeMap<u64, Instant>,
-    /// How long each replica had been silent according to the leader's last report, and when that arrived.
+    /// For each replica: when the leader's last report about it arrived, and how long it had been silent by then.
     pub(crate) told: BTreeMap<u64, (Instant, Duration)>,
 }
 
@@ -52,8 +52,8 @@ impl Liveness {
         Some(at.elapsed())
     }
 
-    /// Returns the devices that are attaching at other replicas, or `None` if a digest could not list them all. Ignores
-    /// digests from before `since` or older than `patience`.
+    /// Returns the devices that are opening sessions at other replicas, or `None` if a replica's list was truncated.
+    /// Ignores liveness reports received before `since` or older than `patience`.
     pub(crate) fn attaching(&self, since: Instant, patience: Duration) -> Option<Vec<Id>> {
         let known = self.lock();
         let is_fresh = |at: &Instant| *at >= since && at.elapsed() < patience;

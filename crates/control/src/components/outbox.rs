@@ -32,7 +32,7 @@ pub enum End {
     Revoked,
     /// The certificate has expired or, by this replica's clock, is not valid yet.
     Expired,
-    /// A newer certificate of the same holder is in use.
+    /// A newer certificate for the same identity is in use.
     #[strum(serialize = "certificate_superseded")]
     Replaced,
     /// No heartbeat for too long.
@@ -52,7 +52,7 @@ pub enum End {
 }
 
 impl End {
-    /// Stable text form, as in the goodbye and the journal.
+    /// Returns the stable name that is used in the `Goodbye` message and in the journal.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.into()
@@ -77,7 +77,7 @@ impl End {
         }
     }
 
-    /// Returns when the node should reconnect: at once, with jitter if many nodes are sent away together.
+    /// Returns the node's reconnect delay: zero, plus jitter for reasons that close many sessions at once.
     #[must_use]
     pub fn pace(self) -> Pace {
         match self {
@@ -94,7 +94,7 @@ impl End {
         )
     }
 
-    /// Whether the session is over in the replicated state already, so that nobody needs to detach it.
+    /// Whether the replicated state already records the session as closed, so that no detach has to be committed.
     pub(crate) fn is_settled(self) -> bool {
         matches!(self, End::Superseded | End::Revoked | End::Lost)
     }
@@ -184,7 +184,8 @@ pub enum Outbound {
         dispatch_id: Id,
         /// Why the job is cancelled.
         reason: String,
-        /// The session epoch and attempt, if the dispatch is still open and the node must report its outcome.
+        /// The session epoch and attempt number. Set only if the job is unfinished and the node must report its
+        /// outcome.
         confirm: Option<(u64, u32)>,
     },
     /// A new trust bundle. The node must store it before acknowledging it.
@@ -214,7 +215,7 @@ pub enum Outbound {
 pub struct TrustUpdate {
     /// The bundle's generation number.
     pub generation: u64,
-    /// The roots, DER, the one that signs first.
+    /// The root CA certificates in DER, starting with the root that currently signs.
     pub roots: Vec<Vec<u8>>,
 }
 
@@ -283,7 +284,7 @@ impl Outbox {
         if inside.queue.len() >= self.limit {
             return false;
         }
-        // Only the newest heartbeat matters to a reader that lags.
+        // If the node reads slowly, keep only the newest heartbeat in the queue.
         if matches!(message, Waiting::Heartbeat(_)) {
             inside
                 .queue
@@ -377,7 +378,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn full_outbox_refuses_and_closed_outbox_sends_one_goodbye() {
+    async fn full_outbox_rejects_messages_and_sends_one_goodbye_when_closed() {
         let outbox = Outbox::new(2);
         assert!(outbox.put(Waiting::Assign(Id::ZERO)));
         assert!(outbox.put(Waiting::Assign(Id::ZERO)));
@@ -389,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn graceful_close_delivers_queued_messages_unless_revoked() {
+    async fn graceful_close_delivers_queued_messages_unless_node_is_revoked() {
         let outbox = Outbox::new(8);
         assert!(outbox.put(Waiting::Assign(Id::ZERO)) && outbox.put(Waiting::Assign(Id::ZERO)));
         assert!(outbox.finish(End::Draining));
@@ -403,7 +404,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_newest_heartbeat_is_queued() {
+    async fn outbox_keeps_only_the_newest_heartbeat() {
         let outbox = Outbox::new(8);
         for sequence in 1..=20 {
             assert!(outbox.put(Waiting::Heartbeat(sequence)));

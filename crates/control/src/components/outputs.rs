@@ -15,7 +15,7 @@ use prost::Message;
 use crate::base::limits::{OUTPUT_BATCHES, OUTPUT_BYTES, OUTPUT_LINE_MAX, OUTPUT_LINES, OUTPUTS};
 use crate::base::sync::Mutex;
 
-/// How long a request for output waits on the other replica.
+/// How long another replica may hold a forwarded request while it waits for new output.
 pub(crate) const RELAY_WAIT: Duration = Duration::from_secs(2);
 /// The backoff after another replica did not respond.
 pub(crate) const RELAY_PAUSE: Duration = Duration::from_millis(250);
@@ -88,7 +88,7 @@ pub struct Output {
     pub progress: Option<(Option<u32>, String)>,
 }
 
-/// The buffered output of a dispatch after some position.
+/// The part of a job's buffered output that follows a reader's position.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Piece {
     #[prost(message, repeated, tag = "1")]
@@ -100,7 +100,7 @@ pub(crate) struct Piece {
     pub(crate) known: bool,
 }
 
-/// Asks the replica that holds a node's session what the program of a dispatch has written.
+/// A request for a job's output, sent to the replica that holds the node's session.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct AskOutput {
     #[prost(message, required, tag = "1")]
@@ -124,7 +124,7 @@ struct Buffer {
     window: (Instant, usize),
 }
 
-/// The outputs that this replica holds.
+/// The output buffers of running programs on this replica.
 #[derive(Debug, Default)]
 pub(crate) struct Outputs {
     buffer: Mutex<(u64, BTreeMap<Id, Buffer>)>,
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_keep_numbers_and_are_deduplicated() {
+    async fn resent_output_lines_are_deduplicated_by_line_number() {
         let outputs = Outputs::default();
         assert!(outputs.take(Id::ZERO, lines(1, 1, &["a", "b"])));
         assert!(
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn memory_and_rate_are_bounded() {
+    async fn output_buffers_limit_memory_use_and_message_rate() {
         let outputs = Outputs::default();
         let many: Vec<&str> = std::iter::repeat_n("x", 3 * OUTPUT_LINES).collect();
         outputs.take(Id::ZERO, lines(1, 1, &many));

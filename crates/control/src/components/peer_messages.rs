@@ -22,7 +22,7 @@ pub(crate) enum Call {
     Seen(Seen),
     #[prost(message, tag = "10")]
     Output(AskOutput),
-    /// Like `Output`, for a run.
+    /// Asks for the output of a run.
     #[prost(message, tag = "30")]
     RunOutput(AskOutput),
     #[prost(message, tag = "50")]
@@ -33,7 +33,7 @@ pub(crate) enum Call {
     Kek(AskKek),
     #[prost(message, tag = "75")]
     Report(AskReport),
-    /// To the leader: make a test write to this schedule's target.
+    /// Asks the leader to test this backup schedule's target by writing to it.
     #[prost(message, tag = "80")]
     ProbeTarget(Box<palyra_state::backup::Schedule>),
 }
@@ -139,12 +139,12 @@ pub(crate) enum Answer {
 pub(crate) struct Enforced {
     #[prost(bool, tag = "1")]
     pub(crate) done: bool,
-    /// The replica is out of contact with a quorum, and currently serves nobody.
+    /// Whether the replica has lost quorum contact, and so serves no clients.
     #[prost(bool, tag = "2")]
     pub(crate) stale: bool,
 }
 
-/// The leader's response to a digest.
+/// The leader's response to a follower's liveness report.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct DigestTaken {
     /// Replicas that the leader has not heard from for a while.
@@ -160,7 +160,7 @@ pub(crate) struct Silent {
     pub(crate) silent_for_ms: u64,
 }
 
-/// For each requested device, the age in milliseconds plus one, or 0 if the replica does not hold that session.
+/// For each requested device: 1 + the milliseconds since it was last seen, or 0 if its session is not on the replica.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct SeenAges {
     #[prost(uint64, repeated, tag = "1")]
@@ -246,7 +246,7 @@ pub(crate) struct LastUses {
     pub(crate) at_ms: Vec<u64>,
 }
 
-/// Asks for a replica's vital signs, and for the parts of its report that are named.
+/// Asks for a replica's health figures, plus the optional report sections selected by the flags.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct AskReport {
     #[prost(bool, tag = "1")]
@@ -255,7 +255,7 @@ pub(crate) struct AskReport {
     pub(crate) metrics: bool,
     #[prost(bool, tag = "3")]
     pub(crate) log: bool,
-    /// The log level that `actor` sets first, for `ttl_ms`; an empty one means the configured level.
+    /// A log level to apply for `ttl_ms` before reporting. An empty string restores the configured level.
     #[prost(string, optional, tag = "4")]
     pub(crate) level: Option<String>,
     #[prost(uint64, tag = "5")]

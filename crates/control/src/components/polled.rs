@@ -9,14 +9,14 @@ use palyra_state::Id;
 use crate::base::sync::Mutex;
 use crate::components::registry::Entry;
 
-/// A polled session, closed when this is dropped. It must not own the control plane, which would be a cycle.
+/// A long-polling session, which closes when dropped. It must not own the control plane: that would be an `Arc` cycle.
 #[derive(Debug)]
 pub(crate) struct Parked {
     pub(crate) entry: Arc<Entry>,
     pub(crate) _hold: Box<dyn fmt::Debug + Send>,
 }
 
-/// Polled sessions between their polls.
+/// Holds long-polling sessions open between polls.
 #[derive(Debug, Default)]
 pub(crate) struct Polled {
     sessions: Mutex<BTreeMap<Id, Parked>>,

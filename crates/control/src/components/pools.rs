@@ -1,7 +1,7 @@
 //! Fair sharing of this replica's memory between callers, and per-caller rate limits on writes.
 //!
-//! A [`Holder`] takes a [`Permit`] from a [`Pool`], and dropping the permit frees the amount. As in the replicated
-//! state, a holder gets a share of what the others leave free, so one holder never fills a pool.
+//! A caller ([`Holder`]) takes a [`Permit`] from a [`Pool`], and releases it by dropping it. Each caller may use only a
+//! percentage of the capacity that other callers are not using, so one caller can never fill a pool.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,13 +17,13 @@ use crate::base::error::limit::LimitRefusal;
 use crate::base::limits::{self, Limits};
 use crate::base::sync::Mutex;
 
-/// For this long after a rejection, all commands of the holder are checked before they are proposed.
+/// How long after a rejection, in milliseconds, all of that caller's commands are checked before being proposed.
 const CHECK_AFTER_REFUSAL: u64 = 10 * SECOND;
-/// The number of holders with rate limit state above which idle ones are dropped.
+/// When this many callers have rate limiter state, the state of idle callers is dropped.
 const PACES_KEPT: usize = 8_192;
 
-/// The principal that a permit or write counts against. An operator's API tokens of one role count together, so more
-/// tokens give no larger share. They count separately from the operator, so a token cannot lock its owner out.
+/// The principal that is charged for a permit or write. An operator's API tokens with the same role share one quota, so
+/// extra tokens gain nothing. The operator has a separate quota, so a token cannot lock its owner out.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder {
     pub(crate) name: String,
@@ -117,7 +117,7 @@ impl Pool {
         self.taken.lock().all
     }
 
-    /// Returns a holder's current amount, and the most that it may hold now.
+    /// Returns how much of the pool a caller holds, and the most that it may hold now.
     pub(crate) fn held_and_share(&self, holder: &Holder) -> (u64, u64) {
         self.standing(&self.taken.lock(), holder)
     }
@@ -171,14 +171,14 @@ impl Drop for Permit {
     }
 }
 
-/// A kind of write that has its own rate.
+/// The kinds of write. Each kind has its own rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Write {
     /// Creates a token, a session or an operator certificate.
     Credential,
     /// Any other change that the journal keeps for audit.
     Change,
-    /// A command that will be rejected, and is logged so that a retry gets the same response.
+    /// A command that will be rejected, but is written to the Raft log so that a retry gets the same response.
     Refused,
 }
 
@@ -186,7 +186,7 @@ impl Write {
     /// Returns the default rate. An admin's changes have no limit, because an admin may pair or rotate a whole fleet.
     pub(crate) fn default_rate(self, role: Role) -> Option<Rate> {
         let (count, minutes) = match self {
-            // A burst larger than one operator's token limit, then one every ten seconds.
+            // The burst exceeds the number of tokens that one operator may have. After it, one write per ten seconds.
             Write::Credential => (120, 20),
             Write::Change if role == Role::Admin => return None,
             // Pairing a node takes two writes.
@@ -253,10 +253,10 @@ impl Pools {
         ]
     }
 
-    /// Returns the pool from which a call takes a permit while it runs, by the name of its handler method.
+    /// Returns the pool that limits concurrent calls to the handler named `method`, if any.
     pub(crate) fn of_call(&self, method: &str) -> Option<&Arc<Pool>> {
         match method {
-            // This call must work for a caller that has used up its share of lists.
+            // Not limited, because a caller that has hit the limit on list calls must still be able to see its limits.
             "list_limits" => None,
             "tail" => Some(&self.followers),
             "get_artifact" => Some(&self.downloads),
@@ -280,7 +280,8 @@ impl Pools {
         change(paces.entry(holder.clone()).or_default())
     }
 
-    /// Counts one write, or returns the milliseconds until the holder may make it. A new rate starts a full bucket.
+    /// Counts one write against the rate limit, or returns the milliseconds to wait. Changing the rate refills the
+    /// bucket.
     pub(crate) fn pace(&self, holder: &Holder, write: Write, rate: Rate, now_ms: u64) -> Result<(), u64> {
         self.with_paces(holder, now_ms, |paces| {
             let bucket = &mut paces.buckets[write as usize];
@@ -323,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permit_grows_up_to_share_and_is_released_on_drop() {
+    fn permit_grows_up_to_the_fair_share_and_is_released_on_drop() {
         let pool = Pool::new("bytes", (1_000, 900));
         let (mut ann, mut bob) = (
             pool.permit(Holder::other("ann")),

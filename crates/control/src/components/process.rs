@@ -6,7 +6,7 @@ use palyra_proto::debug::v1::Vitals;
 
 /// The process that a replica runs in. No method waits for a disk or a quorum.
 pub trait Process: Send + Sync {
-    /// Returns the process's current vital signs.
+    /// Returns the process's current health figures.
     fn vitals(&self) -> Vitals;
     /// Returns the text of the `/metrics` page.
     fn metrics(&self) -> String;
@@ -18,5 +18,5 @@ pub trait Process: Send + Sync {
     fn set_log_level(&self, level: &str, ttl: Duration) -> Result<(), String>;
 }
 
-/// Weak, because the process holds the control plane.
+/// A reference to the server process. It is weak because the process owns the control plane.
 pub(crate) type ProcessRef = std::sync::OnceLock<std::sync::Weak<dyn Process>>;

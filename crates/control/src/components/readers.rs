@@ -1,9 +1,8 @@
 //! [`Readers`]: the subscriptions to this replica's event feed.
 //!
-//! The feed loop examines each row once, and marks the subscriptions that it matches with a cursor. So ten thousand
-//! idle readers cost nothing, and a reader with rare matches never scans other rows. A subscription is registered
-//! before its reader first reads the state, so no row is missed. It holds one cursor and no rows. A reader that stops
-//! reading is closed.
+//! The feed loop examines each row once, and stores a cursor in each subscription that matches it. So idle readers cost
+//! nothing, and readers need not scan rows that they do not want. A subscription is registered before its first read,
+//! so it misses no row. It holds one cursor and no rows. A subscription whose reader stalls is closed.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +52,7 @@ pub(crate) struct Subscription {
     filter: Filter,
     /// The connection that carries the stream; 0 when it is not known.
     connection: u64,
-    /// Rows after this cursor may concern the reader.
+    /// If set, there may be unread matching rows after this cursor.
     waiting: Mutex<Option<Cursor>>,
     /// When the reader got its last event, if it has not asked for the next one yet.
     handed: Mutex<Option<Instant>>,
@@ -239,7 +238,7 @@ impl Readers {
         }
     }
 
-    /// Handles rows that were trimmed before they were published: every reader must scan the journal itself.
+    /// Wakes all readers and makes them scan the journal themselves, because rows were trimmed before being published.
     pub(crate) fn publish_gap(&self, index: u64) {
         let mut inside = self.inside.lock();
         let ordinal = u32::MAX;
@@ -272,8 +271,8 @@ impl Readers {
         }
     }
 
-    /// Marks readers as stalled that have not asked for an event for longer than `patience`. Returns the connections of
-    /// those that have been silent for twice as long, so that the caller can close them.
+    /// Marks a reader as stalled if it has not asked for an event for longer than `patience`. After twice that time,
+    /// returns the reader's connection id, so that the caller can close the connection.
     pub(crate) fn reap(&self, patience: Duration) -> Vec<u64> {
         let inside = self.inside.lock();
         let mut hopeless = Vec::new();
@@ -314,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn only_matching_subscriptions_get_row_cursor() {
+    fn new_journal_row_notifies_only_matching_subscriptions() {
         let readers = Readers::new(8, 8);
         let (own, other) = (Id::from_bytes([1; 16]), Id::from_bytes([2; 16]));
         let node = |id: Id| {
@@ -364,7 +363,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_reader_is_closed_and_then_disconnected() {
+    async fn stalled_feed_reader_loses_its_stream_and_later_its_connection() {
         let readers = Readers::new(2, 2);
         let patience = Duration::from_secs(30);
         let slow = readers

@@ -1,8 +1,8 @@
 //! [`Registry`]: the node sessions on this replica, each an [`Entry`] with its outbox and last heartbeat.
 //!
-//! An entry is created before its attach is checked and proposed, so a concurrent revocation or newer session either
-//! finds the entry or is seen by the check. It is removed once its end is committed (settled) and its owner has
-//! released it.
+//! An entry is created before the session is checked and proposed. So a concurrent revocation or newer session either
+//! finds the entry, or is detected by that check. An entry is removed when it is both settled (the session's end is
+//! committed) and released (its owner has dropped it).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub enum Transport {
     Stream,
     /// One bidirectional stream, QUIC.
     Quic,
-    /// Long polls and unary results.
+    /// Long polling for messages, with unary calls for results.
     Poll,
 }
 
@@ -51,21 +51,21 @@ pub(crate) struct Entry {
     /// The session's mTLS connection; 0 if there is none to close.
     pub(crate) connection: u64,
     pub(crate) outbox: Outbox,
-    /// 0 until the attach is committed.
+    /// The log index at which the session was opened; 0 until that entry is committed.
     epoch: AtomicU64,
     /// When the node's last message arrived.
     heard: Mutex<Instant>,
     /// The number of the node's requests in progress. A node that waits for a response does not count as silent.
     busy: AtomicUsize,
-    /// The dispatches that were queued for the node or that it holds, each with its attempt (0 if unknown).
+    /// The jobs that the node has or will receive from the outbox, each with its attempt number (0 if unknown).
     delivered: Mutex<BTreeMap<Id, u32>>,
     /// A bit set of [`RELEASED`] and [`SETTLED`].
     over: AtomicU8,
     /// Whether a task is already committing the session's end.
     detaching: AtomicBool,
-    /// Whether the session closes gracefully: after its end is committed and its jobs are delivered.
+    /// Whether a graceful close has begun. The session then closes after its end is committed and its jobs are sent.
     leaving: AtomicBool,
-    /// The value of [`palyra_replica::Replica::trust_changes`] at the node's last admission; 0 before the first.
+    /// The value of [`palyra_replica::Replica::trust_changes`] when the node was last authorised; 0 if never.
     pub(crate) admitted: AtomicU64,
     /// The generation of the trust bundle that the node holds; `u64::MAX` until the node reports it.
     pub(crate) trust: AtomicU64,
@@ -102,7 +102,7 @@ impl Entry {
         self.heard.lock().elapsed()
     }
 
-    /// Counts a call or message until the guard is dropped.
+    /// Marks one request from the node as in progress, until the returned guard is dropped.
     pub(crate) fn work(self: &Arc<Self>) -> WorkGuard {
         self.busy.fetch_add(1, Ordering::AcqRel);
         WorkGuard(Arc::clone(self))
@@ -144,7 +144,7 @@ impl Entry {
         self.over.fetch_or(RELEASED, Ordering::AcqRel);
     }
 
-    /// Marks the entry as settled. Returns false if it already was.
+    /// Records that the session's end needs no further commit. Returns false if this was already recorded.
     fn settle(&self) -> bool {
         self.over.fetch_or(SETTLED, Ordering::AcqRel) & SETTLED == 0
     }
@@ -156,7 +156,8 @@ impl Entry {
 
     /// Starts a graceful close. Returns false if another task is already committing the session's end.
     pub(crate) fn begin_leave(&self) -> bool {
-        // Set the flag first: a task that sees the session detached in the state must also see it.
+        // Set `leaving` first, so that any task that sees the session closed in the replicated state also sees the
+        // flag.
         self.leaving.store(true, Ordering::Release);
         self.begin_detach()
     }
@@ -189,12 +190,12 @@ impl Drop for WorkGuard {
 struct Sessions {
     by_key: BTreeMap<u64, ScheduledEntry>,
     by_device: BTreeMap<Id, BTreeSet<u64>>,
-    /// The time of each entry's next check, with its key. Finding the due entries does not scan the others.
+    /// Session keys, ordered by the time of their next check, so that due sessions are found without a full scan.
     due: BTreeSet<(Instant, u64)>,
     next: u64,
-    /// The number of entries that are live, or closed but not yet settled.
+    /// The number of sessions that are open, or whose end is not committed yet.
     unsettled: usize,
-    /// The number of unsettled entries that have an epoch.
+    /// The number of sessions whose start is committed and whose end is not.
     attached: usize,
 }
 
@@ -239,7 +240,8 @@ impl Registry {
         if inside.by_key.len() >= self.limit {
             return Err(Error::Busy { what: "sessions" });
         }
-        // Each new session closes the previous one, so only streams that are not read to their end can pile up.
+        // Each new session closes the previous one, so only sessions whose streams are left unread can reach this
+        // limit.
         if inside.by_device.get(&device_id).map_or(0, BTreeSet::len) >= self.per_device {
             return Err(Error::Busy {
                 what: "sessions of this device",
@@ -285,7 +287,7 @@ impl Registry {
         inside.attached += 1;
     }
 
-    /// Takes the entries that are due for a check. To get one again, call [`Registry::look_again`].
+    /// Removes and returns the sessions that are due for a check. [`Registry::look_again`] schedules their next check.
     pub(crate) fn due(&self, now: Instant) -> Vec<Arc<Entry>> {
         let mut inside = self.inside.lock();
         let later = inside.due.split_off(&(now, u64::MAX));
@@ -317,8 +319,7 @@ impl Registry {
         self.remove_when_over(entry);
     }
 
-    /// Removes an entry that is both settled and released. Called after each of the two events, so the later one
-    /// removes it.
+    /// Removes a session once its end is committed and its owner has dropped it. Call this after each of those events.
     pub(crate) fn remove_when_over(&self, entry: &Entry) {
         if entry.is_released() && entry.is_settled() {
             self.remove(entry);
@@ -372,7 +373,7 @@ impl Registry {
         of_device.find(|entry| entry.epoch() == epoch && epoch != 0 && entry.outbox.is_over().is_none())
     }
 
-    /// Whether any node's stream has not been read up to its goodbye yet.
+    /// Whether any streaming session is still held by its transport, which has yet to read the final `Goodbye`.
     pub(crate) fn has_streams(&self) -> bool {
         let inside = self.inside.lock();
         let mut entries = inside.by_key.values().map(|slot| &slot.entry);
@@ -383,18 +384,18 @@ impl Registry {
         self.inside.lock().by_key.len()
     }
 
-    /// Returns the number of unsettled sessions with an epoch. If the state counts more for this replica, some are
-    /// orphans.
+    /// Returns the number of sessions whose start is committed and whose end is not. If the replicated state has more
+    /// for this replica, the extra ones are orphans.
     pub(crate) fn attached(&self) -> usize {
         self.inside.lock().attached
     }
 
-    /// Returns the number of sessions that are live, or closed but not yet settled.
+    /// Returns the number of sessions that are open, or whose end is not committed yet.
     pub(crate) fn unsettled(&self) -> usize {
         self.inside.lock().unsettled
     }
 
-    /// Returns a receiver that is notified whenever a session is settled or removed.
+    /// Returns a receiver that is notified whenever a session's end is committed or a session is removed.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

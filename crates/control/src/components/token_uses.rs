@@ -16,12 +16,12 @@ pub(crate) struct TokenUses(Mutex<Uses>);
 #[derive(Debug, Default)]
 struct Uses {
     at_ms: BTreeMap<Fingerprint, u64>,
-    /// The number of entries that the last sweep left.
+    /// The number of entries that remained after the last cleanup.
     swept_to: usize,
 }
 
 impl TokenUses {
-    /// Notes a use. Whenever the entries have doubled, those of tokens that no longer exist are dropped.
+    /// Records a use of a token. Each time the map doubles in size, the entries of deleted tokens are dropped.
     pub(crate) fn note(&self, key: Fingerprint, now_ms: u64, exists: impl Fn(Fingerprint) -> bool) {
         let mut uses = self.0.lock();
         if uses.at_ms.len() >= FIRST_SWEEP.max(2 * uses.swept_to) {
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sweep_drops_deleted_tokens_and_keeps_live_ones() {
+    fn token_usage_cleanup_drops_only_deleted_tokens() {
         let (uses, key) = (TokenUses::default(), |number: usize| {
             Fingerprint::of(&number.to_be_bytes())
         });

@@ -15,7 +15,7 @@ use crate::base::sync::Mutex;
 const ACTIONS: [&str; 3] = ["dispatch.finished", "run.finished", "task.finished"];
 /// Recent failures are kept for this many minutes.
 const MINUTES: u64 = 60;
-/// A cached report is used for this long: less than the usual scrape interval of Prometheus.
+/// How long a report is cached. This is shorter than the usual Prometheus scrape interval.
 const REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// Counts of finished jobs, runs and tasks, in this order.
@@ -26,7 +26,7 @@ pub type Finished = [Outcomes; 3];
 pub struct Outcomes {
     /// The number that finished, with any outcome.
     pub finished: u64,
-    /// The number that neither succeeded nor were cancelled.
+    /// The number that failed, meaning any outcome other than success or cancellation.
     pub failed: u64,
 }
 
@@ -42,7 +42,7 @@ pub struct WorkReport {
 #[derive(Default)]
 struct Counts {
     total: Finished,
-    /// Failures by minute of the log's time, oldest first.
+    /// Failure counts per minute of log time, oldest first.
     recent: VecDeque<(u64, [u64; 3])>,
 }
 
@@ -87,7 +87,8 @@ impl Work {
         [0, 1, 2].map(|kind| recent.clone().map(|(_, failed)| failed[kind]).sum())
     }
 
-    /// The cached report, or a new one from `make`. While one caller makes it, the others get the previous one.
+    /// Returns the cached report, or rebuilds it with `make` if expired. During a rebuild, other callers get the old
+    /// one.
     pub(crate) fn cached(&self, make: impl FnOnce() -> WorkReport) -> WorkReport {
         let lock = || self.report.lock();
         if let Some((made_at, report)) = lock().as_mut() {
@@ -107,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_counted_by_kind_and_expire_after_one_hour() {
+    fn recent_failure_counts_cover_only_the_last_hour() {
         let work = Work::default();
         for (action, state, minute) in [
             ("dispatch.finished", "timed_out", 0),
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cached_report_expires() {
+    async fn cached_work_report_expires_after_its_ttl() {
         let work = Work::default();
         let get = |text: &str| {
             let make = || WorkReport {

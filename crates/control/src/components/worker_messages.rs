@@ -17,14 +17,14 @@ pub struct LeaseName {
     pub fence: u64,
 }
 
-/// A lease that a worker reports it still has state for.
+/// A lease that a worker reports as still present on its machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldLease {
     /// The lease.
     pub lease: LeaseName,
     /// `running`, `finished`, `cleaned` or `unclean`.
     pub state: String,
-    /// A human-readable detail about that state.
+    /// A human-readable explanation of `state`.
     pub message: String,
 }
 
@@ -64,12 +64,12 @@ pub struct CleanedUp {
     pub removed_bytes: u64,
 }
 
-/// A worker's message that is committed, and answered under its request id.
+/// A worker's message that is committed to the Raft log. The response carries the same request id.
 #[derive(Debug, Clone)]
 pub enum Statement {
     /// The leases that the worker has state for. The first message in each session.
     Report {
-        /// The complete list.
+        /// All leases that the worker has state for.
         held: Vec<HeldLease>,
     },
     /// The worker asks for an attestation challenge.
@@ -157,7 +157,7 @@ pub enum FromWorker {
 /// A message to a worker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ToWorker {
-    /// Asks the worker to attest over a nonce.
+    /// Asks the worker for a signed attestation that includes the given nonce.
     Challenge(Challenge),
     /// The response to an attestation.
     Attested(AttestAnswer),
@@ -266,7 +266,7 @@ pub struct Offer {
 pub struct Renewed {
     /// The lease, as the worker named it.
     pub lease: LeaseName,
-    /// Whether the lease has its full TTL again, counted from before the renewal was committed.
+    /// Whether the lease was renewed. Its full TTL then counts from a moment before the renewal was committed.
     pub renewed: bool,
     /// The error code, if the lease was not renewed.
     pub code: String,

@@ -25,13 +25,13 @@ pub(crate) struct WorkerSession {
 
 #[derive(Debug, Default)]
 pub(crate) struct SessionState {
-    /// The worker has reported its leases, and was sent the leases that the state records for it.
+    /// Whether the worker's reported leases have been reconciled with the replicated state in this session.
     pub(crate) reconciled: bool,
     /// Leases that were offered and are not accepted yet.
     pub(crate) offered: BTreeSet<Id>,
     /// Leases that the worker was told to end, kept while the state still lists them.
     pub(crate) told: BTreeSet<Id>,
-    /// When the challenge was sent that the worker has not answered yet.
+    /// The send time of the attestation challenge that the worker has not answered yet, if any.
     pub(crate) shown: Option<u64>,
     /// An attestation challenge is being opened.
     pub(crate) asking: bool,
@@ -56,7 +56,7 @@ impl Turn {
     /// Waits until the previous message in the queue is done.
     pub(crate) async fn comes(&mut self) {
         if let Some(before) = self.before.take() {
-            // The previous turn sends no value: it drops the sender.
+            // The previous message signals completion by dropping its sender, so the error is expected.
             let _ = before.await;
         }
     }
@@ -79,7 +79,7 @@ impl WorkerSession {
         Turn { before, _mine: mine }
     }
 
-    /// Reserves room for one more queued file chunk. Returns false if there is none.
+    /// Reserves a place for one file chunk in the session's queue. Returns false if the chunk limit is reached.
     pub(crate) fn begin_chunk(&self) -> bool {
         let mut inside = self.lock();
         let fits = inside.chunks < CHUNKS;
@@ -87,7 +87,7 @@ impl WorkerSession {
         fits
     }
 
-    /// Frees the room of a chunk that left the queue.
+    /// Releases a file chunk's place in the session's queue.
     pub(crate) fn end_chunk(&self) {
         let mut inside = self.lock();
         inside.chunks = inside.chunks.saturating_sub(1);

@@ -21,7 +21,7 @@ use crate::base::sync::Mutex;
 /// The in-memory state of the domains that use a handle: one value for each type.
 pub(super) type Locals = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
 
-/// Proposals, reads, the feed, time, ids and shutdown. Cheap to clone.
+/// A domain's access to proposals, reads, the event feed, time, ids and the shutdown signal. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Handle(Control);
 

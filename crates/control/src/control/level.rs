@@ -9,7 +9,7 @@ use palyra_state::{Code, Command, Read, Reject, cluster};
 use super::Control;
 use crate::base::error::Error;
 
-/// How long a command waits for a pending rise of the feature level, which the leader commits in its next pass.
+/// How long a command waits for the leader to commit a pending increase of the cluster's feature level.
 const RISE: Duration = Duration::from_millis(1_500);
 
 impl Control {
@@ -24,7 +24,8 @@ impl Control {
         Ok(())
     }
 
-    /// Like [`Control::check_level`], but first waits for a pending rise of the level, as after bootstrap.
+    /// Waits for any pending increase of the feature level (as after bootstrap), then checks that the command is
+    /// allowed.
     pub(crate) async fn await_level(&self, command: &Command) -> Result<(), Error> {
         let mut applied = self.replica().applied();
         let risen = async {

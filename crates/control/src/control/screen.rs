@@ -14,11 +14,11 @@ use crate::base::error::Error;
 use crate::base::error::limit::LimitRefusal;
 use crate::components::pools::{Holder, Pools, Write};
 
-/// Jobs, and commands of nodes and replicas, are frequent. Up to this size they are proposed without screening.
+/// The size up to which frequent commands (jobs, and commands from nodes and replicas) are proposed without a dry run.
 const UNCHECKED_BYTES: usize = 16 * 1024;
-/// A refused command above this size never enters the log.
+/// The maximum size of a command that is written to the Raft log even though it will be rejected.
 const REFUSED_BYTES: usize = 1024;
-/// Domains whose commands are work. Shares and the job rate limit them, instead of the write rate.
+/// Domains whose commands are exempt from the write rate limit, because quotas and the job rate limit cover them.
 const WORK: [&str; 5] = ["dispatch", "leases", "approvals", "models", "tasks"];
 
 impl Control {
@@ -31,7 +31,7 @@ impl Control {
         self.replica().look(|state| Holder::of(state, caller))
     }
 
-    /// [`Control::holder_of`] for the actor of a command.
+    /// Returns the principal whose limits a command from this actor counts against.
     pub(crate) fn holder_of_actor(&self, actor: &Actor) -> Holder {
         let Actor::Operator { name, fingerprint } = actor else {
             return Holder::other(actor);
@@ -47,7 +47,7 @@ impl Control {
         })
     }
 
-    /// Whether this command must pass [`Control::screen`].
+    /// Whether the command needs a dry run ([`Control::screen`]) before it is proposed.
     pub(super) fn needs_screening(&self, envelope: &Envelope) -> bool {
         let (name, is_large) = (
             envelope.command.name(),
@@ -59,7 +59,7 @@ impl Control {
                 self.pools().was_refused_lately(&holder, self.replica().log_ms())
             }
             Actor::Operator { .. } => true,
-            // A batch of renewals is large, frequent, and never refused as a whole.
+            // Lease renewals skip the dry run: their batches are large and frequent, and never rejected as a whole.
             _ => name == "access.company_sign_in" || (is_large && name != "leases.renew"),
         }
     }
@@ -72,7 +72,8 @@ impl Control {
             (index, tried) = self.dry_run(envelope);
         }
         match tried.reply {
-            // `apply` ignores the fields of a duplicate, so a known request id could carry any bytes into the log.
+            // `apply` does not validate duplicates, so limit them, or a reused request id could put any bytes in the
+            // log.
             Ok(_) if tried.duplicate && self.may_log_in_vain(envelope) => Ok(None),
             Ok(reply) if tried.duplicate => Ok(Some(Written {
                 index,
@@ -125,8 +126,8 @@ impl Control {
         )
     }
 
-    /// Whether a rejected command is proposed anyway. A rejection that depends on the state is final only once it is in
-    /// the log, because an earlier attempt of the same request may still reach the leader.
+    /// Whether to propose a command that failed its dry run. A state-dependent rejection is final only once it is in
+    /// the Raft log, because an earlier attempt of the same request may still reach the leader.
     fn may_log_refusal(&self, envelope: &Envelope, reject: &Reject) -> bool {
         reject.class() != Class::Invalid
             && limit_of(reject).is_none()
@@ -134,7 +135,7 @@ impl Control {
             && self.may_log_in_vain(envelope)
     }
 
-    /// Whether the caller may log an entry that changes nothing, which counts against a rate limit. Viewers may not.
+    /// Whether the caller may add a no-op entry to the Raft log. Such entries are rate limited, and denied to viewers.
     fn may_log_in_vain(&self, envelope: &Envelope) -> bool {
         let (holder, now) = (self.holder_of_actor(&envelope.actor), self.replica().log_ms());
         let has_budget = |rate| self.pools().pace(&holder, Write::Refused, rate, now).is_ok();
@@ -177,7 +178,7 @@ impl Control {
     }
 }
 
-/// The metric's label for a refusal by a share or by the rate of jobs.
+/// Returns the metric label for a rejection caused by a quota or by the job rate limit.
 fn limit_of(reject: &Reject) -> Option<&'static str> {
     match reject.kind() {
         Code::JobRateExceeded => Some("job_rate"),
@@ -194,7 +195,7 @@ fn kind_of_write(command: &str, rows: &[Row]) -> Option<Write> {
         // An admin who has reached a limit must still be able to raise it.
         "set_limit" => None,
         _ if verb.starts_with("revoke") || verb.starts_with("remove") => None,
-        // A grant that an earlier decision covers is work; one that asks a person is audited.
+        // A grant counts as an audited change only if it opens a new approval request. Otherwise it is ordinary work.
         "create_grant" if rows.iter().any(|row| row.action == "approval.opened") => Some(Write::Change),
         _ if WORK.contains(&domain) => None,
         _ => Some(Write::Change),

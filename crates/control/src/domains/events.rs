@@ -1,9 +1,9 @@
 //! The event feed: [`Events`] streams journal rows to a node or operator, starting at a cursor.
 //!
 //! Rows arrive in cursor order and are the same on every replica. `palyra_state::journal::audience` decides which rows
-//! a reader may see. Readers also get the cursor up to which the journal was scanned, even if no row matched. Nothing
-//! is read ahead, and no view outlives one step. The reader is authorised again at every step, and a stale replica
-//! returns an error instead of staying silent.
+//! a reader may see. Readers also get the cursor up to which the journal was scanned, even if no row matched. Rows are
+//! read on demand, in batches, each from a new view. The reader is authorised again before every batch. A replica that
+//! has lost quorum contact ends the stream with an error.
 
 pub mod wire;
 
@@ -30,7 +30,7 @@ use crate::control::Control;
 
 /// How many rows may be skipped before the reader gets a heartbeat with the new cursor.
 const QUIET_ROWS: usize = 4_096;
-/// The default heartbeat interval. A reader may ask for one between the two limits below.
+/// The default heartbeat interval. A reader may request any value from `HEARTBEAT_MIN` to `HEARTBEAT_MAX`.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 const HEARTBEAT_MIN: Duration = Duration::from_secs(1);
 const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
@@ -82,7 +82,7 @@ pub enum Event {
     Gap {
         /// The journal is complete from this row on. Older audit rows that are still retained are sent first.
         first: Cursor,
-        /// The log index at which the reader should list the records again.
+        /// The log index at which the client should list the records again, to replace the events that it missed.
         rescan: u64,
     },
 }
@@ -206,13 +206,13 @@ impl Control {
         if let Some(after) = request.after {
             self.reached(after).await?;
         }
-        // From here on, every row is either in the view below or signalled to the subscription.
+        // Subscribe before taking the view, so that every row is either in the view or signalled to the subscription.
         let guard = self
             .readers()
             .enter(identity, node, filter.clone(), request.connection)?;
         let view = self.replica().view();
         let at = match request.after {
-            // Mutant: the reader resumes one entry too late.
+            // Deliberate bug for the fault harness: the reader resumes one entry too late.
             Some(after) if palyra_fault::planted("resume-off-by-one") => Cursor {
                 index: after.index + 1,
                 ..after
@@ -261,7 +261,8 @@ impl Control {
     }
 }
 
-/// Returns the start for a reader without a cursor. It reports a gap only if rows are missing between retained rows.
+/// Returns the start cursor for reading the whole journal. It causes a gap only if rows between retained rows are
+/// missing.
 pub(crate) fn beginning(view: &dyn Read) -> Cursor {
     let meta = meta(view);
     if meta.journal_trimmed < meta.journal_first {
@@ -271,9 +272,9 @@ pub(crate) fn beginning(view: &dyn Read) -> Cursor {
     }
 }
 
-/// Returns the next rows after `at`, or a gap if matching rows were trimmed and the reader does not know yet.
+/// Returns the next rows after `at`, or a gap if matching rows were trimmed and the reader has not been told yet.
 ///
-/// `warned` is the end of the last reported gap. Up to there, the reader gets the audit rows that remain.
+/// `warned` is the end of the last reported gap. Within that gap, the reader still gets any retained audit rows.
 pub(crate) fn read_on(view: &dyn Read, at: &mut Cursor, warned: &mut Cursor, prefixes: &str) -> Rows {
     if at < warned {
         let mut rows = journal::held_after(view, *at, TAIL_ROWS);
@@ -428,7 +429,7 @@ impl Events {
     async fn wait(&mut self) -> Option<Event> {
         let (waiting, looked_at) = self.control.readers().take(&self.guard.subscription);
         if let Some(before) = waiting {
-            // The feed loop has already scanned the rows in between, and none matches this reader.
+            // Skip ahead to `before`: the feed loop has already found that no earlier unread row matches this reader.
             self.at = self.at.max(before);
             self.behind = true;
             return None;

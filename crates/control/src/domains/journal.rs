@@ -113,7 +113,7 @@ impl Control {
         request: wire::VerifyRequest,
     ) -> Result<wire::VerifyResponse, Error> {
         let (view, info) = self.read(request.read).await?;
-        // Hashing 200,000 rows takes a good part of a second.
+        // Run on a blocking thread, because hashing 200,000 rows takes hundreds of milliseconds.
         let outcome = self.lists().in_turn(move || journal::verify_all(&view)).await;
         let read = Some(info);
         Ok(match outcome {

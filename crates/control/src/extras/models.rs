@@ -29,7 +29,7 @@ use crate::base::error::Error;
 use crate::control::Control;
 use crate::extras::models::in_flight::{Progress, ProviderClient};
 
-/// How often a waiting caller is authorised again, so that a revoked token stops spending.
+/// How often the caller of a running model call is authorised again, so that a revoked token stops using the budget.
 const RECHECK: Duration = Duration::from_secs(1);
 
 /// A model request, with the caller and project that it is charged to.
@@ -52,7 +52,7 @@ impl Control {
         let _ = self.model_calls().client.set(client);
     }
 
-    /// How many model calls this replica relays.
+    /// Returns the number of model calls that this replica is currently relaying.
     #[must_use]
     pub fn model_calls_running(&self) -> usize {
         self.model_calls().running()
@@ -150,7 +150,7 @@ impl Control {
         match (reject.kind(), reject.args.as_slice()) {
             (Code::BudgetSpent, _) => ApiError::new(429, "insufficient_quota", told.message),
             (Code::RateLimited, [.., until, _]) => {
-                // Tokens reserved by other calls may be released at any moment.
+                // Suggest a short retry delay if only other calls' reservations are in the way, as they may end soon.
                 let left = until
                     .parse()
                     .unwrap_or(0u64)
@@ -174,7 +174,7 @@ impl Control {
     }
 }
 
-/// Whether a budget would have room without the reservations of other calls.
+/// Whether the budget refusal was caused only by other calls' token reservations.
 fn is_only_held(refusal: &Reject) -> bool {
     let number = |at: usize| {
         refusal

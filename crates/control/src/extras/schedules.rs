@@ -35,7 +35,7 @@ fn known(view: &dyn Read, typed: &str) -> Result<Schedule, Error> {
         .ok_or_else(|| Reject::new(Code::NoSuchSchedule, [&shown]).into())
 }
 
-/// Parses a schedule expression on a blocking thread, because proving that a date never occurs takes long.
+/// Parses a schedule expression. Uses a blocking thread, because detecting an expression that never fires is slow.
 async fn parse_expression(text: String, zone: String) -> Result<Expression, Error> {
     palyra_calendar::zone(&zone).map_err(|cause| {
         Error::invalid(
@@ -266,7 +266,7 @@ impl Control {
         })
     }
 
-    /// Lists schedules. The state filter is applied after paging, so a page may be short and still have a successor.
+    /// Lists schedules. The state filter is applied after paging, so a short page is not necessarily the last.
     pub async fn list_schedules(
         &self,
         _: &Caller,

@@ -16,7 +16,7 @@ use crate::components::lists::journal::cursor;
 use crate::control::handle::Handle;
 use crate::domains::events::wire::add_names;
 
-/// The maximum number of hits on a page. Each may need to read a result for its excerpt.
+/// The maximum number of search hits per page. It is low because each hit's excerpt may need a job result to be read.
 const HITS_MAX: usize = 100;
 
 /// A search request of an authorised operator.

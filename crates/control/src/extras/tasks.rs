@@ -26,9 +26,9 @@ use crate::domains::work::workers::runs::start_of;
 
 /// The default limit on model calls in one task.
 const TURNS: u32 = 20;
-/// The longest wait for a tape's next entry, short enough not to trigger the timeouts of HTTP proxies.
+/// The longest wait for a task's next history entry. It is short enough to avoid the timeouts of HTTP proxies.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// The minimum delay between two polls of a busy state.
+/// The minimum delay between two checks of the state, however fast entries are applied.
 const PACE: Duration = Duration::from_millis(50);
 
 fn known(view: &dyn Read, id: Id) -> Result<Task, Error> {
@@ -56,7 +56,7 @@ fn info_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
     }
 }
 
-/// [`info_of`] with the task's settings.
+/// Builds the wire form of a task, including its project, turn limit and tools.
 fn details_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
     let spec = tasks::spec(view, it.id);
     wire::TaskInfo {
@@ -148,7 +148,7 @@ impl Control {
         })
     }
 
-    /// Creates a task, which this replica will drive. Fails for an unknown or invalid model or tool, or at a limit.
+    /// Creates a task, to be executed by this replica. Fails if the model or a tool is invalid, or a limit is reached.
     pub async fn start_task(
         &self,
         caller: &Caller,

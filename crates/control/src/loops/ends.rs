@@ -1,8 +1,8 @@
-//! The loop that commits the ends of this replica's sessions, in batches and with retries.
+//! The loop that records this replica's closed sessions in the Raft log, in batches and with retries.
 //!
-//! The next batch gathers while one is being committed, so a single end is committed at once and thousands cost only
-//! tens of entries. An end that the state already has makes no entry. A registry entry is settled only after its
-//! commit.
+//! The next batch fills while the current one is being committed. So a single session is recorded at once, and
+//! thousands need only tens of entries. Sessions that the state already shows as closed are skipped. A session's
+//! registry entry is marked as settled only after the commit.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 impl End {
-    /// Maps the reason to the state machine's kinds, which say whether the node is expected back.
+    /// Converts the close reason to the state machine's category, which says whether the node is expected to return.
     pub(crate) fn how(self) -> How {
         match self {
             End::Left => How::Left,

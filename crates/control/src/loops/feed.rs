@@ -57,7 +57,7 @@ impl Control {
                 ("pairing" | "approval" | "grant" | "run", Some(id)) => self.waiters().wake(id),
                 ("lease", _) => self.wake_run(row),
                 ("fleet", _) => self.on_fleet_policy(),
-                // A registration does not affect the node's session.
+                // Ignore `node.registered` rows, because a registration does not affect the node's session.
                 ("node", Some(id)) if row.action != "node.registered" => self.on_node(&view, id),
                 ("identity" | "access", id) if row.action != "access.denied" => {
                     self.on_identity(id, &row.subject);
@@ -81,8 +81,8 @@ impl Control {
             if entry.epoch() != 0 && entry.outbox.end().is_none() {
                 self.deliver_bound(&entry, &view);
                 let delivered = entry.all_delivered();
-                // Use a view newer than every delivery, so that a dispatch that it does not show as open has really
-                // ended.
+                // Take a new view after listing the delivered jobs, so that a recent job is not mistaken for a finished
+                // one.
                 self.cancel_ended_on_node(&entry, &delivered, &self.replica().view());
             }
             self.tell_rotation(&entry, &view);
@@ -116,7 +116,7 @@ impl Control {
             .and_then(|node| node.session)
             .map(|session| session.epoch);
         for entry in here {
-            // Skip an attach without an epoch, which checks for itself, and one that is newer than this view.
+            // Skip sessions that are still opening (they check this themselves) or that are newer than this view.
             let epoch = entry.epoch();
             if epoch == 0 || Some(epoch) == current || epoch > view_index(view) {
                 continue;
@@ -130,7 +130,7 @@ impl Control {
         }
     }
 
-    /// Handles a change of a device's or operator's credentials: closes what admission would now refuse.
+    /// Handles a change of a device's or operator's credentials, by closing sessions and connections that lost access.
     fn on_identity(&self, device_id: Option<Id>, subject: &str) {
         let sessions = device_id
             .map(|id| self.registry().of_device(id))
@@ -173,7 +173,7 @@ impl Control {
     /// Queues the assignment or cancellation of an open dispatch. Returns false if a full outbox closed the session.
     pub(crate) fn pass_on(&self, entry: &Arc<Entry>, record: &dispatch::Dispatch) -> bool {
         let fits = if record.state() == State::Cancelling {
-            // Send this even if the job was never delivered: the node's reply ends the dispatch.
+            // Send the cancellation even if the job was never delivered, because only the node's reply ends the job.
             entry.outbox.put(Waiting::Cancel {
                 dispatch_id: record.id,
                 reason: record.reason.clone(),
@@ -188,7 +188,7 @@ impl Control {
         fits
     }
 
-    /// Cancels at the node those of these dispatches that have ended, and forgets those that were deleted.
+    /// For each job in `ids`: tells the node to stop it if it has ended, or stops tracking it if it was deleted.
     pub(crate) fn cancel_ended_on_node(&self, entry: &Arc<Entry>, ids: &[Id], view: &dyn Read) {
         for id in ids {
             match dispatch::dispatch(view, *id) {
@@ -224,7 +224,7 @@ impl Control {
     }
 }
 
-/// The index that a view reflects.
+/// Returns the last log index applied in `view`.
 fn view_index(view: &dyn Read) -> u64 {
     palyra_state::meta(view).index
 }

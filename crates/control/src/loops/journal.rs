@@ -11,7 +11,7 @@ use crate::components::denials::WINDOW;
 use crate::control::Control;
 use crate::control::background::log_failure;
 
-/// Pause between two passes. Each trims one batch, so a backlog does not crowd out other entries.
+/// The interval of the journal loop. Each pass trims only one batch, so that trimming cannot flood the Raft log.
 const PASS: Duration = Duration::from_secs(1);
 
 impl Control {
@@ -36,7 +36,7 @@ impl Control {
 
     async fn record_denials(&self, is_new_window: bool) {
         let denials = self.denials().take(is_new_window);
-        // Below level 5 denied calls are only counted.
+        // Below feature level 5, denied calls are only counted and not written to the journal.
         if denials.is_empty() || !self.replica().look(cluster::has_level_5) {
             return;
         }
@@ -44,7 +44,7 @@ impl Control {
             denials: denials.clone(),
         };
         let outcome = self.propose(self.fresh_id(), self.as_replica(), command).await;
-        // After an unknown outcome the rows may exist, and a second try would count the calls twice.
+        // Requeue only if nothing was written. After an unknown outcome, a retry could count the calls twice.
         if let Err(Error::Unavailable { .. }) = outcome {
             denials
                 .into_iter()

@@ -1,7 +1,7 @@
 //! The rekey loop: each replica fetches a new key encryption key (KEK), stores it, and switches to it.
 //!
 //! A replica acknowledges a KEK only after storing it. It deletes KEKs only after a read barrier, because after a crash
-//! its state may be older than its files.
+//! its replicated state may be older than its key files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,8 @@ const RESEAL_EVERY_MS: u64 = limits::MINUTE;
 /// The rekey steps that this process has already done.
 #[derive(Default)]
 struct RekeyProgress {
-    /// The KEK that this process switched to. The state cannot tell, because the data directory may have been restored.
+    /// The KEK that this process has switched to. Tracked here because the data directory may be an older, restored
+    /// copy.
     switched: String,
     /// The KEK that blobs were last resealed for, and when.
     resealed: (String, u64),
@@ -76,7 +77,7 @@ impl Control {
             "" => keks.switched.contains(&me) && done.switched == keks.current,
             next => keks.stored.contains(&me) && self.keks().get(next).is_some(),
         };
-        // A leader that cannot store the key can still reseal with it.
+        // Return any error only later, because a leader that cannot store the new KEK can still re-encrypt with it.
         let followed = if is_done {
             Ok(())
         } else {
@@ -123,7 +124,7 @@ impl Control {
         self.applied(written.receipt).await
     }
 
-    /// The key with this id: from memory, from the predecessors, or from the first member that has it.
+    /// Returns the KEK with this id, trying memory, then the older KEKs in the state, then the other replicas.
     async fn fetch_kek(&self, id: &str) -> Result<Kek, Error> {
         let predecessor = || self.keks().all(&self.replica().view()).get(id).cloned();
         if let Some(kek) = self.keks().get(id).or_else(predecessor) {

@@ -1,4 +1,4 @@
-//! The leader's reconcilers for deadlines, lost replicas, late nodes and Raft membership.
+//! The leader's reconcilers for deadlines, lost replicas, nodes that stay disconnected, and Raft membership.
 //!
 //! Each reads the state and proposes what is missing, so a new leader continues where the old one stopped. An idle pass
 //! proposes nothing, and every batch is bounded. A failed step is retried in the next pass and blocks no other.
@@ -19,13 +19,13 @@ use crate::base::limits::DIGEST_ATTACHING;
 use crate::control::Control;
 use crate::control::background::{PAUSE_MIN, log_failure};
 
-/// The maximum interval between two passes. A follower checks this often whether it has become the leader.
+/// The maximum interval between reconciler passes. Followers also check for leadership at this interval.
 pub(crate) const PASS: Duration = Duration::from_millis(500);
 /// The interval between passes while a membership change is in progress.
 const STEP: Duration = Duration::from_millis(100);
 /// How far a learner may lag behind to count as caught up, in entries.
 const LAG: u64 = 64;
-/// The maximum number of batches of ended sessions or late nodes in one pass.
+/// The maximum number of batches per pass, when ending sessions or updating the status of disconnected nodes.
 const DETACH_PASSES: u32 = 16;
 /// How many passes in a row a learner must be caught up before it gets a vote.
 const CAUGHT_UP: u32 = 3;
@@ -33,7 +33,7 @@ const CAUGHT_UP: u32 = 3;
 /// What the leader remembers between passes. Losing it at a leader change only causes a delay.
 struct Leading {
     since: Instant,
-    /// Since when this leader has had continuous quorum contact. Nodes could not reattach before that.
+    /// The start of this leader's uninterrupted quorum contact. Nodes may have been unable to reconnect before then.
     steady_since: Instant,
     caught_up: BTreeMap<u64, u32>,
     /// The last pass changed the membership or a replica's record, or a learner is about to be promoted.
@@ -61,7 +61,7 @@ impl Control {
         }
     }
 
-    /// Handles lost replicas, late nodes and membership while this replica is the leader, until it stops.
+    /// Reconciles lost replicas, disconnected nodes and Raft membership whenever this replica leads, until it stops.
     pub(crate) async fn reconcile(self) {
         let mut leading: Option<Leading> = None;
         loop {
@@ -104,7 +104,7 @@ impl Control {
     async fn expire_dispatches(&self) -> Result<(), Error> {
         let ids = {
             let view = self.replica().view();
-            // Mutant: the sweeper includes dispatches that are not due yet.
+            // Deliberate bug for the fault harness: also expire jobs that are not due yet.
             let ahead = 1_000 * u64::from(palyra_fault::planted("deadline-by-sweeper"));
             dispatch::due(&view, self.now_ms(&view) + ahead, limits::EXPIRE_BATCH)
         };
@@ -163,7 +163,7 @@ impl Control {
         self.as_system(expire).await.map(drop)
     }
 
-    /// Raises the feature level once every member understands more than the cluster uses.
+    /// Raises the cluster's feature level once every replica supports a higher one.
     async fn raise_level(&self) -> Result<(), Error> {
         match cluster::next_feature_level(&self.replica().view()) {
             Some(level) => self
@@ -214,7 +214,7 @@ impl Control {
         if record.status() == ReplicaStatus::Removed {
             return true;
         }
-        // A new leader has heard from nobody yet.
+        // A new leader has had no contact with any replica yet, so it first waits for the full timeout.
         let patience = self.timings().replica_lost_after;
         let raft = peer(status, record.id).and_then(|peer| peer.silent_for);
         let digest = self.liveness().digest_age(record.id, leading.since);
@@ -222,9 +222,9 @@ impl Control {
         leading.since.elapsed() > patience && heard.is_none_or(|age| age > patience)
     }
 
-    /// Moves late nodes to their next status, in batches. First waits until this leader has been stable for
-    /// `suspect_for`, since nodes cannot reattach without a leader, and until every replica with sessions has sent a
-    /// digest or is lost.
+    /// Advances the status of nodes that have not reconnected in time, in batches. Does nothing until this leader has
+    /// been stable for `suspect_for`, since nodes cannot reconnect without a leader, and until every replica with
+    /// sessions has sent a liveness report or is lost.
     async fn give_up_late(&self, status: &Status, leading: &Leading) -> Result<(), Error> {
         if leading.steady_since.elapsed() < self.timings().suspect_for
             || !self.owners_have_told(status, leading)
@@ -244,7 +244,7 @@ impl Control {
         Ok(())
     }
 
-    /// Returns the late nodes, except those that are attaching at any replica. `None` if there are none.
+    /// Returns the nodes that have not reconnected in time and are not connecting now, or `None` if there are none.
     fn late_nodes(&self, leading: &Leading) -> Option<Vec<Id>> {
         let view = self.replica().view();
         let now = self.now_ms(&view);
@@ -280,7 +280,7 @@ impl Control {
     async fn settle_membership(&self, status: &Status, leading: &mut Leading) -> Result<(), Error> {
         let records = cluster::replicas(&self.replica().view());
         if status.members.joint {
-            // An earlier leader died between the two steps of a change.
+            // An earlier leader died during joint consensus, so finish its membership change.
             self.change(0, "flatten", async {
                 self.replica().flatten_membership().await.map(drop)
             })

@@ -1,9 +1,8 @@
-//! The leader's sweeper for workers: expires leases and runs, lapses workers, and rechecks attestations after a policy
-//! change.
+//! The leader's sweeper for workers: expires leases, runs and workers, and rechecks attestations after a policy change.
 //!
-//! `apply` checks each deadline again by log time. An idle pass proposes nothing, and every batch is bounded. A leader
-//! change does not extend deadlines. But an absent worker is not given up while it is attaching, or before the leader
-//! has led long enough for it to reconnect.
+//! The state machine checks each deadline again by log time. An idle pass proposes nothing, and every batch is bounded.
+//! A leader change does not extend deadlines. However, a disconnected worker does not expire while it is reconnecting,
+//! or before the leader has been in place long enough for it to reconnect.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -58,7 +57,7 @@ impl Control {
         for _ in 0..BATCHES {
             let due = {
                 let view = self.replica().view();
-                // Mutant: the sweeper includes leases that are not due yet.
+                // Deliberate bug for the fault harness: also expire leases that are not due yet.
                 let ahead = 1_000 * u64::from(palyra_fault::planted("sweeper-decides"));
                 runs::due(&view, self.now_ms(&view) + ahead)
             };

@@ -74,7 +74,7 @@ impl Control {
             entry.silence()
         };
         let stalled = entry.outbox.stalled();
-        // Mutant: an open stream outlives its certificate.
+        // Deliberate bug for the fault harness: a stream stays open after its certificate expires.
         let unwatched = palyra_fault::planted("expiry-unwatched");
         let expires = if unwatched {
             u64::MAX
@@ -120,8 +120,8 @@ impl Control {
         }
     }
 
-    /// Ends sessions that the state records here but that this replica does not hold: those from before a restart, and
-    /// attaches that were committed after their caller gave up.
+    /// Ends orphaned sessions, which the state assigns to this replica but which are not open here. They are left by a
+    /// restart, or by a session being committed after its caller gave up.
     pub(crate) async fn detach_orphans(&self) {
         let orphans = self.orphans();
         for batch in orphans.chunks(limits::DETACH_BATCH) {

@@ -63,7 +63,7 @@ async fn set(cluster: &Cluster, policy: ApprovalPolicy) {
 }
 
 #[tokio::test]
-async fn waiting_caller_sees_decision_by_another_operator() {
+async fn caller_waiting_for_an_approval_sees_another_operators_decision() {
     let cluster = Cluster::found().await;
     set(&cluster, policy(true, 60_000)).await;
     let (anna, bob) = (operator(&cluster, "anna").await, operator(&cluster, "bob").await);
@@ -136,7 +136,7 @@ async fn waiting_caller_sees_decision_by_another_operator() {
 }
 
 #[tokio::test]
-async fn undecided_approval_expires_with_its_grant() {
+async fn grant_expires_when_its_approval_is_not_decided_in_time() {
     let cluster = Cluster::found().await;
     set(&cluster, policy(false, 1_000)).await;
     let control = &cluster.control;
@@ -222,7 +222,7 @@ async fn removing_operator_revokes_grants_they_approved() {
 }
 
 #[tokio::test]
-async fn pairing_can_be_decided_as_approval() {
+async fn pairing_request_can_be_approved_through_the_approvals_api() {
     let cluster = Cluster::found().await;
     set(&cluster, policy(true, 60_000)).await;
     let control = &cluster.control;
@@ -276,7 +276,7 @@ async fn pairing_can_be_decided_as_approval() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn approval_prompt_shows_run_or_marks_grant_as_unbound() {
+async fn approval_prompt_shows_the_run_or_says_that_any_run_is_allowed() {
     let cluster = Cluster::found().await;
     let (control, caller) = (&cluster.control, cluster.operator());
     let unbound = CreateGrantRequest {

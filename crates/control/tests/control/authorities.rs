@@ -212,7 +212,7 @@ async fn root_ca_rotates_while_node_stays_connected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn offline_nodes_block_only_last_rotation_step() {
+async fn offline_nodes_block_only_the_last_step_of_a_root_ca_rotation() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let (early, late, never) = (
         one.node("early").await,
@@ -238,7 +238,7 @@ async fn offline_nodes_block_only_last_rotation_step() {
     let error = advance(&one).await.unwrap_err();
     assert_eq!(code(&error), Some(Code::NotAcknowledged), "{error}");
 
-    // A node returns during `issue` with only the old root. It can verify new certificates, and gets the new bundle.
+    // A node that has only the old root reconnects in the `issue` phase. It can verify new certificates and is updated.
     let chain = renewed(&one, &late).await;
     assert!(is_good(&chain, &old));
     let session = attached(&late, &three, 1).await;
@@ -283,7 +283,7 @@ async fn offline_nodes_block_only_last_rotation_step() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn root_rotation_can_be_reverted_in_every_phase() {
+async fn root_ca_rotation_can_be_reverted_in_every_phase() {
     let (one, two, _three) = Cluster::of_three(quick()).await;
     let node = one.node("edge-1").await;
     let session = attached(&node, &two, 1).await;
@@ -320,7 +320,7 @@ async fn root_rotation_can_be_reverted_in_every_phase() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_and_replicas_can_join_in_every_rotation_phase() {
+async fn nodes_and_replicas_can_join_in_every_phase_of_a_ca_rotation() {
     let (one, _two, _three) = Cluster::of_three(quick()).await;
     let mut members = Vec::new();
     for phase in [Phase::Distribute, Phase::Issue, Phase::Idle] {
@@ -363,7 +363,7 @@ async fn revoked_and_listed(one: &Cluster, node: &Machine) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rotated_intermediate_ca_still_lists_its_revocations() {
+async fn replaced_intermediate_ca_still_publishes_its_crl() {
     let one = Cluster::found().await;
     let (stays, goes) = (one.node("stays").await, one.node("goes").await);
     let before = renewed(&one, &stays).await;
@@ -382,7 +382,7 @@ async fn rotated_intermediate_ca_still_lists_its_revocations() {
         status(1) == Some(AuthorityStatus::Retiring) && status(2) == Some(AuthorityStatus::Active)
     })
     .await;
-    // The new CA starts signing shortly after it is committed. Probe with operators: a node may hold few certificates.
+    // Add operators until the new CA signs one. A node cannot be used for this, because its certificates are limited.
     soon(async {
         for number in 0.. {
             let name = format!("op-{number}");
@@ -416,7 +416,7 @@ async fn rotated_intermediate_ca_still_lists_its_revocations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_at_intermediate_ca_limit_still_publishes_revocations() {
+async fn replica_with_the_maximum_number_of_cas_still_publishes_crls() {
     let one = Cluster::found().await;
     let goes = one.node("goes").await;
     let operator = one.operator();

@@ -46,7 +46,7 @@ async fn renew(cluster: &Cluster, machine: &Machine, key: KeyPair, counter: u64)
 }
 
 #[tokio::test]
-async fn first_use_of_renewed_certificate_invalidates_old_one_and_its_session() {
+async fn first_use_of_a_renewed_certificate_invalidates_the_old_one() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let session = old.attach(&cluster, &[]).await.unwrap();
@@ -76,7 +76,7 @@ async fn first_use_of_renewed_certificate_invalidates_old_one_and_its_session() 
 }
 
 #[tokio::test]
-async fn revocation_closes_refused_connection_that_is_still_open() {
+async fn revocation_also_closes_connections_that_were_already_refused() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let new = renew(&cluster, &old, key(), 1).await.unwrap();
@@ -115,7 +115,7 @@ async fn revocation_closes_refused_connection_that_is_still_open() {
 }
 
 #[tokio::test]
-async fn connection_limit_evicts_oldest_and_ignores_refused_connections() {
+async fn per_node_limit_evicts_the_oldest_accepted_connection() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let new = renew(&cluster, &old, key(), 1).await.unwrap();
@@ -147,7 +147,7 @@ async fn until_enforced(cluster: &Cluster, index: u64) {
 }
 
 #[tokio::test]
-async fn cloned_data_directory_is_detected_and_first_machine_keeps_working() {
+async fn cloned_device_is_detected_while_the_original_keeps_working() {
     let cluster = Cluster::found().await;
     let first = cluster.node("m").await;
     let lost = key();
@@ -235,7 +235,7 @@ async fn recover(
 }
 
 #[tokio::test]
-async fn recovery_requires_key_of_newest_certificate() {
+async fn certificate_recovery_requires_the_key_of_the_newest_certificate() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let other = cluster.node("o").await;
@@ -285,7 +285,7 @@ async fn recovery_requires_key_of_newest_certificate() {
 }
 
 #[tokio::test]
-async fn zero_recovery_window_disables_recovery() {
+async fn recovery_window_of_zero_disables_certificate_recovery() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -307,7 +307,7 @@ async fn zero_recovery_window_disables_recovery() {
 }
 
 #[tokio::test]
-async fn rotation_request_is_sent_in_session_and_on_next_attach() {
+async fn certificate_rotation_request_is_resent_when_the_node_reconnects() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -358,7 +358,7 @@ async fn rotation_request_is_sent_in_session_and_on_next_attach() {
 }
 
 #[tokio::test]
-async fn operator_renewal_invalidates_old_certificate_on_first_use_of_new() {
+async fn old_operator_certificate_is_invalid_once_the_renewed_one_is_used() {
     let cluster = Cluster::found().await;
     let admin = cluster.operator();
     let (first, second) = (key(), key());

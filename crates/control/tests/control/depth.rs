@@ -22,7 +22,7 @@ fn patient_echo() -> Capability {
 }
 
 #[tokio::test]
-async fn slots_fill_in_priority_order_and_queued_job_cancels_immediately() {
+async fn queued_jobs_get_free_slots_in_priority_order() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     node.register_with(&cluster, vec![patient_echo()]).await;
@@ -71,7 +71,7 @@ async fn slots_fill_in_priority_order_and_queued_job_cancels_immediately() {
 }
 
 #[tokio::test]
-async fn temporary_failure_is_retried_in_same_session() {
+async fn job_with_a_temporary_failure_is_retried_in_the_same_session() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     node.register_with(&cluster, vec![patient_echo()]).await;
@@ -126,7 +126,7 @@ async fn temporary_failure_is_retried_in_same_session() {
 }
 
 #[tokio::test]
-async fn job_output_reaches_log_reader_and_survives_reconnect() {
+async fn job_output_stays_readable_when_the_node_reconnects() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let first = node.attach(&cluster, &[]).await.unwrap();
@@ -192,7 +192,7 @@ async fn job_output_reaches_log_reader_and_survives_reconnect() {
 }
 
 #[tokio::test]
-async fn late_result_is_recorded_once() {
+async fn result_that_arrives_after_the_job_timeout_is_recorded_once() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();

@@ -21,7 +21,7 @@ fn code(error: &Error) -> Option<Code> {
 }
 
 #[tokio::test]
-async fn job_is_delivered_and_its_result_reaches_waiter() {
+async fn waiting_caller_receives_the_result_of_a_delivered_job() {
     let cluster = Cluster::found().await;
     let node = cluster.node("edge-1").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -72,7 +72,7 @@ async fn job_is_delivered_and_its_result_reaches_waiter() {
     assert_eq!(ended.state, State::Succeeded.as_str());
     assert_eq!(&ended.result[..], b"{\"ok\":true}");
 
-    // Repeating the report is idempotent. A different report is too late.
+    // Resending the same result succeeds. A new result for the finished job is refused.
     let again = cluster
         .control
         .report(node.peer(), &device, completion)
@@ -88,7 +88,7 @@ async fn job_is_delivered_and_its_result_reaches_waiter() {
 }
 
 #[tokio::test]
-async fn jobs_queued_before_attach_are_delivered_once() {
+async fn jobs_queued_before_the_node_connects_are_delivered_once() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -116,7 +116,7 @@ async fn jobs_queued_before_attach_are_delivered_once() {
     seen.sort();
     ids.sort();
     assert_eq!(seen, ids);
-    // When the next job arrives, all other effects of the attach have been processed.
+    // Submit one more job as a barrier: any duplicate delivery would arrive before it.
     let last = cluster
         .control
         .invoke(&operator, node.invoke("pay", "{}"))
@@ -172,7 +172,7 @@ async fn replica_shutdown_requeues_undelivered_jobs() {
 }
 
 #[tokio::test]
-async fn results_from_other_node_or_old_session_are_refused() {
+async fn job_result_from_another_node_or_an_old_session_is_refused() {
     let cluster = Cluster::found().await;
     let (node, other) = (cluster.node("one").await, cluster.node("two").await);
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -259,7 +259,7 @@ async fn invalid_job_requests_write_no_log_entry() {
 }
 
 #[tokio::test]
-async fn cancelling_job_sends_cancel_to_node() {
+async fn cancelling_a_job_tells_its_node_to_stop_it() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -330,7 +330,7 @@ async fn cancelling_job_sends_cancel_to_node() {
 }
 
 #[tokio::test]
-async fn job_cancelled_while_node_is_offline_is_cancelled_on_reconnect() {
+async fn offline_node_learns_of_a_cancelled_job_when_it_reconnects() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -438,7 +438,7 @@ async fn repeated_request_id_submits_one_job() {
 }
 
 #[tokio::test]
-async fn wait_timeout_returns_current_job_state() {
+async fn waiting_for_a_job_returns_its_current_state_on_timeout() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let queued = cluster
@@ -474,7 +474,7 @@ async fn wait_timeout_returns_current_job_state() {
 }
 
 #[tokio::test]
-async fn reconnect_keeps_held_jobs_and_loses_other_at_most_once_jobs() {
+async fn at_most_once_job_is_lost_unless_the_reconnecting_node_reports_it() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -525,7 +525,7 @@ async fn reconnect_keeps_held_jobs_and_loses_other_at_most_once_jobs() {
 }
 
 #[tokio::test]
-async fn retried_request_does_not_rerun_pruned_job() {
+async fn retried_request_does_not_rerun_a_job_whose_record_was_pruned() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();

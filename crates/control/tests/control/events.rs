@@ -40,7 +40,7 @@ async fn of_node(cluster: &Cluster, node: &Machine, request: EventsRequest) -> R
 }
 
 #[tokio::test]
-async fn node_feed_delivers_only_rows_about_that_node() {
+async fn node_receives_only_the_events_that_concern_it() {
     let cluster = Cluster::found().await;
     let (one, two) = (cluster.node("one").await, cluster.node("two").await);
     let mut events = of_node(&cluster, &one, from_first()).await.unwrap();
@@ -76,7 +76,7 @@ async fn node_feed_delivers_only_rows_about_that_node() {
 }
 
 #[tokio::test]
-async fn operator_feed_is_identical_on_every_replica() {
+async fn operator_sees_the_same_events_on_every_replica() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let node = one.node("m").await;
     let device = node.device_id.to_string();
@@ -144,7 +144,7 @@ async fn heartbeat_advances_cursor_of_idle_feed() {
 }
 
 #[tokio::test]
-async fn foreign_and_future_cursors_get_different_errors() {
+async fn cursor_from_another_cluster_and_future_cursor_get_different_errors() {
     let cluster = Cluster::found().await;
     let open = async |request: EventsRequest| {
         let opened = cluster.control.operator_events(&cluster.admin, request).await;
@@ -182,7 +182,7 @@ async fn foreign_and_future_cursors_get_different_errors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn isolated_replica_closes_its_feeds() {
+async fn partitioned_replica_closes_its_event_streams() {
     let timings = Timings {
         max_staleness: Duration::from_secs(1),
         call_timeout: Duration::from_millis(500),
@@ -221,7 +221,7 @@ async fn isolated_replica_closes_its_feeds() {
         );
         assert!(soon(events.next()).await.is_none(), "and nothing after it");
     }
-    // A cursor from another replica is ahead of this one, which cannot check whether the cursor is valid.
+    // This cursor is ahead of the partitioned replica, which cannot check whether it is valid.
     let seen_elsewhere = EventsRequest {
         after: Some(Cursor {
             index: one.last_log() + 1,
@@ -238,7 +238,7 @@ async fn isolated_replica_closes_its_feeds() {
 }
 
 #[tokio::test]
-async fn revoking_node_closes_its_feed() {
+async fn revoking_a_node_closes_its_event_stream() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let mut events = of_node(&cluster, &node, EventsRequest::default()).await.unwrap();
@@ -257,7 +257,7 @@ async fn revoking_node_closes_its_feed() {
 }
 
 #[tokio::test]
-async fn stalled_reader_is_closed_and_reader_count_is_limited() {
+async fn event_feed_limits_its_readers_and_disconnects_stalled_ones() {
     let limits = Limits {
         readers_per_identity: 2,
         ..Limits::default()
@@ -287,7 +287,7 @@ async fn stalled_reader_is_closed_and_reader_count_is_limited() {
 }
 
 #[tokio::test]
-async fn viewer_feed_hides_addresses_and_closes_when_viewer_is_removed() {
+async fn viewers_event_stream_hides_addresses_and_ends_on_their_removal() {
     let cluster = Cluster::found().await;
     cluster.node("m").await;
     let viewer = crate::operators::add(&cluster, "vera", "viewer").await;

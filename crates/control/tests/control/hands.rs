@@ -24,7 +24,7 @@ use crate::support::{Cluster, Machine, fresh_id, soon};
 
 /// The tool that the simulated workers offer.
 pub(crate) const TOOL: &str = "sum";
-/// The authority that vouches for [`TOOL`].
+/// The name of the authority that the worker policy trusts to provide [`TOOL`].
 const AUTHORITY: &str = "ops";
 
 fn digest(of: &str) -> Digest {
@@ -287,7 +287,7 @@ impl Hand {
         }
     }
 
-    /// Waits for the next challenge and attests to it.
+    /// Waits for the next challenge and answers it with a signed attestation.
     pub(crate) async fn attest(&mut self, slots: u32) {
         let challenge = self.challenged().await;
         let statement = self.signed(&self.statement(&challenge, slots));

@@ -128,7 +128,7 @@ async fn malformed_ticket_proofs_are_refused_without_log_entry() {
 }
 
 #[tokio::test]
-async fn malformed_begin_pin_requests_are_refused_without_log_entry() {
+async fn malformed_first_message_of_pin_pairing_writes_no_log_entry() {
     let cluster = Cluster::found().await;
     let pin = pin(&cluster).await;
     let mut dice = Dice(2);
@@ -172,7 +172,7 @@ async fn malformed_begin_pin_requests_are_refused_without_log_entry() {
 }
 
 #[tokio::test]
-async fn malformed_finish_pin_requests_leave_exchange_open() {
+async fn malformed_last_message_of_pin_pairing_leaves_the_exchange_open() {
     let cluster = Cluster::found().await;
     let pin = pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -218,7 +218,7 @@ async fn malformed_finish_pin_requests_leave_exchange_open() {
 }
 
 #[tokio::test]
-async fn wrong_proof_closes_only_its_own_pin_exchange() {
+async fn wrong_pin_proof_ends_only_its_own_pairing_exchange() {
     let cluster = Cluster::found().await;
     let pin = pin(&cluster).await;
     let mut dice = Dice(4);
@@ -244,7 +244,7 @@ async fn wrong_proof_closes_only_its_own_pin_exchange() {
             "{field}: one proof for one exchange"
         );
     }
-    // The hashed bytes may turn out not to be a valid CSR. The exchange then closes without a pairing request.
+    // The CSR matches its announced hash but is malformed, so the exchange ends without a pairing request.
     let mut machine = Machine::new("m");
     machine.csr = Bytes::from_static(b"no signing request");
     let half = machine.begin(&cluster, 1, &pin).await.unwrap();
@@ -263,7 +263,7 @@ async fn wrong_proof_closes_only_its_own_pin_exchange() {
 }
 
 #[tokio::test]
-async fn refusal_at_open_exchange_limit_does_not_count_as_attempt() {
+async fn pairing_refused_by_a_busy_server_does_not_use_up_a_pin_attempt() {
     let limits = Limits {
         exchanges_per_source: 1,
         ..Limits::default()
@@ -283,7 +283,7 @@ async fn refusal_at_open_exchange_limit_does_not_count_as_attempt() {
 }
 
 #[tokio::test]
-async fn used_or_revoked_code_gives_same_error_for_right_and_wrong_proofs() {
+async fn closed_pairing_code_does_not_reveal_whether_a_proof_was_right() {
     let cluster = Cluster::found().await;
     let used = ticket(&cluster).await;
     Machine::new("first")

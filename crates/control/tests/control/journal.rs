@@ -19,7 +19,7 @@ use crate::operators::add;
 use crate::requests::origin;
 use crate::support::{Cluster, soon, until};
 
-/// Reads a non-following tail to its end, and returns its gaps and rows.
+/// Reads the journal to its current end, and returns the reported gaps and the rows.
 async fn tail(cluster: &Cluster, request: wire::TailRequest) -> (Vec<wire::Cursor>, Vec<wire::Row>) {
     let mut parts = cluster
         .control
@@ -40,7 +40,7 @@ fn actions(rows: &[wire::Row]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn tail_reports_gap_and_returns_audit_rows_before_it() {
+async fn trimmed_journal_reports_a_gap_but_still_returns_older_audit_rows() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let (control, admin) = (&cluster.control, cluster.operator());
@@ -110,7 +110,7 @@ async fn tail_reports_gap_and_returns_audit_rows_before_it() {
 }
 
 #[tokio::test]
-async fn node_history_includes_its_jobs_and_name() {
+async fn journal_filtered_by_node_name_includes_the_nodes_jobs() {
     let cluster = Cluster::found().await;
     let (control, admin) = (&cluster.control, cluster.operator());
     let (shop, other) = (cluster.node("shop").await, cluster.node("other").await);
@@ -164,7 +164,7 @@ impl Router for Handlers {
 }
 
 #[tokio::test]
-async fn denied_calls_are_counted_and_recorded_in_one_row() {
+async fn repeated_denied_calls_are_summed_in_one_journal_row() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let viewer = add(&cluster, "vera", "viewer").await;

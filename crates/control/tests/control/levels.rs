@@ -1,5 +1,5 @@
-//! Tests of features that need a feature level on every replica: admin recovery from a replica's machine, and distinct
-//! names for intermediate CAs.
+//! Tests of features that work only once every replica supports them: recovering admin access from a replica's machine,
+//! and distinct names for intermediate CAs.
 
 use palyra_control::Error;
 use palyra_pki::{KeyPair, PeerIdentity};
@@ -29,7 +29,7 @@ pub(crate) async fn upgrade(one: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn admin_recovery_requires_feature_level_on_all_replicas() {
+async fn admin_recovery_is_refused_until_all_replicas_support_it() {
     let one = Cluster::found().await;
     let csr = KeyPair::generate(&mut platform::fill_random)
         .unwrap()

@@ -37,7 +37,7 @@ fn losses(replica: &Replica) -> Vec<Row> {
 }
 
 #[tokio::test]
-async fn disconnected_node_becomes_suspect_offline_gone_and_can_reconnect() {
+async fn disconnected_node_becomes_suspect_then_offline_then_gone() {
     let cluster = Cluster::found_with(hasty(), Limits::default()).await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -89,7 +89,7 @@ async fn disconnected_node_becomes_suspect_offline_gone_and_can_reconnect() {
 }
 
 #[tokio::test]
-async fn node_that_leaves_is_offline_immediately() {
+async fn node_that_announces_its_shutdown_is_offline_immediately() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -105,7 +105,7 @@ async fn node_that_leaves_is_offline_immediately() {
 }
 
 #[tokio::test]
-async fn drained_node_stays_online_during_grace_period() {
+async fn node_stays_online_for_a_grace_period_after_its_replica_shuts_down() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let _session = node.attach(&cluster, &[]).await.unwrap();
@@ -135,7 +135,7 @@ async fn spread(cluster: &Cluster, others: [&crate::support::Member; 2]) -> Vec<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_change_marks_no_node_offline() {
+async fn leader_change_does_not_mark_any_node_offline() {
     let (one, two, three) = Cluster::of_three(hasty()).await;
     let held = spread(&one, [&two, &three]).await;
     let before = losses(&one.replica).len();
@@ -157,7 +157,7 @@ async fn leader_change_marks_no_node_offline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_replica_makes_its_nodes_suspect_in_one_log_entry() {
+async fn nodes_of_a_lost_replica_are_marked_suspect_in_one_log_entry() {
     let timings = Timings {
         max_staleness: Duration::from_secs(1),
         replica_lost_after: Duration::from_secs(2),
@@ -222,7 +222,7 @@ async fn lost_replica_makes_its_nodes_suspect_in_one_log_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn longer_max_staleness_applies_once_committed_and_mismatch_warns() {
+async fn status_warns_when_replicas_commit_different_staleness_limits() {
     let timings = Timings {
         max_staleness: Duration::from_secs(30),
         ..quick()
@@ -274,7 +274,7 @@ async fn longer_max_staleness_applies_once_committed_and_mismatch_warns() {
 }
 
 #[tokio::test]
-async fn attaches_queue_in_order_without_blocking_heartbeats() {
+async fn connecting_nodes_are_queued_in_order_without_blocking_heartbeats() {
     let limits = Limits {
         attaches: 1,
         attach_queue: 3,

@@ -107,7 +107,7 @@ async fn any_replica_serves_any_node_and_any_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn isolated_replica_refuses_requests_and_closes_sessions() {
+async fn partitioned_replica_refuses_requests_and_closes_its_sessions() {
     let (one, _two, three) = Cluster::of_three(hasty()).await;
     let node = one.node("m").await;
     until(&three.replica, |view| nodes::node(view, node.device_id).is_some()).await;
@@ -236,7 +236,7 @@ async fn replica_removal_is_permanent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_removal_that_would_lose_quorum_is_refused() {
+async fn removing_a_replica_is_refused_if_quorum_would_be_lost() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let operator = one.operator();
     one.bus.isolate(3);
@@ -263,7 +263,7 @@ async fn replica_removal_that_would_lose_quorum_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_leader_transfers_leadership_first() {
+async fn leader_transfers_leadership_before_it_is_removed() {
     let (one, two, three) = Cluster::of_three(hasty()).await;
     soon(two.control.remove_replica(
         &one.operator(),
@@ -336,7 +336,7 @@ async fn concurrent_joins_with_one_token_create_one_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wait_for_job_survives_leader_failure() {
+async fn caller_waiting_for_a_job_gets_the_result_despite_leader_failure() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let node = one.node("m").await;
     until(&two.replica, |view| nodes::node(view, node.device_id).is_some()).await;
@@ -371,7 +371,7 @@ async fn wait_for_job_survives_leader_failure() {
     };
     one.bus.isolate(1);
     let device = node.device_id.to_string();
-    // Act as the agent: resend the report with the same request id until it is accepted.
+    // Like a real node agent, resend the result with the same request id until it is accepted.
     let completion = succeeded(id, assignment.epoch);
     soon(async {
         loop {
@@ -388,7 +388,7 @@ async fn wait_for_job_survives_leader_failure() {
 }
 
 #[tokio::test]
-async fn wait_with_min_index_needs_no_leader_and_can_omit_payload() {
+async fn waiting_for_a_job_at_a_known_log_index_needs_no_leader() {
     let timings = Timings {
         call_timeout: Duration::from_secs(2),
         ..quick()

@@ -13,7 +13,7 @@ fn list(entry: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn provider_settings_change_request_and_can_be_read_back() {
+async fn provider_settings_are_stored_and_applied_to_outgoing_requests() {
     let gateway = Gateway::new(&[], |_| {
         whole(400, &json!({"error": "bad value-of-first value-of-second"}))
     })
@@ -117,7 +117,7 @@ async fn provider_settings_that_are_invalid_or_contain_keys_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn non_streaming_provider_is_capped_by_budget_and_charged_in_full() {
+async fn non_streaming_model_call_is_limited_by_the_token_budget() {
     let gateway = Gateway::new(&[], |asked| {
         // The provider obeys the token limit unless the request has a seed.
         let limit = asked.body["max_completion_tokens"]
@@ -168,7 +168,7 @@ async fn non_streaming_provider_is_capped_by_budget_and_charged_in_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn generated_image_is_delivered_and_charged_as_reported() {
+async fn generated_image_costs_the_tokens_that_the_provider_reports() {
     let gateway = Gateway::new(&["a"], |_| {
         let url = format!("data:image/png;base64,{}", "AbC1".repeat(350_000));
         streamed([
@@ -189,7 +189,7 @@ async fn generated_image_is_delivered_and_charged_as_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_stream_gets_keep_alives_and_can_still_fail_over() {
+async fn model_call_can_fail_over_after_keep_alives_were_sent() {
     let (thinking, upstream) = held();
     let first = Mutex::new(Some(upstream));
     let script = move |_: &_| {
@@ -209,7 +209,7 @@ async fn idle_stream_gets_keep_alives_and_can_still_fail_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn identical_calls_coalesce_only_on_retry_or_idempotency_key() {
+async fn identical_model_calls_are_merged_only_if_marked_as_retries() {
     let open = Arc::new(Mutex::new(Vec::new()));
     let senders = open.clone();
     let gateway = Gateway::new(&["a"], move |_| {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::models_support::{Asked, Gateway, chat, stop, streamed, whole, word};
 
-/// Fails with the `[status, error, retry_after]` in the request field named after the provider, or else succeeds.
+/// A fake provider. It fails if the request has a field with its name, which holds `[status, error, retry_after]`.
 fn as_told(asked: &Asked) -> Upstream {
     let told = &asked.body[asked.provider()];
     let error = json!({"error": told[1]});
@@ -21,7 +21,7 @@ fn as_told(asked: &Asked) -> Upstream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn call_fails_over_to_next_provider_unless_request_is_at_fault() {
+async fn model_call_fails_over_unless_the_request_itself_is_invalid() {
     let gateway = Gateway::new(&["a", "b"], as_told).await;
     for (failure, status) in [
         (
@@ -56,7 +56,7 @@ async fn call_fails_over_to_next_provider_unless_request_is_at_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retry_is_advised_only_if_provider_may_recover() {
+async fn client_is_told_to_retry_only_if_a_model_provider_may_recover() {
     let gateway = Gateway::new(&["a", "b"], as_told).await;
     let (quota, retired) = (
         json!([429, {"code": "insufficient_quota"}]),
@@ -89,7 +89,7 @@ async fn retry_is_advised_only_if_provider_may_recover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partly_delivered_stream_does_not_fail_over() {
+async fn partly_streamed_model_response_does_not_fail_over() {
     let script = |asked: &Asked| match asked.provider() {
         "a" => streamed([word("half")]),
         _ => streamed([word("whole"), stop(5)]),
@@ -119,7 +119,7 @@ async fn partly_delivered_stream_does_not_fail_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn call_is_retried_without_fields_that_provider_rejects() {
+async fn model_call_is_retried_without_the_fields_that_the_provider_rejects() {
     let gateway = Gateway::new(&["a"], |asked| {
         let choice = json!({"message": {"content": "plain"}, "finish_reason": "stop"});
         let mut fields = ["stream_options", "max_completion_tokens", "stream", "seed"].into_iter();

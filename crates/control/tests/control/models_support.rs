@@ -41,7 +41,7 @@ pub(crate) struct Gateway {
 pub(crate) struct Response {
     pub(crate) status: u32,
     pub(crate) headers: BTreeMap<String, String>,
-    /// The events of a stream, or the one object of any other body.
+    /// The JSON events of a streamed response, or the single JSON object of a non-streamed one.
     pub(crate) objects: Vec<Value>,
 }
 
@@ -189,7 +189,7 @@ impl Gateway {
             .unwrap();
     }
 
-    /// The tokens that are charged to the budget. No call may be open.
+    /// Returns the tokens charged to the budget, and asserts that none are still reserved.
     pub(crate) fn spent(&self) -> u64 {
         let usage = &models::usages(&self.cluster.replica.view(), "b")[0];
         assert_eq!(usage.reserved, 0);

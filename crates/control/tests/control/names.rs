@@ -10,7 +10,7 @@ use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Machine};
 
 #[tokio::test]
-async fn shared_name_resolves_to_active_node() {
+async fn name_shared_by_several_devices_resolves_to_the_active_one() {
     let cluster = Cluster::found().await;
     let (control, operator) = (&cluster.control, cluster.operator());
     let revoked = cluster.node("web-1").await;

@@ -89,7 +89,7 @@ async fn removed_operator_loses_connection_and_access() {
 }
 
 #[tokio::test]
-async fn repeated_operator_removal_returns_without_waiting_for_new_rows() {
+async fn retried_operator_removal_returns_without_timing_out() {
     let cluster = Cluster::found().await;
     add(&cluster, "vera", "viewer").await;
     let request = crate::support::fresh_id().to_string();
@@ -113,7 +113,7 @@ async fn repeated_operator_removal_returns_without_waiting_for_new_rows() {
 }
 
 #[tokio::test]
-async fn invalid_operator_is_refused_without_log_entry() {
+async fn request_to_add_an_invalid_operator_writes_no_log_entry() {
     let cluster = Cluster::found().await;
     let operator = cluster.operator();
     let control = &cluster.control;
@@ -219,7 +219,7 @@ async fn journal_can_be_followed_and_verified() {
 }
 
 #[tokio::test]
-async fn tail_splits_rows_into_parts_that_fit_in_messages() {
+async fn journal_stream_splits_many_rows_into_several_messages() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();

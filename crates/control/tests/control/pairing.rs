@@ -37,7 +37,7 @@ fn wrong(pin: &str) -> String {
 }
 
 #[tokio::test]
-async fn pin_pairs_machine_end_to_end() {
+async fn machine_can_pair_with_a_pin() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("edge-1");
@@ -87,7 +87,7 @@ async fn pin_pairs_machine_end_to_end() {
 }
 
 #[tokio::test]
-async fn finish_pin_is_idempotent_but_refused_on_another_connection() {
+async fn last_pin_pairing_message_can_be_resent_only_on_the_same_connection() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -129,7 +129,7 @@ async fn finish_pin_is_idempotent_but_refused_on_another_connection() {
 }
 
 #[tokio::test]
-async fn five_wrong_proofs_burn_pin_and_correct_proof_consumes_it() {
+async fn pin_is_unusable_after_five_wrong_attempts_or_one_success() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -159,7 +159,7 @@ async fn five_wrong_proofs_burn_pin_and_correct_proof_consumes_it() {
 }
 
 #[tokio::test]
-async fn proof_for_another_key_is_refused_and_counted() {
+async fn pairing_with_a_swapped_csr_fails_and_counts_as_an_attempt() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -225,7 +225,7 @@ async fn malformed_pin_messages_do_not_count_as_attempts() {
 }
 
 #[tokio::test]
-async fn only_one_of_two_machines_can_use_same_ticket() {
+async fn only_one_of_two_machines_can_pair_with_the_same_ticket() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
@@ -246,7 +246,7 @@ async fn only_one_of_two_machines_can_use_same_ticket() {
 }
 
 #[tokio::test]
-async fn wrong_ticket_counts_as_attempt_and_consumes_nonce() {
+async fn wrong_pairing_ticket_uses_up_an_attempt_and_the_nonce() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
@@ -287,7 +287,7 @@ async fn wrong_ticket_counts_as_attempt_and_consumes_nonce() {
 }
 
 #[tokio::test]
-async fn twenty_failed_attempts_close_pairing_cluster_wide() {
+async fn twenty_failed_attempts_disable_pairing_for_the_whole_cluster() {
     let cluster = Cluster::found().await;
     let mut machine = Machine::new("m");
     for _ in 0..4 {
@@ -322,7 +322,7 @@ async fn twenty_failed_attempts_close_pairing_cluster_wide() {
 }
 
 #[tokio::test]
-async fn pairing_decision_by_name_is_idempotent_per_request_id() {
+async fn deciding_a_pairing_request_by_device_name_is_idempotent() {
     let cluster = Cluster::found().await;
     let operator = cluster.operator();
     let (mut cam, mut lamp) = (Machine::new("cam"), Machine::new("lamp"));
@@ -395,7 +395,7 @@ async fn pairing_decision_by_name_is_idempotent_per_request_id() {
 }
 
 #[tokio::test]
-async fn rejection_reason_is_returned_only_with_correct_fetch_token() {
+async fn machine_needs_its_fetch_token_to_learn_why_pairing_was_rejected() {
     let cluster = Cluster::found().await;
     let mut machine = Machine::new("m");
     let accepted = machine.pair_by_ticket(&cluster, 1).await.unwrap();
@@ -446,7 +446,7 @@ async fn rejection_reason_is_returned_only_with_correct_fetch_token() {
 }
 
 #[tokio::test]
-async fn repeated_request_id_creates_one_code_and_approves_once() {
+async fn pairing_code_creation_and_approval_are_deduplicated_by_request_id() {
     let cluster = Cluster::found().await;
     let operator = cluster.operator();
     let mint = MintPinRequest {

@@ -64,7 +64,7 @@ async fn invoke(cluster: &Cluster, caller: &Caller, node: Id, request_id: Id) ->
 }
 
 #[tokio::test]
-async fn concurrent_policy_change_applies_and_retry_keeps_first_response() {
+async fn concurrent_policy_change_applies_to_new_jobs_but_not_to_retries() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let (admin, node, first) = (cluster.operator(), cluster.node("n").await.device_id, fresh_id());
@@ -97,7 +97,7 @@ async fn concurrent_policy_change_applies_and_retry_keeps_first_response() {
 }
 
 #[tokio::test]
-async fn dry_run_explain_and_enforcement_agree_for_token() {
+async fn policy_dry_run_and_explanation_match_enforcement_for_an_api_token() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let (control, admin, node) = (

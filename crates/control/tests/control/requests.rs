@@ -7,7 +7,7 @@ use palyra_proto::common::v1::{Consistency, ReadOptions};
 use palyra_state::access::Role;
 use palyra_state::{Fingerprint, Id};
 
-/// The caller for reads whose response is the same for every admitted caller.
+/// A placeholder caller, for read calls whose response does not depend on who asks.
 pub(crate) static VIEWER: Caller = Caller::Operator {
     name: String::new(),
     role: Role::Viewer,
@@ -31,7 +31,7 @@ macro_rules! request {
 }
 pub(crate) use request;
 
-/// Converts a value for a field of type `T`. With `Into`, the type of a number literal could not be inferred.
+/// Converts a value to a field's type `T`. Used instead of `Into`, which breaks type inference for number literals.
 pub(crate) trait Field<T> {
     fn field(self) -> T;
 }

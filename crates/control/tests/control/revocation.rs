@@ -86,7 +86,7 @@ async fn revocation_progress_can_be_watched_repeatedly_at_any_replica() {
 }
 
 #[tokio::test]
-async fn revocation_watch_timeout_reports_pending_replicas_and_reason() {
+async fn timed_out_revocation_watch_reports_why_replicas_are_pending() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let stuck = cluster.control.accept(node.peer(), "192.0.2.1").unwrap();
@@ -128,7 +128,7 @@ async fn revocation_watch_timeout_reports_pending_replicas_and_reason() {
 }
 
 #[tokio::test]
-async fn removed_device_is_unlisted_and_refused_until_purged() {
+async fn removed_device_is_hidden_from_lists_and_banned_until_purged() {
     let cluster = Cluster::found().await;
     let (control, operator) = (&cluster.control, cluster.operator());
     let mut node = cluster.node("m").await;

@@ -34,7 +34,7 @@ async fn echo(cluster: &Cluster) -> InvokeRequest {
 }
 
 #[tokio::test]
-async fn operator_removal_lists_stopped_work_and_revokes_join_token() {
+async fn removing_an_operator_stops_and_lists_their_jobs_and_join_tokens() {
     let (cluster, ann) = with_ann(Role::Admin).await;
     let (control, root) = (&cluster.control, cluster.operator());
     let mint = request!(MintJoinTokenRequest, name = "r4");
@@ -62,7 +62,7 @@ async fn operator_removal_lists_stopped_work_and_revokes_join_token() {
 }
 
 #[tokio::test]
-async fn repeated_join_gets_no_kek_after_token_is_revoked() {
+async fn retried_join_is_refused_after_the_join_token_is_revoked() {
     let (cluster, ann) = with_ann(Role::Admin).await;
     let control = &cluster.control;
     let mint = request!(MintJoinTokenRequest, name = "r4");
@@ -76,7 +76,7 @@ async fn repeated_join_gets_no_kek_after_token_is_revoked() {
 }
 
 #[tokio::test]
-async fn signing_out_keeps_queued_jobs() {
+async fn signing_out_does_not_cancel_queued_jobs() {
     let (cluster, ann) = with_ann(Role::Operator).await;
     let control = &cluster.control;
     let link = control
@@ -121,7 +121,7 @@ async fn policy_applies_to_admin_who_starts_another_operators_schedule() {
 }
 
 #[tokio::test]
-async fn role_error_names_token_that_limits_caller() {
+async fn insufficient_role_error_names_the_token_that_lowered_the_role() {
     let (cluster, ann) = with_ann(Role::Operator).await;
     let control = &cluster.control;
     let token_of = async |caller: &Caller| {
@@ -147,7 +147,7 @@ async fn role_error_names_token_that_limits_caller() {
         );
         assert!(error.next().contains("unset PALYRA_TOKEN"), "{error}");
     }
-    // The error does not blame the token, because ann is not an admin without it either.
+    // The error must not mention the token, because the operator `ann` is not an admin even without it.
     let error = control
         .admit_operator(&token_of(&ann).await, Role::Admin)
         .unwrap_err();

@@ -117,7 +117,7 @@ async fn revoke(cluster: &Cluster, name: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn revoking_or_removing_a_node_blocks_and_names_its_schedules() {
+async fn revoking_or_removing_a_node_blocks_its_schedules() {
     let (cluster, node) = cluster_with_node(quick()).await;
     create(&cluster, job("nightly", "@every 10s", &node)).await;
     create(&cluster, job("other", "@daily", &cluster.node("web-2").await)).await;
@@ -147,7 +147,7 @@ async fn revoking_or_removing_a_node_blocks_and_names_its_schedules() {
 }
 
 #[tokio::test]
-async fn schedule_is_blocked_while_the_capability_or_the_permission_is_missing() {
+async fn schedule_is_blocked_while_its_job_cannot_run_on_the_node() {
     let (cluster, node) = cluster_with_node(quick()).await;
     create(&cluster, job("nightly", "@daily", &node)).await;
     node.register_with(&cluster, Vec::new()).await;
@@ -173,7 +173,7 @@ async fn schedule_is_blocked_while_the_capability_or_the_permission_is_missing()
 }
 
 #[tokio::test]
-async fn gone_node_is_a_warning_until_it_is_revoked() {
+async fn status_warns_about_a_long_offline_node_until_it_is_revoked() {
     let (cluster, node) = cluster_with_node(Timings {
         suspect_for: Duration::from_millis(300),
         lost_after: Some(Duration::from_millis(300)),
@@ -200,7 +200,7 @@ async fn gone_node_is_a_warning_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn unknown_capability_is_refused_with_the_node_name_and_its_capabilities() {
+async fn unknown_capability_error_lists_what_the_node_offers() {
     let (cluster, node) = cluster_with_node(quick()).await;
     let admin = cluster.operator();
     let refused = cluster.control.invoke(&admin, node.invoke("patch", "{}")).await;
@@ -224,7 +224,7 @@ async fn unknown_capability_is_refused_with_the_node_name_and_its_capabilities()
 }
 
 #[tokio::test]
-async fn schedule_is_failing_from_three_failures_until_a_success() {
+async fn three_failures_mark_a_schedule_as_failing_until_it_succeeds() {
     let (cluster, node) = cluster_with_node(quick()).await;
     let _session = node.attach(&cluster, &[]).await.unwrap();
     create(&cluster, job("nightly", "@every 10s", &node)).await;
@@ -247,7 +247,7 @@ async fn schedule_is_failing_from_three_failures_until_a_success() {
 }
 
 #[tokio::test]
-async fn schedule_that_keeps_being_skipped_is_failing() {
+async fn repeatedly_skipped_schedule_is_marked_as_failing() {
     let (cluster, node) = cluster_with_node(quick()).await;
     create(&cluster, job("nightly", "@every 10s", &node)).await;
     for _ in 0..3 {
@@ -259,7 +259,7 @@ async fn schedule_that_keeps_being_skipped_is_failing() {
 }
 
 #[tokio::test]
-async fn only_automatic_pause_causes_warning() {
+async fn paused_schedule_causes_a_warning_only_if_paused_automatically() {
     let (cluster, node) = cluster_with_node(quick()).await;
     let _session = node.attach(&cluster, &[]).await.unwrap();
     let mut request = job("nightly", "@every 10s", &node);
@@ -284,7 +284,7 @@ async fn only_automatic_pause_causes_warning() {
 }
 
 #[tokio::test]
-async fn token_that_expires_before_the_next_occurrence_blocks_the_schedule() {
+async fn schedule_is_blocked_if_its_token_expires_before_the_next_run() {
     let (cluster, node) = cluster_with_node(quick()).await;
     let control = &cluster.control;
     let request = request!(
@@ -311,7 +311,7 @@ async fn token_that_expires_before_the_next_occurrence_blocks_the_schedule() {
 }
 
 #[tokio::test]
-async fn tool_schedule_needs_approval_and_worker() {
+async fn scheduled_tool_run_requires_an_approval_and_a_usable_worker() {
     let (cluster, _) = cluster_with_node(quick()).await;
     let run = request!(StartRequest, tool = TOOL);
     let request = request!(

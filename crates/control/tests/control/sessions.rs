@@ -93,7 +93,7 @@ async fn new_session_supersedes_old_one() {
 }
 
 #[tokio::test]
-async fn dropped_session_is_detached() {
+async fn dropping_a_session_removes_it_from_the_replicated_state() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -104,7 +104,7 @@ async fn dropped_session_is_detached() {
 }
 
 #[tokio::test]
-async fn heartbeat_timeout_closes_session() {
+async fn session_is_closed_when_heartbeats_stop() {
     let timings = Timings {
         heartbeat_interval: Duration::from_millis(20),
         heartbeat_timeout: Duration::from_millis(60),
@@ -204,7 +204,7 @@ async fn revoked_device_is_disconnected_and_cannot_reconnect() {
 }
 
 #[tokio::test]
-async fn revocation_stays_pending_while_connection_is_open() {
+async fn revocation_stays_pending_while_the_device_is_still_connected() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let stuck = cluster.control.accept(node.peer(), "192.0.2.1").unwrap();
@@ -321,9 +321,9 @@ async fn node_can_receive_jobs_by_long_polling() {
 }
 
 #[tokio::test]
-async fn idle_polling_session_does_not_keep_replica_alive() {
+async fn idle_long_polling_session_does_not_leak_the_replica_after_shutdown() {
     let timings = Timings {
-        // A long interval keeps the periodic session check, which drops closed sessions, from running.
+        // Use a long interval, so that the periodic cleanup of closed sessions does not run during the test.
         heartbeat_interval: Duration::from_secs(10),
         ..quick()
     };
@@ -372,7 +372,7 @@ async fn long_poll_does_not_trigger_heartbeat_timeout() {
 }
 
 #[tokio::test]
-async fn unread_goodbye_closes_connection() {
+async fn connection_is_closed_if_the_node_never_reads_its_goodbye_message() {
     let timings = Timings {
         stall_timeout: Duration::from_millis(50),
         ..quick()
@@ -430,13 +430,13 @@ async fn idle_cluster_writes_no_log_entries() {
     let quiet = Duration::from_millis(1_500);
     while palyra_platform::timeout(quiet, applied.changed()).await.is_ok() {}
     let before = cluster.last_log();
-    // This covers three passes of the reconcilers and many session checks.
+    // This wait is long enough for three reconciler passes and many session checks.
     assert!(palyra_platform::timeout(quiet, applied.changed()).await.is_err());
     assert_eq!(cluster.last_log(), before);
 }
 
 #[tokio::test]
-async fn orphaned_session_is_detached() {
+async fn replica_ends_a_recorded_session_that_has_no_connection() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     // Simulate an attach that was committed after its caller disconnected, or by an earlier run of this process.
@@ -455,7 +455,7 @@ async fn orphaned_session_is_detached() {
 }
 
 #[tokio::test]
-async fn connection_and_session_limits_return_busy() {
+async fn exceeding_the_connection_or_session_limit_gives_a_busy_error() {
     let limits = Limits {
         connections: 1,
         sessions: 1,
@@ -528,7 +528,7 @@ async fn node_can_update_registration_within_session() {
 }
 
 #[tokio::test]
-async fn replica_shutdown_sends_goodbye_and_marks_nodes_draining() {
+async fn stopping_replica_tells_its_nodes_to_reconnect_elsewhere() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();

@@ -120,7 +120,7 @@ async fn token_creation_is_rate_limited_but_revocation_is_not() {
 }
 
 #[tokio::test]
-async fn job_rate_limit_can_be_read_back_and_refuses_with_retry_delay() {
+async fn job_over_the_rate_limit_is_refused_with_a_retry_delay() {
     let cluster = cluster_with(Limits::default()).await;
     let (control, admin, node) = (&cluster.control, cluster.operator(), cluster.node("n1").await);
     let rate = Rate {
@@ -181,7 +181,7 @@ async fn job_rate_limit_can_be_read_back_and_refuses_with_retry_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lagging_replica_does_not_refuse_based_on_stale_view() {
+async fn lagging_replica_does_not_reject_a_write_based_on_stale_state() {
     let (one, _two, three) = Cluster::of_three(quick()).await;
     for replica in palyra_state::cluster::replicas(&one.replica.view()) {
         let announce = palyra_state::cluster::UpdateReplicaAddresses {
@@ -297,7 +297,7 @@ impl Router for Routes {
 }
 
 #[tokio::test]
-async fn viewer_tokens_share_one_stream_quota_separate_from_owner() {
+async fn viewer_tokens_share_a_stream_quota_that_is_separate_from_their_owner() {
     let cluster = cluster_with(Limits::default()).await;
     let (control, admin) = (&cluster.control, cluster.operator());
     let first = viewer_token(&cluster, &admin, "first").await.unwrap();
@@ -342,7 +342,7 @@ async fn viewer_tokens_share_one_stream_quota_separate_from_owner() {
 }
 
 #[tokio::test]
-async fn one_viewer_cannot_exhaust_waiting_call_limit() {
+async fn one_viewer_cannot_use_all_capacity_for_waiting_calls() {
     let cluster = cluster_with(Limits {
         waiters: 4,
         ..Limits::default()

@@ -466,8 +466,8 @@ impl Machine {
         }
     }
 
-    /// Begins a PIN exchange and prepares the last message. The second message already reveals a wrong PIN; the last
-    /// message is then fabricated, as an attacker would do.
+    /// Begins a PIN exchange and prepares its last message. If the server's reply shows that the PIN is wrong, forges
+    /// the last message as an attacker would.
     pub(crate) async fn begin(
         &mut self,
         cluster: &Cluster,

@@ -37,7 +37,7 @@ fn fails(status: u16, error: Value) -> Reply {
     (status, vec![json!({ "error": error })])
 }
 
-/// The remaining replies, of which the last one repeats, and the chat requests received so far.
+/// The fake provider's remaining replies (the last is repeated forever), and the chat requests received so far.
 #[derive(Default)]
 struct Script {
     replies: Vec<Reply>,
@@ -203,7 +203,7 @@ fn serve(control: &Control, script: Arc<Mutex<Script>>) {
 }
 
 #[tokio::test]
-async fn task_succeeds_only_on_complete_answer() {
+async fn task_succeeds_only_if_the_model_finishes_its_answer() {
     let fixture = Fixture::new().await;
     let half = || json!({"content": "The disk is"});
     let parts = json!({"content": [
@@ -252,7 +252,7 @@ async fn task_succeeds_only_on_complete_answer() {
 }
 
 #[tokio::test]
-async fn incomplete_answer_is_retried_twice_and_left_out_of_the_history() {
+async fn task_discards_an_incomplete_model_answer_and_retries_twice() {
     let fixture = Fixture::new().await;
     let half = says(json!({"content": "The disk is"}), "unheard_of");
     assert_eq!(
@@ -266,7 +266,7 @@ async fn incomplete_answer_is_retried_twice_and_left_out_of_the_history() {
 }
 
 #[tokio::test]
-async fn tool_call_without_finish_reason_starts_nothing() {
+async fn task_does_not_run_a_tool_call_from_an_unfinished_model_response() {
     let fixture = Fixture::new().await;
     let (status, mut events) = calls("anything", "");
     events.pop();
@@ -276,7 +276,7 @@ async fn tool_call_without_finish_reason_starts_nothing() {
 }
 
 #[tokio::test]
-async fn permanent_provider_error_fails_task_immediately_with_cause() {
+async fn task_fails_immediately_on_a_permanent_provider_error() {
     let fixture = Fixture::new().await;
     for (reply, cause) in [
         (
@@ -300,7 +300,7 @@ async fn permanent_provider_error_fails_task_immediately_with_cause() {
 }
 
 #[tokio::test]
-async fn transient_provider_error_uses_turn_and_appears_in_final_error() {
+async fn transient_provider_error_counts_towards_the_tasks_turn_limit() {
     let fixture = Fixture::new().await;
     let replies = vec![fails(503, json!({"message": "overloaded"})), done()];
     let end = fixture.run(replies.clone(), 1).await;
@@ -312,7 +312,7 @@ async fn transient_provider_error_uses_turn_and_appears_in_final_error() {
 }
 
 #[tokio::test]
-async fn refused_tool_call_starts_no_job_and_keeps_history_valid() {
+async fn invalid_tool_call_is_refused_without_corrupting_the_chat_history() {
     let fixture = Fixture::new().await;
     let deep = format!("{}1{}", r#"{"a":"#.repeat(100), "}".repeat(100));
     for (name, arguments, sent_back, refusal) in [
@@ -346,7 +346,7 @@ async fn refused_tool_call_starts_no_job_and_keeps_history_valid() {
 }
 
 #[tokio::test]
-async fn function_name_never_begins_with_digit() {
+async fn tool_name_sent_to_the_model_never_begins_with_a_digit() {
     let fixture = Fixture::new().await;
     for called in ["_7th-shop_pay", "7th-shop_pay"] {
         let (end, input) = tokio::join!(
@@ -371,7 +371,7 @@ async fn task_with_deeply_nested_schema_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_driver_repeats_lost_model_call_but_not_job() {
+async fn task_failover_repeats_a_lost_model_call_but_not_a_job() {
     let timings = Timings {
         replica_lost_after: Duration::from_secs(3),
         ..quick()

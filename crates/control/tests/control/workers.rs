@@ -29,7 +29,7 @@ async fn run_ends(control: &Control, id: Id) -> RunState {
 }
 
 #[tokio::test]
-async fn run_goes_from_offer_through_renewal_to_cleanup() {
+async fn worker_can_accept_renew_and_clean_up_a_lease() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let mut hand = Hand::ready(&cluster, "w", 2).await;
@@ -95,7 +95,7 @@ async fn run_goes_from_offer_through_renewal_to_cleanup() {
 }
 
 #[tokio::test]
-async fn worker_gets_no_lease_before_report_and_attestation() {
+async fn worker_gets_no_lease_until_it_reports_its_state_and_attests() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let run = cluster.run(StartRequest::default()).await;
@@ -325,7 +325,7 @@ async fn worker_that_stops_renewing_loses_lease_and_must_clean_up() {
 }
 
 #[tokio::test]
-async fn reconnected_worker_is_reconciled_before_new_offers() {
+async fn reconnected_worker_reconciles_its_leases_before_getting_new_ones() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 3).await;
@@ -355,7 +355,7 @@ async fn reconnected_worker_is_reconciled_before_new_offers() {
 }
 
 #[tokio::test]
-async fn operator_actions_are_delivered_to_worker() {
+async fn worker_is_told_of_quarantine_and_other_operator_actions() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
@@ -454,7 +454,7 @@ async fn revoked_worker_is_disconnected_and_loses_leases() {
     assert!(hand.says(finish(&lease)).await.is_err());
     let found = runs::lease(&cluster.replica.view(), Id::parse(&lease.id).unwrap()).unwrap();
     assert!(!found.is_live(), "{found:?}");
-    // Apply also refuses the worker's commands if they come from a replica that has not seen the revocation.
+    // The state machine also refuses the worker's commands, in case a replica has not seen the revocation yet.
     let late = runs::Finish {
         lease_id: found.id,
         fence: found.fence,
@@ -476,7 +476,7 @@ async fn revoked_worker_is_disconnected_and_loses_leases() {
 }
 
 #[tokio::test]
-async fn polling_session_refuses_worker_messages() {
+async fn long_polling_session_refuses_worker_messages() {
     let cluster = Cluster::found().await;
     let machine = cluster.node("w").await;
     let request = palyra_control::AttachRequest {
@@ -501,7 +501,7 @@ async fn polling_session_refuses_worker_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_change_keeps_lease_deadlines_and_loses_no_response() {
+async fn leader_change_does_not_alter_lease_deadlines() {
     let timings = Timings {
         call_timeout: Duration::from_secs(2),
         ..quick()
@@ -540,7 +540,7 @@ async fn leader_change_keeps_lease_deadlines_and_loses_no_response() {
 }
 
 #[tokio::test]
-async fn lease_renewals_are_batched_without_false_refusals() {
+async fn many_lease_renewals_are_committed_in_few_log_entries() {
     let timings = Timings {
         call_timeout: Duration::from_millis(300),
         ..quick()

@@ -143,7 +143,7 @@ async fn ten_thousand_leases() {
             propose(&one.replica, one.root(), run).await;
             number
         };
-        // Start the first batch one by one: the first approval covers all later grants.
+        // Start the first batch of runs sequentially, so that the first run's approval exists to cover the later ones.
         let at_once = if batch == 0 { 1 } else { 50 };
         for chunk in (0..50).collect::<Vec<u64>>().chunks(at_once) {
             join_all(chunk.iter().map(|number| start(*number))).await;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::base::error::Class;
 
-/// A refusal of the feed. Each has a page in `docs/errors`.
+/// An error in opening or reading the event feed. Each variant has a page in `docs/errors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FeedRefusal {
     /// The cursor is ahead of this replica, which cannot reach the leader to catch up.

@@ -1,4 +1,4 @@
-//! Each error has a code, a class and a page of its own.
+//! Tests that each error has a unique code, and a page in `docs/errors` that states its class.
 
 use super::*;
 use crate::base::pace::Pace;
@@ -110,7 +110,7 @@ fn all() -> Vec<Error> {
 }
 
 #[test]
-fn every_error_has_unique_code_and_matching_page() {
+fn every_error_has_a_unique_code_and_a_docs_page() {
     let pages = std::path::Path::new(".").join("../../docs/errors");
     let mut codes = std::collections::BTreeSet::new();
     for error in all() {
@@ -126,14 +126,14 @@ fn every_error_has_unique_code_and_matching_page() {
 }
 
 #[test]
-fn internal_error_cause_is_only_logged() {
+fn cause_of_internal_error_is_logged_but_hidden_from_the_caller() {
     let error = Error::Internal("password 123".to_owned());
     assert!(!error.to_string().contains("123") && !error.next().contains("123"));
     assert!(error.for_log().contains("123"), "where it is of use");
 }
 
 #[test]
-fn every_state_error_class_is_known() {
+fn control_plane_knows_every_error_class_of_the_state_machine() {
     for code in palyra_state::Code::all() {
         assert!(Class::parse(code.class().as_str()).is_some(), "{code}");
     }

@@ -23,10 +23,10 @@ const CHUNK: usize = 256;
 #[derive(Debug, PartialEq)]
 pub(super) struct Entry {
     pub(super) id: Id,
-    /// One line each: the name, each label as `key=value`, and the other texts that are searched.
+    /// The searchable text, one item per line: the name, each label as `key=value`, and other details.
     text: Box<str>,
     name_length: u16,
-    /// The lengths of each label's key and value; both may hold a `=`.
+    /// The key length and value length of each label. They are stored because keys and values may contain `=`.
     labels: Box<[(u16, u16)]>,
     /// `None` for a device that was removed.
     trust: Option<DeviceStatus>,
@@ -172,7 +172,7 @@ pub(super) fn read_all(
                 go_on(devices.len() < CHUNK)
             },
         );
-        // The other two tables are read over the same range of ids.
+        // Read the tables of bans and nodes over the same id range as this batch of devices.
         let mut last = devices.get(CHUNK - 1).map(|device| device.id);
         let within = |id: Id, last: Option<Id>| {
             last.is_none_or(|last| if descending { id >= last } else { id <= last })
@@ -233,7 +233,7 @@ pub(super) fn go_on(more: bool) -> ControlFlow<()> {
 pub(super) struct Directory {
     version: Option<Version>,
     pub(super) entries: Vec<Entry>,
-    /// The device count at which the entries exceeded the budget. No rebuild is tried until there are fewer.
+    /// The device count at which the cache exceeded its memory budget. It is rebuilt only once there are fewer devices.
     too_many: Option<u64>,
 }
 

@@ -21,7 +21,7 @@ use crate::base::pages::page_size;
 pub(crate) struct Rows {
     pub(crate) rows: Vec<Row>,
     pub(crate) page: PageInfo,
-    /// Set if the request reaches into trimmed rows: the cursor from which the journal is complete.
+    /// Set if some requested rows were already trimmed: the cursor from which the journal is complete.
     pub(crate) gap_first: Option<Cursor>,
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
         }
         go_on(query.counts || page.next.is_empty())
     });
-    // A full page in descending order has looked back only as far as its last row.
+    // When a descending page is full, the search has gone back only as far as the page's last row.
     let is_short = query.descending && !query.counts && !page.next.is_empty();
     let reach = match rows.last() {
         Some(last) if is_short => Some(last.cursor()),
@@ -119,7 +119,7 @@ fn texts(row: &Row) -> impl Iterator<Item = &str> {
         .map(String::as_str)
 }
 
-/// The `states` of a query, which for rows are actions.
+/// The actions to include and exclude in a journal query. They come from the query's `states` field.
 struct Actions<'a> {
     wanted: Vec<&'a str>,
     excluded: Vec<&'a str>,
@@ -201,8 +201,9 @@ pub(crate) fn cursor(text: &str) -> Result<Option<Cursor>, Error> {
     }
 }
 
-/// If a read back to the cursor `reach`, or else to `since_ms`, missed trimmed rows with these prefixes, returns the
-/// cursor from which they are complete. An unbounded read has a gap only if a retained row is older than a trimmed one.
+/// Checks whether a query missed trimmed rows with these action prefixes. If so, returns the cursor from which the rows
+/// are complete. The query goes back to the cursor `reach`, or else to `since_ms`. If it has neither bound, a gap is
+/// reported only when a retained row is older than a trimmed one.
 pub(crate) fn gap(view: &dyn Read, prefixes: &str, reach: Option<Cursor>, since_ms: u64) -> Option<Cursor> {
     let trimmed = journal::complete_after_for(view, prefixes);
     let missed = match reach {

@@ -26,7 +26,7 @@ pub(crate) struct Kind {
     states: fn() -> Vec<&'static str>,
     /// Extra states, such as `cordoned`, that a record may have besides its main state.
     flags: &'static [&'static str],
-    /// The state or group that is listed when none is named.
+    /// The default state filter, used when the query has none.
     pub(super) usual: &'static str,
     group: Option<Group>,
     pub(super) has_node: bool,
@@ -37,7 +37,7 @@ pub(crate) struct Kind {
     pub(super) source: Source,
 }
 
-/// Where the records are, and how one becomes an [`Item`].
+/// Where a list reads its records from, and the function that converts each record to an [`Item`].
 pub(super) enum Source {
     Table {
         prefix: fn() -> Vec<u8>,

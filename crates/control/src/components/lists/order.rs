@@ -1,7 +1,7 @@
 //! The sort orders of lists, encoded as byte-comparable keys, and the page cursors made from those keys.
 //!
-//! A key ends with the id, so keys are unique. For the ascending order by id, the cursor is the bare id, which replicas
-//! of the first release also use.
+//! Each key ends with the record's id, so keys are unique. When sorting by ascending id, the cursor is just the id, for
+//! compatibility with replicas of the first release.
 
 use std::cmp::Ordering;
 
@@ -13,7 +13,7 @@ use super::{Hit, Item};
 use crate::base::error::Error;
 use crate::base::selector;
 
-/// The maximum length of a cursor. The hex key of the longest name is shorter.
+/// The maximum length of a page cursor. It is enough for the hex-encoded sort key of the longest name.
 const CURSOR_MAX: usize = 4096;
 
 /// The field that a list is sorted by.
@@ -66,8 +66,7 @@ impl Order {
         }
     }
 
-    /// Writes the item's sort key into `key`. A key that sorts after `cutoff` may be truncated, and still sorts after
-    /// it.
+    /// Writes the item's sort key into `key`. May stop early once the key is known to sort after `cutoff`.
     pub(super) fn write_key(
         &self,
         item: &Item<'_>,
@@ -114,7 +113,7 @@ impl Order {
         key.push(0);
     }
 
-    /// Returns the prefix of this order's cursors, which lets a cursor of another order be rejected.
+    /// Returns the cursor prefix that identifies this sort order, so that cursors from other orders can be rejected.
     fn tag(&self) -> Option<String> {
         let field = match &self.field {
             Field::Id if !self.descending => return None,
@@ -138,7 +137,7 @@ impl Order {
             .map_or_else(|| hit.id.to_string(), |tag| tag + &hex::encode(&hit.key))
     }
 
-    /// The key that a cursor stands for; `None` for the first page.
+    /// Decodes a page cursor to a sort key. Returns `None` for the first page.
     pub(super) fn key_of(&self, cursor: &str) -> Result<Option<Vec<u8>>, Error> {
         let key = match self.tag() {
             _ if cursor.is_empty() => return Ok(None),

@@ -18,7 +18,7 @@ use crate::base::pages::page_size;
 
 /// The minimum length of a word that is matched against ids. A shorter one would match by chance.
 const ID_PART_MIN: usize = 6;
-/// Characters of a ULID; each holds five bits.
+/// The number of characters in a ULID. Each encodes five bits.
 const ID_LENGTH: usize = 26;
 
 /// The filters, the order and the page of one search.
@@ -41,7 +41,7 @@ pub(crate) struct Query {
     pub(crate) ids: Option<BTreeSet<Id>>,
     /// Only approvals of this subject.
     pub(crate) subject: Option<Subject>,
-    /// Text that viewers cannot see must not match either, or they could find it by guessing.
+    /// Whether the caller is a viewer. If so, hidden text is not searched, because a match would reveal it.
     pub(crate) is_viewer: bool,
 }
 

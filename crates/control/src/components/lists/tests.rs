@@ -88,7 +88,7 @@ fn ask(text: &str, selector: &str, states: &str, sort: &str) -> wire::Query {
     }
 }
 
-/// Reads all pages, and checks that the directory and the tables give the same result for each.
+/// Reads all pages of a list, and checks that the cache and the tables return the same pages.
 fn pages((state, directory): &(MemRead, Directory), kind: &'static Kind, asked: &wire::Query) -> Vec<Id> {
     let (mut ids, mut after) = (Vec::new(), String::new());
     loop {
@@ -114,7 +114,7 @@ fn pages((state, directory): &(MemRead, Directory), kind: &'static Kind, asked: 
 }
 
 #[test]
-fn pages_list_each_match_once_in_order() {
+fn paged_list_returns_each_match_once_in_sort_order() {
     let fleet = fleet();
     let check = |text: &str, selector, states, meant: fn(u64) -> bool| {
         for sort in ["", "name", "created", "label:zone"] {
@@ -155,7 +155,7 @@ fn pages_list_each_match_once_in_order() {
 
 /// Replicas of different releases must accept each other's cursors.
 #[test]
-fn cursor_format_is_stable() {
+fn page_cursor_format_is_stable() {
     let page = Page {
         after: String::new(),
         limit: 1,
@@ -172,7 +172,7 @@ fn cursor_format_is_stable() {
 }
 
 #[test]
-fn counts_apply_every_filter_except_states() {
+fn per_state_counts_respect_all_filters_except_the_state_filter() {
     let asked = wire::Query {
         counts: true,
         since_ms: 12,
@@ -192,7 +192,7 @@ fn counts_apply_every_filter_except_states() {
 }
 
 #[test]
-fn directory_updates_incrementally_within_memory_budget() {
+fn device_cache_updates_incrementally_within_its_memory_budget() {
     let (mut state, mut directory) = fleet();
     add(&mut state, 5, "renamed");
     add(&mut state, FLEET, "new");
@@ -224,7 +224,7 @@ fn page_ends_early_when_response_is_too_large() {
 }
 
 #[test]
-fn invalid_query_is_rejected() {
+fn invalid_list_query_is_rejected() {
     let by_name = format!("name.asc.{}", "00".repeat(17));
     for (kind, asked, after, cause) in [
         (&kinds::NODES, ask("", "", "onlin", ""), "", "no status of nodes"),

@@ -28,7 +28,7 @@ impl Control {
         let _ = self.backup_writer().set(writer);
     }
 
-    /// The id that a restore gave the cluster.
+    /// Returns the cluster's new id, if the cluster was restored from a backup.
     #[must_use]
     pub fn restored_as(&self) -> Option<Id> {
         self.replica()
@@ -61,7 +61,7 @@ impl Control {
         self.applied(written.receipt).await
     }
 
-    /// Hands the leadership to a voter whose disk has room for a backup of `size` bytes. Returns whether one took over.
+    /// Transfers leadership to a voter with disk space for a backup of `size` bytes. Returns whether that succeeded.
     pub async fn hand_over_for_backup(&self, size: u64) -> bool {
         let records = cluster::replicas(&self.replica().view());
         let statuses = self.replica_statuses(records).await;
@@ -80,14 +80,14 @@ impl Control {
         }
     }
 
-    /// Whether the KEK in use would be lost with the cluster: it was not exported, and no `kek.command` holds it.
+    /// Whether the cluster has the only copy of its KEK: the key was never exported, and no `kek.command` supplies it.
     pub fn is_kek_unexported(&self, view: &dyn Read) -> bool {
         let has_command = self
             .backup_writer()
             .get()
             .is_some_and(|writer| writer.has_kek_command());
         let keks = vault::keks(view);
-        // Only the last export is recorded, and during a rekey that export is of the next key.
+        // Only the latest export is recorded. During a rekey, it may refer to the new key instead of the current one.
         let is_next = !keks.next.is_empty() && keks.exported == keks.next;
         let is_other = self
             .keks()
@@ -124,7 +124,7 @@ impl Control {
             .ok_or(Error::Unavailable { leader_hint: None })?;
         // Check before the stream starts, so that the client tries another replica and no journal row is written.
         writer.check_room()?;
-        // During an upgrade the cluster may not support this command yet. The backup must work all the same.
+        // During an upgrade the cluster may not support the `Export` command yet. If so, skip it and take the backup.
         if self.check_level(&backup::Export {}.into()).is_ok() {
             self.propose(self.fresh_id(), caller.actor(), backup::Export {})
                 .await?;
@@ -194,7 +194,7 @@ impl Control {
         })
     }
 
-    /// The requested schedule, with its secrets sealed.
+    /// Builds a backup schedule from the request, encrypting its secrets.
     fn schedule_of(&self, request: wire::SetBackupScheduleRequest) -> Result<Schedule, Error> {
         let asked = request.schedule.unwrap_or_default();
         if asked.s3_endpoint.contains('@') {
@@ -211,7 +211,7 @@ impl Control {
                 .seal(Purpose::StoreKey, &[], secret, &mut platform::fill_random)
                 .map_err(|_| Error::invalid(field, "it is too long", "give the key alone")),
         };
-        // Viewers can read the schedule, so a private key in the same file must not be stored.
+        // Keep only the certificates from the PEM text: it may also contain a private key, and viewers can read it.
         let certificates = layout::certificates_from_pem(&asked.s3_ca).unwrap_or_default();
         if certificates.is_empty() && !asked.s3_ca.is_empty() {
             return Err(Error::invalid(
@@ -250,7 +250,7 @@ impl Control {
                 term: 0,
                 index: view.index() + 1,
             };
-            // The state machine decides first: a caller who may not set a schedule must not cause a test write.
+            // Do a dry run first, so that a caller who may not set the schedule cannot trigger a test write.
             let preview = palyra_state::apply(&view, position, self.now_ms(&view), envelope, &[]);
             preview.reply?;
             backup::backups(&view).schedule.filter(|_| !preview.duplicate)
@@ -260,7 +260,7 @@ impl Control {
                 .check_target(&new, &keys)
                 .map_err(|cause| Error::invalid("schedule", cause, "palyra backup schedule --help"))?;
         }
-        // The same target is not tested, so that a lower `keep` can make room in a full store.
+        // Skip the test write if the target is unchanged, so that `keep` can be lowered when the store is full.
         if force || old.is_none_or(|old| destination(&old, &keys) == destination(&new, &keys)) {
             return Ok(());
         }

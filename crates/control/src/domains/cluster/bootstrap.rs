@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// replica does not become leader in time.
 pub async fn found(replica: &Replica, genesis: Envelope) -> Result<(), Error> {
     let committing = async {
-        // Harmless when an earlier run got this far.
+        // Initialising again is harmless if an earlier bootstrap attempt already did it.
         replica
             .initialize()
             .await

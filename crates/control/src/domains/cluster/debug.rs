@@ -1,6 +1,7 @@
-//! Diagnostics of the replica processes: vital signs, network links, log levels and recent logs.
+//! Diagnostics of the replica processes: health figures, network links, log levels and recent logs.
 //!
-//! These calls write nothing to the Raft log. A replica that does not respond is reported as such, not omitted.
+//! These calls write nothing to the Raft log. A replica that does not respond still appears in the result, as a
+//! failure.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -21,9 +22,9 @@ use crate::components::peer_messages::{Answer, AskReport, AskStatus, Call};
 use crate::components::process::Process;
 use crate::control::{Control, bounded_wait};
 
-/// Probes per link. The fastest one counts, because the first may have to connect.
+/// The number of probes sent to each peer. The fastest is used, because the first may include connection setup.
 const PROBES: usize = 3;
-/// The same timeout as the cluster status uses, so that both agree on which replicas respond.
+/// The probe timeout. It matches the timeout of `cluster status`, so that both show the same replicas as reachable.
 const QUICK: Duration = Duration::from_secs(1);
 /// A timeout longer than all probes together, and shorter than one client attempt.
 const PATIENT: Duration = Duration::from_secs(4);
@@ -53,7 +54,7 @@ impl Control {
         (signed.map_or(0, |signed| end(&signed.der)), end(&root.der))
     }
 
-    /// Returns the vital signs of replicas. Needs no quorum. Fails with [`Error::Refused`] for an unknown replica.
+    /// Returns the replicas' health figures. Needs no quorum. Fails with [`Error::Refused`] for an unknown replica.
     pub async fn inspect_replicas(
         &self,
         _peer: &PeerIdentity,
@@ -232,7 +233,7 @@ fn missing(problem: impl Into<String>) -> wire::ReplicaReport {
     }
 }
 
-/// Validates a typed log level and returns its filter. The logger would read a typo as a module name and log nothing.
+/// Validates a user's log level and returns the log filter. Otherwise a typo would be taken as a module name.
 fn read_level(text: &str) -> Result<String, Error> {
     let refuse = |cause: String| {
         Error::invalid(
@@ -266,7 +267,7 @@ fn read_level(text: &str) -> Result<String, Error> {
             Some(module) => return Err(refuse(format!("{module:?} is not a module name"))),
         });
     }
-    // A filter that names only modules would hide even the errors of all other modules.
+    // Add a default level, because a filter that lists only modules would hide even the errors of all other modules.
     if !parts.is_empty() && parts.iter().all(|part| part.contains('=')) {
         parts.insert(0, "info".to_owned());
     }

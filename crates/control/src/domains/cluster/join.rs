@@ -1,8 +1,8 @@
 //! Adding replicas: join tokens, and the call with which a new replica joins.
 //!
-//! The root CA key is unsealed only for signing and wiped afterwards. A token admits one replica, whose id is allocated
-//! before anything is signed. The KEK is sent sealed under the token's secret, and only to a caller whose proof of that
-//! secret covers this request.
+//! The root CA key is decrypted only for signing and wiped afterwards. A token admits one replica, whose id is
+//! allocated before anything is signed. The KEK is sent encrypted with the token's secret, and only if the request
+//! carries a valid HMAC made with that secret.
 
 use palyra_pki::ca::HostNames;
 use palyra_pki::join::JoinRequest;
@@ -242,8 +242,8 @@ impl Control {
     /// Admits the replica and returns its id. Idempotent: a retry with the same token and intermediate CA key gets the
     /// id that the first attempt allocated.
     async fn admit(&self, token_id: Id, join: &Join) -> Result<u64, Error> {
-        // An earlier attempt through another replica may still be running, and commit either of its two entries first.
-        // The root CA may also have been rotated since signing.
+        // These rejections are retried. They occur if an earlier join attempt through another replica commits first, or
+        // if the root CA was rotated after signing.
         let overtaken = |reject: &Reject| {
             matches!(
                 reject.kind(),
@@ -282,7 +282,8 @@ impl Control {
         Ok(replica_id)
     }
 
-    /// Returns the record that an earlier attempt of this replica created with the token. Fails if another used it.
+    /// Returns the replica record from an earlier attempt of this join, if any. Fails if another replica used the
+    /// token.
     fn begun(&self, token_id: Id, join: &Join) -> Result<Option<Record>, Error> {
         let view = self.replica().view();
         let Some(token) = cluster::join_token(&view, token_id).filter(|token| token.used_by != 0) else {
@@ -343,7 +344,7 @@ impl Control {
     fn token_secret(&self, token_id: Id) -> Result<ticket::Secret, Error> {
         let token = cluster::join_token(&self.replica().view(), token_id)
             .ok_or_else(|| Reject::new(Code::NoSuchJoinToken, [&token_id]))?;
-        // Apply refuses it too, but the retry of a finished join proposes nothing and would return the KEK.
+        // Check for revocation here: a retry of a completed join skips `apply`, and would otherwise get the KEK.
         token.check_not_revoked()?;
         let context = token_id.to_string();
         let opened = self.open_sealed(Purpose::JoinSecret, context.as_bytes(), &token.secret_key_sealed)?;
@@ -433,7 +434,7 @@ fn addresses_of(join: &Join) -> Addresses {
         peer: join.peer_addr.clone(),
         node: join.node_addr.clone(),
         enrol: join.enrol_addr.clone(),
-        // The replica announces these addresses at its first startup.
+        // The new replica announces its QUIC and HTTP addresses itself, at its first startup.
         quic: String::new(),
         http: String::new(),
         metrics: join.metrics_addr.clone(),

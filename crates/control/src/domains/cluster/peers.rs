@@ -114,7 +114,7 @@ impl Control {
     }
 }
 
-/// If too many requests wait here, returns empty output after a delay, so that the peer does not retry at once.
+/// Returns the output or, on error, empty output after a delay, so that the peer does not retry in a tight loop.
 async fn or_later(piece: Result<Piece, Error>, wait: Duration) -> Piece {
     match piece {
         Ok(piece) => piece,
@@ -169,7 +169,7 @@ mod tests {
     use crate::components::peer_messages::Enforce;
 
     #[test]
-    fn calls_round_trip_and_unknown_calls_decode_as_none() {
+    fn known_peer_call_round_trips_and_unknown_call_decodes_as_none() {
         let call = Call::Enforce(Enforce {
             index: 7,
             subject: "x".to_owned(),
@@ -180,7 +180,7 @@ mod tests {
         }
         .encode_to_vec();
         assert_eq!(CallFrame::decode(bytes.as_slice()).unwrap().call, Some(call));
-        // Field 9 of a later version.
+        // These bytes encode field 9, as a future release might send it.
         assert_eq!(CallFrame::decode([0x4a, 0].as_slice()).unwrap().call, None);
     }
 }

@@ -19,8 +19,8 @@ use crate::domains::cluster::status::{is_voter, takes_part};
 /// How many leader changes a removal tolerates. A leader that is being removed first transfers leadership.
 const TRIES: u32 = 4;
 
-/// Checks that the remaining voters have a live majority with one to spare, or with `force` a bare majority. A
-/// membership change that they cannot commit would block all writes.
+/// Checks that the remaining voters have a live majority plus one spare voter; with `force`, no spare is needed.
+/// Without a live majority, the membership change could not commit and would block all writes.
 fn check_majority(replica_id: u64, left: &[&wire::ReplicaStatus], force: bool) -> Result<(), Refusal> {
     let alive = left.iter().filter(|replica| takes_part(replica)).count();
     let spare = usize::from(!force);

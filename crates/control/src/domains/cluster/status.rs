@@ -21,10 +21,10 @@ use crate::control::Control;
 /// How long the status waits for another replica's response.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// How many removed replicas the status lists: enough to resume the replacement of every member.
+/// The maximum number of removed replicas in the status: enough to resume an interrupted replacement of all members.
 const REMOVED: usize = palyra_state::limits::REPLICAS;
 
-/// Whether a replica counts towards a majority. Responding is not enough: it must be in contact with a quorum.
+/// Whether a replica counts towards a majority: it must be reachable and in recent contact with a quorum.
 pub(crate) fn takes_part(replica: &wire::ReplicaStatus) -> bool {
     replica.reachable && replica.contact_age_ms <= replica.max_staleness_ms
 }
@@ -135,7 +135,7 @@ impl Control {
                 0 => certificate.map_or(0, |certificate| certificate.not_after),
                 said => said,
             },
-            // A replica announces its feature level together with its staleness limit, at its first startup.
+            // A `max_staleness_ms` of 0 means that the replica has never started, so its feature level is unknown.
             feature_level: if record.max_staleness_ms == 0 {
                 0
             } else {
@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reachable_replica_without_quorum_contact_does_not_count() {
+    fn replica_without_quorum_contact_does_not_count_towards_majority() {
         let replica = |reachable, contact_age_ms| wire::ReplicaStatus {
             reachable,
             contact_age_ms,

@@ -12,10 +12,11 @@ use crate::base::error::Error;
 use crate::components::peer_messages::{Answer, AskStatus, Call};
 use crate::control::Control;
 
-/// The timeout for reading a voter's clock. It is longer than the election timeout, which the network must meet anyway.
+/// The timeout for reading a voter's clock. It exceeds the election timeout, so any working network is fast enough.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// For an even count, returns the earlier middle value, because a schedule should fire late rather than early.
+/// Returns the median of the voters' clocks. For an even count it takes the earlier value, so schedules never fire
+/// early.
 fn median(mut clocks: Vec<u64>, voters: usize) -> Option<u64> {
     clocks.sort_unstable();
     // A majority of all voters must have reached the result, so voters that did not respond count as behind.
@@ -26,7 +27,8 @@ impl Control {
     /// Measures cluster wall time by asking the voters for their clocks.
     pub(crate) async fn measure_wall_time(&self) -> Result<u64, Error> {
         let voters = self.replica().status().members.voters;
-        // Store each reading as an offset from the local boot clock, so that earlier and later responses compare.
+        // Store each clock as an offset from the local boot clock, so that readings taken at different times are
+        // comparable.
         let offset_of = async |id| {
             let wall_ms = if id == self.replica_id() || palyra_fault::planted("slot-by-own-clock") {
                 platform::wall_ms()
@@ -72,7 +74,7 @@ mod tests {
     use super::median;
 
     #[test]
-    fn minority_of_fast_clocks_does_not_advance_median() {
+    fn minority_of_fast_clocks_does_not_advance_cluster_time() {
         assert_eq!(median(vec![900, 10, 11], 3), Some(11));
         assert_eq!(median(vec![1, 10, 11], 3), Some(10));
         assert_eq!(median(vec![900, 10], 3), Some(10));

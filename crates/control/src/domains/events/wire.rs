@@ -91,7 +91,7 @@ pub fn row(row: Row) -> wire::Row {
     }
 }
 
-/// Gives each row the names of the devices that it mentions, and returns all of them by id. For operators only.
+/// Adds to each row the names of the devices that it mentions, and returns an id-to-name map. For operators only.
 pub(crate) fn add_names<'a>(
     view: &dyn Read,
     rows: impl IntoIterator<Item = &'a mut wire::Row>,

@@ -111,7 +111,7 @@ impl Control {
     }
 
     /// Returns the recorded certificate chain of a new operator. A retried request signs a second certificate that is
-    /// never recorded; the first is then found by its public key.
+    /// never recorded, so the original certificate is looked up by its public key.
     async fn first_chain(
         &self,
         receipt: Receipt,
@@ -132,9 +132,9 @@ impl Control {
         chain_of(&view, recorded.fingerprint)
     }
 
-    /// Issues admin credentials to a local user of this replica's machine, for when no admin can sign in. The caller
-    /// must have checked that the user can read the data directory, which holds the cluster's keys. `asked_by` is
-    /// journalled.
+    /// Issues admin credentials to a local user of this replica's machine, for use when no admin can sign in. The
+    /// caller must first check that the user can read the data directory, which holds the cluster's keys. `asked_by` is
+    /// recorded in the journal.
     ///
     /// Fails with [`Error::Invalid`] for a bad name or CSR, and with [`Error::Unavailable`] without a quorum.
     pub async fn recover_admin(
@@ -205,8 +205,8 @@ impl Control {
         })
     }
 
-    /// The records that a removal or revocation has stopped, and their number. There is no number below feature level
-    /// 5, so that a client can distinguish "nothing was open" from "nothing is stopped at this level".
+    /// Returns the records (such as jobs) that a removal or revocation stopped, and their count. Below feature level 5
+    /// nothing is stopped, and the count is `None`, so that clients can tell this from a count of 0.
     pub(crate) fn stopped(&self, written: &Written) -> (Vec<wire::StoppedRecord>, Option<u32>) {
         let Reply::Stopped(stopped) = &written.reply else {
             return (Vec::new(), self.replica().look(cluster::has_level_5).then_some(0));

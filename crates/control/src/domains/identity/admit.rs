@@ -35,7 +35,7 @@ impl Control {
         self.operator_of(peer, Role::Viewer)
     }
 
-    /// Admits a node. Fails like [`Control::admit_operator`].
+    /// Authenticates a node. Fails with [`Error::Stale`] if this replica may have missed a revocation.
     pub fn admit_node(&self, peer: &PeerIdentity) -> Result<Caller, Error> {
         self.check_fresh()?;
         let device_id = self.replica().look(|state| self.node_of(peer, state))?;
@@ -62,8 +62,8 @@ impl Control {
         }
     }
 
-    /// Like [`Control::admit_node_as`], for a message in a session. The result is cached until the tables that
-    /// admission depends on change.
+    /// Authenticates the sender of a session message, like [`Control::admit_node_as`]. The result is cached until the
+    /// relevant tables in the state change.
     pub(crate) fn admit_message(
         &self,
         entry: &Entry,
@@ -92,7 +92,7 @@ impl Control {
     /// Returns [`Error::Stale`] unless this replica had contact with a quorum recently enough to serve callers.
     pub fn check_fresh(&self) -> Result<(), Error> {
         let age = self.quorum_age();
-        // Mutant: a stale replica keeps serving.
+        // Deliberate bug for the fault harness: a stale replica keeps serving.
         if age > self.staleness() && !palyra_fault::planted("stale-serves-on") {
             return Err(Error::Stale { age_ms: millis(age) });
         }
@@ -137,7 +137,7 @@ impl Control {
             identity::device(view, device_id).ok_or_else(|| Reject::new(Code::NoSuchDevice, [&device_id]))?;
         match device.status() {
             DeviceStatus::Trusted => Ok(device_id),
-            // Mutant: a revoked device is admitted, as in the state machine's mutant of the same name.
+            // Deliberate bug for the fault harness: admit a revoked device. The state machine has the same bug.
             DeviceStatus::Revoked if palyra_fault::planted("revoked-let-in") => Ok(device_id),
             DeviceStatus::Revoked => Err(Reject::new(Code::DeviceRevoked, [&device_id]).into()),
         }
@@ -174,7 +174,7 @@ impl Control {
             }
             .into());
         }
-        // Mutant: an open stream outlives its certificate.
+        // Deliberate bug for the fault harness: a stream stays open after its certificate expires.
         if now_ms > peer.not_after_ms && !palyra_fault::planted("expiry-unwatched") {
             return Err(Reject::new(Code::CertificateExpired, [&shown, &peer.not_after_ms]).into());
         }
@@ -213,7 +213,7 @@ impl Control {
         }
     }
 
-    /// Checks whether a connection may stay open. This is admission without the staleness check.
+    /// Checks whether a connection may stay open, by authenticating its peer again. Does not require quorum contact.
     pub(crate) fn may_stay(&self, peer: &PeerIdentity) -> Result<(), Error> {
         match peer.id.role() {
             CertificateRole::Operator => self.operator_of(peer, Role::Viewer).map(drop),
@@ -280,13 +280,13 @@ impl Control {
         }
     }
 
-    /// How many connections of nodes and operators are open on this replica.
+    /// Returns the number of open node and operator connections on this replica.
     #[must_use]
     pub fn connection_count(&self) -> usize {
         self.connections().count()
     }
 
-    /// Closes the connections of `subject`, or of everyone, that admission would now refuse.
+    /// Closes the connections whose credentials are no longer valid. Checks only those of `subject`, if it is given.
     pub(crate) fn recheck_connections(&self, subject: Option<&str>) {
         let connections = self.connections();
         let candidates = subject.map_or_else(|| connections.all(), |subject| connections.of_subject(subject));
@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_revocation_closes_connection_as_revoked() {
+    fn expired_or_replaced_certificate_is_not_reported_as_revoked() {
         let at = Id::ZERO;
         let expired = Reject::new(Code::CertificateExpired, [&at, &1]);
         assert_eq!(end_of(&expired.into()), End::Expired);

@@ -1,7 +1,7 @@
 //! Handlers that show the cluster's CAs and rotate the root CA and the intermediate CAs.
 //!
-//! The rotation rules are in `palyra_state::ca`, and the background work in `keep` and `lists`. Each step names the
-//! phase that it leaves. A step that would lock out nodes is refused with their number, and the status lists them.
+//! The rotation rules are in `palyra_state::ca`, and the background work in the `keep` and `lists` modules. Each step
+//! states the expected current phase. A step that would lock out nodes is refused, and the status lists those nodes.
 
 mod acks;
 mod keep;
@@ -23,7 +23,7 @@ use crate::control::Control;
 
 /// The status warns when a root CA expires within this time.
 const ROOT_WARNING_MS: u64 = 365 * limits::DAY;
-/// How many lagging nodes the status lists by default, and at most.
+/// The default number of nodes with an outdated trust bundle that the CA status lists.
 const NAMES: usize = 10;
 const NAMES_MAX: u32 = 10_000;
 
@@ -384,7 +384,7 @@ fn warnings<'a>(
     warnings
 }
 
-/// Returns an intermediate CA's certificates under the trusted roots, DER, starting with the signing root's.
+/// Returns an intermediate CA's DER certificates, one per trusted root CA. The currently signing root's comes first.
 pub(crate) fn certificates_of(view: &dyn Read, authority: &ca::Authority) -> Vec<Vec<u8>> {
     let trusted = ca::ca(view).trusted().into_iter();
     trusted

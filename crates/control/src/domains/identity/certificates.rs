@@ -45,7 +45,7 @@ pub struct Renewal {
     pub connection: u64,
 }
 
-/// The times of a certificate, by this replica's clock.
+/// A certificate's lifetime, and the time left until its renewal and expiry by this replica's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CertificateTimes {
     /// The time until half of the certificate's lifetime has passed.
@@ -61,9 +61,9 @@ pub struct CertificateTimes {
 pub struct Renewed {
     /// Certificate and issuer, DER, leaf first, without the root.
     pub chain: Vec<Vec<u8>>,
-    /// The device's new renewal counter.
+    /// The new value of the device's renewal counter.
     pub counter: u64,
-    /// The certificate's times.
+    /// The new certificate's lifetime, and the time left until its renewal and expiry.
     pub times: CertificateTimes,
     /// The cluster's trust bundle.
     pub trust: TrustBundle,
@@ -146,7 +146,7 @@ impl Control {
         })
     }
 
-    /// A certificate's times by this replica's clock.
+    /// Returns a certificate's lifetime, and the time left until its renewal and expiry by this replica's clock.
     fn times_of(&self, view: &dyn Read, certificate: &Certificate) -> CertificateTimes {
         let now = self.now_ms(view);
         let life = certificate.not_after.saturating_sub(certificate.issued_at);
@@ -158,7 +158,7 @@ impl Control {
         }
     }
 
-    /// The times of the certificate that a session was attached with.
+    /// Returns the renewal and expiry times of the certificate that opened the session.
     pub(crate) fn session_times(&self, entry: &Entry) -> Option<CertificateTimes> {
         let view = self.replica().view();
         let shown = Fingerprint::from_bytes(entry.peer.fingerprint);
@@ -166,8 +166,8 @@ impl Control {
         Some(self.times_of(&view, &certificate))
     }
 
-    /// Issues a certificate to a node whose own has expired. [`Control::hello`] must come first, on the same
-    /// connection.
+    /// Issues a new certificate to a node whose certificate has expired. The node must first call [`Control::hello`] on
+    /// the same connection.
     ///
     /// Fails for a malformed request, [`Refusal::UnknownNonce`], an unknown or revoked certificate, a bad signature, a
     /// closed recovery window, or a suspected clone.
@@ -223,7 +223,7 @@ impl Control {
         if let Some(found) = find(&self.replica().view()) {
             return Ok(found);
         }
-        // It may have been issued a moment ago, at another replica.
+        // Another replica may have just issued the certificate, so catch up with the leader and look again.
         self.barrier().await?;
         find(&self.replica().view()).ok_or_else(|| Reject::new(Code::CertificateUnknown, [&shown]).into())
     }
@@ -280,7 +280,7 @@ impl Control {
         if let Some(rotation) = wanted
             && entry.epoch() != 0
         {
-            // If the outbox is full, the next message closes the session, and the next attach repeats the request.
+            // A full outbox is harmless: the session will close, and the request is sent again in the next one.
             entry.outbox.put(Waiting::Rotate {
                 index: rotation.index,
                 reason: rotation.reason,
@@ -375,7 +375,7 @@ impl Control {
         };
         let written = self.write(request_id, caller.actor(), command).await?;
         let view = self.replica().view();
-        // A retry signs a second certificate that is never recorded. Find the first by its public key.
+        // A retry signs a second certificate that is never recorded, so find the original by its public key.
         let recorded = identity::certificate_by_fingerprint(&view, signed).or_else(|| {
             identity::certificates_of(&view, CertificateKind::Operator, name)
                 .into_iter()

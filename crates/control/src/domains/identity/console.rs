@@ -1,7 +1,7 @@
 //! Support for the web console: this replica's status, and hand-over tickets that move a browser session to another
 //! replica.
 //!
-//! A ticket is sealed instead of stored, because every open page holds fresh tickets and few are ever used.
+//! Tickets are encrypted rather than stored, because every open page gets fresh tickets and few are ever used.
 
 use std::time::Duration;
 
@@ -13,9 +13,10 @@ use palyra_state::cluster;
 use crate::base::convert::millis;
 use crate::control::Control;
 
-/// The TTL of a hand-over ticket: long enough for a page to notice a lost replica and for an election.
+/// The TTL of a ticket that moves a browser session to another replica. It allows for failure detection and an
+/// election.
 pub const HAND_OVER_LIFE: Duration = Duration::from_secs(60);
-/// The console reports a lost quorum after this time. A normal election is shorter.
+/// The time without quorum contact after which the console shows a warning. It is longer than a normal election.
 const QUORUM_AGE: Duration = Duration::from_secs(4);
 
 /// This replica's status for the console, taken from its local state only.
@@ -25,11 +26,11 @@ pub struct Standing {
     pub name: String,
     /// This replica's enrolment address.
     pub enrol_addr: String,
-    /// See [`Control::hears_quorum`].
+    /// Whether this replica had contact with a quorum in the last few seconds.
     pub has_quorum: bool,
     /// The other members that serve HTTP: id and address.
     pub others: Vec<(u64, String)>,
-    /// Counters of the fleet; approvals of every kind are counted.
+    /// Fleet-wide counts. The approval count includes every kind of approval.
     pub fleet: FleetCounts,
     /// The current log time, which timestamps and deadlines in records use.
     pub now_ms: u64,
@@ -62,7 +63,7 @@ impl Control {
         }
     }
 
-    /// A session's secret, sealed for the replica `to` and for [`HAND_OVER_LIFE`].
+    /// Encrypts a browser session's secret into a ticket that only replica `to` accepts, for [`HAND_OVER_LIFE`].
     #[must_use]
     pub fn seal_hand_over(&self, secret: &str, to: u64) -> Option<Vec<u8>> {
         let ends = self.replica().log_ms() + millis(HAND_OVER_LIFE);
@@ -78,7 +79,7 @@ impl Control {
             .ok()
     }
 
-    /// The secret in a ticket that was sealed for this replica and has not expired.
+    /// Returns the session secret in a hand-over ticket, if the ticket is for this replica and has not expired.
     #[must_use]
     pub fn open_hand_over(&self, ticket: &[u8]) -> Option<String> {
         let plain = self
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticket_encoding_is_stable_and_ticket_expires() {
+    fn session_hand_over_ticket_has_a_stable_encoding_with_an_expiry() {
         let golden = b"\0\0\0\0\0\0\x01\x02secret";
         assert_eq!(ticket(258, "secret"), golden);
         assert_eq!(Purpose::SessionHandOver.as_str(), "session-hand-over");

@@ -121,7 +121,7 @@ impl Control {
         command: impl Into<palyra_state::Command>,
         wait_ms: u32,
     ) -> Result<wire::RevokeDeviceResponse, Error> {
-        // The revocation takes a worker's tools away, so the schedules that need them are found in an earlier view.
+        // Take a view before the revocation removes the worker's tools, to find the schedules that depend on them.
         let before = self.replica().view();
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::Revoked(revoked) = written.reply else {

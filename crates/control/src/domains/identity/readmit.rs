@@ -69,7 +69,7 @@ impl Control {
         }
     }
 
-    /// [`Control::readmit`] for the chain of a node that has proved the key of its expired leaf.
+    /// Readmits a node with an expired certificate after a restore. The node must have proved that it holds the key.
     pub(crate) async fn readmit_expired(&self, device_id: Id, chain: &[Bytes]) -> Result<(), Error> {
         let chain = credential::to_rustls(&chain.iter().map(|der| der.to_vec()).collect::<Vec<_>>());
         let Some(Ok(leaf)) = chain.first().map(|leaf| PeerIdentity::from_der(leaf)) else {

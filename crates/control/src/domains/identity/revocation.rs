@@ -1,8 +1,8 @@
 //! Tracks a revocation: which replicas have enforced it, and why the others have not.
 //!
-//! A replica counts as enforced if it reports that it closed the subject's connections, or if it is silent and lost the
-//! quorum so long ago that it cannot serve any node. Every other replica is reported as pending, with a reason. Any
-//! replica can answer at any time, because no progress is stored on the one that took the request.
+//! A replica has enforced a revocation if it reports that it closed the subject's connections, or if it lost quorum
+//! contact so long ago that it cannot serve any node. Every other replica is reported as pending, with a reason.
+//! Progress is not stored, so any replica can report it at any time by asking the others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -177,7 +177,7 @@ impl Control {
         wait: Duration,
     ) -> (Vec<u64>, Vec<u64>) {
         let until = platform::now() + wait;
-        // Apply the entry first, so that a replica that joined just before it is asked too.
+        // Wait until the entry is applied here, so that the replica list includes any replica that joined just before.
         self.replica().wait_applied(index, wait).await;
         let mut round = self.enforcement(index, subject);
         while let Ok(true) =
@@ -195,9 +195,9 @@ impl Control {
 
     /// Starts polling every replica that may serve nodes.
     pub(crate) fn enforcement(&self, index: u64, subject: &str) -> Round {
-        // A replica counts a quorum contact only after applying everything committed at that time. So a replica that
-        // has not applied `index` becomes stale `max_staleness` after the commit, which was no later than the apply
-        // here.
+        // Compute when unresponsive replicas must have stopped serving. A quorum contact counts only once all entries
+        // committed before it are applied. So a replica that lacks `index` goes stale at most `max_staleness` after the
+        // commit, and the commit happened before this replica applied the entry.
         let lapsed = self.enforced_times().since(index) + self.largest_staleness() + LAPSE_MARGIN;
         let under_way = FuturesUnordered::new();
         let mut words = Vec::new();
@@ -235,8 +235,8 @@ impl Control {
 
     /// Waits until one replica has enforced `index` for `subject`, or can no longer serve anyone.
     ///
-    /// A replica that has applied `index` closes the connections without being asked. So after `lapsed`, a replica that
-    /// is silent or reports being stale is safe. Any other response, even a refusal, does not count as silence.
+    /// A replica that has applied `index` closes the connections on its own. So after the time `lapsed`, a silent or
+    /// stale replica cannot be serving the subject. Any other response, even a refusal, does not count as silence.
     async fn enforced_by(
         &self,
         id: u64,
@@ -262,8 +262,8 @@ impl Control {
             });
             match self.call_peer(id, call, patience).await {
                 Ok(Answer::Enforced(answer)) if answer.done => return ReplicaProgress::Closed,
-                // Before `lapsed`, a stale replica could still become fresh through a quorum contact that predates the
-                // entry.
+                // Trust "stale" only after `lapsed`. Until then, a quorum contact from before the entry could revive
+                // the replica.
                 Ok(Answer::Enforced(answer)) if answer.stale && platform::now() >= lapsed => {
                     return ReplicaProgress::Lapsed;
                 }
@@ -292,14 +292,14 @@ impl Control {
     pub(crate) async fn enforced_here(&self, index: u64, subject: &str) {
         let mut applied = self.replica().applied();
         if applied.wait_for(|at| *at >= index).await.is_err() {
-            // The replica has stopped and serves nobody. The caller learns that from the missing response.
+            // This replica has stopped, so never respond. The caller then treats it as silent.
             return std::future::pending().await;
         }
-        // A deduplicated entry writes no journal rows, so the feed loop never reaches its index. Wait for the last row
-        // instead.
+        // Wait for the last journal row instead of `index`: a duplicate entry writes no rows, so the feed loop would
+        // never reach its index.
         let rows = palyra_state::meta(&self.replica().view()).journal_last.index;
         let mut enforced = self.enforced().subscribe();
-        // The sender lives as long as this control plane.
+        // This cannot fail, because `self` owns the channel's sender.
         let _ = enforced.wait_for(|at| *at >= rows).await;
         let mut connections = self.connections().watch();
         let mut sessions = self.registry().watch();

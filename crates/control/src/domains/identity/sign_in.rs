@@ -24,7 +24,7 @@ use crate::domains::identity::tokens::{TokenSecret, generate, operator_of, role_
 const LOGIN_TTL_MS: u64 = 12 * 3_600_000;
 
 impl Control {
-    /// Seals the state of a sign-in, so that any replica can finish it for this browser within `life`.
+    /// Encrypts the state of a sign-in in progress, so that any replica can complete it for this browser within `life`.
     #[must_use]
     pub fn seal_sign_in(&self, state: &str, browser: &str, life: Duration) -> Option<Vec<u8>> {
         let plain = ticket(self.replica().log_ms() + millis(life), state);
@@ -38,7 +38,7 @@ impl Control {
         .ok()
     }
 
-    /// The state that was sealed for this browser, unless it has expired.
+    /// Decrypts the sign-in state, if it was encrypted for this browser and has not expired.
     #[must_use]
     pub fn open_sign_in(&self, sealed: &[u8], browser: &str) -> Option<String> {
         let plain = self.open_sealed(Purpose::SignInState, browser.as_bytes(), sealed);
@@ -55,7 +55,7 @@ impl Control {
         source: IpAddr,
     ) -> Result<Option<String>, Error> {
         self.barrier().await?;
-        // Refuse a person without a role and without access to revoke here, which saves a log entry.
+        // If the person has no role and no earlier access to revoke, refuse locally to save a log entry.
         let view = self.replica().view();
         let has_access = access::company_operator(&view, &identity)?.is_some_and(|known| {
             known.role() > Role::Viewer || !access::tokens(&view, Some(&known.name)).is_empty()
@@ -77,7 +77,7 @@ impl Control {
         Ok(role.map(|_| secret))
     }
 
-    /// Allows a removed company sign-in user to sign in again.
+    /// Lets a removed user sign in with their company account again.
     pub async fn restore_operator(
         &self,
         caller: &Caller,

@@ -24,7 +24,7 @@ use crate::control::{Control, Written};
 const TOKEN_TTL_MS: u64 = 3_600_000;
 /// The default TTL of a browser session: one long working day.
 const SESSION_TTL_MS: u64 = 12 * 3_600_000;
-/// A replica that hangs delays a list or a revocation by no more than this.
+/// The timeout for asking other replicas when listing or revoking tokens.
 const PEER_WAIT_MS: u64 = 1_000;
 
 /// The hashed secret that a request presents.
@@ -36,7 +36,7 @@ pub struct TokenSecret {
 }
 
 impl TokenSecret {
-    /// Accepts any text. A malformed secret is refused at lookup, like an unknown one.
+    /// Hashes a presented secret. Never fails: a malformed secret is refused later, in the same way as an unknown one.
     #[must_use]
     pub fn parse(kind: TokenKind, text: &str) -> TokenSecret {
         let text = text.trim();
@@ -63,7 +63,7 @@ impl TokenSecret {
     }
 }
 
-/// The prefix lets scanners for leaked secrets recognise one.
+/// Returns the prefix for secrets of this kind, by which secret scanners can recognise a leaked token.
 fn prefix(kind: TokenKind) -> &'static str {
     match kind {
         TokenKind::Api => "palyra_",
@@ -372,7 +372,7 @@ pub(crate) fn operator_of(caller: &Caller) -> Result<(&str, Role), Error> {
     }
 }
 
-/// The caller's own tokens of all kinds, or everybody's for an admin.
+/// Returns the caller's own tokens of all kinds. For an admin, returns the tokens of all operators.
 fn visible(state: &dyn Read, caller: &Caller) -> Result<Vec<(Fingerprint, Token)>, Error> {
     let (name, role) = operator_of(caller)?;
     Ok(access::tokens(state, (role < Role::Admin).then_some(name)))

@@ -60,7 +60,7 @@ impl Control {
         })
     }
 
-    /// The calls that this replica has denied since it started, by reason.
+    /// Returns the number of calls that this replica has denied since startup, by reason.
     #[must_use]
     pub fn denied_calls(&self) -> [(&'static str, u64); 4] {
         self.denials().totals()

@@ -8,7 +8,7 @@ use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::control::Control;
 
-/// The warning that a row limit has removed audit rows before their age.
+/// The warning code for audit rows that were deleted early because the journal hit its row limit.
 const DISPLACED: &str = "E1076";
 
 impl Control {
@@ -46,7 +46,7 @@ impl Control {
         })
     }
 
-    /// Like [`Control::get_retention`], from local state.
+    /// Returns the journal's retention settings and row counts from this replica's local state.
     #[must_use]
     pub fn journal_status(&self) -> wire::Retention {
         status(&self.replica().view())

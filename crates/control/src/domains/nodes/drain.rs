@@ -1,9 +1,9 @@
 //! Graceful shutdown: the replica refuses new sessions, moves its nodes to other replicas a few at a time, and waits
 //! until their results are committed. The server transfers leadership first.
 //!
-//! Every wait has a timeout, and a node keeps its session until it gets its goodbye. The end of a session is committed
-//! before the goodbye is sent. So no job can be assigned after the goodbye, the node receives every job assigned before
-//! it, and no `once` job fails without having started.
+//! Every wait has a timeout. The end of a session is committed before the node gets its `Goodbye` message. So no job is
+//! assigned after that message, the node receives every job assigned before it, and no at-most-once job fails without
+//! having started.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::components::outbox::End;
 use crate::components::registry::Entry;
 use crate::control::Control;
 
-/// How long nodes get to read their last jobs and the goodbye.
+/// How long shutdown waits for nodes to read their last jobs and the `Goodbye` message.
 const LAST_READ: Duration = Duration::from_secs(1);
 
 impl Control {
     /// Shuts down gracefully: closes all sessions with `draining`, spread over at most [`crate::Timings::drain`], waits
     /// a limited time for pending commits, and stops the background loops.
     pub async fn shutdown(&self) {
-        // Set the flag before listing the sessions, so that an attach missing from the list sees it.
+        // Set the draining flag before listing the sessions, so that any session opened later sees the flag.
         self.begin_drain();
         let deadline = platform::now() + self.timings().drain;
         self.leave_all().await;
@@ -71,15 +71,15 @@ impl Control {
         }
     }
 
-    /// Queues the end of a session for commit; [`Control::send_goodbye`] follows. A session that is still attaching is
-    /// skipped, and leaves when its attach completes.
+    /// Starts closing a session gracefully, by queueing its end for commit. A session that is still being opened is
+    /// skipped; it closes itself once it is open.
     fn send_away(&self, entry: &Arc<Entry>) {
         if entry.epoch() != 0 && entry.outbox.end().is_none() && entry.begin_leave() {
             self.ends().tell(Arc::clone(entry), End::Draining);
         }
     }
 
-    /// Drains a session whose attach overlapped with the shutdown. It may already have jobs assigned.
+    /// Gracefully closes a session that was opened during shutdown, because it may already have jobs assigned.
     pub(crate) fn leave_if_draining(&self, entry: &Arc<Entry>) {
         if self.is_draining() {
             self.send_away(entry);

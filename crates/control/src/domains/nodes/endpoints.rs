@@ -43,7 +43,8 @@ impl Control {
         }
     }
 
-    /// Clears the cached list. A node that attaches after a membership change gets no event about that change.
+    /// Clears the cached replica addresses. Otherwise a node that connects just after a membership change would miss
+    /// it.
     pub(crate) fn forget_endpoints(&self) {
         *self.endpoint_cache().0.lock() = None;
     }

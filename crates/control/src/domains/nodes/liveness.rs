@@ -172,7 +172,8 @@ impl Control {
         devices
             .zip(ages)
             .map(|(device, age)| {
-                // The wire value is the age plus one. 0 means that the replica does not hold the session.
+                // The wire value is the age in milliseconds plus one, because 0 means that the replica has no such
+                // session.
                 let seen = match age.and_then(|age| age.checked_sub(1)) {
                     Some(ms) => LastSeen::Live {
                         age: Duration::from_millis(ms),
@@ -188,7 +189,7 @@ impl Control {
             .collect()
     }
 
-    /// Returns the last-seen ages of local sessions to another replica.
+    /// Answers another replica's request for the time since each listed node was last seen here.
     pub(crate) fn seen_ages(&self, ask: &Seen) -> SeenAges {
         let age = |(device, epoch): (&Id, &u64)| {
             let age = self.registry().last_seen(*device, *epoch);
@@ -256,7 +257,7 @@ mod tests {
     use crate::components::liveness::Liveness;
 
     #[test]
-    fn pending_attaches_of_lost_replica_are_ignored() {
+    fn outdated_liveness_report_about_connecting_nodes_is_ignored() {
         let liveness = Liveness::default();
         let since = platform::now();
         let digest = Digest {

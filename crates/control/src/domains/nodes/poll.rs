@@ -16,7 +16,7 @@ use crate::control::{Control, bounded_wait};
 use crate::domains::nodes::sessions::{AttachRequest, Unpacked, result_answer};
 use crate::domains::work::dispatch::Completion;
 
-/// The maximum number of messages in one response, and of assignments, whose payloads share that response.
+/// The maximum number of messages in one poll response. Job assignments have a lower limit because of their payloads.
 const MESSAGES: usize = 64;
 const ASSIGNMENTS: usize = 4;
 
@@ -99,7 +99,7 @@ impl Control {
         Ok(())
     }
 
-    /// Accepts a job's result outside a stream. Only admission fails with an error; a rejected result is a response.
+    /// Accepts a job's result outside a stream. If the result is rejected, the response says so; this is not an error.
     pub async fn report(
         &self,
         peer: &PeerIdentity,

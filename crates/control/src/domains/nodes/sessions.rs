@@ -97,7 +97,7 @@ pub struct Attached {
     pub replica_id: u64,
     /// How often to send a heartbeat.
     pub heartbeat_interval: Duration,
-    /// The times of the certificate with which the node attached.
+    /// The renewal and expiry times of the certificate that the node connected with.
     pub certificate: Option<CertificateTimes>,
 }
 
@@ -154,7 +154,7 @@ impl Control {
         };
         let _working = session.entry.work();
         let _turn = self.admission().turn(device_id).await?;
-        // A later revocation or shutdown finds the registry entry. These checks catch one that came earlier.
+        // Check again for a revocation or shutdown before the entry was registered. A later one will find the entry.
         self.admit_node(peer)?;
         self.check_not_draining()?;
         let attach = Attach {
@@ -227,8 +227,8 @@ impl Control {
         }
     }
 
-    /// Closes a session: queues the goodbye, and commits the end unless the state already has it. The registry entry is
-    /// removed when both are done.
+    /// Closes a session: queues the `Goodbye` message and commits the session's end, unless it is already committed.
+    /// The registry entry is removed when both are done.
     pub(crate) fn end_session(&self, entry: &Arc<Entry>, end: End) {
         if !entry.outbox.close(end) {
             return;
@@ -247,8 +247,7 @@ impl Control {
     /// missing entry means that the session is really closed.
     fn settle_end(&self, entry: &Arc<Entry>, end: End) {
         if entry.epoch() == 0 {
-            // The attach is still in progress, so the state may or may not get this session. The attaching task calls
-            // again.
+            // The session is still being opened and may yet be committed. The opening task will call this again.
             if entry.is_released() {
                 self.registry().settle(entry);
             }
@@ -259,8 +258,7 @@ impl Control {
             return;
         }
         if !entry.begin_detach() {
-            // Another task is committing the end. It may have finished before the owner released the entry, so check
-            // here.
+            // Another task is committing the session's end. If it has already finished, the entry must be removed here.
             self.registry().remove_when_over(entry);
             return;
         }
@@ -347,18 +345,18 @@ impl Session {
                 host,
             } => {
                 let asked = waiting.then_some((prompt, host));
-                // Boxed, like the worker's branch below, to keep the future of every other message small.
+                // Box this large future, so that the future that handles all other messages stays small.
                 let mediated = self
                     .control
                     .mediate(&caller, &request_id, &dispatch_id, epoch, asked);
                 let outcome = Box::pin(mediated).await;
                 if let Err(error) = outcome {
-                    // The node cannot act on this error, and the dispatch shows its actual state.
+                    // Only log the error: the node cannot act on it, and the job's record shows the real state.
                     tracing::debug!(dispatch_id, cause = %error, "mediation refused");
                 }
             }
             Inbound::Output(output) => self.control.take_output(&self.entry, output)?,
-            // The worker repeats this message in its next session.
+            // Ignore worker messages while the session is closing. The worker resends them in its next session.
             Inbound::Worker(_) if self.entry.is_leaving() => {}
             Inbound::Worker(message) => Box::pin(self.handle_worker_message(caller, message)).await?,
         }
@@ -375,7 +373,7 @@ impl Session {
 
     /// Authorises one message of the session.
     fn admit(&self, peer: &PeerIdentity, device_id: &str) -> Result<Caller, Error> {
-        // A replica that was paused must not accept the messages buffered in its socket. The goodbye gives the reason.
+        // After a process pause, this replica may be stale and must reject the messages buffered in its socket.
         self.control.still_fresh(&self.entry)?;
         let caller = self.control.admit_message(&self.entry, peer, device_id)?;
         match self.entry.outbox.is_over() {
@@ -477,7 +475,7 @@ impl Outgoing {
                     if self.control.still_fresh(&self.entry).is_ok() {
                         return Some(message);
                     }
-                    // The dropped job stays assigned in the state. The goodbye comes next.
+                    // The message is dropped, but its job stays assigned in the state. The next message is `Goodbye`.
                 }
                 Unpacked::Nothing => {}
                 Unpacked::Over => return None,
@@ -575,8 +573,8 @@ pub(crate) fn result_answer(dispatch_id: Id, outcome: &Result<bool, Error>) -> R
     }
 }
 
-/// Whether the node's session or certificate changed while it held the result. The node then attaches again, lists the
-/// job as held, and resends the result.
+/// Whether a result was rejected because the node's session or certificate changed. The node should then open a new
+/// session, report that it still has the job, and resend the result.
 fn is_rebinding(error: &Error) -> bool {
     use palyra_state::Code;
     matches!(error, Error::Rejected(reject) if matches!(reject.kind(), Code::EpochStale | Code::CertificateSuperseded))

@@ -23,10 +23,10 @@ use crate::control::Control;
 /// How long `begin_rekey` waits for the new KEK to be stored. A `kek.command` may take longer than a client waits.
 const STORE_WAIT: Duration = Duration::from_secs(1);
 
-/// The blobs of a state that are not sealed under its current KEK.
+/// The result of scanning the state for blobs that are not encrypted with the current KEK.
 #[derive(Default)]
 struct Survey {
-    /// The blobs that an earlier KEK opens, resealed under the current KEK.
+    /// The blobs that were encrypted with an earlier KEK, now re-encrypted with the current one.
     resealed: Vec<Resealed>,
     unreadable: u64,
 }
@@ -101,10 +101,10 @@ impl Control {
         self.check_level(&command.clone().into())?;
         self.keks().add(&new);
         if self.replica().look(|state| vault::keks(state).next.is_empty()) {
-            // Reseal first, so that no blob still needs a KEK that drops off the list of predecessors.
+            // Re-encrypt old blobs first, because this rekey may push the oldest KEK out of the stored list.
             self.reseal().await?;
-            // Storing the KEK lets the rekey continue after a crash. If it is lost, the rekey is aborted and no data is
-            // lost.
+            // Store the new KEK so that the rekey survives a crash. A failure here can abort the rekey, but loses no
+            // data.
             let _ = platform::timeout(STORE_WAIT, self.store_kek(new)).await;
         }
         let written = self.propose(request_id, caller.actor(), command).await?;
@@ -146,8 +146,8 @@ impl Control {
         })
     }
 
-    /// Journals the export of a KEK, then returns the KEK. Asking for the next one without a rekey is
-    /// [`Code::NoRekey`].
+    /// Records a KEK export in the journal and returns the key. Fails with [`Code::NoRekey`] if the request asks for
+    /// the next KEK and no rekey is in progress.
     pub async fn export_kek(
         &self,
         caller: &Caller,

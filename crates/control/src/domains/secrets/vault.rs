@@ -24,9 +24,10 @@ const _: () = assert!(limits::SECRET_VALUE + palyra_pki::seal::OVERHEAD <= limit
 
 /// The current version of a secret, unsealed and ready to inject into a request.
 pub(crate) struct Opened {
-    /// Exact names in lower-case ASCII without a final dot, or canonical IP addresses without brackets.
+    /// The hosts that may receive the secret: lower-case DNS names with no final dot, or canonical IPs with no
+    /// brackets.
     pub(crate) hosts: Vec<String>,
-    /// The header's name, in the case that it was given in.
+    /// The HTTP header's name, with its original capitalisation.
     pub(crate) header: String,
     /// The header's text before the value.
     pub(crate) prefix: String,
@@ -38,7 +39,7 @@ pub(crate) struct Opened {
 }
 
 impl Control {
-    /// Unseals a secret returned by [`vault::secrets_of_run`], keeping the hosts listed in that record.
+    /// Decrypts a secret returned by [`vault::secrets_of_run`]. The result has only the hosts listed in `secret`.
     pub(crate) fn open_secret(&self, view: &dyn Read, secret: &Secret) -> Result<Opened, Error> {
         open(self.keks(), view, secret)
     }
@@ -56,7 +57,7 @@ impl Control {
         request: wire::SetSecretRequest,
     ) -> Result<wire::SetSecretResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        // A value that is set after a rekey must not enter the log under the old key.
+        // Catch up with the leader first, so that after a rekey the value is never encrypted with the old key.
         self.barrier().await?;
         let command = seal(&self.kek()?, request)?;
         let written = self.propose(request_id, caller.actor(), command).await?;

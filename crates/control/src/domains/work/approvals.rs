@@ -1,8 +1,8 @@
 //! Handlers for approvals and grants: request, decide, wait, list, withdraw and revoke.
 //!
-//! `apply` decides what a decision covers and when a grant starts a run. A pairing's approval is decided with the
-//! pairing commands, because the same entry records the certificate. Waits read their result from the state. An expired
-//! record is shown as expired even before its expiry is committed.
+//! The state machine determines what an approval covers and when a grant starts a run. Pairing approvals use the
+//! pairing commands instead, because the same entry must record the certificate. Waiting calls read their result from
+//! the state. An expired record is shown as expired even before its expiry is committed.
 
 pub(crate) mod info;
 
@@ -93,7 +93,7 @@ impl Control {
 
     /// Allows or denies an approval. Allowing a pairing also issues the node's certificate. Requires the operator role.
     ///
-    /// Fails for an unknown decision or scope, if already decided or expired, or under the four-eyes rule.
+    /// Fails for an unknown decision or scope, if already decided or expired, or if a second person must approve.
     pub async fn decide_approval(
         &self,
         caller: &Caller,
@@ -400,7 +400,7 @@ impl Control {
     ) -> Result<wire::SetApprovalPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let asked = request.policy.unwrap_or_default();
-        // Below feature level 5 unbound grants are always allowed, so `false` is omitted from the command.
+        // Below feature level 5 this setting does not exist and `false` is implied, so omit `false` from the command.
         let has_level = self.replica().look(cluster::has_level_5);
         let policy = Policy {
             forbid_unbound: asked.forbid_unbound.filter(|forbids| *forbids || has_level),
@@ -420,7 +420,7 @@ impl Control {
     }
 }
 
-/// Merges a field that may be set in the grant request, in its `run`, or in both if equal.
+/// Returns a field that may be set in the grant request or in its nested `run`. Fails if the two values differ.
 fn either<'a>(field: &'static str, outer: &'a str, nested: &'a str) -> Result<&'a str, Error> {
     match (outer, nested) {
         ("", value) | (value, "") => Ok(value),

@@ -1,7 +1,7 @@
-//! Bulk actions: runs the command of a single action once for each selected record.
+//! Bulk actions: runs the same command once for each selected record.
 //!
 //! A dry run applies the command to a view and discards the writes. A retried request changes no target twice. An empty
-//! selection never means all. A call fails if the selection is invalid, or with [`Error::Unknown`].
+//! selection is an error, and never selects everything. A call can also fail with [`Error::Unknown`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -347,7 +347,7 @@ impl Plan {
         let mut step = Step::default();
         step.result.id = id.to_string();
         match applied.reply {
-            // A bad reason or deadline is the fault of the request, not of one target.
+            // An invalid reason or deadline affects every target, so fail the whole request.
             Err(reject) if reject.class() == palyra_state::Class::Invalid => return Err(reject),
             Err(reject) => step.refuse(reject, self.served_by),
             Ok(_) if applied.duplicate => step.result.outcome = CHANGED.to_owned(),
@@ -366,8 +366,8 @@ impl Plan {
         Ok(step)
     }
 
-    /// Derives the request id for one target. It keeps the timestamp of the caller's id, which deduplication expires
-    /// by.
+    /// Derives a request id for one target. It keeps the original id's timestamp, which decides when deduplication
+    /// expires.
     fn request_id_of(&self, target: Id) -> Id {
         let mut bytes = self.request_id.to_bytes();
         let digest = Digest::of(&[bytes, target.to_bytes()].concat());

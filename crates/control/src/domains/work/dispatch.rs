@@ -27,7 +27,7 @@ use crate::components::lists::{Query, kinds};
 use crate::control::{Control, bounded_wait};
 use crate::domains::work::dispatch::info::{dispatch_info, record_of, whole_dispatch};
 
-/// Milliseconds added to a capability's own timeout to get the job's deadline, to allow for delivery.
+/// The milliseconds allowed for delivering a job. They are added to the capability's timeout to get the deadline.
 const ON_ITS_WAY: u64 = 5_000;
 
 /// A node's report that a dispatch has finished.
@@ -79,14 +79,14 @@ impl Control {
         let permit = (request.wait_ms > 0).then(|| self.pools().waits.take(self.holder_of(caller)));
         let view = match request.wait_ms {
             _ if !matches!(permit, Some(Ok(_))) => self.replica().view(),
-            // The job is committed, so return its current state. An error would look like a refusal.
+            // If waiting fails, return the job's current state: it is committed, and an error would suggest otherwise.
             wait_ms => self.wait_for(id, wait_ms, None).await.unwrap_or_else(|error| {
                 tracing::debug!(dispatch = %id, %error, "the wait for a dispatch was cut short");
                 self.replica().view()
             }),
         };
         let duplicate = written.info.duplicate || id != dispatch_id;
-        // The original request may have had a different payload, so a duplicate always returns it.
+        // For a duplicate request, always return the stored payload, because it may differ from the one just sent.
         let omit_payload = request.omit_payload && !duplicate;
         // Deduplication records outlive finished jobs. A late retry must still see "accepted", because "not found"
         // could make the caller submit the job twice.
@@ -160,7 +160,7 @@ impl Control {
             "" => None,
             text => Some(State::parse(text).ok_or_else(|| bad_state(text))?),
         };
-        // After applying the caller's own write, this replica has the dispatch and needs no read barrier.
+        // If the caller gives the index of its own write, waiting for that index is enough, and saves a read barrier.
         match request.min_index {
             0 => self.barrier().await?,
             index => self.arrived(index).await?,
@@ -222,7 +222,7 @@ impl Control {
         })
     }
 
-    /// Cancels an open job. A job that is on its node may still be running when this returns, so wait for its end.
+    /// Cancels an unfinished job. If the node already has the job, it may still be running when this returns.
     pub async fn cancel_dispatch(
         &self,
         caller: &Caller,
@@ -241,11 +241,10 @@ impl Control {
         })
     }
 
-    /// Commits a node's result. The caller must be admitted as a node. Returns true if the result was late and only
-    /// recorded.
+    /// Commits a job's result from an authenticated node. Returns true if the job had already ended, in which case the
+    /// result is only recorded.
     ///
-    /// Fails for invalid JSON or an unknown outcome, and for a duplicate or a result of another node, session or
-    /// attempt.
+    /// Fails for invalid JSON, an unknown outcome, a duplicate, or a result from another node, session or attempt.
     pub async fn complete(&self, caller: &Caller, completion: Completion) -> Result<bool, Error> {
         let request_id = self.request_id(&completion.request_id)?;
         let dispatch_id = selector::parse_id("dispatch_id", &completion.dispatch_id)?;
@@ -278,7 +277,7 @@ impl Control {
         Ok(matches!(written.reply, Reply::Late(_)))
     }
 
-    /// Commits that a job waits for a person (`asked` has the prompt and the host), or that the person has acted.
+    /// Records that a job waits for a person at the node (`asked` has the prompt and host), or that the wait is over.
     pub(crate) async fn mediate(
         &self,
         caller: &Caller,
@@ -309,8 +308,8 @@ impl Control {
     }
 }
 
-/// Returns the timeout for a job that names none. That is 0 (the state's default) unless the capability may run longer:
-/// then it is the capability's timeout plus a margin, so that the node reports first.
+/// Returns the timeout for a job whose request has none: 0, meaning the default. If the capability's own timeout is
+/// longer than the default, returns it plus a margin, so that the node can report the timeout first.
 fn own_timeout(view: &dyn Read, device_id: Id, capability: &str) -> u64 {
     let node = palyra_state::nodes::node(view, device_id);
     let own = node.and_then(|node| node.capability(capability).map(|found| found.timeout_ms));

@@ -181,8 +181,8 @@ fn version_info(revision: Revision, newest: u64) -> wire::PolicyVersion {
     }
 }
 
-/// Parses a policy and returns it with its warnings. Entities are looked up, because a `forbid` with a misspelt name
-/// forbids nothing.
+/// Parses a policy and returns it with its warnings. Also checks that the entities that it names exist, because a
+/// `forbid` rule with a misspelt name would have no effect.
 fn validate(view: &dyn Read, text: &str) -> Result<(Policy, Vec<String>), String> {
     let policy = Policy::parse(text)?;
     let mut warnings = policy.validate()?;
@@ -213,7 +213,7 @@ fn validate(view: &dyn Read, text: &str) -> Result<(Policy, Vec<String>), String
     Ok((policy, warnings))
 }
 
-/// The principal that `ann` or `ann/ci` acts as.
+/// Resolves an operator (`ann`) or an operator's token (`ann/ci`) to a policy principal.
 fn find_principal(view: &dyn Read, text: &str) -> Result<Principal, Reject> {
     let (name, token) = text.split_once('/').unwrap_or((text, ""));
     let operator = access::operator(view, name).filter(|found| found.status() == OperatorStatus::Active);

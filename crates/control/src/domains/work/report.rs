@@ -15,9 +15,9 @@ use crate::extras::schedules::health;
 
 /// A report that reads more records than this is cached, because clients and the console poll the status.
 const UNCACHED_RECORDS: u64 = 256;
-/// A warning names this many schedules or nodes.
+/// The maximum number of schedules or nodes that one warning names.
 const NAMED: usize = 3;
-/// An approval that has waited this long is a warning: a quarter of the default time until it expires.
+/// How long an approval may be pending before the status warns about it: a quarter of its default timeout.
 const APPROVAL_PATIENCE: u64 = 15 * limits::MINUTE;
 
 /// The records that one warning is about: their count, and descriptions of the first few.
@@ -31,7 +31,7 @@ impl Group {
     fn add(&mut self, text: impl FnOnce() -> String) {
         self.count += 1;
         if self.named.len() < NAMED {
-            // In a warning, the first semicolon separates the cause from the remedy.
+            // Replace semicolons, because a warning's first semicolon separates the cause from the suggested fix.
             self.named.push(text().replace(';', ","));
         }
     }
@@ -51,13 +51,13 @@ impl Group {
 }
 
 impl Control {
-    /// The jobs, runs and tasks of the whole cluster that finished since this replica started.
+    /// Returns how many jobs, runs and tasks have finished in the whole cluster since this replica started.
     #[must_use]
     pub fn finished_work(&self) -> Finished {
         self.work().finished()
     }
 
-    /// The work that needs attention. It may block, and in a large cluster it may be ten seconds old.
+    /// Returns the report on work that needs attention. May block. In a large cluster it is cached for ten seconds.
     #[must_use]
     pub fn work_report(&self) -> WorkReport {
         let view = self.replica().view();
@@ -112,7 +112,7 @@ impl Control {
     }
 }
 
-/// A node that was revoked or cordoned is expected to be away, so it is counted and causes no warning.
+/// Warns about nodes that are `gone`. Revoked or cordoned nodes are only counted, because their absence is expected.
 fn report_nodes(view: &dyn Read, report: &mut WorkReport) {
     let (mut missing, mut after) = (Group::default(), None);
     loop {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn approval_becomes_a_warning_after_fifteen_minutes() {
+    fn status_warns_about_an_approval_pending_for_fifteen_minutes() {
         let id = Id::from_key(b"approval");
         let approval = approvals::Approval {
             id,
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn warning_names_the_first_three_and_has_one_semicolon() {
+    fn status_warning_lists_at_most_three_names_without_semicolons() {
         let mut group = Group::default();
         assert_eq!(group.warning("E1530", "node", "gone", "look"), None);
         for name in ["a;b", "c", "d", "e"] {

@@ -76,7 +76,7 @@ impl Control {
         })
     }
 
-    /// Stops counting a removed company sign-in user against the operator cap. The user stays locked out.
+    /// Frees a removed company account's place in the limit on the number of operators. The user stays locked out.
     pub async fn forget_operator(
         &self,
         caller: &Caller,
@@ -96,14 +96,14 @@ impl Control {
         pool.map(|pool| pool.take(self.holder_of(caller))).transpose()
     }
 
-    /// Acquires a permit for one live console page. Fails if the visitor is not admitted or has used up its share.
+    /// Acquires a permit for one live console page. Fails if the visitor is unauthorised or has reached its limit.
     pub fn enter_live_page(&self, visitor: &PeerIdentity) -> Result<Permit, Error> {
         let caller = self.admit_operator_local(visitor)?;
         self.pools().live_pages.take(self.holder_of(&caller))
     }
 
-    /// Acquires a permit to receive one HTTP request body. Fails if the sender is not admitted or has used up its
-    /// share.
+    /// Acquires a permit to receive one HTTP request body. Fails if the sender is unauthorised or has reached its
+    /// limit.
     pub fn enter_upload(&self, sender: &PeerIdentity) -> Result<Permit, Error> {
         let caller = self.admit_operator_local(sender)?;
         self.pools().uploads.take(self.holder_of(&caller))
@@ -162,7 +162,7 @@ fn places(view: &dyn Read) -> [(&'static str, &'static str, usize); 2] {
         people,
         with_certificates,
     } = access::places(view);
-    // Below level 5 both kinds count against one bound.
+    // Below feature level 5, company accounts and certificate operators share one limit.
     let shared = |others| if cluster::has_level_5(view) { 0 } else { others };
     [
         (

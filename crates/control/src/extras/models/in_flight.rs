@@ -17,14 +17,14 @@ use zeroize::Zeroizing;
 use crate::base::error::Error;
 use crate::base::sync::Mutex;
 
-/// How long cancelled calls get to settle at shutdown, and the polling interval meanwhile.
+/// At shutdown: (how long to wait for cancelled calls to record their token usage, the polling interval).
 const SETTLING: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 /// How long a finished response is cached for a retry: longer than the backoff of common clients.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 /// The maximum number of cached responses, and the maximum size of each in bytes.
 const KEPT_MAX: (usize, usize) = (256, 1 << 20);
 
-/// A POST of JSON to a provider whose name the egress policy allows.
+/// A JSON POST request to a model provider. The egress policy has already allowed the provider's host name.
 pub struct ProviderRequest {
     /// Scheme, host and port.
     pub target: Target,
@@ -32,7 +32,7 @@ pub struct ProviderRequest {
     pub url: String,
     /// The allowlist that the host's resolved addresses must pass. If `None`, they must be loopback addresses.
     pub allowlist: Option<Allowlist>,
-    /// The cluster's own listeners, which are never called.
+    /// The cluster's own listen addresses, which the request must never be sent to.
     pub listeners: Vec<String>,
     /// Names and values of the headers from the provider's secrets and settings. Any of them may hold a key.
     pub headers: Vec<(String, Zeroizing<Vec<u8>>)>,
@@ -56,7 +56,7 @@ pub struct Upstream {
 pub type ProviderClient =
     Box<dyn Fn(ProviderRequest) -> BoxFuture<'static, Result<Upstream, String>> + Send + Sync>;
 
-/// The response of a call so far.
+/// The part of a model call's response that has been received so far.
 #[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) pieces: Vec<CallModelResponse>,
@@ -79,7 +79,7 @@ struct Calls {
     finished: Vec<(Digest, Instant, watch::Receiver<Progress>)>,
 }
 
-/// The reader of a call, and its writer if the call is new.
+/// The receiver for a call's response, plus the sender if the call is new.
 type Joined = (watch::Receiver<Progress>, Option<watch::Sender<Progress>>);
 
 impl ModelCalls {
@@ -93,10 +93,10 @@ impl ModelCalls {
         }
     }
 
-    /// Joins a known call if this is a retry. Otherwise starts a new one, since a repeated prompt wants a new sample.
+    /// Joins the matching call if this is a retry. Otherwise starts a new call, even for an identical prompt.
     pub(crate) fn join(&self, key: Digest, is_retry: bool) -> Joined {
         let mut known = self.known.lock();
-        // Among identical calls, the retry is for the one that has lost its reader.
+        // If several identical calls are running, join the one with the fewest readers: its client is the one retrying.
         let equal = known
             .running
             .iter()

@@ -14,7 +14,7 @@ use crate::extras::models::in_flight::Progress;
 
 /// The maximum size of one chunk, well below the gRPC message limit.
 const PIECE_MAX: usize = 1 << 20;
-/// The pause between two comments in a stream. Until the first one, an error can still have its own HTTP status.
+/// The interval between keep-alive comments in a stream. Once the first is sent, the HTTP status cannot change.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// The writing end of one call's response.
@@ -51,7 +51,7 @@ impl Output<'_> {
         }
     }
 
-    /// Sends comments for as long as it is polled, so that no load balancer closes a stream while the model thinks.
+    /// Sends keep-alive comments until dropped, so that load balancers keep the stream open while the model is silent.
     pub(super) async fn keep_alive(self, provider: Option<&str>) -> Infallible {
         loop {
             platform::sleep(KEEP_ALIVE).await;

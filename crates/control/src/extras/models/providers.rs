@@ -12,7 +12,7 @@ use crate::base::error::Error;
 use crate::control::Control;
 use crate::control::handle::Handle;
 
-/// The word that stands for the test provider in place of a URL.
+/// The value that selects the built-in test provider when given as the URL.
 const TEST: &str = "test";
 /// API routes that are stripped from a pasted URL to get the base URL.
 const ROUTES: [&str; 4] = ["/chat/completions", "/completions", "/embeddings", "/responses"];
@@ -27,8 +27,8 @@ pub(super) fn name_of(typed: &str) -> String {
     typed.trim().to_lowercase()
 }
 
-/// Splits off a URL's query, with its `?`. Only Azure's `api-version` is allowed: any other may hold a key, and every
-/// role can read the URL.
+/// Splits the query, with its `?`, from a URL. Only Azure's `api-version` parameter is allowed, because others could
+/// contain an API key and every role can read the URL.
 fn split_query(typed: &str) -> Result<(&str, String), Error> {
     let Some((url, query)) = typed.trim().split_once('?') else {
         return Ok((typed, String::new()));
@@ -141,7 +141,7 @@ impl Control {
                 }
             },
         };
-        // A key that was pasted in place of its secret's name must not enter the log.
+        // Check that the secrets exist, so that an API key pasted as a secret's name never enters the Raft log.
         let view = self.read(None).await?.0;
         let is_unknown = provider
             .secrets()
@@ -213,7 +213,7 @@ mod tests {
     use super::base_url;
 
     #[test]
-    fn pasted_url_is_normalised_to_base_url() {
+    fn pasted_provider_url_is_reduced_to_its_base_url() {
         for typed in [
             "https://a.test",
             " https://a.test/v1/\r\n",

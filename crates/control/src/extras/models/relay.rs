@@ -1,7 +1,7 @@
-//! Relays one model call: reserves tokens, tries the providers in order, counts the usage, and settles it.
+//! Relays one model call: reserves tokens, tries the providers in order, counts the usage, and commits it.
 //!
 //! No chunk reaches the client before its tokens are reserved. The relay fails over to another provider only while the
-//! client has received nothing but keep-alive comments. The response ends only after the settlement.
+//! client has received nothing but keep-alive comments. The response ends only after the usage is committed.
 
 use std::time::Duration;
 
@@ -21,17 +21,17 @@ use crate::components::pools::Permit;
 use crate::control::Control;
 use crate::extras::models::in_flight::Progress;
 
-/// How long a response waits for tokens that other calls have reserved, and the delay between retries.
+/// When other calls have reserved the budget: (how long to wait for tokens, the delay between retries).
 const CONTENTION: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(500));
 /// How long a call outlives its last reader, so that a client's retry can join it.
 const GRACE: Duration = Duration::from_secs(3);
-/// How long a proposal is retried, which is longer than an election, and the delay between retries.
+/// For proposals: (how long to keep retrying, the delay between retries). The retries outlast a leader election.
 const PERSISTENCE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(200));
 /// The maximum duration of a call.
 const CALL_MAX: Duration = Duration::from_secs(3_600);
-/// Tokens that are reserved for an answer that does not stream and has no limit: a long answer of most models.
+/// The tokens to reserve for a non-streaming response with no token limit: enough for a long answer from most models.
 const WHOLE_ANSWER: u32 = 4_096;
-/// Retries at one provider, each without a field that it has refused.
+/// The maximum number of retries with one provider, each of which drops a request field that the provider rejected.
 const ADAPTATIONS_MAX: usize = 4;
 const NO_PROVIDER: &str = "E1810";
 
@@ -44,7 +44,7 @@ struct Relay<'a> {
     memory: Permit,
     /// Bytes of the response sent to the client, without keep-alive comments.
     sent: usize,
-    /// The settlement to commit if the call ended now.
+    /// The token usage and outcome to commit if the call ended now.
     account: Settle,
 }
 
@@ -101,8 +101,8 @@ fn unanswered(error: &ProviderError, causes: &str) -> ApiError {
     told
 }
 
-/// The sort key for the errors of several providers; the client gets the first. A retry is advised if any provider may
-/// recover, after the shortest delay that a provider asked for.
+/// The sort key that selects which of several providers' errors the client gets. Retryable errors come first, ordered
+/// by the shortest retry delay.
 fn precedence(error: &ProviderError) -> impl Ord + use<> {
     let is_throttled = error.kind == ErrorKind::Throttled;
     let pause = error.retry_after.or(is_throttled.then_some(1));
@@ -128,7 +128,7 @@ fn offering(control: &Control, order: &CallSpec) -> Vec<(Provider, String)> {
         .collect()
 }
 
-/// Retries a settlement through an outage. Without it, the call would be charged its full reservation.
+/// Keeps retrying to commit a call's actual token usage. Otherwise the call would be charged its full reservation.
 async fn settle_later(control: Control, account: Settle) {
     while !control.is_stopping()
         && persist(&control, control.as_replica(), account.clone().into())
@@ -198,7 +198,7 @@ async fn abandoned(progress: &watch::Sender<Progress>) {
 }
 
 impl Relay<'_> {
-    /// Runs the call under a token reservation and settles it. Returns the last part of the response.
+    /// Reserves tokens, runs the call, and commits its actual usage. Returns the last part of the response.
     async fn accounted(&mut self) -> Result<String, Fault> {
         let (control, output, call_id) = (self.control, self.output, self.account.call_id);
         let CallSpec {
@@ -227,12 +227,13 @@ impl Relay<'_> {
         let mut cut_off = control.model_calls().cut_off.subscribe();
         let outcome = match persist(control, actor.clone(), reserve.into()).await {
             Err(refusal) if !refusal.is_retryable() => return Err(refusal.into()),
-            // The reservation may have been committed, so it still has to be settled.
+            // The reservation may have been committed despite the error, so continue and release it below.
             Err(error) => Err(error.into()),
             Ok(reserved) => {
                 self.reserved = reserved;
                 let offers = offering(control, self.order);
-                // Headers sent before the answer can name the provider only if there is no other to fail over to.
+                // Name the provider in early headers only if it is the only one, because otherwise failover may change
+                // it.
                 let only = offers
                     .first()
                     .filter(|_| offers.len() == 1)
@@ -304,7 +305,7 @@ impl Relay<'_> {
                 "a provider refuses a field; retrying without it"
             );
             match self.ask(provider, model, &dialect).await {
-                // The field was not the cause. Keep the first error, which describes the request that the client sent.
+                // Dropping the field did not help, so keep the first error, which is about the client's own request.
                 Err(Fault::Provider(again)) if again.kind == ErrorKind::Request && again.mentions(&field) => {
                     break;
                 }
@@ -352,7 +353,7 @@ impl Relay<'_> {
                 }
                 Ok(None) => return Err(transient("it broke off").into()),
                 Err(error) => {
-                    // A refusal inside a stream is free, like a refusal by HTTP status.
+                    // Charge nothing if the provider rejects the request in the stream before sending any content.
                     if error.kind != ErrorKind::Transient && !answer.has_begun() {
                         self.account.tokens = earlier;
                     }
@@ -396,8 +397,7 @@ impl Relay<'_> {
         {
             return Err(transient("this replica has no room for its answer").into());
         }
-        // A complete response is already paid for. Withholding it would save nothing, and hide its cost from the
-        // budget.
+        // Never cut off a complete response: the provider has already billed it, so the budget must count its tokens.
         let more = if is_whole { 0 } else { tokens_of_chunk(chunk) };
         let cut = match more {
             0 => None,

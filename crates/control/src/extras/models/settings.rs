@@ -55,7 +55,7 @@ fn each(typed: &[String], check: impl Fn(&str) -> Result<String, Error>) -> Resu
     all.map(Vec::from_iter)
 }
 
-/// The settings to store; `None` if all have their defaults, so that the command needs no new feature level.
+/// Validates provider settings. Returns `None` if all are defaults, so that the command works at older feature levels.
 pub(super) fn checked(given: &wire::ProviderSettings, query: String) -> Result<Option<Settings>, Error> {
     let max_tokens_field = given.max_tokens_field.trim();
     if !max_tokens_field.is_empty() && !LIMIT_FIELDS.contains(&max_tokens_field) {

@@ -25,7 +25,7 @@ use crate::extras::models::in_flight::{ProviderRequest, Upstream};
 const ANSWER_MAX: usize = 64 << 20;
 /// The maximum number of bytes read from an error response.
 const ERROR_MAX: usize = 64 << 10;
-/// How long an error's body is waited for. The status alone is enough to go on to the next provider.
+/// The timeout for reading an error response's body. The status code alone is enough to fail over to the next provider.
 const ERROR_WAIT: Duration = Duration::from_secs(5);
 
 /// The values of the secrets in a request.
@@ -41,7 +41,7 @@ pub(super) enum Fault {
     Cluster(Error),
 }
 
-/// Builds a provider error that a retry may get past.
+/// Builds a retryable provider error.
 pub(super) fn transient(cause: impl Into<String>) -> ProviderError {
     ProviderError::new(ErrorKind::Transient, cause)
 }
@@ -123,7 +123,8 @@ fn silent(patience: Duration) -> String {
 }
 
 impl Control {
-    /// Builds the request, and returns it with the keys that it contains. `passed` holds the client's headers.
+    /// Builds the provider request, and returns it with the API keys that it contains. `passed` has the client's
+    /// headers.
     fn outbound(
         &self,
         provider: &Provider,
@@ -134,7 +135,7 @@ impl Control {
         let (target, secrets) =
             clearance(&view, provider).map_err(|cause| ProviderError::new(ErrorKind::Permanent, cause))?;
         let settings = provider.settings.clone().unwrap_or_default();
-        // For equal names, a secret overrides a configured header, which overrides the client's.
+        // If header names collide, a secret has the highest priority, then a configured header, then the client's.
         let passed = passed
             .iter()
             .filter(|(name, value)| settings.pass_headers.contains(name) && is_header_value(value));

@@ -20,7 +20,7 @@ use crate::components::evaluator::Evaluator;
 use crate::control::Control;
 use crate::domains::work::policy::enforce::judge_target;
 
-/// A schedule is failing after this many failed or lost occurrences in a row. One or two may be a short outage.
+/// The number of consecutive failed or lost runs after which a schedule is `failing`. Fewer may be just a short outage.
 const IN_A_ROW: usize = 3;
 
 /// Every value of [`Health::state`].
@@ -37,7 +37,7 @@ pub(super) const STATES: [&str; 7] = [
 /// The state of a schedule, with its cause and remedy if it needs attention.
 pub(crate) struct Health {
     pub(crate) state: &'static str,
-    /// Empty when the schedule is active, or an operator paused it.
+    /// The cause of the problem. Empty if the schedule is active or was paused by an operator.
     pub(crate) problem: String,
     pub(crate) fix: String,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Checker<'a> {
     /// The current log time.
     now: u64,
     wall_ms: u64,
-    /// Up to two usable workers for each need, because a search may read every worker.
+    /// A cache of up to two usable workers per set of requirements, because each search may read every worker.
     workers: BTreeMap<Needs, Vec<Id>>,
 }
 
@@ -212,7 +212,7 @@ impl Checker<'_> {
         })
     }
 
-    /// Up to two workers that can take the run now, or once they have a free slot or have reconnected.
+    /// Returns up to two workers that could execute the run, including ones that are busy or reconnecting.
     fn usable_workers(&mut self, run: &StartRun) -> &[Id] {
         let view = self.view;
         let needs = (run.tool.clone(), run.labels.clone(), run.min_evidence);

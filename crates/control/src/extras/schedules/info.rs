@@ -18,7 +18,7 @@ impl Control {
         schedules::overdue(&self.replica().view(), self.wall_time_estimate())
     }
 
-    /// Returns the names of the schedules that have already consumed occurrences more than a minute in the future.
+    /// Returns the names of the schedules that are more than a minute ahead: they already handled future occurrences.
     #[must_use]
     pub fn schedules_ahead(&self) -> Vec<String> {
         schedules::ahead(&self.replica().view(), self.wall_time_estimate())
@@ -37,7 +37,7 @@ impl Control {
         })
     }
 
-    /// Runs `body` with a checker on a blocking thread.
+    /// Runs `body` on a blocking thread, passing it a schedule health checker for `view`.
     async fn check<T: Send + 'static>(
         &self,
         view: View,

@@ -1,5 +1,5 @@
-//! The leader's loop that fires due schedules. It polls the state and keeps no timers, so a new leader cannot lose or
-//! repeat one.
+//! The leader's loop that fires due schedules. It polls the replicated state instead of keeping timers, so a leader
+//! change cannot skip or repeat an occurrence.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::domains::work::policy::enforce::Governed as _;
 const LOOK: Duration = Duration::from_millis(250);
 /// How long a measurement of cluster wall time is reused.
 const MEASURE: Duration = Duration::from_secs(3);
-/// The maximum backoff after rejected proposals: well below the smallest lateness limit of a schedule.
+/// The maximum backoff after a rejected proposal. It is far below the lateness that any schedule tolerates.
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
 
 impl Control {
@@ -68,7 +68,7 @@ impl Control {
         }
     }
 
-    /// Proposes the firings that these schedules need now, and returns how many schedules changed.
+    /// Proposes a command that fires the due schedules in `batch`, and returns how many schedules changed.
     async fn fire(&self, batch: Vec<Schedule>) -> Result<usize, Error> {
         if batch.is_empty() {
             return Ok(0);
@@ -104,7 +104,7 @@ impl Control {
     }
 }
 
-/// The firing that a schedule needs now, if any.
+/// Returns the update that fires or replans this schedule now, or `None` if there is nothing to do.
 fn plan(it: &Schedule, wall_ms: u64) -> Option<Firing> {
     let mut firing = Firing {
         name: it.name.clone(),

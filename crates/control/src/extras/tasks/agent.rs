@@ -13,7 +13,7 @@ use crate::base::json;
 /// The maximum length of a function name in the OpenAI API, in bytes.
 const NAME_MAX: usize = 64;
 
-/// A tape entry that is not committed yet.
+/// An entry for the task's history (tape) that is not committed yet.
 #[derive(Debug, PartialEq)]
 pub(super) struct Step {
     pub(super) kind: Kind,
@@ -37,7 +37,7 @@ pub(super) enum Next {
     Record(Step),
     /// Sends this chat to the model.
     Ask(Value),
-    /// Waits for the decision on a run, and records its start.
+    /// Waits until a run is approved or denied, then records the step that starts it.
     AwaitApproval(Step),
     /// Waits for the job or run of this tool.
     AwaitResult(String),
@@ -57,7 +57,7 @@ pub(super) fn function_name(name: &str) -> String {
     valid
 }
 
-/// The arguments of a function call as a program's input, or why they cannot be one.
+/// Returns a tool call's arguments as JSON input for a program, or an error message if they are invalid.
 fn arguments_of(function: &Value) -> Result<&str, String> {
     let given = Some(text(&function["arguments"]).trim()).filter(|given| !given.is_empty());
     let given = given.unwrap_or("{}");
@@ -66,8 +66,8 @@ fn arguments_of(function: &Value) -> Result<&str, String> {
     Ok(given)
 }
 
-/// The model's message as it is sent back. Providers refuse a history with an invalid function name or with arguments
-/// that are not a JSON object, even if their own model wrote it. The tape keeps the original.
+/// Repairs a model's message for use in the chat history. Providers reject a history with an invalid function name or
+/// non-object arguments, even if their own model produced them. The stored message is not changed.
 fn for_history(mut message: Value) -> Value {
     let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut);
     for call in calls.into_iter().flatten().filter_map(Value::as_object_mut) {
@@ -86,7 +86,7 @@ fn for_history(mut message: Value) -> Value {
     message
 }
 
-/// The messages so far, and the tool calls that have no result yet.
+/// Rebuilds the chat messages from a task's history, and returns them with the tool calls that have no result yet.
 fn conversation(tape: &[Entry]) -> (Vec<Value>, VecDeque<Value>) {
     let (mut messages, mut pending) = (Vec::new(), VecDeque::<Value>::new());
     for entry in tape {
@@ -131,7 +131,7 @@ pub(super) fn next(model: &str, spec: &Spec, tape: &[Entry]) -> Next {
             Step::new(Kind::ModelError, "", "the job was lost with its driver")
         }
         (Kind::Job | Kind::Run, _) => return Next::AwaitResult(last.tool),
-        // A model call before a claim belonged to the previous driver. It is recorded and made again.
+        // Send the call only if it is the last entry. Otherwise a previous driver began it, and it is recorded again.
         (Kind::ModelCall, _) if tape.last() == Some(&last) => return Next::Ask(chat(model, spec, &messages)),
         (Kind::ModelAnswer, None) => Step::new(
             Kind::Succeeded,
@@ -173,7 +173,7 @@ fn chat(model: &str, spec: &Spec, messages: &[Value]) -> Value {
 }
 
 fn begin(spec: &Spec, function: &Value) -> Step {
-    // A prompt may name a tool without the `_` that `function_name` puts before a digit.
+    // The model may omit the leading `_` that `function_name` adds to names that start with a digit.
     let called = text(&function["name"]);
     let named = |name: &str| spec.tools.iter().find(|tool| tool.name == name);
     let Some(tool) = named(called).or_else(|| named(&format!("_{called}"))) else {
@@ -187,7 +187,7 @@ fn begin(spec: &Spec, function: &Value) -> Step {
     };
     match (arguments_of(function), &tool.target) {
         (Err(cause), _) => {
-            // The history does not show these arguments, so the refusal does.
+            // Quote the invalid arguments in the error, because they are removed from the chat history.
             let given = text(&function["arguments"]);
             Step::new(
                 Kind::ToolResult,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn tool_calls_of_one_answer_run_in_order() {
+    fn tool_calls_in_one_model_response_run_in_order() {
         let calls = ["1", "2"].map(|id| json!({"id": id, "function": {"name": "t", "arguments": id}}));
         let answer = json!({ "tool_calls": calls }).to_string();
         let mut tape = vec![
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn new_driver_repeats_model_call_but_not_job() {
+    fn resumed_task_repeats_a_pending_model_call_but_not_a_job() {
         let claimed_after = |kind| after(1, &[(kind, ""), (Kind::Claimed, "")]);
         assert_eq!(
             claimed_after(Kind::ModelCall),

@@ -1,6 +1,6 @@
-//! Decides whether a model's completion is whole, and so may become the task's result or call a tool.
+//! Decides whether a model's response is complete. Only then may it become the task's result or call a tool.
 //!
-//! Invariant: only the finish reasons that [`Ending`] lists count as complete. A reason that is unknown never does.
+//! A response is complete only if [`Ending`] lists its finish reason as complete. An unknown reason means incomplete.
 
 use palyra_openai::{Ending, items, text_of};
 use palyra_state::limits;
@@ -9,14 +9,14 @@ use serde_json::Value;
 
 use super::agent::Step;
 
-/// Finish reasons that are complete only if the message has a tool call.
+/// Finish reasons that announce a tool call. With these, a response that has no tool call is incomplete.
 const CALLED: [&str; 4] = ["tool_calls", "tool_call", "tool_use", "function_call"];
 /// The prefix of the tape entry for an incomplete answer that will be retried.
 const INCOMPLETE: &str = "the answer is incomplete";
-/// Incomplete answers in a row that fail the task. Each is paid for, and the same chat often gets the same answer.
+/// The number of consecutive incomplete answers after which a task fails. Retries cost tokens and often do not help.
 const INCOMPLETE_MAX: usize = 3;
 
-/// The tape entry for a completion that follows `tape`.
+/// Converts a model's response to the next entry of the task's history, `tape`.
 pub(super) fn step_for(completion: &Value, tape: &[Entry]) -> Step {
     let choice = &completion["choices"][0];
     let (message, reason) = (&choice["message"], palyra_openai::finish_reason(completion));

@@ -1,4 +1,4 @@
-//! Executes the steps of one task under one epoch. All its state is on the task's tape.
+//! The driver that executes the steps of one task. It keeps all its state in the task's replicated history (tape).
 
 use std::time::Duration;
 
@@ -74,7 +74,8 @@ impl Control {
         while let Some((it, spec, tape)) = self.replica().look(read) {
             let work = it.work.unwrap_or_default();
             let step = match agent::next(&it.model, &spec, &tape) {
-                // The backoff applies only before another model call. A task without turns left fails at once.
+                // Back off only before another model call, so that a task that has reached its turn limit fails at
+                // once.
                 Next::Record(step) if step.kind == Kind::ModelCall => {
                     platform::sleep(std::mem::take(&mut pause)).await;
                     step

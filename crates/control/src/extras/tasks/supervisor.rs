@@ -39,7 +39,7 @@ impl Control {
             if self.check_fresh().is_err() {
                 continue;
             }
-            // Claiming a task that has lapsed makes the state machine end it.
+            // Also claim tasks that can no longer continue, because the state machine ends such a task on a claim.
             let has_lapsed = |it: &Task| {
                 self.replica()
                     .look(|state| it.lapse(state, self.now_ms(state)))

@@ -32,7 +32,7 @@ impl Control {
         };
         let view = self.replica().view();
         let current = ca::ca(&view).generation;
-        // A node of an earlier release, or a newly paired one, does not know the generation of its bundle.
+        // Generation 0 means unknown, as sent by older or newly paired nodes. If only one bundle exists, they have it.
         let holds = if generation == 0 && current == 1 {
             1
         } else {

@@ -27,8 +27,8 @@ const LOOK: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_secs(30);
 /// The delay before a failed pass is retried.
 const AGAIN: Duration = Duration::from_secs(1);
-/// From this feature level on, each intermediate CA has a unique name. An older leader that cross-signs an intermediate
-/// CA gives it the name of that replica's first one.
+/// The feature level from which each intermediate CA has a unique name. An older leader would cross-sign every
+/// intermediate CA of a replica under the name of that replica's first CA.
 const NAMES_LEVEL: u32 = 4;
 /// How long an intermediate CA is kept after its last certificate has expired, to allow for clock skew.
 const RETIRE_AFTER_MS: u64 = 10 * limits::MINUTE;
@@ -88,7 +88,7 @@ impl Control {
         while self.write_acks().await? {
             platform::sleep(LOOK).await;
         }
-        // A rejected renewal must not block the steps below: the leader's retiring of old CAs makes room for it.
+        // Return a renewal error only at the end, because retiring old CAs below may be what lets the renewal succeed.
         let renewed = self.renew_authority().await;
         self.publish_own_lists().await?;
         if self.acts_as_leader() {
@@ -108,8 +108,7 @@ impl Control {
     fn install(&self, view: &View) -> Result<(), Error> {
         self.load_keys()?;
         let wanted = self.wanted(view);
-        // If the intermediate CA expired while this replica was down, keep the startup one until a new one is
-        // committed.
+        // If the intermediate CA expired while this replica was down, install nothing until a new CA is committed.
         let Some(wanted) = wanted.filter(|wanted| !self.authorities().has_ended(&wanted.own)) else {
             return Ok(());
         };
@@ -203,7 +202,7 @@ impl Control {
         })
     }
 
-    /// Returns the number of the intermediate CA that this replica issues with, and that CA.
+    /// Returns the intermediate CA that this replica currently issues certificates with, and its number.
     pub(crate) fn issuing(&self) -> Result<(u32, Arc<Authority>), Error> {
         if let Some((number, authority)) = &self.authorities().read().issuing {
             return Ok((*number, Arc::clone(authority)));
@@ -326,7 +325,7 @@ impl Control {
         };
         let unknown = |name: &&KeyName| !known.contains(name) && Some(**name) != pending;
         let gone: Vec<KeyName> = keys.keys().filter(unknown).copied().collect();
-        // The pass began with a staleness check, so this replica has applied the entries that list its keys.
+        // If the state lists no keys for this replica, delete nothing. The view is current: the pass checked staleness.
         if known.is_empty() {
             return Ok(());
         }
@@ -404,7 +403,7 @@ impl Control {
     }
 }
 
-/// The certificates that should be installed. Every pass builds this, so the signer is prepared only on installation.
+/// The roots and certificates that should be installed. It has no signer, so that it is cheap to build on every pass.
 struct Wanted {
     number: u32,
     step: u64,

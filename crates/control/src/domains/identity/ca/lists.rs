@@ -15,7 +15,7 @@ use crate::control::Control;
 
 /// How long a CRL is valid. A new one is published after half of this time.
 const CRL_LIFE_MS: u64 = limits::DAY;
-/// The shortest time between two lists of one issuer.
+/// The minimum time between two CRLs from the same issuer.
 const CRL_PAUSE_MS: u64 = 2_000;
 
 impl Control {

@@ -14,7 +14,7 @@ pub(crate) fn device_of(view: &dyn Read, id: Id) -> Result<wire::DeviceInfo, Err
     found.ok_or_else(|| Reject::new(Code::NoSuchDevice, [&id]).into())
 }
 
-/// Describes a removed device from the fields of its ban.
+/// Builds the wire description of a removed device from its ban record.
 pub(crate) fn removed_info(view: &dyn Read, ban: Ban) -> wire::DeviceInfo {
     let record = Device {
         id: ban.id,

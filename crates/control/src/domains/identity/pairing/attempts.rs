@@ -46,8 +46,8 @@ impl Control {
         Ok((counted, code))
     }
 
-    /// Refuses locally the attempts that the state machine would reject without counting, so that they cost no log
-    /// entry. The refusal does not depend on any secret.
+    /// Rejects a pairing attempt locally if the state machine would reject it without counting it. This saves a log
+    /// entry, and does not depend on any secret.
     pub(super) async fn may_begin(
         &self,
         device_id: Id,
@@ -61,7 +61,7 @@ impl Control {
         {
             return Ok(());
         }
-        // Perhaps the code was minted a moment ago, at another replica.
+        // Another replica may have just created the code, so catch up with the leader and check again.
         self.barrier().await?;
         match self.begin_refusal(device_id, code_id, code_number, method) {
             Some(reject) => Err(reject.into()),
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_closed_code_state_has_distinct_refusal() {
+    fn each_kind_of_unusable_pairing_code_has_its_own_error() {
         let open = CodeRecord {
             number: 3,
             expires_at: 1_000,

@@ -25,7 +25,7 @@ use crate::control::Control;
 pub struct Hello {
     /// The cluster.
     pub cluster_id: Id,
-    /// Good for one proof within two minutes, on this connection.
+    /// A nonce that is valid for one proof, on this connection, for two minutes.
     pub server_nonce: [u8; 32],
     /// This replica.
     pub replica_id: u64,
@@ -34,13 +34,13 @@ pub struct Hello {
 /// The first message of a PIN exchange.
 #[derive(Debug, Clone)]
 pub struct BeginPin {
-    /// The number of the code. 0 means the only open PIN.
+    /// The pairing code's number. If 0, the server uses the only PIN that is currently open.
     pub code_number: u32,
     /// The id that the machine wants, a ULID.
     pub device_id: String,
     /// OPAQUE's first message.
     pub ke1: Bytes,
-    /// SHA-256 of the CSR that will be proved.
+    /// SHA-256 of the CSR that the machine will send in its last message.
     pub csr_sha256: Bytes,
     /// 32 random bytes chosen by the machine.
     pub node_nonce: Bytes,
@@ -51,7 +51,7 @@ pub struct BeginPin {
 pub struct PinBegun {
     /// Identifies the exchange. Valid for two minutes, on this connection.
     pub attempt_id: Id,
-    /// The code.
+    /// The pairing code's id.
     pub code_id: Id,
     /// The cluster.
     pub cluster_id: Id,
@@ -104,7 +104,7 @@ pub struct ProveTicket {
 pub struct ProofAccepted {
     /// The pairing request.
     pub pairing_id: Id,
-    /// The six digits that the operator sees too.
+    /// The six check digits, which the operator compares with those shown on the machine.
     pub sas: String,
     /// The cluster's trust bundle.
     pub trust: TrustBundle,
@@ -129,7 +129,7 @@ impl Control {
     /// The first step of a PIN pairing. The attempt is committed before the response is computed.
     ///
     /// [`Error::Invalid`] (malformed) and [`Error::Busy`] (too many exchanges) do not count as attempts. The state
-    /// machine rejects a code that is unknown, used, burned, expired or revoked, and any code while pairing is closed.
+    /// machine rejects a code that is unknown, used, out of attempts, expired or revoked, or if pairing is closed.
     pub async fn begin_pin(&self, source: &EnrolSource, begin: BeginPin) -> Result<PinBegun, Error> {
         let device_id = parse_exact_id("device_id", &begin.device_id)?;
         let csr_sha256 = exactly_32("csr_sha256", &begin.csr_sha256)?;
@@ -282,7 +282,7 @@ impl Control {
             }
             Some(Stage::Pin(_)) | None => return Err(exchange::unknown(true)),
         }
-        // Check this before the proof, so that a closed code gives the same refusal for a right and a wrong proof.
+        // Check the code before the proof, so that the error for an unusable code never reveals if the proof was right.
         self.may_begin(device_id, Some(code_id), 0, Method::Ticket)
             .await?;
         let code = records::code(&self.replica().view(), code_id)

@@ -66,8 +66,7 @@ impl Control {
         if records::request(&view, id)
             .is_some_and(|request| records::request_status(&request, now) == RequestStatus::Expired)
         {
-            // The machine gives up on "expired", so confirm it: a lagging replica may not have applied the approval
-            // yet.
+            // The machine stops polling on "expired", so first make sure that this replica has not missed an approval.
             self.barrier().await?;
             view = self.replica().view();
         }
@@ -155,7 +154,8 @@ impl Control {
         records::request(&view, id).ok_or_else(|| Reject::new(Code::NoSuchPairing, [&id]).into())
     }
 
-    /// Describes a request that was just decided. If its record is already deleted, `pending` is used instead.
+    /// Returns the wire form of a just-decided pairing request. Falls back to `pending` if the record is already
+    /// deleted.
     fn decided(&self, pending: Request, status: RequestStatus) -> wire::RequestInfo {
         let view = self.replica().view();
         let found = records::request(&view, pending.id).unwrap_or(Request {
@@ -361,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_digits_are_normalised() {
+    fn typed_pairing_check_digits_are_normalised() {
         for typed in ["123456", "123 456", " 123-456 "] {
             assert_eq!(sas_form(typed), "123 456");
         }
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn hex_serial_is_decoded() {
+    fn certificate_serial_is_decoded_from_hex() {
         assert_eq!(decode_hex("0aff"), Some(vec![10, 255]));
         assert_eq!(decode_hex("0af"), None);
         assert_eq!(decode_hex("zz"), None);

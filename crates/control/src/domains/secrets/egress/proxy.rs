@@ -20,10 +20,10 @@ use crate::base::error::Error;
 use crate::base::{convert, selector};
 use crate::control::Control;
 
-/// The long-poll timeout for unchanged terms. It is short, so that a proxy leaves a frozen replica before a lease
-/// expires.
+/// How long a proxy's long poll waits for a lease's terms to change. It is short, so that the proxy can switch away
+/// from a frozen replica before the lease expires.
 const HOLD: Duration = Duration::from_secs(1);
-/// On a busy log, a waiting request rechecks the state at most this often.
+/// The minimum interval at which a long poll rechecks the state, however fast entries are applied.
 const PACE: Duration = Duration::from_millis(50);
 
 impl Control {

@@ -73,7 +73,7 @@ fn host(given: &str) -> Result<String, Error> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         (1..=LABEL_MAX).contains(&label.len()) && label.bytes().all(is_plain)
     };
-    // Resolvers read a name that ends in a number, such as 127.1, as an address.
+    // Reject a name whose last label is a number, such as 127.1, because resolvers treat it as an IP address.
     let last = name.rsplit('.').next().unwrap_or_default();
     let is_number = last.starts_with("0x") || last.bytes().all(|byte| byte.is_ascii_digit());
     let cause = if name.starts_with(['*', '.']) {

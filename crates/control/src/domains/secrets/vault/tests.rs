@@ -22,7 +22,7 @@ fn set(value: &str, hosts: &str, header: &str) -> Result<SetSecret, Error> {
 }
 
 #[test]
-fn secret_and_seeds_survive_rekey() {
+fn secret_value_and_lease_seeds_are_unchanged_by_a_rekey() {
     let hosts = " API.Example.com.,api.example.com,[2001:DB8:0::1]";
     let set = set("\u{feff}canary\r\n", hosts, "Cookie:  id={}; v=1 ").unwrap();
     let version = Version {
@@ -71,7 +71,7 @@ fn secret_and_seeds_survive_rekey() {
 }
 
 #[test]
-fn invalid_input_is_rejected_without_being_echoed() {
+fn error_for_invalid_secret_input_does_not_echo_the_input() {
     let refused = |wanted: &str, result: Result<SetSecret, Error>| {
         let error = result.unwrap_err();
         assert!(

@@ -7,10 +7,10 @@ use palyra_state::approvals::{
 };
 use palyra_state::vault::Usage;
 
-/// What the approver of an unbound grant agrees to.
+/// The text that tells the approver what a grant allows if it is not bound to specific run parameters.
 const UNBOUND: &str = "any parameters, any network, any scope, limits and input files";
 
-/// An approval as lists show it, without the terms of its run.
+/// Builds the wire form of an approval for lists, which leaves out the run's details.
 pub(crate) fn approval_info(view: &dyn Read, record: Approval, now: u64) -> wire::ApprovalInfo {
     let prompt = prompt_info(view, &record);
     let status = records::approval_status(&record, now);
@@ -79,7 +79,7 @@ fn prompt_info(view: &dyn Read, record: &Approval) -> wire::Prompt {
         options: prompt.options.iter().map(option).collect(),
         title: prompt.title.clone(),
         risk: prompt.risk().as_str().to_owned(),
-        // Older clients show only the summary, so it includes the note.
+        // Append the requester's note to the summary, because older clients show only the summary.
         summary: match note.as_str() {
             "" => summary.to_owned(),
             note => format!("{summary}; requester's note, not enforced: {note}"),

@@ -30,7 +30,7 @@ pub(crate) fn whole_dispatch(
     })
 }
 
-/// A dispatch as lists show it: without payload, result and last lines.
+/// Builds the wire form of a job for lists, which leaves out its payload, result and log tail.
 pub(crate) fn dispatch_info(view: &dyn Read, record: Dispatch) -> wire::DispatchInfo {
     let device_name = selector::device_name(view, record.device_id);
     let mediation = mediation(&record, &device_name);
@@ -103,7 +103,7 @@ fn late_info(late: &Late) -> wire::LateInfo {
     }
 }
 
-/// Describes the action that a job waits for, with the command that allows it.
+/// Describes what a job is waiting for a person to allow, including the CLI command that allows it.
 fn mediation(record: &Dispatch, device_name: &str) -> Option<wire::MediationInfo> {
     let waits = record.mediation.clone()?;
     Some(wire::MediationInfo {
@@ -115,8 +115,7 @@ fn mediation(record: &Dispatch, device_name: &str) -> Option<wire::MediationInfo
     })
 }
 
-/// Explains why a job is still queued. It gives no position or waiting time, because priorities and unknown run times
-/// would make both a guess.
+/// Explains why a job is still queued. Gives no queue position or time estimate, because both would be unreliable.
 fn waits_for(view: &dyn Read, record: &Dispatch) -> String {
     if record.state() != State::Queued {
         return String::new();

@@ -57,7 +57,7 @@ impl Control {
         loop {
             let left = until.saturating_duration_since(platform::now());
             let now = record_of(&self.replica().view(), id)?;
-            // After a job ends, the replica that last held it may still have output.
+            // Fall back to the job's last known replica, which may still have output after the job ends.
             held_by = owner(&now).or(held_by);
             let changed =
                 now.state != first.state || now.attempt != first.attempt || owner(&now) != owner(&first);
@@ -126,8 +126,7 @@ impl Control {
         match answered.await {
             Ok(Answer::Output(piece)) => piece,
             other => {
-                // The replica is down or overloaded. Its output is lost unless it recovers; the node will connect
-                // elsewhere.
+                // The replica is down or overloaded, so return no output for now. The node will reconnect elsewhere.
                 tracing::debug!(dispatch = %id, replica, ?other, "the output of a program was not fetched");
                 platform::sleep(RELAY_PAUSE.min(wait)).await;
                 Piece::default()
@@ -136,7 +135,7 @@ impl Control {
     }
 }
 
-/// The replica that holds the session to which a dispatch is, or was, bound.
+/// Returns the id of the replica through which the job is, or was, assigned to its node.
 fn owner(found: &Dispatch) -> Option<u64> {
     (found.replica_id != 0).then_some(found.replica_id)
 }

@@ -1,7 +1,7 @@
 //! Enforces the access policy: attaches a policy decision to each job and run, and issues permits for waiting runs.
 //!
-//! A denial is proposed like any other decision, because only `apply` knows whether the request is a duplicate. In a
-//! cluster that never had a policy, this module starts no task and no thread.
+//! Even a denied command is proposed, because only the state machine knows whether it is a retry of an accepted
+//! request. In a cluster that never had a policy, this module starts no task and no thread.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use crate::base::refusals::with_names;
 use crate::components::evaluator::{Evaluator, Usage};
 use crate::control::{Control, Written};
 
-/// How often one request may be evaluated. A retry is needed only if the policy, the role or the node changed.
+/// The maximum number of policy evaluations per request. One is repeated only if the policy, role or node changed.
 const ATTEMPTS: usize = 4;
-/// After a search for permits, the leader rests this many times as long, so that denied runs cannot keep it busy.
+/// The ratio of sleep time to work time in the leader's search for permits, so that denied runs cannot keep it busy.
 const REST: u32 = 9;
 
 /// A command that the access policy applies to.
@@ -70,7 +70,7 @@ impl Governed for schedules::Set {
     }
 }
 
-/// These commands start work as the schedule's owner, so the policy must allow the caller too.
+/// Applies the access policy to the caller of a schedule command, even though the work runs as the schedule's owner.
 macro_rules! governed_by_schedule {
     ($($command:ty),*) => {$(
         impl Governed for $command {
@@ -94,7 +94,7 @@ impl Governed for tasks::Start {
     }
 }
 
-/// Stores the policy decision in a job or run.
+/// Evaluates the policy for a job or run, and stores the decision in `target`.
 pub(crate) fn judge_target(
     target: &mut schedules::Target,
     view: &dyn Read,
@@ -107,7 +107,8 @@ pub(crate) fn judge_target(
     }
 }
 
-/// Builds the decision record. A run with no worker to evaluate is allowed to wait: it gets no lease without a permit.
+/// Builds the policy decision for a command. A run with no candidate worker is allowed, because it is checked again
+/// before it gets a lease.
 fn policy_decision(
     evaluator: &Evaluator,
     usage: Usage,
@@ -129,7 +130,7 @@ fn policy_decision(
 }
 
 impl Control {
-    /// Runs `body` on a blocking thread, with a view and the policy of that view.
+    /// Runs `body` on a blocking thread, passing it a view of the state and the access policy in that view.
     pub(crate) async fn evaluate<T: Send + 'static>(
         &self,
         body: impl FnOnce(&dyn Read, &Evaluator) -> T + Send + 'static,
@@ -174,8 +175,8 @@ impl Control {
         })
     }
 
-    /// Starts a pass that permits free workers for waiting runs. The pass has its own task, because the expiry of
-    /// leases must not wait for Cedar.
+    /// Starts a pass that issues permits, which let waiting runs use free workers. The pass has its own task, so that
+    /// policy evaluation cannot delay lease expiry.
     pub(crate) fn permit_waiting_runs(&self) {
         if self.replica().look(policy::head).version == 0 {
             return;
@@ -208,7 +209,7 @@ impl Control {
     }
 }
 
-/// For the first run of each queue, oldest first, returns permits for the suitable free workers.
+/// Returns permits for the free workers that the policy allows for the first run of each queue, oldest run first.
 fn missing_permits(view: &dyn Read, evaluator: &Evaluator) -> Vec<Permit> {
     let now = palyra_state::clock(view);
     let mut permits = Vec::new();

@@ -29,7 +29,7 @@ const DENIALS: usize = 100;
 pub(super) fn replay(view: &dyn Read, evaluator: &Evaluator, now: u64) -> wire::PolicyReplay {
     let (began, window_start) = (platform::now(), now.saturating_sub(WINDOW));
     let mut tally = Tally::default();
-    // Older audit rows are still held, but the jobs and runs between them are not.
+    // Go back only as far as job and run rows are complete. Older audit rows may exist, but these were trimmed.
     let trimmed = journal::complete_after_for(view, "dispatch.submitted,run.submitted");
     let mut complete = trimmed == Cursor::default();
     let mut reached = now;
@@ -66,7 +66,7 @@ struct Tally {
     allowed: u64,
     skipped: u64,
     denials: BTreeMap<(Usage, Id), wire::PolicyDenial>,
-    /// The last worker of each run whose submission the replay has not reached yet.
+    /// Each run's last worker, kept until the backward scan reaches the row that submitted the run.
     workers: BTreeMap<String, Option<Id>>,
 }
 

@@ -249,7 +249,7 @@ pub(crate) fn worker_info(view: &dyn Read, worker: Worker, whole: bool) -> wire:
 }
 
 fn attestation_info(attested: Attested, whole: bool) -> wire::AttestationInfo {
-    // The statement was decoded successfully when it was accepted.
+    // The default is never used, because the statement already decoded successfully when it was accepted.
     let statement = Statement::decode(attested.statement.clone()).unwrap_or_default();
     let hex = |bytes: &[u8]| Digest::from_slice(bytes).map_or_else(String::new, |digest| digest.to_string());
     let kept = |bytes: bytes::Bytes| if whole { bytes } else { bytes::Bytes::new() };

@@ -1,8 +1,8 @@
-//! Sends workers their lease offers, lease ends and file chunks, all derived from the replicated state.
+//! Sends workers their lease offers, orders to end leases, and file chunks, all derived from the replicated state.
 //!
 //! A journal row is only a hint to read the state again. A lease is offered in the session in which it was granted,
-//! after the worker was reconciled. The outbox holds only ids, and the message is built when it is sent. A file chunk
-//! goes only to the worker that holds the run's lease with the current fencing token.
+//! after the worker has reported its leases. The outbox holds only ids, and the message is built when it is sent. A
+//! file chunk goes only to the worker that holds the run's lease with the current fencing token.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -162,8 +162,8 @@ impl Control {
     }
 }
 
-/// Returns the message that ends a lease, with the reason. A lease that the worker finished is still being cleaned up,
-/// so it gets a message only once its deadline has passed.
+/// Returns the message that tells a worker to end a lease, with the reason. Returns `None` if the worker has finished
+/// the run and still has time to clean up.
 fn worth_telling(view: &dyn Read, mut end: MustEnd) -> Option<MustEnd> {
     let Some(lease) = runs::lease(view, end.lease_id) else {
         return Some(end);

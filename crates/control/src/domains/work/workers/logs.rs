@@ -67,7 +67,7 @@ impl Control {
         loop {
             let left = until.saturating_duration_since(platform::now());
             let now = run_of(&self.replica().view(), id)?;
-            // After a run ends, the replica that last held it may still have output.
+            // Fall back to the run's last known replica, which may still have output after the run ends.
             held_by = self.holder(&now).or(held_by);
             let changed = now.state != first.state || now.fence != first.fence;
             let over = changed || now.state().is_terminal();
@@ -99,7 +99,7 @@ impl Control {
         }
     }
 
-    /// The replica that holds the session of the worker that has, or had, a run.
+    /// Returns the id of the replica through which the run's latest lease was granted.
     fn holder(&self, run: &Run) -> Option<u64> {
         let lease = runs::lease(&self.replica().view(), run.lease_id?)?;
         (lease.replica_id != 0).then_some(lease.replica_id)
@@ -146,7 +146,7 @@ impl Control {
         match answered.await {
             Ok(Answer::Output(piece)) => piece,
             other => {
-                // The replica's output is lost unless it recovers. The worker will connect elsewhere.
+                // The replica did not answer, so return no output for now. The worker will reconnect elsewhere.
                 tracing::debug!(run = %id, replica, ?other, "the output of a run was not fetched");
                 platform::sleep(RELAY_PAUSE.min(wait)).await;
                 Piece::default()

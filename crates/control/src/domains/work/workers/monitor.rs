@@ -19,12 +19,12 @@ use crate::control::Control;
 
 /// The interval between two checks of the workers' attestation statements.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long a challenge that was sent is not replaced, in milliseconds. A new one would invalidate the worker's
-/// statement over the old one.
+/// The minimum time between two challenges to a worker, in milliseconds. It is needed because a new challenge
+/// invalidates the worker's response to the previous one.
 const SHOWN_FOR: u64 = 10_000;
 
-/// Returns why a worker must attest now, if it must, with a number that identifies this occasion. After a rejected
-/// statement, the worker is asked again in the same session only if the policy changes.
+/// Returns the reason why a worker must attest now, if any, with a number used to avoid asking twice. After a rejected
+/// attestation, the worker is asked again in the same session only if the policy changes.
 fn cause(worker: &Worker, policy: &Policy, now: u64) -> Option<(AttestReason, u64)> {
     if worker.barred {
         return None;
@@ -32,7 +32,7 @@ fn cause(worker: &Worker, policy: &Policy, now: u64) -> Option<(AttestReason, u6
     if worker.reverify_at != 0 {
         return Some((AttestReason::Reverify, worker.reverify_at));
     }
-    // Only an operator can lift a quarantine.
+    // Attesting cannot help a quarantined worker, because only an operator can lift the quarantine.
     if worker.quarantine.is_some() {
         return None;
     }
@@ -76,7 +76,8 @@ impl Control {
             for entry in self.registry().all() {
                 let due = {
                     let worker_state = entry.worker.lock();
-                    // A worker without a valid statement is checked on every pass. There are few of them.
+                    // Workers without a valid attestation are checked on every pass, which is cheap because they are
+                    // few.
                     let runs_out = |(from, until)| is_expiring(entry.device_id, from, until, now);
                     worker_state.reconciled
                         && !worker_state.asking
@@ -122,7 +123,7 @@ impl Control {
             if worker_state.asking || !worker_state.asked.insert(cause) {
                 return;
             }
-            // Drop earlier occasions of the same reason.
+            // Forget earlier attestation requests that had the same reason.
             worker_state
                 .asked
                 .retain(|known| known.0 != cause.0 || *known == cause);
@@ -153,14 +154,14 @@ impl Control {
         self.challenge(entry, self.fresh_id(), why).await
     }
 
-    /// Opens an attestation challenge as the session's node and sends it, unless one was sent recently.
+    /// Commits a new attestation challenge on the worker's behalf and sends it, unless one was sent recently.
     pub(super) async fn challenge(
         &self,
         entry: &Arc<Entry>,
         request_id: Id,
         why: AttestReason,
     ) -> Result<(), Error> {
-        // The lock lets a concurrent caller see the challenge that the first one sent.
+        // Hold the lock until the challenge is sent, so that a concurrent caller does not send a second one.
         let _one = entry.worker.opening.lock().await;
         let caller = self.admit_node(&entry.peer)?;
         let now = self.now_ms(&self.replica().view());
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn attestation_reason_follows_worker_state() {
+    fn reason_for_requesting_attestation_depends_on_worker_state() {
         let policy = Policy {
             version: 3,
             set_at: 500,
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn reattestation_is_jittered_per_worker() {
+    fn workers_renew_their_attestations_at_different_times() {
         let (early, late) = (Id::from_bytes([255; 16]), Id::ZERO);
         assert!(is_expiring(early, 0, 8_000, 5_100) && !is_expiring(late, 0, 8_000, 5_100));
         assert!(is_expiring(late, 0, 8_000, 6_000));

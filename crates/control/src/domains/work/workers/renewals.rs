@@ -1,9 +1,8 @@
 //! Batches lease renewals: all that arrive at one replica within [`RENEW_EVERY`] are committed as one log entry.
 //!
-//! Without batching, ten thousand leases would cost a thousand entries a second. For each lease, the newest request
-//! wins and is answered with its own sequence number. A request is confirmed only by an entry proposed after it. An
-//! unknown outcome is retried with the same request id, and an undecided request is never reported as refused. The
-//! queue is bounded, in total and per session.
+//! Without batching, ten thousand leases would cost a thousand entries a second. Only the newest request per lease is
+//! kept, and it is confirmed only by an entry proposed after it arrived. After an unknown outcome the batch is retried
+//! with the same request id, and is never reported as refused. The queue is bounded, in total and per session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +35,7 @@ impl Control {
         self.workers().renewals.counts()
     }
 
-    /// How many renewals wait here to be committed.
+    /// Returns the number of lease renewals that are queued on this replica.
     #[must_use]
     pub fn renewals_waiting(&self) -> usize {
         self.workers().renewals.lock().len()
@@ -127,7 +126,7 @@ impl Control {
         let renew = Renew {
             leases: batch.iter().map(|pending| pending.wanted).collect(),
         };
-        // Mutant: renewals are confirmed to workers before they are committed.
+        // Deliberate bug for the fault harness: confirm renewals to workers before they are committed.
         if palyra_fault::planted("renewal-before-commit") {
             let done = renew
                 .leases
@@ -159,7 +158,7 @@ impl Control {
         self.answer_renewals(batch, outcome);
     }
 
-    /// For the mutant: returns the renewal that would result if the entry were applied now.
+    /// Predicts the result of a renewal before it is committed. Used only by a deliberate bug for the fault harness.
     fn as_if_renewed(&self, lease_id: Id) -> Renewal {
         let view = self.replica().view();
         let ttl = palyra_state::runs::lease(&view, lease_id).map_or(0, |known| known.ttl);
@@ -225,7 +224,7 @@ fn not_renewed(lease: LeaseName, error: &Error) -> Renewed {
     }
 }
 
-/// Tells the worker to retry. An error for the whole batch says nothing about a single lease.
+/// Builds a response that tells the worker to retry. Used when the whole batch failed, so the lease may still be valid.
 fn not_decided(lease: LeaseName, error: &Error) -> Renewed {
     Renewed {
         retry: true,

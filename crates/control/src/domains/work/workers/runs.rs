@@ -264,7 +264,7 @@ pub(super) fn run_of(view: &dyn Read, id: Id) -> Result<Run, Error> {
     runs::run(view, id).ok_or_else(|| Reject::new(Code::NoSuchRun, [&id]).into())
 }
 
-/// A run with its parameters, result and last lines.
+/// Builds the full wire form of a run, including its parameters, result and log tail.
 pub(super) fn whole_run(view: &dyn Read, id: Id) -> Result<wire::RunInfo, Error> {
     Ok(wire::RunInfo {
         params: runs::params(view, id).unwrap_or_default(),
@@ -317,7 +317,7 @@ fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
     }
 }
 
-/// A run as lists show it: without parameters, result and last lines.
+/// Builds the wire form of a run for lists, which leaves out its parameters, result and log tail.
 pub(crate) fn run_info(view: &dyn Read, run: Run) -> wire::RunInfo {
     let waits = wait_info(view, &run);
     let (state, effect) = (run.state().as_str().to_owned(), run.effect().as_str().to_owned());

@@ -1,8 +1,8 @@
 //! Handles the messages that a worker sends in its node's session.
 //!
 //! Each session commits a bounded number of messages at a time, so that no worker delays another, and messages about
-//! one lease stay in order. Lease messages are not accepted until the worker has reported its leases. An undecided
-//! outcome is never reported as a final refusal.
+//! one lease stay in order. Lease messages are accepted only after the worker has reported its leases. If the outcome
+//! of a commit is unknown, the worker is told to retry.
 
 use std::sync::Arc;
 
@@ -100,7 +100,7 @@ fn lease_of(statement: &Statement) -> Option<&LeaseName> {
     }
 }
 
-/// Builds the response to a message that was refused or is undecided.
+/// Builds the error response to a worker's message, which says whether to retry.
 fn refused(request_id: &str, error: &Error) -> Answer {
     Answer {
         request_id: request_id.to_owned(),
@@ -240,7 +240,7 @@ impl Control {
         };
         self.applied(written.receipt).await?;
         {
-            // Offers need this lock, so they are queued after the reconciliation result.
+            // Queue the result while holding the lock, so that no lease offer can be queued before it.
             let mut worker_state = entry.worker.lock();
             worker_state.told.extend(found.end.iter().map(|end| end.lease_id));
             worker_state.reconciled = true;
@@ -271,7 +271,7 @@ impl Control {
         entry.worker.lock().shown = None;
         let written = match self.propose(id, caller.actor(), attest).await {
             Ok(written) => written,
-            // The statement was finally rejected. An undecided outcome is returned as an ordinary error.
+            // The attestation is rejected for good. Retryable errors are handled by the next arm.
             Err(Error::Rejected(reject)) if !is_undecided(&reject.clone().into()) => {
                 return Ok(Some(ToWorker::Attested(not_admitted(request_id, &reject))));
             }
