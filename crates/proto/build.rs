@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .include_source_info(true)
         .open_files(&files)?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // The compiler encodes the descriptors, because `prost_types` would drop our custom options.
+    // Let protox encode the descriptors, because `prost_types` would drop our custom options.
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     tonic_prost_build::configure()
         .btree_map(".")

@@ -1,4 +1,4 @@
-//! The top layer: builds the command tree, parses the command line and dispatches to a noun.
+//! The CLI's top layer: builds the command tree, parses the command line and calls the command's module.
 //!
 //! The commands that concern this program itself (`login`, `context`, `config`, `completion`, ...) are here too.
 
@@ -62,7 +62,7 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Prints a usage error or the help, and exits. A usage error quotes the argument, which may be long or hostile.
+/// Prints a usage error or the help, and exits. Errors quote user input, so they are shortened and sanitised.
 fn exit_with(error: &clap::Error) -> ! {
     let text = error.to_string();
     let safe = output::table::harmless(&palyra_host::text::shorten(&text));

@@ -1,6 +1,6 @@
-//! The commands of the features that are built on the core: schedules, models and tasks.
+//! The commands of the extra features, which are built on the core: schedules, models and tasks.
 //!
-//! To add a noun, add its module and its row to this file. Extras may import `shared` and the core `nouns`.
+//! To add a top-level command, add its module and its entry to this file. Extras may import `shared` and `nouns`.
 
 mod model;
 mod schedule;
@@ -8,7 +8,7 @@ mod task;
 
 crate::shared::registry::commands! {
     "Work" {
-        /// Start jobs and runs on a cron expression or at an interval
+        /// Manage schedules, which start jobs and runs at cron times or at fixed intervals
         #[command(subcommand, alias = "schedules")]
         Schedule(schedule::Verb) => schedule::run,
     }
@@ -16,13 +16,13 @@ crate::shared::registry::commands! {
         /// Call language models, or serve them to local programs
         #[command(subcommand, alias = "models")]
         Model(model::Verb) => model::run,
-        /// Manage tasks, in which a model uses jobs and runs as its tools
+        /// Manage tasks, in which a language model works on a prompt by starting jobs and runs
         #[command(subcommand, alias = "tasks")]
         Task(task::Verb) => task::run,
         /// Manage providers (the servers that host language models)
         #[command(subcommand, alias = "providers")]
         Provider(model::provider::Verb) => model::provider::run,
-        /// Group operators and tokens whose model usage is counted together
+        /// Manage projects (groups of operators and API tokens whose model usage is counted together)
         #[command(subcommand, alias = "projects")]
         Project(model::project::Verb) => model::project::run,
         /// Limit the tokens and requests that model calls may use

@@ -1,7 +1,7 @@
-//! The core commands, one module for each noun (`palyra node`, `palyra job`, ...).
+//! The core commands, with one module for each noun (a top-level command such as `palyra node` or `palyra job`).
 //!
-//! To add a noun, add its module and its row to this file. A noun may import `shared` and other nouns, but not
-//! `extras` or `app`, and not in a cycle. `tests/imports.rs` checks this.
+//! To add a noun, add its module and its entry to this file. A noun may import `shared` and other nouns (without
+//! cycles), but not `extras` or `app`. `tests/imports.rs` checks this.
 
 pub(crate) mod approval;
 pub(crate) mod backup;
@@ -31,7 +31,7 @@ pub(crate) mod worker;
 
 crate::shared::registry::commands! {
     "Machines" {
-        /// List and use the nodes of the fleet, and manage the agent on this machine
+        /// List nodes and invoke their capabilities, or manage the agent on this machine
         #[command(subcommand, alias = "nodes")]
         Node(node::Verb) => node::run,
         /// List, revoke and remove the identities of paired machines
@@ -65,7 +65,7 @@ crate::shared::registry::commands! {
         /// Control which hosts the tools on workers may connect to
         #[command(subcommand)]
         Egress(egress::Verb) => egress::run,
-        /// Store credentials that the egress proxy adds to the requests of tools
+        /// Manage secrets (credentials that the egress proxy adds to the HTTP requests of tools)
         #[command(subcommand, alias = "secrets")]
         Secret(secret::Verb) => secret::run,
         /// Show and rotate the keys that encrypt secrets

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// The directories of `src`, lowest first.
+/// The layers of the crate (directories of `src`), from lowest to highest.
 const LAYERS: [&str; 4] = ["shared", "nouns", "extras", "app"];
 
 /// A layer's index, and the name of a module in that layer.

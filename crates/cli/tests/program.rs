@@ -61,7 +61,7 @@ fn closed_port() -> u16 {
 }
 
 #[test]
-fn init_is_atomic_and_cannot_be_repeated() {
+fn cluster_init_fails_when_it_is_run_a_second_time() {
     let home = Home::new();
     let init = [
         "cluster",
@@ -109,7 +109,7 @@ fn init_is_atomic_and_cannot_be_repeated() {
 }
 
 #[test]
-fn unreachable_cluster_exits_with_4() {
+fn command_exits_with_code_4_when_the_cluster_is_unreachable() {
     let home = Home::new();
     let base = closed_port().to_string();
     let born = home.palyra(&["cluster", "init", "--data-dir", "r1", "--base-port", &base]);
@@ -128,7 +128,7 @@ fn unreachable_cluster_exits_with_4() {
 }
 
 #[test]
-fn usage_errors_exit_with_2() {
+fn usage_errors_exit_with_code_2() {
     let home = Home::new();
     for arguments in [
         &["no-such-noun"][..],
@@ -223,7 +223,7 @@ fn contexts_can_be_added_switched_and_removed() {
 }
 
 #[test]
-fn piped_output_has_no_colour_and_closed_pipe_succeeds() {
+fn completion_command_succeeds_when_its_output_is_piped() {
     let home = Home::new();
     let script = home.palyra(&["completion", "bash"]);
     assert_eq!(script.code, 0);
@@ -238,7 +238,7 @@ fn piped_output_has_no_colour_and_closed_pipe_succeeds() {
 }
 
 #[test]
-fn invalid_json_input_fails_before_connecting() {
+fn invalid_json_input_is_rejected_before_connecting_to_the_cluster() {
     let home = Home::new();
     let base = closed_port().to_string();
     let born = home.palyra(&["cluster", "init", "--data-dir", "r1", "--base-port", &base]);
@@ -275,7 +275,7 @@ fn invalid_json_input_fails_before_connecting() {
 }
 
 #[test]
-fn leftover_of_killed_init_is_reported_and_kept() {
+fn cluster_init_reports_the_directory_left_by_a_killed_init() {
     let home = Home::new();
     let left = home.0.join(".r1.new-1");
     std::fs::create_dir(&left).unwrap();
@@ -331,7 +331,7 @@ fn completed(home: &Home, line: &str) -> Vec<String> {
 }
 
 #[test]
-fn bash_completes_values_and_contexts_but_no_files() {
+fn bash_completion_offers_option_values_and_contexts_but_not_files() {
     let home = Home::new();
     let base = closed_port().to_string();
     let born = home.palyra(&[
@@ -363,7 +363,7 @@ fn bash_completes_values_and_contexts_but_no_files() {
 }
 
 #[test]
-fn help_lists_own_options_and_refers_to_global_ones() {
+fn command_help_lists_its_own_options_but_not_the_global_ones() {
     let home = Home::new();
     let help = home.palyra(&["device", "ls", "--help"]).out;
     assert!(
@@ -385,7 +385,7 @@ fn help_lists_own_options_and_refers_to_global_ones() {
 }
 
 #[test]
-fn config_file_sets_defaults_and_options_override_them() {
+fn command_line_options_override_the_defaults_in_the_config_file() {
     let home = Home::new();
     let set = home.palyra(&["config", "set", "output", "json"]);
     assert_eq!(set.code, 0, "{}", set.err);
@@ -402,7 +402,7 @@ fn config_file_sets_defaults_and_options_override_them() {
 }
 
 #[test]
-fn input_typed_before_prompt_is_discarded() {
+fn input_typed_before_a_confirmation_prompt_is_discarded() {
     use std::io::{Read, Write};
     let home = Home::new();
     let born = home.palyra(&["cluster", "init", "--data-dir", "r1", "--context", "home"]);
@@ -416,7 +416,7 @@ fn input_typed_before_prompt_is_discarded() {
         .stdout(std::process::Stdio::piped())
         .spawn();
     let Ok(mut terminal) = started else {
-        let test = "input_typed_before_prompt_is_discarded";
+        let test = "input_typed_before_a_confirmation_prompt_is_discarded";
         writeln!(std::io::stdout(), "skipped: {test}: there is no `script` here").unwrap();
         return;
     };
@@ -440,7 +440,7 @@ fn input_typed_before_prompt_is_discarded() {
 }
 
 #[test]
-fn egress_test_exit_code_reflects_decision() {
+fn exit_code_of_egress_test_shows_whether_the_url_is_allowed() {
     let home = Home::new();
     let file = "\u{feff}[none]\r\n[api]\r\nschemes = ['https']\r\nhosts = ['a.example']\r\nports = [443]\r\n";
     std::fs::write(home.0.join("p.toml"), file).unwrap();
@@ -468,7 +468,7 @@ fn egress_test_exit_code_reflects_decision() {
 }
 
 #[test]
-fn errors_quote_only_short_sanitised_part_of_input() {
+fn error_messages_shorten_and_sanitise_the_input_that_they_quote() {
     let home = Home::new();
     let long = format!("\u{202e}{}", "x".repeat(100_000));
     std::fs::write(home.0.join("bad.toml"), format!("hosts = {long}\n")).unwrap();

@@ -26,7 +26,7 @@ use tower::ServiceExt as _;
 use crate::connect::over_stream;
 use crate::error::{Class, Error};
 
-/// The size of the in-memory pipe to the relay, which fits one large HTTP/2 frame.
+/// The buffer size of the in-memory pipe to the relay that adds the token. It fits one large HTTP/2 frame.
 const PIPE: usize = 256 * 1024;
 
 /// An API token. `Debug` does not show it.
@@ -130,8 +130,8 @@ fn system_roots() -> RootCertStore {
     roots
 }
 
-/// Recognises a CA certificate used as a server certificate, as `openssl req -x509` creates. The verifier reports this
-/// error only after it has checked the validity period.
+/// Whether `error` says that the server's certificate is a CA certificate, as created by `openssl req -x509`. The
+/// verifier reports this error only after it has checked the validity period.
 fn is_authority_as_server(error: &rustls::Error) -> bool {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(other)) => {
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_parsing_trims_decoration_and_never_prints_secret() {
+    fn token_parser_ignores_quotes_and_whitespace_around_the_token() {
         for saved in [
             "palyra_5ec",
             "\u{feff}palyra_5ec\r\n",

@@ -105,7 +105,7 @@ impl Client {
         self
     }
 
-    /// Makes every read reflect at least the log index `index`.
+    /// Makes every read wait until the replica has applied the log up to `index`.
     #[must_use]
     pub fn at_least(mut self, index: u64) -> Client {
         self.read.min_index = self.read.min_index.max(index);
@@ -130,7 +130,7 @@ impl Client {
         self.timeout
     }
 
-    /// Retries `send` as a read. For calls that are streams or are not in the table of calls.
+    /// Calls `send` with the retry policy for reads. Used for streaming calls and calls that are not in `calls.txt`.
     pub(crate) async fn read<T, F, Fut>(&self, send: F) -> Result<T, Error>
     where
         F: Fn(Channel) -> Fut,
@@ -141,7 +141,7 @@ impl Client {
             .await
     }
 
-    /// Returns the timeouts of a call whose response the server may delay for `wait`.
+    /// Returns the timeouts for a call that may wait at the server for up to `wait`.
     pub(crate) fn limits(&self, wait: Duration) -> Limits {
         if wait.is_zero() {
             return Limits {

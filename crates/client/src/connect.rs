@@ -23,7 +23,7 @@ use crate::dial::{self, CertRequestProbe, OtherListener, RecordingStream};
 /// How long to wait for the server's first bytes after the handshake. The client proceeds if none arrive.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The prefix of the error message when a token connection rejects the server's certificate.
+/// The prefix of the error message when a client that uses a token rejects the server's certificate.
 pub(crate) const API_CERTIFICATE: &str = "the listener's certificate";
 
 /// The timeouts and keepalive settings of gRPC connections.
@@ -102,7 +102,7 @@ pub fn mutual(
     tls::client_verified(trust, expected, Some(identity), &wall_clock(), &[ALPN_H2])
 }
 
-/// Builds a TLS configuration for the enrol listener of a cluster with a known trust bundle. No client certificate.
+/// Builds a TLS configuration without a client certificate, for the enrol listener of an already trusted cluster.
 ///
 /// # Errors
 /// Fails if the configuration cannot be built.
@@ -110,7 +110,7 @@ pub fn enrol_trusted(trust: Arc<SharedTrust>) -> Result<Arc<ClientConfig>, Chain
     tls::client_verified(trust, None, None, &wall_clock(), &[ALPN_H2])
 }
 
-/// Like [`enrol_trusted`], but records the server's certificate in `seen`. Recovery binds its proof to it.
+/// Like [`enrol_trusted`], but records the server's certificate in `seen`, so that a recovery proof can be tied to it.
 ///
 /// # Errors
 /// Fails if the configuration cannot be built.
@@ -232,7 +232,7 @@ async fn reach_listener(
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true);
-    // A proxy in front of the API may compare the scheme of a request with that of its connection.
+    // Use the `https` scheme in requests, because a proxy may check that it matches the connection.
     if api && let Ok(origin) = format!("https://{authority}").parse() {
         endpoint = endpoint.origin(origin);
     }
@@ -302,9 +302,9 @@ async fn open(
     if api && !asked.happened() {
         return Ok(stream);
     }
-    // In TLS 1.3 the server checks the client certificate after the client finishes its handshake. A rejection would
-    // then hit some later call, and HTTP/2 would hide the reason. Replicas send first (HTTP/2 settings or a TLS alert),
-    // so wait for those bytes here.
+    // In TLS 1.3 the server checks the client certificate only after the client's handshake is done. A rejection would
+    // then fail a later call without a clear reason. So wait for the replica's first bytes, which are either its HTTP/2
+    // settings or a TLS alert.
     match tokio::time::timeout(FIRST_BYTES_TIMEOUT, stream.fill_buf()).await {
         Ok(Ok([])) => Err(unreachable(&address.to_string(), "the connection ended early".to_owned()).into()),
         Ok(Err(error)) => Err(refused(&error)),
@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn closed_port_is_reported_as_connection_refused() {
+    async fn connecting_to_a_closed_port_reports_connection_refused() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);

@@ -29,7 +29,7 @@ const CREDENTIALS: &str = "credentials";
 const CLAIM_TRIES: u32 = 100;
 const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 const NAME_MAX: usize = 64;
-/// The contents of the marker file for a credential that may have copies.
+/// The text of the marker file that says a credential may have been copied to other machines.
 const COPIED: &str =
     "This credential came as a file that may be in use elsewhere: palyra renews it when asked only.\n";
 
@@ -266,15 +266,15 @@ impl Context {
         home.join(&self.credential)
     }
 
-    /// Returns the id of the restored cluster, if a restore or recovery created this context. [`Context::cluster_id`]
-    /// is the founding id, which the restored cluster shares with the original.
+    /// Returns the id of the new cluster, if this context was created by a restore or recovery. [`Context::cluster_id`]
+    /// remains the id of the original cluster.
     #[must_use]
     pub fn restored_as(&self, home: &Path) -> Option<String> {
         let id = fs::read_to_string(restored_mark(&self.credential_path(home))).ok()?;
         Some(id.trim().to_owned())
     }
 
-    /// Sets [`Context::restored_as`].
+    /// Records the id of the restored or recovered cluster that this context was created for.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -302,8 +302,8 @@ impl Context {
         read_credential(&self.credential_path(home))
     }
 
-    /// Returns whether copies of the credential may be in use elsewhere. Renewal invalidates the old certificate and so
-    /// every copy, which is why such a credential must not be renewed automatically.
+    /// Returns whether copies of the credential may be in use elsewhere. If so, it must not be renewed automatically,
+    /// because renewal would invalidate those copies.
     #[must_use]
     pub fn may_have_copies(&self, home: &Path) -> bool {
         copied_mark(&self.credential_path(home)).exists()
@@ -323,12 +323,12 @@ impl Context {
     }
 }
 
-/// Returns the path of the marker for copies. It is a separate file because older releases reject unknown keys.
+/// The path of the file that marks a credential as copied. A key in [`FILE`] would break older releases.
 fn copied_mark(credential: &Path) -> PathBuf {
     credential.with_extension("copied")
 }
 
-/// Returns the path of the restored cluster's id. Older releases would reject it as a key in [`FILE`].
+/// The path of the file that holds the restored cluster's id. A key in [`FILE`] would break older releases.
 fn restored_mark(credential: &Path) -> PathBuf {
     credential.with_extension("restored")
 }
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_are_persisted_in_private_files() {
+    fn context_changes_are_saved_in_files_that_only_the_owner_can_read() {
         let home = tempfile::tempdir().unwrap();
         let folder = home.path().join("deep/er");
         Contexts::update(&folder, |contexts| {
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn context_selection_reports_missing_or_ambiguous_name() {
+    fn selecting_a_context_fails_if_it_is_missing_or_ambiguous() {
         let mut contexts = Contexts::default();
         assert!(
             contexts
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn contexts_directory_follows_environment_precedence() {
+    fn contexts_directory_prefers_palyra_home_then_xdg_config_then_home() {
         let path = |text: &str| Some(PathBuf::from(text));
         assert_eq!(home(path("/p"), path("/x"), path("/h")).unwrap(), Path::new("/p"));
         assert_eq!(
@@ -569,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn released_contexts_file_round_trips_unchanged() {
+    fn contexts_file_of_an_earlier_release_is_rewritten_unchanged() {
         let text = include_str!("../tests/golden/contexts.toml");
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join(FILE);
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn context_name_must_be_safe_file_name() {
+    fn context_name_must_be_a_safe_file_name() {
         for bad in ["", ".x", "a/b", "..", "a b", &"x".repeat(65)] {
             assert!(check_name(bad).is_err(), "{bad:?}");
         }

@@ -233,7 +233,7 @@ impl OtherListener {
     fn describe(self, port: u16) -> (&'static str, Option<u16>) {
         let offset = usual_offset(port);
         match self {
-            // Neither the HTTP listener nor the enrol listener requests a certificate, so the port decides.
+            // Tell the HTTP and enrol listeners apart by their port, because neither requests a certificate.
             OtherListener::Enrolment if offset == Some(HTTP_PORT) => {
                 ("the HTTP API is served on this port", Some(HTTP_PORT))
             }
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn hanging_address_does_not_block_later_addresses() {
+    async fn hanging_connection_to_one_ip_address_does_not_block_the_others() {
         let addresses: Vec<SocketAddr> = ["[::1]:1", "127.0.0.1:1", "127.0.0.1:2"]
             .map(|place| place.parse().unwrap())
             .to_vec();
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn every_host_form_yields_tls_server_name() {
+    fn tls_server_name_can_be_built_for_every_form_of_address() {
         for address in [
             "localhost:1",
             "127.0.0.1:1",
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_port_suggests_correct_port() {
+    fn connecting_to_the_wrong_listener_suggests_the_correct_port() {
         let told = |address: &str, found, presents| {
             WrongPort::new(&address.parse().unwrap(), found, presents).instead
         };

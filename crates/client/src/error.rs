@@ -15,27 +15,27 @@ use crate::connect::{ConnectError, ConnectErrorKind, Missed};
 /// The trailer in which servers send [`ErrorDetail`].
 pub const ERROR_TRAILER: &str = "palyra-error-bin";
 
-/// No replica could be reached.
+/// The error code when no replica could be reached.
 pub const E_UNREACHABLE: &str = "E9001";
-/// Replicas were reached, but none responded before the deadline.
+/// The error code when replicas were reached, but none responded before the deadline.
 pub const E_NO_ANSWER: &str = "E9002";
-/// A mutation was sent and its outcome is not known.
+/// The error code when a mutation was sent but its outcome is unknown.
 pub const E_UNKNOWN_OUTCOME: &str = "E9003";
-/// The server does not belong to the cluster that the client trusts.
+/// The error code when the server does not belong to the cluster that the client trusts.
 pub const E_NOT_THIS_CLUSTER: &str = "E9004";
-/// The server rejected the client's certificate.
+/// The error code when the server rejected the client's certificate.
 pub const E_CERTIFICATE_REFUSED: &str = "E9005";
-/// The server does not implement the call, because its release is older or newer than the client's.
+/// The error code when the server does not implement the call, because it runs a different release.
 pub const E_UNSUPPORTED: &str = "E9006";
-/// The server returned an error without details.
+/// The error code when the server returned an error without details.
 pub const E_UNEXPLAINED: &str = "E9007";
-/// The wrong kind of listener responded at the port.
+/// The error code when the wrong kind of listener responded at the port.
 pub const E_WRONG_PORT: &str = "E9011";
-/// A feed delivered rows twice or out of order.
+/// The error code when a feed delivered rows twice or out of order.
 pub const E_OUT_OF_ORDER: &str = "E1074";
-/// Something on this machine is missing or unreadable: a context, a credential, a file.
+/// The error code when a context, credential or other file on this machine is missing or unreadable.
 pub const E_LOCAL: &str = "E9010";
-/// The hint for a rejected certificate. The command that it names works offline, so it works with any certificate.
+/// The hint for a rejected certificate. It suggests an offline command, which needs no valid certificate.
 pub(crate) const CERTIFICATE_HINT: &str = "`palyra context show` shows the certificate's owner and \
     expiry date; an admin can issue a new one";
 
@@ -269,7 +269,8 @@ pub fn classify(status: &Status) -> Failure {
         };
     }
     match status.code() {
-        // Without an error detail, these codes come from either side's transport and leave the outcome open.
+        // Without an error detail, these codes come from the transport, so the request may or may not have been
+        // applied.
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Aborted => {
             Failure::Lost {
                 cause: plain(status),
@@ -340,7 +341,7 @@ fn describe(error: &(dyn std::error::Error + 'static)) -> String {
         words = inner.to_string();
         current = inner.source();
     }
-    // HTTP/2 includes the inner error's text but does not expose it as a source. The match affects only the message.
+    // Match on the text, because the HTTP/2 error does not expose its source. This only affects the message shown.
     if words.contains("close_notify") {
         return "the connection ended early".to_owned();
     }
@@ -417,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn error_detail_takes_precedence_over_grpc_code() {
+    fn server_error_detail_takes_precedence_over_the_grpc_status_code() {
         let detail = ErrorDetail {
             code: "E0403".to_owned(),
             message: "node X is unknown".to_owned(),
@@ -439,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn transport_status_without_detail_counts_as_lost_connection() {
+    fn grpc_transport_error_without_details_counts_as_a_lost_connection() {
         for code in [
             Code::Unavailable,
             Code::Cancelled,
@@ -465,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_alert_is_found_in_nested_error() {
+    fn tls_certificate_alert_is_detected_inside_a_nested_error() {
         let alert = rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA);
         let io = std::io::Error::new(std::io::ErrorKind::InvalidData, alert);
         let Failure::Lost { cause, refused } = classify(&Status::from_error(Box::new(io))) else {
@@ -476,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn unexpected_eof_gets_plain_message() {
+    fn unexpected_eof_is_reported_as_a_connection_that_ended_early() {
         let io = std::io::Error::new(
             std::io::ErrorKind::UnexpectedEof,
             "peer closed: https://docs.rs/rustls",
@@ -488,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn class_names_round_trip_and_unknown_name_is_internal() {
+    fn error_class_is_parsed_from_its_name_and_defaults_to_internal() {
         for class in [
             Class::NotFound,
             Class::Conflict,

@@ -3,8 +3,8 @@
 //! Callers see the same messages and [`Failure`]s on both transports. They choose the replica and the transport, and
 //! handle retries and deadlines.
 //!
-//! To add a unary call, write one method that names it on each transport, as [`Connection::renew`] does. A streaming
-//! call returns an [`Incoming`].
+//! To add a unary call, write one method with a match arm for each transport, as [`Connection::renew`] does. A
+//! streaming call returns an [`Incoming`].
 
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_service_client::NodeServiceClient;
@@ -90,7 +90,8 @@ impl Connection {
         }
     }
 
-    /// Opens a session that sends the messages from `messages`. An Attach must already be queued as the first one.
+    /// Opens a session stream that sends everything from `messages`. The first message must be an `Attach`, already
+    /// queued.
     ///
     /// # Errors
     /// Fails if the replica rejects the request or the connection breaks.

@@ -25,8 +25,8 @@ use crate::retry_outcome::{RetryOutcome, record_connect_failure, unreachable};
 
 /// The maximum backoff between two rounds over all replicas.
 const BACKOFF_MAX_MS: u64 = 1_000;
-/// The connect timeout in the first round over several replicas, so that one unresponsive replica does not use up a
-/// command's timeout. Later rounds use the full connect timeout, for slow networks.
+/// The shorter connect timeout for the first try at each replica, so that one unresponsive replica cannot use up a
+/// command's timeout. Later tries use the full connect timeout, for slow networks.
 const FIRST_CONNECT: Duration = Duration::from_millis(800);
 /// The upper bound of the first backoff.
 const BACKOFF_MIN_MS: u64 = 50;
@@ -222,7 +222,7 @@ impl Pool {
             .collect()
     }
 
-    /// Connects to one replica, trying the one that responded last first, and `avoid` last.
+    /// Connects to one replica. Starts with the replica that responded most recently, and tries `avoid` last.
     ///
     /// # Errors
     /// [`Class::Unreachable`] or [`Class::Denied`] if no replica accepts a connection. The error lists the attempts.
@@ -432,7 +432,7 @@ impl Pool {
             .clone()
     }
 
-    /// Returns the replica that responded last, then the others in random order.
+    /// Returns the replicas in the order to try: the one that responded most recently, then the others at random.
     fn order(&self) -> Vec<(usize, Arc<Replica>)> {
         let mut order: Vec<(usize, Arc<Replica>)> = self.replicas().into_iter().enumerate().collect();
         let preferred = self
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn preferred_replica_comes_first_and_others_are_shuffled() {
+    fn pool_tries_the_preferred_replica_first_and_the_others_in_random_order() {
         let pool = pool(&["a:1", "b:2", "c:3", "d:4"]);
         pool.inner.preferred.store(2, Ordering::Relaxed);
         let mut seconds = std::collections::BTreeSet::new();
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn mutation_on_closed_connection_counts_as_not_sent() {
+    async fn mutation_on_an_already_closed_connection_is_reported_as_not_sent() {
         use palyra_proto::access::v1::RemoveOperatorRequest;
         use palyra_proto::access::v1::access_service_client::AccessServiceClient;
         type Opened = std::io::Result<hyper_util::rt::TokioIo<tokio::io::DuplexStream>>;
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn error_lists_every_unreachable_replica() {
+    async fn connection_error_lists_every_unreachable_replica() {
         let limits = Limits {
             total: Duration::from_millis(200),
             attempt: Duration::from_millis(200),

@@ -195,7 +195,7 @@ impl QuicConnection {
         }))
     }
 
-    /// Asks whether the replica serves nodes.
+    /// Asks whether the replica is ready to serve nodes.
     ///
     /// # Errors
     /// Fails if the replica rejects the request or the connection breaks.
@@ -239,7 +239,7 @@ impl QuicConnection {
         request: &impl Message,
     ) -> Answer<A> {
         let (mut writer, reader) = self.begin(method).await?;
-        // The replica may reject the call before the request is fully written. Ignore the write error and read why.
+        // Ignore a write error: the replica may have rejected the call early, and its response then says why.
         if let Ok(()) = writer.message(request).await {
             writer.finish();
         }
@@ -270,7 +270,7 @@ impl QuicConnection {
         let (mut writer, reader) = self.begin(method).await?;
         let sending = tokio::spawn(async move {
             while let Some(message) = messages.recv().await {
-                // The reader of the responses reports the error.
+                // Stop on a write error. The caller sees the error when it reads the responses.
                 if writer.message(&message).await.is_err() {
                     return;
                 }

@@ -135,8 +135,8 @@ fn push(attempts: &mut Vec<Attempt>, attempt: Attempt) {
     attempts.push(attempt);
 }
 
-/// Builds the error for a call that reached no replica. A permanent failure is more informative than a closed port, so
-/// it is preferred, except for a wrong port when other replicas failed transiently. `transient` makes the error
+/// Builds the error for a call that reached no replica. Reports a permanent failure if there was one, because that is
+/// more informative, but ignores a wrong port if other failures were `transient`. If `transient` is set, the error is
 /// retryable.
 pub(crate) fn unreachable(refusal: Option<Missed>, transient: bool, attempts: Vec<Attempt>) -> Error {
     let mut error = match refusal.filter(|missed| !transient || missed.wrong_port.is_none()) {
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_mutation_has_unknown_outcome_but_lost_read_is_unavailable() {
+    fn lost_connection_gives_an_unknown_outcome_only_for_mutations() {
         let outcome = || {
             let mut outcome = RetryOutcome::default();
             outcome.lost("a:1", "broken pipe".to_owned(), false);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn error_lists_bounded_number_of_attempts() {
+    fn error_lists_only_a_limited_number_of_failed_attempts() {
         let mut attempts = Vec::new();
         for index in 0..100 {
             push(

@@ -30,7 +30,7 @@ fn request() -> RemoveOperatorRequest {
 }
 
 #[tokio::test]
-async fn mutation_fails_over_with_same_request_id() {
+async fn mutation_is_retried_at_another_replica_with_the_same_request_id() {
     let cluster = Cluster::new();
     for behaviour in [Behaviour::NoLeader, Behaviour::Unknown, Behaviour::BreaksOff] {
         let first = cluster.start(1, behaviour).await;
@@ -48,7 +48,7 @@ async fn mutation_fails_over_with_same_request_id() {
 }
 
 #[tokio::test]
-async fn rejection_is_not_retried() {
+async fn request_rejected_by_a_replica_is_not_retried() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::Refuses).await;
     let second = cluster.start(2, Behaviour::Works).await;
@@ -62,7 +62,7 @@ async fn rejection_is_not_retried() {
 }
 
 #[tokio::test]
-async fn replica_that_responded_is_tried_first_next_time() {
+async fn client_first_tries_the_replica_that_responded_most_recently() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::NoLeader).await;
     let second = cluster.start(2, Behaviour::Works).await;
@@ -90,7 +90,7 @@ async fn unanswered_mutation_reports_unknown_outcome_and_request_id() {
 }
 
 #[tokio::test]
-async fn no_leader_until_deadline_reports_unavailable() {
+async fn call_fails_as_unavailable_if_there_is_no_leader_before_the_deadline() {
     let cluster = Cluster::new();
     let replica = cluster.start(1, Behaviour::NoLeader).await;
     let client = client(&cluster, &[&replica]).with_timeout(Duration::from_millis(300));
@@ -104,7 +104,7 @@ async fn no_leader_until_deadline_reports_unavailable() {
 }
 
 #[tokio::test]
-async fn frozen_replica_does_not_delay_call() {
+async fn frozen_replica_does_not_delay_a_call_that_another_replica_can_serve() {
     let cluster = Cluster::new();
     // Acts like a stopped process: the kernel accepts the connection, but the TLS handshake never completes.
     let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -112,7 +112,7 @@ async fn frozen_replica_does_not_delay_call() {
     let second = cluster.start(2, Behaviour::Works).await;
     let endpoints = Endpoints::new([address.as_str(), second.address.as_str()]).unwrap();
     let options = ConnectOptions {
-        // A client that waited for the first replica alone would time out long before this connect timeout.
+        // Use a huge connect timeout, so that the test fails if the client waits only for the frozen replica.
         connect_timeout: Duration::from_secs(3_600),
         beside: Duration::from_millis(10),
         ..ConnectOptions::default()
@@ -135,7 +135,7 @@ async fn replica_of_another_cluster_is_rejected_before_request_is_sent() {
 }
 
 #[tokio::test]
-async fn wrong_port_error_suggests_correct_endpoint() {
+async fn error_for_a_wrong_port_suggests_the_correct_endpoint() {
     let cluster = Cluster::new();
     for (roles, behind) in [(None, 2), (Some(&[Role::Replica][..]), 4)] {
         let port = cluster.listen(roles).await;
@@ -149,7 +149,7 @@ async fn wrong_port_error_suggests_correct_endpoint() {
 }
 
 #[tokio::test]
-async fn clock_skew_error_reports_time_difference() {
+async fn certificate_error_caused_by_clock_skew_reports_the_time_difference() {
     const HOUR_MS: u64 = 3_600_000;
     for (now_ms, told) in [
         (
@@ -205,7 +205,7 @@ async fn journal_feed_fails_over_without_lost_or_duplicate_rows() {
 }
 
 #[tokio::test]
-async fn outage_is_reported_once_and_feed_resumes_after_last_row() {
+async fn journal_feed_resumes_after_its_last_row_when_an_outage_ends() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::BreaksOff).await;
     let client = client(&cluster, &[&first]);
@@ -236,7 +236,7 @@ async fn outage_is_reported_once_and_feed_resumes_after_last_row() {
 }
 
 #[tokio::test]
-async fn feed_backs_off_and_gives_up_when_replica_closes_every_stream() {
+async fn feed_gives_up_when_the_replica_keeps_closing_the_stream() {
     let cluster = Cluster::new();
     let replica = cluster.start(1, Behaviour::EndsStreams).await;
     let client = client(&cluster, &[&replica]);

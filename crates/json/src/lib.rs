@@ -1,8 +1,8 @@
 //! Writes protobuf messages as JSON from their descriptors, for the HTTP API and the CLI. See [`MessageJson`].
 //!
 //! This is not protobuf's canonical JSON: fields keep their `.proto` names, zero values are written, numbers stay
-//! numbers, and `bytes` fields use their declared [`BytesFormat`]. Unsigned numbers above 2^53 - 1, which browsers
-//! would round, are capped at that value. They mean "for ever", and so does the cap.
+//! numbers, and `bytes` fields use their declared [`BytesFormat`]. Unsigned numbers are capped at 2^53 - 1, because
+//! browsers would round larger ones. No meaning is lost, since such large values only mean "for ever".
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
@@ -105,7 +105,7 @@ impl BytesFormats {
 pub struct MessageJson<'a> {
     /// The message to write.
     pub message: &'a DynamicMessage,
-    /// The formats of its `bytes` fields.
+    /// The formats of the message's `bytes` fields.
     pub forms: &'a BytesFormats,
     /// The name of a top-level field to omit, or empty.
     pub without: &'a str,
@@ -221,7 +221,7 @@ fn show_bytes<S: Serializer>(holds: BytesFormat, bytes: &[u8], to: S) -> Result<
     }
 }
 
-/// Removes line breaks from raw JSON. Parsing it would round long numbers and sort keys.
+/// Removes line breaks from raw JSON without parsing it, because parsing would round long numbers and sort keys.
 fn one_line(json: &RawValue) -> serde_json::Result<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\r', '\n'], ""))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use protox::prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
-/// The generated code, by destination.
+/// The generated Rust code, split by the place where each part is used.
 #[derive(Default)]
 struct Output {
     constants: String,
@@ -14,7 +14,7 @@ struct Output {
     mutations: BTreeSet<String>,
 }
 
-/// The options of one row, which `calls.txt` explains.
+/// The options of one row of `calls.txt`. That file explains each option.
 #[derive(Default)]
 struct Options<'a> {
     local: bool,
@@ -133,7 +133,7 @@ fn comment(rpc: &MethodDescriptor) -> Option<String> {
     location.leading_comments.clone()
 }
 
-/// Returns an exported macro that passes `list` to a macro of the caller.
+/// Generates the source of an exported macro `name`, which calls a macro given by the caller with `list` as input.
 fn list_macro(name: &str, list: &str) -> String {
     format!(
         "#[macro_export]\nmacro_rules! {name} {{ ($callback:ident) => {{ $callback! {{\n{list}}} }}; }}\n"

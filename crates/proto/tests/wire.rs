@@ -15,7 +15,7 @@ use prost_types::{
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/wire.txt");
 
 #[test]
-fn wire_schema_only_grows() {
+fn protobuf_schema_never_loses_or_changes_existing_fields() {
     let text = std::fs::read_to_string(FILE).unwrap();
     let listed: BTreeSet<String> = text.lines().map(str::to_owned).collect();
     let today = today();

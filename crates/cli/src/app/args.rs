@@ -30,7 +30,7 @@ Exit codes:
 /// The last line of every command's help. It replaces the list of global options.
 const FOOTER: &str = "Global options, such as -o json and --context: palyra options";
 
-/// Explains where to set defaults for the global options.
+/// The help line that explains where to set defaults for the global options.
 const DEFAULTS: &str = "Set defaults for them in ~/.config/palyra/config.toml; see palyra config ls";
 
 /// The help group of the commands that [`Command`] declares itself.
@@ -109,8 +109,8 @@ fn overview() -> String {
     format!("{FIRST_STEPS}\n\n{EXIT_CODES}")
 }
 
-/// The tree for parsing and `--help`, in which a one-line footer replaces the global options of each command. Manual
-/// pages list all options, so they are generated from [`Cli`] directly.
+/// The command tree for parsing and `--help`, where each command shows a one-line footer instead of the global options.
+/// Manual pages list all options, so they are generated from [`Cli`] directly.
 pub(crate) fn tree() -> Tree {
     let hidden = |arg: Arg| {
         let everywhere = arg.is_global_set();
@@ -132,7 +132,7 @@ fn with_footer(command: Tree) -> Tree {
     command.mut_subcommands(with_footer).after_help(help + FOOTER)
 }
 
-/// All nouns under their help headings, in the order of first appearance.
+/// The top-level commands, grouped by help heading in the order in which the headings first appear.
 fn groups() -> Vec<(&'static str, Vec<String>)> {
     let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
     for (title, names) in [nouns::GROUPS, extras::GROUPS, GROUPS].concat() {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_example_that_parses() {
+    fn every_command_has_an_example_that_parses() {
         let mut all = Vec::new();
         leaves(&Cli::command(), "", &mut all);
         assert!(all.len() > 40, "{}", all.len());
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_unit_command_line_parses() {
+    fn command_line_in_the_systemd_unit_is_valid() {
         let unit = std::fs::read_to_string("../../packaging/palyra-node.service").unwrap();
         let start = unit
             .lines()
@@ -250,7 +250,7 @@ mod tests {
 
     /// An example in the documentation may omit arguments or use placeholders, but its verbs and flags must exist.
     #[test]
-    fn documented_commands_use_existing_verbs_and_flags() {
+    fn commands_in_the_docs_use_only_existing_subcommands_and_flags() {
         use clap::error::ErrorKind;
         let root = std::path::Path::new(".").join("../..");
         let mut files = vec![root.join("README.md")];

@@ -1,7 +1,7 @@
 //! Shell completion. The shell calls this program, which looks up names and ids in the cluster.
 //!
 //! An unreachable cluster delays completion briefly and prints no error. File names are offered only for file
-//! arguments. The engine is clap's: docs/design/decisions/completion.md.
+//! arguments. See docs/design/decisions/completion.md for why clap's completion engine is used.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -73,7 +73,7 @@ fn with_known(arg: Arg, kind: Kind) -> Arg {
     }))
 }
 
-/// Lists the resources of `kind` in the cluster that the typed command addresses. `None` on error or timeout.
+/// Lists the resources of `kind` in the cluster that the command line selects. Returns `None` on error or timeout.
 fn ask(kind: Kind) -> Option<Vec<Resource>> {
     if kind == Kind::Context {
         return lookup::contexts().ok();
@@ -110,7 +110,7 @@ fn said(words: &[String], option: &str) -> Option<String> {
         })
 }
 
-/// The candidates, newest first: names, or id suffixes where there is no name. If none matches, tries full ids.
+/// The completions for `typed`, newest first: names, or id suffixes for unnamed resources. Falls back to full ids.
 fn offered(known: Vec<Resource>, typed: &str) -> Vec<CompletionCandidate> {
     let ids: BTreeSet<String> = known
         .iter()
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn context_is_read_from_incomplete_command_line() {
+    fn completion_reads_the_context_option_from_an_incomplete_command_line() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let context = |line| said(&words(line), "--context");
         assert_eq!(

@@ -39,7 +39,7 @@ pub(crate) enum Verb {
                             palyra context add prod --endpoints r1.example:7441,r2.example:7441\n  \
                             palyra context add ci --api palyra.example:7440 --cacert ca.pem")]
     Add(Add),
-    /// Remove a context and its credential. Asks first if it is the cluster's last admin credential
+    /// Remove a context and its credential. Asks for confirmation if that is the cluster's last admin credential
     #[command(after_help = "Example:\n  palyra context rm prod")]
     Rm {
         /// The context's name
@@ -61,7 +61,7 @@ pub(crate) struct Add {
     /// The replicas' addresses, separated by commas. Default: the addresses in the credential
     #[arg(long, value_name = "HOST:PORT")]
     endpoints: Option<String>,
-    /// The HTTP API addresses for PALYRA_TOKEN; --cacert gives their CA. Default: each replica's port minus one
+    /// The HTTP API addresses to use with PALYRA_TOKEN (see also --cacert). Default: each replica's port minus one
     #[arg(long, value_name = "HOST:PORT")]
     api: Option<String>,
     /// Make the new context the current one
@@ -123,7 +123,7 @@ pub(crate) fn run(global: &Global, verb: Verb) -> Result {
     }
 }
 
-/// Adds or changes a context, then its token settings. Reads all input before it writes anything.
+/// Adds or changes a context and its HTTP API settings. Reads all input before it writes anything.
 fn add_with_api(home: &Path, add: Add, cacert: Option<&Path>) -> Result<(String, Context)> {
     let authorities = cacert.map(bearer::read_authorities).transpose()?;
     let known = Contexts::load(home)?.contexts.remove(&add.name);
@@ -215,8 +215,8 @@ fn add_context(home: &Path, add: Add) -> Result<(String, Context)> {
     Ok((add.name, context))
 }
 
-/// Asks for confirmation before the cluster's last admin credential is removed. If the cluster cannot be asked, an
-/// interactive user must confirm, and a script continues.
+/// Asks for confirmation before removing the cluster's last admin credential. If the cluster cannot be reached to check
+/// this, an interactive user must confirm, while a script continues.
 fn confirm_last(home: &Path, name: &str) -> Result {
     let contexts = Contexts::load(home)?;
     let Some(context) = contexts.contexts.get(name) else {
@@ -406,7 +406,7 @@ mod tests {
     use palyra_pki::{Role, SpiffeId, TrustDomain};
 
     #[test]
-    fn expired_or_future_certificate_gets_recovery_hint() {
+    fn expired_or_not_yet_valid_certificate_produces_advice_on_how_to_recover() {
         const NOW: u64 = 1_795_262_400_000;
         let domain = TrustDomain::new("palyra.internal").unwrap();
         let rendered = |not_before_ms, not_after_ms| {
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn context_list_fits_an_80_column_terminal() {
         let context = Context {
             cluster_id: id('N'),
             endpoints: [

@@ -1,7 +1,7 @@
-//! `palyra login` and `palyra logout`: a short-lived token for this machine, approved in any browser.
+//! `palyra login` and `palyra logout`: get and revoke a short-lived token, which the user approves in any browser.
 //!
-//! The secret is generated locally, and the link contains only its hash. No port is opened on this machine, and nothing
-//! is written before the approval. A context with a certificate is never replaced.
+//! The token is generated locally, and the sign-in link contains only its hash. No port is opened on this machine, and
+//! nothing is written before the approval. A context with a certificate is never replaced.
 
 use std::path::Path;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(crate) struct Login {
     print: bool,
 }
 
-/// Shows link and check digits, waits for the approval, and stores the token in a context, which becomes current.
+/// Shows the sign-in link and check digits, waits for approval, saves the token in a context and selects that context.
 pub(crate) async fn login(global: &Global, login: Login) -> Result {
     let home = Global::home()?;
     let (name, mut settings) = destination(global, &home, login.url)?;
@@ -67,7 +67,7 @@ pub(crate) async fn login(global: &Global, login: Login) -> Result {
     if !login.print {
         console::open(&link);
     }
-    // The link points to the replica that its host names, or else to the replica that responded.
+    // Find the replica that the link points to: the one with the link's host, or else the one that responded.
     let linked = replicas
         .iter()
         .find(|address| *address == host(&settings.login_url))
@@ -85,7 +85,7 @@ pub(crate) async fn login(global: &Global, login: Login) -> Result {
     Contexts::update(&home, |contexts| {
         check_replaceable(contexts, &name)?;
         let context = Context::for_tokens(&name, settings.endpoints.clone())?;
-        // Delete the old token first, so that a crash here cannot send it to the new endpoints.
+        // Delete the old token first, so that after a crash it cannot be sent to the new endpoints.
         context.set_login_token(&home, None)?;
         context.set_api(&home, &settings)?;
         context.set_login_token(&home, Some(&secret))?;
@@ -99,7 +99,7 @@ pub(crate) async fn login(global: &Global, login: Login) -> Result {
     crate::nouns::operator::print_identity(global.out(), &name, identity, false)
 }
 
-/// Polls for the approval, surviving elections. Prints a second link if a replica other than `linked` responds.
+/// Polls until the login is approved. Prints a second link if a replica other than `linked` responds.
 async fn approval(client: &Client, mut linked: Option<&String>, page: &str) -> Result {
     loop {
         match client.poll_login().await {
@@ -124,7 +124,7 @@ async fn approval(client: &Client, mut linked: Option<&String>, page: &str) -> R
     }
 }
 
-/// The context's name and API settings: those of the last login at this URL, overridden by the options.
+/// Chooses the context name and API settings for a login. Options override the settings saved by the last login.
 fn destination(global: &Global, home: &Path, url: Option<String>) -> Result<(String, ApiSettings)> {
     let contexts = Contexts::load(home)?;
     let no_url = || {

@@ -175,7 +175,7 @@ impl Settings {
     }
 }
 
-/// Finds a key leniently: `Time-Zone` matches `time_zone`.
+/// Finds a setting by name, ignoring case and treating `-` as `_`: `Time-Zone` matches `time_zone`.
 fn key_named(name: &str) -> Option<Key> {
     let name = name.to_ascii_lowercase().replace('-', "_");
     Key::value_variants()
@@ -190,7 +190,7 @@ fn path() -> Result<PathBuf> {
 
 /// Applies the saved settings where no option or environment variable overrides them.
 pub(crate) fn apply(global: &mut Global, matches: &ArgMatches) {
-    // Without a home directory there are no settings. Commands that need one report the error themselves.
+    // Without a home directory there are no settings. Commands that need the directory report the error themselves.
     let Ok(path) = path() else { return };
     let settings = Settings::load(&path);
     for problem in &settings.problems {
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_ignore_case_and_report_invalid_keys() {
+    fn settings_parser_ignores_case_and_reports_invalid_entries() {
         let settings = Settings::parse("# mine\r\nOutput = \"WIDE\"\r\ntime-zone = \"UTC\"\r\n");
         assert_eq!(settings.problems, Vec::<String>::new());
         assert_eq!(settings.get(Key::Output), Some("wide"));
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn editing_setting_preserves_other_lines() {
+    fn changing_a_setting_preserves_the_other_lines_of_the_file() {
         let text = "# mine\nOutput = \"json\"\n\ncolor = \"never\"\n";
         let next = edited(text, Key::Output, Some("wide"));
         assert_eq!(next, "# mine\noutput = \"wide\"\n\ncolor = \"never\"\n");
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn settings_list_fits_an_80_column_terminal() {
         let settings = Settings::parse("time_zone = \"UTC\"");
         let items: Vec<SettingView> = Key::value_variants()
             .iter()

@@ -15,7 +15,7 @@ use crate::shared::global::Global;
 use crate::shared::lookup::{self, Kind, Resource};
 use crate::shared::output::table::ID_MIN;
 
-/// The most ids that the error for an ambiguous suffix lists.
+/// The maximum number of ids listed in the error for an ambiguous suffix.
 const NAMED: usize = 5;
 
 /// An argument that may be an id suffix.
@@ -155,7 +155,7 @@ pub(crate) async fn expand(
     Ok(next)
 }
 
-/// The cap on a lookup's timeout when `--timeout` is longer.
+/// The maximum timeout for looking up an id, even if `--timeout` is longer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_plausible_id_suffixes_are_looked_up() {
+    fn argument_is_looked_up_only_if_it_looks_like_an_id_suffix() {
         for (text, may) in [
             ("9G5FAV", true),
             ("9g5fav", true),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn suffix_is_expanded_only_in_id_argument() {
+    fn id_suffix_is_expanded_only_in_arguments_that_take_an_id() {
         let id = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
         for (before, after) in [
             ("palyra job describe 9G5FAV", "palyra job describe ID"),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_prefixes_win_and_ambiguous_suffix_fails() {
+    fn id_suffix_is_expanded_only_if_unique_and_not_a_name_or_prefix() {
         let known: Vec<Resource> = ["01ARZ3NDEKTSV4RRFFQ69G5FAV", "01ARZ3NDEKTSV4RRFFQ70G5FAV"]
             .map(|id| Resource {
                 id: id.to_owned(),

@@ -37,7 +37,7 @@ pub(crate) enum Verb {
         model: String,
         /// The prompt, or - to read it from standard input
         prompt: String,
-        /// The project to count the usage against. Needed only if you belong to several
+        /// The project to charge the usage to. Needed only if you belong to several projects
         #[arg(long)]
         project: Option<String>,
     },
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ask_prints_all_text_and_reports_incomplete_answers() {
+    fn model_ask_prints_all_text_and_reports_an_incomplete_response() {
         let parts = json!([{"type": "thinking", "thinking": "hm"}, {"type": "text", "text": "42"}]);
         for (message, reason, printed, problem) in [
             (json!({"content": parts}), "stop", "42", ""),

@@ -56,22 +56,22 @@ pub(crate) enum Verb {
     Resume {
         #[command(flatten)]
         named: Named,
-        /// Move a schedule in the state `ahead` back to the present. Occurrences that started early run again
+        /// Reset a schedule whose clock is in the future (state `ahead`). Occurrences that started early run again
         #[arg(long)]
         rewind: bool,
     },
-    /// Run the occurrences that a schedule skipped or missed while paused, one at a time
+    /// Run the occurrences that a schedule skipped, or missed while it was paused. They run one at a time
     #[command(after_help = "Example:\n  palyra schedule backfill ping --from 2h")]
     Backfill {
         /// The schedule's name
         name: String,
-        /// The start of the period, in the schedule's time zone: 2h (ago), yesterday, 2026-12-24
+        /// The start of the period, in the schedule's time zone. Examples: 2h (two hours ago), yesterday, 2026-12-24
         #[arg(long, value_name = "TIME")]
         from: String,
         /// The end of the period. Default: now
         #[arg(long, value_name = "TIME")]
         to: Option<String>,
-        /// Include occurrences from before a restore, which the original cluster may already have run
+        /// Include occurrences from before the cluster was restored. The original cluster may already have run them
         #[arg(long)]
         include_restored: bool,
     },

@@ -56,7 +56,7 @@ pub(crate) enum Verb {
         #[arg(short, long)]
         follow: bool,
     },
-    /// Check the hash chain of a saved tape. Needs no cluster
+    /// Verify that a saved tape (a task's event history) is unmodified. Needs no cluster
     #[command(after_help = "Example:\n  palyra task verify tape.jsonl")]
     Verify {
         /// The saved tape file, or - for standard input
@@ -96,7 +96,7 @@ view! {
     }
 }
 
-/// The settings of a task, which lists leave out.
+/// The settings of a task. They are omitted when tasks are listed.
 #[derive(Serialize)]
 struct SettingsView {
     project: String,

@@ -40,7 +40,7 @@ pub(crate) enum Verb {
         /// The approval's id, or a prefix of it
         id: String,
     },
-    /// Allow or deny a request. For a pairing, this equals `palyra pairing approve` or `reject`
+    /// Allow or deny a request. For a pairing, this is the same as `palyra pairing approve` or `reject`
     #[command(
         group = ArgGroup::new("decision").required(true),
         after_help = "Example:\n  palyra approval decide 01J9ZM --allow --reason \"as agreed\"\n  \
@@ -56,7 +56,7 @@ pub(crate) enum Verb {
         /// The approval's id, or a prefix of it
         id: String,
     },
-    /// Withdraw a pending request or an approval that is still valid, together with its unused grants
+    /// Withdraw a pending request or a valid approval. Its unused grants are withdrawn too
     #[command(
         after_help = "Example:\n  palyra approval withdraw 01J9ZM --reason \"the change is over\" --yes"
     )]
@@ -70,7 +70,7 @@ pub(crate) enum Verb {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Show or change the rules for approvals: the four-eyes rule and time limits
+    /// Show or change the rules for approvals: time limits, and whether a second person must approve
     #[command(subcommand)]
     Policy(policy::Verb),
 }
@@ -102,7 +102,7 @@ pub(crate) struct List {
 enum Scope {
     /// Allow only this request
     Once,
-    /// Like timeboxed, but only within the same session
+    /// For a limited time, also allow this tool with other parameters and input files, in the same session only
     Session,
     /// For a limited time, also allow this operator to run this tool with other parameters and input files
     Timeboxed,
@@ -122,7 +122,7 @@ pub(crate) struct Decide {
     /// Whether the approval also covers later runs. Default: once
     #[arg(long, value_enum, value_name = "SCOPE", conflicts_with = "deny")]
     scope: Option<Scope>,
-    /// How long a session or timeboxed approval is valid, up to the approval policy's maximum. Default: 1h
+    /// How long an approval with --scope session or timeboxed lasts, up to the policy's maximum. Default: 1h
     #[arg(long, value_parser = parse_limit, value_name = "DURATION", requires = "scope")]
     ttl: Option<Duration>,
     /// The reason, recorded in the journal
@@ -293,8 +293,8 @@ pub(crate) async fn wait_for_decision(
     Ok((found, source))
 }
 
-/// Refuses an option that a replica from before feature level 5 would silently ignore. Such a replica returns a policy
-/// without `forbid_unbound`. A newer one refuses the option itself while the level is too low.
+/// Rejects an option that a replica below feature level 5 would silently ignore. Such a replica is recognised because
+/// its policy has no `forbid_unbound`. Newer replicas check the feature level themselves.
 pub(crate) async fn require_binding(client: &Client, option: &str) -> Result {
     match client
         .approval_policy()
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn decide_rejects_missing_or_conflicting_options() {
+    fn approval_decide_rejects_missing_or_conflicting_options() {
         assert!(decision("").is_none(), "neither");
         assert!(decision("--allow --deny --reason x").is_none(), "both");
         assert!(decision("--deny").is_none(), "a denial takes a reason");
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_code_reflects_decision() {
+    fn exit_code_shows_whether_the_approval_was_allowed() {
         let code = |state| verdict(state).map_or_else(|failure| failure.exit_code(), |()| 0);
         let states = ["allowed", "active", "denied", "expired", "withdrawn", "pending"];
         assert_eq!(states.map(code), [0, 0, 6, 7, 7, 13]);

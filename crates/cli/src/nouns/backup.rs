@@ -33,7 +33,7 @@ pub(crate) enum Verb {
     Verify {
         /// The backup file, or - for standard input
         file: PathBuf,
-        /// Also do a trial restore in TMPDIR with this key encryption key. Use - for standard input
+        /// Also test a restore in TMPDIR, using the key encryption key in this file. Use - for standard input
         #[arg(long, value_name = "FILE")]
         kek: Option<PathBuf>,
     },
@@ -43,7 +43,7 @@ pub(crate) enum Verb {
         palyra backup restore monday.backup --kek kek.key --data-dir r1 --name r1"
     )]
     Restore(restore::Restore),
-    /// Show the newest backup, the last trial restore and the schedule
+    /// Show the newest backup, the last test restore and the backup schedule
     #[command(visible_aliases = ["ls", "list"], after_help = "Example:\n  palyra backup status")]
     Status,
     /// Schedule automatic backups, and wait for the first one

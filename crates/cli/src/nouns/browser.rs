@@ -51,10 +51,10 @@ pub(crate) struct Create {
     /// How long the session lasts, at most 30 days
     #[arg(long, value_parser = parse_limit, value_name = "DURATION", default_value = "12h")]
     ttl: Duration,
-    /// Let an admin session also add operators, replicas and root CAs, which remain after it expires
+    /// Let an admin session add operators, replicas and root CAs. These stay valid after the session expires
     #[arg(long)]
     issue_credentials: bool,
-    /// The session can start work but cannot decide approvals. Tokens made in it inherit this
+    /// Forbid the session, and any token created in it, to decide approvals. It can still start work
     #[arg(long, conflicts_with = "issue_credentials")]
     no_approve: bool,
 }
@@ -71,7 +71,7 @@ impl Create {
         };
         let answer = client.create_sign_in(request).await?;
         if self.no_approve && !answer.session.as_ref().is_some_and(|session| session.no_approve) {
-            // An older replica ignored the option. Its secret is not shown, and expires within a minute.
+            // An older replica ignored `--no-approve`. Do not show the secret; it expires within a minute.
             return Err(crate::nouns::approval::too_old("--no-approve"));
         }
         Ok(answer)

@@ -21,7 +21,7 @@ use crate::shared::output::{Source, note};
 use crate::shared::session::Session;
 use crate::shared::values::{one_of, required_reason};
 
-/// The most nodes that `--all` lists.
+/// The maximum number of nodes that `--all` lists.
 const ALL: u32 = 10_000;
 
 /// The subcommands of `palyra ca`.
@@ -30,7 +30,7 @@ pub(crate) enum Verb {
     /// List the replicas' intermediate CAs
     #[command(visible_alias = "list", after_help = "Example:\n  palyra ca ls")]
     Ls,
-    /// Show the root and intermediate CAs, any rotation in progress, and who has not acknowledged it
+    /// Show the root and intermediate CAs, the progress of a rotation, and who has not yet acknowledged it
     #[command(
         visible_aliases = ["describe", "get"],
         after_help = "Example:\n  palyra ca status\n  palyra ca status --all -o json"
@@ -100,7 +100,7 @@ pub(crate) enum Root {
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
     },
-    /// Advance the rotation: the first call makes the new root CA sign, the second retires the old one
+    /// Advance the rotation. Run it once to sign with the new root CA, and again to retire the old one
     #[command(after_help = "Example:\n  palyra ca rotate root advance\n  \
          palyra ca rotate root advance --force --reason \"web-7 is scrapped\"\n\n\
          Fails until every node and operator has acknowledged the current phase. Check with: palyra ca status")]
@@ -128,7 +128,7 @@ pub(crate) enum Root {
     Status,
 }
 
-/// The guard option of `advance` and `revert`.
+/// The `--from` option of `advance` and `revert`, which checks the current phase.
 #[derive(Debug, Args)]
 pub(crate) struct FromPhase {
     /// Fail unless the rotation is currently in this phase
@@ -145,7 +145,7 @@ pub(crate) struct FromPhase {
 /// Runs a subcommand of `palyra ca`.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
-    // Acknowledge the current roots first: this operator may be the last one that the rotation waits for.
+    // Acknowledge the current root CAs first, because the rotation may be waiting only for this operator.
     session.follow_trust().await;
     let client = &session.client;
     match verb {

@@ -33,7 +33,7 @@ pub(crate) enum Verb {
                             --advertise-host r1.example --context prod"
     )]
     Init(Init),
-    /// Create a new cluster from the remaining data directories of one that has lost its quorum
+    /// Create a new cluster from the surviving data directories of a cluster that has lost its quorum
     #[command(
         after_help = "Example:\n  palyra cluster recover r1\n  palyra cluster recover r1 --data-dir r1-new"
     )]
@@ -112,8 +112,8 @@ pub(crate) struct Init {
     /// The host that nodes, operators and other replicas connect to. Default: the value of --listen-host
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     pub(crate) advertise_host: Option<String>,
-    /// First of six ports: HTTP API and console; +1 nodes and operators, +2 enrolment, +3 QUIC (UDP), +4 replicas,
-    /// +5 metrics
+    /// The first of six ports. +0: HTTP API and console, +1: nodes and operators, +2: enrolment, +3: QUIC (UDP), +4:
+    /// replicas, +5: metrics
     #[arg(long, value_name = "PORT", default_value_t = palyra_pki::layout::BASE_PORT)]
     pub(crate) base_port: u16,
     /// The name of the first operator, an admin

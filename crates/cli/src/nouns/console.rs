@@ -16,14 +16,14 @@ pub(crate) struct Console {
     /// Print the sign-in link instead of opening a browser
     #[arg(long)]
     print: bool,
-    /// The URL at which browsers reach the cluster, such as a proxy. Default: a replica's advertised address
+    /// The URL that browsers use to reach the cluster, such as a proxy's URL. Default: a replica's advertised address
     #[arg(long, env = "PALYRA_CONSOLE_URL", value_parser = base_url)]
     url: Option<String>,
     #[command(flatten)]
     session: Create,
 }
 
-/// Normalises a typed address to an HTTPS base URL, without a trailing `/console`.
+/// Normalises an address that the user entered to an HTTPS base URL, without a trailing `/console`.
 pub(crate) fn base_url(text: &str) -> std::result::Result<String, String> {
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("https", text.trim()));
     let rest = rest.trim_end_matches('/').trim_end_matches("/console");

@@ -39,7 +39,7 @@ pub(crate) struct LogLevel {
     /// The name or id of one replica. Default: all replicas
     #[arg(long, value_parser = not_blank)]
     replica: Option<String>,
-    /// How long the new level lasts before the configured one returns, at most 7d. Default: 1h
+    /// How long to use the new level before returning to the configured level, at most 7d. Default: 1h
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_limit, requires = "level")]
     ttl: Option<Duration>,
     /// Return to the configured log level now

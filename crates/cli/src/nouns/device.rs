@@ -61,7 +61,7 @@ pub(crate) enum Verb {
              in use yet."
     )]
     Rotate(certificates::Rotate),
-    /// Clear the suspicion that two machines are using one device's identity
+    /// Dismiss the warning that two machines may be using the same device identity
     #[command(after_help = "Example:\n  palyra device clear-clone web-1 --reason \"restored from a backup\"")]
     ClearClone(certificates::ClearClone),
     /// Show or set how long a device may still renew its certificate after it has expired
@@ -280,7 +280,7 @@ mod tests {
     use palyra_proto::node::v1::CloneSuspicion;
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn device_list_fits_an_80_column_terminal() {
         let device = |last, status: &str| {
             DeviceView::from(DeviceInfo {
                 id: id(last),

@@ -1,4 +1,4 @@
-//! `palyra doctor`: gathers facts about the cluster, and prints what [`checks`] finds in them.
+//! `palyra doctor`: gathers facts about the cluster, and prints the problems that the [`checks`] module finds.
 //!
 //! It changes nothing. Only the cluster's status is required; a check whose facts are missing is reported as skipped.
 
@@ -79,16 +79,16 @@ impl Record for Finding {
     }
 }
 
-/// The input of all checks.
+/// The data gathered from the cluster, which all checks read.
 #[derive(Debug, Default)]
 pub(crate) struct Facts {
     pub(crate) status: StatusResponse,
     pub(crate) reports: Vec<ReplicaReport>,
-    /// This machine's clock before and after the reports were made.
+    /// This machine's clock readings before and after it requested the replicas' reports.
     asked_ms: Range<u64>,
-    /// The warnings of `palyra ca status`, which needs a quorum.
+    /// The warnings of `palyra ca status`, or `None` if they could not be fetched (which needs a quorum).
     ca_warnings: Option<Vec<String>>,
-    /// The last admin, if that admin's certificate expires soon.
+    /// The cluster's last remaining admin, if that admin's certificate expires soon.
     last_admin: Option<ActiveAdmin>,
 }
 
@@ -134,7 +134,7 @@ impl Facts {
         self.status.replicas.iter().filter(|replica| replica.reachable)
     }
 
-    /// The replicas that have reported, by name.
+    /// The name and health figures of each replica that sent a report.
     fn vitals(&self) -> impl Iterator<Item = (&str, &Vitals)> {
         self.reports
             .iter()
@@ -158,7 +158,7 @@ pub(crate) async fn run(global: &Global, options: Doctor) -> Result {
     Ok(())
 }
 
-/// Formats the findings as text. A table would truncate evidence and commands to the terminal's width.
+/// Formats the findings as plain lines, because a table would truncate them to the terminal's width.
 pub(crate) fn render(findings: &[Finding], color: bool) -> String {
     let mut lines = String::new();
     for finding in findings {

@@ -40,7 +40,8 @@ pub(crate) enum ClusterVerb {
     Allow {
         /// The URL, such as https://api.example.com
         url: String,
-        /// Also allow a private address: the IP address in the URL, or with =RANGE the range that its host resolves to
+        /// Also allow private addresses. Alone, it allows the IP address in the URL. For a host name, use
+        /// --private=RANGE
         #[arg(long, value_name = "RANGE", num_args = 0..=1, require_equals = true, default_missing_value = "")]
         private: Option<String>,
         #[command(flatten)]

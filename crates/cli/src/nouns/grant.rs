@@ -106,7 +106,7 @@ pub(crate) struct Create {
     /// The risk level shown to the approver
     #[arg(long, value_enum, default_value = "medium")]
     risk: Risk,
-    /// Limit the grant to a run with exactly the given options. Implied by any run option, such as --params
+    /// Limit the grant to a run with exactly the given options. Any run option, such as --params, turns this on
     #[arg(long)]
     bind: bool,
     #[command(flatten)]
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn run_option_accepts_ulid_or_new() {
+    fn run_id_option_accepts_a_ulid_or_the_word_new() {
         assert_ne!(parse_run("new").unwrap(), parse_run("new").unwrap());
         let id = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
         assert_eq!(parse_run(&id.to_lowercase()).unwrap(), id);

@@ -89,7 +89,7 @@ pub(crate) enum Verb {
         #[arg(short, long)]
         follow: bool,
     },
-    /// Cancel one unfinished job, or all jobs that match a selection
+    /// Cancel one unfinished job, or all jobs that match the filter options
     #[command(
         after_help = "Example:\n  palyra job cancel 01J9ZM --reason \"wrong node\" --wait\n  \
              palyra job cancel --state queued --selector zone=b --dry-run\n\n\
@@ -116,7 +116,7 @@ pub(crate) struct Cancel {
     /// Wait until the job has stopped, for at most --timeout (default: 90s)
     #[arg(long, conflicts_with_all = [SELECTED, "node", "dry_run"])]
     wait: bool,
-    /// Cancel a selection without asking for confirmation
+    /// Do not ask for confirmation when cancelling several jobs
     #[arg(long)]
     yes: bool,
 }
@@ -186,7 +186,7 @@ async fn cancel(global: &Global, client: &Client, id: String, reason: String, wa
     Ok(())
 }
 
-/// Device names by id, from the first page of devices only. Jobs of other devices show the id.
+/// Maps device ids to names. Fetches only the first page of devices, so other devices are shown by id.
 async fn names(client: &Client) -> Result<BTreeMap<String, String>> {
     let answer = client.list_devices(ListDevicesRequest::default()).await?;
     Ok(answer
@@ -206,7 +206,7 @@ async fn ls(client: &Client, out: Out, list: &List) -> Result {
             read: None,
         };
         let mut answer = client.list_dispatches(request).await?;
-        // A replica of the first release sends no names.
+        // Replicas of the first release send no device names, so look the names up.
         if !answer.dispatches.is_empty() && !answer.page.as_ref().is_some_and(|page| page.query_applied) {
             let names = names(client).await?;
             for job in &mut answer.dispatches {
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn multiline_result_is_printed_as_text() {
+    fn multiline_job_result_is_printed_as_plain_text() {
         let shown = |text: &str| answer(&serde_json::from_str(text).unwrap()).unwrap();
         assert_eq!(shown(r#""Size\tUsed\n20G\t7G""#), "Size\tUsed\n20G\t7G\n");
         assert!(!shown(r#""\u001b[2J\n""#).contains('\u{1b}'));

@@ -25,7 +25,7 @@ use view::{OfflineView, Printer, RowView, VerifyView};
 
 /// The default number of rows to show.
 const LAST: u32 = 20;
-/// The most rows requested from the end of the journal at once. For more, a feed reads from the beginning.
+/// The maximum number of newest rows to request at once. To get more, the journal is read from the beginning.
 const LAST_ASKED: u32 = 1_000;
 
 /// The options of `palyra journal`. Without a subcommand it behaves like `journal tail`.
@@ -177,7 +177,7 @@ async fn describe(client: &Client, out: Out, cursor: Cursor) -> Result {
         match feed.next().await? {
             Step::Rows(rows) => break rows.into_iter().map(RowView::from).collect(),
             Step::End => break Vec::new(),
-            // Trimmed rows around an audit row do not matter here.
+            // Ignore gaps: old rows next to the requested one may have been deleted, which does not matter here.
             Step::Gap(_) | Step::Moved { .. } | Step::Lost { .. } => {}
         }
     };
@@ -230,7 +230,8 @@ async fn print_rows(client: &Client, global: &Global, tail: Tail) -> Result {
         let newest = match search(client, &filter, keep).await {
             Ok(Some(newest)) => newest,
             Ok(None) => newest(client, &request, &filter, keep, patience).await?,
-            // Fall back to the feed: it works with replicas of the first release, and waits for an unreachable cluster.
+            // Fall back to the event feed, which works with first-release replicas and waits for an unreachable
+            // cluster.
             Err(error) if error.class == Class::Unsupported || tail.follow => {
                 newest(client, &request, &filter, keep, patience).await?
             }
@@ -298,15 +299,15 @@ fn missed(first: Cursor) -> String {
     )
 }
 
-/// The newest rows.
+/// The newest rows of the journal, and the position at which reading stopped.
 struct Newest {
     rows: VecDeque<RowView>,
-    /// The last row read. A feed continues after it.
+    /// The position of the last row read. `--follow` continues after it.
     end: Option<Cursor>,
     read: Option<ReadInfo>,
 }
 
-/// The last `keep` matching rows, filtered by the replica. `None` if its release does not support the filter.
+/// The last `keep` matching rows, filtered by the replica. Returns `None` if the replica is too old for the filter.
 async fn search(
     client: &Client,
     filter: &Filter,
@@ -340,8 +341,8 @@ async fn search(
     }
 }
 
-/// The last `keep` matching rows, read from the feed. An older replica takes its last rows before it filters them, so
-/// with a filter the journal is read from the beginning.
+/// The last `keep` matching rows, read from the event feed. With a filter, reads the whole journal, because an older
+/// replica would limit the rows before filtering them.
 async fn newest(
     client: &Client,
     request: &TailRequest,
@@ -456,7 +457,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cursors_parse_and_step_back() {
+    fn journal_cursor_can_be_parsed_and_decremented() {
         assert_eq!(parse_cursor("7").unwrap(), Cursor { index: 7, ordinal: 0 });
         assert_eq!(parse_cursor("7.2").unwrap(), Cursor { index: 7, ordinal: 2 });
         assert!(parse_cursor("7.").is_err() && parse_cursor("x").is_err());

@@ -16,7 +16,7 @@ use view::LeaseView;
 /// The subcommands of `palyra lease`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List leases. Default: only live ones
+    /// List leases. By default, leases that have ended are hidden
     #[command(
         visible_alias = "list",
         after_help = "Example:\n  palyra lease ls --worker web-1\n  palyra lease ls --state all -w"

@@ -1,4 +1,4 @@
-//! `palyra limit`: rate limits and shares for operators and tokens, and the use of the pools that they share.
+//! `palyra limit`: sets rate limits and capacity shares for operators and tokens, and shows the usage of shared pools.
 
 use clap::{ArgGroup, Args, Subcommand};
 use palyra_proto::limit::v1::{LimitInfo, PoolInfo, Rate, SetLimitRequest};
@@ -10,7 +10,7 @@ use crate::shared::output::table::{Field, column, or_dash};
 use crate::shared::output::time::{millis, parse_duration};
 use crate::shared::output::{Record, view};
 
-/// The principal of the row that shows the defaults. No operator can have this name.
+/// The name shown in the table row for the default limits. No operator can have this name.
 const DEFAULTS: &str = "(default)";
 
 /// The subcommands of `palyra limit`.
@@ -29,7 +29,7 @@ pub(crate) enum Verb {
         /// The principal to reset: OPERATOR, OPERATOR/TOKEN, or '*' for the setting that applies to all operators
         principal: String,
     },
-    /// Show how full each shared pool is, and your share of it
+    /// Show the usage of each pool (capacity that all operators share), and your share of it
     #[command(after_help = "Example:\n  palyra limit pools")]
     Pools,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Set {
     /// The maximum rate of starting jobs and runs, such as 100/s or 50/10m. Default: no limit
     #[arg(long, group = "setting", value_name = "RATE", value_parser = parse_rate)]
     jobs: Option<Rate>,
-    /// The maximum share of each pool, in percent of what other operators leave free. Default: 75 (admins: 90)
+    /// The maximum share of each capacity pool, as a percentage of what others leave free. Default: 75 (admins: 90)
     #[arg(long, group = "setting", value_name = "PERCENT", value_parser = parse_percent)]
     share: Option<u32>,
     /// The maximum rate of creating tokens, sessions and certificates. Default: 120/20m
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn printed_rate_parses_to_same_value() {
+    fn printed_rate_limit_parses_back_to_the_same_value() {
         for count in [1, 7, 120, 1_000_000] {
             for per_ms in (1..=86_400)
                 .step_by(61)

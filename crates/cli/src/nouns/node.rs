@@ -38,7 +38,7 @@ pub(crate) enum Verb {
         /// The node's name, id, or id prefix
         node: String,
     },
-    /// Runs a capability of a node and prints its result
+    /// Run a capability on a node and print its result
     #[command(
         after_help = "Example:\n  palyra node invoke web-1 echo --input '{\"hello\":1}'\n  \
              palyra node invoke web-1 logs.summary --input @query.json --timeout 2m\n  \
@@ -95,7 +95,7 @@ pub(crate) enum Verb {
     /// Show the status of this machine's agent
     #[command(after_help = "Example:\n  palyra node status -o json")]
     Status(agent::DataDir),
-    /// Validate capability files as the agent would, without running any program
+    /// Check capability files for errors, without running any program
     #[command(after_help = check::help())]
     Check(check::Check),
     /// Install this machine's agent as a service that starts at boot
@@ -136,7 +136,7 @@ pub(crate) struct Targets {
 }
 
 impl Targets {
-    /// Applies the action without confirmation, because a cordon stops no work and can be undone.
+    /// Applies the action. No confirmation is needed, because cordoning stops no running work and can be undone.
     async fn apply(self, action: bulk::Action, global: &Global, client: &Client) -> Result {
         let request = self.selection.request(self.node, &self.reason)?;
         action.run(global, client, request, true).await

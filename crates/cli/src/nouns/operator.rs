@@ -51,11 +51,11 @@ pub(crate) enum Verb {
         /// The operator's name
         name: String,
     },
-    /// Renew this context's certificate, which invalidates all copies of the credential. Renewal is automatic in the
-    /// last third of the lifetime, unless the credential was imported from a file
+    /// Renew this context's certificate. Copies of the old credential stop working. Renewal also happens automatically
+    /// in the last third of the lifetime, unless the credential was imported from a file
     #[command(after_help = "Example:\n  palyra operator renew\n  palyra operator renew --ttl 90d")]
     Renew(certificates::Renew),
-    /// Revoke one certificate of an operator, and cancel the work started with it or with its predecessors
+    /// Revoke an operator's certificate, and cancel the work started with it or with the certificates it replaced
     #[command(
         after_help = "Example:\n  palyra operator revoke-certificate 0f3a9c1e77 --reason \"laptop stolen\""
     )]
@@ -69,12 +69,12 @@ pub(crate) enum Verb {
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
     },
-    /// Delete the records of removed company sign-in (SSO) users to free capacity. They stay locked out
+    /// Delete the records of single sign-on (SSO) users who were removed, to free capacity. They still cannot sign in
     #[command(
         after_help = "Example:\n  palyra operator forget anna_example.com\n  palyra operator forget --removed"
     )]
     Forget(forget::Forget),
-    /// Let a removed company sign-in (SSO) user sign in again
+    /// Allow a single sign-on (SSO) user who was removed to sign in again
     #[command(after_help = "Example:\n  palyra operator restore anna_example.com")]
     Restore {
         /// The operator's name
@@ -196,7 +196,7 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     };
     let name = add.name.clone();
     let look = move |_: &str| {
-        // Do not suggest a retry: it would return the certificate for this key, which is lost when the process exits.
+        // Do not suggest a retry: it would return a certificate for a private key that is lost when this process exits.
         let remove = format!("palyra operator remove {name} --reason \"credential lost\"");
         format!("palyra operator ls; if {name} is listed: {remove}, and add it again")
     };
@@ -240,7 +240,7 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     global.out().one(&view, answer.write.into(), &facts)
 }
 
-/// Reserves the credential file before the operator is added, so that an unwritable path cannot lose the credential.
+/// The credential file, created before the operator is added so that an unwritable path is detected in time.
 struct Destination<'a>(Option<&'a std::path::Path>);
 
 impl Destination<'_> {
@@ -386,7 +386,7 @@ mod tests {
     use crate::shared::output::check;
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn operator_list_fits_an_80_column_terminal() {
         let operator = |name: &str, role: &str| {
             OperatorView::from(OperatorInfo {
                 name: name.to_owned(),

@@ -32,7 +32,7 @@ const PENDING: &str = "pending_approval";
 const REQUEST_STATUSES: &[&str] = &[PENDING, "approved", "rejected", "completed", "expired"];
 /// The statuses of a pairing code.
 const CODE_STATUSES: &[&str] = &["open", "used", "burned", "expired", "revoked"];
-/// The values of `--status`: those of requests and of codes.
+/// The values of `--status`: all statuses of pairing requests and of pairing codes.
 const STATUSES: &[&str] = &[
     PENDING,
     "approved",
@@ -61,7 +61,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra pairing ls\n  palyra pairing ls --status pending_approval -w"
     )]
     Ls(List),
-    /// Show a pairing request with its check digits, key and source address, or show a code
+    /// Show a pairing code, or a pairing request with its check digits, key and source address
     #[command(
         visible_aliases = ["get", "show"],
         after_help = "Example:\n  palyra pairing describe web-1\n  palyra pairing describe C3"
@@ -154,10 +154,10 @@ pub(crate) struct Approve {
     /// The reason, recorded in the journal
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// Approve without comparing the check digits. This trusts anyone who had the code
+    /// Approve without comparing the check digits. Anyone who knew the pairing code could then be approved
     #[arg(short, long)]
     yes: bool,
-    /// Wait for the machine's request, and then until it connects, for at most --timeout (default: 10m)
+    /// Wait for the machine to request pairing and then to connect, for at most --timeout (default: 10m)
     #[arg(long)]
     wait: bool,
 }
@@ -224,7 +224,7 @@ fn number(code: &str) -> String {
     }
 }
 
-/// The error for a deduplicated request: a secret is returned only once, so the repeated response lacks it.
+/// The error for a retry whose response lacks the PIN or ticket, because the cluster returns a secret only once.
 fn lost_secret(what: &str, number: u32) -> Failure {
     let message = format!(
         "the {what} was created, but the response that contained it was lost; it cannot be shown again"
@@ -247,7 +247,7 @@ async fn code(global: &Global, session: &Session, mint: Mint) -> Result {
         return Err(lost_secret("code", view.number));
     }
     let minted = MintedPin {
-        // Keep only the digits, however the server groups them, because users and scripts pass them on.
+        // Remove any separators from the PIN, because users and scripts copy it into other commands.
         pin: digits_of(&answer.pin),
         code: view,
     };
@@ -320,8 +320,8 @@ async fn codes(client: &Client, list: &List) -> Result<(Vec<CodeView>, Source)> 
     Ok((wanted.collect(), answer.read.into()))
 }
 
-/// The codes and requests to list. Without `--status`: all open codes and all requests. With it: the matching requests,
-/// or the matching codes if only codes can have that status.
+/// The pairing codes and requests to list. Without `--status`, lists all open codes and all requests. Otherwise lists
+/// the matching requests, or the matching codes if the status applies only to codes.
 async fn listed(
     client: &Client,
     list: &List,
@@ -331,7 +331,7 @@ async fn listed(
         let (codes, source) = codes(client, list).await?;
         return Ok((codes, Vec::new(), source));
     }
-    // Report the source of the first read, which is the older one.
+    // Report the replica and log index of this first read, because it is the older of the two reads.
     let (requests, source) = requests(client, list, limit).await?;
     if list.status.is_empty() {
         return Ok((codes(client, list).await?.0, requests, source));
@@ -420,8 +420,8 @@ fn named(id: String) -> GetRequestRequest {
     }
 }
 
-/// Resolves the user's input to a request. A name matches only while the machine is waiting, so decisions use the
-/// request's id, which still works when they are retried after a lost response.
+/// Finds the pairing request that the user named. Decisions then use its id, because the machine's name stops matching
+/// once the request is decided, and that would break retries.
 async fn request(client: &Client, id: String) -> Result<RequestView> {
     let answer = client.get_request(named(id)).await?;
     Ok(RequestView::from(answer.request.unwrap_or_default()))
@@ -435,7 +435,7 @@ fn again(command: String) -> impl FnOnce(&str) -> String {
 async fn approve(global: &Global, client: &Client, approval: Approve) -> Result {
     let mut sas = digits(&approval.sas)?;
     let deadline = Instant::now() + global.timeout.unwrap_or(wait::WAIT);
-    // A retry with `--request-id` must not wait for a pending request: its request may already be decided.
+    // A retry (with `--request-id`) must not wait, because the first attempt may already have approved the pairing.
     let view = if approval.wait && global.request_id.is_none() {
         wait::asked(client, &approval.id, deadline).await?
     } else {
@@ -530,7 +530,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn code_prefix_is_stripped_only_from_numbers() {
+    fn pairing_code_prefix_is_stripped_only_before_a_number() {
         assert_eq!(number("C3"), "3");
         assert_eq!(number("c12"), "12");
         assert_eq!(number("7"), "7");
@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_hint_includes_digits_only_if_compared() {
+    fn suggested_retry_includes_check_digits_only_if_they_were_compared() {
         assert_eq!(compared(""), "--yes");
         assert_eq!(compared("015033"), "--sas 015033");
     }

@@ -19,7 +19,7 @@ use crate::shared::output::table::harmless;
 use crate::shared::output::{Source, confirm, note};
 use view::{SetView, VersionView};
 
-/// The most bytes read from a policy file. UTF-16 and CRLF make a file larger than the text that the replica limits.
+/// The maximum policy file size. It exceeds the replica's limit on the text, since UTF-16 and CRLF add bytes.
 const FILE_MAX: u64 = 4 * palyra_state::limits::POLICY_TEXT as u64;
 
 /// The subcommands of `palyra policy`.
@@ -75,7 +75,7 @@ pub(crate) struct Set {
 /// The options that all policy changes share.
 #[derive(Debug, Args)]
 pub(crate) struct Change {
-    /// Fail unless this is the policy's newest version. Use 0 if no policy has been set yet
+    /// Fail unless the policy's latest version has this number. Use 0 if no policy has been set yet
     #[arg(long, value_name = "VERSION")]
     expect_version: Option<u64>,
     /// The reason, recorded in the policy's history and in the journal
@@ -159,8 +159,7 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
         dry_run: args.dry_run,
     };
     if !args.dry_run && !args.change.yes {
-        // The dry run skips the version check, so that a retry with the same request id still gets its original
-        // response.
+        // Skip the version check in the dry run, so that a retried request still gets its original response.
         let trial = wire::SetAccessPolicyRequest {
             dry_run: true,
             expected_version: None,

@@ -94,7 +94,7 @@ pub(crate) enum Verb {
         #[arg(short, long)]
         follow: bool,
     },
-    /// Cancel one run, or all runs that match a selection. A running tool is killed
+    /// Cancel one run, or all runs that match the filter options. A running tool is killed
     #[command(after_help = "Example:\n  palyra run cancel 01J9ZM --reason \"wrong input\" --wait")]
     Cancel(Cancel),
     /// Download a run's output files to a directory, and verify their digests
@@ -128,7 +128,7 @@ pub(crate) struct Cancel {
     /// Wait until the run has stopped, for at most --timeout (default: 90s)
     #[arg(long, conflicts_with_all = [SELECTED, "worker", "dry_run"])]
     wait: bool,
-    /// Cancel a selection without asking for confirmation
+    /// Do not ask for confirmation when cancelling several runs
     #[arg(long)]
     yes: bool,
 }

@@ -19,7 +19,7 @@ use crate::shared::output::{Source, ask_hidden, confirm};
 use crate::shared::preflight::forbid_core_dumps;
 use view::SecretView;
 
-/// The most bytes read for a value. The cluster enforces its own length limit.
+/// The maximum size of a secret's value that the CLI reads. The cluster enforces its own limit.
 const FILE_MAX: u64 = 64 * 1024;
 /// The length, in bytes, at which a terminal silently truncates a typed line.
 const TYPED_MAX: usize = 4_095;
@@ -90,7 +90,7 @@ pub(crate) struct Set {
     /// Also send the secret over unencrypted http://
     #[arg(long)]
     plain: bool,
-    /// The currently active version, which the new one replaces. Omitted options keep that version's values
+    /// To update a secret, give its currently active version. Omitted options keep the values of that version
     #[arg(long, alias = "expect-version", value_name = "N")]
     version: Option<u64>,
     /// Read the value from this file. Default: standard input

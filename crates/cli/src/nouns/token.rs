@@ -50,7 +50,7 @@ pub(crate) enum Role {
     Viewer,
     /// Can pair machines, start work and revoke devices
     Operator,
-    /// Can also change operators and replicas
+    /// Like operator, and can also manage operators and replicas
     Admin,
 }
 
@@ -69,10 +69,10 @@ pub(crate) struct Create {
     /// The token's lifetime, at most one year
     #[arg(long, value_parser = parse_limit, value_name = "DURATION", default_value = "1h")]
     ttl: Duration,
-    /// Let an admin token also add operators, replicas and root CAs, which remain after it expires
+    /// Let an admin token add operators, replicas and root CAs. These stay valid after the token expires
     #[arg(long)]
     issue_credentials: bool,
-    /// The token can start work but cannot decide approvals. Tokens and sessions made with it inherit this
+    /// Forbid the token, and any token or session created with it, to decide approvals. It can still start work
     #[arg(long, conflicts_with = "issue_credentials")]
     no_approve: bool,
 }
@@ -110,8 +110,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let answer = client.create_token(request).await?;
             let view = TokenView::from(answer.token.unwrap_or_default());
             if create.no_approve && !view.no_approve {
-                // The request failed over to an older replica, which ignored the option. Do not print that token's
-                // secret.
+                // After a failover, an older replica ignored `--no-approve`. Do not print the secret of that token.
                 return Err(too_old("--no-approve"));
             }
             let facts = [
@@ -225,7 +224,7 @@ impl TokenView {
         .to_owned()
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this token in table output.
     fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         vec![

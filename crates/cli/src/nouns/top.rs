@@ -138,7 +138,7 @@ impl ReplicaLoad {
         }
     }
 
-    /// Fills in the rates, and adds this replica's share to `calls`.
+    /// Computes this replica's rates from two samples, and adds its calls to the cluster-wide totals in `calls`.
     fn measure(&mut self, old: &Vitals, new: &Vitals, calls: &mut BTreeMap<String, CallLoad>) {
         if new.uptime_ms <= old.uptime_ms || new.cpu_ms < old.cpu_ms {
             return;
@@ -284,7 +284,7 @@ pub(crate) async fn run(global: &Global, options: Top) -> Result {
     }
     let session = global.open()?;
     let mut old = Sample::take(&session.client).await?;
-    // With `--count`, measure the first frame over the full interval too, as scripts expect.
+    // With `--count`, the first frame also uses the full interval, because scripts expect that.
     let mut pause = options
         .count
         .map_or(options.interval.min(FIRST_INTERVAL), |_| options.interval);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_summed_over_replicas_and_omitted_after_restart() {
+    fn top_sums_call_rates_over_replicas_that_have_not_restarted() {
         let frame = Frame::between(&after(5), &after(7));
         assert_eq!(frame.replicas[0].cpu_percent, Some(25.0));
         let call = &frame.calls[0];

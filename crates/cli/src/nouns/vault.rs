@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// The subcommands of `palyra vault`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Show the current key encryption key and the progress of any rekey
+    /// Show the current key encryption key and the progress of any key rotation
     #[command(after_help = "Example:\n  palyra vault status")]
     Status,
     /// Rotate the key encryption key without downtime
@@ -32,7 +32,7 @@ pub(crate) enum Verb {
     Kek(kek::Verb),
 }
 
-/// The steps of a rekey.
+/// The steps of a rekey (a rotation of the key encryption key).
 #[derive(Debug, Subcommand)]
 pub(crate) enum Step {
     /// Generate a new key encryption key, which every replica stores next to the old one
@@ -52,7 +52,7 @@ pub(crate) enum Step {
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
     },
-    /// Cancel the rekey and discard the new key. Possible only before `advance`
+    /// Cancel the key rotation and discard the new key. Possible only before `advance`
     #[command(alias = "revert", after_help = "Example:\n  palyra vault rekey abort")]
     Abort {
         /// The reason, recorded in the journal

@@ -42,7 +42,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra worker ls --lifecycle available\n  palyra worker ls -w"
     )]
     Ls(List),
-    /// Show a worker's attestation, its leases, and any reason why it gets no work
+    /// Show a worker's attestation and leases and, if it receives no work, the reason
     #[command(
         visible_aliases = ["get", "show"],
         after_help = "Example:\n  palyra worker describe web-1"
@@ -63,14 +63,14 @@ pub(crate) enum Verb {
     /// Internal: the watchdog process that enforces one lease's deadline. `palyra worker run` starts it
     #[command(hide = true, after_help = "Example:\n  palyra worker warden")]
     Warden(run::Warden),
-    /// Show a worker's attestation and evidence level, and verify its signature locally
+    /// Show a worker's attestation (signed statement of its software), and verify the signature locally
     #[command(after_help = "Example:\n  palyra worker attest web-1\n\n\
              Exit code 14: the signature is bad, or the replica reports values that differ from the signed ones.")]
     Attest(proof::Attest),
     /// Show or replace the worker policy, which decides which workers are admitted
     #[command(subcommand)]
     Policy(policy::Verb),
-    /// Ask a worker to attest again. If it passes, its quarantine is lifted
+    /// Ask a worker to prove its software again (attestation). If it passes, its quarantine is lifted
     #[command(
         after_help = "Example:\n  palyra worker reverify web-1 --reason \"tools put back\" --wait\n\n\
              Exit code 14: its attestation was rejected; 12: it has not attested yet."
@@ -94,10 +94,10 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  palyra worker cleanup web-1 --wait\n  \
                             palyra worker cleanup web-1 --force --reason \"reinstalled\" --yes")]
     Cleanup(actions::Cleanup),
-    /// Expire overdue leases now, and forget workers that have been offline for a long time
+    /// Expire overdue leases now, and remove the records of workers that have been offline for a long time
     #[command(after_help = "Example:\n  palyra worker reap --older-than 7d")]
     Reap(actions::Reap),
-    /// Generate keys for egress proxies, and sign the bindings that assign workers to them
+    /// Generate keys for egress proxies, and sign statements (bindings) that assign workers to a proxy
     #[command(subcommand)]
     Egress(proof::Egress),
 }
@@ -149,7 +149,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Drain(ask) => actions::drain(global, client, ask).await?,
         Verb::Cleanup(ask) => actions::cleanup(global, client, ask).await?,
         Verb::Reap(ask) => actions::reap(global, client, ask).await?,
-        // Handled above, or in `app::main`.
+        // These subcommands were already handled above or in `app::main`.
         Verb::Egress(_) | Verb::Run(_) | Verb::Warden(_) => {}
     }
     session.close().await;

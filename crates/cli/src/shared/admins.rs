@@ -12,8 +12,8 @@ use crate::shared::output::time::span;
 /// The timeout for checking whether a context holds the last admin credential.
 const ASK: Duration = Duration::from_secs(3);
 
-/// An admin with a valid certificate that is in use. A certificate that was never used may have been lost, so it does
-/// not count, here or in the cluster's own rules.
+/// An admin with a valid certificate that has been used. An unused certificate may have been lost, so neither this
+/// check nor the cluster counts it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ActiveAdmin {
     /// The admin's name.
@@ -22,7 +22,7 @@ pub(crate) struct ActiveAdmin {
     pub(crate) not_after: u64,
 }
 
-/// The longest-lived certificate of each admin that has one.
+/// Lists the active admins that have a valid certificate, each with the certificate that expires last.
 fn able(operators: &[OperatorInfo], now: u64) -> Vec<ActiveAdmin> {
     let admins = operators
         .iter()
@@ -41,8 +41,8 @@ fn able(operators: &[OperatorInfo], now: u64) -> Vec<ActiveAdmin> {
         .collect()
 }
 
-/// The admin whose certificate expires last, if it is in the last third of its lifetime. A certificate that is used
-/// regularly would have been renewed by then.
+/// The admin whose certificate expires last, if less than a third of its lifetime remains. A certificate in regular use
+/// would have been renewed before that.
 fn expiring_last_admin(operators: &[OperatorInfo], now: u64) -> Option<ActiveAdmin> {
     let last = able(operators, now).into_iter().max_by_key(|one| one.not_after)?;
     let life = last.not_after.saturating_sub(last.issued_at);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn last_admin_warning_starts_in_last_third_of_lifetime() {
+    fn expiry_warning_starts_in_the_last_third_of_an_admin_certificate_lifetime() {
         let anna = operator("anna", "admin", &[("superseded", 0, 900), ("active", 0, 300)]);
         let ben = operator("ben", "admin", &[("active", 0, 250), ("revoked", 0, 900)]);
         let carl = operator("carl", "operator", &[("active", 0, 900)]);

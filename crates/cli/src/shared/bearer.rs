@@ -13,7 +13,7 @@ use palyra_pki::layout::{BASE_PORT, HTTP_PORT, NODE_PORT};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 
-/// A token client and the name of the context used, if any. `None` if there is no token.
+/// Builds a client that uses a token, and returns it with the context's name. Returns `None` if there is no token.
 pub(crate) fn client(
     name: Option<&str>,
     endpoint: Option<&str>,
@@ -37,7 +37,7 @@ pub(crate) fn from_environment() -> Option<String> {
     Some(token.to_string_lossy().into_owned())
 }
 
-/// Like [`client`], but for the given token.
+/// Builds a client that authenticates with `token`, and returns it with the name of the context used, if any.
 pub(crate) fn with_token(
     token: &str,
     name: Option<&str>,
@@ -88,7 +88,7 @@ pub(crate) fn with_token(
     ))
 }
 
-/// Reads a list of HTTP listeners. A URL without a port means 443, as it does to every other client.
+/// Parses comma-separated HTTP API addresses. The default port is 443 for an `https://` URL, and 7440 otherwise.
 pub(crate) fn parse_endpoints(text: &str) -> Result<Endpoints> {
     let mut all = Vec::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoint_without_port_defaults_to_7440_or_443_for_url() {
+    fn api_address_defaults_to_port_7440_and_https_url_to_port_443() {
         let read = parse_endpoints("r1, https://api.example/,https://r2:7450,").unwrap();
         assert_eq!(read.as_slice(), ["r1:7440", "api.example:443", "r2:7450"]);
     }

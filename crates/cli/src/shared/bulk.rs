@@ -16,13 +16,13 @@ use crate::shared::output::{Format, Out, Record, Source, confirm, note};
 use crate::shared::pages::{ALL, PAGE};
 use crate::shared::search::Filters;
 
-/// The clap group of the selection options. A command needs one of them, or a named target.
+/// The clap group of the filter options. A bulk command needs one of these options or an explicit target.
 pub(crate) const SELECTED: &str = "selected";
-/// The most targets that a confirmation prompt lists.
+/// The maximum number of targets listed in a confirmation prompt.
 const NAMED: usize = 5;
 const CHANGED: &str = "changed";
 
-/// The options that select the targets of an action, as those of `ls` do.
+/// The options that select the targets of a bulk action. They work like the filters of `ls`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new(SELECTED).multiple(true).args(["search", "labels", "since", "until", "state", "all"]))]
 pub(crate) struct Selection {
@@ -40,12 +40,12 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// The named target, if the single-target call can be used. A dry run needs the bulk call.
+    /// Returns the explicit target if the single-target RPC can be used. A dry run always needs the bulk RPC.
     pub(crate) fn single(&self, named: Option<&String>) -> Option<String> {
         named.filter(|_| !self.dry_run).cloned()
     }
 
-    /// The request for these options and the targets that are named.
+    /// Builds the bulk request from these options and the targets given by name.
     pub(crate) fn request(
         &self,
         named: impl IntoIterator<Item = String>,
@@ -62,7 +62,7 @@ impl Selection {
     }
 }
 
-/// A bulk action, with the noun and past participle for its messages.
+/// A bulk action, with the words for its messages, such as "node" and "cordoned".
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Action {
     call: BulkAction,

@@ -88,7 +88,7 @@ impl Failure {
         }
     }
 
-    /// If the outcome is unknown, replaces the next step with `command`, which receives the request id.
+    /// If the outcome is unknown, replaces the suggested next step with the result of `command(request_id)`.
     pub(crate) fn with_recheck(mut self, command: impl FnOnce(&str) -> String) -> Failure {
         if let Failure::Report(report) = &mut self
             && report.exit == UNKNOWN
@@ -98,7 +98,7 @@ impl Failure {
         self
     }
 
-    /// Adds the agent's `--data-dir` to the commands in the next step.
+    /// Adds the agent's `--data-dir` to the commands that the error suggests.
     pub(crate) fn with_data_dir(mut self, folder: Option<&std::path::Path>) -> Failure {
         if let Failure::Report(report) = &mut self {
             report.next = crate::shared::hint::with_data_dir(&report.next, folder);
@@ -111,7 +111,7 @@ impl Failure {
         let Failure::Report(mut report) = self else {
             return None;
         };
-        // A parser's error quotes the whole line of its input.
+        // Shorten the texts, because a parser's error quotes a whole input line, which may be very long.
         (report.message, report.next) = (shorten(&report.message), shorten(&report.next));
         Some(if json { report.to_json() } else { report.to_text() })
     }
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn error_text_has_code_cause_next_step_and_reference() {
+    fn printed_error_includes_its_code_cause_next_step_and_doc_link() {
         let mut error =
             Error::new(Class::NotFound, "E0403", "node web-1 is unknown").with_next("palyra node ls");
         error.trail.served_by = 2;
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_outcome_prints_request_id_for_retry() {
+    fn error_with_an_unknown_outcome_prints_the_request_id_for_a_retry() {
         let mut error = Error::new(Class::Unknown, "E9003", "no answer came");
         error.trail.request_id = "01ARZ3NDEKTSV4RRFFQ69G5FAV".to_owned();
         let failure = Failure::from(error);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn error_json_has_stable_field_names() {
+    fn json_error_output_has_stable_field_names() {
         let mut error = Error::new(Class::Unreachable, "E9001", "no replica");
         let attempt = palyra_client::Attempt {
             endpoint: "a:1".to_owned(),
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn every_class_has_its_exit_code() {
+    fn each_error_class_maps_to_its_exit_code() {
         let expected = [
             (Class::Internal, 1),
             (Class::Invalid, 2),
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_pipe_exits_with_zero() {
+    fn command_exits_with_zero_when_its_output_pipe_is_closed() {
         let gone = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         assert_eq!(Failure::from(gone).exit_code(), 0);
     }

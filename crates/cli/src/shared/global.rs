@@ -48,11 +48,11 @@ pub(crate) struct Global {
     /// The time limit for the command, such as 500ms, 30s or 10m
     #[arg(long, global = true, value_parser = parse_limit, value_name = "DURATION")]
     pub(crate) timeout: Option<Duration>,
-    /// The idempotency key (a ULID) of the change. Repeating it returns the first result instead of acting twice
+    /// An idempotency key (a ULID). A command repeated with the same key returns the first result and does nothing more
     #[arg(long, global = true, value_name = "ULID", value_parser = parse_ulid)]
     pub(crate) request_id: Option<String>,
-    /// Read from the replica's local state, which is faster but may be stale. A replica that has had no quorum for
-    /// several seconds serves only `cluster status`
+    /// Read from the replica's local state, which is faster but may be stale. After several seconds without a quorum,
+    /// the replica answers only `cluster status`
     #[arg(long, global = true)]
     pub(crate) local: bool,
     /// Make reads wait until the replica has applied at least this log index
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_id_parses_in_either_case() {
+    fn request_id_is_accepted_in_upper_or_lower_case() {
         assert_eq!(
             parse_ulid("01arz3ndektsv4rrffq69g5fav").unwrap(),
             "01ARZ3NDEKTSV4RRFFQ69G5FAV"

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 
-/// The subcommands of `palyra worker egress`.
+/// The subcommands of `palyra node` that act on this machine's agent, and so accept `--data-dir`.
 const LOCAL_VERBS: [&str; 8] = [
     "pair",
     "run",
@@ -15,7 +15,7 @@ const LOCAL_VERBS: [&str; 8] = [
     "install",
     "uninstall",
 ];
-/// The narrowest terminal that examples are folded for. Clap wraps help at the terminal's width.
+/// The line width at which help examples are split, so that clap does not wrap them on a narrow terminal.
 pub(crate) const COLUMNS: usize = 80;
 
 /// Quotes a path for a shell where that is needed.
@@ -52,7 +52,7 @@ pub(crate) fn with_data_dir(text: &str, folder: Option<&Path>) -> String {
     })
 }
 
-/// Continues long example commands with a backslash, because clap would wrap each into two broken commands.
+/// Splits long example commands with a trailing backslash, because clap's own wrapping would make them invalid.
 pub(crate) fn folded(help: &str) -> String {
     let mut text = String::new();
     for line in help.lines() {

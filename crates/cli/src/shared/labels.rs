@@ -16,8 +16,8 @@ use crate::shared::values::parse_label;
 /// Label selectors, in kubectl's syntax.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Labels {
-    /// Filter by the labels of the node or worker: role=web,site!=brno or 'role in (web,db)' or role or '!role'. If
-    /// repeated, all must match
+    /// Filter by node or worker labels. Examples: role=web,site!=brno; 'role in (web,db)'; role; '!role'. If repeated,
+    /// all selectors must match
     #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
     labels: Vec<Selector>,
 }
@@ -62,7 +62,7 @@ pub(crate) fn is_selected(selector: &Selector, node: &NodeInfo) -> bool {
     selector.is_all() || selector.matches(&node.labels)
 }
 
-/// Parses `KEY=VALUE`, or several comma-separated pairs. Unless every part is a pair, commas belong to the value.
+/// Parses `KEY=VALUE` pairs separated by commas. If any part is not a pair, the commas are part of a single value.
 pub(crate) fn parse_given(text: &str) -> std::result::Result<GivenLabels, String> {
     let several = text.contains(',') && text.split(',').all(|part| parse_label(part.trim()).is_ok());
     let parts: Vec<&str> = if several {
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_are_also_applied_on_client() {
+    fn label_selectors_are_also_applied_on_the_client() {
         let labels = Labels {
             labels: ["role=web", "site!=brno"]
                 .map(|text| Selector::parse(text).unwrap())
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn one_option_can_set_several_labels() {
+    fn one_label_option_can_set_several_labels() {
         let given = |text| {
             let pairs = parse_given(text).map(|given| given.0);
             pairs.map(|pairs| {

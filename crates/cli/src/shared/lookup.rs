@@ -56,7 +56,7 @@ impl Kind {
             ("schedule", "name") if verb != "create" => Kind::Schedule,
             ("secret", "name") => Kind::Secret,
             ("journal", "subject") => Kind::Device,
-            // Mediation requests are stored on the node itself, not in the cluster.
+            // Jobs that wait for consent are listed by the node itself, so the cluster cannot look them up.
             ("node", "id") => return None,
             ("node" | "policy", "capability") => Kind::Capability,
             (_, "node") => Kind::Node,
@@ -97,7 +97,7 @@ fn named(name: String, about: &str) -> Resource {
     known(String::new(), name, about.to_owned())
 }
 
-/// A client for a context that, unlike a session, writes no files and prints nothing.
+/// Builds a client for lookups. Unlike a `Session`, it writes no files and prints nothing.
 pub(crate) fn client(
     context: Option<&str>,
     endpoints: Option<&str>,
@@ -149,7 +149,7 @@ macro_rules! all {
     };
 }
 
-/// Returns at least the devices whose name or id contains `text`, without listing the whole fleet.
+/// Returns the devices whose name or id contains `text`, and possibly others, without listing the whole fleet.
 pub(crate) async fn devices_like(client: &Client, text: &str) -> Result<Vec<Resource>> {
     let query = Query {
         text: text.to_owned(),
@@ -237,7 +237,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
     })
 }
 
-/// Lists the kinds that fit in one response, or that are derived from another list.
+/// Lists the resources of a kind that needs no pagination, or that is derived from another list.
 async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
     Ok(match kind {
         Kind::Code => {

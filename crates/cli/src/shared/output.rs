@@ -59,16 +59,16 @@ impl Format {
 /// When tables are coloured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum Color {
-    /// Only on a terminal.
+    /// Use colour only on a terminal.
     #[default]
     Auto,
-    /// Even in a pipe, for example to a pager.
+    /// Use colour even when the output goes to a pipe, such as a pager.
     Always,
     /// Never use colour.
     Never,
 }
 
-/// A row of a list, with its table columns. A new noun needs no such type: see [`Out::messages`].
+/// A row of a list, with its table columns. To print protobuf messages directly, use [`Out::messages`] instead.
 pub(crate) trait Record: Serialize + Sized + 'static {
     /// The table's columns, each with the function that fills its cell.
     const COLUMNS: &'static [Field<Self>];
@@ -256,8 +256,8 @@ impl Out {
         self.write(&self.render(item)?)
     }
 
-    /// Prints the rows of a watch. `widths` is empty on the first call, which prints the header, and then keeps the
-    /// columns aligned. JSON and JSONL print one line per change, and YAML a stream of documents.
+    /// Prints the changed rows for `--watch`. Pass an empty `widths` at first to print the header, and reuse it to keep
+    /// the columns aligned. JSON and JSONL print one line per change, and YAML a stream of documents.
     pub(crate) fn changes<T: Record>(
         self,
         changes: &[(Change, &T)],
@@ -352,7 +352,7 @@ pub(crate) fn report(failure: Failure, format: Format) {
     let Some(text) = failure.render(!format.is_table()) else {
         return;
     };
-    // Messages quote untrusted text from nodes and servers.
+    // Sanitise the message, because it may quote untrusted text from nodes and servers.
     let text = if format.is_table() {
         table::harmless(&text)
     } else {
@@ -396,7 +396,7 @@ fn without_nulls(value: &mut serde_json::Value) {
     }
 }
 
-/// The `-o name` line of one record: its `id` or `name` field, or else its first fact.
+/// The `-o name` line of one record: its `id` or `name` field, or else the first value in `facts`.
 fn name<T: Serialize>(item: &T, facts: &[(&str, String)]) -> Result<String> {
     let value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
     let field = ["id", "name"].iter().find_map(|field| value.get(field)?.as_str());
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn list_has_same_fields_in_json_and_yaml() {
+    fn list_output_has_the_same_fields_in_json_and_yaml() {
         let json = out(Format::Json).render_list(&things(), source(), 0).unwrap();
         let from_json: serde_json::Value = serde_json::from_str(&json).unwrap();
         let yaml = out(Format::Yaml).render_list(&things(), source(), 0).unwrap();
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn jsonl_prints_one_item_per_line() {
+    fn jsonl_output_has_one_item_per_line() {
         let text = out(Format::Jsonl).render_list(&things(), source(), 0).unwrap();
         let ids: Vec<String> = text
             .lines()
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_columns_appear_only_in_wide_format() {
+    fn extra_columns_appear_only_in_wide_output() {
         assert_eq!(
             out(Format::Table)
                 .render_list(&things(), source(), 5_000)
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn name_format_prints_keys_and_toml_omits_nulls() {
+    fn name_output_prints_only_the_ids_of_records() {
         let names = out(Format::Name).render_list(&things(), source(), 0).unwrap();
         assert_eq!(names, "a\nb\n");
         assert_eq!(name(&things()[0], &[]).unwrap(), "a\n");
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn single_record_includes_source_fields() {
+    fn json_output_of_a_single_record_includes_the_response_metadata() {
         let thing = &things()[0];
         let write = Some(WriteInfo {
             index: 9,

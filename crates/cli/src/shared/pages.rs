@@ -19,7 +19,7 @@ pub(crate) struct Limit {
     limit: usize,
 }
 
-/// No limit. A watch uses it, because entries pushed out by a limit would look removed.
+/// An unlimited `Limit`. `--watch` needs it, because entries beyond a limit would appear to have been removed.
 pub(crate) const ALL: Limit = Limit { limit: usize::MAX };
 
 impl Default for Limit {
@@ -49,8 +49,8 @@ impl Limit {
         self.limit
     }
 
-    /// Fetches pages until the list or the limit is exhausted. Returns the first page's source, from whose index a
-    /// watch can continue without missing a change.
+    /// Fetches pages until the list ends or the limit is reached. Also returns the first page's `Source`, so that a
+    /// watch can continue from its log index without missing a change.
     pub(crate) async fn all<T, F>(self, fetch: F) -> Result<(Vec<T>, Source)>
     where
         F: AsyncFn(Page) -> Result<Part<T>>,
@@ -58,7 +58,7 @@ impl Limit {
         self.take("first", fetch).await
     }
 
-    /// Like [`Limit::all`]. `which` ("first" or "newest") describes the entries in the note about a truncated list.
+    /// Fetches pages up to the limit. If entries remain, prints that only the `which` ("first" or "newest") are shown.
     pub(crate) async fn take<T, F>(self, which: &str, fetch: F) -> Result<(Vec<T>, Source)>
     where
         F: AsyncFn(Page) -> Result<Part<T>>,
@@ -125,7 +125,7 @@ impl Limit {
 mod tests {
     use super::*;
 
-    /// Eight entries in pages of three.
+    /// Returns one page of a test list that has eight entries, three per page.
     fn page(page: &Page) -> Result<Part<usize>> {
         let from: usize = page.after.parse().unwrap_or(0);
         let to = (from + 3).min(8).min(from + page.limit as usize);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn newest_keeps_last_entries_of_all_pages() {
+    async fn limit_on_a_time_ordered_list_keeps_the_newest_entries() {
         let newest = async |limit| {
             Limit { limit }
                 .newest(async |asked: Page| page(&asked))
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_are_joined_up_to_limit() {
+    async fn list_pages_are_fetched_until_the_limit_is_reached() {
         assert_eq!(pages(100).await, ((0..8).collect(), 3));
         assert_eq!(pages(4).await, ((0..4).collect(), 2));
     }

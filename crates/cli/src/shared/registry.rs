@@ -1,4 +1,4 @@
-//! The [`commands!`] macro, which declares each noun once.
+//! The [`commands!`] macro, which lets each top-level command be declared in one place.
 
 /// Turns groups of `Variant(Arguments) => handler` rows into three items:
 ///

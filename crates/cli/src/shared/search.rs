@@ -1,7 +1,7 @@
 //! The options that every `ls` shares: filters, sort order, counts and watch.
 //!
-//! A replica of the first release ignores the query. Its response is used only if the request's older fields express
-//! the same filter.
+//! A first-release replica ignores the query, so its response is used only if the request's older fields express the
+//! same filter.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ pub(crate) struct Filters {
     search: Option<String>,
     #[command(flatten)]
     pub(crate) labels: Labels,
-    /// Match only entries created at or after this time: 2h (ago), yesterday, 14:30, 2026-12-24
+    /// Match only entries created at or after this time. Examples: 2h (two hours ago), yesterday, 14:30, 2026-12-24
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Match only entries created before this time
@@ -84,7 +84,7 @@ pub(crate) struct Search {
 pub(crate) enum Listing {
     /// The first entries by id.
     First,
-    /// Like `First`, but the caller also applies the label selector to the response.
+    /// The first entries by id, with the label selector also applied on the client.
     Labelled,
     /// The newest entries, printed oldest first.
     Newest,
@@ -177,7 +177,7 @@ impl Search {
             return Ok(None);
         }
         let (mut items, source) = list(client.clone(), self.limit).await?;
-        // An item whose sort key changes between two pages can be on both.
+        // Remove duplicates: an item appears on two pages if its sort key changed between the requests.
         let mut seen = BTreeSet::new();
         items.retain(|item| seen.insert(item.key()));
         out.list(&items, source)?;
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn newest_entries_need_one_page_and_old_replica_never_gives_wrong_list() {
+    async fn list_of_newest_entries_is_correct_with_both_old_and_new_replicas() {
         let last = vec![2_497, 2_498, 2_499];
         assert_eq!(newest(Query::default(), true).await.unwrap(), (last.clone(), 1));
         assert_eq!(newest(Query::default(), false).await.unwrap(), (last, 4));

@@ -87,7 +87,7 @@ impl Global {
     }
 }
 
-/// The context whose certificate a session presents.
+/// The saved context and credential that a session uses.
 #[derive(Debug)]
 pub(crate) struct Stored {
     /// The directory that holds the contexts.
@@ -112,7 +112,7 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     /// The context's name; empty when a token is used without one.
     pub(crate) name: String,
-    /// `None` if a token is used.
+    /// The saved context and credential, or `None` if the session uses a token.
     stored: Option<Stored>,
     learning: Option<JoinHandle<Option<StatusResponse>>>,
     /// The task that updates the credential's root CAs. It also runs with `--endpoint`, which does not affect trust.
@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn context_adds_live_replicas_and_drops_only_removed_ones() {
+    fn context_refresh_adds_new_replicas_and_drops_only_removed_ones() {
         let mut context = Context {
             cluster_id: String::new(),
             endpoints: ["vip:7441", "gone:7441", "reused:7441"]

@@ -8,7 +8,7 @@ use crate::shared::failure::{Failure, Result};
 /// files. These signals stay caught afterwards, so call this only shortly before the command exits.
 pub(crate) async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut kinds = vec![SignalKind::interrupt(), SignalKind::terminate()];
-    // A handler would undo `nohup`.
+    // Do not handle SIGHUP if it is being ignored, because a handler would cancel the effect of `nohup`.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     kinds.extend((!palyra_node::run::ignores_hangup(&status)).then(SignalKind::hangup));
     let mut arrivals = Vec::new();

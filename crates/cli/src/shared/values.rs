@@ -62,7 +62,7 @@ pub(crate) fn one_of(words: &'static [&'static str]) -> Words {
     Words(words)
 }
 
-/// See [`one_of`].
+/// The clap value parser that [`one_of`] returns. It suggests its words but accepts any value.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Words(&'static [&'static str]);
 
@@ -89,14 +89,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn label_requires_non_empty_key() {
+    fn label_option_requires_a_non_empty_key() {
         assert_eq!(parse_label("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
         assert_eq!(parse_label("a="), Ok(("a".to_owned(), String::new())));
         assert!(parse_label("=b").is_err() && parse_label("a").is_err());
     }
 
     #[test]
-    fn sizes_accept_short_binary_and_decimal_units() {
+    fn size_parser_accepts_binary_and_decimal_units() {
         for text in [
             "512m",
             "+512M",

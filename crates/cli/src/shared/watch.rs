@@ -92,7 +92,7 @@ pub(crate) fn after(index: u64) -> StreamEventsRequest {
 
 /// Waits for new journal rows, and batches those that arrive close together.
 pub(crate) async fn changed(feed: &mut Events, index: &mut u64) -> Result {
-    // The batch deadline starts at the first change, so that a constantly busy cluster is still shown.
+    // Start the batch timer at the first change and never extend it, so that a busy cluster still produces output.
     let mut until = None;
     loop {
         let event = match until {
@@ -110,7 +110,7 @@ pub(crate) async fn changed(feed: &mut Events, index: &mut u64) -> Result {
                     .fold(*index, |max, at| max.max(at.index));
                 until.get_or_insert_with(|| Instant::now() + GATHER);
             }
-            // The next fetch includes whatever the gap hid, so skip ahead without reporting it.
+            // Skip the missing rows silently, because the next fetch of the list includes their effects.
             Event::Gap { rescan, .. } => {
                 *index = (*index).max(rescan);
                 feed.go_on_after(rescan);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_reports_only_differences() {
+    fn list_watch_reports_only_added_changed_and_removed_items() {
         let before = by_key(vec![Thing("a", 1), Thing("b", 1), Thing("c", 1)]);
         let after = by_key(vec![Thing("a", 1), Thing("b", 2), Thing("d", 1)]);
         let changes: Vec<(Change, &str)> = difference(&before, &after)

@@ -59,7 +59,7 @@ mod tests {
     use super::{Failure, classify, explain_old_release};
 
     #[test]
-    fn unimplemented_status_reports_release_without_backups() {
+    fn backup_error_explains_that_an_old_replica_cannot_write_backups() {
         let Failure::Answered(error) = classify(&tonic::Status::unimplemented("")) else {
             panic!("the status is an answer");
         };

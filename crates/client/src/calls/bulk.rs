@@ -15,11 +15,11 @@ const COMMIT_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BulkAction {
-    /// Rejects new jobs for the nodes, and gives them no new runs. Accepted work continues.
+    /// Makes the nodes accept no new jobs or runs. Work that they have already accepted continues.
     CordonNodes,
     /// Lets the nodes accept new work again.
     UncordonNodes,
-    /// Asks devices to rotate their certificate and key. Without `states`, selects trusted devices.
+    /// Asks devices to rotate their certificate and key. Selects trusted devices unless the query has `states`.
     RotateDevices,
     /// Gives the workers no new runs. Their current runs may continue until the deadline.
     DrainWorkers,
@@ -27,9 +27,9 @@ pub enum BulkAction {
     ReleaseWorkers,
     /// Revokes the workers' leases, and gives them no work until they are reverified.
     QuarantineWorkers,
-    /// Cancels jobs. Without `states`, selects unfinished jobs.
+    /// Cancels jobs. Selects unfinished jobs unless the query has `states`.
     CancelJobs,
-    /// Cancels runs. Without `states`, selects unfinished runs.
+    /// Cancels runs. Selects unfinished runs unless the query has `states`.
     CancelRuns,
 }
 

@@ -1,4 +1,4 @@
-//! Calls about the replicas themselves (leadership, snapshots, diagnostics), and the poll of `palyra login`.
+//! Calls that manage the replicas (leadership, snapshots, diagnostics), and the call that `palyra login` polls.
 
 use palyra_proto::access::v1::login_service_client::LoginServiceClient;
 use palyra_proto::access::v1::{PollLoginRequest, PollLoginResponse};
@@ -42,7 +42,7 @@ impl Client {
         self.call(calls::COLLECT_LOGS, request.clone()).await
     }
 
-    /// Checks whether this client's token was approved in a browser, and adds the listed replicas to the pool.
+    /// Checks whether the user has approved this client's login. Also adds the replicas in the response to the pool.
     pub async fn poll_login(&self) -> Result<PollLoginResponse, Error> {
         let poll = |channel| async move {
             LoginServiceClient::new(channel)

@@ -46,7 +46,7 @@ impl Client {
             .await
     }
 
-    /// Removes a revoked device, and waits as [`Client::revoke_device`] does.
+    /// Removes a revoked device, and waits up to `wait_ms` (10 seconds if 0) until all replicas enforce the removal.
     pub async fn remove_device(
         &self,
         mut request: RemoveDeviceRequest,
@@ -86,7 +86,7 @@ impl Client {
         self.wait_dispatch_with(request).await
     }
 
-    /// Like [`Client::wait_dispatch_change`], but takes the whole request.
+    /// Waits for a job to finish or to change its state, with all options given in `request`.
     pub async fn wait_dispatch_with(&self, request: WaitRequest) -> Result<WaitResponse, Error> {
         self.long_poll(calls::WAIT_DISPATCH, request, |r| &mut r.wait_ms, 0)
             .await
@@ -122,15 +122,15 @@ impl Client {
             .await
     }
 
-    /// Returns the entries of a task's tape from a given position. Waits up to `wait_ms` if there are none yet.
+    /// Returns a task's event history (its tape) from a given position. Waits up to `wait_ms` if there is nothing new.
     pub async fn read_tape(&self, request: ReadTapeRequest) -> Result<ReadTapeResponse, Error> {
         let mut call = calls::READ_TAPE;
         call.wait = Duration::from_millis(request.wait_ms);
         self.call(call, request).await
     }
 
-    /// Makes a call, and sets the field `wait_ms` to the remaining time before each attempt. The field is at least
-    /// `min_ms`, because the server gives 0 a special meaning in some calls.
+    /// Makes a long-poll call, setting the request's `wait_ms` to the remaining time before each attempt. Never sets it
+    /// below `min_ms`, because 0 has a special meaning in some calls.
     async fn long_poll<Q: Message + Clone, A: Message + Default>(
         &self,
         mut call: Call<Q, A>,

@@ -11,7 +11,7 @@ use crate::pool::Repeat;
 
 /// The longest time that a replica allows for a model call.
 const CALL_MAX: Duration = Duration::from_secs(3_600);
-/// A replica that cannot serve a model call returns an error within this time.
+/// The time within which a replica rejects a model call that it cannot serve. A longer attempt counts as accepted.
 const QUICK: Duration = Duration::from_millis(500);
 
 /// The streamed response of a model. Dropping it cancels the call.
@@ -35,8 +35,8 @@ impl ModelResponse {
 impl Client {
     /// Sends an OpenAI API request. Fails over to other replicas until the first byte of a response arrives.
     pub async fn call_model(&self, request: wire::CallModelRequest) -> Result<ModelResponse, Error> {
-        // A model may be slow, but an unavailable cluster must fail fast. So the client's timeout runs only while no
-        // attempt has lasted longer than `QUICK`.
+        // A model may be slow, but an unavailable cluster must fail fast. So the client's timeout is suspended while an
+        // attempt lasts longer than `QUICK`.
         let (trying, mut seen) = tokio::sync::watch::channel(false);
         let send = |channel| {
             let (request, trying) = (request.clone(), &trying);

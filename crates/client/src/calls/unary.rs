@@ -1,7 +1,7 @@
-//! Sends a unary call from its description in the table of calls ([`Call`]).
+//! Sends a unary call, given its entry in the table of calls ([`Call`]).
 //!
-//! Messages cross the retry loop as bytes. The loop and the gRPC client are therefore compiled once, rather than once
-//! for each call in each crate that makes it.
+//! The retry loop handles messages as encoded bytes. So the loop and the gRPC client are compiled only once, rather
+//! than for each message type in each calling crate.
 
 use std::pin::Pin;
 use std::sync::OnceLock;
@@ -26,7 +26,7 @@ pub(super) struct Plan {
     path: &'static str,
     repeat: Repeat,
     limits: Limits,
-    /// The request id of a mutation, which its errors report.
+    /// The request id of a mutation, to include in its errors.
     request_id: Option<String>,
 }
 

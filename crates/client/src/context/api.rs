@@ -41,7 +41,7 @@ impl Context {
         })
     }
 
-    /// Returns whether this context was created by [`Context::for_tokens`].
+    /// Returns whether this context authenticates with a token instead of a certificate.
     #[must_use]
     pub fn is_for_tokens(&self) -> bool {
         self.cluster_id.is_empty()
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn api_settings_and_login_token_round_trip() {
+    fn api_settings_and_login_token_can_be_saved_and_read_back() {
         let text = include_str!("../../tests/golden/ci.api.toml");
         let home = tempfile::tempdir().unwrap();
         let context = Context::for_tokens("ci", Vec::new()).unwrap();

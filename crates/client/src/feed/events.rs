@@ -86,7 +86,7 @@ pub enum Event {
 pub struct Bookmark {
     /// The id of the cluster that the cursor belongs to.
     pub cluster_id: String,
-    /// The last delivered row, or a later position if there were no rows for the reader up to it.
+    /// The position up to which the feed has been read. It may be past the last row if later rows were filtered out.
     pub cursor: Cursor,
 }
 
@@ -217,7 +217,7 @@ impl Events {
         self.request.after
     }
 
-    /// Returns the log index, replica and age of the last [`Event::CaughtUp`].
+    /// Returns the read metadata (log index, replica and staleness) of the last [`Event::CaughtUp`].
     #[must_use]
     pub fn read(&self) -> Option<ReadInfo> {
         self.read
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_advance_cursor_and_never_move_it_back() {
+    fn heartbeats_never_move_the_feed_cursor_backwards() {
         let mut events = events(StreamEventsRequest {
             from_first: true,
             ..StreamEventsRequest::default()
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_or_out_of_order_row_fails_feed() {
+    fn event_feed_fails_on_a_duplicate_or_out_of_order_row() {
         for again in [at(3, 1), at(3, 0), at(2, 9)] {
             let mut events = events(StreamEventsRequest::default());
             events.take(rows(&[at(3, 0), at(3, 1)], at(3, 1))).unwrap();
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn feed_resumes_after_rescan_index_following_gap() {
+    async fn event_feed_can_resume_at_a_later_index_after_a_gap() {
         let mut events = events(StreamEventsRequest {
             after: Some(at(1, 0)),
             ..StreamEventsRequest::default()
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn bookmark_round_trips_through_text() {
+    fn feed_bookmark_can_be_printed_and_parsed_back() {
         let text = "01ARZ3NDEKTSV4RRFFQ69G5FAV/81.2";
         let bookmark: Bookmark = text.parse().unwrap();
         assert_eq!(bookmark.to_string(), text);

@@ -120,7 +120,7 @@ impl Follow {
         self.request.after
     }
 
-    /// Returns the log index, replica and age of the last response, or `None` before the first.
+    /// Returns the read metadata (log index, replica and staleness) of the last response, or `None` before the first.
     #[must_use]
     pub fn read(&self) -> Option<ReadInfo> {
         self.read
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rows_are_delivered_once_and_advance_cursor() {
+    async fn journal_feed_delivers_each_row_only_once() {
         let mut feed = follow(TailRequest {
             follow: true,
             last: 5,
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn gap_is_reported_before_following_rows() {
+    async fn journal_feed_reports_a_gap_before_the_rows_that_follow_it() {
         let mut feed = follow(TailRequest {
             follow: true,
             ..TailRequest::default()

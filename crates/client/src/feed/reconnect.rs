@@ -1,4 +1,4 @@
-//! The reconnect loop of the feeds. [`Reconnector`] opens a stream at some replica, backs off, and gives up in time.
+//! [`Reconnector`] reopens a feed's stream at any replica, with backoff, until an optional timeout expires.
 //!
 //! The replica whose stream broke is tried last. The backoff doubles up to one second with full jitter, also when
 //! streams open and then close immediately. The backoff state survives the cancellation of an attempt.
@@ -22,7 +22,7 @@ const BACKOFF_MAX_MS: u64 = 1_000;
 const BACKOFF_MIN_MS: u64 = 50;
 /// The timeout for opening a stream. The replica may have to confirm the read with the leader first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
-/// A stream that stayed open this long was healthy even if it sent nothing, so its loss resets the backoff.
+/// A stream that stays open this long counts as healthy even if it sent nothing, so the backoff is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// An open stream, with the replica's address and the time when it was opened.
@@ -33,7 +33,7 @@ pub(crate) struct OpenStream<T> {
     since: Instant,
 }
 
-/// The outcome of an attempt to open a stream, unless the feed has failed permanently.
+/// The outcome of an attempt to open a stream. A permanent failure is returned as an error instead.
 #[derive(Debug)]
 pub(crate) enum OpenOutcome<T> {
     /// The stream is open.

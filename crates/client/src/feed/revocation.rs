@@ -39,7 +39,7 @@ pub struct Revocation {
 }
 
 impl Client {
-    /// Follows the revocation of a device (id, prefix or name) until no replica serves it, for at most `wait`.
+    /// Follows the revocation of a device (id, prefix or name) until all replicas enforce it, for at most `wait`.
     #[must_use]
     pub fn revocation(&self, device: &str, wait: Duration) -> Revocation {
         Revocation {
@@ -67,7 +67,7 @@ impl Revocation {
             let Some(open) = &mut self.stream else {
                 let request = WatchRevocationRequest {
                     device_id: self.device.clone(),
-                    // At least 1 ms, so that the final progress is fetched even when no time is left. 0 means 10 s.
+                    // Send at least 1 ms even if no time is left, because the server treats 0 as its default of 10 s.
                     wait_ms: u32::try_from(left.as_millis())
                         .unwrap_or(u32::MAX)
                         .clamp(1, MAX_WAIT_MS),

@@ -44,7 +44,7 @@ impl Socket {
         } else {
             setsockopt(&socket, sockopt::Ipv6RecvErr, &true)
         };
-        // Ignore a failure: without this option, a dead replica is only noticed later.
+        // Ignore a failure, because the option only helps to detect a dead replica sooner.
         let _ = told;
         socket.set_nonblocking(true)?;
         Ok(Arc::new(Socket {

@@ -66,7 +66,7 @@ fn literals(source: &str) -> Vec<Text> {
                         c => text.push(c),
                     }
                 }
-                // Byte strings belong to data formats and are not hints.
+                // Skip byte strings, because they hold binary data and not messages for users.
                 found.extend((before != 'b').then_some(Text { line: begun, text }));
             }
             _ => {}
@@ -128,7 +128,7 @@ fn is_taken(command: &str, tree: &Tree) -> bool {
 }
 
 #[test]
-fn every_hint_parses_as_command() {
+fn every_command_suggested_in_a_message_is_valid() {
     let tree = super::tree();
     let (mut count, mut problems) = (0, Vec::new());
     let mut folders = vec![Path::new("..").to_path_buf()];
@@ -156,7 +156,7 @@ fn every_hint_parses_as_command() {
 }
 
 #[test]
-fn hint_with_missing_argument_is_detected() {
+fn check_of_suggested_commands_detects_a_missing_argument() {
     let tree = super::tree();
     let found = commands(
         "approve it (`palyra pairing approve {0} {how}`), or: palyra pairing reject {0}, and wait",
@@ -179,7 +179,7 @@ fn hint_with_missing_argument_is_detected() {
 }
 
 #[test]
-fn hints_repeat_given_data_directory() {
+fn suggested_agent_commands_include_the_users_data_dir_option() {
     let hint = |words: &[&str]| {
         let matches = super::tree().get_matches_from([&["palyra"], words].concat());
         with_data_dir("`palyra node stop`, palyra node ls", agent_data_dir(&matches))
@@ -194,7 +194,7 @@ fn hints_repeat_given_data_directory() {
 }
 
 #[test]
-fn examples_stay_valid_when_wrapped_at_80_columns() {
+fn help_examples_stay_valid_when_wrapped_at_80_columns() {
     let help = |noun, verb| {
         let shown = super::tree()
             .term_width(COLUMNS)

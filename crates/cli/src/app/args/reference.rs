@@ -24,7 +24,7 @@ fn markdown(text: &str) -> String {
     Vec::from_iter(text.split('`').enumerate().map(escape)).join("`")
 }
 
-/// One list item: the argument's spelling, help, values, default and environment variable.
+/// Formats an argument as a Markdown list item, with its name, help, values, default and environment variable.
 fn item(arg: &Arg) -> String {
     let short = arg.get_short().map(|short| format!("-{short}, "));
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
@@ -48,7 +48,7 @@ fn item(arg: &Arg) -> String {
     format!("- `{}{arg}`: {}.\n", short.unwrap_or_default(), parts.join(". "))
 }
 
-/// Appends `command` and its visible subcommands.
+/// Appends the documentation of `command` and its visible subcommands to `page`.
 fn describe(command: &Tree, path: &str, page: &mut String) {
     let about = markdown(&command.get_about().unwrap().to_string());
     let is_noun = !path.contains(' ');

@@ -35,16 +35,16 @@ pub(crate) enum Verb {
 pub(crate) struct Set {
     /// The budget's name
     name: String,
-    /// The most tokens (prompts plus responses) per window, such as 5000, 200k or 1.5M
+    /// The maximum number of tokens (prompts plus responses) per time window, such as 5000, 200k or 1.5M
     #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     tokens: Option<u64>,
-    /// The most model calls per window
+    /// The maximum number of model calls per time window
     #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     requests: Option<u64>,
-    /// The window after which usage resets, in UTC: minute, hour, day or month
+    /// The time window after which usage resets: minute, hour, day or month (in UTC)
     #[arg(long, value_name = "WINDOW")]
     per: Option<String>,
-    /// Count only the calls of this operator, or of one token (OPERATOR/TOKEN)
+    /// Count only the calls of this operator, or of one API token (OPERATOR/TOKEN)
     #[arg(long)]
     principal: Option<String>,
     /// Apply the limits to each operator separately, instead of to their total
@@ -62,7 +62,7 @@ pub(crate) struct Set {
 }
 
 impl Set {
-    /// Raising a limit must not drop the budget's filters, so they come from `known`.
+    /// Builds the request. Omitted options come from `known`, so that raising a limit keeps the budget's filters.
     fn request(self, request_id: String, known: BudgetInfo) -> SetBudgetRequest {
         let each = self.each.then(|| palyra_state::models::EACH.to_owned());
         SetBudgetRequest {
@@ -79,7 +79,7 @@ impl Set {
     }
 }
 
-/// Parses a count such as `200k`. A comma may only separate thousands, because many readers take `1,5M` for 1.5M.
+/// Parses a count such as `200k`. Commas may only separate thousands, because `1,5M` means 1.5M in many countries.
 fn parse_count(typed: &str) -> std::result::Result<u64, &'static str> {
     let plain = typed.trim().to_lowercase().replace(['_', ' '], "");
     let units = [("k", 3), ("m", 6), ("b", 9), ("g", 9)];
@@ -99,7 +99,7 @@ fn parse_count(typed: &str) -> std::result::Result<u64, &'static str> {
         .ok_or("write a whole number, such as 5000, 200k or 1.5M")
 }
 
-/// One budget, or one operator's share of it.
+/// The usage of one budget, either in total or by one operator.
 #[derive(Serialize)]
 struct UsageView {
     name: String,

@@ -1,4 +1,4 @@
-//! A model call that fails over to another replica, as long as only keep-alive comments have been received.
+//! A model call that can fail over to another replica until the first part of the response arrives.
 
 use palyra_client::{Client, Error, ModelResponse};
 use palyra_openai::front::KEEP_ALIVE;
@@ -35,7 +35,7 @@ impl Call {
             Err(lost) if self.retries > 0 => {
                 self.retries -= 1;
                 self.pieces = self.client.call_model(self.request.clone()).await?;
-                // The caller already has the first attempt's headers, so only a successful stream can continue it.
+                // The caller already has the first attempt's headers, so accept the retry only if its status is 200.
                 let first = self.pieces.next().await?.filter(|first| first.status == 200);
                 Some(first.ok_or(lost)?)
             }

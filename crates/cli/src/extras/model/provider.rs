@@ -41,33 +41,33 @@ pub(crate) struct Set {
     /// The base URL of an OpenAI-compatible server, or `test` for the built-in test provider
     #[arg(long)]
     url: String,
-    /// A model that the provider serves. NAME=UPSTREAM offers it under another name. Can be repeated
+    /// A model that the provider serves. Use NAME=UPSTREAM to rename the provider's model. Can be repeated
     #[arg(long = "model", value_name = "NAME", required = true, value_delimiter = ',')]
     models: Vec<String>,
-    /// The secret that holds the provider's API key; set it with --tool provider.NAME. Repeat for more headers
+    /// The secret with the provider's API key. Create that secret with --tool provider.NAME. Can be repeated
     #[arg(long = "secret", value_name = "NAME")]
     secrets: Vec<String>,
     /// The failover order among the providers of a model. The lowest number is tried first
     #[arg(long, value_name = "N", default_value_t = 0)]
     priority: u32,
-    /// The server runs on each replica's localhost, so the egress policy does not apply to it
+    /// Declare that the provider runs on each replica's localhost, where the egress policy does not apply
     #[arg(long)]
     loopback: bool,
     /// How long the provider may send nothing before the call counts as failed
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_limit)]
     idle_timeout: Duration,
-    /// How many response tokens a call reserves from budgets at a time. Raise it for models with hidden reasoning
+    /// How many response tokens a call reserves from its budgets at a time. Raise this if the model hides its reasoning
     #[arg(long, value_name = "TOKENS", default_value_t = 512)]
     step: u32,
     #[command(flatten)]
     settings: Settings,
 }
 
-/// How requests to a provider differ from the default.
+/// Settings that adapt requests to a provider whose API differs from OpenAI's.
 #[derive(Debug, Args, Serialize)]
 #[command(next_help_heading = "Settings for providers that differ from OpenAI")]
 struct Settings {
-    /// Request complete responses, for a provider that cannot stream
+    /// Request each response in one piece, for a provider that cannot stream
     #[arg(long)]
     no_stream: bool,
     /// A request field to remove, such as stream_options or messages.reasoning_content. Can be repeated
@@ -76,7 +76,7 @@ struct Settings {
     /// The request field that carries the response's token limit. Default: the field that the client used
     #[arg(long, value_name = "FIELD", value_parser = palyra_openai::LIMIT_FIELDS)]
     max_tokens_field: Option<String>,
-    /// A header to send with each request. Can be repeated. Every role can read it, so use --secret for keys
+    /// A header to send with each request. Can be repeated. All operators can read it, so use --secret for API keys
     #[arg(long = "header", value_name = "NAME: VALUE")]
     headers: Vec<String>,
     /// A client header to forward to the provider, such as anthropic-beta. Can be repeated
@@ -187,10 +187,10 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-/// A replica of an older release would ignore the settings, and store the provider without them.
+/// Fails if the cluster is too old for provider settings, because an old replica would silently drop them.
 async fn require_settings(client: &Client) -> Result {
     let status = client.status().await?;
-    // Check the replicas too: the cluster's feature level is raised shortly after theirs.
+    // Check each replica's level too, because the cluster's level rises only shortly after all replicas are upgraded.
     if status.feature_level >= 5 || status.replicas.iter().all(|replica| replica.feature_level >= 5) {
         return Ok(());
     }

@@ -116,7 +116,7 @@ async fn answer(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
 }
 
 fn api_error(error: palyra_client::Error) -> ApiError {
-    // This must be the size limit: a replica reports every other invalid request as an OpenAI error.
+    // The request must have been too large, because a replica reports other invalid requests in OpenAI's error format.
     if error.class == Class::Invalid {
         return ApiError::new(
             413,

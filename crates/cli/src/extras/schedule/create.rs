@@ -63,7 +63,7 @@ pub(crate) struct Create {
     /// Pause the schedule after this many consecutive failures. Default: never
     #[arg(long, value_name = "N")]
     pause_after: Option<u32>,
-    /// The time limit for each job or run. Default: the same as for one that you start yourself
+    /// The time limit for each job or run. Default: the same as for a job or run started by hand
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     deadline: Option<Duration>,
     /// The paths that each run may access, as for `palyra run start`. Can be repeated
@@ -72,7 +72,7 @@ pub(crate) struct Create {
     /// A resource limit for each run, as for `palyra run start`. Can be repeated
     #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "node")]
     limits: Vec<(String, String)>,
-    /// With --tool: run only on a worker that has all of these labels: role=web,site=brno. Can be repeated
+    /// With --tool: run only on a worker that has all of these labels, such as role=web,site=brno. Can be repeated
     #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
     labels: Vec<Selector>,
     /// Overwrite an existing schedule with this name

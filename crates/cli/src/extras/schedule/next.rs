@@ -22,7 +22,7 @@ pub(crate) struct Next {
     /// The time zone. Default: the schedule's zone, or UTC
     #[arg(long)]
     zone: Option<String>,
-    /// Show occurrences after this time. A time without an offset is read in the zone of the output
+    /// Show occurrences after this time. If it has no UTC offset, the schedule's time zone or --zone applies
     #[arg(long, value_name = "TIME")]
     after: Option<String>,
     /// The number of occurrences to show

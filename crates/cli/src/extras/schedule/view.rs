@@ -152,7 +152,7 @@ impl ScheduleView {
         }
     }
 
-    /// The settings of its job or run. Those with default values are empty.
+    /// The settings of the schedule's job or run, as labelled lines. A setting with its default value is empty.
     fn settings(&self) -> [(&'static str, String); 9] {
         let unless = |default: &str, text: String| if text == default { String::new() } else { text };
         let duration = |ms: u64| if ms == 0 { String::new() } else { span(ms) };

@@ -21,7 +21,7 @@ use crate::shared::values::parse_label;
 pub(crate) struct Start {
     /// The prompt, or - to read it from standard input
     prompt: String,
-    /// The model that drives the task
+    /// The language model that works on the task
     #[arg(long)]
     model: String,
     /// The system message for the model
@@ -39,7 +39,7 @@ pub(crate) struct Start {
     /// A resource limit for the task's runs, as for `palyra run start`. Can be repeated
     #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, requires = "tools")]
     limits: Vec<(String, String)>,
-    /// The project to count the usage against. Needed only if you belong to several
+    /// The project to charge the usage to. Needed only if you belong to several projects
     #[arg(long)]
     project: Option<String>,
     /// The maximum number of model calls
@@ -48,10 +48,10 @@ pub(crate) struct Start {
     /// The time limit for the whole task, including waits for approval. At most 7d
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_limit)]
     deadline: Duration,
-    /// The time limit for each job or run. Default: the same as for one that you start yourself
+    /// The time limit for each job or run. Default: the same as for a job or run started by hand
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     step_timeout: Option<Duration>,
-    /// Exit as soon as the task is accepted, without following its tape
+    /// Exit as soon as the task is accepted, without printing its progress
     #[arg(long)]
     no_wait: bool,
 }

@@ -1,4 +1,4 @@
-//! Prints, follows and verifies a task's tape. Following continues on another replica if one fails.
+//! Prints, follows and verifies a task's tape (event history). Following fails over to another replica if needed.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column};
 use crate::shared::output::{Record, note};
 
-/// The length of one long poll for new entries. After it, the client can leave a replica that lost its quorum.
+/// The duration of one long poll for new entries. Between polls, the client can leave a replica that has no quorum.
 const WAIT_MS: u64 = 5_000;
 /// The largest saved tape, in bytes. JSON escapes can expand one byte to six.
 const FILE_MAX: u64 = 16 * limits::TAPE_BYTES;
@@ -56,7 +56,7 @@ impl EntryView {
                     .iter()
                     .map(|call| text(&call["function"]["name"]))
                     .collect();
-                // The model's final response is printed with the next entry.
+                // Print nothing for the model's final response, because the next entry shows it.
                 if names.is_empty() {
                     String::new()
                 } else {
@@ -135,7 +135,7 @@ pub(super) fn verify(global: &Global, file: &Path) -> Result {
     let mut previous = &last.task;
     for it in &entries {
         let fields = [&it.kind, &it.tool, &it.work_id, &it.text].map(String::as_str);
-        // Only the last field may contain newlines. Otherwise text could move between fields under the same hash.
+        // Only the last field may contain newlines. Otherwise text could move between fields without changing the hash.
         let is_formed = it.task == last.task && !fields[..3].concat().contains('\n');
         if !is_formed || tasks::link(previous, it.number, it.at_ms, fields).to_string() != it.hash {
             note(&format!(

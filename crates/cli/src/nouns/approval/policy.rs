@@ -37,12 +37,12 @@ enum Switch {
     Off,
 }
 
-/// Whether unbound grants may be used.
+/// Whether to accept unbound grants, which restrict neither a run's parameters nor its network access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Unbound {
-    /// Unbound grants may be created and used
+    /// Accept grants that restrict neither parameters nor network access
     Allow,
-    /// Unbound grants are rejected, including those that are already active
+    /// Reject grants that restrict neither parameters nor network access, even if they are already active
     Forbid,
 }
 
@@ -56,10 +56,10 @@ pub(crate) struct Set {
     /// How long a grant request waits for a decision before it expires, from 1s to 7d
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     wait_for: Option<Duration>,
-    /// The longest --ttl of a session or timeboxed approval, at most 7d. Use 0 to forbid such approvals
+    /// The maximum --ttl of approvals with --scope session or timeboxed, up to 7d. Use 0 to forbid those scopes
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     max_timebox: Option<Duration>,
-    /// Whether to accept grants that fix neither parameters nor network. Older clients can request only these
+    /// Whether to accept grants that restrict neither parameters nor network access. Older clients need such grants
     #[arg(long, value_enum, value_name = "RULE")]
     unbound_grants: Option<Unbound>,
 }
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policy_change_shows_old_and_new_value() {
+    fn approval_policy_change_shows_the_old_and_new_value() {
         let before = PolicyView::from(ApprovalPolicy {
             timeout_ms: 3_600_000,
             max_timebox_ms: 86_400_000,

@@ -41,7 +41,7 @@ pub(crate) struct ApprovalView {
     covered: u64,
 }
 
-/// One term of the run that the approval is limited to, such as its parameters.
+/// One condition that an approved run must meet, such as its exact parameters.
 #[derive(Debug, Clone, Serialize)]
 struct TermView {
     name: String,
@@ -146,7 +146,7 @@ impl ApprovalView {
         format!("{} ({flags})", option.label)
     }
 
-    /// The lines that describe the request. The terms replace the one-line summary, which may be truncated.
+    /// The lines that describe the request. Lists the full terms if there are any, since the summary may be truncated.
     fn request(&self) -> Vec<(&str, String)> {
         let mut facts = vec![
             ("approval", self.id.clone()),
@@ -181,7 +181,7 @@ impl ApprovalView {
         }
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this approval in table output.
     pub(crate) fn facts(&self) -> Vec<(&str, String)> {
         let now = wall_ms();
         let choices = self.options.iter().map(|option| self.choice(option));
@@ -281,7 +281,7 @@ mod tests {
     use palyra_proto::approval::v1::Prompt;
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn approval_list_fits_an_80_column_terminal() {
         let approval = |last, state: &str| {
             ApprovalView::from(ApprovalInfo {
                 id: id(last),

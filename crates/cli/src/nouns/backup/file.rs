@@ -24,13 +24,13 @@ use crate::shared::output::time::Moment;
 use crate::shared::output::{clock, note, table};
 use crate::shared::signals::interruptible;
 
-/// The timeout for recording a backup in the cluster, which may no longer exist.
+/// The timeout for recording a backup in the cluster. It is short because the cluster may no longer exist.
 const RECORDING: Duration = Duration::from_secs(10);
 /// The number of 256 KiB chunks between two syncs.
 const PIECES_PER_SYNC: usize = 64;
-/// The location of a backup that was read from a pipe or written to one.
+/// The placeholder shown as the location of a backup that was read from or written to a pipe.
 const STREAM: &str = "(stream)";
-/// The first feature level at which the cluster exports its key.
+/// The lowest feature level at which the key encryption key can be exported.
 const EXPORT_LEVEL: u32 = 4;
 
 fn refused(path: &Path, error: &Error) -> Failure {
@@ -48,14 +48,14 @@ fn refused(path: &Path, error: &Error) -> Failure {
     .into()
 }
 
-/// Whether `path` names a pipe or a file descriptor, so that it says nothing about where the backup is kept.
+/// Whether `path` is a pipe or a file descriptor rather than the place where the backup is stored.
 fn is_stream(path: &Path) -> bool {
     let descriptors = ["-", "/dev/stdin", "/dev/stdout", "/dev/fd", "/proc/self/fd"];
     let is_pipe = path.metadata().is_ok_and(|found| found.file_type().is_fifo());
     is_pipe || descriptors.iter().any(|name| path.starts_with(name))
 }
 
-/// The name of a backup in the report and in the cluster's record.
+/// A backup's location as printed and as recorded in the cluster: its absolute path, or `(stream)`.
 pub(super) fn location_of(path: &Path) -> String {
     if is_stream(path) {
         return STREAM.to_owned();
@@ -67,7 +67,7 @@ pub(super) fn location_of(path: &Path) -> String {
         .to_string()
 }
 
-/// Reads the header of a backup in a file or stream. `kek` is the key file that the command reads too.
+/// Reads the header of a backup in a file or stream. Fails if both `path` and the key file `kek` are standard input.
 pub(super) fn open(path: &Path, kek: Option<&Path>) -> Result<Reader<'static>> {
     if path.starts_with("s3:") {
         return Err(Failure::usage(

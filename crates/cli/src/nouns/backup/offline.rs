@@ -1,4 +1,4 @@
-//! Runs `palyrad offline` for operations that need the database, which the CLI does not link.
+//! Runs `palyrad offline` for operations that need the database library, which is not linked into the CLI.
 
 use std::io::{self, BufReader, Read, Write as _};
 use std::path::Path;
@@ -32,7 +32,7 @@ pub(super) fn ask<T: DeserializeOwned>(request: &Request) -> Result<T> {
     ask_with(request, Path::new(""), io::empty())
 }
 
-/// Runs the `palyrad` next to this program, or else the one in `PATH`, and sends it the request followed by `backup`.
+/// Runs `palyrad` (from this program's directory, or else from `PATH`) and sends it the request followed by `backup`.
 /// Keys are passed only through pipes.
 fn ask_with<T: DeserializeOwned>(request: &Request, path: &Path, backup: impl Read) -> Result<T> {
     crate::shared::preflight::forbid_core_dumps();
@@ -53,7 +53,7 @@ fn ask_with<T: DeserializeOwned>(request: &Request, path: &Path, backup: impl Re
     let request =
         serde_json::to_vec(request).map_err(|error| Failure::usage(error, "rename the file or directory"))?;
     let mut command = Command::new(&program);
-    // `PALYRAD_*` variables override one replica's configuration, but here they would apply to every directory.
+    // Remove `PALYRAD_*` variables: they are meant for one replica, but would apply to every data directory here.
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PALYRAD_"))
     {
         command.env_remove(name);
@@ -70,8 +70,8 @@ fn ask_with<T: DeserializeOwned>(request: &Request, path: &Path, backup: impl Re
         io::copy(&mut BufReader::with_capacity(PIPE, backup), &mut stdin)
     });
     let ended = child.wait_with_output().map_err(|error| failed(&error))?;
-    // A broken pipe means that `palyrad` exited early, and its response explains why. After any other read error it
-    // would wrongly report an intact backup as truncated.
+    // Ignore a broken pipe: `palyrad` exited early, and its response explains why. Report other errors here, because
+    // `palyrad` would wrongly describe an intact backup as truncated.
     if let Some(Err(error)) = sent
         && error.kind() != io::ErrorKind::BrokenPipe
     {

@@ -24,7 +24,7 @@ pub(crate) struct Recover {
     folders: Vec<PathBuf>,
     #[command(flatten)]
     new: NewCluster,
-    /// The key encryption key file. Needed if the directories have none and their kek.command cannot run here
+    /// The key encryption key file. Needed if the directories contain no key and their kek.command cannot run here
     #[arg(long, value_name = "FILE")]
     kek: Option<PathBuf>,
     /// Accept the data loss without asking for confirmation
@@ -61,7 +61,7 @@ pub(crate) fn run(global: &Global, recover: &Recover) -> Result {
 }
 
 fn loss(survey: &Survey) -> String {
-    // Entries after the applied index may come from a deposed leader, and other replicas may have replaced them.
+    // Count only applied entries, because later ones may come from a former leader and may have been overwritten.
     let index = survey.folders.first().map_or(0, |best| best.applied_index);
     match (survey.may_lose_writes, survey.known_lost_entries) {
         (false, _) => "no acknowledged write, unless these directories are outdated copies".to_owned(),

@@ -1,4 +1,4 @@
-//! `palyra backup restore`, and what it shares with `palyra cluster recover`: the new cluster's options and report.
+//! `palyra backup restore`. The options and report for the new cluster are shared with `palyra cluster recover`.
 
 use std::path::PathBuf;
 
@@ -44,13 +44,13 @@ pub(crate) struct NewCluster {
     /// The address for the replica to listen on
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     listen_host: Option<String>,
-    /// The host that others use to reach the replica. Nodes reconnect only to addresses of the old replicas
+    /// The host that others use to reach the replica. Nodes reconnect only if it is the address of an old replica
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     advertise_host: Option<String>,
     /// The first of the replica's six consecutive ports
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
-    /// The name of a new admin, for whom a context is created. Default: restored
+    /// The name of the admin to create in the new cluster. Its credential is saved as a context. Default: restored
     #[arg(long, value_name = "NAME")]
     operator: Option<String>,
     /// Reject certificates that the restored state does not know, such as those renewed after the backup
@@ -76,7 +76,7 @@ pub(super) fn run(global: &Global, restore: &Restore) -> Result {
 }
 
 impl NewCluster {
-    /// Builds the target. Fails early if the directory or the context name is already in use.
+    /// Builds the settings of the new cluster. Fails early if its directory or context name is already in use.
     pub(super) fn target(&self, global: &Global) -> Result<Target> {
         let data_dir = self
             .data_dir
@@ -188,8 +188,8 @@ fn ended_text(restored: &Restored) -> String {
     counts.collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the names of the new context and of the current one. The restore may be only a drill, so by default the
-/// current context does not change.
+/// Saves the new admin's context, and returns its name and the current context's name. By default the current context
+/// does not change, because the restore may be only a test.
 fn add_context(
     global: &Global,
     restored: &Restored,

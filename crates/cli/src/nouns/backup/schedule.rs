@@ -19,9 +19,9 @@ use crate::shared::output::time::{Moment, millis, parse_limit, span};
 
 /// The polling interval while waiting for the first backup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
-/// The feature level that brought session tokens, `--s3-ca` and `--s3-virtual-host`.
+/// The feature level that introduced S3 session tokens, `--s3-ca` and `--s3-virtual-host`.
 const OPTIONS_LEVEL: u32 = 5;
-/// The error code for a target that failed its test write.
+/// The error code for a failed test write to the backup destination.
 const TARGET_FAILED: &str = "E1402";
 
 /// The options of `palyra backup schedule`.
@@ -36,7 +36,7 @@ pub(crate) struct Schedule {
     /// The number of backups to keep. Use 0 to keep all
     #[arg(long, value_name = "N", default_value_t = 24)]
     keep: u32,
-    /// The time between trial restores. Use 0s to disable them
+    /// The time between automatic test restores. Use 0s to disable them
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = palyra_host::duration::parse)]
     trial_every: Duration,
     /// The URL of the S3-compatible store. Default: AWS S3
@@ -48,7 +48,7 @@ pub(crate) struct Schedule {
     /// Put the bucket into the host name (BUCKET.HOST) instead of the path
     #[arg(long)]
     s3_virtual_host: bool,
-    /// Also trust this PEM file: a private CA, or the store's self-signed certificate
+    /// A PEM file with an extra certificate to trust: a private CA, or the S3 server's self-signed certificate
     #[arg(long, value_name = "FILE")]
     s3_ca: Option<PathBuf>,
     /// The S3 access key id
@@ -60,7 +60,7 @@ pub(crate) struct Schedule {
     /// A file with the session token of temporary credentials. Default: AWS_SESSION_TOKEN
     #[arg(long, value_name = "FILE")]
     s3_session_token_file: Option<PathBuf>,
-    /// Replace the schedule without a test write to the new target
+    /// Change the schedule without first testing that the new destination is writable
     #[arg(long)]
     force: bool,
     /// Do not wait for the first backup
@@ -92,7 +92,7 @@ impl Schedule {
             ..Default::default()
         };
         if let Some(path) = &self.s3_ca {
-            // The file may hold the server's private key too, which stays on this machine.
+            // Send only the certificates, because the file may also contain the server's private key.
             let found =
                 palyra_pki::layout::certificates_from_pem(&read(path)?).filter(|found| !found.is_empty());
             let message = format!("{} contains no certificate in PEM", path.display());
@@ -105,7 +105,7 @@ impl Schedule {
         let mut secret = None;
         if schedule.target.trim().to_ascii_lowercase().starts_with("s3://") {
             secret = self.s3_secret_file.as_deref().map(read).transpose()?;
-            // The token in the environment belongs to the key in the environment.
+            // Use `AWS_SESSION_TOKEN` only with the access key from the environment, since the two belong together.
             if secret.is_none() || self.s3_access_key == variable("AWS_ACCESS_KEY_ID") {
                 token = token.or(variable("AWS_SESSION_TOKEN"));
             } else if token.is_none() && variable("AWS_SESSION_TOKEN").is_some() {
@@ -149,7 +149,7 @@ async fn replace(client: &Client, request: wire::SetBackupScheduleRequest) -> Re
         ));
     }
     match client.set_backup_schedule(request).await {
-        // The same exit code as for a first backup that fails.
+        // Exit with the same code as when the first backup fails.
         Err(error) if error.code == TARGET_FAILED => {
             let message = format!("{}; {}", error.message, error.next);
             return Err(Refusal {
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn region_and_session_token_come_from_environment() {
+    fn s3_region_and_session_token_are_read_from_the_environment() {
         let command = Schedule::augment_args(clap::Command::new("schedule"));
         let matches = command.get_matches_from(["schedule", "--to", "s3://b", "--s3-access-key", "key"]);
         let options = Schedule {

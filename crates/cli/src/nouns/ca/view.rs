@@ -9,7 +9,7 @@ use crate::shared::output::table::{Field, column, prefixed, wide};
 use crate::shared::output::time::Moment;
 use crate::shared::output::{Out, Record, Source};
 
-/// Hex digits of a fingerprint that a table shows.
+/// The number of hex digits of a fingerprint that tables show.
 const SHORT: usize = 16;
 
 #[derive(Serialize)]
@@ -322,7 +322,7 @@ mod tests {
     use crate::shared::output::check;
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn ca_list_fits_an_80_column_terminal() {
         let one = |replica: &str, fingerprint: &str| AuthorityInfo {
             replica: replica.to_owned(),
             number: 12,

@@ -93,8 +93,8 @@ pub(crate) fn run(global: &Global, init: &Init) -> Result {
     report(global, init, &newborn, &data_dir, &context)
 }
 
-/// Defers interrupts, because the remaining steps are short and useless if half done. If a signal cannot be caught, it
-/// may leave a staging directory, which the next `init` reports.
+/// Defers signals, so that `init` is not left half done. A signal that cannot be caught may still leave a staging
+/// directory behind, which the next `init` reports.
 fn hold_signals() -> [Option<Signal>; 3] {
     [
         SignalKind::interrupt(),
@@ -104,8 +104,8 @@ fn hold_signals() -> [Option<Signal>; 3] {
     .map(|kind| signal(kind).ok())
 }
 
-/// Reports staging directories that a killed `init` left next to `data_dir`. One left inside `data_dir` makes it
-/// non-empty, which is rejected anyway.
+/// Reports staging directories that a killed `init` left next to `data_dir`. There is no need to look inside
+/// `data_dir`, because a non-empty one is rejected anyway.
 fn tell_left_over(data_dir: &Path) {
     let (Some(parent), Some(name)) = (data_dir.parent(), data_dir.file_name()) else {
         return;
@@ -314,7 +314,7 @@ fn issue(
     authority
         .issue_from_csr(&csr, id, validity_ms, names, now_ms, &mut fill_random)
         .map_err(|error| match error {
-            // The hosts come from the command line.
+            // Invalid host names are the user's mistake, because they come from the command line.
             CaError::Names(what) => invalid(&what),
             other => defect(&other),
         })
@@ -333,8 +333,8 @@ fn recorded(issued: &IssuedCert) -> Result<NewCertificate> {
     })
 }
 
-/// Writes and syncs all files in a staging directory. That is next to `data_dir`, or inside it if it exists, because it
-/// may be a separate volume.
+/// Writes and syncs all files in a staging directory next to `data_dir`. If `data_dir` already exists, stages inside it
+/// instead, because it may be a separate volume.
 fn write_aside(data_dir: &Path, init: &Init, newborn: &NewCluster) -> Result<PathBuf> {
     let name = data_dir
         .file_name()
@@ -404,8 +404,8 @@ fn put_in_place(aside: &Path, data_dir: &Path) -> Result {
     sync_dir(data_dir.parent().unwrap_or(Path::new("/")))
 }
 
-/// Moves the staged files into an existing directory. The configuration goes last, because it marks a replica's
-/// directory.
+/// Moves the staged files into an existing directory. The configuration file is moved last, because its presence marks
+/// the directory as a replica's.
 fn move_up(aside: &Path, data_dir: &Path) -> Result {
     let fail = |error: std::io::Error| Failure::file("fill", data_dir, &error);
     let mut names = Vec::new();

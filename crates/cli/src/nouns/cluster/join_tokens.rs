@@ -11,7 +11,7 @@ use crate::shared::output::table::{Field, column, wide};
 use crate::shared::output::time::Moment;
 use crate::shared::output::{Record, view};
 
-/// The subcommands of `palyra cluster join-token ls`.
+/// The subcommands of `palyra cluster join-token`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List join tokens, without their secrets

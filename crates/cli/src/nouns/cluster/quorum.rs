@@ -27,7 +27,7 @@ pub(super) fn advice(voters: u32) -> String {
     format!("{voters} voters tolerate no more failures than {fewer}; {more} would tolerate {tolerated}")
 }
 
-/// A healthy cluster whose replicas have these feature levels, led by the first.
+/// The status of a healthy test cluster whose replicas have the given feature levels. The first replica is the leader.
 #[cfg(test)]
 pub(super) fn example(levels: &[u32]) -> StatusResponse {
     let replica = |(id, level): (u64, &u32)| ReplicaStatus {

@@ -48,7 +48,7 @@ pub(crate) struct Args {
 enum Step {
     Remove,
     Mint,
-    /// The successor has joined, and has this id and status.
+    /// The replacement replica has joined. Holds its id and status.
     Joined(u64, String),
 }
 
@@ -80,7 +80,7 @@ fn plan(status: &StatusResponse, args: &Args) -> Result<(RemovedReplica, Step)> 
         .iter()
         .find(|member| is_selected(member.id, &member.name));
     let removed = status.removed.iter().find(|old| is_selected(old.id, &old.name));
-    // A member with a removed replica's name is its successor if it has never started or is running.
+    // A member with the name of a removed replica is its replacement, unless it has started before and is now down.
     let is_successor =
         |member: &ReplicaStatus| removed.is_some() && (member.feature_level == 0 || runs(member));
     if let Some(member) = member.filter(|member| !is_successor(member)) {
@@ -112,7 +112,7 @@ fn plan(status: &StatusResponse, args: &Args) -> Result<(RemovedReplica, Step)> 
             .iter()
             .find(|new| new.name == *name && new.id > old.id)
     });
-    // A join that stopped at `allocated` has only reserved the name, which the next join reuses.
+    // The status `allocated` means that an unfinished join only reserved the name. The next join reuses it.
     let joined = successor.filter(|new| new.status != "allocated");
     Ok((
         old.clone(),
@@ -120,7 +120,7 @@ fn plan(status: &StatusResponse, args: &Args) -> Result<(RemovedReplica, Step)> 
     ))
 }
 
-/// Whether the replica is running. Uses `role`, because replicas of the first release forward no newer field.
+/// Whether the replica is running. Checks `role`, because first-release replicas drop newer fields when forwarding.
 fn runs(replica: &ReplicaStatus) -> bool {
     replica.reachable && replica.role != "diverged"
 }
@@ -160,7 +160,7 @@ fn commands(args: &Args, name: &str, old: &Address, token: &str) -> Vec<String> 
         Err(_) if host == "localhost" => "127.0.0.1",
         _ => "0.0.0.0",
     };
-    // An advertised port may belong to a proxy (such as 443). Fall back to the default if a replica cannot bind it.
+    // The advertised port may be a proxy's (such as 443), so use the default if it is outside a replica's port range.
     let port = match old.port().saturating_sub(layout::NODE_PORT) {
         port @ 1024..=65530 => port,
         _ => layout::BASE_PORT,
@@ -181,7 +181,7 @@ fn commands(args: &Args, name: &str, old: &Address, token: &str) -> Vec<String> 
 }
 
 async fn remove(client: &Client, old: &RemovedReplica) -> Result {
-    // The dead replica is in no quorum, so removing it costs no fault tolerance. The cluster still checks the quorum.
+    // Force the removal: a dead replica adds no fault tolerance. The cluster still checks that a quorum remains.
     let request = RemoveReplicaRequest {
         request_id: new_ulid(),
         replica_id: old.id,
@@ -195,7 +195,7 @@ async fn remove(client: &Client, old: &RemovedReplica) -> Result {
     Ok(())
 }
 
-/// Asks for confirmation, then checks the status again: the replica may have been slow, or have come back.
+/// Asks for confirmation, then checks that the replica is still down: it may have come back in the meantime.
 async fn make_sure(client: &Client, args: &Args, old: &RemovedReplica) -> Result {
     if !args.yes {
         let what = format!("{} (replica {}) will be removed permanently", old.name, old.id);
@@ -236,7 +236,8 @@ pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result
     let mut minted = None;
     if step == Step::Remove {
         make_sure(client, args, &old).await?;
-        // Create the token first, so that a rejected new name removes nothing. The old name is free only after removal.
+        // Create the token first, so that a rejected name removes nothing. The old name is free only after removal.
+        // wait.
         if name != old.name {
             minted = Some(super::mint(global, client, &name, args.ttl).await?);
         }
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_include_voter_counts() {
+    fn replica_replacement_errors_report_the_number_of_active_voters() {
         let mut status = example(&[4, 4, 4]);
         let words =
             |status: &StatusResponse, replica| planned(status, replica).unwrap_err().words().to_owned();
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_replace_resumes_and_keeps_successor() {
+    fn repeating_cluster_replace_resumes_without_removing_the_new_replica() {
         let mut status = example(&[4, 4, 4]);
         status.replicas[2].reachable = false;
         let (old, first) = planned(&status, " R3").unwrap();
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn printed_commands_reuse_old_address() {
+    fn join_command_for_a_replacement_replica_reuses_the_old_address() {
         let args = Args {
             data_dir: Some("/my data".into()),
             ..Args::default()

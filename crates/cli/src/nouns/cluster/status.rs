@@ -1,6 +1,6 @@
 //! `palyra cluster status`: prints the cluster and its replicas, once or on every change.
 //!
-//! Raft roles and reachability produce no journal rows, so the watch also polls once a second.
+//! Changes of Raft role or reachability are not in the journal, so `--watch` also polls once a second.
 
 use std::time::Duration;
 
@@ -22,11 +22,11 @@ use crate::shared::watch::{after, changed};
 
 /// The polling interval of `--watch`.
 const EVERY: Duration = Duration::from_secs(1);
-/// How long a watch waits for a response before it reports that there is none.
+/// How long `--watch` waits for a response before it reports a timeout.
 const ASK: Duration = Duration::from_secs(5);
 /// The clock skew above which a warning is printed.
 const SKEW_MS: u64 = 500;
-/// A replica without quorum contact for this long is reported as following no leader.
+/// After this long without contact with a quorum, a replica is reported as having no leader.
 const ALONE_MS: u64 = 5_000;
 
 /// The cluster, in the form that the CLI prints.
@@ -64,7 +64,7 @@ view! {
         metrics_addr: String,
         last_log_index: u64,
         applied_index: u64,
-        /// The number of log entries that the replica has not applied, relative to the longest known log.
+        /// How many log entries the replica has yet to apply, measured against the longest log of any replica.
         lag: u64 = 0,
         snapshot_index: u64,
         contact_age_ms: u64,
@@ -161,14 +161,14 @@ impl Record for ReplicaView {
 }
 
 impl ReplicaView {
-    /// An unreachable replica reports no figures, so its cell stays empty.
+    /// Returns `text`, or an empty cell if the replica is unreachable and so has reported no values.
     fn if_reachable(&self, text: String) -> String {
         if self.reachable { text } else { String::new() }
     }
 }
 
 impl StatusView {
-    /// The values that a watch compares. Constantly changing numbers, such as indexes, are excluded.
+    /// The values that `--watch` compares to detect a change. Numbers that change constantly are excluded.
     fn shape(&self) -> impl PartialEq + use<> {
         let replicas: Vec<_> = self
             .replicas
@@ -230,7 +230,7 @@ impl StatusView {
         format!("{head}\n{}", draw(&ReplicaView::columns(), &rows, style, true))
     }
 
-    /// The common version, such as `0.1.0`, or each replica's version if they differ.
+    /// The replicas' version (such as `0.1.0`) if they all have the same, or else each replica's version.
     fn versions(&self) -> String {
         let known = || self.shown().filter(|replica| !replica.version.is_empty());
         let first = known()
@@ -268,7 +268,7 @@ impl StatusView {
         }
     }
 
-    /// The fullest and the slowest disk.
+    /// Describes the fullest disk and the slowest disk among the replicas.
     fn disks(&self) -> String {
         let known = || self.shown().filter(|replica| replica.disk_bytes > 0);
         let fullest = known().min_by_key(|replica| replica.disk_free_bytes);
@@ -412,7 +412,8 @@ pub(crate) async fn watch(global: &Global, session: &Session) -> Result {
                 StatusView::from(answer)
             }
             Err(error) if error.retryable => {
-                // Report each error once. The feed does not report replicas that respond but have no quorum.
+                // Print each error once. This is needed because the event feed does not report a replica's loss of
+                // quorum.
                 if rendered.as_deref() != Some(error.message.as_str()) {
                     note(&format!("{}; still watching", error.message));
                     rendered = Some(error.message);
@@ -461,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn json_field_names_are_stable() {
+    fn cluster_status_json_has_stable_field_names() {
         let value = serde_json::to_value(view()).unwrap();
         assert_eq!((&value["voters"], &value["leader_id"]), (&2.into(), &1.into()));
         assert_eq!(value["replicas"][1]["reachable"], true);
@@ -469,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn diverged_unreachable_and_isolated_replicas_cause_warnings() {
+    fn cluster_status_warns_about_diverged_unreachable_and_isolated_replicas() {
         assert!(view().warnings().is_empty(), "{:?}", view().warnings());
         let mut differing = view();
         differing.replicas[1].state_hash = "bb".to_owned();
@@ -483,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_ignores_constantly_changing_fields() {
+    fn cluster_status_watch_ignores_fields_that_change_constantly() {
         let mut next = view();
         next.replicas[0].applied_index = 10;
         next.replicas[0].contact_age_ms = 7;
@@ -493,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn replica_list_fits_an_80_column_terminal() {
         let mut view = view();
         for replica in &mut view.replicas {
             replica.role = "follower".to_owned();

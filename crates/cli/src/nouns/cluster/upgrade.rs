@@ -15,7 +15,7 @@ use crate::shared::output::Source;
 use crate::shared::output::table::{column, draw, facts};
 use crate::shared::session::Session;
 
-/// Busy replicas report their status at slightly different times, so a lag up to this many entries is ignored.
+/// The lag, in log entries, that is ignored because busy replicas report their status at slightly different times.
 const LAG: u64 = 1_000;
 
 /// The subcommands of `palyra cluster upgrade`.
@@ -31,9 +31,9 @@ struct Upgrade {
     feature_level: u32,
     target_level: u32,
     target_version: String,
-    /// `upgrade`, `wait` or `done`.
+    /// The next step of the upgrade: `upgrade`, `wait` or `done`.
     step: &'static str,
-    /// The replica that is to be upgraded, or waited for.
+    /// The replica to upgrade or to wait for.
     replica: Option<String>,
     next: String,
     replicas: Vec<Replica>,
@@ -46,11 +46,11 @@ struct Replica {
     role: String,
     version: String,
     feature_level: Option<u32>,
-    /// `done`, `pending` or `unknown`.
+    /// The state of this replica's upgrade: `done`, `pending` or `unknown`.
     upgrade: &'static str,
 }
 
-/// The sort key of a version: its numbers, with a pre-release before its release.
+/// The sort key of a version. Compares numerically, and sorts a pre-release before its release.
 fn rank(version: &str) -> (Vec<u64>, bool, &str) {
     let version = version.split('+').next().unwrap_or_default();
     let (numbers, pre) = version.split_once('-').unwrap_or((version, ""));
@@ -158,7 +158,7 @@ impl Upgrade {
     }
 }
 
-/// The status with the replicas' feature levels. A replica of the first release reports none; then each is asked.
+/// Fetches the status with the replicas' feature levels. If an old replica omits them, queries each replica.
 async fn status_with_levels(global: &Global, session: &Session) -> Result<StatusResponse> {
     let has_levels =
         |status: &StatusResponse| status.replicas.iter().any(|replica| replica.feature_level != 0);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_upgraded_last_with_rollback_warning() {
+    fn upgrade_plan_puts_the_leader_last() {
         assert_eq!(next(&example(&[OLD, OLD, OLD])), "upgrade r2");
         assert_eq!(next(&example(&[OLD, NEW, OLD])), "upgrade r3");
         assert!(Upgrade::of(&example(&[OLD, NEW, NEW])).next.contains("rollback"));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_waits_for_unreachable_or_lagging_replica() {
+    fn upgrade_plan_waits_for_an_unreachable_or_lagging_replica() {
         let mut status = example(&[OLD, NEW, OLD]);
         status.replicas[1].reachable = false;
         assert_eq!(next(&status), "wait r2");
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_ordered_numerically() {
+    fn upgrade_plan_compares_versions_numerically() {
         let mut status = example(&[NEW; 3]);
         for (replica, version) in status
             .replicas

@@ -62,7 +62,7 @@ pub(crate) struct ClearClone {
 /// The options of `palyra device policy`.
 #[derive(Debug, Args)]
 pub(crate) struct Policy {
-    /// How long a device may still renew an expired certificate, at most one year. Use 0 to forbid it
+    /// How long after expiry a device may still renew its certificate, at most one year. Use 0 to forbid late renewal
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     recovery: Option<Duration>,
 }
@@ -219,7 +219,7 @@ struct Cleared {
     cleared: String,
 }
 
-/// Clears a device's clone suspicion.
+/// Dismisses the warning that a device may have been cloned.
 pub(crate) async fn clear_clone(global: &Global, client: &Client, clear: ClearClone) -> Result {
     required_reason(&clear.reason)?;
     let found = client

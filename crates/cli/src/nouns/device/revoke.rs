@@ -21,15 +21,15 @@ use crate::shared::output::table::facts;
 use crate::shared::output::{Source, ask, interactive, note, view};
 use crate::shared::values::required_reason;
 
-/// The default time to wait for all replicas: twice the time after which an unreachable replica stops serving.
+/// The default wait for all replicas. It is twice as long as an isolated replica keeps serving requests.
 const REVOKE_WAIT: Duration = Duration::from_secs(15);
-/// The reasons that the server reports for replicas that are about to finish enforcing.
+/// The `reason` values of a pending replica that is healthy and will soon have enforced the revocation.
 const AT_WORK: [&str; 2] = ["it was not heard yet", CLOSING];
 const CLOSING: &str = "it is closing connections";
-/// How long such replicas are left out of the progress output. They normally finish within milliseconds.
+/// How long healthy pending replicas are hidden from the progress output. They normally finish in milliseconds.
 const SOON: Duration = Duration::from_secs(1);
 
-/// Whether to wait for enforcement.
+/// The options that choose whether to wait until all replicas have enforced a revocation.
 #[derive(Debug, Args)]
 struct Waiting {
     /// Wait until every replica has enforced the revocation. This is the default
@@ -84,10 +84,10 @@ pub(crate) struct Purge {
     /// The reason, recorded in the journal
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// Purge the device even if one of its certificates has not expired yet
+    /// Unblock the device even if one of its certificates has not expired yet
     #[arg(long)]
     force: bool,
-    /// Do not ask for the device's id as confirmation
+    /// Do not ask for confirmation (typing the device's id)
     #[arg(long)]
     yes: bool,
 }
@@ -180,7 +180,7 @@ pub(crate) async fn purge(global: &Global, client: &Client, purge: Purge) -> Res
     global.out().one(&view, answer.write.into(), &facts)
 }
 
-/// Resolves the device, so that later calls can use its id: a name identifies a device only while it is trusted.
+/// Looks up the device, so that later calls can use its id. Its name stops resolving once it is revoked.
 async fn find(client: &Client, device: String) -> Result<DeviceInfo> {
     let found = client
         .get_device(GetDeviceRequest {
@@ -218,7 +218,7 @@ struct Revoked {
 }
 
 impl Revoked {
-    /// Prints the enforcement's progress until it is complete or the wait times out.
+    /// Prints which replicas have enforced the revocation, until all have or the wait times out.
     async fn follow(self, global: &Global, client: &Client, waiting: &Waiting) -> Result {
         let wait = match (waiting.no_wait, waiting.wait) {
             (true, _) => Duration::ZERO,
@@ -227,7 +227,8 @@ impl Revoked {
         let mut progress = client.revocation(&self.device.id, wait);
         let begun = Instant::now();
         let mut last = None;
-        // `device revocation` (index 0) prints every step. The other commands stay quiet unless there is a delay.
+        // `device revocation` (where `index` is 0) prints every step. The other commands print only if there is a
+        // delay.
         let mut rendered = (self.index == 0).then(String::new);
         loop {
             match progress.next().await {
@@ -247,7 +248,7 @@ impl Revoked {
                 }
                 Ok(Some(Enforced::Lost { cause })) => note(&format!("{cause}; retrying")),
                 Ok(None) => break,
-                // There is no such revocation, as with `palyra device revocation` for a trusted device.
+                // The device has no revocation, for example because it is still trusted.
                 Err(error) if self.index == 0 => return Err(error.into()),
                 Err(error) => {
                     let cause = error.message;
@@ -320,7 +321,7 @@ fn worries(progress: &WatchRevocationResponse, waited: Duration) -> bool {
     pending.any(|replica| waited >= SOON || !AT_WORK.contains(&replica.reason.as_str()))
 }
 
-/// Formats the progress: `2/3 replicas enforced; r3 pending: unreachable; its authority lapses in 4 s`.
+/// Formats a revocation's progress as one line, such as `2/3 replicas enforced; r3 pending: unreachable`.
 fn line(progress: &WatchRevocationResponse) -> String {
     let all = progress.replicas.len();
     let pending = progress
@@ -343,7 +344,7 @@ fn to_text(replica: &ReplicaEnforcement) -> String {
         ..
     } = replica;
     let lapse = match (reason.as_str(), lapses_in_ms.div_ceil(1_000)) {
-        // A replica that responds is waited for without a deadline, so there is no countdown.
+        // Show no countdown for a replica that responds, because the wait for it has no deadline.
         (CLOSING, _) | (_, 0) => String::new(),
         (_, seconds) => format!("; its authority lapses in {seconds} s"),
     };
@@ -360,7 +361,7 @@ fn replicas(ids: &[u64]) -> String {
 #[derive(Serialize)]
 struct RevokedView<'a> {
     device: &'a str,
-    /// The log index of the revocation. The `index` field is that of the response, as in all other output.
+    /// The log index of the revocation. It differs from `index`, which is the log index of the response.
     revoked_index: u64,
     complete: bool,
     enforced: &'a [u64],
@@ -392,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_lists_pending_replicas_with_reasons() {
+    fn revocation_progress_lists_pending_replicas_with_reasons() {
         let replica = |replica_id, state: &str, reason: &str, lapses_in_ms| ReplicaEnforcement {
             replica_id,
             state: state.to_owned(),
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_silent_unless_replica_is_slow_or_unreachable() {
+    fn revocation_progress_is_printed_only_for_a_slow_or_unreachable_replica() {
         let progress = |states: &[(&str, &str)]| WatchRevocationResponse {
             replicas: states
                 .iter()

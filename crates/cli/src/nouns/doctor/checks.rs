@@ -1,4 +1,4 @@
-//! The checks of `palyra doctor`: pure functions of [`Facts`]. A new check is a function and a row in [`CHECKS`].
+//! The checks of `palyra doctor`, as pure functions of [`Facts`]. To add one, write it and list it in [`CHECKS`].
 
 mod work;
 
@@ -12,7 +12,7 @@ use super::{Facts, Finding};
 use crate::shared::output::time::{Moment, span};
 use crate::shared::reports::{bytes, micros};
 
-/// A check adds its findings, and returns the evidence to show if there are none; `None` when it lacks its facts.
+/// A check adds its findings and returns a summary to show if it found none. Returns `None` if its data is missing.
 type Check = fn(&Facts, &mut Findings) -> Option<String>;
 
 const CHECKS: &[(&str, Check)] = &[
@@ -32,17 +32,17 @@ const CHECKS: &[(&str, Check)] = &[
 ];
 
 const DAY_MS: u64 = 86_400_000;
-/// The lag that is tolerated, in log entries: more than a busy cluster writes while its status is gathered.
+/// The tolerated replication lag, in log entries. It exceeds what a busy cluster writes during a status query.
 const LAG: u64 = 10_000;
-/// The skew from which `palyra cluster status` warns as well.
+/// The clock skew that causes a warning. `palyra cluster status` uses the same threshold.
 const SKEW_MS: u64 = 500;
 /// New certificates are rejected at about five minutes of skew, so one minute is already critical.
 const SKEW_CRITICAL_MS: u64 = 60_000;
 /// The round-trip time that causes a warning: the default `raft.heartbeat`.
 const ROUND_TRIP_US: u64 = 100_000;
-/// The threshold for the median sync time. Even a spinning disk syncs faster.
+/// The median disk sync time that causes a warning. Even a spinning disk syncs faster.
 const SYNC_MEDIAN_US: u64 = 25_000;
-/// Half the time after which a leader with an unresponsive disk steps down.
+/// The sync time that counts as very slow: half the time after which a leader with a stalled disk steps down.
 const SYNC_SLOW_US: u64 = 250_000;
 
 const SYNC_CLOCK: &str = "on that machine: timedatectl set-ntp true";
@@ -206,7 +206,7 @@ fn differ(one: &ReplicaStatus, other: &ReplicaStatus) -> bool {
 }
 
 fn status(facts: &Facts, found: &mut Findings) -> Option<String> {
-    // States and disks (E151x) and the key of backups (E1403) have checks of their own.
+    // Skip the warnings that other checks cover: replica state and disks (E151x), and the backup key (E1403).
     for warning in facts
         .status
         .warnings
@@ -263,10 +263,10 @@ fn network(facts: &Facts, found: &mut Findings) -> Option<String> {
         let Some(to) = facts.status.replicas.iter().find(|replica| replica.id == link.to) else {
             continue;
         };
-        // Viewers do not get the peer address.
+        // Use placeholders if the peer address is hidden, as it is for the viewer role.
         let (host, port) = to.peer_addr.rsplit_once(':').unwrap_or(("HOST", "PEER_PORT"));
         let host = host.trim_matches(['[', ']']);
-        // A replica that no peer can reach is down. That is one finding, not one for each link.
+        // If no peer can reach a replica, it is reported once as down, instead of once for each link.
         if !link.problem.is_empty() && (to.reachable || working().any(|other| other.to == to.id)) {
             let fix = format!(
                 "open the port, and try it from {}: nc -vz {host} {port}",
@@ -293,8 +293,8 @@ fn network(facts: &Facts, found: &mut Findings) -> Option<String> {
     ))
 }
 
-/// A lower bound on each replica's distance from the median clock, in milliseconds. Without link measurements, it falls
-/// back to the distance from the replica that responded.
+/// A lower bound on how far each replica's clock is from the median clock, in milliseconds. If no links were measured,
+/// uses the skew from the replica that responded.
 fn skews(facts: &Facts) -> Vec<(&str, u64)> {
     let Some(base) = facts.reports.iter().find(|report| !report.links.is_empty()) else {
         return facts
@@ -383,7 +383,7 @@ fn disk_space(facts: &Facts, found: &mut Findings) -> Option<String> {
     let known = || facts.reachable().filter(|replica| replica.disk_bytes > 0);
     for replica in known() {
         let (free, size) = (replica.disk_free_bytes, replica.disk_bytes);
-        // A compaction needs about this much, however small the disk is.
+        // A database compaction needs about 256 MiB of free space, even on a small disk.
         let is_critical = free < 256 << 20;
         if is_critical || free < size / 10 {
             let evidence = format!("{} of {} are free", bytes(free), bytes(size));
@@ -459,7 +459,7 @@ fn certificates(facts: &Facts, found: &mut Findings) -> Option<String> {
             (vitals.certificate_not_after_ms, vitals.certificate_life_ms)
         });
         all.push(end);
-        // A replica renews at half of the lifetime, so a quarter remaining means that renewals are failing.
+        // A replica renews halfway through the certificate's lifetime, so only a quarter left means that renewals fail.
         if within(end, life / 4) {
             found.add(
                 critical_if(end < now),

@@ -1,4 +1,4 @@
-//! Tests that inject one defect into the facts of a healthy cluster, and expect exactly its findings.
+//! Tests of `palyra doctor`. Each adds one defect to a healthy cluster's data and checks the exact findings.
 
 use palyra_proto::backup::v1::{BackupInfo, BackupStatus};
 use palyra_proto::debug::v1::PeerLink;
@@ -100,7 +100,7 @@ fn r2(facts: &mut Facts) -> &mut Vitals {
 }
 
 #[test]
-fn doctor_finds_problems_of_single_replica() {
+fn doctor_finds_disk_certificate_and_backup_problems() {
     finds("", |_| {});
     finds("warning backups", |f| {
         f.status.backups = Some(BackupStatus::default())
@@ -158,7 +158,7 @@ fn doctor_finds_cluster_wide_problems() {
 }
 
 #[test]
-fn waiting_and_failed_work_is_reported() {
+fn doctor_reports_waiting_and_failed_work() {
     finds("info work", |f| {
         f.status.fleet.as_mut().unwrap().pending_approvals = 2
     });
@@ -170,7 +170,7 @@ fn waiting_and_failed_work_is_reported() {
 }
 
 #[test]
-fn clock_that_differs_from_majority_is_blamed() {
+fn doctor_reports_the_clock_that_differs_from_the_majority() {
     finds("warning clock r2", |f| {
         f.reports[0].links[0].clock_offset_ms = -900
     });
@@ -183,7 +183,7 @@ fn clock_that_differs_from_majority_is_blamed() {
 }
 
 #[test]
-fn broken_link_is_distinguished_from_dead_replica() {
+fn doctor_distinguishes_a_broken_network_link_from_a_dead_replica() {
     let cut = |f: &mut Facts, from: usize| f.reports[from].links[1].problem = "refused".to_owned();
     finds("warning network r2", |f| cut(f, 1));
     finds("warning replicas r3", |f| {
@@ -195,7 +195,7 @@ fn broken_link_is_distinguished_from_dead_replica() {
 }
 
 #[test]
-fn check_without_facts_is_skipped() {
+fn doctor_skips_a_check_whose_data_is_missing() {
     let skipped =
         "skipped network, skipped disk-latency, skipped open-files, skipped certificates, skipped telemetry";
     finds(skipped, |f| f.reports.clear());

@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::values::{SIZES, parse_size};
 
-/// The largest policy file. It may contain comments and several policies of 64 KiB each.
+/// The maximum size of a policy file. It leaves room for comments and several policies of 64 KiB each.
 const FILE_MAX: u64 = 1 << 20;
 const KEYS: &str = "schemes, hosts, dns_suffixes, ports, allow_private, tolerated, max_connections, \
                     max_sent_bytes, max_received_bytes and idle_timeout";
@@ -19,7 +19,7 @@ const TIMES: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), (
 
 type Parsed<T> = std::result::Result<T, String>;
 
-/// Reads a policy in its canonical form. `-` is standard input; `FILE#NAME` is the table `[NAME]` of a file.
+/// Reads and normalises a policy. The path `-` means standard input, and `FILE#NAME` the table `[NAME]` of a file.
 pub(super) fn read(path: &Path) -> Result<Allowlist> {
     let (path, name) = match path.to_str().and_then(|path| path.rsplit_once('#')) {
         Some((file, name)) if !path.exists() => (Path::new(file), Some(name)),
@@ -95,7 +95,7 @@ fn set(list: &mut Allowlist, key: &str, value: &Value) -> Parsed<()> {
     Ok(())
 }
 
-/// Rejects a limit of 0: users would read it as "none" or "unlimited", but it would select the default.
+/// Rejects a limit of 0, because users would expect "none" or "unlimited" but would get the default.
 fn positive<T: Default + PartialEq>(limit: Option<T>, example: &str) -> Parsed<T> {
     limit
         .filter(|limit| *limit != T::default())
@@ -133,7 +133,7 @@ fn size(value: &Value) -> Option<u64> {
     number(value).or_else(|| parse_size(value.as_str()?))
 }
 
-/// The A-labels of an international name (UTS 46, non-transitional). Any other host is returned as it is.
+/// Converts an international domain name to ASCII (UTS 46, non-transitional). Returns any other host unchanged.
 pub(super) fn to_ascii(host: &str) -> std::result::Result<String, &'static str> {
     if host.is_ascii() && !host.to_ascii_lowercase().contains("xn--") {
         return Ok(host.to_owned());
@@ -144,7 +144,7 @@ pub(super) fn to_ascii(host: &str) -> std::result::Result<String, &'static str> 
         .map_err(|_| "the host is not a valid international domain name")
 }
 
-/// The policy as a file. A limit that is left at its default is shown as a comment.
+/// Formats the policy as TOML. A limit that has its default value is shown as a comment.
 pub(super) fn render(list: &Allowlist) -> String {
     let array = |entries: &[String]| {
         let quoted: Vec<String> = entries
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policy_file_is_normalised_and_round_trips() {
+    fn egress_policy_file_is_normalised_and_survives_a_round_trip() {
         let text = "schemes = 'HTTPS'\nhosts = [' Bücher.example. ', '[2606:4700:0::1]', 'b', 'a', 'A']\n\
                     dns_suffixes = ['.münchen.example']\nports = [443, '80']\nallow_private = true\n\
                     max_sent_bytes = '5 mib'\nmax_received_bytes = 1001\nidle_timeout = '1500ms'";
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_policy_file_error_names_cause() {
+    fn error_for_an_invalid_egress_policy_file_explains_the_cause() {
         for (text, cause) in [
             ("host = ['a']", "`host` is unknown"),
             ("hosts = ['*.example.com']", "no patterns"),

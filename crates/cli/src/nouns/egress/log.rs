@@ -142,7 +142,7 @@ mod tests {
     use super::draft;
 
     #[test]
-    fn suggested_command_is_safe_to_paste() {
+    fn suggested_egress_allow_command_is_safe_to_paste_into_a_shell() {
         let url = |host, rule| Some(draft("https", host, 443, rule)?.rsplit(' ').next()?.to_owned());
         assert_eq!(
             url("API.example.com.", "hosts").as_deref(),

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allow_refuses_a_url_that_the_new_policy_would_refuse() {
+    fn egress_allow_fails_if_the_url_would_still_be_blocked() {
         let allow = |url, private| {
             let mut list = Allowlist::default();
             let added = add_url(&mut list, url, private).map_err(|failure| failure.words().to_owned());
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn wire_allowlist_and_state_record_have_same_fields() {
+    fn allowlist_has_the_same_fields_on_the_wire_and_in_the_state() {
         let one = |text: &str| vec![text.to_owned()];
         let sent = wire::Allowlist {
             schemes: one("a"),

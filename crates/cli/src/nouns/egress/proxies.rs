@@ -1,4 +1,4 @@
-//! `palyra egress run`, `trust`, `ls` and `remove`: this machine as a proxy, and the cluster's trust in proxies.
+//! `palyra egress run`, `trust`, `ls` and `remove`: run an egress proxy, and manage which proxies are trusted.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -39,7 +39,7 @@ pub(crate) struct Run {
 pub(crate) struct Trust {
     /// The device's name or id
     device: String,
-    /// The SHA-256 of the `palyra` executable that the proxy may run. Give two during an upgrade
+    /// The SHA-256 hash of the `palyra` executable that the proxy must run. Give two hashes during an upgrade
     #[arg(long, value_name = "SHA256", required = true, value_delimiter = ',')]
     build: Vec<String>,
     /// The proxy's name. Default: the device's name

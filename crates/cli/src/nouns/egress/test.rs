@@ -15,7 +15,7 @@ use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, text};
 use crate::shared::output::{Record, Source, note};
 
-/// The exit code of a refusal by policy.
+/// The exit code when the egress policy refuses a URL.
 const REFUSED: u8 = 6;
 
 /// The options of `palyra egress test`.
@@ -24,10 +24,10 @@ pub(crate) struct Test {
     /// The URLs to check
     #[arg(value_name = "URL", required = true)]
     urls: Vec<String>,
-    /// A policy file (TOML), FILE#NAME for one table of it, or - for standard input. Default: the current policy
+    /// A policy file (TOML), or - for standard input. FILE#NAME selects a table in it. Default: the current policy
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// The IP addresses to assume for the host names, or - for none. Default: addresses are not checked
+    /// The IP addresses that the host names are assumed to resolve to, or - for none. Default: skip address checks
     #[arg(long, value_name = "IP,IP")]
     answers: Option<Vec<String>>,
 }
@@ -103,7 +103,7 @@ pub(super) async fn run(global: &Global, args: &Test) -> Result {
 
 fn addresses(arguments: &[String]) -> Result<Vec<IpAddr>> {
     let address = |word: &str| {
-        // A resolver prints a link-local answer with its zone.
+        // Strip the IPv6 zone (`%eth0`), which resolvers print after link-local addresses.
         let bare = word.split_once('%').map_or(word, |(address, _)| address);
         Host::parse(bare)
             .ok()
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn international_names_are_mapped_without_transitional_rules() {
+    fn international_domain_names_are_converted_to_ascii() {
         for (host, ascii) in [
             ("BÜCHER.example.", Some("xn--bcher-kva.example")),
             ("bu\u{308}cher。example", Some("xn--bcher-kva.example")),

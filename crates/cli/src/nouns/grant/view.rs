@@ -73,7 +73,7 @@ impl GrantView {
         ]
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this grant in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         let when = |moment: Moment| {
@@ -145,7 +145,7 @@ mod tests {
     use crate::shared::output::check::{self, id};
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn grant_list_fits_an_80_column_terminal() {
         let grant = |last, state: &str| {
             GrantView::from(GrantInfo {
                 id: id(last),

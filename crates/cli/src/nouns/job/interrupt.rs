@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interrupt_message_shows_state_and_cancel_command() {
+    fn interrupted_wait_prints_the_job_state_and_how_to_cancel_it() {
         let job = |state: &str| DispatchInfo {
             id: "J".to_owned(),
             state: state.to_owned(),

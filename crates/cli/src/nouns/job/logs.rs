@@ -17,7 +17,7 @@ use crate::shared::output::table::{harmless, harmless_json};
 use crate::shared::output::time::{Moment, millis};
 use crate::shared::output::{Out, note};
 
-/// The length of one long poll for new lines.
+/// The duration of one long poll for new output lines.
 const WAIT_MS: u32 = 10_000;
 /// The default timeout of `logs -f`: the maximum duration of a job.
 const FOLLOW: Duration = Duration::from_secs(24 * 3600);
@@ -25,7 +25,7 @@ const FOLLOW: Duration = Duration::from_secs(24 * 3600);
 /// An event in a job's output.
 pub(crate) enum LogEvent<'a> {
     Line(&'a LogLine),
-    /// This many lines are missing at this point.
+    /// The number of lines that are missing at this point in the output.
     Dropped(u64),
     Progress(&'a ProgressInfo),
     /// The job's state has changed.
@@ -40,7 +40,7 @@ pub(crate) enum FollowOutcome {
     Time,
 }
 
-/// Passes events to `show` until the job has finished and its output is exhausted, or until `until` passes.
+/// Passes events to `show` until the job has finished and all its output was read, or the deadline `until` passes.
 pub(crate) async fn follow(
     ask: impl AsyncFn(LogsRequest) -> Result<LogsResponse>,
     id: &str,
@@ -182,7 +182,8 @@ struct ProgressView<'a> {
 fn print(out: Out, seen: &LogEvent<'_>) -> Result {
     if out.format.is_table() {
         if let LogEvent::Line(line) = seen {
-            // Replicas sanitise live lines, but the tail stored with a result is exactly as the node sent it.
+            // Sanitise the line, because lines stored with a result (unlike live lines) are exactly as the node sent
+            // them.
             return out.write(&format!("{}\n", harmless(&line.text)));
         }
         report_event(seen);
@@ -242,7 +243,7 @@ pub(crate) async fn show(
     }
 }
 
-/// If no replica had any lines of a finished job, prints the output tail stored with its result.
+/// Prints the last lines stored with a finished job's result, if no replica still had its live output.
 fn finish(out: Out, dispatch: &DispatchInfo, lines: u64) -> Result {
     report_state(dispatch);
     let kept = String::from_utf8_lossy(&dispatch.log_tail);
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_shown_once_and_gaps_are_counted() {
+    fn job_logs_show_each_line_once_and_count_missing_lines() {
         let mut shown = Vec::new();
         let mut show = |seen: LogEvent<'_>| {
             shown.push(match seen {
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn consent_message_names_host_and_command() {
+    fn job_waiting_for_consent_shows_the_host_and_the_command_to_run() {
         let waits = palyra_proto::dispatch::v1::MediationInfo {
             since_ms: 1,
             host: "cam.local".to_owned(),

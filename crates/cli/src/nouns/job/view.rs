@@ -133,7 +133,7 @@ impl JobView {
         )
     }
 
-    /// `web-1 (ID)`; the id alone once the device is removed.
+    /// The node as `web-1 (ID)`, or only its id if the device has been removed.
     fn node_with_id(&self) -> String {
         match self.device_name.as_str() {
             "" => self.device_id.clone(),
@@ -141,7 +141,7 @@ impl JobView {
         }
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this job in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         let pretty = |value: &Option<Value>| {
@@ -296,10 +296,9 @@ impl JobView {
         }
     }
 
-    /// The exit status for the job's state. After a timeout or a lost session it is unknown whether the program ran,
-    /// unless the job never reached the node.
+    /// The exit status for the job's state: an error unless it is `succeeded`.
     ///
-    /// Fails for every state except `succeeded`.
+    /// After a timeout or a lost session the outcome is unknown, unless the job never reached the node.
     pub(crate) fn verdict(&self) -> Result {
         match self.state.as_str() {
             "succeeded" => Ok(()),
@@ -350,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn embedded_json_has_sorted_keys() {
+    fn json_in_job_output_has_sorted_keys() {
         let value = embedded(br#"{"b":[{"d":1,"c":2}],"a":3}"#).unwrap();
         assert_eq!(value.to_string(), r#"{"a":3,"b":[{"c":2,"d":1}]}"#);
     }
@@ -365,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn json_result_is_embedded_as_json() {
+    fn job_result_in_json_is_printed_as_json_not_as_a_string() {
         let value = serde_json::to_value(job("succeeded", b"{\"matches\": 3}")).unwrap();
         assert_eq!(value["result"]["matches"], 3);
         assert_eq!(value.get("input"), None);
@@ -374,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn only_succeeded_job_exits_with_zero() {
+    fn exit_code_is_zero_only_for_a_successful_job() {
         let code = |state: &str| {
             job(state, b"")
                 .verdict()
@@ -402,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn job_list_fits_an_80_column_terminal() {
         let job = |last, state: &str| {
             let info = DispatchInfo {
                 id: id(last),

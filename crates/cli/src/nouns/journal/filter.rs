@@ -21,7 +21,7 @@ use crate::shared::output::note;
 use crate::shared::output::table::ID_MIN;
 use crate::shared::output::time::Moment;
 
-/// The most ids that the error for an ambiguous partial id lists.
+/// The maximum number of ids listed in the error for an ambiguous partial id.
 const NAMED: usize = 5;
 
 /// The filter options as the user typed them.
@@ -42,13 +42,13 @@ pub(super) struct FilterArgs {
     /// Show only audit rows: access, policy, secrets, certificates and membership
     #[arg(long, conflicts_with = "action")]
     audit: bool,
-    /// Show only rows about this device (and its jobs), code, job or operator. Give a name, id or partial id
+    /// Show only rows about this device (and its jobs), pairing code, job or operator. Give a name, id or partial id
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     subject: String,
     /// Show only the actions of the operator or node with this name. `operator` matches all operators
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     actor: String,
-    /// Show only rows from this time on: 2h (ago), yesterday, 14:30, 2026-12-24, "2026-12-24 14:30"
+    /// Show only rows from this time on. Examples: 2h (two hours ago), yesterday, 14:30, "2026-12-24 14:30"
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Show only rows before this time
@@ -75,7 +75,7 @@ impl FilterArgs {
         self.since.is_some()
     }
 
-    /// Resolves names and times against the cluster.
+    /// Builds the filter by parsing the times and looking up the names in the cluster.
     ///
     /// Fails on an invalid time or an ambiguous partial id.
     pub(super) async fn resolve(self, client: &Client) -> Result<Filter> {
@@ -107,8 +107,8 @@ impl Filter {
         !answer.filters_applied && (self.action.contains(',') || !self.subjects.is_empty())
     }
 
-    /// The action prefixes to send to a feed. Below feature level 5 a list of several is omitted: it would match
-    /// nothing.
+    /// The action prefixes to send with a feed request. Omits a list of several prefixes below feature level 5, where
+    /// it would match nothing.
     pub(super) async fn prefix_for_feeds(&self, client: &Client) -> String {
         let is_known =
             !self.action.contains(',') || client.status().await.is_ok_and(|it| it.feature_level >= 5);
@@ -162,7 +162,7 @@ impl Filter {
     }
 }
 
-/// Joins the prefixes for a request. An unknown prefix only causes a warning, because the cluster may be newer.
+/// Joins action prefixes with commas. An unknown prefix only causes a warning, because a newer cluster may know it.
 fn prefixes(given: &[String], audit: bool) -> String {
     let actions = || AUDIENCES.iter().map(|known| known.action);
     if audit {
@@ -193,7 +193,7 @@ fn moment(option: &str, text: Option<&str>) -> Result<Option<Moment>> {
     })
 }
 
-/// The actor values that `text` may refer to. If the caller may not list devices, only `text` itself.
+/// The `actor` values that `text` may refer to. Returns only `text` if the caller is not allowed to list devices.
 async fn actors(client: &Client, text: &str) -> BTreeSet<String> {
     if text.is_empty() {
         return BTreeSet::new();
@@ -228,7 +228,7 @@ async fn subjects(client: &Client, text: &str) -> Result<BTreeSet<String>> {
     Ok(all)
 }
 
-/// The pairing codes in all states, named by their numbers.
+/// All pairing codes, in any state. Each is named by its number, such as `C3`.
 async fn codes(client: &Client) -> Vec<Resource> {
     let request = ListCodesRequest {
         all: true,
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_match_by_actor_subject_and_time() {
+    fn journal_filter_matches_rows_by_actor_subject_and_time() {
         let by = |words| Filter {
             actors: set(words),
             ..Filter::default()
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_partial_id_error_lists_both_ids() {
+    fn error_for_an_ambiguous_partial_id_lists_the_matching_ids() {
         let known = [(WEB, "web-1"), (JOB, "")].map(|(id, name)| Resource {
             id: id.to_owned(),
             name: name.to_owned(),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_time_error_names_option() {
+    fn error_for_an_invalid_time_includes_the_option_name() {
         let refused = moment("--since", Some("soon")).unwrap_err();
         assert!(refused.words().starts_with("--since: "), "{}", refused.words());
         assert_eq!(refused.exit_code(), 2);

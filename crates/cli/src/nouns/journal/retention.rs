@@ -16,7 +16,7 @@ use crate::shared::output::time::{Moment, millis, parse_limit, span};
 /// The subcommands of `palyra journal retention`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Show the retention settings and the age of the oldest row in each class
+    /// Show the retention settings, and the age of the oldest row in each class of journal rows
     #[command(visible_aliases = ["get", "describe"], after_help = "Example:\n  palyra journal retention show")]
     Show,
     /// Change the retention settings. An omitted option keeps its value
@@ -35,10 +35,11 @@ pub(crate) struct Set {
         required_unless_present_any = ["routine_rows", "automatic_rows"]
     )]
     max_age: Option<Duration>,
-    /// Keep this many rows about jobs, runs, model calls and the presence of nodes. Default: 200000
+    /// How many routine rows to keep (jobs, runs, model calls, nodes going online or offline). Default: 200000
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(JOURNAL_ROWS_RANGE))]
     routine_rows: Option<u64>,
-    /// Keep this many rows each of certificate renewals, uses of secrets, grants and denied calls. Default: 500000
+    /// How many rows to keep in each of these classes: certificate renewals, uses of secrets, grants, denied calls.
+    /// Default: 500000
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(JOURNAL_ROWS_RANGE))]
     automatic_rows: Option<u64>,
     /// Do not ask for confirmation when a lower setting will delete rows
@@ -52,7 +53,7 @@ fn parse_age(text: &str) -> std::result::Result<Duration, String> {
     age.ok_or_else(|| format!("the value must be from {} to {}", span(min), span(max)))
 }
 
-/// The retention, in the form that the CLI prints.
+/// The journal's retention settings, in the form that the CLI prints.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct RetentionView {
     max_age_ms: u64,

@@ -21,7 +21,7 @@ const WAIT: Duration = Duration::from_secs(60);
 /// The options of `palyra search`.
 #[derive(Debug, Args)]
 pub(crate) struct Search {
-    /// The words that must all occur. Use '"two words"' for a phrase, and word* for a prefix
+    /// The words to search for. A result must contain all of them. Use '"two words"' for a phrase, word* for a prefix
     #[arg(required = true)]
     words: Vec<String>,
     /// The maximum number of results. The newest are shown

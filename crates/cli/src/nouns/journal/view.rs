@@ -88,7 +88,7 @@ impl RowView {
         })
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this journal row in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         vec![
             ("row", self.cursor.to_string()),
@@ -236,7 +236,7 @@ pub(crate) struct OfflineView {
 }
 
 impl OfflineView {
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this verification result in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let place = |value: &Option<serde_json::Value>| match value {
             Some(serde_json::Value::String(text)) => text.clone(),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn streamed_rows_align_below_single_header() {
+    fn streamed_journal_rows_stay_aligned_under_one_header() {
         let mut printer = Printer::new(check::out(Format::Table, None));
         let first = printer.draw(&[row("two\nlines")]);
         let second = printer.draw(&[row("x")]);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn offline_result_accepts_both_cursor_formats() {
+    fn offline_verification_result_accepts_a_cursor_as_text_or_object() {
         let text = r#"{"intact":false,"rows":9,"first":{"index":1,"ordinal":0},"last":"9.0",
             "broken_at":{"index":4,"ordinal":0},"problem":"hash"}"#;
         let view: OfflineView = serde_json::from_str(text).unwrap();

@@ -51,7 +51,7 @@ view! {
 }
 
 view! {
-    /// Where a run may read and write.
+    /// The paths that a run may read and write.
     #[derive(Debug, Clone, Serialize)]
     pub(crate) struct ScopeView from scope: WorkspaceScope {
         root: String,
@@ -131,7 +131,7 @@ impl LeaseView {
         format!("{} by {}; {when}", self.end_reason, self.ended_by)
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this lease in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         let renewed = match self.renewals {
@@ -213,7 +213,7 @@ mod tests {
     use crate::shared::output::check::{self, id};
 
     #[test]
-    fn ended_lease_without_cleanup_shows_slot_as_taken() {
+    fn ended_lease_shows_its_slot_as_taken_until_cleanup() {
         let lease = |ended_at_ms| {
             LeaseView::from(LeaseInfo {
                 end_reason: "revoked".to_owned(),
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn lease_list_fits_an_80_column_terminal() {
         let lease = |last, state: &str| {
             LeaseView::from(LeaseInfo {
                 id: id(last),

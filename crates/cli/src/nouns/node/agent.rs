@@ -98,7 +98,7 @@ pub(crate) struct Start {
     folder: DataDir,
     #[command(flatten)]
     again: Relaunch,
-    /// Enrolment addresses at which to look for the cluster if its replicas have moved
+    /// Enrolment addresses where the agent can find the cluster if its replicas have new addresses
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     enrol: Vec<String>,
 }
@@ -108,7 +108,7 @@ pub(crate) struct Start {
 pub(crate) struct Stop {
     #[command(flatten)]
     folder: DataDir,
-    /// Stop the agent even from inside one of its jobs; the node stays offline until it is started on the machine
+    /// Allow stopping the agent from one of its own jobs. The node then stays offline until someone starts it locally
     #[arg(long)]
     force: bool,
 }
@@ -234,7 +234,7 @@ fn log_to_stderr() {
     let logging = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        // Otherwise a failed write, for example on a full disk, would panic the thread that logs.
+        // Ignore failed log writes (on a full disk, for example), which would otherwise panic the logging thread.
         .log_internal_errors(false)
         .with_ansi(false);
     // Ignore the error if logging is already set up.

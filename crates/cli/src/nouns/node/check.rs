@@ -13,7 +13,7 @@ use crate::shared::output::table::{Field, column, or_dash, text, wide, yes_no};
 use crate::shared::output::time::span;
 use crate::shared::output::{Out, Record, Source, note};
 
-/// A capability file for `--help`.
+/// The example capability file shown in `--help`.
 const EXAMPLE: &str = r#"[[capability]]
 name = "disk.used"
 description = "how full the disk is, in percent"
@@ -57,7 +57,7 @@ pub(crate) struct Check {
 /// An entry of a capability file, in the form that the CLI prints.
 #[derive(Debug, Clone, Serialize)]
 struct CheckedView {
-    /// Empty when the file as a whole can't be read.
+    /// The capability's name, or empty if the whole file is unreadable.
     name: String,
     file: PathBuf,
     ok: bool,
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn example_in_help_is_valid_and_runs() {
+    fn example_capability_file_in_the_help_is_valid_and_runs() {
         let dir = std::env::temp_dir().join(format!("palyra-check-{}", palyra_client::new_ulid()));
         std::fs::create_dir(&dir).unwrap();
         let (file, program) = (dir.join("capabilities.toml"), dir.join("disk-used"));

@@ -20,7 +20,7 @@ use crate::shared::wait::{INTERRUPTED, interrupt};
 
 /// Extra time to wait after the job's deadline, so that the command can report the cluster's timeout.
 const GRACE: Duration = Duration::from_secs(2);
-/// The largest input that is read. The cluster's own limit is smaller and has its own error.
+/// The maximum input size that the CLI reads. The cluster enforces a smaller limit, with its own error.
 const INPUT_MAX: u64 = 16 * 1024 * 1024;
 
 /// The options of `palyra node invoke`.
@@ -51,7 +51,7 @@ pub(crate) struct Invoke {
     /// Stream the program's output to standard error while it runs
     #[arg(long, conflicts_with = "no_wait")]
     follow: bool,
-    /// The job's priority. A higher one overtakes jobs queued up to five minutes earlier. Default: normal
+    /// The job's priority. It overtakes lower-priority jobs queued up to five minutes earlier. Default: normal
     #[arg(
         long,
         value_name = "CLASS",
@@ -60,13 +60,13 @@ pub(crate) struct Invoke {
         value_parser = one_of(&["low", "normal", "high"])
     )]
     priority: String,
-    /// The maximum number of retries. It can only lower the capability's own limit
+    /// The maximum number of retries. This cannot exceed the capability's own limit
     #[arg(long, value_name = "COUNT")]
     retries: Option<u32>,
 }
 
 fn input(invoke: &Invoke) -> Result<Vec<u8>> {
-    // This is unambiguous: valid JSON never starts with `@` and is never just `-`.
+    // `@FILE` and `-` cannot be confused with inline JSON, which never starts with `@` and is never just `-`.
     let named = invoke.input.as_deref().and_then(|text| match text {
         "-" => Some(Path::new("-")),
         _ => text.strip_prefix('@').map(Path::new),
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn input_is_validated_as_json_before_sending() {
+    fn job_input_is_validated_as_json_before_it_is_sent() {
         assert_eq!(input(&invoke(None, None)).unwrap(), b"{}");
         assert_eq!(input(&invoke(Some("[1]"), None)).unwrap(), b"[1]");
         for bad in ["", "{", "{} {}", "nope"] {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn input_can_be_read_from_file() {
+    fn job_input_can_be_read_from_a_file() {
         let file = std::env::temp_dir().join(format!("palyra-input-{}", palyra_client::new_ulid()));
         let named = format!("@{}", file.display());
         std::fs::write(&file, "\u{feff}{\"a\":1}").unwrap();

@@ -1,6 +1,6 @@
 //! The agent's start options: those on the command line, merged with those saved from the last start.
 //!
-//! `palyra_node` interprets them.
+//! The `palyra_node` crate interprets the options.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ pub(crate) struct Offer {
     /// Labels that operators can select this node by, such as role=web,site=brno. Can be repeated
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_given)]
     labels: Vec<GivenLabels>,
-    /// How long the node may be offline before it counts as gone and nothing waits for it: 24h, 30d or never
+    /// How long the node may be offline before the cluster stops queueing work for it. Examples: 24h, 30d, never
     #[arg(long, value_name = "TIME", value_parser = parse_away)]
     lost_after: Option<String>,
     /// The transport to the cluster. `auto` uses QUIC, and falls back to gRPC if UDP is blocked. Default: auto
@@ -53,12 +53,12 @@ enum OptionKind {
     Labels,
     LostAfter,
     Transport,
-    /// The file of `palyra worker run --config`
+    /// The worker configuration file, given with `palyra worker run --config`
     Worker,
     All,
 }
 
-/// Options that are merged over those of the agent's last start.
+/// Options that override or discard the saved options of the agent's last start.
 #[derive(Debug, Args)]
 pub(crate) struct Relaunch {
     #[command(flatten)]
@@ -69,7 +69,7 @@ pub(crate) struct Relaunch {
 }
 
 impl Relaunch {
-    /// The options of the last start in `dir`, minus the forgotten ones, overridden by the given ones.
+    /// Merges the options: loads those saved in `dir`, drops the ones in `--forget`, then applies the given ones.
     ///
     /// Fails if the directory does not exist.
     pub(crate) fn options(self, dir: &Path) -> Result<Options> {
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_start_options_persist_until_forgotten() {
+    fn agent_reuses_its_previous_options_unless_told_to_forget_them() {
         let dir = std::env::temp_dir().join(format!("palyra-offer-{}", palyra_client::new_ulid()));
         palyra_node::DataDir::create(&dir).unwrap();
         let last = r#"["--capabilities", "/c.toml", "--label", "site=brno", "--label", "role=web",

@@ -29,7 +29,7 @@ pub(crate) struct Proof {
     #[arg(long, value_name = "NUMBER", value_parser = parse_code)]
     #[arg(default_value = "0", hide_default_value = true)]
     code: u32,
-    /// The replicas' enrolment addresses. They override a ticket's. A paired node uses them to find moved replicas
+    /// The replicas' enrolment addresses. Overrides those in a ticket, and lets a paired node find moved replicas
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     enrol: Vec<String>,
     /// The ticket text from `palyra pairing ticket`
@@ -122,14 +122,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn code_number_parses_with_or_without_prefix() {
+    fn pairing_code_number_parses_with_or_without_the_c_prefix() {
         assert_eq!(parse_code("C3"), Ok(3));
         assert_eq!(parse_code("12"), Ok(12));
         assert!(parse_code("X").is_err());
     }
 
     #[test]
-    fn secrets_can_come_from_a_file() {
+    fn pairing_secret_can_be_read_from_a_file() {
         let file = std::env::temp_dir().join(format!("palyra-secret-{}", std::process::id()));
         for text in ["1234 5678\n", "\u{feff}1234 5678\r\n"] {
             std::fs::write(&file, text).unwrap();

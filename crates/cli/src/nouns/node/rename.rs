@@ -26,7 +26,7 @@ struct Renamed {
     name: String,
 }
 
-/// Renames by id, because a retry after a lost response would not find the old name.
+/// Renames the node. Sends its id, because a retry after a lost response would no longer find the old name.
 pub(super) async fn run(global: &Global, client: &Client, rename: Rename) -> Result {
     let request = GetDeviceRequest {
         device_id: rename.node,

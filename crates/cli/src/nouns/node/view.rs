@@ -70,7 +70,7 @@ impl CordonView {
 /// When a node was last seen, and the source of that information.
 #[derive(Debug, Clone, Serialize)]
 struct SeenView {
-    /// One of `live`, `record`, `unknown` or `never`.
+    /// The source of the last-seen time: `live`, `record`, `unknown` or `never`.
     source: String,
     age_ms: Option<u64>,
     replica: u64,
@@ -196,7 +196,7 @@ impl NodeView {
         }
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this node in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         let since = format!(
@@ -291,7 +291,7 @@ mod tests {
     use crate::shared::output::check::{self, id};
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn node_list_fits_an_80_column_terminal() {
         let node = |last, name: &str, status: &str, capabilities: &[&str]| {
             let capability = |name: &&str| Capability {
                 name: (*name).to_owned(),

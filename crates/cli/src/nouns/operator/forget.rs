@@ -1,4 +1,4 @@
-//! `palyra operator forget`: deletes the records of removed company sign-in (SSO) users to free capacity.
+//! `palyra operator forget`: deletes the records of single sign-on (SSO) users who were removed, to free capacity.
 
 use clap::Args;
 use palyra_client::Client;
@@ -13,7 +13,7 @@ use crate::shared::global::Global;
 pub(crate) struct Forget {
     /// The operator's name
     name: Option<String>,
-    /// Forget all removed company sign-in (SSO) users
+    /// Delete the records of all single sign-on (SSO) users who were removed
     #[arg(long)]
     removed: bool,
 }
@@ -21,7 +21,7 @@ pub(crate) struct Forget {
 pub(super) async fn run(global: &Global, client: &Client, which: Forget) -> Result {
     let (names, request_id) = match which.name {
         Some(name) => (vec![name], global.request_id()),
-        // An empty id gives each request its own. Forgetting a user twice is harmless.
+        // With an empty request id, each request gets a fresh one. That is safe, because forgetting is idempotent.
         None => (removed_people(client).await?, String::new()),
     };
     let mut write = None;

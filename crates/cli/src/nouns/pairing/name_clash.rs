@@ -26,7 +26,7 @@ pub(crate) async fn warn(client: &Client, name: &str, id: &str) {
     }
 }
 
-/// Returns at least the devices with this name. Lists all devices only if the name is ambiguous.
+/// Returns the devices with this name, and possibly others: if the name is ambiguous, it lists all trusted devices.
 async fn called(client: &Client, name: &str) -> Result<Vec<DeviceInfo>> {
     let request = GetDeviceRequest {
         device_id: name.to_owned(),

@@ -26,7 +26,7 @@ const THEN: &str = "palyra pairing ls, compare the check digits, and: palyra pai
 pub(crate) struct Ticket {
     #[command(flatten)]
     mint: Mint,
-    /// Write the ticket to a file that only you can read, instead of printing it. Overwrites only an older ticket
+    /// Write the ticket to a private file instead of printing it. An existing file is replaced only if it is a ticket
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -84,7 +84,7 @@ pub(super) async fn run(global: &Global, session: &Session, ticket: Ticket) -> R
     out.one(&minted, answer.write.into(), &facts)
 }
 
-/// A path that has been checked to accept the ticket.
+/// The ticket's output file, which has been checked to be writable.
 struct Destination<'a> {
     path: &'a Path,
 }
@@ -118,7 +118,7 @@ fn check_replaceable(path: &Path) -> Result {
     }
 }
 
-/// Renders the text as a QR code in half blocks. Light on dark: most terminals are dark, and scanners read both.
+/// Renders the text as a QR code of half-block characters. Draws light on dark, because most terminals are dark.
 fn draw(text: &str) -> Option<String> {
     use qrcode::render::unicode::Dense1x2;
     let code = qrcode::QrCode::with_error_correction_level(text, qrcode::EcLevel::L).ok()?;
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticket_renders_as_qr_code_of_half_blocks() {
+    fn pairing_ticket_is_drawn_as_a_qr_code() {
         let picture = draw(&format!("palyra-ticket.{}", "A".repeat(200))).unwrap();
         let widths: std::collections::BTreeSet<usize> =
             picture.lines().map(|line| line.chars().count()).collect();
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn ticket_file_overwrites_only_older_ticket() {
+    fn new_ticket_overwrites_a_file_only_if_it_holds_a_ticket() {
         let folder = std::env::temp_dir().join(format!("palyra-ticket-{}", palyra_client::new_ulid()));
         std::fs::create_dir(&folder).unwrap();
         let path = folder.join("web-1.ticket");

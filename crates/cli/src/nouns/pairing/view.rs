@@ -44,7 +44,7 @@ impl CodeView {
         self.number.to_string() == upper || (upper.len() >= ID_MIN && self.code_id.ends_with(&upper))
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this pairing code in table output.
     pub(super) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         vec![
@@ -179,12 +179,12 @@ view! {
 }
 
 impl RequestView {
-    /// The check digits as both screens show them.
+    /// The check digits, grouped in the same way as on the pairing machine's screen.
     pub(crate) fn digits(&self) -> String {
         grouped(&self.sas)
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this pairing request in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         let decided = self.decided_at.by(&self.decided_by, now);
@@ -242,7 +242,7 @@ mod tests {
     use crate::shared::output::check::{self, id};
 
     #[test]
-    fn digits_are_grouped_in_tables_but_not_in_json() {
+    fn check_digits_are_grouped_in_tables_but_not_in_json() {
         assert_eq!(digits_of("097 546"), "097546");
         assert_eq!(grouped("097546"), "097 546");
         assert_eq!(grouped("12345678"), "1234 5678");
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_follow_table_conventions() {
+    fn pairing_list_fits_an_80_column_terminal() {
         let request = |last, status: &str| {
             RequestView::from(RequestInfo {
                 id: id(last),

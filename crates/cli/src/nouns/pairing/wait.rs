@@ -1,6 +1,6 @@
-//! The two waits of `palyra pairing approve --wait`: for the machine's request, and for its first connection.
+//! `palyra pairing approve --wait`: waits for the machine's request, and then for its first connection.
 //!
-//! Both follow the journal's feed instead of polling.
+//! Both waits follow the journal's event feed instead of polling.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::shared::failure::{Failure, Result};
 use crate::shared::output::note;
 use crate::shared::watch::until;
 
-/// The default timeout for both waits together: the default lifetime of a code.
+/// The default time to wait for the request and the connection in total. It equals a code's default lifetime.
 pub(super) const WAIT: Duration = Duration::from_secs(10 * 60);
 
 /// Waits until the request that `id` identifies is pending, and returns it.

@@ -124,7 +124,7 @@ impl SetView {
 }
 
 impl ReplayView {
-    /// The denials, without colour, because the table may go to standard error.
+    /// Draws the denied requests as a table. Uses no colour, because the table may go to standard error.
     pub(super) fn table(&self, out: Out) -> String {
         let columns = ["COUNT", "PRINCIPAL", "REQUEST", "NODE", "LAST", "REASON"].map(column);
         let cells = |denial: &DenialView| {

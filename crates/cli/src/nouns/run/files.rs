@@ -55,8 +55,8 @@ pub(crate) fn inputs(given: &[String]) -> Result<Vec<Input>> {
     Ok(inputs)
 }
 
-/// Splits one `--input` into path and name. If the whole text is an existing path, it is not split at `=`. A directory
-/// without a name, such as `.`, adds no prefix to its files.
+/// Splits one `--input` into a path and a name, unless the whole text is an existing path. The name is empty for a
+/// directory such as `.`, so that its files get no prefix.
 fn named(given: &str) -> Result<(&Path, String)> {
     let exists = |path: &str| fs::symlink_metadata(path).is_ok();
     let splits = given
@@ -115,14 +115,14 @@ fn collect(path: &Path, name: &str, inputs: &mut Vec<Input>) -> Result {
     Ok(())
 }
 
-/// The manifest of inputs.
+/// Builds the manifest of the input files, or returns `None` if there are none.
 pub(crate) fn manifest(inputs: &[Input]) -> Option<Manifest> {
     (!inputs.is_empty()).then(|| Manifest {
         entries: inputs.iter().map(|input| input.entry.clone()).collect(),
     })
 }
 
-/// Digest and size of a file.
+/// Returns the SHA-256 digest and the size of a file.
 fn hash(path: &Path) -> Result<(Bytes, u64)> {
     let failed = |error: std::io::Error| Failure::file("read", path, &error);
     let mut file = File::open(path).map_err(failed)?;
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn inputs_are_hashed_and_sorted_by_name() {
+    fn run_input_files_are_hashed_and_sorted_by_name() {
         let folder = folder();
         fs::create_dir(folder.join("in")).unwrap();
         fs::write(folder.join("in/b.csv"), "2").unwrap();
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_path_with_equals_sign_is_not_split() {
+    fn existing_input_path_that_contains_an_equals_sign_is_not_split() {
         let folder = folder();
         let day = folder.join("date=2024-05-01");
         fs::create_dir(&day).unwrap();
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn outputs_cannot_escape_output_directory() {
+    fn downloaded_files_cannot_escape_the_output_directory() {
         let folder = folder();
         let outside = folder.join("outside");
         let out = folder.join("out");

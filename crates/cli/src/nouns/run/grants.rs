@@ -10,7 +10,7 @@ use crate::shared::output::note;
 use crate::shared::output::table::prefixed;
 use crate::shared::wait::next_poll_ms;
 
-/// The grant with this id.
+/// Fetches the grant with this id.
 pub(super) async fn get(client: &Client, id: &str) -> Result<GrantInfo> {
     let request = GetGrantRequest {
         id: id.to_owned(),
@@ -19,7 +19,7 @@ pub(super) async fn get(client: &Client, id: &str) -> Result<GrantInfo> {
     Ok(client.get_grant(request).await?.grant.unwrap_or_default())
 }
 
-/// Asks for a bound grant. A cluster below feature level 5 gives an unbound one, with a warning.
+/// Requests a grant for exactly this run. Below feature level 5, gets an unrestricted grant and prints a warning.
 pub(super) async fn create(client: &Client, request: CreateGrantRequest) -> Result<GrantInfo> {
     let answer = match client.create_grant(request.clone()).await {
         Err(error) if error.code == Code::FeatureMissing.to_string() => {
@@ -74,9 +74,10 @@ pub(super) async fn wait_active(client: &Client, mut grant: GrantInfo, until: In
 fn verdict(grant: GrantInfo) -> Result<String> {
     let (id, run) = (&grant.id, &grant.run_id);
     let (class, message, next) = match grant.state.as_str() {
-        // For a used grant, the cluster deduplicates an identical start and rejects any other.
+        // A used grant is acceptable here: the cluster deduplicates a repeated start and rejects a different one.
         "active" | "used" => return Ok(grant.run_id),
-        // No operator revoked the grant: its approval became invalid. Continue, so that the cluster reports why.
+        // The grant was revoked automatically because its approval became invalid. Continue, so that the cluster says
+        // why.
         "revoked" if grant.ended_by.is_empty() => return Ok(grant.run_id),
         "pending" => (
             Class::Precondition,
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn denied_or_pending_grant_does_not_start_run() {
+    fn run_does_not_start_while_its_grant_is_denied_or_pending() {
         let grant = |state: &str| GrantInfo {
             id: "G".to_owned(),
             run_id: "R".to_owned(),

@@ -1,6 +1,6 @@
-//! `palyra run start`: a grant, its approval, the input files, the run, its end, and its output files.
+//! `palyra run start`: gets an approved grant, uploads the inputs, waits for the run and downloads its outputs.
 //!
-//! The cluster decides whether the run may start. All options are checked before an approval is opened. An interrupted
+//! The cluster decides whether the run may start. All options are checked before approval is requested. An interrupted
 //! command prints how to continue, and no output file is written before the run has ended.
 
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ pub(crate) struct Start {
     /// Use this grant. Default: ask for a grant for exactly this run, and wait for its approval
     #[arg(long, value_name = "ID")]
     grant: Option<String>,
-    /// A note to the approver. The cluster writes the summary itself, from the options of the run
+    /// A note for the approver, shown with the cluster's own summary of the run
     #[arg(
         long,
         visible_alias = "note",
@@ -41,7 +41,7 @@ pub(crate) struct Start {
         conflicts_with = "grant"
     )]
     summary: String,
-    /// A name that groups runs, so that the approver can allow the whole session
+    /// A session name that groups related runs, so that one approval can cover all of them
     #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "grant")]
     session: String,
     /// The risk level shown to the approver. Default: medium
@@ -62,13 +62,13 @@ pub(crate) struct Start {
     /// Replace existing output files
     #[arg(long, requires = "output_dir")]
     overwrite: bool,
-    /// How long the worker's lease lasts without a renewal. Default: 30s
+    /// How long the worker's lease on the run lasts unless it is renewed. Default: 30s
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     ttl: Option<Duration>,
     /// Wait until the run has ended. This is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
-    /// Return once the run is accepted and its input files are uploaded
+    /// Exit as soon as the run is accepted and its input files are uploaded
     #[arg(long)]
     no_wait: bool,
     /// Print the tool's log to standard error while it runs

@@ -1,4 +1,4 @@
-//! The options that define a run. `run start` and `grant create` share them, and a grant binds all of them.
+//! The options that define a run. `run start` and `grant create` share them, and a grant is limited to their values.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::shared::failure::{Failure, Result};
 use crate::shared::output::time::{millis, parse_limit};
 use crate::shared::values::{one_of, parse_label, parse_size};
 
-/// The largest parameters that are read. The cluster's own limit is smaller and has its own error.
+/// The maximum size of parameters that the CLI reads. The cluster enforces a smaller limit, with its own error.
 const PARAMS_MAX: u64 = 16 * 1024 * 1024;
 
 /// The options of a run that its approver sees.
@@ -28,15 +28,16 @@ pub(crate) struct Terms {
         allow_hyphen_values = true
     )]
     params: Option<String>,
-    /// An input file or directory, optionally with a name for it in the run's `in` directory. Can be repeated. An
-    /// existing path is used as it is, even if it contains =
+    /// An input file or directory. Add =NAME to rename it in the run's `in` directory. Can be repeated. An existing
+    /// path that contains = is not split
     #[arg(long = "input", value_name = "PATH[=NAME]")]
     inputs: Vec<String>,
-    /// The paths that the tool may access: root=NAME (a workspace on the worker), rw=PATH, ro=PATH. Can be repeated
+    /// The paths that the tool may access: root=NAME (a workspace on the worker), rw=PATH (read and write) or ro=PATH
+    /// (read only). Can be repeated
     #[arg(long = "scope", value_name = "KEY=VALUE", value_parser = parse_label)]
     scope: Vec<(String, String)>,
-    /// A resource limit: memory, disk (512m, 2g), processes, cpu (percent of a core), files, or network=true to allow
-    /// the network. Can be repeated
+    /// A resource limit, such as memory=512m. Keys: memory, disk, processes, cpu (percent of a core), files. Use
+    /// network=true to allow network access. Can be repeated
     #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label)]
     limits: Vec<(String, String)>,
     /// How long the run may take, including the wait for a worker. Default: 10m
@@ -48,10 +49,10 @@ pub(crate) struct Terms {
     /// The maximum number of attempts. Default: 1, or 3 for an idempotent run
     #[arg(long, value_name = "COUNT")]
     attempts: Option<u32>,
-    /// The lowest level of attestation evidence that the worker must have
+    /// The weakest kind of attestation (proof of the worker's software) to accept
     #[arg(long, value_name = "EVIDENCE", value_parser = one_of(&["self-reported", "supervisor", "hardware"]))]
     evidence: Option<String>,
-    /// Run only on a worker that has all of these labels: role=web,site=brno. Can be repeated
+    /// Run only on a worker that has all of these labels, such as role=web,site=brno. Can be repeated
     #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
     labels: Vec<Selector>,
 }
@@ -87,7 +88,7 @@ pub(crate) fn labels(given: &[Selector]) -> Result<BTreeMap<String, String>> {
 }
 
 pub(crate) fn params(given: Option<&str>) -> Result<Vec<u8>> {
-    // This is unambiguous: valid JSON never starts with `@` and is never just `-`.
+    // `@FILE` and `-` cannot be confused with inline JSON, which never starts with `@` and is never just `-`.
     let (text, origin) = match given {
         None => return Ok(b"{}".to_vec()),
         Some("-") => read_input(Path::new("-"), PARAMS_MAX)?,
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_and_scopes_reject_invalid_keys_and_values() {
+    fn run_limit_and_scope_options_reject_invalid_keys_and_values() {
         let read = limits(&pairs(&[("memory", "512m"), ("cpu", "150"), ("network", "true")]));
         let read = read.unwrap().unwrap();
         assert_eq!(
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_validated_as_json_before_sending() {
+    fn run_parameters_are_validated_as_json_before_they_are_sent() {
         assert_eq!(params(None).unwrap(), b"{}");
         assert_eq!(params(Some("[1]")).unwrap(), b"[1]");
         assert_eq!(params(Some("nope")).unwrap_err().exit_code(), 2);

@@ -196,7 +196,7 @@ impl RunView {
 
     /// Hints for a failed run: the end of the tool's log, and a note if it had no network.
     pub(crate) fn hints(&self, with_log: bool) -> Vec<String> {
-        /// Enough for an error message with a short backtrace.
+        /// The number of log lines to show: enough for an error message with a short backtrace.
         const LINES: usize = 10;
         if self.state != "failed" {
             return Vec::new();
@@ -252,7 +252,7 @@ impl RunView {
         format!("{} on {}, fence {}", self.lease_id, self.worker(), self.fence)
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this run in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         let pretty = |value: &Option<Value>| {
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_run_shows_exit_code_once_and_log_tail() {
+    fn failed_run_shows_its_exit_code_and_last_log_lines() {
         let view = RunView::from(RunInfo {
             state: "failed".to_owned(),
             error_code: "program_failed".to_owned(),
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn only_succeeded_run_exits_with_zero() {
+    fn exit_code_is_zero_only_for_a_successful_run() {
         let code = |state: &str, attempt| {
             let verdict = run(state, attempt).verdict();
             verdict.map_or_else(|failure| failure.exit_code(), |()| 0)
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_exit_code_is_shown_as_signal() {
+    fn negative_exit_code_of_a_run_is_shown_as_a_signal() {
         let view = RunView::from(RunInfo {
             has_exit_code: true,
             exit_code: -9,
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn run_list_fits_an_80_column_terminal() {
         let run = |last, state: &str| {
             RunView::from(RunInfo {
                 id: id(last),

@@ -1,6 +1,6 @@
 //! `palyra vault kek`: exports and checks an offline copy of the key encryption key.
 //!
-//! An export never overwrites a file, which may be the only key for older backups. A check never sends the key.
+//! An export never overwrites a file, because it may hold the only key for older backups. A check never sends the key.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub(crate) enum Verb {
         /// The file to create (mode 0600), or - for standard output
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
-        /// Export the new key of the rekey in progress, instead of the current key
+        /// Export the new key of the key rotation in progress, instead of the current key
         #[arg(long)]
         next: bool,
     },

@@ -27,7 +27,7 @@ const GRACE: Duration = Duration::from_secs(120);
 const WAIT: Duration = Duration::from_secs(60);
 /// The delay before retrying a request that no replica could serve.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The most runs that a confirmation prompt lists.
+/// The maximum number of runs listed in a confirmation prompt.
 const NAMED: usize = 5;
 
 /// A worker, and the reason for the action.
@@ -117,7 +117,7 @@ pub(crate) struct Cleanup {
 /// The options of `palyra worker reap`.
 #[derive(Debug, Args)]
 pub(crate) struct Reap {
-    /// Forget workers that have been offline for longer than this. Default: 1d
+    /// Remove the records of workers that have been offline for longer than this. Default: 1d
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
 }
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn confirmation_counts_and_lists_terminated_leases() {
+    fn worker_action_prompt_lists_the_leases_that_will_be_terminated() {
         assert_eq!(ends(&worker(0)), "no lease ends");
         assert_eq!(ends(&worker(1)), "1 lease ends: run R0 (sum)");
         assert_eq!(ends(&worker(3)), "3 leases end: run R0 (sum), R1 (sum), R2 (sum)");
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_progress_lists_remaining_leases() {
+    fn worker_drain_progress_lists_the_remaining_leases() {
         let mut drained = worker(1);
         drained.drain = Some(HoldInfo {
             until_ms: wall_ms() + 600_000,
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn forced_cleanup_lists_unclean_leases() {
+    fn forced_worker_cleanup_lists_the_leases_that_were_not_cleaned_up() {
         let mut failed = worker(0);
         failed.failure = Some(HoldInfo {
             subject: "L2".to_owned(),

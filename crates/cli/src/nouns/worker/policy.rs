@@ -138,7 +138,7 @@ async fn show(global: &Global, client: &Client) -> Result {
     out.one(&view, source, &facts)
 }
 
-/// One line per tool: who may vouch for it, and the minimum evidence level.
+/// Formats one line per tool, with the authorities trusted to vouch for it and the minimum attestation level.
 fn tools(policy: &FleetPolicy) -> Vec<String> {
     let rendered = |tool: &TrustedCapability| {
         let by = tool.authorities.join(" or ");
@@ -150,7 +150,7 @@ fn tools(policy: &FleetPolicy) -> Vec<String> {
     policy.capabilities.iter().map(rendered).collect()
 }
 
-/// The labelled lines that the table formats show for this record.
+/// The labelled lines that describe the worker policy in table output.
 fn facts(policy: &FleetPolicy) -> Vec<(&'static str, String)> {
     let set = Moment(policy.set_at_ms).to_text(wall_ms());
     let list = |list: &[String]| {
@@ -272,7 +272,7 @@ async fn set(global: &Global, client: &Client, ask: Set) -> Result {
 }
 
 impl ChangeView {
-    /// `field: before → after`.
+    /// Formats the change as `field: before → after`.
     fn to_text(&self) -> String {
         let or_none = |text: &str| if text.is_empty() { "(none)" } else { text }.to_owned();
         format!(
@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policy_change_shows_fields_and_affected_workers() {
+    fn worker_policy_preview_shows_changed_fields_and_affected_workers() {
         let change = ChangeView {
             field: "max_workers".to_owned(),
             before: String::new(),

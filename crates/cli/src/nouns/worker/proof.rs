@@ -51,7 +51,7 @@ pub(crate) enum Egress {
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
     },
-    /// Sign a binding that assigns a worker to a proxy. Copy the file to the worker and set `egress` to its path
+    /// Sign a file (a binding) that assigns a worker to a proxy. Copy it to the worker and set `egress` to its path
     #[command(
         after_help = "Example:\n  palyra worker egress bind web-1 --proxy proxy-1 --key proxy-1.key --out web-1.binding"
     )]
@@ -80,7 +80,7 @@ pub(crate) struct Bind {
 /// The result of verifying an attestation statement locally.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Checked {
-    /// One of `good`, `bad` or `absent`.
+    /// The result of the signature check: `good`, `bad` or `absent`.
     signature: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     problem: String,
@@ -103,7 +103,7 @@ struct ProofView {
     refusal: Option<RefusalView>,
 }
 
-/// `palyra worker attest`: shows the newest statement and verifies it here.
+/// Runs `palyra worker attest`: shows the worker's newest attestation statement and verifies it locally.
 pub(crate) async fn attest(global: &Global, client: &Client, ask: Attest) -> Result {
     let (worker, source) = find(client, ask.worker).await?;
     let checked = check(&worker);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn attestation_statement_is_verified_offline() {
+    fn attestation_statement_is_verified_without_the_cluster() {
         let key = KeyPair::generate(&mut fill_random).unwrap();
         let good = attested(&key);
         assert_eq!(check(&good).signature, "good");

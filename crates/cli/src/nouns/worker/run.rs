@@ -25,7 +25,7 @@ pub(crate) struct Run {
     /// The worker's configuration file. Default: the [worker] table in node.toml
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Print the digests that this worker would attest, and exit. With -o toml, print a policy that admits it
+    /// Print the digests of this worker's software, and exit. With -o toml, print a worker policy that admits it
     #[arg(long)]
     digests: bool,
 }

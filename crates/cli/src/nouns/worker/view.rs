@@ -123,7 +123,7 @@ pub(crate) fn worth(evidence: &str, provider: &str) -> String {
 }
 
 impl AttestationView {
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this attestation in table output.
     pub(crate) fn facts(&self, now: u64) -> Vec<(&'static str, String)> {
         let tools: Vec<String> = self
             .capabilities
@@ -238,7 +238,7 @@ impl WorkerView {
         }
     }
 
-    /// The labelled lines that the table formats show for this record.
+    /// The labelled lines that describe this worker in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
         let since = span(now.saturating_sub(self.lifecycle_since.0));
@@ -366,7 +366,7 @@ mod tests {
     use crate::shared::output::check::{self, id};
 
     #[test]
-    fn evidence_level_is_shown_with_its_guarantee() {
+    fn worker_details_explain_what_the_attestation_level_guarantees() {
         assert_eq!(
             worth("self-reported", ""),
             "self-reported: nobody but the worker vouches for these digests"
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn blocked_worker_shows_suggested_command() {
+    fn failed_or_quarantined_worker_is_shown_with_a_command_to_fix_it() {
         let worker = |lifecycle: &str| WorkerInfo {
             id: "01J".to_owned(),
             name: "w1".to_owned(),
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_report_missing_policy() {
+    fn worker_totals_report_that_no_policy_is_set() {
         let facts = totals(&GetFleetResponse {
             workers: [("available".to_owned(), 2), ("failed".to_owned(), 0)].into(),
             ..GetFleetResponse::default()
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn list_follows_table_conventions() {
+    fn worker_list_fits_an_80_column_terminal() {
         let worker = |last, lifecycle: &str| {
             let tool = ClaimedCapability {
                 name: "thumbnails-of-the-day".to_owned(),

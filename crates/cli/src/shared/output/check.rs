@@ -1,4 +1,4 @@
-//! Test helper that checks the conventions of every list. Each view's tests call it with rows of realistic length.
+//! Test helpers that check the layout rules of list tables. Each list's test passes rows of realistic length.
 
 use std::collections::BTreeSet;
 

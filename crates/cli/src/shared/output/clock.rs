@@ -13,7 +13,7 @@ use super::time::{Moment, millis, parse_duration};
 
 static ZONE: OnceLock<TimeZone> = OnceLock::new();
 
-/// The zone of this name: `local`, `UTC`, or one of the time zone database.
+/// Looks up a time zone by name: `local`, `UTC`, or a name from the IANA database.
 pub(crate) fn zone_named(name: &str) -> Result<TimeZone, String> {
     match name.to_ascii_lowercase().as_str() {
         "local" => Ok(local()),
@@ -54,8 +54,8 @@ pub(crate) fn zone_now() -> String {
     short_name(&Timestamp::now().to_zoned_datetime(zone()))
 }
 
-/// Formats date and time, or `-` if there is none. Adds the year if it is not the current one, and the zone's
-/// abbreviation if it differs from [`zone_now`], as summer time does in winter.
+/// Formats a date and time, or `-` if it is unset. Adds the year if it is not the current one. Adds the zone's
+/// abbreviation if it differs from the current one because of daylight saving time.
 pub(crate) fn to_text(moment: Moment) -> String {
     in_text(moment, &Timestamp::now().to_zoned_datetime(zone()))
 }
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_parsed_in_user_zone() {
+    fn times_are_parsed_in_the_users_time_zone() {
         let cases = [
             ("now", "2026-12-24T13:00:00.000Z"),
             ("2h", "2026-12-24T11:00:00.000Z"),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn times_show_year_and_zone_only_if_different() {
+    fn printed_time_omits_the_current_year_and_time_zone() {
         let to_text = |text: &str| in_text(parse_in(text, &now()).unwrap(), &now());
         assert_eq!(to_text("2026-12-24T06:07:08Z"), "12-24 08:07:08");
         assert_eq!(to_text("2026-07-01T06:07:08Z"), "07-01 09:07:08 EEST");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn zone_names_ignore_case_and_unknown_zone_fails() {
+    fn time_zone_lookup_accepts_only_known_names_in_any_case() {
         assert!(zone_named("utc").is_ok() && zone_named("Local").is_ok());
         assert!(zone_named("Mars/Olympus").is_err());
     }

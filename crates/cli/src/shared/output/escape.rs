@@ -1,7 +1,7 @@
-//! YAML and TOML in which no character can control a terminal or reorder text.
+//! Writes YAML and TOML with escapes for all characters that could control a terminal or reorder text.
 //!
-//! Neither library lets us choose what it escapes. Both do escape U+0001, and use double quotes for a string that has
-//! it. So each unsafe character is replaced by U+0001, a random tag and its code, and the result by a `\uXXXX` escape.
+//! Neither library lets us choose what it escapes, but both escape U+0001 and double-quote its string. So each unsafe
+//! character is first replaced by U+0001, a random tag and its code. That marker then becomes a `\uXXXX` escape.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -19,18 +19,18 @@ pub(super) fn yaml<T: Serialize>(item: &T) -> Result<String> {
     escaped(value, r"\x01", serde_yaml_ng::to_string)
 }
 
-/// TOML has no null, so a field without a value is left out.
+/// Serialises `value` as TOML with unsafe characters escaped. Omits null fields, because TOML has no null.
 pub(crate) fn toml(mut value: Value) -> Result<String> {
     super::without_nulls(&mut value);
     escaped(value, r"\u0001", toml::to_string)
 }
 
-/// Whether a character must not be written as it is.
+/// Whether a character must be escaped because it is unsafe for a terminal.
 pub(crate) fn needs_escape(c: char) -> bool {
     is_unsafe(c) && c != '\n'
 }
 
-/// `marker` is how `render` writes U+0001.
+/// Serialises `value` with `render`, escaping unsafe characters. `marker` is the text that `render` writes for U+0001.
 fn escaped<E: std::fmt::Display>(
     mut value: Value,
     marker: &str,
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn yaml_and_toml_escape_unsafe_characters_and_keep_the_value() {
+    fn yaml_and_toml_output_escape_unsafe_characters_without_changing_values() {
         let pieces = [
             "\u{9b}", "\u{202e}", "\u{61c}", "\u{2028}", "\u{85}", "\u{1}", "\u{1b}", "\u{7f}", "\t", "\r",
             "\n", "\\", r"\x01", r"\u0001", "'", "\"", "a b", "",

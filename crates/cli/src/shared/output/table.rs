@@ -15,7 +15,7 @@ use unicode_width::UnicodeWidthStr;
 const TEXT_MIN: usize = 10;
 /// The length of a full ULID.
 const ID_LEN: usize = 26;
-/// The shortest id suffix shown: 30 bits, so that collisions among ten thousand ids are rare.
+/// The minimum length of a displayed id suffix. Its 30 bits make collisions among ten thousand ids rare.
 pub(crate) const ID_MIN: usize = 6;
 
 /// A column of a table.
@@ -23,14 +23,14 @@ pub(crate) const ID_MIN: usize = 6;
 pub(crate) struct Column {
     /// The column's header, in capitals.
     pub(crate) title: &'static str,
-    /// Shown with `-o wide` only.
+    /// Whether the column is shown only with `-o wide`.
     pub(crate) wide: bool,
     /// Whether the column holds free text, which is truncated if the terminal is too narrow.
     pub(crate) text: bool,
 }
 
 impl Column {
-    /// The same column, with `-o wide` only.
+    /// Returns this column, marked to be shown only with `-o wide`.
     pub(crate) const fn wide(self) -> Column {
         Column { wide: true, ..self }
     }
@@ -208,7 +208,7 @@ pub(crate) fn id_end(ids: &BTreeSet<String>) -> usize {
         .unwrap_or(ID_LEN)
 }
 
-/// The minimum suffix of a ULID. Any other text is returned unchanged.
+/// Returns the last six characters of a ULID. Any other text is returned unchanged.
 pub(crate) fn short_id(id: &str) -> &str {
     if is_ulid(id) { &id[id.len() - ID_MIN..] } else { id }
 }
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_align_and_wide_ones_are_hidden() {
+    fn table_hides_extra_columns_unless_wide_output_is_requested() {
         let rows = [row(["a", "x", "online"]), row(["long-id", "y", ""])];
         assert_eq!(
             draw(COLUMNS, &rows, PLAIN, true),
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn untrusted_text_cannot_control_terminal() {
+    fn untrusted_text_in_a_table_cannot_control_the_terminal() {
         let rows = [row(["\x1b[2Jx\ny", "", "\u{202e}z"])];
         let drawn = draw(COLUMNS, &rows, PLAIN, false);
         assert_eq!(drawn.lines().count(), 1);
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn colour_does_not_affect_alignment() {
+    fn colour_does_not_affect_table_alignment() {
         let columns = [column("STATUS"), column("ID")];
         let rows = [
             vec!["online".to_owned(), "a".to_owned()],
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_omit_empty_values() {
+    fn record_details_omit_lines_with_empty_values() {
         assert_eq!(
             facts(&[
                 ("id", "1".to_owned()),
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn later_rows_align_with_earlier_ones() {
+    fn rows_added_to_a_table_align_with_earlier_rows() {
         let mut widths = Vec::new();
         let first = draw_on(COLUMNS, &[row(["a-long-one", "", "x"])], PLAIN, true, &mut widths);
         let second = draw_on(COLUMNS, &[row(["b", "", "y"])], PLAIN, false, &mut widths);
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn terminal_shows_shortest_unique_id_suffixes() {
+    fn table_on_a_terminal_shortens_ids_to_unique_suffixes() {
         let columns = [column("ID"), wide("OF"), text("NODE")];
         let rows = [
             row(["01ARZ3NDEKTSV4RRFFQ69G5FAV", "", "01ARZ3NDEKTSV4RRFFQ69G5FAV"]),
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn narrow_terminal_truncates_text_but_not_ids() {
+    fn table_on_a_narrow_terminal_truncates_text_but_not_ids() {
         let columns = [column("ID"), text("NAME"), text("WHY")];
         let rows = [row([
             "0123456789-123456789-12345",
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn json_escapes_control_characters_without_changing_value() {
+    fn json_output_escapes_control_characters_without_changing_values() {
         let value = serde_json::json!({"a": "\u{9b}31m\u{7f}\u{202e}\u{1b}", "b": "plain \u{e9}"});
         let text = harmless_json(serde_json::to_string_pretty(&value).unwrap());
         assert!(!text.contains(|c: char| is_unsafe(c) && c != '\n'), "{text:?}");

@@ -1,6 +1,6 @@
 //! The [`view!`] macro, for output whose JSON differs from the wire message that it comes from.
 //!
-//! The older commands need it, because their JSON is stable. A new noun prints wire messages: see [`super::wire`].
+//! Older commands need it to keep their JSON stable. New commands print wire messages directly: see [`super::wire`].
 
 /// Declares a struct together with its `From` conversion, so that each field is listed once.
 ///

@@ -1,7 +1,7 @@
-//! Prints protobuf messages directly, so that a new noun needs a list of columns and no view struct.
+//! Prints protobuf messages directly, so that a new command needs only a list of columns and no struct of its own.
 //!
-//! Tables come from the columns. JSON, YAML and TOML come from the protobuf descriptors, and have the fields of the
-//! HTTP API. The descriptors are decoded on first use, so tables and other commands do not pay for them.
+//! Tables use the columns. JSON, YAML and TOML use the protobuf descriptors, and have the same fields as the HTTP API.
+//! The descriptors are decoded on first use, so they do not slow down other output.
 
 use palyra_client::wall_ms;
 use prost::Message;
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_print_in_every_format() {
+    fn protobuf_messages_can_be_printed_in_every_output_format() {
         let pool = PoolInfo {
             name: "jobs".to_owned(),
             bound: 9,
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn response_metadata_is_omitted_from_json() {
+    fn response_metadata_is_omitted_from_the_json_of_a_message() {
         let response = ReapResponse {
             write: Some(Default::default()),
             ..ReapResponse::default()
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn embedded_json_becomes_yaml() {
+    fn json_payload_is_converted_to_yaml_in_yaml_output() {
         let job = DispatchInfo {
             payload: r#"{"a":1}"#.into(),
             ..DispatchInfo::default()

@@ -1,8 +1,8 @@
 //! Renews the certificate of the current context, on request or automatically.
 //!
-//! The key is generated locally and never sent. The new credential is written completely before its first use, and the
-//! old one works until then, so a crash at any point leaves a working credential. Only one command renews at a time;
-//! otherwise the first use of one new certificate would invalidate the other one, which is on disk.
+//! The key is generated locally and never sent. The old credential works until the new one is saved and first used, so
+//! a crash at any point leaves a working credential. Only one command renews at a time, because otherwise one command
+//! could invalidate the certificate that another has just saved.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::shared::output::time::{Moment, span};
 
 /// The longest that an automatic renewal may delay a finished command.
 const AUTO_RENEW_TIMEOUT: Duration = Duration::from_secs(3);
-/// Confirmation attempts: a replica may not know a just-issued certificate yet.
+/// How often to try confirming a new certificate, which a replica may not know about yet.
 const CONFIRM_TRIES: u32 = 20;
 const CONFIRM_PAUSE: Duration = Duration::from_millis(100);
 const UNKNOWN_CERTIFICATE: &str = "E0303";
@@ -87,8 +87,8 @@ pub(crate) fn unusable(why: &str) -> Failure {
     )
 }
 
-/// Renews the certificate after two thirds of its lifetime, and returns whether it did. A credential that may have
-/// copies only gets a warning, because renewal would invalidate them. A failure also only prints a warning.
+/// Renews the certificate once two thirds of its lifetime have passed, and returns whether it did. Only warns if
+/// renewal fails, or if the credential may have copies that renewal would invalidate.
 pub(crate) async fn renew_if_due(session: &Session) -> bool {
     let Ok(stored) = session.stored() else {
         return false;

@@ -46,10 +46,10 @@ fn born(scratch: &Scratch) -> (PathBuf, NewCluster) {
 }
 
 #[test]
-fn init_fills_existing_empty_directory() {
+fn cluster_init_accepts_an_existing_empty_directory() {
     let scratch = Scratch::new();
     let dir = scratch.0.join("r1");
-    // A mount point looks like this, and cannot be replaced by a rename.
+    // Imitate a mount point, which contains `lost+found` and cannot be replaced by a rename.
     fs::create_dir_all(dir.join(LOST_AND_FOUND)).unwrap();
     refuse_existing(&dir).unwrap();
     let inode = |path: &Path| std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
@@ -69,7 +69,7 @@ fn init_fills_existing_empty_directory() {
 }
 
 #[test]
-fn key_file_decrypts_intermediate_ca_key() {
+fn generated_key_file_decrypts_the_intermediate_ca_key() {
     let scratch = Scratch::new();
     let (dir, newborn) = born(&scratch);
     let kek = Kek::from_text(&fs::read_to_string(dir.join(layout::KEK)).unwrap()).unwrap();
@@ -96,7 +96,7 @@ fn key_file_decrypts_intermediate_ca_key() {
 }
 
 #[test]
-fn genesis_entry_decodes_and_root_key_decrypts() {
+fn genesis_entry_contains_the_encrypted_root_ca_key() {
     let scratch = Scratch::new();
     let (dir, newborn) = born(&scratch);
     let envelope = palyra_state::decode(&fs::read(dir.join(layout::GENESIS)).unwrap()).unwrap();
@@ -158,7 +158,7 @@ fn walk(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn init_never_overwrites_existing_directory() {
+fn cluster_init_never_overwrites_an_existing_data_directory() {
     let scratch = Scratch::new();
     let (dir, _) = born(&scratch);
     let before = fs::read(dir.join(layout::KEK)).unwrap();
@@ -178,7 +178,7 @@ fn init_never_overwrites_existing_directory() {
 }
 
 #[test]
-fn invalid_options_fail_before_anything_is_written() {
+fn cluster_init_rejects_invalid_options_before_writing_anything() {
     let scratch = Scratch::new();
     let base = init(&scratch.0.join("r1"));
     let bad = [

@@ -1,5 +1,5 @@
-//! The check for work that waits for a person or has failed. Both happen in a healthy cluster, so its findings are
-//! `info`. Lasting problems are warnings of the cluster status.
+//! The `palyra doctor` check for work that has failed or waits for a person. Its findings are only `info`, because both
+//! are normal. The cluster status warns about lasting problems.
 
 use super::{Facts, Findings, Info};
 use crate::nouns::cluster::fleet::WorkView;

@@ -1,6 +1,6 @@
 //! Reads and writes the worker policy as a TOML file.
 //!
-//! A written file reads back as the same policy. The cluster validates the contents, whichever API they arrive through.
+//! A written file reads back as the same policy. The values are validated by the cluster, not here.
 
 use std::path::Path;
 
@@ -53,7 +53,7 @@ required_egress = \"\"
 # public_key = \"...\"
 ";
 
-/// The policy as a file.
+/// The worker policy in its TOML file format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct File {
@@ -209,7 +209,7 @@ impl File {
     }
 }
 
-/// The values that a worker on this machine attests, as far as a policy refers to them.
+/// The attested values of a worker on this machine that a worker policy can check.
 pub(crate) struct Measured<'a> {
     pub(crate) image: &'a str,
     pub(crate) build: &'a str,
@@ -224,7 +224,7 @@ pub(crate) struct Measured<'a> {
     pub(crate) slots: u32,
 }
 
-/// A file for `palyra worker policy set -f` that admits this worker and identical ones.
+/// Generates a policy file that admits this worker and identical ones, for `palyra worker policy set -f`.
 pub(crate) fn that_admits(measured: &Measured<'_>) -> Result<String> {
     let mut file: File = toml::from_str(TEMPLATE).map_err(|error| {
         let message = format!("the policy template is invalid: {error}");
@@ -264,7 +264,7 @@ pub(super) fn to_toml(file: &File) -> Result<String> {
     Ok(text)
 }
 
-/// Reads a file; `-` is standard input.
+/// Reads a worker policy from a TOML file, or from standard input if `path` is `-`.
 pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
     let text = text::read_argument(path, text::MAX);
     let text = text.map_err(|error| Failure::file("read", path, &error))?;
@@ -277,7 +277,7 @@ pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
     file.policy().map_err(wrong)
 }
 
-/// Reads one name, comma-separated names or a list, into the comma-separated form of the wire.
+/// Accepts a string or a list of names, and returns them separated by commas, as the wire format requires.
 fn names<'de, D: serde::Deserializer<'de>>(from: D) -> std::result::Result<String, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a name, or a list of names")]
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn template_parses_as_policy() {
+    fn worker_policy_template_is_a_valid_policy_file() {
         let file: File = toml::from_str(TEMPLATE).unwrap();
         let policy = file.policy().unwrap();
         assert_eq!(policy.max_lease_ttl_ms, 60_000);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn printed_policy_round_trips() {
+    fn printed_worker_policy_parses_back_to_the_same_policy() {
         let policy = FleetPolicy {
             images: vec!["ab".repeat(32)],
             required_egress: "p".to_owned(),
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_table_and_non_hex_key_are_rejected() {
+    fn worker_policy_file_with_an_unknown_table_or_invalid_key_is_rejected() {
         let unknown = format!("{TEMPLATE}\n[x]\n");
         assert!(toml::from_str::<File>(&unknown).is_err());
         let mut file: File = toml::from_str(TEMPLATE).unwrap();
