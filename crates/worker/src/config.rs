@@ -497,7 +497,8 @@ impl Tool {
 }
 
 pub(crate) fn bad(message: String) -> Error {
-    let next = "correct the worker's configuration (docs/guides/workers.md has an example), then: palyra worker run";
+    let next =
+        "correct the worker's configuration (docs/guides/workers.md has an example), then: palyra worker run";
     Error::new(Kind::Usage, "N1002", message, next)
 }
 

@@ -147,7 +147,10 @@ fn build(words: &[&str]) -> Result<PathBuf> {
         .first()
         .and_then(|(_, path)| path.ancestors().skip(1).find(|up| !up.ends_with("deps")))
     else {
-        bail!("cargo build --workspace --profile optimised {} made no program", words.join(" "));
+        bail!(
+            "cargo build --workspace --profile optimised {} made no program",
+            words.join(" ")
+        );
     };
     let planted = folder.join("planted");
     std::fs::create_dir_all(&planted).with_context(|| format!("cannot make {}", planted.display()))?;
