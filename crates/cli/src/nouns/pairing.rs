@@ -136,7 +136,7 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// Whether the requested status exists only for codes.
+    /// Whether the requested status applies only to pairing codes, not to pairing requests.
     fn is_of_codes(&self) -> bool {
         let status = self.status.as_str();
         CODE_STATUSES.contains(&status) && !REQUEST_STATUSES.contains(&status)

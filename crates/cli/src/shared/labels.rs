@@ -16,8 +16,8 @@ use crate::shared::values::parse_label;
 /// Label selectors, in kubectl's syntax.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Labels {
-    /// Filter by node or worker labels. Examples: role=web,site!=brno; 'role in (web,db)'; role; '!role'. If repeated,
-    /// all selectors must match
+    /// Filter by node or worker labels. Examples: role=web,site!=brno; 'role in (web,db)'; '!role'. If repeated, all
+    /// selectors must match
     #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
     labels: Vec<Selector>,
 }

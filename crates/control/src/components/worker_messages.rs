@@ -264,7 +264,7 @@ pub struct Offer {
 /// The outcome of one lease renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renewed {
-    /// The lease, as the worker named it.
+    /// The lease, as identified in the worker's request.
     pub lease: LeaseName,
     /// Whether the lease was renewed. Its full TTL then counts from a moment before the renewal was committed.
     pub renewed: bool,

@@ -192,7 +192,12 @@ async fn status_warns_about_a_long_offline_node_until_it_is_revoked() {
     );
     let admin = cluster.operator();
     let refused = cluster.control.invoke(&admin, node.invoke("echo", "{}")).await;
-    assert!(refused.unwrap_err().to_string().starts_with("node web-1 is gone"));
+    assert!(
+        refused
+            .unwrap_err()
+            .to_string()
+            .starts_with("node web-1 has been marked as gone")
+    );
 
     revoke(&cluster, "web-1").await;
     assert_eq!(warnings(&cluster, "E1530").await, "");

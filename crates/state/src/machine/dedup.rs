@@ -3,8 +3,8 @@
 //! A request is identified by (actor, request id). Stored replies are evicted oldest first. Each actor has a *floor*,
 //! its highest evicted id, and unknown ids up to the floor are rejected, so eviction cannot make a request run twice.
 //!
-//! A request is dated by its decision, or by the timestamp in its id if that is later. So a client is not locked out if
-//! its clock runs behind or ahead. The floor is per actor, so one actor's ids cannot lock out another. It is taken from
+//! A reply's age counts from when it was stored, or from the timestamp in its id if that is later. This tolerates
+//! wrong client clocks. The floor is per actor, so one actor's ids cannot lock out another. It is taken from
 //! evicted ids and not from the clock, so a fast replica clock cannot lock anyone out.
 //!
 //! An idempotency key ([`Id::from_key`]) has no order and so no floor: after eviction, it counts as a new request.

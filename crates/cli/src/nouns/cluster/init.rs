@@ -54,7 +54,7 @@ struct NewCluster {
     credential: Credential,
 }
 
-/// Creates a cluster and prints the next commands.
+/// Creates a cluster and prints the commands that the user should run next.
 pub(crate) fn run(global: &Global, init: &Init) -> Result {
     let data_dir =
         std::path::absolute(&init.data_dir).map_err(|error| Failure::file("find", &init.data_dir, &error))?;

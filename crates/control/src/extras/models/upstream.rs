@@ -37,7 +37,7 @@ pub(super) enum Fault {
     Provider(ProviderError),
     /// The final error for the client.
     Final(ApiError),
-    /// The cluster refuses the call, or cannot account for its tokens.
+    /// The cluster refuses the call, or cannot charge the model tokens to a budget.
     Cluster(Error),
 }
 

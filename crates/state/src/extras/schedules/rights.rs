@@ -78,7 +78,7 @@ pub(super) fn is_suspended(r: &dyn Read, it: &Schedule) -> bool {
     cluster::has_level_5(r) && rights::origin(r, Kind::Schedule, &it.name).is_none()
 }
 
-/// Lets the owner of a suspended schedule reactivate it with their current credential, if that has enough rights.
+/// Reactivates a suspended schedule for its owner, if the owner's current credential has enough rights.
 pub(super) fn reclaim(txn: &mut Txn<'_>, it: &Schedule) -> Result<(), Reject> {
     let (who, token) = caller(txn)?;
     if is_suspended(txn, it) && who.operator == it.owner && (token.is_none() || token == it.token) {
