@@ -23,7 +23,8 @@ pub fn configuration(data: &DataDir, file: Option<&Path>) -> Result<Config> {
 fn no_worker(data: &DataDir) -> Error {
     let file = data.dir().join("node.toml");
     let message = format!("{} has no [worker], and no file was given", file.display());
-    let next = "describe the worker (docs/guides/workers.md has an example), then: palyra worker run --config worker.toml";
+    let next =
+        "describe the worker as in docs/guides/workers.md, then: palyra worker run --config worker.toml";
     Error::new(Kind::Usage, "N1001", message, next)
 }
 

@@ -169,7 +169,7 @@ fn judged(applied: &Applied) -> (String, String, String) {
                 "the row and the answer differ"
             );
             assert_eq!(row.detail("severity"), outcome.severity().as_str());
-            assert_eq!(row.detail("message"), refusal.message());
+            assert_eq!(row.detail("message"), refusal.stored_message());
             (
                 row.detail("severity").to_owned(),
                 refusal.code(),

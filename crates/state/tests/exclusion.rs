@@ -485,7 +485,7 @@ fn speaks_of(letter: &Letter, id: Id) -> bool {
 
 fn config() -> ProptestConfig {
     ProptestConfig {
-        cases: 48,
+        cases: ProptestConfig::default().cases.min(48),
         max_shrink_iters: 40,
         failure_persistence: None,
         ..ProptestConfig::default()

@@ -189,6 +189,7 @@ async fn ten_thousand_leases() {
 }
 
 #[test]
+#[ignore = "slow without optimisation; ./tests/run --full runs it"]
 fn ten_thousand_leases_cost_tens_of_log_entries_per_second() {
     platform::install(&Virtual);
     let runtime = tokio::runtime::Builder::new_current_thread()

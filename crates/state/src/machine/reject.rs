@@ -114,7 +114,7 @@ impl Reject {
     }
 
     /// The message in its originally released wording. It is stored in the state, so it must be equal in all releases.
-    pub(crate) fn stored_message(&self) -> String {
+    pub fn stored_message(&self) -> String {
         self.fill(self.text().1)
     }
 
