@@ -258,6 +258,7 @@ const ROWS: &[&str] = &[
 
 /// Checks the generator itself: random tests would prove little if their commands were refused or had no effect.
 #[test]
+#[ignore = "takes minutes without optimisation; ./tests/run --full runs it"]
 fn random_test_histories_cover_every_command_and_outcome() {
     use proptest::strategy::ValueTree as _;
     use proptest::test_runner::TestRunner;
