@@ -133,6 +133,17 @@ impl Connection {
         }
     }
 
+    /// Replaces the node's facts.
+    ///
+    /// # Errors
+    /// Fails if the replica rejects the request or the connection breaks.
+    pub async fn report_facts(&self, request: wire::ReportFactsRequest) -> Answer<wire::ReportFactsResponse> {
+        match self {
+            Connection::Grpc(channel) => answer(grpc(channel).report_facts(request).await),
+            Connection::Quic(quic) => quic.unary(method::REPORT_FACTS, &request).await,
+        }
+    }
+
     /// Opens the node's event feed: events about this node, and the cluster events that every node needs.
     ///
     /// # Errors

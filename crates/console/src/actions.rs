@@ -7,6 +7,8 @@ mod results;
 pub(crate) mod table;
 mod targets;
 
+use palyra_state::labels::Changes;
+
 use crate::pages;
 use crate::params::Params;
 use crate::view::{Body, Button, Field, Form, Page, Section, Span};
@@ -30,6 +32,8 @@ enum Input {
     Optional(&'static str, &'static str),
     Required(&'static str, &'static str),
     Json(&'static str, &'static str),
+    /// Optional `KEY=VALUE` pairs for a map field, separated by commas.
+    Pairs(&'static str, &'static str),
     /// A drop-down list of (value, label) pairs. The first pair is the default.
     Choice(
         &'static str,
@@ -39,6 +43,8 @@ enum Input {
     /// A value taken from the URL's query.
     Given(&'static str),
     Fixed(&'static str, &'static str),
+    /// Changes of labels, typed into the field `labels`. They are sent as `set_labels` and `remove_labels`.
+    Labels,
 }
 
 /// The definition of a console action. All actions are listed in [`table`].
@@ -132,6 +138,10 @@ impl Action {
             {
                 return Err(refusal("invalid", format!("“{label}” is empty"), "fill it in"));
             }
+            if let Input::Pairs(name, _) = input {
+                let pairs = given.get(name).split(',').map(str::trim);
+                request = pairs.fold(request.without(&[name]), |request, pair| request.and(name, pair));
+            }
         }
         if self.damage == Damage::Lasting
             && given.get("confirm") != self.target.find(visit, self, given).await?.to_type
@@ -141,6 +151,9 @@ impl Action {
                 "the name that you typed does not match",
                 "nothing was changed",
             ));
+        }
+        if self.changes_labels() {
+            request = with_label_changes(&request)?;
         }
         request = request.and("request_id", given.get("request_id"));
         self.then
@@ -170,9 +183,11 @@ impl Action {
         let target = given.only(&[self.target.field()]);
         self.inputs.iter().fold(target, |request, input| match *input {
             Input::Fixed(name, value) => request.and(name, value),
+            Input::Labels => request.and("labels", given.get("labels")),
             Input::Choice(name, _, options) if !given.has(name) => request.and(name, options[0].0),
             Input::Optional(name, _)
             | Input::Required(name, _)
+            | Input::Pairs(name, _)
             | Input::Json(name, _)
             | Input::Choice(name, ..)
             | Input::Given(name) => request.and(name, given.get(name)),
@@ -230,6 +245,10 @@ impl Action {
         .still()
     }
 
+    fn changes_labels(&self) -> bool {
+        self.inputs.iter().any(|input| matches!(input, Input::Labels))
+    }
+
     fn area(&self) -> &'static str {
         self.back.split('/').next().unwrap_or_default()
     }
@@ -244,16 +263,19 @@ impl Action {
 impl Input {
     fn field(&self, values: &Params) -> Option<Field> {
         let (name, label, options) = match *self {
-            Input::Optional(name, label) => (name, format!("{label} (optional)"), &[][..]),
+            Input::Optional(name, label) | Input::Pairs(name, label) => {
+                (name, format!("{label} (optional)"), &[][..])
+            }
             Input::Required(name, label) | Input::Json(name, label) => (name, label.to_owned(), &[][..]),
             Input::Choice(name, label, options) => (name, label.to_owned(), options),
+            Input::Labels => ("labels", "Labels".to_owned(), &[][..]),
             Input::Given(_) | Input::Fixed(..) => return None,
         };
         Some(Field {
             name,
             label,
             value: values.get(name).to_owned(),
-            required: matches!(self, Input::Required(..)),
+            required: matches!(self, Input::Required(..) | Input::Labels),
             multiline: matches!(self, Input::Json(..)),
             options: options
                 .iter()
@@ -261,6 +283,20 @@ impl Input {
                 .collect(),
         })
     }
+}
+
+/// Replaces the text of an [`Input::Labels`] with the fields of the API request.
+fn with_label_changes(request: &Params) -> Result<Params> {
+    let changes = Changes::parse_line(request.get("labels"));
+    let changes = changes.map_err(|cause| refusal("invalid", cause, "nothing was changed"))?;
+    let mut request = request.without(&["labels"]);
+    for (name, value) in &changes.set {
+        request = request.and("set_labels", format_args!("{name}={value}"));
+    }
+    Ok(changes
+        .remove
+        .iter()
+        .fold(request, |request, name| request.and("remove_labels", name)))
 }
 
 /// Fills a command pattern with shell-quoted values.

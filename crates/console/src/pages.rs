@@ -4,6 +4,8 @@ mod approvals;
 mod cluster;
 mod jobs;
 mod journal;
+mod keys;
+mod labels;
 mod node;
 mod nodes;
 mod overview;
@@ -26,9 +28,12 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("nodes", "") => nodes::nodes(visit, view).await,
         ("devices", "") => nodes::devices(visit, view).await,
         ("nodes" | "devices", id) => node::page(visit, id).await,
+        ("labels", "") => labels::page(visit, view).await,
         ("jobs", "") => jobs::list(visit, view).await,
         ("jobs", id) => jobs::one(visit, id).await,
         ("approvals", "") => approvals::page(visit, view).await,
+        ("keys", "") => keys::list(visit).await,
+        ("keys", name) => keys::one(visit, name, view).await,
         ("workers", "") => workers::list(visit, view).await,
         ("workers", id) => workers::one(visit, id).await,
         ("runs", "") => runs::list(visit, view).await,

@@ -9,7 +9,7 @@ use crate::visit::Visit;
 use crate::words;
 
 /// The navigation entries, as (path, label, shortcut key pressed after `g`).
-const AREAS: [(&str, &str, char); 12] = [
+const AREAS: [(&str, &str, char); 14] = [
     ("", "Overview", 'o'),
     ("nodes", "Nodes", 'n'),
     ("jobs", "Jobs", 'j'),
@@ -19,6 +19,8 @@ const AREAS: [(&str, &str, char); 12] = [
     ("leases", "Leases", 'l'),
     ("cluster", "Cluster", 'c'),
     ("devices", "Devices", 'd'),
+    ("labels", "Labels", 'b'),
+    ("keys", "Keys", 'k'),
     ("security", "Security", 's'),
     ("journal", "Journal", 'h'),
     ("search", "Search", 'f'),

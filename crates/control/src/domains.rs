@@ -37,6 +37,7 @@ pub(crate) mod nodes {
     pub(crate) mod drain;
     pub(crate) mod endpoints;
     pub(crate) mod info;
+    pub(crate) mod labels;
     pub(crate) mod liveness;
     pub(crate) mod poll;
     pub(crate) mod registration;

@@ -102,6 +102,7 @@ pub(crate) struct Agent {
     pub(crate) fallback: String,
     /// The lease manager, if this node is a worker.
     pub(crate) manager: Option<LeaseManager>,
+    pub(crate) facts: crate::facts::Reporter,
 }
 
 impl Agent {
@@ -350,6 +351,7 @@ impl Agent {
 
     fn disconnected(&mut self, replica: &KnownReplica, end: &End) {
         let address = &replica.node_addr;
+        self.facts.stop();
         let words = match end {
             End::Stopped | End::Again => String::new(),
             End::Unregistered => "not registered yet".to_owned(),

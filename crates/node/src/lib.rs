@@ -18,6 +18,7 @@ pub mod worker;
 mod agent;
 mod config;
 mod connection;
+mod facts;
 mod identity;
 mod jobs;
 mod process;

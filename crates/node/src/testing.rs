@@ -121,6 +121,7 @@ pub(crate) fn agent(
             ..Default::default()
         },
         registered: false,
+        facts: crate::facts::Reporter::default(),
         jobs: Jobs::new(runner, ledger),
         events,
         credentials: Box::new(fake::Plain),

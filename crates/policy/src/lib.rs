@@ -38,8 +38,9 @@ static VALIDATOR: LazyLock<Validator> =
     LazyLock::new(|| Validator::new(SCHEMA.parse::<Schema>().expect("the schema is valid")));
 
 /// The names of the schema's types, parsed once.
-static TYPES: LazyLock<[EntityTypeName; 5]> = LazyLock::new(|| {
-    ["Role", "Operator", "Token", "Node", "Action"].map(|name| name.parse().expect("the name is valid"))
+static TYPES: LazyLock<[EntityTypeName; 6]> = LazyLock::new(|| {
+    ["Role", "Operator", "Token", "Node", "OperatorLabels", "Action"]
+        .map(|name| name.parse().expect("the name is valid"))
 });
 
 /// An action of the schema.
@@ -83,6 +84,8 @@ pub struct Request<'a> {
     pub platform: &'a str,
     /// The node's labels.
     pub labels: &'a BTreeMap<String, String>,
+    /// The labels that operators set, which `labels` includes.
+    pub operator_labels: &'a BTreeMap<String, String>,
 }
 
 /// The result of evaluating a policy for a request. The default denies.
@@ -258,7 +261,7 @@ impl Policy {
 }
 
 fn to_cedar(request: &Request<'_>) -> Result<(cedar_policy::Request, Entities), Box<dyn Error>> {
-    let [role, operator, token, node, action] = TYPES.clone();
+    let [role, operator, token, node, labels, action] = TYPES.clone();
     let uid = |kind, id: &str| EntityUid::from_type_name_and_id(kind, EntityId::new(id));
     let pair = |key: &str, value: &str| (key.to_owned(), RestrictedExpression::new_string(value.to_owned()));
     // Use the call's role, not the operator's. Otherwise an admin's restricted token would match Role::"admin".
@@ -271,7 +274,17 @@ fn to_cedar(request: &Request<'_>) -> Result<(cedar_policy::Request, Entities), 
         entities.push(Entity::new_no_attrs(principal.clone(), owner));
     }
     let resource = uid(node, request.node_id);
+    let labels = uid(labels, request.node_id);
+    let tags = request
+        .operator_labels
+        .iter()
+        .map(|(key, value)| pair(key, value));
+    entities.push(Entity::new_with_tags(labels.clone(), [], [], tags)?);
     let attributes = [
+        (
+            "operator_labels".to_owned(),
+            RestrictedExpression::new_entity_uid(labels),
+        ),
         pair("name", request.node_name),
         pair("platform", request.platform),
     ];

@@ -8,6 +8,7 @@ const ALL: &str = "permit (principal, action, resource);";
 fn decide(text: &str, token: &str) -> Decision {
     let policy = Policy::parse(text).unwrap();
     policy.validate().unwrap();
+    let site = ("site".to_owned(), "oslo".to_owned());
     policy.decide(&Request {
         operator: "ann",
         token,
@@ -17,7 +18,8 @@ fn decide(text: &str, token: &str) -> Decision {
         node_id: "N",
         node_name: "web-1",
         platform: "linux/x86_64",
-        labels: &BTreeMap::from([("zone".to_owned(), "b".to_owned())]),
+        labels: &BTreeMap::from([("zone".to_owned(), "b".to_owned()), site.clone()]),
+        operator_labels: &BTreeMap::from([site]),
     })
 }
 
@@ -34,6 +36,8 @@ fn policy_rules_can_match_on_principal_capability_and_node() {
         (r#"principal in Role::"operator""#, true, true),
         (r#"principal in Role::"admin""#, false, false),
         (r#"(principal is Token) && resource has name"#, false, true),
+        (r#"resource.operator_labels.hasTag("site")"#, true, true),
+        (r#"resource.operator_labels.hasTag("zone")"#, false, false),
         (
             r#"context.capability == "echo" && resource == Node::"N""#,
             true,

@@ -35,6 +35,8 @@ pub mod method {
     pub const RENEW: &str = "node.renew";
     /// Reports a job's result outside a session.
     pub const REPORT: &str = "node.report";
+    /// Replaces the node's facts.
+    pub const REPORT_FACTS: &str = "node.report_facts";
     /// Streams the journal events that concern the node.
     pub const STREAM_EVENTS: &str = "node.stream_events";
 }

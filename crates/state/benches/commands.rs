@@ -87,6 +87,8 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::nodes_lapse("nodes.lapse")]
 #[bench::nodes_cordon("nodes.cordon")]
 #[bench::nodes_uncordon("nodes.uncordon")]
+#[bench::nodes_label("nodes.label")]
+#[bench::nodes_report_facts("nodes.report_facts")]
 #[bench::dispatch_submit("dispatch.submit")]
 #[bench::dispatch_complete("dispatch.complete")]
 #[bench::dispatch_await_mediation("dispatch.await_mediation")]

@@ -27,4 +27,4 @@ pub use machine::reject::{Class, Code, Reject, duration};
 pub use machine::reply::{Accepted, Reply};
 pub use machine::*;
 use palyra_types as ids;
-pub use palyra_types::{Checksum, Digest, Fingerprint, Id, allowlist, limits};
+pub use palyra_types::{Checksum, Digest, Fingerprint, Id, allowlist, facts, limits};

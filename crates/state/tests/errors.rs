@@ -31,6 +31,7 @@ const SECTIONS: &[(&str, &str)] = &[
     ("E13", "Egress proxies and their policy"),
     ("E14", "Backups"),
     ("E15", "Replica replacement and health"),
+    ("E215", "Labels and facts"),
     ("E90", "`palyra` and other clients"),
     ("E91", "The `palyrad` process"),
     ("N", "The agent of a node or worker"),

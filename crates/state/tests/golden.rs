@@ -86,6 +86,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     runs::records(&mut all);
     policy::samples(&mut all);
     shares::samples(&mut all);
+    kit::labels::samples(&mut all);
     vault::samples(&mut all);
     for extra in kit::EXTRAS {
         (extra.samples)(&mut all);

@@ -20,6 +20,8 @@ mod fields;
 mod golden;
 mod grants;
 mod journal;
+mod keys;
+mod labelling;
 mod labels;
 mod limits;
 mod models;

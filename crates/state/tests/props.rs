@@ -67,6 +67,7 @@ fn play(steps: &[Step]) -> World {
         if let Some((actor, command)) = history::vaults::command(&mut world, step) {
             world.run(actor, command);
         }
+        crate::kit::labels::step(&mut world, step.actor);
         for extra in EXTRAS.iter().filter(|extra| steps.len() % 8 == extra.histories) {
             (extra.step)(&mut world, step.kind);
         }

@@ -5,6 +5,7 @@
 
 pub mod allowlist;
 pub mod egress;
+pub mod facts;
 mod ids;
 pub mod limits;
 

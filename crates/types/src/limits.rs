@@ -225,8 +225,16 @@ pub const REQUEST_TTL: u64 = DAY;
 
 /// The maximum number of capabilities per node.
 pub const CAPABILITIES: usize = 64;
-/// The maximum number of labels per node.
+/// The maximum number of labels that a node claims. Operators can set as many again.
 pub const LABELS: usize = 32;
+/// The maximum number of facts per node. It leaves room for facts that later agents add.
+pub const FACTS: usize = 32;
+/// The maximum size of the names and values of a node's facts, in bytes.
+pub const FACTS_BYTES: usize = 2 * 1024;
+/// How often a node may change its facts in a row: enough for a boot in which addresses appear one after another.
+pub const FACTS_BURST: u64 = 4;
+/// The time after which a node may change its facts once more.
+pub const FACTS_INTERVAL: u64 = 15 * MINUTE;
 /// Longest description of a capability.
 pub const DESCRIPTION_MAX: usize = 256;
 /// The maximum number of sessions that one entry detaches.

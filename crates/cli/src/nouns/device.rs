@@ -167,6 +167,7 @@ async fn show(client: &Client, out: Out, device: String) -> Result {
         ("device", view.id.clone()),
         ("name", view.name.clone()),
         ("status", view.status.clone()),
+        ("labels", super::node::view::pairs(&view.labels, "", ",")),
         (
             "paired",
             format!("{} by {}", view.paired_at.to_text(now), view.paired_by),
@@ -215,6 +216,7 @@ view! {
         counter: u64,
         rotation: String = info.rotation.map(|rotation| rotation.state).unwrap_or_default(),
         clone_suspected: bool = info.suspicion.is_some(),
+        labels: std::collections::BTreeMap<String, String>,
     }
 }
 

@@ -3,11 +3,12 @@
 pub(crate) mod agent;
 mod check;
 pub(crate) mod invoke;
+mod label;
 mod mediation;
 mod options;
 mod proof;
 mod rename;
-mod view;
+pub(crate) mod view;
 
 use clap::{Args, Subcommand};
 use palyra_client::Client;
@@ -32,7 +33,7 @@ pub(crate) enum Verb {
                       palyra node ls --search web --status suspect,offline --sort name\n  palyra node ls -w"
     )]
     Ls(List),
-    /// Show one node with its capabilities
+    /// Show one node with its labels, facts and capabilities
     #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra node describe web-1")]
     Describe {
         /// The node's name, id, or id prefix
@@ -55,6 +56,19 @@ pub(crate) enum Verb {
             01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
     )]
     Rename(rename::Rename),
+    /// Set or remove labels of nodes. A node cannot override these labels
+    #[command(
+        after_help = "Example:\n  palyra node label web-1 site=oslo role=web\n  palyra node label web-1 role-\n  \
+             palyra node label -l fact.arch=aarch64 image=arm --dry-run\n\n\
+             Exit code 12: the change failed for some of the nodes."
+    )]
+    Label(label::Label),
+    /// Count the nodes that have each label or fact
+    #[command(
+        after_help = "Example:\n  palyra node labels\n  palyra node labels --facts\n  \
+             palyra node labels fact.kernel -l site=oslo"
+    )]
+    Labels(label::Count),
     /// Stop giving new jobs and runs to nodes. Their current work continues
     #[command(
         after_help = "Example:\n  palyra node cordon web-1 --reason \"new disks\"\n  \
@@ -66,7 +80,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra node uncordon web-1\n  palyra node uncordon --selector zone=b"
     )]
     Uncordon(Targets),
-    /// Pair this machine with a cluster as a node, using a PIN or a ticket
+    /// Pair this machine with a cluster as a node, using a PIN, a ticket or an enrolment key
     #[command(
         after_help = "Example:\n  palyra node pair --pin 48219034 --enrol r1.example:7442,r2.example:7442\n  \
                             palyra node pair --ticket-file ticket.txt"
@@ -79,7 +93,11 @@ pub(crate) enum Verb {
     )]
     Run(agent::Run),
     /// Start this machine's agent in the background. It reuses its previous options unless you override them
-    #[command(after_help = "Example:\n  palyra node start --capabilities capabilities.toml")]
+    #[command(
+        after_help = "Example:\n  palyra node start --capabilities capabilities.toml\n  \
+                            palyra node start --ticket-file shops.key\n\n\
+                            With a PIN, ticket or enrolment key, the machine pairs first if it is not paired yet."
+    )]
     Start(agent::Start),
     /// Stop this machine's agent
     #[command(after_help = "Example:\n  palyra node stop")]
@@ -154,13 +172,15 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Restart(start) => return agent::restart(global, start).await,
         Verb::Status(folder) => return agent::status(out, folder).await,
         Verb::Check(check) => return check::run(out, &check),
-        Verb::Install(install) => return agent::install(global, install),
+        Verb::Install(install) => return agent::install(global, install).await,
         Verb::Uninstall(folder) => return agent::uninstall(out, &folder),
         Verb::Mediation(verb) => return mediation::run(out, verb).await,
         Verb::Ls(_)
         | Verb::Describe { .. }
         | Verb::Invoke(_)
         | Verb::Rename(_)
+        | Verb::Label(_)
+        | Verb::Labels(_)
         | Verb::Cordon(_)
         | Verb::Uncordon(_) => {}
     }
@@ -170,6 +190,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { node } => describe(client, out, node).await?,
         Verb::Rename(rename) => rename::run(global, client, rename).await?,
+        Verb::Label(change) => label::change(global, client, &change).await?,
+        Verb::Labels(count) => label::count(client, out, count).await?,
         Verb::Cordon(targets) => targets.apply(bulk::CORDON, global, client).await?,
         Verb::Uncordon(targets) => targets.apply(bulk::UNCORDON, global, client).await?,
         Verb::Invoke(invoke) => {

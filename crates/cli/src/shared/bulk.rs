@@ -45,6 +45,11 @@ impl Selection {
         named.filter(|_| !self.dry_run).cloned()
     }
 
+    /// Whether a filter or `--all` is given.
+    pub(crate) fn is_given(&self) -> bool {
+        self.all || self.filters.query(&self.state).ok().as_ref() != Some(&Default::default())
+    }
+
     /// Builds the bulk request from these options and the targets given by name.
     pub(crate) fn request(
         &self,
@@ -76,6 +81,7 @@ const fn action(call: BulkAction, noun: &'static str, done: &'static str) -> Act
 
 pub(crate) const CORDON: Action = action(BulkAction::CordonNodes, "node", "cordoned");
 pub(crate) const UNCORDON: Action = action(BulkAction::UncordonNodes, "node", "uncordoned");
+pub(crate) const LABEL: Action = action(BulkAction::LabelNodes, "node", "labelled");
 pub(crate) const ROTATE: Action = action(BulkAction::RotateDevices, "device", "asked to rotate");
 pub(crate) const DRAIN: Action = action(BulkAction::DrainWorkers, "worker", "drained");
 pub(crate) const RELEASE: Action = action(BulkAction::ReleaseWorkers, "worker", "released");

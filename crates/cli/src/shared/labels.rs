@@ -16,8 +16,8 @@ use crate::shared::values::parse_label;
 /// Label selectors, in kubectl's syntax.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Labels {
-    /// Filter by node or worker labels. Examples: role=web,site!=brno; 'role in (web,db)'; '!role'. If repeated, all
-    /// selectors must match
+    /// Filter by the labels and facts of nodes. Examples: role=web,site!=brno; 'role in (web,db)'; '!role';
+    /// fact.os=debian. If repeated, all selectors must match
     #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
     labels: Vec<Selector>,
 }
@@ -59,7 +59,10 @@ pub(crate) async fn nodes(
 }
 
 pub(crate) fn is_selected(selector: &Selector, node: &NodeInfo) -> bool {
-    selector.is_all() || selector.matches(&node.labels)
+    selector.matches_node(
+        |name| node.labels.get(name).map(String::as_str),
+        || node.facts.clone(),
+    )
 }
 
 /// Parses `KEY=VALUE` pairs separated by commas. If any part is not a pair, the commas are part of a single value.

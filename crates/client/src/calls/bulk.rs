@@ -31,6 +31,8 @@ pub enum BulkAction {
     CancelJobs,
     /// Cancels runs. Selects unfinished runs unless the query has `states`.
     CancelRuns,
+    /// Sets the request's `set_labels` and removes its `remove_labels`, as operator labels.
+    LabelNodes,
 }
 
 impl Client {
@@ -46,6 +48,7 @@ impl Client {
             BulkAction::QuarantineWorkers => calls::QUARANTINE_WORKERS,
             BulkAction::CancelJobs => calls::CANCEL_JOBS,
             BulkAction::CancelRuns => calls::CANCEL_RUNS,
+            BulkAction::LabelNodes => calls::LABEL_NODES,
         };
         if request.dry_run {
             // A preview changes nothing, so it is sent as a read.

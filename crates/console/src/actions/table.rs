@@ -16,6 +16,39 @@ const CODE_LIFE: Input = Input::Choice(
         ("86400000", "a day"),
     ],
 );
+const KEY_LIFE: Input = Input::Choice(
+    "ttl_ms",
+    "Valid for",
+    &[
+        ("7776000000", "90 days"),
+        ("86400000", "a day"),
+        ("604800000", "a week"),
+        ("31536000000", "a year"),
+    ],
+);
+const KEY_EXTENSION: Input = Input::Choice(
+    "ttl_ms",
+    "Valid for",
+    &[
+        ("", "as before"),
+        ("604800000", "a week from now"),
+        ("7776000000", "90 days from now"),
+        ("31536000000", "a year from now"),
+    ],
+);
+const KEY_NAME: Input = Input::Required("name", "Name");
+const KEY_USES: Input = Input::Required("uses", "Number of machines");
+const KEY_LABELS: Input = Input::Pairs("labels", "Labels, such as site=brno,role=till");
+const KEY_EPHEMERAL: Input = Input::Choice(
+    "ephemeral_ms",
+    "Remove a machine that is offline",
+    &[
+        ("", "never"),
+        ("3600000", "for an hour"),
+        ("86400000", "for a day"),
+        ("2592000000", "for 30 days"),
+    ],
+);
 const TOKEN_LIFE: Input = Input::Choice(
     "ttl_ms",
     "Valid for",
@@ -95,6 +128,28 @@ actions! {
         Target::Named("code"), Some, [REASON],
         "No machine can pair with this code any more."
         "palyra pairing revoke {code} --reason {reason}" => Back "approvals";
+    CREATE_KEY "create-key" "Create a key" "EnrolmentKeyService/CreateKey",
+        Target::None, None, [KEY_NAME, KEY_USES, KEY_LIFE, KEY_LABELS, KEY_EPHEMERAL, Input::Fixed("approve", "true")],
+        "Any machine that has the key is admitted at once, until the key expires or is used up."
+        "palyra pairing key create {name} --approve --uses {uses} --ttl {ttl_ms}ms --label {labels} \
+         --ephemeral {ephemeral_ms}ms" => Key "keys";
+    CREATE_MANUAL_KEY "create-manual-key" "Create a key with approval" "EnrolmentKeyService/CreateKey",
+        Target::None, None, [KEY_NAME, KEY_USES, KEY_LIFE, KEY_LABELS, KEY_EPHEMERAL],
+        "A machine that has the key waits until an operator approves it."
+        "palyra pairing key create {name} --uses {uses} --ttl {ttl_ms}ms --label {labels} \
+         --ephemeral {ephemeral_ms}ms" => Key "keys";
+    EXTEND_KEY "extend-key" "Extend" "EnrolmentKeyService/ExtendKey",
+        Target::Named("name"), None, [Input::Optional("uses", "New total number of uses"), KEY_EXTENSION],
+        "The key file stays the same. A key that a restore suspended works again."
+        "palyra pairing key extend {name} --uses {uses} --ttl {ttl_ms}ms" => Back "keys/{}";
+    REVOKE_KEY "revoke-key" "Revoke key" "EnrolmentKeyService/RevokeKey",
+        Target::Named("name"), Some, [REASON],
+        "No machine can enrol with this key any more, and its pending requests are rejected. Its devices stay trusted."
+        "palyra pairing key revoke {name} --reason {reason}" => Back "keys/{}";
+    REVOKE_KEY_DEVICES "revoke-key-devices" "Revoke key and devices" "EnrolmentKeyService/RevokeKey",
+        Target::Named("name"), Lasting, [Input::Fixed("devices", "true"), WHY],
+        "Revokes the key and every device that it admitted. The machines are disconnected, and their jobs end."
+        "palyra pairing key revoke {name} --devices --reason {reason} --yes" => Back "keys/{}";
     APPROVE "approve" "Approve" "PairingService/Approve",
         Target::Pairing, None, [Input::Required("sas", "Check digits on the machine"), REASON],
         "Enter the six check digits shown on the machine. They match only if the connection is not intercepted."
@@ -127,6 +182,10 @@ actions! {
         Target::Selection("node"), None, [REASON],
         "New jobs are accepted again."
         "palyra node uncordon {ids} --reason {reason}" => Results "nodes";
+    LABEL "label" "Label" "BulkService/LabelNodes",
+        Target::Selection("node"), None, [Input::Labels, REASON],
+        "Write site=oslo to set a label, and site- to remove it. A node cannot override these labels."
+        "palyra node label {ids} {labels} --reason {reason}" => Results "nodes";
     RENAME "rename" "Rename" "FleetService/RenameDevice",
         Target::Device, None, [Input::Required("name", "New name")],
         "Commands and scripts that use the old name will not find the machine."

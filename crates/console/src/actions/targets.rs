@@ -209,6 +209,18 @@ async fn pairing(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         ),
         ("From", vec![mono(&request.source)]),
         ("Authenticated by", vec![text(&request.method)]),
+        (
+            "Enrolment key",
+            vec![text(&request.enrolment_key).when(!request.enrolment_key.is_empty())],
+        ),
+        (
+            "Labels",
+            request
+                .labels
+                .iter()
+                .map(|(name, value)| mono(format!("{name}={value}")))
+                .collect(),
+        ),
         ("Id", vec![mono(&request.device_id)]),
         ("Expires", vec![Span::Countdown(request.expires_at_ms)]),
     ];
@@ -275,7 +287,7 @@ async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Param
         &["text", "selector", "states"]
     });
     let all = picked == Params::default();
-    let preview: BulkResponse = visit
+    let mut preview: BulkResponse = visit
         .ask(
             action.call,
             picked
@@ -284,6 +296,16 @@ async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Param
                 .and("reason", "preview"),
         )
         .await?;
+    if action.changes_labels() {
+        // The labels are typed after the preview, so any target that is not refused may change.
+        for one in preview
+            .results
+            .iter_mut()
+            .filter(|one| one.outcome == "unchanged")
+        {
+            "changed".clone_into(&mut one.outcome);
+        }
+    }
     let due: Vec<_> = preview
         .results
         .iter()

@@ -4,7 +4,7 @@ use palyra_proto::node::v1::{
     DeviceInfo, GetDeviceResponse, GetNodeResponse, NodeInfo, WatchRevocationResponse,
 };
 
-use super::{jobs, journal, nodes};
+use super::{jobs, journal, labels, nodes};
 use crate::actions::table as action;
 use crate::params::Params;
 use crate::view::{
@@ -41,6 +41,7 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
             &device.status
         }),
         cordon.button(visit, id).when(trusted && registered),
+        action::LABEL.button(visit, id).when(trusted),
         action::RENAME.button(visit, id).when(trusted),
         action::ROTATE.button(visit, id).when(trusted),
         action::REVOKE.button(visit, id).when(trusted),
@@ -54,6 +55,7 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
         revocation(visit, &device).await?
     }];
     sections.extend([facts(&device, &node), certificates(&device)]);
+    sections.extend([labels::of_machine(&device, &node), labels::facts_of(&node)]);
     sections.extend(trusted.then(|| capabilities(visit, &node)));
     sections.extend([
         jobs::of_node(visit, id).await?,
@@ -194,7 +196,6 @@ fn facts(device: &DeviceInfo, node: &NodeInfo) -> Section {
         node.bound_dispatches, node.max_concurrency, node.waiting_dispatches
     );
     let facts = vec![
-        ("Labels", nodes::labels(node, usize::MAX)),
         (
             "Connected to",
             vec![text(nodes::connection(node)), quiet(&node.transport_fallback)],

@@ -5,11 +5,9 @@ use palyra_proto::node::v1::{DeviceInfo, ListDevicesResponse, ListNodesResponse,
 use crate::actions::table as action;
 use crate::list::{List, TEXT_AND_LABELS};
 use crate::params::Params;
-use crate::view::{
-    Line, Page, Row, Span, actor, because, item, mono, number, quiet, row, state, strong, time,
-};
+use crate::view::{Line, Page, Row, actor, because, item, mono, number, quiet, row, state, strong, time};
 use crate::visit::{Result, Visit};
-use crate::words::{absence, short, visible};
+use crate::words::{absence, short};
 
 static NODES: List = List {
     path: "nodes",
@@ -28,7 +26,7 @@ static NODES: List = List {
     boxes: TEXT_AND_LABELS,
     sort: "name",
     has_states: true,
-    actions: &[&action::CORDON, &action::UNCORDON],
+    actions: &[&action::LABEL, &action::CORDON, &action::UNCORDON],
 };
 
 static DEVICES: List = List {
@@ -111,18 +109,8 @@ fn device_row(device: &DeviceInfo) -> Row {
 }
 
 /// Formats a node's labels, each as a link to the nodes that have that label.
-pub(super) fn labels(node: &NodeInfo, most: usize) -> Line {
-    let tag = |(key, value): (&String, &String)| {
-        let escaped: String = value
-            .chars()
-            .flat_map(|c| ",\\".contains(c).then_some('\\').into_iter().chain([c]))
-            .collect();
-        Span::Link(
-            "tag",
-            Params::of("selector", format!("{key}={escaped}")).at("nodes"),
-            visible(&format!("{key}={value}")),
-        )
-    };
+fn labels(node: &NodeInfo, most: usize) -> Line {
+    let tag = |(key, value): (&String, &String)| super::labels::tag(key, value, &format!("{key}={value}"));
     node.labels
         .iter()
         .take(most)

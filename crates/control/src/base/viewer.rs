@@ -13,12 +13,28 @@ use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::node::v1::{DeviceInfo, GetDeviceResponse, ListDevicesResponse};
 use palyra_proto::pairing::v1::{GetRequestResponse, ListRequestsResponse};
 use palyra_state::access::Role;
+use palyra_state::facts;
+use palyra_state::labels::Selector;
 
 use crate::base::caller::Caller;
+use crate::base::error::Error;
 
 /// Whether the caller has at most the viewer role. For a token, this checks the token's role, not its owner's.
 pub(crate) fn is_viewer(caller: &Caller) -> bool {
     !matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer)
+}
+
+/// Rejects a viewer's selector that uses the addresses of nodes, because its matches would reveal them.
+pub(crate) fn check_selector(caller: &Caller, selector: &Selector) -> Result<(), Error> {
+    if is_viewer(caller) && selector.facts().any(|name| name == facts::ADDRESS) {
+        let next = "select by another fact or label, or use a credential with the operator role";
+        return Err(Error::invalid(
+            "selector",
+            "viewers cannot use fact.address",
+            next,
+        ));
+    }
+    Ok(())
 }
 
 /// Removes the fields that viewers may not see from the reply, if the caller is a viewer.

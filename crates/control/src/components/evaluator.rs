@@ -124,6 +124,7 @@ impl Evaluator {
             node_name: &node.name,
             platform: &node.platform,
             labels: &node.labels,
+            operator_labels: &node.operator_labels,
         });
         decision.rules.truncate(RULES_NAMED);
         let mut decisions = lock();
@@ -160,12 +161,8 @@ impl Evaluator {
         let nodes = free
             .chain(pages.flatten())
             .filter(offers)
-            .filter_map(|worker| Resource::of(view, worker.id))
-            .filter(|node| {
-                labels
-                    .iter()
-                    .all(|(name, value)| node.labels.get(name) == Some(value))
-            });
+            .filter(|worker| palyra_state::nodes::has_labels(view, worker.id, labels))
+            .filter_map(|worker| Resource::of(view, worker.id));
         let mut denied = None;
         for node in nodes {
             let decision = self.decide(usage, &node);

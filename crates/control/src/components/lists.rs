@@ -9,6 +9,7 @@ pub(crate) mod journal;
 pub(crate) mod kinds;
 mod order;
 mod query;
+mod summary;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use palyra_proto::common::v1::PageInfo;
+use palyra_proto::label::v1::ListLabelsResponse;
 use palyra_replica::{Replica, View};
 use palyra_state::tables::Table;
 use palyra_state::{Id, Read};
@@ -28,7 +30,8 @@ use directory::{Directory, Entry};
 pub(crate) use kinds::Kind;
 use kinds::Source;
 use order::Order;
-pub(crate) use query::Query;
+pub(crate) use query::{Query, selector as parse_selector};
+pub(crate) use summary::Summary;
 
 /// The fields of a record that filters and sorting use.
 #[derive(Default)]
@@ -87,6 +90,20 @@ impl Found {
         }
         records
     }
+
+    /// Collects the messages for the page's hits. The page ends early if the response would become too large.
+    pub(crate) fn fit<M: prost::Message>(&mut self, messages: impl IntoIterator<Item = M>) -> Vec<M> {
+        let (mut kept, mut bytes) = (Vec::with_capacity(self.hits.len()), 0);
+        for message in messages {
+            bytes += message.encoded_len();
+            if bytes > PAGE_BYTES && !kept.is_empty() {
+                self.page.next = self.order.cursor(&self.hits[kept.len() - 1]);
+                break;
+            }
+            kept.push(message);
+        }
+        kept
+    }
 }
 
 /// Runs this replica's list queries, and owns its device directory.
@@ -115,6 +132,30 @@ impl Lists {
         } else {
             palyra_platform::blocking(work).await
         }
+    }
+
+    /// Adds every device of `view` to a summary, and returns the counts.
+    pub(crate) async fn summarize(
+        &self,
+        replica: &Replica,
+        view: &View,
+        mut summary: Summary,
+    ) -> ListLabelsResponse {
+        let (directory, replica, view) = (Arc::clone(&self.directory), replica.clone(), view.clone());
+        let work = move || {
+            let mut directory = directory.lock();
+            if let Some(entries) = directory.at(&replica, &view) {
+                entries.iter().for_each(|entry| summary.add(&view, entry));
+                return summary.finish();
+            }
+            drop(directory);
+            let _ = directory::read_all(&view, None, false, &mut |entry| {
+                summary.add(&view, &entry);
+                ControlFlow::Continue(())
+            });
+            summary.finish()
+        };
+        self.in_turn(work).await
     }
 
     /// Runs a long scan on a blocking thread. The thread holds the permit, so cancelling the call does not release it.
@@ -185,8 +226,8 @@ impl Collector<'_> {
         let names = [item.name, node.map_or("", Entry::name)];
         let texts = names.iter().chain(item.texts).copied();
         // A run without a worker matches no label selector, not even a negative one.
-        let labelled = query.selector.is_all()
-            || node.is_some_and(|node| query.selector.matches_with(|key| node.label(key)));
+        let labelled =
+            query.selector.is_all() || node.is_some_and(|node| node.matches(self.view, &query.selector));
         if !labelled || !query.words.occur(Some(item.id), texts, &mut self.text) {
             return ControlFlow::Continue(());
         }

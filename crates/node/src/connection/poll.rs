@@ -126,6 +126,9 @@ async fn attach(agent: &mut Agent, connection: &Connection) -> Polled {
         ..wire::Attached::default()
     });
     agent.attached(&attached, "poll");
+    agent
+        .facts
+        .start(connection, &agent.device_id, &answer.facts_digest);
     Ok(answer)
 }
 

@@ -229,6 +229,9 @@ async fn attach(
             body: Some(Heard::Attached(attached)),
         }))) => {
             agent.attached(&attached, connection.transport());
+            agent
+                .facts
+                .start(connection, &agent.device_id, &attached.facts_digest);
             Ok((wire, stream, attached))
         }
         Ok(Ok(Some(wire::ServerMessage {

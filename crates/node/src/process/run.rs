@@ -249,6 +249,7 @@ fn assemble(
         refusals: 0,
         transport: Transport::new(setup.choice),
         fallback: String::new(),
+        facts: crate::facts::Reporter::default(),
         manager: crate::worker::open(data, &setup.owners, config.worker.as_ref(), &device_id)?,
     };
     Ok((agent, status_receiver))

@@ -332,7 +332,11 @@ impl NodeService for Fake {
         } else {
             std::mem::take(&mut self.notes.lock().unwrap().polled)
         };
-        Ok(Response::new(wire::PollResponse { epoch: 5, messages }))
+        Ok(Response::new(wire::PollResponse {
+            epoch: 5,
+            messages,
+            ..Default::default()
+        }))
     }
 
     async fn report(
@@ -347,6 +351,13 @@ impl NodeService for Fake {
         };
         let _ = self.reports.send(result);
         Ok(Response::new(wire::ReportResponse { answer: Some(answer) }))
+    }
+
+    async fn report_facts(
+        &self,
+        _: Request<wire::ReportFactsRequest>,
+    ) -> std::result::Result<Response<wire::ReportFactsResponse>, Status> {
+        Err(Status::unimplemented("not here"))
     }
 
     async fn renew(

@@ -51,6 +51,13 @@ impl NodeService for Gateway {
         self.unary(request, NodePlane::report).await
     }
 
+    async fn report_facts(
+        &self,
+        request: Request<wire::ReportFactsRequest>,
+    ) -> Result<Response<wire::ReportFactsResponse>, Status> {
+        self.unary(request, NodePlane::report_facts).await
+    }
+
     async fn stream_events(
         &self,
         request: Request<wire::NodeEventsRequest>,

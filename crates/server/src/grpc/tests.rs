@@ -46,6 +46,7 @@ const NODES: &[&str] = &[
     "palyra.node.v1.NodeService/Session",
     "palyra.node.v1.NodeService/Poll",
     "palyra.node.v1.NodeService/Report",
+    "palyra.node.v1.NodeService/ReportFacts",
     "palyra.node.v1.NodeService/Renew",
     "palyra.node.v1.NodeService/StreamEvents",
 ];

@@ -116,9 +116,14 @@ impl NodePlane {
         let (epoch, wait_ms) = (request.epoch, request.wait_ms.into());
         if request.leave {
             self.control.leave(&from.peer, &request.device_id, epoch)?;
-            let messages = Vec::new();
-            return Ok(wire::PollResponse { epoch, messages });
+            return Ok(wire::PollResponse {
+                epoch,
+                ..wire::PollResponse::default()
+            });
         }
+        let facts_digest = attach
+            .as_ref()
+            .map(|_| self.control.facts_digest(&request.device_id));
         let answer = self
             .control
             .poll(&from.peer, &request.device_id, epoch, attach, wait_ms)
@@ -129,6 +134,7 @@ impl NodePlane {
         let messages = answer.messages.into_iter();
         Ok(wire::PollResponse {
             epoch: answer.epoch,
+            facts_digest: facts_digest.unwrap_or_default(),
             messages: messages.map(|message| self.server_message(message)).collect(),
         })
     }
@@ -147,6 +153,17 @@ impl NodePlane {
         Ok(wire::ReportResponse {
             answer: Some(result_answer(answer)),
         })
+    }
+
+    /// Handles `ReportFacts`: stores the node's facts if they have changed.
+    pub(crate) async fn report_facts(
+        self,
+        from: Origin,
+        request: wire::ReportFactsRequest,
+    ) -> Result<wire::ReportFactsResponse, Error> {
+        let caller = self.admit(&from, &request.device_id)?;
+        self.control.report_facts(&caller, request.facts).await?;
+        Ok(wire::ReportFactsResponse {})
     }
 
     /// Handles `Renew`: issues a certificate for the node's new key.

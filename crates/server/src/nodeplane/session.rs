@@ -59,6 +59,7 @@ impl NodePlane {
                 endpoints: convert::node_endpoints(self.control.endpoints()),
                 certificate: attached.certificate.map(convert::certificate_times),
                 name: self.control.node_name(&device_id),
+                facts_digest: self.control.facts_digest(&device_id),
             })),
         };
         let outgoing = session.outgoing();

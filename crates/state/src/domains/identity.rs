@@ -6,16 +6,20 @@
 //! dispatches; a public key belongs to one device; a removed device's id and keys stay banned.
 
 mod bans;
+mod label_rules;
 mod renewal;
 mod rules;
 
 pub(crate) use bans::check_ban;
 pub use bans::{Ban, ban, bans, bans_by_prefix};
+pub(crate) use label_rules::{check_label_name, check_labels};
 pub(crate) use renewal::note_use;
 pub use renewal::{CertificatePolicy, CloneSuspicion, Rotation, RotationState, policy};
 pub(crate) use rules::{
     apply, claim_key, is_valid, longest_in_use, record, record_lost, rename, revoke_all, works,
 };
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -94,6 +98,15 @@ pub struct Device {
     /// is paired again.
     #[prost(bool, tag = "26")]
     pub resync: bool,
+    /// The labels that operators or the enrolment key set. They override the labels that the node claims.
+    #[prost(btree_map = "string, string", tag = "50")]
+    pub labels: BTreeMap<String, String>,
+    /// The enrolment key that admitted the device, if one did.
+    #[prost(message, optional, tag = "51")]
+    pub enrolment_key: Option<Id>,
+    /// How long the device may be offline before it is removed; 0 means never.
+    #[prost(uint64, tag = "52")]
+    pub ephemeral_ms: u64,
 }
 
 /// The kind of a certificate's holder.

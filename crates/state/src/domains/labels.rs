@@ -10,9 +10,19 @@
 //!
 //! A comma means *and*. Labels may contain any text: a backslash escapes a following special character, and is literal
 //! before anything else. Invariant: formatting a selector and parsing it again gives the same selector.
+//!
+//! A name that starts with `fact.` means a fact. `fact.address` has several values: `=` and `in` match if one of the
+//! node's addresses is the given address or lies in the given network, and `!=` and `notin` match if none does.
+
+mod changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
+use std::net::IpAddr;
+
+use palyra_types::facts;
+
+pub use changes::Changes;
 
 /// Selects nodes by their labels. An empty selector matches every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,9 +50,68 @@ impl Requirement {
         match &self.test {
             Test::Present => value.is_some(),
             Test::Absent => value.is_none(),
-            Test::In(values) => value.is_some_and(|value| values.contains(value)),
-            Test::NotIn(values) => value.is_none_or(|value| !values.contains(value)),
+            Test::In(values) => value.is_some_and(|value| self.is_among(value, values)),
+            Test::NotIn(values) => value.is_none_or(|value| !self.is_among(value, values)),
         }
+    }
+
+    /// The name of the fact that the requirement is about, if it is about one.
+    fn fact(&self) -> Option<&str> {
+        self.key.strip_prefix(facts::PREFIX)
+    }
+
+    fn is_among(&self, value: &str, values: &BTreeSet<String>) -> bool {
+        if self.fact() != Some(facts::ADDRESS) {
+            return values.contains(value);
+        }
+        let mut networks = values.iter().filter_map(|text| Network::parse(text));
+        let addresses = || value.split(' ').filter_map(|text| text.parse().ok());
+        networks.any(|network| addresses().any(|address| network.contains(address)))
+    }
+
+    /// Rejects a misspelt fact or address, because with `!=` it would select every node.
+    fn check(self) -> Result<Requirement, String> {
+        let Some(fact) = self.fact() else { return Ok(self) };
+        if !facts::NAMES.contains(&fact) {
+            let known = facts::NAMES.join(", ");
+            return Err(format!("there is no fact {fact:?}; the facts are: {known}"));
+        }
+        if let (facts::ADDRESS, Test::In(values) | Test::NotIn(values)) = (fact, &self.test)
+            && let Some(wrong) = values.iter().find(|text| Network::parse(text).is_none())
+        {
+            return Err(format!(
+                "{wrong:?} is not an IP address or network; write fact.address=10.1.2.3 or fact.address=10.1.0.0/16"
+            ));
+        }
+        Ok(self)
+    }
+}
+
+/// An IP network. A single address is a network without host bits.
+struct Network {
+    address: IpAddr,
+    host_bits: u32,
+}
+
+impl Network {
+    fn parse(text: &str) -> Option<Network> {
+        let (address, length) = match text.split_once('/') {
+            Some((address, length)) => (address, Some(length.parse::<u32>().ok()?)),
+            None => (text, None),
+        };
+        let address: IpAddr = address.parse().ok()?;
+        let bits: u32 = if address.is_ipv4() { 32 } else { 128 };
+        let host_bits = bits.checked_sub(length.unwrap_or(bits))?;
+        Some(Network { address, host_bits })
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        let differing = match (self.address, address) {
+            (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),
+            (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() ^ other.to_bits(),
+            _ => return false,
+        };
+        differing.checked_shr(self.host_bits).unwrap_or(0) == 0
     }
 }
 
@@ -55,7 +124,7 @@ impl Selector {
         let mut rest = Rest(characters(text));
         let mut requirements = Vec::new();
         loop {
-            requirements.push(rest.requirement()?);
+            requirements.push(rest.requirement()?.check()?);
             if rest.0.is_empty() {
                 return Ok(Selector { requirements });
             }
@@ -75,6 +144,29 @@ impl Selector {
     #[must_use]
     pub fn is_all(&self) -> bool {
         self.requirements.is_empty()
+    }
+
+    /// The names of the facts that the selector uses, without the prefix.
+    pub fn facts(&self) -> impl Iterator<Item = &str> {
+        self.requirements.iter().filter_map(Requirement::fact)
+    }
+
+    /// Whether a node satisfies the selector. `label` returns the value of a label, given its name. `read_facts`
+    /// returns the facts by their names without the prefix, and is called only if the result depends on them.
+    pub fn matches_node<'a>(
+        &self,
+        label: impl Fn(&str) -> Option<&'a str>,
+        read_facts: impl FnOnce() -> BTreeMap<String, String>,
+    ) -> bool {
+        let mut of_labels = self.requirements.iter().filter(|asked| asked.fact().is_none());
+        if !of_labels.all(|asked| asked.matches(label(&asked.key))) {
+            return false;
+        }
+        let known = std::cell::LazyCell::new(read_facts);
+        self.requirements.iter().all(|asked| {
+            let holds = |fact: &str| asked.matches(known.get(fact).map(String::as_str));
+            asked.fact().is_none_or(holds)
+        })
     }
 
     /// Whether these labels satisfy the selector.
@@ -108,9 +200,12 @@ impl Selector {
     /// The selector as a label map, if it consists only of compatible `name=value` requirements.
     #[must_use]
     pub fn as_labels(&self) -> Option<BTreeMap<String, String>> {
-        let plain = |asked: &Requirement| matches!(&asked.test, Test::In(values) if values.len() == 1);
         let labels = self.equalities();
-        (self.requirements.iter().all(plain) && self.matches(&labels)).then_some(labels)
+        let is_kept = |asked: &Requirement| match (&asked.test, labels.get(&asked.key)) {
+            (Test::In(values), Some(value)) => values.len() == 1 && values.contains(value),
+            _ => false,
+        };
+        self.requirements.iter().all(is_kept).then_some(labels)
     }
 }
 

@@ -6,10 +6,15 @@
 //! will change with time.
 
 mod cordon;
+mod labelling;
+mod machine_facts;
 mod rules;
 mod status;
 
 pub use cordon::{Cordon, Cordoned, Uncordon};
+pub use labelling::{Label, has_labels, labels, merge_labels, operator_labels, selectable};
+pub(crate) use machine_facts::forget_facts;
+pub use machine_facts::{Facts, ReportFacts, facts, reported_facts};
 pub(crate) use rules::{apply, close_session, count_ban, count_device};
 pub(crate) use status::forget;
 pub use status::{
@@ -107,7 +112,7 @@ pub struct Node {
     /// The node's capabilities, sorted by name.
     #[prost(message, repeated, tag = "4")]
     pub capabilities: Vec<Capability>,
-    /// User-defined labels.
+    /// The labels that the node claims. [`labels`] returns the effective ones.
     #[prost(btree_map = "string, string", tag = "5")]
     pub labels: BTreeMap<String, String>,
     /// When the node first registered.

@@ -42,6 +42,10 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             format!("{table}: {} rows instead of {}", is.len(), should.len())
         });
     }
+    let nodes: Keys = keys(r, &tables::NODES).into_iter().collect();
+    let facts = keys(r, &tables::FACTS);
+    let strays = facts.iter().filter(|key| !nodes.contains(*key)).count();
+    findings.equal("only a node has facts", "facts without a node", strays, 0);
     let counts = all(r, &tables::SESSION_COUNTS).len();
     findings.equal("sessions are counted", "replicas", counts, expected.counts.len());
     for (replica, count) in expected.counts {

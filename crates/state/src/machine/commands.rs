@@ -204,6 +204,13 @@ commands! {
         7 Reject(_) "pairing.reject" 3 Always, Need::Approver(Role::Operator), NO_ENUMS;
         8 MarkCompleted(_) "pairing.mark_completed" 3 Always, Need::Replica, NO_ENUMS;
         9 Expire(_) "pairing.expire" 3 Never, Need::Replica, NO_ENUMS;
+        20 CreateKey(command) "pairing.create_key" 5 Always,
+            if command.approve { Need::Approver(Role::Operator) } else { Need::Role(Role::Operator) }, NO_ENUMS;
+        21 ExtendKey(_) "pairing.extend_key" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        22 RevokeKey(_) "pairing.revoke_key" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        // Not deduplicated: the device id identifies a retry, even one that another replica proposes.
+        23 Enrol(_) "pairing.enrol" 5 Never, Need::Replica, NO_ENUMS;
+        24 SweepKeys(_) "pairing.sweep_keys" 5 Never, Need::Replica, NO_ENUMS;
     }
     14 Nodes nodes {
         1 Register(command) "nodes.register" 3 Always, Need::Node(command.device_id),
@@ -216,6 +223,8 @@ commands! {
         6 Lapse(_) "nodes.lapse" 3 Asked, Need::Replica, NO_ENUMS;
         7 Cordon(_) "nodes.cordon" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
         8 Uncordon(_) "nodes.uncordon" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        20 Label(_) "nodes.label" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        21 ReportFacts(command) "nodes.report_facts" 5 Never, Need::Node(command.device_id), NO_ENUMS;
     }
     15 Dispatch dispatch {
         1 Submit(command) "dispatch.submit" 3 Always, Need::Role(Role::Operator),
@@ -351,5 +360,19 @@ commands! {
         1 SetRetention(_) "journal.set_retention" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
         2 Trim(_) "journal.trim" 5 Never, Need::Replica, NO_ENUMS;
         3 RecordDenials(_) "journal.record_denials" 5 Never, Need::Replica, NO_ENUMS;
+    }
+    28 Rollouts rollouts {
+        1 Start(_) "rollouts.start" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        2 Enlist(_) "rollouts.enlist" 5 Never, Need::Replica, NO_ENUMS;
+        3 Release(_) "rollouts.release" 5 Never, Need::Replica, NO_ENUMS;
+        // Not deduplicated, because a dispatch accepts only one result for each attempt.
+        4 Report(command) "rollouts.report" 5 Never, Need::Replica,
+            command.results.iter().all(|it| crate::dispatch::Outcome::is_valid(it.complete.outcome));
+        5 Advance(_) "rollouts.advance" 5 Never, Need::Replica, NO_ENUMS;
+        6 Prune(_) "rollouts.prune" 5 Never, Need::Replica, NO_ENUMS;
+        7 Pause(_) "rollouts.pause" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        8 Resume(_) "rollouts.resume" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        9 Cancel(_) "rollouts.cancel" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        10 Retry(_) "rollouts.retry" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
     }
 }

@@ -9,8 +9,11 @@ mod cluster;
 mod code;
 mod dispatch;
 mod identity;
+mod keys;
+mod labels;
 mod pairing;
 mod requests;
+mod rollouts;
 mod runs;
 mod secrets;
 mod workers;
@@ -34,12 +37,15 @@ const CORE: &[&[Refusal]] = &[
     access::REFUSALS,
     identity::REFUSALS,
     pairing::REFUSALS,
+    keys::REFUSALS,
     dispatch::REFUSALS,
     ca::REFUSALS,
     workers::REFUSALS,
     runs::REFUSALS,
     requests::REFUSALS,
     secrets::REFUSALS,
+    rollouts::REFUSALS,
+    labels::REFUSALS,
 ];
 
 /// A deterministic refusal.

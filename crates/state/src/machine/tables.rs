@@ -285,6 +285,42 @@ tables! {
     0xC8 LOCKOUTS "lockouts": access::Lockout;
     /// The number of rows in [`FORGOTTEN`].
     0xC9 FORGOTTEN_TOTAL "forgotten_total": u64;
+    /// Rollouts by id.
+    0xD0 ROLLOUTS "rollouts": crate::rollouts::Rollout;
+    /// Counters of rollouts, and the list of open ones.
+    0xD1 ROLLOUT_TOTALS "rollout_totals": crate::rollouts::Totals;
+    /// The id of the rollout that last had each name.
+    0xD2 ROLLOUT_NAMES "rollout_names": Id;
+    /// Selections by rollout id.
+    0xD3 ROLLOUT_SELECTIONS "rollout_selections": crate::rollouts::Selection;
+    /// Inputs by rollout id.
+    0xD4 ROLLOUT_INPUTS "rollout_inputs": Blob;
+    /// Distinct results and log tails by (rollout, digest).
+    0xD5 ROLLOUT_OUTPUTS "rollout_outputs": crate::rollouts::Output;
+    /// The most recently released batches, in a ring of slots.
+    0xD6 ROLLOUT_BATCHES "rollout_batches": crate::rollouts::Batch;
+    /// Rollouts' dispatches that finished without a result, by dispatch id. A late result finds its target here.
+    0xD7 ROLLOUT_UNREPORTED "rollout_unreported": crate::rollouts::Membership;
+    /// Targets by (rollout, device id).
+    0xD8 TARGETS "targets": crate::rollouts::Target;
+    /// Pending targets that the leader may try to start, by (rollout, device id).
+    0xD9 TARGETS_QUEUED "targets_queued": Present;
+    /// Pending targets that wait for a place in their group, by (rollout, label value, device id).
+    0xDA TARGETS_BLOCKED "targets_blocked": Present;
+    /// Targets that fail unless their node reconnects, by (rollout, deadline, device id).
+    0xDB TARGETS_SILENT "targets_silent": Present;
+    /// The number of places taken, by (rollout, label value).
+    0xDC TARGET_GROUPS "target_groups": u64;
+    /// Enrolment keys by id.
+    0xE0 ENROLMENT_KEYS "enrolment_keys": pairing::EnrolmentKey;
+    /// The trusted devices that keys admitted, by (key id, device id).
+    0xE1 KEY_DEVICES "key_devices": Present;
+    /// Ids of revoked keys whose devices are still being revoked.
+    0xE2 KEYS_REVOKING "keys_revoking": Present;
+    /// Ephemeral devices, and their bans, by (time of the next check, device id).
+    0xE3 EPHEMERAL_DUE "ephemeral_due": Present;
+    /// The facts that nodes reported, by device id.
+    0xE8 FACTS "facts": nodes::Facts;
 }
 
 /// The tags of small, bounded tables that the apply cache may keep entirely in memory: deduplicated requests, pairing

@@ -18,6 +18,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         name: text("web-1"),
         platform: text("linux/x86_64"),
         labels: [(text("zone"), text("b"))].into(),
+        ..Resource::default()
     };
     records(all, &principal);
     let policy_decision = Some(Box::new(PolicyDecision {

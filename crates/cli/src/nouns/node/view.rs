@@ -22,6 +22,11 @@ view! {
         platform: String,
         agent_version: String,
         labels: BTreeMap<String, String> = info.labels.into_iter().collect(),
+        operator_labels: BTreeMap<String, String>,
+        overridden_labels: BTreeMap<String, String>,
+        /// Missing from a list, unless its selector uses a fact.
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        facts: BTreeMap<String, String>,
         capabilities: Vec<CapabilityView> = info.capabilities.into_iter().map(CapabilityView::from).collect(),
         open_dispatches: u64,
         bound_dispatches: u64,
@@ -160,13 +165,14 @@ impl CapabilityView {
     }
 }
 
+/// Formats labels or facts as `key=value`, each with a prefix.
+pub(crate) fn pairs(map: &BTreeMap<String, String>, prefix: &str, separator: &str) -> String {
+    Vec::from_iter(map.iter().map(|(key, value)| format!("{prefix}{key}={value}"))).join(separator)
+}
+
 impl NodeView {
     fn labels_text(&self) -> String {
-        self.labels
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect::<Vec<_>>()
-            .join(",")
+        pairs(&self.labels, "", ",")
     }
 
     fn replica_text(&self) -> String {
@@ -238,6 +244,9 @@ impl NodeView {
             ("platform", self.platform.clone()),
             ("agent", self.agent_version.clone()),
             ("labels", self.labels_text()),
+            ("set by operators", pairs(&self.operator_labels, "", ",")),
+            ("overridden", pairs(&self.overridden_labels, "", ",")),
+            ("facts", pairs(&self.facts, palyra_state::facts::PREFIX, "\n")),
             ("session", session),
             ("fallback", self.transport_fallback.clone()),
             ("open jobs", self.open_dispatches.to_string()),

@@ -173,6 +173,10 @@ pub(super) fn explanation(response: &wire::ExplainPolicyResponse) -> Vec<(&'stat
         ("principal", format!("{} ({})", response.principal, response.role)),
         ("node", format!("{} {}", response.node_name, response.node_id)),
         ("labels", labels.join(",")),
+        (
+            "set by operators",
+            crate::nouns::node::view::pairs(&response.operator_labels, "", ","),
+        ),
     ];
     if response.version > 0 {
         facts.push(("policy", format!("version {}", response.version)));

@@ -9,8 +9,9 @@ use std::ops::ControlFlow;
 
 use palyra_replica::{Replica, Version, View};
 use palyra_state::identity::{self, Ban, Device, DeviceStatus};
+use palyra_state::labels::Selector;
 use palyra_state::nodes::{self, Node, NodeStatus};
-use palyra_state::{Id, Read, tables};
+use palyra_state::{Id, Read, facts, tables};
 
 use super::kinds::{CORDONED, REMOVED, scan};
 use super::{Collector, Item};
@@ -26,8 +27,9 @@ pub(super) struct Entry {
     /// The searchable text, one item per line: the name, each label as `key=value`, and other details.
     text: Box<str>,
     name_length: u16,
-    /// The key length and value length of each label. They are stored because keys and values may contain `=`.
-    labels: Box<[(u16, u16)]>,
+    /// The key length and value length of each effective label, and whether an operator set it. The lengths are stored
+    /// because keys and values may contain `=`.
+    labels: Box<[(u8, u8, bool)]>,
     /// `None` for a device that was removed.
     trust: Option<DeviceStatus>,
     /// `None` for a device that has not registered as a node.
@@ -39,7 +41,7 @@ pub(super) struct Entry {
     status_since: u64,
 }
 
-const _: () = assert!(palyra_state::limits::NAME_MAX <= u16::MAX as usize);
+const _: () = assert!(palyra_state::limits::NAME_MAX <= u8::MAX as usize);
 
 impl Entry {
     pub(super) fn read(view: &dyn Read, id: Id) -> Option<Entry> {
@@ -51,13 +53,19 @@ impl Entry {
 
     fn of(device: &Device, node: Option<&Node>) -> Entry {
         let mut parts = Vec::with_capacity(32);
-        let mut labels = Vec::with_capacity(node.map_or(0, |node| node.labels.len()));
+        let mut labels = Vec::with_capacity(node.map_or(0, |node| node.labels.len()) + device.labels.len());
         parts.push(device.name.as_str());
+        // The same rule as in `nodes::merge_labels`, without copying the labels.
+        let has_effect = |key: &str| !key.starts_with(facts::PREFIX) && !device.labels.contains_key(key);
+        let claimed = node.into_iter().flat_map(|node| &node.labels);
+        let claimed = claimed
+            .filter(|(key, _)| has_effect(key))
+            .map(|label| (label, false));
+        for ((key, value), by_operator) in claimed.chain(device.labels.iter().map(|label| (label, true))) {
+            parts.extend(["\n", key, "=", value]);
+            labels.push((key.len() as u8, value.len() as u8, by_operator));
+        }
         if let Some(node) = node {
-            for (key, value) in &node.labels {
-                parts.extend(["\n", key, "=", value]);
-                labels.push((key.len() as u16, value.len() as u16));
-            }
             parts.extend(["\n", &node.platform, "\n", &node.agent_version]);
             parts.extend(node.capabilities.iter().flat_map(|one| ["\n", &one.name]));
             parts.extend(node.cordon.iter().flat_map(|cordon| ["\n", &cordon.reason]));
@@ -103,7 +111,7 @@ impl Entry {
 
     pub(super) fn label(&self, key: &str) -> Option<&str> {
         let mut end = usize::from(self.name_length);
-        for (key_length, value_length) in &self.labels {
+        for (key_length, value_length, _) in &self.labels {
             let start = end + 1;
             let sign = start + usize::from(*key_length);
             end = sign + 1 + usize::from(*value_length);
@@ -112,6 +120,28 @@ impl Entry {
             }
         }
         None
+    }
+
+    /// The name and value of each effective label, and whether an operator set it.
+    pub(super) fn labels(&self) -> impl Iterator<Item = (&str, &str, bool)> {
+        let mut rest = self.details();
+        self.labels
+            .iter()
+            .map(move |(key_length, value_length, by_operator)| {
+                let (key, after) = rest[1..].split_at((*key_length).into());
+                let (value, after) = after[1..].split_at((*value_length).into());
+                rest = after;
+                (key, value, *by_operator)
+            })
+    }
+
+    /// Whether the device matches a selector. Facts are not cached, so they are read if the result depends on them.
+    pub(super) fn matches(&self, view: &dyn Read, selector: &Selector) -> bool {
+        selector.matches_node(|key| self.label(key), || nodes::facts(view, self.id))
+    }
+
+    pub(super) fn is_trusted(&self) -> bool {
+        self.trust == Some(DeviceStatus::Trusted)
     }
 
     fn bytes(&self) -> usize {

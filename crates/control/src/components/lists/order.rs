@@ -45,7 +45,9 @@ impl Order {
             ("created", "") => Field::Created,
             ("changed", "") => Field::Changed,
             ("node" | "worker", "") => Field::Node,
-            ("label", key) if !key.is_empty() => Field::Label(key.to_owned()),
+            ("label", key) if !key.is_empty() && !key.starts_with(palyra_state::facts::PREFIX) => {
+                Field::Label(key.to_owned())
+            }
             _ => {
                 let next = "use id, name, state, created, changed, node or label:KEY";
                 return Err(Error::invalid(

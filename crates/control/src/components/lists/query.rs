@@ -165,7 +165,8 @@ pub(super) fn at_most(field: &'static str, size: usize, limit: usize, unit: &str
     Ok(())
 }
 
-fn selector(text: &str) -> Result<Selector, Error> {
+/// Parses the selector of a request. An empty text selects everything.
+pub(crate) fn selector(text: &str) -> Result<Selector, Error> {
     at_most("selector", text.len(), QUERY_SELECTOR, "bytes")?;
     if text.trim().is_empty() {
         return Ok(Selector::default());

@@ -300,3 +300,39 @@ fn journal_search_matches_only_what_caller_may_see() {
     assert_eq!(find(&query, "", "", false), r#"[21, 19, 17] "17.0" 4 false"#);
     assert_eq!(find(&query, "", "", true), r#"[] "" 0 false"#);
 }
+
+#[test]
+fn summary_counts_every_trusted_device_however_many_values_a_label_has() {
+    let mut state = MemRead::new();
+    for number in 0..1_500 {
+        let labels =
+            [("serial", number), ("zone", number % 2)].map(|(key, value)| (key.into(), value.to_string()));
+        let device = Device {
+            id: id(number),
+            status: i32::from(number >= 1_400),
+            labels: labels.into(),
+            ..Device::default()
+        };
+        put(&mut state, &tables::DEVICES, device.id, &device);
+    }
+    let count = |name: &str| {
+        let mut summary = Summary::new(palyra_state::labels::Selector::default(), name, false, false);
+        for number in 0..1_500 {
+            summary.add(&state, &Entry::read(&state, id(number)).unwrap());
+        }
+        summary.finish()
+    };
+    let (all, serials) = (count(""), count("serial"));
+    assert_eq!(
+        (all.nodes, all.labels.len(), all.other_nodes["serial"]),
+        (1_400, 22, 1_380)
+    );
+    assert_eq!(
+        (all.labels[21].nodes, all.labels[21].set_by_operators),
+        (700, 700)
+    );
+    assert_eq!(
+        (serials.labels.len(), serials.other_nodes["serial"]),
+        (1_000, 400)
+    );
+}

@@ -31,7 +31,7 @@ impl Control {
     /// Returns one page of the matching devices. Fails with [`Error::Invalid`] for a bad query or page.
     pub async fn list_devices(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListDevicesRequest,
     ) -> Result<wire::ListDevicesResponse, Error> {
         let query = Query::new(
@@ -40,15 +40,16 @@ impl Control {
             request.page.as_ref(),
             &request.status,
         )?;
+        crate::base::viewer::check_selector(caller, &query.selector)?;
         let (view, info) = self.read(request.read).await?;
-        let found = self.search(&view, query).await;
-        let devices = found
+        let mut found = self.search(&view, query).await;
+        let devices: Vec<_> = found
             .hits
             .iter()
             .map(|hit| device_of(&view, hit.id))
             .collect::<Result<_, _>>()?;
         Ok(wire::ListDevicesResponse {
-            devices,
+            devices: found.fit(devices),
             page: Some(found.page),
             read: Some(info),
         })

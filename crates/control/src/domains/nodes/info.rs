@@ -1,14 +1,16 @@
 //! Converts a node's record to the wire message for operators.
 
 use palyra_proto::node::v1 as wire;
-use palyra_state::nodes::{Capability, Condition, Node};
-use palyra_state::{Read, dispatch};
+use palyra_state::nodes::{self, Capability, Condition, Node};
+use palyra_state::{Id, Read, dispatch, facts, identity};
 
-use crate::base::{convert, selector};
+use crate::base::caller::Caller;
+use crate::base::{convert, viewer};
 use crate::domains::nodes::liveness::LastSeen;
 
 pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> wire::NodeInfo {
-    let name = selector::device_name(view, record.device_id);
+    let device = identity::device(view, record.device_id).unwrap_or_default();
+    let labels = nodes::merge_labels(record.labels.clone(), device.labels.clone());
     let open_dispatches = dispatch::open_count(view, record.device_id);
     let bound_dispatches = dispatch::queue_length(view, record.device_id).bound;
     let seen = seen_info(last_seen);
@@ -17,14 +19,18 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
     let session = record.session.clone();
     wire::NodeInfo {
         device_id: record.device_id.to_string(),
-        name,
+        name: device.name,
         status,
         status_since_ms: record.status_since,
         status_reason: record.status_reason,
         platform: record.platform,
         agent_version: record.agent_version,
         capabilities: record.capabilities.into_iter().map(capability_info).collect(),
-        labels: record.labels.into_iter().collect(),
+        overridden_labels: (record.labels.into_iter())
+            .filter(|(name, value)| labels.get(name) != Some(value))
+            .collect(),
+        labels,
+        operator_labels: device.labels,
         session_epoch: session.as_ref().map_or(0, |session| session.epoch),
         session_replica: session.as_ref().map_or(0, |session| session.replica_id),
         registered_at_ms: record.registered_at,
@@ -48,6 +54,15 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
         bound_dispatches: bound_dispatches.into(),
         waiting_dispatches: (open_dispatches - bound_dispatches).into(),
         ..seen
+    }
+}
+
+/// Adds the facts that the caller may see to a node's description.
+pub(crate) fn add_facts(view: &dyn Read, caller: &Caller, id: Id, info: &mut wire::NodeInfo) {
+    info.facts = nodes::facts(view, id);
+    info.facts_changed_at_ms = nodes::reported_facts(view, id).changed_at;
+    if viewer::is_viewer(caller) {
+        info.facts.remove(facts::ADDRESS);
     }
 }
 

@@ -13,11 +13,11 @@ use palyra_state::{Code, Id, Reject, Reply, tables};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
-use crate::base::{convert, selector};
+use crate::base::{convert, selector, viewer};
 use crate::components::endpoints::Endpoint;
 use crate::components::lists::{Query, kinds};
 use crate::control::Control;
-use crate::domains::nodes::info::node_info;
+use crate::domains::nodes::info::{add_facts, node_info};
 use crate::domains::nodes::liveness::LastSeen;
 
 /// How many requests of one `get_nodes` stream are processed concurrently.
@@ -96,7 +96,7 @@ impl Control {
     /// Returns one page of the matching nodes. Fails with [`Error::Invalid`] for a bad query or page.
     pub async fn list_nodes(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListNodesRequest,
     ) -> Result<wire::ListNodesResponse, Error> {
         let mut query = Query::new(
@@ -107,14 +107,19 @@ impl Control {
         )?;
         let (view, info) = self.read(request.read).await?;
         query.selector = query.selector.and(request.labels.into());
+        viewer::check_selector(caller, &query.selector)?;
+        let with_facts = query.selector.facts().next().is_some();
         let mut found = self.search(&view, query).await;
         let records = found.records(&view, &tables::NODES);
         let seen = self.last_seen(&records).await;
-        let nodes = records
-            .into_iter()
-            .zip(seen)
-            .map(|(node, seen)| node_info(&view, node, seen))
-            .collect();
+        let nodes = found.fit(records.into_iter().zip(seen).map(|(node, seen)| {
+            let id = node.device_id;
+            let mut info = node_info(&view, node, seen);
+            if with_facts {
+                add_facts(&view, caller, id, &mut info);
+            }
+            info
+        }));
         Ok(wire::ListNodesResponse {
             nodes,
             page: Some(found.page),
@@ -125,7 +130,7 @@ impl Control {
     /// Returns one node, by device id, id prefix or name.
     pub async fn get_node(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::GetNodeRequest,
     ) -> Result<wire::GetNodeResponse, Error> {
         let (view, info) = self.read(request.read).await?;
@@ -133,8 +138,10 @@ impl Control {
         let node = records::node(&view, id).ok_or_else(|| Reject::new(Code::NodeUnknown, [&id]))?;
         let seen = self.last_seen(std::slice::from_ref(&node)).await;
         let seen = seen.first().copied().unwrap_or(LastSeen::Never);
+        let mut node = node_info(&view, node, seen);
+        add_facts(&view, caller, id, &mut node);
         Ok(wire::GetNodeResponse {
-            node: Some(node_info(&view, node, seen)),
+            node: Some(node),
             read: Some(info),
         })
     }
@@ -164,7 +171,7 @@ impl Control {
 }
 
 /// Returns the device id of a caller that was admitted as a node.
-fn node_id(caller: &Caller) -> Result<Id, Error> {
+pub(super) fn node_id(caller: &Caller) -> Result<Id, Error> {
     match caller {
         Caller::Node { device_id, .. } => Ok(*device_id),
         other => Err(Error::Internal(format!(

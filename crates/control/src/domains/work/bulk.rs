@@ -82,6 +82,31 @@ impl Control {
         self.bulk(caller, request, &NODES, make).await
     }
 
+    /// Sets and removes operator labels. A dry run without labels only lists the selection.
+    pub async fn label_nodes(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+        if request.set_labels.is_empty() && request.remove_labels.is_empty() && !request.dry_run {
+            let next = "send `set_labels`, `remove_labels` or both";
+            return Err(Error::invalid("set_labels", "no label is given", next));
+        }
+        let make: Make = |device_id, request| {
+            nodes::Label {
+                device_id,
+                set: request.set_labels.clone(),
+                remove: request.remove_labels.clone(),
+                reason: request.reason.clone(),
+            }
+            .into()
+        };
+        // A device that never connected is not a node yet, and has none of the states of nodes.
+        let has_states = request
+            .query
+            .iter()
+            .flat_map(|query| &query.states)
+            .any(|state| !state.is_empty());
+        let targets = if has_states { &NODES } else { &DEVICES };
+        self.bulk(caller, request, targets, make).await
+    }
+
     /// Asks the selected devices to rotate their certificates.
     pub async fn rotate_devices(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
         let make: Make = |device_id, request| {

@@ -206,10 +206,11 @@ impl Control {
     /// Returns one page of the matching jobs. Fails with [`Error::Invalid`] for a bad query or page.
     pub async fn list_dispatches(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListRequest,
     ) -> Result<wire::ListResponse, Error> {
         let mut query = Query::new(&kinds::JOBS, request.query, request.page.as_ref(), &request.state)?;
+        crate::base::viewer::check_selector(caller, &query.selector)?;
         let (view, info) = self.read(request.read).await?;
         query.node = selector::node_if_named(&view, &request.device_id)?;
         let mut found = self.search(&view, query).await;

@@ -308,6 +308,7 @@ fn explain(
         node_id: node.id.to_string(),
         node_name: node.name,
         labels: node.labels,
+        operator_labels: node.operator_labels,
         read: None,
     })
 }

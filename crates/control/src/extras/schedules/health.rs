@@ -220,12 +220,7 @@ impl Checker<'_> {
             let least = workers::min_evidence(view, &run.tool).max(Some(run.min_evidence()));
             let offers =
                 |it: &workers::Attested| it.tools.contains(&run.tool) && Some(it.evidence()) >= least;
-            let has_labels = |id: &Id| {
-                let labels = nodes::node(view, *id).unwrap_or_default().labels;
-                run.labels
-                    .iter()
-                    .all(|(name, value)| labels.get(name) == Some(value))
-            };
+            let has_labels = |id: &Id| nodes::has_labels(view, *id, &run.labels);
             [Lifecycle::Available, Lifecycle::Busy, Lifecycle::Degraded]
                 .into_iter()
                 .flat_map(|state| workers::by_lifecycle(view, state, None, limits::WORKERS as usize))

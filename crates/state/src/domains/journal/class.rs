@@ -24,6 +24,8 @@ pub enum Class {
     Grant = 4,
     /// Requests that were refused.
     Denial = 5,
+    /// The batches and jobs of rollouts.
+    Rollout = 6,
 }
 
 named!(Class);
@@ -46,9 +48,13 @@ impl Class {
             ("identity", "certificate_renewed" | "certificate_in_use") | ("ca", "acknowledged") => {
                 Class::Renewal
             }
+            (
+                "rollout",
+                "advanced" | "job" | "pruned" | "released" | "reported" | "result_late" | "selected",
+            ) => Class::Rollout,
             ("secret", "used") => Class::SecretUse,
             ("grant", "created" | "activated" | "used" | "expired") => Class::Grant,
-            ("lease", "revoked") | ("node", "cordoned" | "uncordoned") => Class::Audit,
+            ("lease", "revoked") | ("node", "cordoned" | "uncordoned" | "labelled") => Class::Audit,
             ("dispatch" | "lease" | "node" | "run", _)
             | ("egress", "proxy_attested")
             | ("journal", "trimmed")
@@ -57,7 +63,7 @@ impl Class {
             | ("worker", "lost" | "rechecked" | "registered" | "statement_expired") => Class::Routine,
             ("access" | "approval" | "backup" | "ca" | "cluster" | "egress" | "fleet", _)
             | ("grant" | "identity" | "journal" | "pairing" | "policy", _)
-            | ("secret" | "vault" | "worker", _) => Class::Audit,
+            | ("rollout" | "secret" | "vault" | "worker", _) => Class::Audit,
             (noun, verb) => return EXTRAS.iter().find_map(|extra| (extra.class)(noun, verb)),
         })
     }

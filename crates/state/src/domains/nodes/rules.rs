@@ -23,6 +23,8 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Lapse(command) => lapse(txn, command),
         Action::Cordon(command) => cordon(txn, command),
         Action::Uncordon(command) => uncordon(txn, command),
+        Action::Label(command) => super::labelling::label(txn, command),
+        Action::ReportFacts(command) => super::machine_facts::report(txn, command),
     }
 }
 
@@ -223,6 +225,7 @@ fn attach(txn: &mut Txn<'_>, command: &Attach) -> Result<Reply, Reject> {
         ],
     );
     workers::on_attach(txn, id);
+    crate::rollouts::on_attach(txn, id);
     let attempts = command.held_attempts.iter().copied().chain(std::iter::repeat(0));
     let held = command.held.iter().copied().zip(attempts).collect();
     let moved = dispatch::on_attach(txn, id, &held);
@@ -393,6 +396,7 @@ fn close(txn: &mut Txn<'_>, node: &mut Node, to: NodeStatus, reason: &str, due_a
         ],
     );
     workers::on_detach(txn, id, node.last_seen_at);
+    crate::rollouts::on_detach(txn, id, node.last_seen_at);
 }
 
 fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject> {

@@ -167,6 +167,7 @@ pub(crate) fn forget(txn: &mut Txn<'_>, id: Id) {
     sums.nodes -= 1;
     txn.put(&tables::NODE_TOTALS, (), &sums);
     txn.delete(&tables::NODES, id);
+    super::forget_facts(txn, id);
 }
 
 /// Changes a node's status and updates its indexes, counters and conditions. The status changes again at `due_at`,

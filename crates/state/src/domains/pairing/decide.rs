@@ -1,13 +1,14 @@
 //! Storing pairing requests, and approving, rejecting and expiring them.
 
+use super::keys::enrol::{admit_approved, leave_key, request_closed};
 use super::rules::change_totals;
 use super::{
     Approve, MarkCompleted, Reject as RejectCommand, Request, RequestStatus, attempts, pending_of, request,
     request_status,
 };
 use crate::approvals::{self, ApprovalState};
-use crate::identity::{self, CertificateKind, Device, DeviceStatus};
-use crate::ids::Id;
+use crate::identity::{self, CertificateKind, Device, DeviceStatus, NewCertificate};
+use crate::ids::{Fingerprint, Id};
 use crate::reject::{Code, Reject};
 use crate::reply::{Approved, Reply};
 use crate::rights::{self, Kind};
@@ -44,6 +45,7 @@ fn decide(
     txn.delete(&tables::PAIRINGS_PENDING, found.device_id);
     rights::release(txn, Kind::PairingRequest, found.id);
     change_totals(txn, |sums| sums.pending = sums.pending.saturating_sub(1));
+    request_closed(txn, &found);
     approvals::close_pairing(txn, found.id, approval, reason);
     found
 }
@@ -123,20 +125,58 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
     }
     let device_id = found.device_id;
     attempts::refuse_revoked(txn, device_id)?;
+    let fingerprint = if found.key_id().is_some() {
+        let (name, fingerprint) = admit_approved(txn, &found, &command.certificate)?;
+        found.device_name = name;
+        fingerprint
+    } else {
+        admit(txn, &found, &command.certificate)?
+    };
+    found.certificate = Some(fingerprint);
+    let found = decide(
+        txn,
+        found,
+        RequestStatus::Approved,
+        ApprovalState::Allowed,
+        &command.reason,
+    );
+    txn.emit(
+        "pairing.approved",
+        found.id,
+        [
+            ("device", device_id.to_string()),
+            ("device_name", found.device_name.clone()),
+            ("fingerprint", fingerprint.to_string()),
+            ("key", found.csr_spki.to_string()),
+            ("sas_compared", (!command.sas.is_empty()).to_string()),
+            ("reason", command.reason.clone()),
+        ],
+    );
+    Ok(Reply::Approved(Approved {
+        device_id,
+        fingerprint,
+    }))
+}
+
+/// Records the device and certificate of a request that was made with a PIN or ticket.
+fn admit(txn: &mut Txn<'_>, found: &Request, certificate: &NewCertificate) -> Result<Fingerprint, Reject> {
+    let device_id = found.device_id;
     let subject = device_id.to_string();
     let before = identity::device(txn, device_id);
-    if before.is_some() {
+    if let Some(before) = &before {
         // The new machine gains whatever the access policy grants to this id or name, so check it like a rename.
         crate::policy::check_rename(txn)?;
         // Pairing a known device again means that its key was lost or stolen.
         identity::revoke_all(txn, CertificateKind::Node, &subject);
         nodes::close_session(txn, device_id, "paired again");
+        leave_key(txn, before);
         workers::on_paired_again(txn, device_id);
+        crate::rollouts::on_untrusted(txn, device_id, crate::rollouts::reasons::PAIRED_AGAIN);
+        nodes::forget_facts(txn, device_id);
     } else {
         nodes::count_device(txn)?;
         ca::device_trusted(txn, device_id);
     }
-    let certificate = &command.certificate;
     let fingerprint = identity::record(txn, CertificateKind::Node, &subject, certificate, Some(found.id))?;
     identity::claim_key(txn, certificate.spki, device_id)?;
     let old_name = before.as_ref().map_or("", |before| before.name.as_str());
@@ -150,34 +190,13 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
         spki: certificate.spki,
         // Keep the old renewal counter, which must never decrease. The new machine starts from zero, so allow a resync.
         counter: before.as_ref().map_or(0, |before| before.counter),
+        // Keep the operator labels, or a node could escape a rule of the access policy by pairing again.
+        labels: nodes::operator_labels(txn, device_id),
         resync: before.is_some_and(|before| before.counter > 0),
         ..Device::default()
     };
     txn.put(&tables::DEVICES, device_id, &device);
-    found.certificate = Some(fingerprint);
-    let found = decide(
-        txn,
-        found,
-        RequestStatus::Approved,
-        ApprovalState::Allowed,
-        &command.reason,
-    );
-    txn.emit(
-        "pairing.approved",
-        found.id,
-        [
-            ("device", subject),
-            ("device_name", found.device_name.clone()),
-            ("fingerprint", fingerprint.to_string()),
-            ("key", found.csr_spki.to_string()),
-            ("sas_compared", (!command.sas.is_empty()).to_string()),
-            ("reason", command.reason.clone()),
-        ],
-    );
-    Ok(Reply::Approved(Approved {
-        device_id,
-        fingerprint,
-    }))
+    Ok(fingerprint)
 }
 
 pub(super) fn reject(txn: &mut Txn<'_>, command: &RejectCommand) -> Result<Reply, Reject> {

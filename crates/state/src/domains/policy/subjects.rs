@@ -73,21 +73,26 @@ pub struct Resource {
     /// The platform that the node reports.
     #[prost(string, tag = "3")]
     pub platform: String,
-    /// The labels that the node reports.
+    /// The labels that the node claims, overridden by `operator_labels`.
     #[prost(btree_map = "string, string", tag = "4")]
     pub labels: BTreeMap<String, String>,
+    /// The labels that operators set. There are none below feature level 5, and an empty map is not encoded.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub operator_labels: BTreeMap<String, String>,
 }
 
 impl Resource {
     /// The attributes of a registered node.
     #[must_use]
     pub fn of(r: &dyn Read, id: Id) -> Option<Resource> {
-        let node = nodes::node(r, id)?;
+        let (mut node, device) = (nodes::node(r, id)?, identity::device(r, id)?);
+        node.labels.extend(device.labels.clone());
         Some(Resource {
             id,
-            name: identity::device(r, id)?.name,
+            name: device.name,
             platform: node.platform,
             labels: node.labels,
+            operator_labels: device.labels,
         })
     }
 

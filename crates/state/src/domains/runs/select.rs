@@ -144,17 +144,8 @@ pub(crate) fn fits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool
 /// Whether a worker could be given this run at `now`, ignoring the access policy.
 #[must_use]
 pub fn suits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool {
-    workers::may_take(r, now, worker, &found.tool, found.min_evidence()) && has_labels(r, worker.id, found)
-}
-
-fn has_labels(r: &dyn Read, worker_id: Id, found: &Run) -> bool {
-    if found.labels.is_empty() {
-        return true;
-    }
-    nodes::node(r, worker_id).is_some_and(|node| {
-        let has = |(name, value)| node.labels.get(name) == Some(value);
-        found.labels.iter().all(has)
-    })
+    workers::may_take(r, now, worker, &found.tool, found.min_evidence())
+        && nodes::has_labels(r, worker.id, &found.labels)
 }
 
 /// Leases a queued run to a worker with a free slot.

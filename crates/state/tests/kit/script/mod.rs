@@ -138,6 +138,7 @@ fn command_of(args: &mut Args<'_>, name: &str) -> Command {
         "cluster" => cluster_command(args, name),
         "access" => access_script::command(args, name),
         "identity" => identity_command(args, name),
+        _ if kit::keys::COMMANDS.contains(&name) => (kit::keys::EXTRA.command)(args.world, name, &args.args),
         "pairing" => pairing_command(args, name),
         "nodes" => nodes_command(args, name),
         "dispatch" => dispatch_script::command(args, name),
@@ -414,6 +415,8 @@ fn nodes_command(args: &mut Args<'_>, name: &str) -> Command {
             reason: args.text("reason"),
         }
         .into(),
+        "nodes.label" => kit::labels::label(args.id("device"), "site=oslo").into(),
+        "nodes.report_facts" => kit::labels::report(args.id("device"), "os=debian,kernel=6.1").into(),
         "nodes.lapse" => nodes::Lapse {
             ids: args.ids("devices"),
             lost_after: args.number("lost_after"),

@@ -51,6 +51,7 @@ pub(crate) fn device_info(view: &dyn Read, record: Device) -> wire::DeviceInfo {
         suspicion: record.suspicion.map(suspicion_info),
         rotation: record.rotation.map(rotation_info),
         recovered_at_ms: record.recovered_at,
+        labels: record.labels,
         ..wire::DeviceInfo::default()
     }
 }

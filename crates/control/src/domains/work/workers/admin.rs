@@ -20,7 +20,7 @@ impl Control {
     /// Returns one page of the matching workers. Fails with [`Error::Invalid`] for a bad query or page.
     pub async fn list_workers(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListWorkersRequest,
     ) -> Result<wire::ListWorkersResponse, Error> {
         let query = Query::new(
@@ -29,6 +29,7 @@ impl Control {
             request.page.as_ref(),
             &request.lifecycle,
         )?;
+        crate::base::viewer::check_selector(caller, &query.selector)?;
         let (view, info) = self.read(request.read).await?;
         let mut found = self.search(&view, query).await;
         let records = found.records(&view, &tables::WORKERS).into_iter();

@@ -30,7 +30,7 @@ impl Control {
     /// Returns one page of the matching leases. Fails with [`Error::Invalid`] for a bad query or page.
     pub async fn list_leases(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListLeasesRequest,
     ) -> Result<wire::ListLeasesResponse, Error> {
         let mut query = Query::new(
@@ -39,6 +39,7 @@ impl Control {
             request.page.as_ref(),
             &request.state,
         )?;
+        crate::base::viewer::check_selector(caller, &query.selector)?;
         let (view, info) = self.read(request.read).await?;
         query.node = selector::node_if_named(&view, &request.worker_id)?;
         let mut found = self.search(&view, query).await;

@@ -167,10 +167,11 @@ impl Control {
     /// Returns one page of the matching runs. Fails with [`Error::Invalid`] for a bad query or page.
     pub async fn list_runs(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListRunsRequest,
     ) -> Result<wire::ListRunsResponse, Error> {
         let mut query = Query::new(&kinds::RUNS, request.query, request.page.as_ref(), &request.state)?;
+        crate::base::viewer::check_selector(caller, &query.selector)?;
         let (view, info) = self.read(request.read).await?;
         // Runs that had an earlier attempt on the worker are listed too.
         query.ids = selector::node_if_named(&view, &request.worker_id)?.map(|worker| {

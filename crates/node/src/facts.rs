@@ -1,0 +1,83 @@
+//! Reports the machine's facts while a session lasts. [`machine`] reads them.
+//!
+//! Invariants: the agent sends facts only if they differ from those that the cluster has; a change is sent only after
+//! two readings agree, so a value that comes and goes causes no log entry; a failed report never ends the session.
+
+mod addresses;
+mod machine;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use palyra_client::Connection;
+use palyra_proto::node::v1::ReportFactsRequest;
+use palyra_types::facts::digest;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::connection::session::CALL;
+
+/// The time between two readings of the facts.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// The first and the longest backoff after a failed report.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10 * 60));
+
+/// The value of each fact, by name.
+type Facts = BTreeMap<String, String>;
+
+/// Owns the task that reports facts over the current session's connection.
+#[derive(Default)]
+pub(crate) struct Reporter(JoinSet<()>);
+
+impl Reporter {
+    /// Starts reporting. `stored` is the digest of the cluster's copy; it is empty if the replica is too old for facts.
+    pub(crate) fn start(&mut self, connection: &Connection, device_id: &str, stored: &[u8]) {
+        self.stop();
+        if stored.is_empty() {
+            return;
+        }
+        let (connection, device_id) = (connection.clone(), device_id.to_owned());
+        let send = move |facts| {
+            let (connection, device_id) = (connection.clone(), device_id.clone());
+            async move {
+                let answer = connection.report_facts(ReportFactsRequest { device_id, facts });
+                let answer = timeout(CALL, answer).await;
+                tracing::debug!(?answer, "reported the facts");
+                matches!(answer, Ok(Ok(_)))
+            }
+        };
+        let read = || async { spawn_blocking(machine::read).await.unwrap_or_default() };
+        self.0.spawn(keep_current(stored.to_vec(), read, send));
+    }
+
+    /// Stops reporting, and releases the connection.
+    pub(crate) fn stop(&mut self) {
+        self.0 = JoinSet::new();
+    }
+}
+
+/// Reads the facts periodically, and sends them when their digest is not `stored`. `send` returns whether the cluster
+/// accepted them. Never returns.
+async fn keep_current<R, S>(mut stored: Vec<u8>, read: impl Fn() -> R, send: impl Fn(Facts) -> S)
+where
+    R: Future<Output = Facts>,
+    S: Future<Output = bool>,
+{
+    let (mut previous, mut backoff) = (None, BACKOFF.0);
+    loop {
+        let facts = read().await;
+        let current = digest(&facts).to_bytes();
+        let is_settled = previous.replace(current).is_none_or(|before| before == current);
+        if is_settled && current != *stored {
+            if !send(facts).await {
+                sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF.1);
+                continue;
+            }
+            (stored, backoff) = (current.to_vec(), BACKOFF.0);
+        }
+        sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,144 @@
+//! Facts: what an agent reports about its machine, such as the operating system, hardware and addresses.
+//!
+//! [`Facts`] has a table of its own, so that the node record, which every job decodes, stays small. Invariants: only a
+//! registered node has facts; they change at most `limits::FACTS_BURST` times in a row, and then once in each
+//! `limits::FACTS_INTERVAL`; the access policy never reads them.
+
+use std::collections::BTreeMap;
+
+use crate::ids::Id;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::Reply;
+use crate::txn::Txn;
+use crate::{check, limits, runs, tables};
+
+/// The facts that a node last reported.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Facts {
+    /// The value of each fact, by its name without the prefix.
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub values: BTreeMap<String, String>,
+    /// When the facts last changed.
+    #[prost(uint64, tag = "2")]
+    pub changed_at: u64,
+    /// When the node may again change its facts `limits::FACTS_BURST` times in a row: the state of a token bucket.
+    #[prost(uint64, tag = "3")]
+    pub refilled_at: u64,
+}
+
+impl Facts {
+    /// How many milliseconds after `now` the facts may change again.
+    #[must_use]
+    pub fn wait(&self, now: u64) -> u64 {
+        let burst = (limits::FACTS_BURST - 1) * limits::FACTS_INTERVAL;
+        self.refilled_at.saturating_sub(now).saturating_sub(burst)
+    }
+}
+
+/// Replaces a node's facts. Changes nothing if they are the same. Actor: that node. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ReportFacts {
+    /// The node's device id.
+    #[prost(message, required, tag = "1")]
+    pub device_id: Id,
+    /// All facts, by name. A name that this version does not know is stored too.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub values: BTreeMap<String, String>,
+}
+
+impl ReportFacts {
+    /// Returns the record that the report would replace at `now`, or `None` if it would change nothing. A replica calls
+    /// this before it proposes the report, so that only a real change reaches the log.
+    ///
+    /// # Errors
+    /// The facts are invalid or change too often, or the node is not registered.
+    pub fn replaces(&self, r: &dyn Read, now: u64) -> Result<Option<Facts>, Reject> {
+        let id = self.device_id;
+        check::count("the map of facts", self.values.len(), limits::FACTS)?;
+        let size = palyra_types::facts::size(&self.values);
+        if size > limits::FACTS_BYTES {
+            let cause = format_args!("it has {size} bytes; the limit is {}", limits::FACTS_BYTES);
+            return Err(check::invalid("the map of facts", &cause));
+        }
+        for (name, value) in &self.values {
+            if !check::is_short_name(name) {
+                let cause = format_args!("{} is not a valid name", check::quoted(name));
+                return Err(check::invalid("a fact", &cause));
+            }
+            check::text("the value of a fact", value, limits::FACTS_BYTES)?;
+        }
+        if !tables::NODES.has(r, id) {
+            return Err(Reject::new(Code::NodeNotRegistered, [&id]));
+        }
+        let before = reported_facts(r, id);
+        if before.values == self.values {
+            return Ok(None);
+        }
+        match before.wait(now) {
+            0 => Ok(Some(before)),
+            wait => Err(Reject::new(Code::FactsTooFrequent, [&id, &wait])),
+        }
+    }
+}
+
+pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, Reject> {
+    let (id, now) = (command.device_id, txn.now);
+    let Some(before) = command.replaces(txn, now)? else {
+        return Ok(Reply::done());
+    };
+    let after = Facts {
+        values: command.values.clone(),
+        changed_at: now,
+        refilled_at: before.refilled_at.max(now).saturating_add(limits::FACTS_INTERVAL),
+    };
+    txn.put(&tables::FACTS, id, &after);
+    let dropped = before
+        .values
+        .keys()
+        .filter(|name| !after.values.contains_key(*name));
+    let differs = |name: &&String| before.values.get(*name) != after.values.get(*name);
+    let changed = after.values.keys().filter(differs).chain(dropped);
+    let names: Vec<&str> = changed.map(String::as_str).collect();
+    txn.emit("node.facts_changed", id, [("facts", names.join(" "))]);
+    // A queued run may require the new facts.
+    runs::fill(txn, id);
+    Ok(Reply::done())
+}
+
+/// Deletes a node's facts. Writes nothing if it has none, as replicas below feature level 5 do.
+pub(crate) fn forget_facts(txn: &mut Txn<'_>, device_id: Id) {
+    if tables::FACTS.has(txn, device_id) {
+        txn.delete(&tables::FACTS, device_id);
+    }
+}
+
+/// The facts that a node reported; empty if it never did.
+#[must_use]
+pub fn reported_facts(r: &dyn Read, device_id: Id) -> Facts {
+    tables::FACTS.get(r, device_id).unwrap_or_default()
+}
+
+/// The fields of [`super::Node`] that count as facts.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Registration {
+    #[prost(string, tag = "2")]
+    platform: String,
+    #[prost(string, tag = "3")]
+    agent_version: String,
+}
+
+/// All facts about a node by name: those that it reported, and `arch` and `agent_version` from its registration, which
+/// even an agent that reports no facts has.
+#[must_use]
+pub fn facts(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
+    let Some(node) = tables::NODES.part::<Registration>(r, device_id) else {
+        return BTreeMap::new();
+    };
+    let mut all = reported_facts(r, device_id).values;
+    let arch = node.platform.split_once('/').map_or("", |(_, arch)| arch);
+    all.insert("arch".to_owned(), arch.to_owned());
+    all.insert("agent_version".to_owned(), node.agent_version);
+    all.retain(|_, value| !value.is_empty());
+    all
+}

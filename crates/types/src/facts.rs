@@ -1,0 +1,44 @@
+//! The names of facts, which describe a node's machine, and the digest by which an agent and a replica compare them.
+//!
+//! Invariant: a selector name that starts with [`PREFIX`] always means a fact, never a label.
+
+use std::collections::BTreeMap;
+
+use crate::ids::Digest;
+
+/// The start of a fact's name in a selector, as in `fact.os=debian`.
+pub const PREFIX: &str = "fact.";
+
+/// The fact that lists the machine's IP addresses, separated by spaces.
+pub const ADDRESS: &str = "address";
+
+/// The facts that selectors can use, without [`PREFIX`].
+pub const NAMES: [&str; 14] = [
+    ADDRESS,
+    "agent_version",
+    "arch",
+    "cpu_model",
+    "cpus",
+    "hostname",
+    "kernel",
+    "memory",
+    "os",
+    "os_name",
+    "os_release",
+    "product",
+    "vendor",
+    "virtualization",
+];
+
+/// The size of a set of facts in bytes, which `limits::FACTS_BYTES` bounds.
+#[must_use]
+pub fn size(facts: &BTreeMap<String, String>) -> usize {
+    facts.iter().map(|(name, value)| name.len() + value.len()).sum()
+}
+
+/// The SHA-256 of one line `name=value` for each fact, in the order of the names.
+#[must_use]
+pub fn digest(facts: &BTreeMap<String, String>) -> Digest {
+    let lines = facts.iter().flat_map(|(name, value)| [name, "=", value, "\n"]);
+    Digest::of(lines.collect::<String>().as_bytes())
+}
