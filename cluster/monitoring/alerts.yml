@@ -163,6 +163,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports an approval that has been pending for more than 15 minutes.
           runbook: docs/alerts/PalyraApprovalsWaiting.md
+      - alert: PalyraEnrolmentKeyWarned
+        expr: palyra_enrolment_keys_warned > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports an enrolment key that needs attention.
+          runbook: docs/alerts/PalyraEnrolmentKeyWarned.md
       - alert: PalyraMediationWaiting
         expr: palyra_jobs_awaiting_mediation > 0
         for: 15m

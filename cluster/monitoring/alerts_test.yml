@@ -337,6 +337,18 @@ tests:
               runbook: docs/alerts/PalyraApprovalsWaiting.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_enrolment_keys_warned{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_enrolment_keys_warned{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraEnrolmentKeyWarned
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports an enrolment key that needs attention.
+              runbook: docs/alerts/PalyraEnrolmentKeyWarned.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_jobs_awaiting_mediation{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_jobs_awaiting_mediation{job="palyra",instance="good"}', values: 0+0x90}
     alert_rule_test:

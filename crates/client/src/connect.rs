@@ -133,8 +133,8 @@ pub fn enrol_pinned(
     tls::client_pinned(pin, cluster_id, seen, &wall_clock(), &[ALPN_H2])
 }
 
-/// Builds a TLS configuration that accepts ANY server and records its certificate. Use it only for PIN pairing: see
-/// [`tls::client_unverified_for_pin_pairing`].
+/// Builds a TLS configuration that accepts ANY server and records its certificate. Use it only to pair with a PIN or
+/// an enrolment key: see [`tls::client_unverified_for_pin_pairing`].
 ///
 /// # Errors
 /// Fails if the configuration cannot be built.

@@ -2,6 +2,7 @@
 
 pub(crate) mod credentials;
 mod enrol;
+mod key;
 pub mod pair;
 pub(crate) mod recover;
 pub(crate) mod renewal;

@@ -41,6 +41,8 @@ pub enum Purpose {
     PinVerifier,
     /// A pairing ticket's key; context: ticket id.
     TicketKey,
+    /// The cluster's half of an enrolment key; context: key id.
+    EnrolmentKey,
     /// A join token's secret; context: token id.
     JoinSecret,
     /// The KEK in transit to a joining replica; context: the join transcript's hash.
@@ -69,6 +71,7 @@ impl Purpose {
             Self::ReplicaKey => "replica-key",
             Self::PinVerifier => "pin-verifier",
             Self::TicketKey => "ticket-key",
+            Self::EnrolmentKey => "enrolment-key",
             Self::JoinSecret => "join-secret",
             Self::KekHandOver => "kek-hand-over",
             Self::SessionHandOver => "session-hand-over",

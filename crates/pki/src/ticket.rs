@@ -124,7 +124,7 @@ impl Ticket {
     /// Formats the ticket as text. Fails if an id is not a ULID or the endpoints are invalid.
     pub fn to_text(&self) -> Result<Zeroizing<String>, TicketError> {
         encode(
-            Self::PREFIX,
+            (Self::PREFIX, FORM),
             &self.cluster_id,
             &self.id,
             &self.secret,
@@ -135,7 +135,8 @@ impl Ticket {
 
     /// Reads a ticket; space around it is ignored.
     pub fn parse(text: &str) -> Result<Self, TicketError> {
-        let (cluster_id, id, secret, root_pin, endpoints) = decode(Self::PREFIX, JoinToken::PREFIX, text)?;
+        let (cluster_id, id, secret, root_pin, endpoints) =
+            decode((Self::PREFIX, FORM), JoinToken::PREFIX, text)?;
         Ok(Self {
             cluster_id,
             id,
@@ -181,7 +182,7 @@ impl JoinToken {
     /// Formats the token as text. Fails in the same cases as [`Ticket::to_text`].
     pub fn to_text(&self) -> Result<Zeroizing<String>, TicketError> {
         encode(
-            Self::PREFIX,
+            (Self::PREFIX, FORM),
             &self.cluster_id,
             &self.id,
             &self.secret,
@@ -192,7 +193,8 @@ impl JoinToken {
 
     /// Reads a join token; space around it is ignored.
     pub fn parse(text: &str) -> Result<Self, TicketError> {
-        let (cluster_id, id, secret, root_pin, endpoints) = decode(Self::PREFIX, Ticket::PREFIX, text)?;
+        let (cluster_id, id, secret, root_pin, endpoints) =
+            decode((Self::PREFIX, FORM), Ticket::PREFIX, text)?;
         Ok(Self {
             cluster_id,
             id,
@@ -239,8 +241,8 @@ fn checksum(prefix: &str, body: &[u8]) -> [u8; CHECKSUM] {
     out
 }
 
-fn encode(
-    prefix: &'static str,
+pub(crate) fn encode(
+    (prefix, form): (&'static str, u8),
     cluster_id: &str,
     id: &str,
     secret: &Secret,
@@ -266,7 +268,7 @@ fn encode(
     for endpoint in endpoints {
         fields.push(endpoint.as_bytes());
     }
-    let mut body = Zeroizing::new(vec![FORM]);
+    let mut body = Zeroizing::new(vec![form]);
     body.extend_from_slice(fields.as_bytes());
     let sum = checksum(prefix, &body);
     body.extend_from_slice(&sum);
@@ -282,7 +284,11 @@ fn encode(
 
 type Parts = (String, String, Secret, [u8; 32], Vec<String>);
 
-fn decode(prefix: &'static str, other: &'static str, text: &str) -> Result<Parts, TicketError> {
+pub(crate) fn decode(
+    (prefix, expected): (&'static str, u8),
+    other: &'static str,
+    text: &str,
+) -> Result<Parts, TicketError> {
     let text = text.trim();
     if text.len() > MAX_TEXT {
         return Err(TicketError::TooLong(text.len()));
@@ -303,7 +309,7 @@ fn decode(prefix: &'static str, other: &'static str, text: &str) -> Result<Parts
         return Err(TicketError::Checksum);
     }
     let (form, mut rest) = content.split_first().ok_or(TicketError::Checksum)?;
-    if *form != FORM {
+    if *form != expected {
         return Err(TicketError::Form(*form));
     }
     let cluster_id = ulid_field(&mut rest, "cluster id")?;

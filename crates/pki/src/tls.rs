@@ -240,9 +240,9 @@ pub fn client_pinned(
     )
 }
 
-/// Builds a client configuration that accepts ANY server and records its certificate. Use it only for PIN pairing,
-/// where the PAKE authenticates the server through a transcript that includes the certificate's hash. Trust nothing
-/// from the connection until [`crate::transcript::Transcript::check_server_proof`] succeeds.
+/// Builds a client configuration that accepts ANY server and records its certificate. Use it only to pair with a PIN
+/// or an enrolment key, where the server's proof covers the certificate's hash. Trust nothing from the connection until
+/// [`crate::Transcript::check_server_proof`] or [`crate::enrolment::KeyFile::check_server`] succeeds.
 pub fn client_unverified_for_pin_pairing(
     seen: Arc<SeenServer>,
     clock: &Clock,

@@ -202,3 +202,28 @@ fn ticket_proof_is_bound_to_connection_and_signing_request() {
         "another connection's nonce"
     );
 }
+
+/// Key files stay in images for years. These values follow from section 9 of the protocol page, and never change.
+#[test]
+fn enrolment_key_text_and_proof_match_their_golden_values() {
+    use palyra_pki::enrolment::{Exchange, KeyFile};
+    let text = "palyra-ticket.AgAAABowMUFSWjNOREVLVFNWNFJSRkZRNjlHNUZBVgAAABowMUFSWjNOREVLVFNWNFJSRkZRNjlH\
+                NUZBVgAAABAHBwcHBwcHBwcHBwcHBwcHAAAAIAkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJAAAAB3IxOjc0NDJ0ex9L";
+    let file = KeyFile::parse(text).unwrap();
+    assert_eq!(
+        (file.to_text().unwrap().as_str(), file.server_pin),
+        (text, [9; 32])
+    );
+    let exchange = Exchange {
+        cluster_id: &file.cluster_id,
+        key_id: &file.id,
+        device_id: &file.id,
+        device_name: "till",
+        server_end_point: [1; 32],
+        csr: b"csr",
+        node_nonce: [2; 32],
+    };
+    let proof = "9780b7a53fe14cdf086f506c7fc3cf941c93622e917997feb9ef00db55b040b6";
+    assert_eq!(hex::encode(file.prove(&exchange)), proof);
+    assert_eq!(file.sas(&file.id, &[5; 32]), "571 246");
+}

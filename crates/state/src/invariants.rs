@@ -6,9 +6,11 @@
 mod approvals;
 mod authorities;
 mod dispatches;
+mod keys;
 mod members;
 mod nodes;
 mod rights;
+mod rollouts;
 mod runs;
 mod shares;
 mod steps;
@@ -87,9 +89,11 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     members::check(r, &mut findings);
     rights::check(r, &mut findings);
     trust::check(r, &mut findings);
+    keys::check(r, &mut findings);
     nodes::check(r, &mut findings);
     authorities::check(r, &mut findings);
     dispatches::check(r, &mut findings);
+    rollouts::check(r, &mut findings);
     approvals::check(r, &mut findings);
     workers::check(r, &mut findings);
     runs::check(r, &mut findings);

@@ -28,6 +28,7 @@ mod models;
 mod props;
 mod requests;
 mod rights;
+mod rollouts;
 mod runs;
 mod schedules;
 mod scripts;

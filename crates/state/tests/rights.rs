@@ -56,6 +56,7 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
     let script = match kind {
         Kind::JoinToken => "ME cluster.mint_join_token token=it name=r4",
         Kind::PairingCode => "ME pairing.mint_code code=it method=ticket",
+        Kind::EnrolmentKey => "ME pairing.create_key key=it",
         Kind::PairingRequest => {
             run(world, &format!("{who} pairing.mint_code code=code method=ticket"));
             let prove = commands::prove(world, "it", "code", None, "n1");
@@ -82,6 +83,11 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
             world.accept(by, kit::tasks::start(world));
             return kit::tasks::newest(world).id.to_string();
         }
+        Kind::Rollout => {
+            let start = kit::rollouts::command(world, "start");
+            world.accept(by, start);
+            return kit::rollouts::newest(world).id.to_string();
+        }
         Kind::Decision => {
             "bob approvals.create_grant grant=grant run=run tool=sum approval=it
              ME approvals.decide approval=it say=allow scope=timeboxed"
@@ -105,6 +111,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
             trial.run(replica(1), allocate).reply.is_ok()
         }
         Kind::PairingCode => !pairing::open_codes(state, now).is_empty(),
+        Kind::EnrolmentKey => pairing::key(state, id).unwrap().status(now) == pairing::KeyStatus::Active,
         Kind::PairingRequest => !pairing::pending(state, now).is_empty(),
         Kind::Schedule => tick(world).paused.is_empty(),
         Kind::Grant => grant_status(id) == GrantState::Pending,
@@ -112,6 +119,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
         Kind::Run => !runs::run(state, id).unwrap().state().is_terminal(),
         Kind::Occurrence => !tick(world).waiting.is_empty(),
         Kind::Task => kit::tasks::newest(world).is_open(),
+        Kind::Rollout => kit::rollouts::newest(world).state().is_open(),
         Kind::Decision => grant_status(grant) == GrantState::Active,
     }
 }
@@ -327,7 +335,8 @@ fn demoting_an_admin_stops_only_the_work_that_needs_the_admin_role() {
 #[test]
 fn work_created_before_an_upgrade_stops_when_its_creator_loses_access() {
     let base = cluster_at(4);
-    for kind in Kind::ALL {
+    // Later kinds do not exist below level 5.
+    for kind in Kind::ALL.into_iter().filter(|kind| *kind <= Kind::Decision) {
         // Below level 5, an occurrence does not record who requested it, so it belongs to the schedule's owner.
         let name = if kind == Kind::Occurrence { "bob" } else { "ann" };
         let mut old = base.clone();

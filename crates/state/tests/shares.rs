@@ -112,6 +112,7 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
         }
         .into(),
         Pool::Tasks => kit::tasks::start(world).into(),
+        Pool::EnrolmentKeys => kit::keys::create(world, &format!("key-{}", world.index)).into(),
         Pool::PairingCodes => commands::mint(world, &format!("code-{}", world.index), "ticket").into(),
     }
 }
@@ -172,7 +173,8 @@ fn default_quotas_leave_capacity_for_other_operators_and_admins() {
 #[test]
 fn records_created_before_an_upgrade_count_towards_quotas() {
     let mut old = cluster(4);
-    for pool in Pool::ALL {
+    let released = || Pool::ALL.into_iter().filter(|pool| *pool <= Pool::PairingCodes);
+    for pool in released() {
         let command = take(&mut old, &operator("ann"), pool);
         old.accept(operator("ann"), command);
     }
@@ -181,11 +183,7 @@ fn records_created_before_an_upgrade_count_towards_quotas() {
     old.checked = true;
     kit::backup::restore(&mut old.clone(), false);
     old.raise_level(5);
-    assert!(
-        Pool::ALL
-            .iter()
-            .all(|pool| pool.held(&old.state, "ann", old.at) > 0)
-    );
+    assert!(released().all(|pool| pool.held(&old.state, "ann", old.at) > 0));
     old.advance(limits::DEADLINE);
     let ids = dispatch::due(&old.state, old.at, 9);
     old.accept(Actor::System, dispatch::Expire { ids });

@@ -246,7 +246,7 @@ pub(crate) fn approve(pairing_id: Id, device_id: Id, by: u64) -> Envelope {
     envelope(operator(), approve)
 }
 
-fn node_certificate(device_id: Id, by: u64) -> NewCertificate {
+pub(crate) fn node_certificate(device_id: Id, by: u64) -> NewCertificate {
     NewCertificate {
         der: Bytes::from(format!("certificate of node/{device_id} by {by}")),
         ..certificate(&format!("node/{device_id}"))

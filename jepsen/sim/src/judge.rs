@@ -185,6 +185,7 @@ pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
             ..Load::default()
         },
         Workload::Schedule => return palyra_jepsen_check::schedule::CHECKS.to_vec(),
+        Workload::Key => return crate::keys::CHECKS.to_vec(),
         Workload::Task => return crate::tasks::CHECKS.to_vec(),
         other => other.draw(),
     };

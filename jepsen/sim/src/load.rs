@@ -35,6 +35,8 @@ pub(crate) enum Workload {
     Schedule,
     /// Tasks that call an unreliable model provider within a budget, and start jobs
     Task,
+    /// Machines race for the uses of enrolment keys, which are then revoked with their devices
+    Key,
     /// A mix of workloads, chosen by the seed
     #[default]
     Mix,
@@ -66,6 +68,8 @@ pub(crate) struct Load {
     pub(crate) schedules: bool,
     /// Whether replicas drive tasks and call the simulated model provider.
     pub(crate) tasks: bool,
+    /// Whether machines enrol with keys.
+    pub(crate) keys: bool,
 }
 
 impl Load {
@@ -142,6 +146,7 @@ impl Workload {
                 tasks: true,
                 ..calm
             },
+            Workload::Key => Load { keys: true, ..calm },
             Workload::Mix => mix(),
         }
     }
@@ -188,6 +193,7 @@ fn mix() -> Load {
         replaced: false,
         schedules: false,
         tasks: false,
+        keys: false,
     }
 }
 
@@ -216,6 +222,7 @@ mod tests {
                 Workload::Membership => assert!(load.replaced),
                 Workload::Failover => assert!(load.steady > 0),
                 Workload::Schedule => assert!(load.schedules && load.nodes > 0),
+                Workload::Key => assert!(load.keys),
                 Workload::Task => assert!(load.tasks && load.nodes > 0),
                 Workload::Registry | Workload::Mix => {}
             }

@@ -21,6 +21,7 @@ mod faults;
 mod fork;
 mod history;
 mod judge;
+mod keys;
 mod lease;
 mod ledger;
 mod line;

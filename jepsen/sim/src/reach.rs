@@ -57,7 +57,7 @@ pub(crate) const NEEDED: &[&str] = &[
 /// Returns the additional paths that a workload must reach.
 fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
     match workload {
-        Workload::Registry | Workload::Failover => &[],
+        Workload::Registry | Workload::Failover | Workload::Key => &[],
         Workload::Membership => &[&["change-cut-short"]],
         Workload::Pairing => &[PAIRING],
         Workload::Revocation => &[PAIRING, REVOCATION],
@@ -167,7 +167,7 @@ impl Reached {
     /// Returns the names that a range of `seeds` seeds should have reached but did not.
     pub(crate) fn missing(&self, workload: Workload, seeds: u64) -> Vec<&'static str> {
         // These workloads have no register clients, so they cannot reach the code paths in `NEEDED` and `RARE`.
-        let has_clients = !matches!(workload, Workload::Schedule | Workload::Task);
+        let has_clients = !matches!(workload, Workload::Key | Workload::Schedule | Workload::Task);
         let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED
         } else {

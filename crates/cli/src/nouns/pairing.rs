@@ -1,6 +1,8 @@
-//! `palyra pairing`: creates pairing codes and tickets, and decides the requests of new machines.
+//! `palyra pairing`: creates pairing codes, tickets and enrolment keys, and decides the requests of new machines.
 
+mod key;
 pub(crate) mod name_clash;
+mod selection;
 mod ticket;
 mod view;
 mod wait;
@@ -55,6 +57,9 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  palyra pairing ticket --name web-1\n  \
                             palyra pairing ticket --name web-1 --file web-1.ticket")]
     Ticket(ticket::Ticket),
+    /// Manage enrolment keys, with which many machines pair without a person
+    #[command(subcommand)]
+    Key(key::Verb),
     /// List open pairing codes and the pairing requests of machines
     #[command(
         visible_alias = "list",
@@ -70,10 +75,11 @@ pub(crate) enum Verb {
         /// A pairing id or device id (full or partial), the name of a waiting machine, or a code such as C3
         id: String,
     },
-    /// Approve a machine's pairing request. Compare the check digits first
+    /// Approve a machine's pairing request after comparing the check digits, or approve a selection of requests
     #[command(
         after_help = "Example:\n  palyra pairing approve 01J9ZK --sas 123456 --reason \"rack 4, compared\"\n  \
-                            palyra pairing approve web-1 --wait --yes"
+                            palyra pairing approve web-1 --wait --yes\n  palyra pairing approve --key shops\n\n\
+                            Exit code 12: only some of the selected requests were approved."
     )]
     Approve(Approve),
     /// Reject a machine's pairing request
@@ -146,8 +152,18 @@ impl List {
 /// The options of `palyra pairing approve`.
 #[derive(Debug, Args)]
 pub(crate) struct Approve {
-    /// A pairing id or device id (or a prefix of one), or the name of a waiting machine
-    id: String,
+    /// One or more pairing ids or device ids (or prefixes), or names of waiting machines
+    #[arg(required_unless_present_any = ["key", "all"], conflicts_with_all = ["key", "all"])]
+    id: Vec<String>,
+    /// Approve all waiting machines that used this enrolment key
+    #[arg(long, value_name = "NAME", conflicts_with = "all")]
+    key: Option<String>,
+    /// Approve all waiting machines
+    #[arg(long)]
+    all: bool,
+    /// Only list the requests that would be approved
+    #[arg(long)]
+    dry_run: bool,
     /// The six check digits shown on the new machine. The approval fails if they do not match
     #[arg(long, default_value = "", hide_default_value = true)]
     sas: String,
@@ -169,6 +185,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
         Verb::Code(mint) => code(global, &session, mint).await?,
         Verb::Ticket(ticket) => ticket::run(global, &session, ticket).await?,
+        Verb::Key(verb) => key::run(global, client, verb).await?,
         Verb::Ls(list) => ls(client, out, list).await?,
         Verb::Describe { id } => show(client, out, id).await?,
         Verb::Approve(approval) => approve(global, client, approval).await?,
@@ -433,15 +450,19 @@ fn again(command: String) -> impl FnOnce(&str) -> String {
 }
 
 async fn approve(global: &Global, client: &Client, approval: Approve) -> Result {
+    let ([id], false) = (approval.id.as_slice(), approval.dry_run) else {
+        return selection::approve(global, client, approval).await;
+    };
     let mut sas = digits(&approval.sas)?;
     let deadline = Instant::now() + global.timeout.unwrap_or(wait::WAIT);
     // A retry (with `--request-id`) must not wait, because the first attempt may already have approved the pairing.
     let view = if approval.wait && global.request_id.is_none() {
-        wait::asked(client, &approval.id, deadline).await?
+        wait::asked(client, id, deadline).await?
     } else {
-        request(client, approval.id).await?
+        request(client, id.clone()).await?
     };
-    if view.status == PENDING {
+    // A machine that used an enrolment key gets a suffix if its name is taken.
+    if view.status == PENDING && view.enrolment_key.is_empty() {
         name_clash::warn(client, &view.device_name, &view.device_id).await;
     }
     if sas.is_empty() && !approval.yes && view.status == PENDING {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use palyra_proto::access::v1::{CreateTokenResponse, RemoveOperatorResponse, StoppedRecord};
 use palyra_proto::bulk::v1::{BulkResponse, BulkResult};
 use palyra_proto::dispatch::v1::InvokeResponse;
+use palyra_proto::enrolment::v1::CreateKeyResponse;
 use palyra_proto::pairing::v1::{CodeInfo, MintPinResponse, MintTicketResponse};
 
 use super::{Action, Outcome};
@@ -20,6 +21,7 @@ pub(super) enum Then {
     Job,
     Pin,
     Ticket,
+    Key,
     Token,
     /// Lists the work that a removal or revocation stopped. If nothing was stopped, redirects like `Back`.
     Stopped,
@@ -67,6 +69,7 @@ impl Then {
                     "palyra node run --ticket-file FILE",
                 )
             }
+            Then::Key => key(decode(answer)?),
             Then::Token => {
                 let made: CreateTokenResponse = decode(answer)?;
                 let ends = vec![
@@ -107,6 +110,19 @@ fn stopped(answer: &RemoveOperatorResponse) -> Section {
     let total = count(answer.stopped_count().into(), "record");
     Section::table("Stopped", &["Kind", "Id", "Detail~", "Outcome"], rows)
         .aside(vec![text(total), link("security", "Back to Security")])
+}
+
+fn key(made: CreateKeyResponse) -> Vec<Section> {
+    let key = made.key.unwrap_or_default();
+    let ends = vec![text("Shown once. Expires"), time(key.expires_at_ms)];
+    let next = vec![
+        text("Save the text in a file, and run this on each machine. The machines then appear under"),
+        link(format!("keys/{}", key.name), &key.name),
+    ];
+    vec![
+        Section::new("Enrolment key", Body::Secret(made.text, None)).aside(ends),
+        Section::note("Next", "busy", next).command("palyra node start --ticket-file FILE"),
+    ]
 }
 
 fn pairing(secret: Section, code: &CodeInfo, command: &str) -> Vec<Section> {

@@ -158,7 +158,7 @@ fn push_out(open: &mut BTreeMap<Key, Exchange>, network: Option<&str>) -> bool {
 }
 
 /// Returns the network of an IP address. A text that is not an address is returned unchanged.
-fn network(address: &str) -> String {
+pub(crate) fn network(address: &str) -> String {
     let parsed = address.parse::<IpAddr>();
     parsed.map_or_else(|_| address.to_owned(), |address| network_of(address).to_string())
 }

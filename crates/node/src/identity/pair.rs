@@ -9,6 +9,7 @@ use std::time::Duration;
 use palyra_client::{Class, ConnectOptions, Endpoints, Limits, Pool, Repeat, connect, wall_ms};
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::credential::to_rustls;
+use palyra_pki::enrolment::KeyFile;
 use palyra_pki::layout::{BASE_PORT, ENROL_PORT};
 use palyra_pki::tls::SharedTrust;
 use palyra_pki::{Credential, KeyPair, PeerIdentity, Role, Ticket, TrustBundle, TrustDomain};
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
-use crate::identity::enrol;
+use crate::identity::{enrol, key};
 use crate::process::lock::DirLock;
 use crate::{Error, Kind, Result};
 
@@ -41,7 +42,7 @@ pub enum PairMethod {
         /// Enrol addresses of replicas, `host:port`; tried in order.
         endpoints: Vec<String>,
     },
-    /// A ticket in text form. It includes the replicas' addresses.
+    /// A ticket or an enrolment key in text form. It includes the replicas' addresses.
     Ticket(Zeroizing<String>),
     /// Resume the unfinished pairing in the data directory.
     Resume,
@@ -55,14 +56,17 @@ impl PairMethod {
     ///
     /// Errors: a malformed address, or too many addresses.
     pub fn ticket_at(text: Zeroizing<String>, enrol: &[String]) -> Result<PairMethod> {
-        // Pass an invalid ticket on unchanged, because the pairing reports the parse error later.
-        let (Ok(mut ticket), false) = (Ticket::parse(&text), enrol.is_empty()) else {
+        if enrol.is_empty() {
             return Ok(PairMethod::Ticket(text));
+        }
+        let replicas = crate::replicas_at(enrol, &[])?;
+        let endpoints = replicas.into_iter().map(|it| it.enrol_addr).collect();
+        let changed = match (Ticket::parse(&text), KeyFile::parse(&text)) {
+            (Ok(ticket), _) => Ticket { endpoints, ..ticket }.to_text(),
+            (_, Ok(file)) => KeyFile { endpoints, ..file }.to_text(),
+            // Pass an invalid ticket on unchanged, because the pairing reports the parse error later.
+            _ => return Ok(PairMethod::Ticket(text)),
         };
-        ticket.endpoints = crate::replicas_at(enrol, &[])?
-            .into_iter()
-            .map(|it| it.enrol_addr)
-            .collect();
         let refused = |error| {
             Error::new(
                 Kind::Usage,
@@ -71,7 +75,7 @@ impl PairMethod {
                 "give up to nine addresses as HOST:PORT",
             )
         };
-        ticket.to_text().map(PairMethod::Ticket).map_err(refused)
+        changed.map(PairMethod::Ticket).map_err(refused)
     }
 
     /// Returns the method's enrolment addresses. Empty if the ticket cannot be parsed.
@@ -79,10 +83,20 @@ impl PairMethod {
     pub fn endpoints(&self) -> Vec<String> {
         match self {
             PairMethod::Pin { endpoints, .. } | PairMethod::ResumeAt(endpoints) => endpoints.clone(),
-            PairMethod::Ticket(text) => {
-                Ticket::parse(text).map_or_else(|_| Vec::new(), |ticket| ticket.endpoints)
-            }
+            PairMethod::Ticket(text) => match self.key_file() {
+                Some(file) => file.endpoints,
+                None => Ticket::parse(text).map_or_else(|_| Vec::new(), |ticket| ticket.endpoints),
+            },
             PairMethod::Resume => Vec::new(),
+        }
+    }
+
+    /// The enrolment key, if the method is one.
+    #[must_use]
+    pub fn key_file(&self) -> Option<KeyFile> {
+        match self {
+            PairMethod::Ticket(text) => KeyFile::parse(text).ok(),
+            _ => None,
         }
     }
 
@@ -138,6 +152,8 @@ pub enum PairEvent {
     },
     /// An earlier run already proved the secret, so this run only waits. The new secret is not used.
     Resumed,
+    /// The machine already belongs to the enrolment key's cluster, so the key is not used.
+    AlreadyEnrolled,
     /// The operator approved; the certificate is checked and stored.
     Approved,
 }
@@ -188,9 +204,16 @@ impl Drop for Pending {
 /// the next call continues to wait, whatever its method.
 ///
 /// Errors: wrong PIN or ticket, a server that does not know the secret, rejection, expiry, no reachable replica, or a
-/// directory that is already paired.
+/// directory that is already paired. With an enrolment key, an identity from the same cluster counts as success.
 pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
     let data = DataDir::create(&config.data_dir)?;
+    let file = config.method.key_file();
+    if let Some(file) = file.as_ref().filter(|_| !config.replace)
+        && let Some(paired) = enrolled_in(&data, &file.cluster_id)?
+    {
+        ui.event(PairEvent::AlreadyEnrolled);
+        return Ok(paired);
+    }
     let _agent = DirLock::agent(&data)?.ok_or_else(|| {
         let message = format!("the agent of {} is running", data.dir().display());
         Error::new(
@@ -212,6 +235,9 @@ pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
             ),
             "start it with `palyra node start`, or give it a new identity with --replace",
         ));
+    }
+    if let Some(file) = file {
+        return key::enrol(&data, &file, &device_name(&config, &data)?, config.wait, ui).await;
     }
     // If a new secret was given, discard a pending pairing that has expired by the local clock.
     let resumes = config.method.resumes();
@@ -240,6 +266,22 @@ pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
     let paired = store(&data, &pending, &key, &answer)?;
     ui.event(PairEvent::Approved);
     Ok(paired)
+}
+
+/// The directory's identity, if it belongs to this cluster.
+fn enrolled_in(data: &DataDir, cluster_id: &str) -> Result<Option<Paired>> {
+    let Some(record) = data.record()?.filter(|record| record.cluster_id == cluster_id) else {
+        return Ok(None);
+    };
+    let peer = data
+        .credential()?
+        .and_then(|credential| credential.identity().ok());
+    Ok(peer.map(|peer| Paired {
+        device_id: record.device_id,
+        cluster_id: record.cluster_id,
+        fingerprint: hex::encode(peer.fingerprint),
+        not_after_ms: peer.not_after_ms,
+    }))
 }
 
 fn device_name(config: &PairConfig, data: &DataDir) -> Result<String> {
@@ -437,7 +479,12 @@ fn fetched_too_late(data: &DataDir) -> Result<Error> {
     Ok(Error::new(Kind::Precondition, "N0212", message, next))
 }
 
-fn store(data: &DataDir, pending: &Pending, key: &KeyPair, answer: &wire::FetchResponse) -> Result<Paired> {
+pub(super) fn store(
+    data: &DataDir,
+    pending: &Pending,
+    key: &KeyPair,
+    answer: &wire::FetchResponse,
+) -> Result<Paired> {
     let untrusted = |why: String| {
         let message = format!("the cluster handed out an identity that is not this machine's: {why}");
         Error::new(

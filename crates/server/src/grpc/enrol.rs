@@ -95,6 +95,17 @@ impl EnrolService for Gateway {
         Ok(Response::new(self.proof_accepted(accepted)))
     }
 
+    async fn prove_key(
+        &self,
+        request: Request<wire::ProveKeyRequest>,
+    ) -> Result<Response<wire::ProveKeyResponse>, Status> {
+        let source = self.enrol_source(&request)?;
+        let proved = self.control.prove_key(&source, request.into_inner()).await;
+        let (mut response, trust) = proved.map_err(|error| self.fail(error))?;
+        response.trust = convert::trust_bundle(&trust, self.control.endpoints());
+        Ok(Response::new(response))
+    }
+
     async fn fetch(
         &self,
         request: Request<wire::FetchRequest>,

@@ -24,6 +24,13 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
     for (name, help, value) in gauges {
         page.gauge(&format!("palyra_{name}"), help, value);
     }
+    let (by_status, warned) = control.key_counts();
+    page.family("palyra_enrolment_keys", "gauge", "Enrolment keys, by status.");
+    for (status, count) in by_status {
+        page.sample("palyra_enrolment_keys", &format!("status=\"{status}\""), count);
+    }
+    let help = "Enrolment keys that expire soon, have just run out, are suspended or cannot approve.";
+    page.gauge("palyra_enrolment_keys_warned", help, warned);
     for (kind, counts) in ["jobs", "runs", "tasks"].into_iter().zip(control.finished_work()) {
         let help = format!("The cluster's {kind} that finished since this replica started.");
         page.counter(&format!("palyra_{kind}_finished_total"), &help, counts.finished);

@@ -1,20 +1,30 @@
 //! Pairing: an operator creates a [`Code`], a machine proves that it knows the code, and an operator approves or
-//! rejects the resulting [`Request`].
+//! rejects the resulting [`Request`]. An [`EnrolmentKey`] does the same for many machines.
 //!
 //! PINs, tickets and keys are stored encrypted, and only the serving replica decrypts them. Invariants: an attempt is
 //! counted before the machine gets a response; a code produces at most one request; at most `limits::CODES_OPEN` codes
 //! are open; an approved request has exactly one certificate, recorded in the same entry; a pending request has its own
 //! approval, and both are closed together; `limits::FAILURES` unsuccessful attempts within the failure window suspend
-//! pairing for everybody.
+//! pairing by PIN and ticket for everybody.
 
 mod attempts;
 mod codes;
 mod decide;
+mod keys;
 mod requests;
 mod rules;
 
 pub use codes::{code, code_by_number, code_status, codes, due_codes, failures, open_codes, reopens_at};
 pub(crate) use decide::end_pending;
+pub(crate) use keys::enrol::leave_key;
+pub use keys::enrol::{Enrolment, enrolment};
+pub(crate) use keys::rules::suspend_keys;
+pub use keys::sweep::keys_need_sweep;
+pub use keys::{
+    CreateKey, EPHEMERAL_AFTER, Enrol, EnrolmentKey, ExtendKey, KEY_REQUESTS_PENDING, KEY_SWEEP_BATCH,
+    KEY_TTL, KEY_TTL_DEFAULT, KEY_USES_MAX, KEYS_HELD, KEYS_STORED, KeyStatus, RevokeKey, SweepKeys,
+    approves, key, key_by_name, key_devices, keys,
+};
 pub use requests::{
     due_requests, pending, pending_of, request, request_status, requests, requests_by_prefix,
 };
@@ -38,6 +48,8 @@ pub enum Method {
     Pin = 0,
     /// A 128-bit secret, verified with HMAC.
     Ticket = 1,
+    /// An enrolment key. Only a request has this method, never a code.
+    Key = 2,
 }
 
 named!(Method);
@@ -146,7 +158,7 @@ pub struct Request {
     /// The pairing id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// The code that the machine used.
+    /// The code or enrolment key that the machine used.
     #[prost(message, required, tag = "2")]
     pub code_id: Id,
     /// The device id that the machine requested.
@@ -197,6 +209,14 @@ pub struct Request {
     /// The deadline for a decision (exclusive).
     #[prost(uint64, tag = "18")]
     pub expires_at: u64,
+}
+
+impl Request {
+    /// The enrolment key that the machine used, if it used one.
+    #[must_use]
+    pub fn key_id(&self) -> Option<Id> {
+        (self.method() == Method::Key).then_some(self.code_id)
+    }
 }
 
 /// The pending pairing request of a device.

@@ -50,6 +50,9 @@ pub enum Pool {
     /// Open pairing codes.
     #[strum(serialize = "open_pairing_codes")]
     PairingCodes = 7,
+    /// Enrolment keys that can be used, or have trusted devices or pending requests.
+    #[strum(serialize = "enrolment_keys")]
+    EnrolmentKeys = 11,
 }
 
 named!(Pool);
@@ -73,6 +76,7 @@ impl Pool {
             Pool::Schedules => limits::SCHEDULES as u64,
             Pool::Tasks => limits::TASKS_OPEN as u64,
             Pool::PairingCodes => limits::CODES_OPEN as u64,
+            Pool::EnrolmentKeys => pairing::KEYS_HELD,
         }
     }
 
@@ -91,6 +95,7 @@ impl Pool {
             Pool::Schedules => tables::SCHEDULE_TOTALS.get(r, ()).unwrap_or_default().schedules,
             Pool::Tasks => tables::TASKS_OPEN.ids(r, (), None, limits::TASKS_OPEN).len() as u64,
             Pool::PairingCodes => pairing::open_codes(r, now).len() as u64,
+            Pool::EnrolmentKeys => pairing::keys(r).iter().filter(|it| it.is_held(now)).count() as u64,
         }
     }
 
@@ -102,6 +107,10 @@ impl Pool {
                 .iter()
                 .filter(|it| it.owner == operator)
                 .count() as u64,
+            Pool::EnrolmentKeys => {
+                let is_own = |it: &&pairing::EnrolmentKey| it.owner == operator && it.is_held(now);
+                pairing::keys(r).iter().filter(is_own).count() as u64
+            }
             Pool::PairingCodes => {
                 let open = pairing::open_codes(r, now);
                 open.iter()
@@ -191,7 +200,7 @@ pub(crate) trait Pooled {
 impl Pooled for Dispatch {
     fn takes(&self) -> impl Iterator<Item = (Pool, &str, u64)> {
         let bytes = u64::from(self.payload_size) + limits::DISPATCH_COST;
-        let is_open = !self.state().is_terminal();
+        let is_open = !self.state().is_terminal() && self.rollout.is_none();
         is_open
             .then_some((Pool::JobBytes, name_in(&self.submitted_by), bytes))
             .into_iter()

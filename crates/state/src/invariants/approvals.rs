@@ -183,7 +183,7 @@ fn counts(r: &dyn Read, asked: &[Approval], given: &[Grant], findings: &mut Find
     };
     findings.equal("approvals are counted", "totals", approvals::totals(r), expected);
     // Pairing requests have their own extra quota, so that grant approvals can never block them.
-    let beside = limits::REQUESTS_PENDING;
+    let beside = limits::REQUESTS_PENDING + pairing::KEY_REQUESTS_PENDING;
     let bounded = expected.pending <= limits::APPROVALS_PENDING + beside
         && expected.approvals <= limits::APPROVALS + beside
         && expected.grants <= limits::APPROVALS;

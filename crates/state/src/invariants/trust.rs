@@ -240,7 +240,8 @@ fn requests(r: &dyn Read, findings: &mut Findings) {
     let mut by_code = BTreeSet::new();
     for request in &requests {
         let name = || request.id.to_string();
-        findings.expect("a code is consumed once", by_code.insert(request.code_id), name);
+        let is_first = request.key_id().is_some() || by_code.insert(request.code_id);
+        findings.expect("a code is consumed once", is_first, name);
         let approved = matches!(
             request.status(),
             RequestStatus::Approved | RequestStatus::Completed
@@ -265,11 +266,12 @@ fn requests(r: &dyn Read, findings: &mut Findings) {
         }
     }
     findings.equal("pairing requests are counted", "pending", totals.pending, pending);
+    let of_keys: u64 = pairing::keys(r).iter().map(|key| u64::from(key.pending)).sum();
     let listed = keys(r, &tables::PAIRINGS_PENDING).len() as u64;
     findings.equal("pending requests are listed", "requests", listed, pending);
     findings.expect(
         "pending requests are bounded",
-        pending <= limits::REQUESTS_PENDING,
+        pending <= limits::REQUESTS_PENDING + of_keys && of_keys <= pairing::KEY_REQUESTS_PENDING,
         || pending.to_string(),
     );
 }

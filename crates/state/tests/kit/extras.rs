@@ -1,6 +1,8 @@
 //! The test kits of the extra domains. A new domain adds its module here and its [`Extra`] to [`EXTRAS`].
 
+pub mod keys;
 pub mod models;
+pub mod rollouts;
 pub mod schedules;
 pub mod tasks;
 
@@ -9,8 +11,8 @@ use palyra_state::Command;
 use super::World;
 use super::samples::Samples;
 
-/// All optional domains (schedules, models, tasks), in the order in which random tests run their steps.
-pub const EXTRAS: &[Extra] = &[schedules::EXTRA, models::EXTRA, tasks::EXTRA];
+/// The domains that have a kit here, in the order in which random tests run their steps.
+pub const EXTRAS: &[Extra] = &[schedules::EXTRA, models::EXTRA, tasks::EXTRA, rollouts::EXTRA, keys::EXTRA];
 
 /// The `key=value` arguments of a script line.
 type Arguments<'a> = &'a [(&'a str, &'a str)];

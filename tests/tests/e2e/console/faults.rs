@@ -100,6 +100,14 @@ pub(crate) fn every_form_works_without_javascript() {
     done("nodes/mill", "rename", &[("name", "lathe")]);
     done("nodes/lathe", "revoke", &[why[0], ("confirm", "lathe")]);
     done("nodes/lathe", "remove-device", &[("confirm", "lathe")]);
+    let key = [
+        ("name", "shops"),
+        ("uses", "3"),
+        ("labels", "site=brno, role=till"),
+    ];
+    assert!(done("keys", "create-key", &key).starts_with("palyra-ticket."));
+    done("keys/shops", "extend-key", &[("uses", "5")]);
+    done("keys/shops", "revoke-key", &why);
     done("approvals", "mint-ticket", &[]);
     done("approvals", "revoke-code", &[]);
     desk.hands

@@ -98,9 +98,53 @@ pub(crate) struct Start {
     folder: DataDir,
     #[command(flatten)]
     again: Relaunch,
-    /// Enrolment addresses where the agent can find the cluster if its replicas have new addresses
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    enrol: Vec<String>,
+    #[command(flatten)]
+    first: PairFirst,
+}
+
+/// The options with which `start` and `install` pair a machine that is not paired yet.
+#[derive(Debug, Args)]
+struct PairFirst {
+    #[command(flatten)]
+    proof: Proof,
+    /// The name for this node, if it pairs now. Default: the machine's host name
+    #[arg(long)]
+    name: Option<String>,
+}
+
+impl PairFirst {
+    /// Pairs if a secret was given and the machine is not paired, and returns the agent's start configuration. The
+    /// flag is whether a secret was given.
+    async fn run(
+        self,
+        global: &Global,
+        folder: &DataDir,
+        again: Relaunch,
+        wait: Duration,
+    ) -> Result<(StartConfig, bool)> {
+        let (method, data_dir) = (self.proof.method()?, folder.dir());
+        if method.resumes() {
+            return Ok((start_config(folder, again, wait)?, false));
+        }
+        let is_paired = palyra_node::DataDir::create(&data_dir)?.record()?.is_some();
+        let config = start_config(folder, again, wait)?;
+        if !is_paired {
+            // Pairing spends the secret or one use of a key, so validate the options first.
+            palyra_node::check(&data_dir, &config.options)?;
+        } else if method.key_file().is_none() {
+            note("already paired; using the identity and name in this data directory");
+            return Ok((config, true));
+        }
+        let pairing = PairConfig {
+            data_dir,
+            name: self.name,
+            method,
+            wait: global.timeout.unwrap_or(PAIR_WAIT),
+            replace: false,
+        };
+        palyra_node::pair(pairing, &PairingProgress).await?;
+        Ok((config, true))
+    }
 }
 
 /// The options of `palyra node stop`.
@@ -120,6 +164,8 @@ pub(crate) struct Install {
     folder: DataDir,
     #[command(flatten)]
     again: Relaunch,
+    #[command(flatten)]
+    first: PairFirst,
     /// Install a system-wide service instead of a user service. Requires root
     #[arg(long)]
     system: bool,
@@ -273,14 +319,19 @@ fn print_started(out: Out, agent: &AgentStatus, folder: &DataDir) -> Result {
 /// Starts the agent in the background.
 pub(crate) async fn start(global: &Global, start: Start) -> Result {
     let folder = start.folder.clone();
-    let config = start_of(global, start)?;
+    let (config, has_secret) = start_of(global, start).await?;
+    // Provisioning tools repeat their command, so with a secret it is not an error that the agent already runs.
+    if has_secret && let Some(agent) = service::status(&config.data_dir).await?.agent {
+        note(&folder.hint("the agent already runs; to apply other options: palyra node restart"));
+        return print_started(global.out(), &agent, &folder);
+    }
     print_started(global.out(), &service::start(config).await?, &folder)
 }
 
 /// Stops the agent and starts it again.
 pub(crate) async fn restart(global: &Global, start: Start) -> Result {
     let folder = start.folder.clone();
-    let config = start_of(global, start)?;
+    let (config, _) = start_of(global, start).await?;
     let keeper = service::keeper(&config.data_dir)?;
     let restarted = patiently(service::restart(config, global.timeout.unwrap_or(STOP_WAIT))).await?;
     print_started(global.out(), &restarted, &folder)?;
@@ -294,13 +345,11 @@ pub(crate) async fn restart(global: &Global, start: Start) -> Result {
     Ok(())
 }
 
-fn start_of(global: &Global, start: Start) -> Result<StartConfig> {
-    let replicas = palyra_node::replicas_at(&start.enrol, &endpoints(global))?;
+async fn start_of(global: &Global, start: Start) -> Result<(StartConfig, bool)> {
+    let replicas = palyra_node::replicas_at(&start.first.proof.enrol, &endpoints(global))?;
     let wait = global.timeout.unwrap_or(START_WAIT);
-    Ok(StartConfig {
-        replicas,
-        ..start_config(&start.folder, start.again, wait)?
-    })
+    let (config, has_secret) = start.first.run(global, &start.folder, start.again, wait).await?;
+    Ok((StartConfig { replicas, ..config }, has_secret))
 }
 
 /// Waits for the agent to exit, and explains the delay if that takes long.
@@ -422,8 +471,11 @@ struct InstalledView {
 }
 
 /// Installs the agent as a service that starts at boot.
-pub(crate) fn install(global: &Global, install: Install) -> Result {
-    let config = start_config(&install.folder, install.again, install.start_timeout)?;
+pub(crate) async fn install(global: &Global, install: Install) -> Result {
+    let first = install
+        .first
+        .run(global, &install.folder, install.again, install.start_timeout);
+    let (config, _) = first.await?;
     if let Err(error) = palyra_node::check(&config.data_dir, &config.options) {
         // Only warn: the problem may be fixed before the next boot.
         note(&format!(

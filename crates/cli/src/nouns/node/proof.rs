@@ -31,11 +31,11 @@ pub(crate) struct Proof {
     code: u32,
     /// The replicas' enrolment addresses. Overrides those in a ticket, and lets a paired node find moved replicas
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    enrol: Vec<String>,
-    /// The ticket text from `palyra pairing ticket`
+    pub(super) enrol: Vec<String>,
+    /// The text from `palyra pairing ticket` or `palyra pairing key create`
     #[arg(long, value_name = "TEXT", conflicts_with = "ticket_file")]
     ticket: Option<String>,
-    /// Read the ticket from this file
+    /// Read the ticket or enrolment key from this file
     #[arg(long, value_name = "FILE")]
     ticket_file: Option<PathBuf>,
 }
@@ -111,6 +111,7 @@ impl PairUi for PairingProgress {
                     ("", format!("waiting; the request expires in {left}")),
                 ]));
             }
+            PairEvent::AlreadyEnrolled => note("already enrolled in this cluster; the key was not used"),
             PairEvent::Approved => note("approved"),
             _ => {}
         }

@@ -9,6 +9,8 @@ use palyra_client::Class;
 use palyra_client::context::write_private;
 use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_pki::Ticket as Text;
+use palyra_pki::enrolment::KeyFile;
+use palyra_pki::ticket::MAX_TEXT;
 use palyra_proto::pairing::v1::MintTicketRequest;
 
 use super::view::{CodeView, MintedTicket};
@@ -105,9 +107,11 @@ impl Destination<'_> {
 /// Fails if `path` contains anything other than an older ticket.
 fn check_replaceable(path: &Path) -> Result {
     let mut start = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(Text::PREFIX.len() as u64).read_to_end(&mut start));
+    let read = File::open(path).and_then(|file| file.take(MAX_TEXT as u64).read_to_end(&mut start));
+    // An enrolment key has the same prefix, and may be the only copy.
+    let is_key = KeyFile::parse(&String::from_utf8_lossy(&start)).is_ok();
     match read {
-        Ok(_) if start.is_empty() || start == Text::PREFIX.as_bytes() => Ok(()),
+        Ok(_) if start.is_empty() || (start.starts_with(Text::PREFIX.as_bytes()) && !is_key) => Ok(()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Ok(_) => Err(Failure::local(
             Class::Conflict,

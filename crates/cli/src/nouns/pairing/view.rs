@@ -84,6 +84,7 @@ impl Record for CodeView {
 /// A row of the combined list of codes and requests.
 #[derive(Debug, Clone, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "most entries are requests")]
 pub(crate) enum Entry {
     Code(CodeView),
     Request(RequestView),
@@ -174,7 +175,11 @@ view! {
         decided_at: Moment = Moment(info.decided_at_ms),
         reason: String,
         pub(crate) certificate_fingerprint: String,
-        replaces_device: bool,
+        pub(crate) replaces_device: bool,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub(crate) enrolment_key: String,
+        #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+        labels: std::collections::BTreeMap<String, String>,
     }
 }
 
@@ -182,6 +187,13 @@ impl RequestView {
     /// The check digits, grouped in the same way as on the pairing machine's screen.
     pub(crate) fn digits(&self) -> String {
         grouped(&self.sas)
+    }
+
+    /// The enrolment key that the machine used, and the labels that it gives; empty for a PIN or ticket.
+    pub(crate) fn terms(&self) -> String {
+        format!("{} {}", self.enrolment_key, super::key::pairs(&self.labels))
+            .trim()
+            .to_owned()
     }
 
     /// The labelled lines that describe this pairing request in table output.
@@ -207,6 +219,7 @@ impl RequestView {
                 "method",
                 format!("{}, proved at replica {}", self.method, self.proved_at_replica),
             ),
+            ("enrolment key", self.terms()),
             ("asked", self.created_at.to_text(now)),
             ("expires", self.expires_at.to_text(now)),
             ("decided", decided),

@@ -78,6 +78,10 @@ impl Control {
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
                 .chain(work.warnings)
+                .chain(crate::domains::identity::pairing::keys::warnings(
+                    &view,
+                    self.now_ms(&view),
+                ))
                 .chain(crate::domains::work::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))

@@ -7,4 +7,6 @@
 mod attempts;
 pub(crate) mod codes;
 pub(crate) mod enrol;
+mod key_proof;
+pub(crate) mod keys;
 pub(crate) mod requests;

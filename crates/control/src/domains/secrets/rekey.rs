@@ -238,8 +238,9 @@ fn sealed_for(view: &dyn Read, cluster_id: &str, place: &SealedRecord) -> (Purpo
         SealedRecord::JoinToken(id) => (Purpose::JoinSecret, id.to_string().into()),
         SealedRecord::Code(id) => match pairing::code(view, *id).map(|code| code.method()) {
             Some(Method::Pin) => (Purpose::PinVerifier, id.to_string().into()),
-            Some(Method::Ticket) | None => (Purpose::TicketKey, id.to_string().into()),
+            Some(Method::Ticket | Method::Key) | None => (Purpose::TicketKey, id.to_string().into()),
         },
+        SealedRecord::EnrolmentKey(id) => (Purpose::EnrolmentKey, id.to_string().into()),
         SealedRecord::Secret(name) => (Purpose::DataKey, name.clone().into()),
         SealedRecord::StoreKey(()) => (Purpose::StoreKey, Vec::new()),
         SealedRecord::Seed(()) => (Purpose::LeaseSeed, Vec::new()),

@@ -201,6 +201,13 @@ type Answer<T> = std::result::Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl EnrolService for Fake {
+    async fn prove_key(
+        &self,
+        _request: tonic::Request<wire::ProveKeyRequest>,
+    ) -> std::result::Result<tonic::Response<wire::ProveKeyResponse>, Status> {
+        Err(Status::unimplemented("no enrolment keys"))
+    }
+
     async fn recover(
         &self,
         _: Request<wire::RecoverRequest>,

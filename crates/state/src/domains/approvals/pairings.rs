@@ -10,7 +10,13 @@ use crate::reject::Reject;
 use crate::txn::Txn;
 
 /// Opens the approval for a new pairing request, with the same id. `minted_by` is the creator of the pairing code.
-pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) -> Result<(), Reject> {
+/// `terms` is added to the summary, and describes what else the approval grants.
+pub(crate) fn open_pairing(
+    txn: &mut Txn<'_>,
+    new: &Request,
+    minted_by: &str,
+    terms: &str,
+) -> Result<(), Reject> {
     if approval(txn, new.id).is_some() {
         return Err(check::invalid("the pairing id", &"it exists already"));
     }
@@ -31,7 +37,7 @@ pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) ->
         // High risk, because a wrongly admitted machine would hold a valid cluster certificate.
         risk: Risk::High as i32,
         summary: format!(
-            "Check digits {}; key {}; from {}, by {}",
+            "Check digits {}; key {}{terms}; from {}, by {}",
             new.sas,
             new.csr_spki,
             new.source,

@@ -265,6 +265,7 @@ fn end_single_uses(txn: &mut Txn<'_>) -> Result<(), Reject> {
         })
         .apply(txn)?;
     }
+    pairing::suspend_keys(txn);
     for state in [GrantState::Pending, GrantState::Active] {
         for grant in approvals::grants_by_state(txn, state, None, usize::MAX) {
             let revoke = approvals::RevokeGrant {
@@ -285,6 +286,7 @@ fn end_single_uses(txn: &mut Txn<'_>) -> Result<(), Reject> {
         runs::cancel_by_grant(txn, id, REASON);
     }
     crate::schedules::on_restore(txn);
+    crate::rollouts::on_restore(txn, REASON);
     dispatch::on_restore(txn, REASON);
     for extra in crate::extras::EXTRAS {
         (extra.on_restore)(txn, REASON);

@@ -392,6 +392,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, device: &mut Device, reason: &str) -> u3
     device.reason = reason.to_owned();
     txn.put(&tables::DEVICES, id, device);
     ca::device_gone(txn, id);
+    pairing::leave_key(txn, device);
     let certificates = revoke_all(txn, CertificateKind::Node, &id.to_string());
     txn.emit(
         "identity.device_revoked",
@@ -405,6 +406,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, device: &mut Device, reason: &str) -> u3
     nodes::close_session(txn, id, "revoked");
     workers::on_revoked(txn, id);
     let cancelled = dispatch::cancel_all(txn, id, "revoked");
+    crate::rollouts::on_untrusted(txn, id, crate::rollouts::reasons::REVOKED);
     pairing::end_pending(txn, id, "the device was revoked");
     cancelled
 }

@@ -1,6 +1,9 @@
 //! Pairing attempts. Each counts as a failure from the start, until the machine sends a correct proof.
 
+use std::ops::ControlFlow;
+
 use super::codes::{is_over, is_recent, open_pins};
+use super::keys::enrol::pending_of_keys;
 use super::rules::{change_totals, check_method, close, known, shown, usable};
 use super::{
     Attempt, BeginAttempt, Code, CodeStatus, FailAttempt, Method, Prove, Request, RequestStatus,
@@ -8,6 +11,7 @@ use super::{
 };
 use crate::identity::{self, DeviceStatus};
 use crate::ids::Id;
+use crate::read::Read;
 use crate::reject::{Code as Refusal, Reject};
 use crate::reply::{AttemptCounted, AttemptOutcome, Proved, Reply};
 use crate::rights::{self, Kind};
@@ -149,12 +153,12 @@ fn counted(found: &Code, attempt_id: Id, outcome: AttemptOutcome) -> Reply {
     })
 }
 
-pub(super) fn refuse_revoked(txn: &Txn<'_>, device_id: Id) -> Result<(), Reject> {
+pub(super) fn refuse_revoked(r: &dyn Read, device_id: Id) -> Result<(), Reject> {
     let revoked = |device: identity::Device| device.status() == DeviceStatus::Revoked;
-    if identity::device(txn, device_id).is_some_and(revoked) {
+    if identity::device(r, device_id).is_some_and(revoked) {
         return Err(Reject::new(Refusal::DeviceRevoked, [&device_id]));
     }
-    identity::check_ban(txn, device_id, None)
+    identity::check_ban(r, device_id, None)
 }
 
 pub(super) fn prove(txn: &mut Txn<'_>, command: &Prove) -> Result<Reply, Reject> {
@@ -198,7 +202,7 @@ pub(super) fn prove(txn: &mut Txn<'_>, command: &Prove) -> Result<Reply, Reject>
             ("known_device", known_device.to_string()),
         ],
     );
-    approvals::open_pairing(txn, &new, &minted_by)?;
+    approvals::open_pairing(txn, &new, &minted_by, "")?;
     Ok(Reply::Proved(Proved {
         pairing_id: new.id,
         expires_at: new.expires_at,
@@ -227,7 +231,7 @@ fn give_back(txn: &mut Txn<'_>, found: &mut Code, command: &Prove) -> Result<(),
     let Some(id) = command.attempt_id else {
         return match found.method() {
             Method::Ticket => refuse_closed(txn),
-            Method::Pin => Err(check::invalid("the attempt id", &"a PIN needs one")),
+            Method::Pin | Method::Key => Err(check::invalid("the attempt id", &"a PIN needs one")),
         };
     };
     let at = open_attempt(txn, found, id)?;
@@ -248,22 +252,36 @@ fn make_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
             }
         }
     }
-    let sums = totals(txn);
-    if sums.pending >= limits::REQUESTS_PENDING {
-        return Err(Reject::new(Refusal::TooManyPending, [&sums.pending]));
+    let mut pending = totals(txn).pending;
+    if pending >= limits::REQUESTS_PENDING {
+        // Requests made with enrolment keys have their own limit.
+        pending = pending.saturating_sub(pending_of_keys(txn));
     }
-    if sums.requests >= limits::REQUESTS {
-        // Fewer than `REQUESTS_PENDING` requests are pending, so this page includes a decided one.
-        let oldest = tables::PAIRINGS.list(txn, (), limits::REQUESTS_PENDING as usize);
-        if let Some(old) = oldest
-            .iter()
-            .find(|old| old.status() != RequestStatus::PendingApproval)
-        {
-            txn.delete(&tables::PAIRINGS, old.id);
-            change_totals(txn, |sums| sums.requests -= 1);
-        }
+    if pending >= limits::REQUESTS_PENDING {
+        return Err(Reject::new(Refusal::TooManyPending, [&pending]));
     }
+    forget_oldest(txn);
     Ok(())
+}
+
+/// Deletes the oldest decided request if too many are stored.
+pub(super) fn forget_oldest(txn: &mut Txn<'_>) {
+    if totals(txn).requests < limits::REQUESTS {
+        return;
+    }
+    let mut oldest = None;
+    tables::PAIRINGS.visit(txn, (), None, &mut |_, value| {
+        let old = tables::PAIRINGS.decode(value);
+        if old.status() == RequestStatus::PendingApproval {
+            return ControlFlow::Continue(());
+        }
+        oldest = Some(old.id);
+        ControlFlow::Break(())
+    });
+    if let Some(id) = oldest {
+        txn.delete(&tables::PAIRINGS, id);
+        change_totals(txn, |sums| sums.requests -= 1);
+    }
 }
 
 fn new_request(txn: &Txn<'_>, command: &Prove, code: &Code) -> Request {

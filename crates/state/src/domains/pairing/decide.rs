@@ -172,6 +172,7 @@ fn admit(txn: &mut Txn<'_>, found: &Request, certificate: &NewCertificate) -> Re
         leave_key(txn, before);
         workers::on_paired_again(txn, device_id);
         crate::rollouts::on_untrusted(txn, device_id, crate::rollouts::reasons::PAIRED_AGAIN);
+        crate::dispatch::on_paired_again(txn, device_id);
         nodes::forget_facts(txn, device_id);
     } else {
         nodes::count_device(txn)?;

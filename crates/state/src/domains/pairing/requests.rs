@@ -59,7 +59,7 @@ pub fn request_status(request: &Request, now: u64) -> RequestStatus {
 }
 
 /// The requests whose stored status is pending.
-fn pending_rows(r: &dyn Read) -> Vec<Request> {
+pub(super) fn pending_rows(r: &dyn Read) -> Vec<Request> {
     let pending = tables::PAIRINGS_PENDING.list(r, (), usize::MAX);
     pending
         .into_iter()

@@ -3,7 +3,7 @@
 use super::codes::open_rows;
 use super::{
     Action, Code, CodeStatus, Expire, Method, MintCode, RequestStatus, RevokeCode, Totals, attempts, code,
-    code_status, decide, due_codes, request, request_status, totals,
+    code_status, decide, due_codes, keys, request, request_status, totals,
 };
 use crate::ids::Id;
 use crate::reject::{Code as Refusal, Reject};
@@ -24,12 +24,20 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Reject(command) => decide::reject(txn, command),
         Action::MarkCompleted(command) => decide::complete(txn, command),
         Action::Expire(command) => expire(txn, command),
+        Action::CreateKey(command) => keys::rules::create(txn, command),
+        Action::ExtendKey(command) => keys::rules::extend(txn, command),
+        Action::RevokeKey(command) => keys::rules::revoke(txn, command),
+        Action::Enrol(command) => keys::enrol::enrol(txn, command),
+        Action::SweepKeys(_) => keys::sweep::sweep(txn),
     }
 }
 
 fn mint(txn: &mut Txn<'_>, command: &MintCode) -> Result<Reply, Reject> {
     let id = command.code_id;
     check::id("the code id", id)?;
+    if command.method() == Method::Key {
+        return Err(check::invalid("the method", &"a code is a PIN or a ticket"));
+    }
     check::bytes("the sealed secret", &command.sealed, limits::SEALED_MAX)?;
     check::text("the device's name", &command.device_name, limits::NAME_MAX)?;
     let ttl = if command.ttl_ms == 0 {

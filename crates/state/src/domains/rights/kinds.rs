@@ -43,6 +43,10 @@ pub enum Kind {
     /// An approval that was allowed and can still start a run, or whose run is open. Its origin is the approver.
     #[strum(serialize = "approval")]
     Decision = 9,
+    /// An open rollout, with its jobs.
+    Rollout = 10,
+    /// An enrolment key that is not revoked. Even an expired key can be extended.
+    EnrolmentKey = 11,
 }
 
 named!(Kind);
@@ -52,6 +56,7 @@ impl Kind {
         match self {
             Kind::JoinToken => ("revoked", Role::Admin),
             Kind::PairingCode => ("revoked", Role::Operator),
+            Kind::EnrolmentKey => ("revoked", Role::Operator),
             Kind::PairingRequest => ("rejected", Role::Operator),
             Kind::Schedule => ("paused", Role::Operator),
             Kind::Grant => ("revoked", Role::Operator),
@@ -60,6 +65,7 @@ impl Kind {
             Kind::Occurrence => ("cancelled", Role::Operator),
             Kind::Task => ("failed", Role::Operator),
             Kind::Decision => ("withdrawn", Role::Operator),
+            Kind::Rollout => ("cancelled", Role::Operator),
         }
     }
 
@@ -82,8 +88,12 @@ pub(super) fn role_needed(txn: &Txn<'_>, kind: Kind, id: &str, operator: &str) -
     if kind == Kind::Occurrence && id.split_once('@').is_some_and(is_foreign) {
         return Role::Admin;
     }
+    let has_labels = |id| pairing::key(txn, id).is_some_and(|key| !key.labels.is_empty());
+    if kind == Kind::EnrolmentKey && policy::head(txn).in_force && Id::parse(id).is_some_and(has_labels) {
+        return Role::Admin;
+    }
     // The access policy may have allowed the work only because of the caller's role.
-    let is_judged = matches!(kind, Kind::Job | Kind::Run) && policy::head(txn).in_force;
+    let is_judged = matches!(kind, Kind::Job | Kind::Run | Kind::Rollout) && policy::head(txn).in_force;
     let caller = is_judged.then(|| Principal::of(txn, txn.actor)).flatten();
     caller.map_or(kind.role(), |caller| caller.role())
 }
@@ -130,6 +140,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
                 Open::new(it.id, &it.issued_by, it.created_at, is_active)
             })
             .collect(),
+        Kind::EnrolmentKey => open_keys(r),
         Kind::PairingRequest => (tables::PAIRINGS_PENDING.list(r, (), ALL).iter())
             .filter_map(|it| approvals::approval(r, it.pairing_id))
             .map(|it| Open::new(it.id, &it.requested_by, it.requested_at, true))
@@ -142,7 +153,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             .map(|it| Open::new(it.id, &it.requested_by, it.created_at, true))
             .collect(),
         Kind::Job => (tables::DEADLINES.due(r, u64::MAX, ALL).into_iter())
-            .filter_map(|id| dispatch::dispatch(r, id))
+            .filter_map(|id| dispatch::dispatch(r, id).filter(|it| it.rollout.is_none()))
             .map(|it| {
                 let is_active = it.state() != dispatch::State::Cancelling;
                 Open::new(it.id, &it.submitted_by, it.submitted_at, is_active).with(token_of(&it.schedule))
@@ -166,6 +177,9 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
                 })
             })
             .collect(),
+        Kind::Rollout => (crate::rollouts::open(r).iter())
+            .map(|it| Open::new(it.id, &it.owner.operator, it.created_at, !it.is_cancelled))
+            .collect(),
         Kind::Task => (tasks::open_tasks(r).iter())
             .map(|it| Open::new(it.id, &it.owner, it.created_at, true).with(it.token))
             .collect(),
@@ -180,6 +194,12 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             )
             .collect(),
     }
+}
+
+fn open_keys(r: &dyn Read) -> Vec<Open> {
+    let keys = pairing::keys(r).into_iter().filter(|it| it.revoked_at == 0);
+    keys.map(|it| Open::new(it.id, &it.owner, it.created_at, true))
+        .collect()
 }
 
 /// The approver of an open run, as an [`Open`] record. It is not stored for runs started below feature level 5.
@@ -208,6 +228,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
             Command::from(revoke).apply(txn).ok()?;
             Some(format!("C{}", code.number))
         }
+        Kind::EnrolmentKey => revoke_key(txn, id?, why),
         Kind::PairingRequest => {
             let request = pairing::request(txn, id?)?;
             pairing::end_pending(txn, request.device_id, reason);
@@ -230,12 +251,15 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
             let (was_waiting, work) = schedules::drop_occurrence(txn, name, reason)?;
             let cancelled = work.filter(|id| {
                 let job = cancel_job(txn, *id, reason);
-                job.or_else(|| cancel_run(txn, *id, reason)).is_some()
+                let work = job.or_else(|| cancel_run(txn, *id, reason));
+                work.or_else(|| crate::rollouts::stop_for(txn, *id, reason))
+                    .is_some()
             });
             cancelled
                 .map(|id| id.to_string())
                 .or(was_waiting.then(String::new))
         }
+        Kind::Rollout => crate::rollouts::stop_for(txn, id?, reason),
         Kind::Task => tasks::fail(txn, id?, reason),
         Kind::Decision => match name.strip_prefix(APPROVED_RUN) {
             None => approvals::void(txn, id?, reason),
@@ -247,6 +271,16 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
             }
         },
     }
+}
+
+fn revoke_key(txn: &mut Txn<'_>, key_id: Id, reason: String) -> Option<String> {
+    let revoke = pairing::RevokeKey {
+        key_id,
+        devices: false,
+        reason,
+    };
+    Command::from(revoke).apply(txn).ok()?;
+    Some(pairing::key(txn, key_id)?.name)
 }
 
 /// Cancels a job even if it has started, since a retry or a local confirmation could otherwise start it again.

@@ -128,7 +128,7 @@ pub struct Resealed {
     #[prost(bytes = "bytes", tag = "2")]
     pub after: Bytes,
     /// The record that holds the blob.
-    #[prost(oneof = "SealedRecord", tags = "3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "SealedRecord", tags = "3, 4, 5, 6, 7, 8, 9")]
     pub place: Option<SealedRecord>,
 }
 
@@ -153,6 +153,9 @@ pub enum SealedRecord {
     /// The S3 secret key or session token for backups.
     #[prost(message, tag = "8")]
     StoreKey(()),
+    /// An enrolment key.
+    #[prost(message, tag = "9")]
+    EnrolmentKey(Id),
 }
 
 /// The cluster's KEKs.
@@ -179,6 +182,9 @@ pub fn sealed(r: &dyn Read) -> Vec<(SealedRecord, Bytes)> {
     }
     for code in pairing::codes(r) {
         all.push((SealedRecord::Code(code.id), code.sealed));
+    }
+    for key in pairing::keys(r) {
+        all.push((SealedRecord::EnrolmentKey(key.id), key.sealed));
     }
     for secret in super::secrets(r) {
         for version in secret.versions {

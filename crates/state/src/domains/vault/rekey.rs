@@ -148,6 +148,9 @@ pub(super) fn reseal(txn: &mut Txn<'_>, command: &Reseal) -> Result<(), Reject> 
                 vec![&mut it.secret_key_sealed]
             }),
             Some(SealedRecord::Code(id)) => swap(txn, &tables::CODES, *id, blob, |it| vec![&mut it.sealed]),
+            Some(SealedRecord::EnrolmentKey(id)) => {
+                swap(txn, &tables::ENROLMENT_KEYS, *id, blob, |it| vec![&mut it.sealed])
+            }
             Some(SealedRecord::Secret(name)) => swap(txn, &tables::SECRETS, name.as_str(), blob, |it| {
                 it.versions.iter_mut().map(|one| &mut one.key_sealed).collect()
             }),

@@ -411,7 +411,7 @@ fn check_length(field: &'static str, bytes: &[u8], length: usize) -> Result<(), 
 }
 
 /// Validates the device name early. The state machine would reject it only after the proof, too late to correct it.
-fn check_device_name(name: &str) -> Result<(), Error> {
+pub(super) fn check_device_name(name: &str) -> Result<(), Error> {
     if name.len() <= limits::NAME_MAX && !name.chars().any(char::is_control) {
         return Ok(());
     }

@@ -90,7 +90,7 @@ impl Control {
     }
 
     /// Records in the background that the certificate was fetched. If that fails, the next fetch tries again.
-    fn mark_completed(&self, pairing_id: Id) {
+    pub(super) fn mark_completed(&self, pairing_id: Id) {
         let control = self.clone();
         platform::spawn(async move {
             let command = MarkCompleted { pairing_id };
@@ -260,7 +260,13 @@ fn request_info(view: &dyn Read, record: Request, now: u64) -> wire::RequestInfo
     // If a device with this id exists, the approval replaces its certificates.
     let replaces_device =
         status == RequestStatus::PendingApproval && identity::device(view, record.device_id).is_some();
+    let key = record
+        .key_id()
+        .and_then(|id| records::key(view, id))
+        .unwrap_or_default();
     wire::RequestInfo {
+        enrolment_key: key.name,
+        labels: key.labels,
         id: record.id.to_string(),
         device_id: record.device_id.to_string(),
         code_id: record.code_id.to_string(),
