@@ -14,6 +14,7 @@ pub mod nodes;
 pub mod pairing;
 pub mod policy;
 pub mod rights;
+pub mod rollouts;
 pub mod runs;
 pub mod shares;
 pub mod vault;

@@ -32,4 +32,6 @@ pub(crate) struct Extra {
     pub(crate) invariants: fn(&dyn Read, &mut Findings),
     /// Stops the domain's open work, with the given reason, after a restore has cancelled all runs and dispatches.
     pub(crate) on_restore: fn(&mut Txn<'_>, &str),
+    /// Called in the entry in which a rollout finishes, before the rollout is stored.
+    pub(crate) on_rollout_end: fn(&mut Txn<'_>, &crate::rollouts::Rollout),
 }

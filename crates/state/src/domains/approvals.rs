@@ -14,6 +14,7 @@ mod decide;
 mod grants;
 mod pairings;
 mod queries;
+mod rollouts;
 mod rules;
 mod schedules;
 mod store;
@@ -32,6 +33,8 @@ pub use queries::{
     approval, approval_status, approvals, approvals_by_prefix, approvals_by_state, due_approvals, due_grants,
     grant, grant_of_run, grant_status, grants, grants_by_prefix, grants_by_state, next_due, policy, totals,
 };
+pub use rollouts::{RolloutScope, rollout_needs_approval};
+pub(crate) use rollouts::{check_rollout_retry, on_rollout_end, on_rollout_stop, open_for_rollout};
 pub(crate) use rules::apply;
 pub use schedules::allows_schedule;
 pub(crate) use schedules::{end_of_schedule, grant_for_schedule, open_for_schedule};
@@ -55,6 +58,8 @@ pub enum Subject {
     Grant = 1,
     /// A schedule of runs. The schedule stores the approval's id.
     Schedule = 2,
+    /// A rollout above the policy's number of targets.
+    Rollout = 3,
 }
 
 named!(Subject);
@@ -156,7 +161,7 @@ pub struct Approval {
     /// The kind of request.
     #[prost(enumeration = "Subject", tag = "2")]
     pub subject: i32,
-    /// The id of the pairing request or grant.
+    /// The id of the pairing request, grant or rollout.
     #[prost(message, required, tag = "3")]
     pub subject_id: Id,
     /// The text and options shown to the approver.
@@ -213,6 +218,18 @@ pub struct Approval {
     /// The requester's own text, if the summary was generated from the run.
     #[prost(string, tag = "31")]
     pub note: String,
+    /// The rollout as its approver sees it.
+    #[prost(message, optional, boxed, tag = "32")]
+    pub rollout: Option<Box<RolloutScope>>,
+}
+
+impl Approval {
+    /// The digest of the run or rollout that the approval is bound to.
+    #[must_use]
+    pub fn digest(&self) -> Option<crate::ids::Digest> {
+        let of_run = self.binding.as_deref().map(GrantScope::digest);
+        of_run.or_else(|| self.rollout.as_deref().map(RolloutScope::digest))
+    }
 }
 
 /// The state of a grant.
@@ -312,6 +329,10 @@ pub struct Policy {
     /// setting, because older clients omit this field.
     #[prost(bool, optional, tag = "6")]
     pub forbid_unbound: Option<bool>,
+    /// A rollout with more targets than this needs a second person's approval; `None` if no rollout does. In
+    /// [`SetPolicy`], `None` keeps the current setting and a negative number removes it. Needs feature level 5.
+    #[prost(int32, optional, tag = "7")]
+    pub rollouts_above: Option<i32>,
 }
 
 /// Index entry that maps a run to its grant.

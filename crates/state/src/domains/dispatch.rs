@@ -8,13 +8,16 @@
 mod attempts;
 mod bulk;
 mod mediation;
+mod rollout;
 mod rules;
 mod slots;
 mod store;
+mod submit;
 
 pub use attempts::{ANY_FAILURE, Attempt, CancelAsked, Late, Mediation, Priority, Retry, SESSION_LOST};
-pub(crate) use bulk::{cancel_all, on_attach, on_gone, on_restore};
-pub(crate) use rules::apply;
+pub(crate) use bulk::{cancel_all, on_attach, on_gone, on_paired_again, on_restore};
+pub(crate) use rollout::{WITHDRAWN, open_for_rollout, takes_rollout_job};
+pub(crate) use rules::{apply, cancel_open, check_result, complete};
 pub(crate) use slots::fill;
 pub use slots::{capability_queue, capability_slots, device_queue, device_slots, load, next_runnable};
 pub use store::{
@@ -22,6 +25,7 @@ pub use store::{
     queue_length, result,
 };
 pub(crate) use store::{forget_finished, waiting_key};
+pub(crate) use submit::{draft, needs_level_5};
 
 pub use crate::commands::dispatch::{Action, Command};
 use crate::ids::Id;
@@ -200,6 +204,23 @@ pub struct Dispatch {
     /// The schedule that started the dispatch; empty if there is none.
     #[prost(string, tag = "60")]
     pub schedule: String,
+    /// If not 0, `deadline_at` limits only the wait for the first assignment, which moves it this far ahead.
+    #[prost(uint64, tag = "61")]
+    pub run_timeout_ms: u64,
+    /// The rollout that opened the dispatch.
+    #[prost(message, optional, tag = "62")]
+    pub rollout: Option<crate::rollouts::Membership>,
+    /// The deadline for the first assignment, if the dispatch was submitted with [`Submit::deliver_within_ms`].
+    #[prost(uint64, tag = "63")]
+    pub deliver_by: u64,
+}
+
+impl Dispatch {
+    /// Whether the dispatch has its own time to deliver and was never assigned. It waits even for a node that is gone.
+    #[must_use]
+    pub fn awaits_delivery(&self) -> bool {
+        self.deliver_by != 0 && self.attempt == 0
+    }
 }
 
 /// Cluster-wide counters of dispatches.
@@ -249,6 +270,10 @@ pub struct Submit {
     /// The access policy's decision, if a policy is in force.
     #[prost(message, optional, boxed, tag = "8")]
     pub policy_decision: Option<Box<crate::policy::PolicyDecision>>,
+    /// If not 0, how long the dispatch may wait for its first assignment, from which `timeout_ms` then counts. At most
+    /// 30 days. Needs feature level 5.
+    #[prost(uint64, tag = "9")]
+    pub deliver_within_ms: u64,
 }
 
 /// The outcome of a dispatch, as reported by its node.

@@ -1,16 +1,17 @@
-//! Schedules: a [`Schedule`] starts a job or run at each occurrence (due time). Time is the cluster wall time, the
-//! median of the voters' clocks.
+//! Schedules: a [`Schedule`] starts a job, run or rollout at each occurrence (due time). Time is the cluster wall time,
+//! the median of the voters' clocks.
 //!
 //! Replicas evaluate cron expressions and time zones; apply only compares integers. Invariants: an occurrence is
 //! handled only if the schedule has not changed since it was computed; occurrences only move forward unless an operator
 //! rewinds them; every due occurrence has started, is waiting, or was skipped with a reason; a schedule has at most one
-//! job or run in progress.
+//! job, run or rollout in progress.
 
 mod fire;
 mod health;
 pub(super) mod hooks;
 mod invariants;
 mod rights;
+mod rollouts;
 mod rules;
 mod store;
 
@@ -97,6 +98,9 @@ pub struct Spec {
     /// The job or run to start.
     #[prost(oneof = "Target", tags = "6, 7")]
     pub target: Option<Target>,
+    /// The rollout to start instead of `target`, without its id, name and schedule. Needs feature level 5.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub rollout: Option<Box<crate::rollouts::Start>>,
 }
 
 impl Spec {
@@ -363,8 +367,8 @@ pub struct Backfill {
     pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
-/// Whether a command carries a policy decision for its caller, which a replica below feature level 5 would ignore.
-pub(crate) fn has_caller_decision(command: &crate::Command) -> bool {
+/// Whether a command sets a field that a replica below feature level 5 would ignore.
+pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
     let crate::Command::Schedules(Command { action: Some(action) }) = command else {
         return false;
     };
@@ -372,6 +376,10 @@ pub(crate) fn has_caller_decision(command: &crate::Command) -> bool {
         Action::Resume(Resume { policy_decision, .. })
         | Action::Trigger(Trigger { policy_decision, .. })
         | Action::Backfill(Backfill { policy_decision, .. }) => policy_decision.is_some(),
+        Action::Set(Set { spec, .. }) => {
+            spec.rollout.is_some()
+                || matches!(&spec.target, Some(Target::Job(job)) if job.deliver_within_ms != 0)
+        }
         _ => false,
     }
 }

@@ -156,12 +156,12 @@ fn check_one(r: &dyn Read, found: &Dispatch, findings: &mut Findings) {
 }
 
 impl Expected {
-    fn add(&mut self, found: &Dispatch) {
+    /// Adds the list indexes and totals, which leave out rollouts' dispatches.
+    fn add_single(&mut self, found: &Dispatch, payload: u64) {
         self.by_state
             .insert(tables::DISPATCHES_BY_STATE.key((found.state as u32, found.id))[1..].to_vec());
         self.of_device
             .insert(tables::DISPATCHES_OF.key((found.device_id, found.id))[1..].to_vec());
-        let payload = u64::from(found.payload_size);
         if found.state().is_terminal() {
             self.totals.finished += 1;
             self.totals.finished_bytes += payload + u64::from(found.result_size) + u64::from(found.tail_size);
@@ -171,6 +171,16 @@ impl Expected {
         }
         self.totals.open += 1;
         self.totals.open_bytes += payload;
+    }
+
+    fn add(&mut self, found: &Dispatch) {
+        let payload = u64::from(found.payload_size);
+        if found.rollout.is_none() {
+            self.add_single(found, payload);
+        }
+        if found.state().is_terminal() {
+            return;
+        }
         let bound = u32::from(found.state().is_bound());
         let length = self.lengths.entry(found.device_id).or_default();
         length.open += 1;

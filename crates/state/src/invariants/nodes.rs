@@ -79,7 +79,8 @@ fn check_status(r: &dyn Read, node: &Node, findings: &mut Findings) {
     };
     findings.expect("who is waited for is due", waits == (node.due_at != 0), name);
     if node.status() == NodeStatus::Gone {
-        let open = dispatch::open_count(r, node.device_id);
+        let open = dispatch::open_of_device(r, node.device_id, None, usize::MAX);
+        let open = open.iter().filter(|job| !job.awaits_delivery()).count();
         findings.equal("nothing waits for a node that is gone", &name(), open, 0);
     }
     let truth = |kind: ConditionKind| {

@@ -185,7 +185,8 @@ fn ends_are_final(before: &dyn Read, after: &dyn Read, findings: &mut Findings) 
                 };
                 !old.state().is_terminal() || (*new == known && (old.late.is_none() || new.late == old.late))
             }
-            None => old.state().is_terminal(),
+            // A rollout's dispatch is deleted in the entry that finishes it.
+            None => old.state().is_terminal() || old.rollout.is_some(),
         };
         findings.expect("a dispatch ends exactly once", kept, || {
             format!("{old:?} {new:?}")

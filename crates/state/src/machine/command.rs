@@ -118,10 +118,11 @@ impl Command {
     /// command or any field that it sets.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if crate::schedules::has_caller_decision(self)
+        if crate::schedules::needs_level_5(self)
             || backup::needs_level_5(self)
             || models::has_settings(self)
             || self.binds_or_limits_approvals()
+            || crate::dispatch::needs_level_5(self)
         {
             return 5;
         }
@@ -136,7 +137,9 @@ impl Command {
         match self {
             Command::Approvals(command) => match &command.action {
                 Some(approvals::Action::CreateGrant(create)) => create.run.is_some(),
-                Some(approvals::Action::SetPolicy(set)) => set.policy.forbid_unbound.is_some(),
+                Some(approvals::Action::SetPolicy(set)) => {
+                    set.policy.forbid_unbound.is_some() || set.policy.rollouts_above.is_some()
+                }
                 _ => false,
             },
             Command::Access(command) => {

@@ -78,6 +78,8 @@ replies! {
     TaskStarted(TaskStarted) = 41,
     /// An operator or credential lost a right, which stopped these records. If none stopped, the reply is `Done`.
     Stopped(crate::rights::Stopped) = 45,
+    /// The answers to a batch of rollouts' results.
+    Reported(crate::rollouts::Reported) = 50,
 }
 
 impl Reply {

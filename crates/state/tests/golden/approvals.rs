@@ -43,6 +43,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         standing: true,
         over_at: 8,
         secrets: Vec::new(),
+        rollout: None,
         binding: None,
         note: String::new(),
     };
@@ -93,8 +94,66 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "reply.grant_created", &seen);
 }
 
+/// Adds samples of the fields that approvals of rollouts, schedules of rollouts and times to deliver use.
+fn rollout_records(all: &mut BTreeMap<String, Vec<u8>>) {
+    use palyra_state::{Digest, approvals::RolloutScope, dispatch, rollouts, schedules};
+    let scope = RolloutScope {
+        name: text("update-1"),
+        capability: text("update"),
+        input: Digest::of(b"{}"),
+        pace: rollouts::Pace::unlimited(),
+        follows: true,
+        targets: 7,
+        targets_digest: Digest::of(b"targets"),
+        schedule: text("nightly"),
+        ..RolloutScope::default()
+    };
+    let rollout = Some(Box::new(scope));
+    add(
+        all,
+        "record.approval_of_rollout",
+        &Approval {
+            rollout,
+            ..Approval::default()
+        },
+    );
+    add(
+        all,
+        "record.approval_policy_rollouts",
+        &Policy {
+            rollouts_above: Some(50),
+            ..policy()
+        },
+    );
+    add(
+        all,
+        "field.schedule_rollout",
+        &schedules::Spec {
+            rollout: Some(Box::default()),
+            ..Default::default()
+        },
+    );
+    add(
+        all,
+        "field.submit_deliver_within",
+        &dispatch::Submit {
+            deliver_within_ms: 1,
+            ..Default::default()
+        },
+    );
+    add(
+        all,
+        "field.dispatch_deliver_by",
+        &dispatch::Dispatch {
+            deliver_by: 1,
+            ..Default::default()
+        },
+    );
+}
+
 /// Adds samples of the fields that feature level 5 introduced. They also pin how a grant scope is hashed.
 fn bound_records(all: &mut BTreeMap<String, Vec<u8>>, approval: Approval, grant: Grant) {
+    rollout_records(all);
     let run = crate::grants::run(id(3));
     let (binding, note) = (Some(Box::new(GrantScope::of(&run))), text("thumbnails"));
     add(
@@ -150,6 +209,7 @@ fn policy() -> Policy {
         set_at: 3,
         set_by: text("operator/root"),
         forbid_unbound: None,
+        rollouts_above: None,
     }
 }
 
@@ -216,8 +276,11 @@ pub(super) fn shapes(samples: &mut BTreeMap<String, Vec<u8>>) {
         let known = |number: i32| E::try_from(number).ok().map(|it| format!("{it:?}={number} "));
         (0..64).filter_map(known).collect::<String>().into_bytes()
     }
+    let mut subjects = numbers::<Subject>();
+    let later_subjects = subjects.split_off("Pairing=0 Grant=1 Schedule=2 ".len());
     let enums = [
-        ("approval_subject", numbers::<Subject>()),
+        ("approval_subject", subjects),
+        ("approval_subject_from_level_5", later_subjects),
         ("approval_state", numbers::<ApprovalState>()),
         ("approval_risk", numbers::<Risk>()),
         ("approval_scope", numbers::<Scope>()),

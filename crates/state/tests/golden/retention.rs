@@ -22,7 +22,14 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "journal_ledger", &ledger);
     add(all, "journal_retention", &set(1, 2, 3).retention);
     let classes = Class::ALL.map(|class| format!("{}={} ", class.as_str(), class as u32));
-    all.insert("enum.journal_class".to_owned(), classes.concat().into_bytes());
+    all.insert(
+        "enum.journal_class".to_owned(),
+        classes[..6].concat().into_bytes(),
+    );
+    all.insert(
+        "enum.journal_class.rollout".to_owned(),
+        classes[6..].concat().into_bytes(),
+    );
     for name in NAMES {
         all.insert(
             format!("command.{name}"),

@@ -40,10 +40,7 @@ pub(super) fn open(txn: &mut Txn<'_>, subject: Subject, subject_id: Id, new: App
             ("expires_at", new.expires_at.to_string()),
             (
                 "digest",
-                new.binding
-                    .as_ref()
-                    .map(|bound| bound.digest().to_string())
-                    .unwrap_or_default(),
+                new.digest().map(|digest| digest.to_string()).unwrap_or_default(),
             ),
         ],
     );
@@ -124,6 +121,9 @@ pub(super) fn decide(txn: &mut Txn<'_>, command: &Decide) -> Result<Reply, Rejec
     if found.subject() == Subject::Schedule {
         return super::schedules::decide(txn, found, command).map(|()| Reply::done());
     }
+    if found.subject() == Subject::Rollout {
+        return super::rollouts::decide(txn, found, command).map(|()| Reply::done());
+    }
     if found.subject() != Subject::Grant {
         return Err(Reject::new(Code::ApprovalOfPairing, [&found.id]));
     }
@@ -191,7 +191,11 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Approval, state: ApprovalState, reas
         over_at: txn.now,
         ..found.clone()
     };
-    close(txn, &found, ended, state, reason)
+    let ended = close(txn, &found, ended, state, reason);
+    if ended.subject() == Subject::Rollout {
+        super::rollouts::stop_rollout(txn, &ended, reason);
+    }
+    ended
 }
 
 /// Stores an approval that leaves the pending or standing state, and writes a journal row.
@@ -294,7 +298,9 @@ pub(super) const VOID: &str = "the decision is void: ";
 /// Withdraws a decision whose approver lost the right to decide. Returns the tool's name if the decision was in effect.
 pub(crate) fn void(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let found = approval(txn, id).filter(|found| txn.now < found.over_at)?;
-    let (tool, reason) = (found.tool.clone(), format!("{VOID}{reason}"));
+    let of_rollout = found.rollout.as_ref().map(|it| format!("rollout {}", it.name));
+    let tool = of_rollout.unwrap_or_else(|| found.tool.clone());
+    let reason = format!("{VOID}{reason}");
     if found.valid_until != 0 {
         take_back(txn, found, &reason);
         return Some(tool);

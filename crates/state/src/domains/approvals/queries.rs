@@ -44,6 +44,7 @@ pub fn policy(r: &dyn Read) -> Policy {
         set_at: 0,
         set_by: String::new(),
         forbid_unbound: None,
+        rollouts_above: None,
     })
 }
 

@@ -58,6 +58,10 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
             .forbid_unbound
             .or(before.forbid_unbound)
             .filter(|forbids| *forbids),
+        rollouts_above: asked
+            .rollouts_above
+            .or(before.rollouts_above)
+            .filter(|limit| *limit >= 0),
         ..asked.clone()
     };
     if after == before {
@@ -78,6 +82,12 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
             String::new()
         }
     };
+    let limit = |policy: &Policy| {
+        policy
+            .rollouts_above
+            .map(|limit| limit.to_string())
+            .unwrap_or_default()
+    };
     txn.emit(
         "approval.policy_changed",
         "approvals",
@@ -90,6 +100,8 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
             ("max_timebox_before", before.max_timebox.to_string()),
             ("forbid_unbound", forbids(&set)),
             ("forbid_unbound_before", forbids(&before)),
+            ("rollouts_above", limit(&set)),
+            ("rollouts_above_before", limit(&before)),
         ],
     );
     Ok(Reply::done())

@@ -64,7 +64,7 @@ pub(super) fn bound_summary(origin: &str, run: &StartRun, approval_id: Id) -> St
     fit(all, &format!("palyra approval describe {approval_id}"))
 }
 
-fn fit(all: String, whole: &str) -> String {
+pub(super) fn fit(all: String, whole: &str) -> String {
     if all.len() <= limits::SUMMARY_MAX {
         return all;
     }
@@ -133,7 +133,7 @@ fn quoted_list(items: impl Iterator<Item = String>) -> String {
 }
 
 /// Quotes the requester's text, so that it cannot be mistaken for another field of the summary.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     format!(
         "\"{}\"",
         escaped(&text.replace('\\', "\\\\").replace('"', "\\\""))
@@ -141,7 +141,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Replaces control, invisible and bidirectional characters with JSON escapes.
-fn escaped(text: &str) -> String {
+pub(super) fn escaped(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         let hides = matches!(

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::rollout::say;
 use super::rules::{Conclusion, end, expire_one, finish, next_attempt, say_requeued};
 use super::slots::{fill, unbind};
 use super::store::{open_of_device, update};
@@ -27,9 +28,11 @@ pub(crate) fn cancel_all(txn: &mut Txn<'_>, device_id: Id, reason: &str) -> u32 
 }
 
 /// Finishes the open dispatches of a node that has been offline too long, and returns their number. At-most-once
-/// dispatches that may have started become `session_lost`; the rest are cancelled.
+/// dispatches that may have started become `session_lost`; the rest are cancelled, unless they still have time to be
+/// delivered.
 pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
-    let open = open_of_device(txn, device_id, None, usize::MAX);
+    let mut open = open_of_device(txn, device_id, None, usize::MAX);
+    open.retain(|found| !found.awaits_delivery());
     let count = open.len() as u32;
     for found in open {
         let state = match (found.state(), found.effect()) {
@@ -39,6 +42,15 @@ pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
         finish(txn, found, state, "the node is gone");
     }
     count
+}
+
+/// Cancels the dispatches that await delivery to a device that has paired again. They may be weeks old, and the
+/// machine may have been wiped or replaced since.
+pub(crate) fn on_paired_again(txn: &mut Txn<'_>, device_id: Id) {
+    let open = open_of_device(txn, device_id, None, usize::MAX);
+    for found in open.into_iter().filter(Dispatch::awaits_delivery) {
+        finish(txn, found, State::Cancelled, "the node was paired again");
+    }
 }
 
 /// Finishes queued at-most-once dispatches after a restore, because the old cluster may have run them. Assigned
@@ -95,9 +107,10 @@ fn rebind(txn: &mut Txn<'_>, found: &Dispatch) {
     bound.epoch = session.epoch;
     bound.replica_id = session.replica_id;
     update(txn, found, &bound);
-    txn.emit(
+    say(
+        txn,
         "dispatch.rebound",
-        found.id,
+        found,
         [
             ("device", found.device_id.to_string()),
             ("epoch", bound.epoch.to_string()),

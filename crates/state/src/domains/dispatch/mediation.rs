@@ -1,6 +1,7 @@
 //! Local mediation: dispatches that wait for a person at the machine to confirm them. If the person declines, the node
 //! reports that as an ordinary result.
 
+use super::rollout::say;
 use super::rules::own;
 use super::store::update;
 use super::{AwaitMediation, Mediation, ResumeFromMediation, State};
@@ -24,9 +25,10 @@ pub(super) fn begin(txn: &mut Txn<'_>, command: &AwaitMediation) -> Result<Reply
         host: command.host.clone(),
     });
     update(txn, &found, &waits);
-    txn.emit(
+    say(
+        txn,
         "dispatch.awaiting_local_mediation",
-        found.id,
+        &found,
         [
             ("device", found.device_id.to_string()),
             ("epoch", found.epoch.to_string()),
@@ -46,9 +48,10 @@ pub(super) fn end(txn: &mut Txn<'_>, command: &ResumeFromMediation) -> Result<Re
     goes_on.set_state(State::Dispatched);
     goes_on.mediation = None;
     update(txn, &found, &goes_on);
-    txn.emit(
+    say(
+        txn,
         "dispatch.resumed",
-        found.id,
+        &found,
         [
             ("device", found.device_id.to_string()),
             ("epoch", found.epoch.to_string()),

@@ -1,27 +1,30 @@
-//! Applies the commands that submit, retry, cancel and finish dispatches. See `bulk` for moves between sessions.
+//! Applies the commands that retry, cancel and finish dispatches. See `bulk` for moves between sessions.
 
 use std::collections::BTreeSet;
 
-use super::slots::{self, bind, fill, has_room, unbind};
-use super::store::{insert, queue_length, update};
+use super::rollout::say;
+use super::slots::{fill, unbind};
+use super::store::update;
+use super::submit::submit;
 use super::{
     Action, Cancel, CancelAsked, Complete, Dispatch, Effect, Expire, Failure, Late, Outcome, Retry, State,
-    Submit, Wake, dispatch, mediation, totals,
+    Wake, dispatch, mediation,
 };
 use crate::actor::Actor;
-use crate::identity::{self, DeviceStatus};
 use crate::ids::{Digest, Id};
 use crate::reject::{Code, Reject};
-use crate::reply::{Counted, Reply, Submitted};
-use crate::shares::{self, Pool};
+use crate::reply::{Counted, Reply};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{check, limits, nodes, policy};
+use crate::{check, limits, rollouts};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
         Action::Submit(command) => submit(txn, command),
-        Action::Complete(command) => complete(txn, command),
+        Action::Complete(command) => match dispatch(txn, command.dispatch_id) {
+            Some(found) => complete(txn, reporter(txn), found, command),
+            None => rollouts::on_late_result(txn, reporter(txn), command),
+        },
         Action::AwaitMediation(command) => mediation::begin(txn, command),
         Action::ResumeFromMediation(command) => mediation::end(txn, command),
         Action::Cancel(command) => cancel(txn, command),
@@ -30,183 +33,44 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
     }
 }
 
-fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
-    let (id, device_id) = (command.dispatch_id, command.device_id);
-    check::id("the dispatch id", id)?;
-    let timeout = if command.timeout_ms == 0 {
-        limits::DEADLINE
-    } else {
-        command.timeout_ms
-    };
-    if timeout > limits::DEADLINE_MAX {
-        return Err(Reject::new(Code::BadDeadline, [&timeout, &limits::DEADLINE_MAX]));
-    }
-    if dispatch(txn, id).is_some() {
-        return Err(Reject::new(Code::DispatchExists, [&id]));
-    }
-    let node = check_target(txn, command)?;
-    policy::check_invoke(txn, command)?;
-    // This does not jump the queue: if a waiting dispatch could use a free slot, it would already have it.
-    let session = node.session.clone().unwrap_or_default();
-    let bound = session.epoch != 0 && has_room(txn, &node, &command.capability);
-    check_queues(txn, command, &node, bound)?;
-    shares::check(
-        txn,
-        Pool::JobBytes,
-        command.payload.len() as u64 + limits::DISPATCH_COST,
-    )?;
-    shares::charge_job(txn)?;
-    let mut new = opened(txn, command, &node, timeout);
-    if bound {
-        bind(&mut new, &session, txn.now);
-    }
-    insert(txn, &new, &command.payload);
-    let priority = match new.priority() {
-        super::Priority::Normal => String::new(),
-        other => other.as_str().to_owned(),
-    };
-    let [token, role, version, rule] = policy::audit(txn, command.policy_decision.as_deref());
-    txn.emit(
-        "dispatch.submitted",
-        id,
-        [
-            ("device", device_id.to_string()),
-            ("capability", new.capability.clone()),
-            ("state", new.state().as_str().to_owned()),
-            ("deadline_at", new.deadline_at.to_string()),
-            ("priority", priority),
-            token,
-            role,
-            version,
-            rule,
-        ],
-    );
-    if bound {
-        say_assigned(txn, &new);
-    }
-    Ok(Reply::Submitted(Submitted {
-        dispatch_id: id,
-        state: new.state,
-        epoch: new.epoch,
-        replica_id: new.replica_id,
-        deadline_at: new.deadline_at,
-    }))
-}
-
-fn opened(txn: &Txn<'_>, command: &Submit, node: &nodes::Node, timeout: u64) -> Dispatch {
-    let capability = node.capability(&command.capability);
-    let effect = capability.map_or(Effect::Once, |capability| capability.effect());
-    Dispatch {
-        id: command.dispatch_id,
-        device_id: command.device_id,
-        capability: command.capability.clone(),
-        effect: effect as i32,
-        state: State::Queued as i32,
-        submitted_at: txn.now,
-        deadline_at: txn.now + timeout,
-        submitted_by: txn.actor.to_string(),
-        payload_size: command.payload.len() as u32,
-        priority: command.priority,
-        order: txn.index,
-        retry: capability
-            .filter(|_| effect == Effect::Idempotent)
-            .map(|capability| Retry::of(capability, command.max_attempts)),
-        ..Dispatch::default()
-    }
-}
-
-fn check_target(txn: &Txn<'_>, command: &Submit) -> Result<nodes::Node, Reject> {
-    let id = command.device_id;
-    match identity::device(txn, id) {
-        None => return Err(Reject::new(Code::NoSuchDevice, [&id])),
-        Some(device) if device.status() == DeviceStatus::Revoked => {
-            return Err(Reject::new(Code::DeviceRevoked, [&id]));
-        }
-        Some(_) => {}
-    }
-    let node = nodes::node(txn, id).ok_or_else(|| Reject::new(Code::NodeUnknown, [&id]))?;
-    if node.status() == nodes::NodeStatus::Gone {
-        return Err(Reject::new(Code::NodeGone, [&id, &node.status_since]));
-    }
-    if let Some(cordon) = &node.cordon {
-        return Err(Reject::new(Code::NodeCordoned, [&id, &cordon.by, &cordon.at]));
-    }
-    if node.capability(&command.capability).is_none() {
-        let name = command
-            .capability
-            .chars()
-            .take(limits::SHORT_NAME_MAX)
-            .collect::<String>();
-        return Err(Reject::new(Code::NoSuchCapability, [&id, &name]));
-    }
-    Ok(node)
-}
-
-fn check_queues(txn: &Txn<'_>, command: &Submit, node: &nodes::Node, has_slot: bool) -> Result<(), Reject> {
-    let size = command.payload.len();
-    if size > limits::PAYLOAD {
-        return Err(Reject::new(Code::PayloadTooLarge, [&size, &limits::PAYLOAD]));
-    }
-    let (id, name) = (command.device_id, &command.capability);
-    let queue = queue_length(txn, id);
-    if queue.open >= limits::OPEN_PER_DEVICE {
-        return Err(Reject::new(Code::QueueFull, [&id, &queue.open]));
-    }
-    let (waiting, limit) = (queue.open - queue.bound, slots::device_queue(node));
-    if !has_slot && waiting >= limit {
-        return Err(Reject::new(
-            Code::DeviceQueueFull,
-            [&id, &waiting, &queue.bound, &limit],
-        ));
-    }
-    let (load, limit) = (slots::load(txn, id, name), slots::capability_queue(node, name));
-    if !has_slot && load.waiting >= limit {
-        return Err(Reject::new(
-            Code::CapabilityQueueFull,
-            [name, &id, &load.waiting, &load.bound, &limit],
-        ));
-    }
-    let (waiting, limit) = (queue.bytes + size as u64, limits::OPEN_BYTES_PER_DEVICE);
-    if waiting > limit {
-        return Err(Reject::new(Code::DeviceBytesFull, [&id, &queue.bytes, &limit]));
-    }
-    let sums = totals(txn);
-    let waiting = sums.open_bytes + sums.open * limits::DISPATCH_COST;
-    if waiting + limits::DISPATCH_COST + size as u64 > limits::OPEN_BYTES {
-        return Err(Reject::new(
-            Code::ClusterQueueFull,
-            [&waiting, &limits::OPEN_BYTES],
-        ));
-    }
-    Ok(())
-}
-
 /// Returns the dispatch if it is unfinished, belongs to the calling node and is assigned to this session.
 pub(super) fn own(txn: &Txn<'_>, id: Id, epoch: u64) -> Result<Dispatch, Reject> {
-    let found = of_actor(txn, id)?;
-    let state = found.state();
+    let found = dispatch(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDispatch, [&id]))?;
+    check_device(&found, reporter(txn))?;
+    check_session(txn, &found, epoch)?;
+    Ok(found)
+}
+
+fn check_session(txn: &Txn<'_>, found: &Dispatch, epoch: u64) -> Result<(), Reject> {
+    let (id, state) = (found.id, found.state());
     if state.is_terminal() {
-        return Err(ended(&found));
+        return Err(ended(found));
     }
     // The deadline has passed, but the sweeper has not expired the dispatch yet.
     if txn.now >= found.deadline_at {
-        return Err(Reject::new(Code::ResultLate, [&id, &overdue(&found).as_str()]));
+        return Err(Reject::new(Code::ResultLate, [&id, &overdue(found).as_str()]));
     }
     // Deliberate bug for the fault harness: a result is accepted from any session.
     let any_session = palyra_fault::planted("epoch-ignored");
     if (found.epoch != epoch && !any_session) || state == State::Queued {
         return Err(Reject::new(Code::EpochStale, [&id, &found.epoch, &epoch]));
     }
-    Ok(found)
+    Ok(())
 }
 
-fn of_actor(txn: &Txn<'_>, id: Id) -> Result<Dispatch, Reject> {
-    let found = dispatch(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDispatch, [&id]))?;
-    let is_own = matches!(txn.actor, Actor::Node { device_id, .. } if *device_id == found.device_id);
-    if is_own {
-        Ok(found)
+/// The device id of the calling node; zero for any other actor.
+fn reporter(txn: &Txn<'_>) -> Id {
+    match txn.actor {
+        Actor::Node { device_id, .. } => *device_id,
+        _ => Id::ZERO,
+    }
+}
+
+fn check_device(found: &Dispatch, device_id: Id) -> Result<(), Reject> {
+    if found.device_id == device_id {
+        Ok(())
     } else {
-        Err(Reject::new(Code::DispatchForeign, [&id]))
+        Err(Reject::new(Code::DispatchForeign, [&found.id]))
     }
 }
 
@@ -228,27 +92,34 @@ fn overdue(found: &Dispatch) -> State {
     }
 }
 
-fn complete(txn: &mut Txn<'_>, command: &Complete) -> Result<Reply, Reject> {
-    let found = of_actor(txn, command.dispatch_id)?;
+/// Records the result that the node `device_id` sent.
+pub(crate) fn complete(
+    txn: &mut Txn<'_>,
+    device_id: Id,
+    found: Dispatch,
+    command: &Complete,
+) -> Result<Reply, Reject> {
+    check_device(&found, device_id)?;
     check_result(command)?;
     if found.state().is_terminal() {
         return note_late(txn, found, command);
     }
     if txn.now >= found.deadline_at {
-        let device_id = found.device_id;
         let ended = expire_one(txn, found);
-        let late = note_late(txn, ended, command);
+        let late = match ended.rollout {
+            Some(_) => rollouts::on_late_result(txn, device_id, command),
+            None => note_late(txn, ended, command),
+        };
         fill(txn, device_id);
         return late;
     }
-    let found = own(txn, command.dispatch_id, command.epoch)?;
+    check_session(txn, &found, command.epoch)?;
     if command.attempt != 0 && command.attempt != found.attempt {
         return Err(Reject::new(
             Code::AttemptStale,
             [&found.id, &command.attempt, &found.attempt],
         ));
     }
-    let device_id = found.device_id;
     if let Some(not_before) = again(txn, &found, command) {
         try_again(txn, found, command, not_before);
     } else {
@@ -258,7 +129,7 @@ fn complete(txn: &mut Txn<'_>, command: &Complete) -> Result<Reply, Reject> {
     Ok(Reply::done())
 }
 
-fn check_result(command: &Complete) -> Result<(), Reject> {
+pub(crate) fn check_result(command: &Complete) -> Result<(), Reject> {
     let size = command.result.len();
     if size > limits::PAYLOAD {
         return Err(Reject::new(Code::PayloadTooLarge, [&size, &limits::PAYLOAD]));
@@ -289,7 +160,10 @@ fn end_with(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) {
         (&tables::RESULTS, &command.result),
         (&tables::LOG_TAILS, &command.log_tail),
     ];
-    for (table, bytes) in blobs.into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
+    for (table, bytes) in blobs
+        .into_iter()
+        .filter(|(_, bytes)| !bytes.is_empty() && found.rollout.is_none())
+    {
         let bytes = bytes.clone();
         txn.put(table, found.id, &Blob { bytes });
     }
@@ -302,9 +176,7 @@ fn end_with(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) {
         state,
         reason,
         error: command.error.clone().filter(|_| state != State::Succeeded),
-        result_size: command.result.len() as u32,
-        tail_size: command.log_tail.len() as u32,
-        reported: true,
+        report: Some(command),
     };
     end(txn, found, ended);
 }
@@ -352,9 +224,10 @@ fn try_again(txn: &mut Txn<'_>, found: Dispatch, command: &Complete, not_before:
 
 /// Writes the journal row for an attempt that ended and will be retried.
 pub(super) fn say_requeued(txn: &mut Txn<'_>, found: &Dispatch, why: &str, not_before: u64) {
-    txn.emit(
+    say(
+        txn,
         "dispatch.attempt_ended",
-        found.id,
+        found,
         [
             ("device", found.device_id.to_string()),
             ("attempt", found.attempt.to_string()),
@@ -418,18 +291,25 @@ fn cancel(txn: &mut Txn<'_>, command: &Cancel) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let id = command.dispatch_id;
     let found = dispatch(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDispatch, [&id]))?;
+    if found.state().is_terminal() {
+        return Err(Reject::new(Code::DispatchEnded, [&id, &found.state().as_str()]));
+    }
+    cancel_open(txn, found, &command.reason);
+    Ok(Reply::done())
+}
+
+/// Cancels an unfinished dispatch, as [`Cancel`] describes.
+pub(crate) fn cancel_open(txn: &mut Txn<'_>, found: Dispatch, reason: &str) {
     match found.state() {
         // Deliberate bug for the fault harness: the cancellation is acknowledged, but the dispatch stays queued.
         State::Queued if palyra_fault::planted("cancelled-delivered") => {}
         State::Queued => {
-            finish(txn, found, State::Cancelled, &command.reason);
+            finish(txn, found, State::Cancelled, reason);
         }
         // Cancellation is already in progress.
         State::Cancelling => {}
-        state if state.is_bound() => ask_back(txn, &found, &command.reason),
-        state => return Err(Reject::new(Code::DispatchEnded, [&id, &state.as_str()])),
+        _ => ask_back(txn, &found, reason),
     }
-    Ok(Reply::done())
 }
 
 /// Asks the node to stop an assigned dispatch, and shortens the deadline to at most `limits::CANCEL_PATIENCE` from now.
@@ -444,9 +324,10 @@ fn ask_back(txn: &mut Txn<'_>, found: &Dispatch, reason: &str) {
     });
     asked.deadline_at = found.deadline_at.min(txn.now + limits::CANCEL_PATIENCE);
     update(txn, found, &asked);
-    txn.emit(
+    say(
+        txn,
         "dispatch.cancelling",
-        found.id,
+        found,
         [
             ("device", found.device_id.to_string()),
             ("epoch", found.epoch.to_string()),
@@ -508,9 +389,10 @@ fn wake(txn: &mut Txn<'_>, command: &Wake) -> Result<Reply, Reject> {
         let mut ready = found.clone();
         ready.not_before = 0;
         update(txn, &found, &ready);
-        txn.emit(
+        say(
+            txn,
             "dispatch.ready",
-            found.id,
+            &found,
             [
                 ("device", found.device_id.to_string()),
                 ("attempts", found.attempt.to_string()),
@@ -524,13 +406,12 @@ fn wake(txn: &mut Txn<'_>, command: &Wake) -> Result<Reply, Reject> {
 
 /// The final state and details of a dispatch.
 #[derive(Default)]
-pub(super) struct Conclusion {
+pub(super) struct Conclusion<'a> {
     pub(super) state: State,
     pub(super) reason: String,
     pub(super) error: Option<Failure>,
-    pub(super) result_size: u32,
-    pub(super) tail_size: u32,
-    pub(super) reported: bool,
+    /// The node's result, if it sent one.
+    pub(super) report: Option<&'a Complete>,
 }
 
 /// Finishes a dispatch without a report from its node.
@@ -544,7 +425,7 @@ pub(super) fn finish(txn: &mut Txn<'_>, found: Dispatch, state: State, reason: &
 }
 
 /// Finishes a dispatch. Every path to a final state goes through this function.
-pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion) -> Dispatch {
+pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion<'_>) -> Dispatch {
     let code = how.error.as_ref().map(|error| error.code.clone());
     let message = crate::journal::failure_message(txn, how.error.as_ref().map(|error| &error.message));
     let mut ended = Dispatch {
@@ -552,9 +433,9 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion) -> Dispat
         not_before: 0,
         mediation: None,
         error: how.error,
-        result_size: how.result_size,
-        tail_size: how.tail_size,
-        reported: how.reported,
+        result_size: how.report.map_or(0, |report| report.result.len() as u32),
+        tail_size: how.report.map_or(0, |report| report.log_tail.len() as u32),
+        reported: how.report.is_some(),
         ..found.clone()
     };
     ended.set_state(how.state);
@@ -562,6 +443,14 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion) -> Dispat
         ended.reason = how.reason.clone();
     }
     update(txn, &found, &ended);
+    if let Some(of) = ended.rollout {
+        // A batch of results from a replica gets one row for all of them.
+        if !ended.reported || matches!(txn.actor, Actor::Node { .. }) {
+            say(txn, "dispatch.finished", &ended, []);
+        }
+        rollouts::on_job_end(txn, &ended, of, how.report);
+        return ended;
+    }
     txn.emit(
         "dispatch.finished",
         ended.id,
@@ -583,9 +472,10 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion) -> Dispat
 }
 
 pub(super) fn say_assigned(txn: &mut Txn<'_>, assigned: &Dispatch) {
-    txn.emit(
+    say(
+        txn,
         "dispatch.assigned",
-        assigned.id,
+        assigned,
         [
             ("device", assigned.device_id.to_string()),
             ("epoch", assigned.epoch.to_string()),

@@ -8,13 +8,13 @@ use std::ops::ControlFlow;
 
 use super::rules::{finish, say_assigned};
 use super::store::{queue_length, update};
-use super::{Dispatch, Load, Mediation, State, dispatch};
+use super::{Dispatch, Load, Mediation, State, WITHDRAWN, dispatch};
 use crate::ids::Id;
-use crate::limits;
 use crate::nodes::{self, Node, Session};
 use crate::read::Read;
 use crate::tables::{self, Text};
 use crate::txn::Txn;
+use crate::{limits, rollouts};
 
 /// The maximum number of dispatches that a node runs at a time.
 #[must_use]
@@ -118,6 +118,13 @@ pub(crate) fn fill(txn: &mut Txn<'_>, device_id: Id) -> u32 {
             finish(txn, found, State::TimedOut, "");
             continue;
         }
+        if found
+            .rollout
+            .is_some_and(|of| !rollouts::may_start(txn, &found, of))
+        {
+            finish(txn, found, State::Cancelled, WITHDRAWN);
+            continue;
+        }
         let mut bound = found.clone();
         bind(&mut bound, &session, txn.now);
         update(txn, &found, &bound);
@@ -132,6 +139,9 @@ pub(super) fn bind(found: &mut Dispatch, session: &Session, now: u64) {
     found.set_state(State::Dispatched);
     found.epoch = session.epoch;
     found.replica_id = session.replica_id;
+    if found.attempt == 0 && found.run_timeout_ms != 0 {
+        found.deadline_at = now + found.run_timeout_ms;
+    }
     found.attempt += 1;
     found.assigned_at = now;
 }

@@ -1,6 +1,6 @@
 //! Storage of dispatches: the record, its payload and result, and the indexes derived from its state.
 //!
-//! Only [`insert`], [`update`] and [`forget_finished`] write them, so an index cannot fall out of step with its record.
+//! Only this module writes them, so an index cannot fall out of step with its record.
 
 use std::ops::ControlFlow;
 
@@ -8,11 +8,11 @@ use bytes::Bytes;
 
 use super::{Dispatch, QueueLength, State, Totals, dispatch, totals};
 use crate::ids::Id;
-use crate::limits;
 use crate::read::Read;
 use crate::rights::{self, Kind};
 use crate::tables::{self, Blob, Key, Text};
 use crate::txn::Txn;
+use crate::{limits, rollouts};
 
 /// The number of finished dispatches that pruning reads at a time.
 const FORGET_PAGE: usize = 64;
@@ -20,7 +20,8 @@ const FORGET_PAGE: usize = 64;
 /// The payload of a dispatch.
 #[must_use]
 pub fn payload(r: &dyn Read, id: Id) -> Option<Bytes> {
-    tables::PAYLOADS.get(r, id).map(|blob| blob.bytes)
+    let own = tables::PAYLOADS.get(r, id).map(|blob| blob.bytes);
+    own.or_else(|| rollouts::payload(r, dispatch(r, id)?.rollout?))
 }
 
 /// The result of a dispatch, once it has one.
@@ -111,9 +112,17 @@ fn stage(found: &Dispatch) -> Stage {
     }
 }
 
-/// Stores a new dispatch, its payload and its index entries.
-pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
+/// Stores a new dispatch with the index entries that every dispatch has, including a rollout's.
+pub(super) fn insert_shared(txn: &mut Txn<'_>, new: &Dispatch) {
     txn.put(&tables::DISPATCHES, new.id, new);
+    txn.mark(&tables::QUEUES, (new.device_id, new.id));
+    txn.mark(&tables::DEADLINES, (new.deadline_at, new.id));
+    enter(txn, new);
+}
+
+/// Stores a new single dispatch, its payload and its index entries.
+pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
+    insert_shared(txn, new);
     txn.put(
         &tables::PAYLOADS,
         new.id,
@@ -121,12 +130,9 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
             bytes: payload.clone(),
         },
     );
-    txn.mark(&tables::QUEUES, (new.device_id, new.id));
-    txn.mark(&tables::DEADLINES, (new.deadline_at, new.id));
     rights::record(txn, Kind::Job, new.id);
     txn.mark(&tables::DISPATCHES_BY_STATE, (new.state as u32, new.id));
     txn.mark(&tables::DISPATCHES_OF, (new.device_id, new.id));
-    enter(txn, new);
     crate::shares::track(txn, None, Some(new));
     let mut sums = totals(txn);
     sums.open += 1;
@@ -136,8 +142,14 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
 
 /// Updates a dispatch and its index entries. A finished dispatch is removed from the queue.
 pub(super) fn update(txn: &mut Txn<'_>, before: &Dispatch, changed: &Dispatch) {
+    if before.rollout.is_some() && changed.state().is_terminal() {
+        txn.delete(&tables::DISPATCHES, before.id);
+        txn.delete(&tables::QUEUES, (before.device_id, before.id));
+        txn.delete(&tables::DEADLINES, (before.deadline_at, before.id));
+        return leave(txn, before);
+    }
     txn.put(&tables::DISPATCHES, changed.id, changed);
-    let by_state = |it: &Dispatch| Some((it.state as u32, it.id));
+    let by_state = |it: &Dispatch| it.rollout.is_none().then_some((it.state as u32, it.id));
     txn.reindex(&tables::DISPATCHES_BY_STATE, by_state(before), by_state(changed));
     let deadline = |it: &Dispatch| Some((it.deadline_at, it.id));
     txn.reindex(&tables::DEADLINES, deadline(before), deadline(changed));

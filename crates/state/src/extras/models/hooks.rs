@@ -25,6 +25,7 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &["models.reserve", "models.extend"],
     invariants: super::invariants::check,
     on_restore: |_, _| {},
+    on_rollout_end: |_, _| {},
 };
 
 refusals! {

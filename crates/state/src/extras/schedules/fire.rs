@@ -10,7 +10,7 @@ use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
 use crate::runs::{self, Run, StartRun};
 use crate::txn::Txn;
-use crate::{Command, approvals, check, limits, tables};
+use crate::{Command, approvals, check, limits, rollouts, tables};
 
 pub(super) const REPLACED: &str = "a later slot has replaced it";
 pub(super) const TOO_LATE: &str = "it was too late";
@@ -65,9 +65,9 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) 
         pause(txn, &mut it, &check::cut(reason, limits::REASON_MAX));
     }
     let is_valid = it.paused.is_empty() && firing.next_at > firing.occurrence.max(firing.settled_at);
-    let mut replaces = false;
+    let (mut replaces, mut earlier) = (false, None);
     if is_valid && firing.occurrence > firing.settled_at && firing.occurrence <= wall_ms {
-        replaces = take_occurrence(txn, &mut it, firing, wall_ms);
+        (replaces, earlier) = (take_occurrence(txn, &mut it, firing, wall_ms), it.current);
     } else if is_valid && firing.occurrence == 0 && firing.next_at != it.next_at {
         let detail = [
             ("from", it.next_at.to_string()),
@@ -78,14 +78,19 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) 
     }
     if it.current.is_none() && !it.waiting.is_empty() {
         let occurrence = it.waiting.remove(0);
-        start(txn, &mut it, occurrence, firing)?;
+        start(txn, &mut it, occurrence, firing, wall_ms)?;
     }
     if txn.has_news() {
         it.deferrals = 0;
         put(txn, &it.name, Some(&it));
     }
     // Cancelling the current work also writes the schedule, so it must come last.
+    if let Some(id) = earlier {
+        // The rollout's own time limit is in log time, and may be slightly later than the occurrence.
+        rollouts::expire_for(txn, id, "the next occurrence of its schedule is due");
+    }
     if let Some(id) = it.current.filter(|_| replaces) {
+        rollouts::stop_for(txn, id, "a later occurrence has replaced it");
         runs::cancel_by_grant(txn, id, REPLACED);
         if dispatch::dispatch(txn, id).is_some_and(|job| !job.state().is_terminal()) {
             Command::from(dispatch::Cancel {
@@ -120,10 +125,12 @@ fn take_occurrence(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, wall_m
     }
     it.due += firing.missed + 1;
     let is_busy = it.current.is_some() || !it.waiting.is_empty();
+    // This occurrence ends the time limit of an earlier rollout, and waits for that unless jobs are still running.
+    let is_ending = it.waiting.is_empty() && it.current.is_some_and(|id| super::rollouts::is_idle(txn, id));
     let refusal = match it.spec.overlap() {
         _ if at <= it.restored_at => Some(RESTORED),
         _ if wall_ms - at > it.spec.start_within => Some(TOO_LATE),
-        Overlap::Forbid if is_busy => Some(BUSY),
+        Overlap::Forbid if is_busy && !is_ending => Some(BUSY),
         Overlap::QueueOne if it.waiting.iter().any(|one| !one.by_hand) => Some(QUEUE_TAKEN),
         _ => None,
     };
@@ -149,14 +156,21 @@ fn take_occurrence(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, wall_m
 }
 
 /// Starts an occurrence's work, or skips it with a reason. Only a stale policy decision is an error.
-fn start(txn: &mut Txn<'_>, it: &mut Schedule, occurrence: Waiting, firing: &Firing) -> Result<(), Reject> {
+fn start(
+    txn: &mut Txn<'_>,
+    it: &mut Schedule,
+    occurrence: Waiting,
+    firing: &Firing,
+    wall_ms: u64,
+) -> Result<(), Reject> {
     let approved = it
         .approval_id
         .map_or(Some(true), |id| approvals::allows_schedule(txn, id, txn.now));
     let allowed =
         check_owner(txn, it).and_then(|()| approved.ok_or_else(|| stopped(it, "its approval has ended")));
     let id = new_id(txn, it, "work");
-    match allowed.map(|allowed| allowed.then(|| txn.nested(&it.actor(), |txn| begin(txn, it, id, firing)))) {
+    let begin = |txn: &mut Txn<'_>| begin(txn, it, id, firing, wall_ms);
+    match allowed.map(|allowed| allowed.then(|| txn.nested(&it.actor(), begin))) {
         Ok(Some(Ok(()))) => {
             (it.current, it.started) = (Some(id), it.started + 1);
             it.current_by_hand = occurrence.by_hand;
@@ -210,14 +224,18 @@ pub(super) fn work(target: Target, id: Id) -> Command {
     }
 }
 
-fn begin(txn: &mut Txn<'_>, it: &Schedule, id: Id, firing: &Firing) -> Result<(), Reject> {
+fn begin(txn: &mut Txn<'_>, it: &Schedule, id: Id, firing: &Firing, wall_ms: u64) -> Result<(), Reject> {
+    rights::act_for(txn, Kind::Schedule, &it.name);
+    if let Some(template) = &it.spec.rollout {
+        let start = super::rollouts::start_of(it, template, id, wall_ms);
+        return Command::from(start).apply(txn).map(drop);
+    }
     let mut target = it
         .spec
         .target
         .clone()
         .ok_or_else(|| stopped(it, "it has no work"))?;
     target.policy_decision().clone_from(&firing.policy_decision);
-    rights::act_for(txn, Kind::Schedule, &it.name);
     if let Some(approval_id) = it.approval_id {
         approvals::grant_for_schedule(txn, approval_id, new_id(txn, it, "grant"), id, &it.owner)?;
     }
@@ -326,7 +344,7 @@ fn count_failure(txn: &mut Txn<'_>, it: &mut Schedule) {
     }
 }
 
-/// Called when a job or run of the schedule `name` finishes in this state.
+/// Called when a job, run or rollout of the schedule `name` finishes in this state.
 pub(crate) fn on_end(txn: &mut Txn<'_>, name: &str, work: Id, state: &str) {
     let Some(mut it) = schedule(txn, name).filter(|it| it.current == Some(work)) else {
         return;

@@ -16,6 +16,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
         let is_open = |id| {
             dispatch::dispatch(r, id).is_some_and(|job| !job.state().is_terminal())
                 || runs::run(r, id).is_some_and(|run| !run.state().is_terminal())
+                || crate::rollouts::rollout(r, id).is_some_and(|it| it.state().is_open())
         };
         findings.expect(
             "a schedule waits for no work that has ended",

@@ -104,3 +104,14 @@ pub(super) fn check_caller(
         Target::Run(run) => policy::check_run(txn, &run),
     }
 }
+
+/// Under an access policy, lets only the owner request an extra rollout. The policy judges its targets for the owner,
+/// and might deny them to the caller.
+pub(super) fn check_rollout_caller(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
+    let is_judged = it.spec.rollout.is_some() && policy::head(txn).in_force;
+    if is_judged && caller(txn)?.0.operator != it.owner {
+        let cause = "an access policy is in force, so only its owner can start an extra rollout";
+        return Err(fire::stopped(it, cause));
+    }
+    Ok(())
+}

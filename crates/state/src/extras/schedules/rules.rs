@@ -8,13 +8,14 @@ use super::{
 };
 use crate::access::Role;
 use crate::access::owner::caller;
+use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};
 use crate::tables::SCHEDULE_TOTALS;
 use crate::txn::Txn;
-use crate::{approvals, check, limits};
+use crate::{Command, approvals, check, limits, rollouts};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     let changed = match action {
@@ -48,7 +49,8 @@ fn owned(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
     Err(Reject::new(Code::ScheduleForeign, [&name, &found.owner]))
 }
 
-fn check_spec(spec: &Spec) -> Result<&Target, Reject> {
+/// Checks a spec, and returns the command that would start its work under this id.
+fn check_spec(spec: &Spec, id: Id) -> Result<Command, Reject> {
     check::filled("the rhythm", &spec.rhythm, limits::REASON_MAX)?;
     check::filled("the time zone", &spec.zone, limits::SHORT_NAME_MAX)?;
     if spec.start_within < limits::OCCURRENCE_WITHIN_MIN {
@@ -57,18 +59,28 @@ fn check_spec(spec: &Spec) -> Result<&Target, Reject> {
             &"it is less than 10 s",
         ));
     }
-    let target = spec
-        .target
-        .as_ref()
-        .ok_or_else(|| check::invalid("the work", &"it is missing"))?;
+    let work = match (&spec.target, &spec.rollout) {
+        (Some(target), None) => fire::work(target.clone(), id),
+        (None, Some(start)) if start.selection.nodes.is_empty() && start.name.is_empty() => {
+            Command::from(rollouts::Start {
+                rollout_id: id,
+                ..(**start).clone()
+            })
+        }
+        (_, Some(_)) => {
+            let cause = "a schedule's rollout has no name, no list of nodes, and no job or run beside it";
+            return Err(check::invalid("the rollout", &cause));
+        }
+        (None, None) => return Err(check::invalid("the work", &"it is missing")),
+    };
     let (size, limit) = (prost::Message::encoded_len(spec), limits::SCHEDULE_SPEC);
     if size > limit {
         return Err(Reject::new(Code::PayloadTooLarge, [&size, &limit]));
     }
-    if matches!(target, Target::Run(run) if run.inputs.is_some()) {
+    if matches!(&spec.target, Some(Target::Run(run)) if run.inputs.is_some()) {
         return Err(check::invalid("the run", &"a schedule has no input files"));
     }
-    Ok(target)
+    Ok(work)
 }
 
 fn count(txn: &mut Txn<'_>, change: i64) -> Result<(), Reject> {
@@ -90,7 +102,8 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
             &"use lower-case letters, digits, `.`, `_` and `-`, 63 at most",
         ));
     }
-    let target = check_spec(&command.spec)?;
+    let started = schedule(txn, name).map_or(0, |it| it.started);
+    let work = check_spec(&command.spec, txn.new_id(&format!("trial {name} {started}")))?;
     // Check the quota before `count` adds the schedule, or it would be counted as another operator's.
     let within_share = shares::check(txn, Pool::Schedules, 1);
     let mut it = match schedule(txn, name) {
@@ -102,9 +115,14 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
         })?,
     };
     // Dry-run the work to report mistakes early. A missing grant is checked last, so that error can be ignored.
-    let work = fire::work(target.clone(), new_id(txn, &it, "trial"));
+    let is_temporary = |code| {
+        matches!(
+            code,
+            Code::NoGrant | Code::JobRateExceeded | Code::TooManyRollouts
+        )
+    };
     match work.apply(&mut Txn::new(txn, txn.index, txn.now, txn.actor, txn.request_id)) {
-        Err(reject) if !matches!(reject.kind(), Code::NoGrant | Code::JobRateExceeded) => return Err(reject),
+        Err(reject) if !is_temporary(reject.kind()) => return Err(reject),
         _ => {}
     }
     let ((who, token), mut spec) = (caller(txn)?, command.spec.clone());
@@ -134,7 +152,7 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     const CHANGED: &str = "the schedule was changed";
     fire::drop_waiting(txn, it, CHANGED);
     let keeps_rhythm = (&new.rhythm, &new.zone) == (&it.spec.rhythm, &it.spec.zone);
-    if keeps_rhythm && new.target == it.spec.target {
+    if keeps_rhythm && (&new.target, &new.rollout) == (&it.spec.target, &it.spec.rollout) {
         return;
     }
     it.gaps.clear();
@@ -238,6 +256,7 @@ fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
 
 fn enqueue(txn: &mut Txn<'_>, it: &mut Schedule, occurrences: &[Waiting]) -> Result<(), Reject> {
     fire::check_owner(txn, it)?;
+    super::rights::check_rollout_caller(txn, it)?;
     if let Some(id) = it
         .approval_id
         .filter(|id| approvals::allows_schedule(txn, *id, txn.now) != Some(true))

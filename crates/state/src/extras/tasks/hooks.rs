@@ -16,6 +16,7 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &[],
     invariants: super::invariants::check,
     on_restore: super::rules::on_restore,
+    on_rollout_end: |_, _| {},
 };
 
 refusals! {

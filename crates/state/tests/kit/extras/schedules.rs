@@ -42,6 +42,7 @@ pub fn set(world: &mut World, device: &str) -> Set {
         overlap: (world.index % 3) as i32,
         start_within: 30_000,
         pause_after: 2,
+        rollout: None,
         target: Some(Target::Job(commands::submit(
             world,
             "template",

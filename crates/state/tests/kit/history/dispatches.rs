@@ -86,6 +86,11 @@ fn submit(world: &World, step: &Step, device_id: Id) -> dispatch::Submit {
         priority: i32::from(step.actor % 3),
         max_attempts: u32::from(step.actor.is_multiple_of(4)),
         policy_decision: None,
+        deliver_within_ms: if step.actor % 5 == 2 && palyra_state::cluster::has_level_5(&world.state) {
+            3 * palyra_state::limits::DAY
+        } else {
+            0
+        },
     }
 }
 

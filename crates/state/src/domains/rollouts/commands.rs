@@ -1,0 +1,178 @@
+//! The commands of rollouts, and the reply to [`Report`].
+
+use bytes::Bytes;
+
+use super::Pace;
+use crate::dispatch::Complete;
+use crate::ids::{Digest, Id};
+use crate::reject::Reject;
+
+/// The nodes that a rollout is for.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Selection {
+    /// A label selector. If it and `nodes` are both empty, all nodes are selected.
+    #[prost(string, tag = "1")]
+    pub selector: String,
+    /// The device ids of nodes that were named one by one. Only [`Start`] carries them.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: Vec<Id>,
+    /// Whether the nodes were named one by one. Apply sets this field.
+    #[prost(bool, tag = "3")]
+    pub is_named: bool,
+    /// The rollout is cancelled if it selects more nodes than this at first; 0 sets no such limit.
+    #[prost(uint32, tag = "4")]
+    pub max_targets: u32,
+}
+
+/// Starts a rollout that acts as the caller. Actor: operator. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Start {
+    /// The rollout's id.
+    #[prost(message, required, tag = "1")]
+    pub rollout_id: Id,
+    /// The rollout's name. If it is empty, the name is the schedule's or capability's, followed by a number.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The capability that each target runs.
+    #[prost(string, tag = "3")]
+    pub capability: String,
+    /// The capability's input, at most `limits::PAYLOAD` bytes.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub input: Bytes,
+    /// The nodes to run it on.
+    #[prost(message, required, tag = "5")]
+    pub selection: Selection,
+    /// Whether nodes that match the selector later are added too.
+    #[prost(bool, tag = "6")]
+    pub follows: bool,
+    /// The limits on how fast targets start.
+    #[prost(message, required, tag = "7")]
+    pub pace: Pace,
+    /// The schedule that starts the rollout; empty if there is none.
+    #[prost(string, tag = "8")]
+    pub schedule: String,
+}
+
+/// Adds nodes that match the selector, ignoring those that are targets already or are not trusted. Actor: replica.
+/// Reply: `Counted`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Enlist {
+    /// The rollout's id.
+    #[prost(message, required, tag = "1")]
+    pub rollout_id: Id,
+    /// The device ids, at most `limits::TARGET_BATCH`.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: Vec<Id>,
+    /// While selecting: the highest device id that was examined, or `None` if all were, which completes the selection.
+    #[prost(message, optional, tag = "3")]
+    pub selected_to: Option<Id>,
+}
+
+/// Starts or skips queued targets, as far as the pace allows, and ignores the rest. Actor: replica. Reply: `Counted`,
+/// the number of targets that changed.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Release {
+    /// The rollout's id.
+    #[prost(message, required, tag = "1")]
+    pub rollout_id: Id,
+    /// The targets, at most `limits::JOB_BATCH`.
+    #[prost(message, repeated, tag = "2")]
+    pub candidates: Vec<Candidate>,
+    /// The current version of the access policy, whether or not one is in force.
+    #[prost(uint64, tag = "3")]
+    pub policy_version: u64,
+}
+
+/// A target to start, with the access policy's decision for the rollout's owner.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Candidate {
+    /// The target's device id.
+    #[prost(message, required, tag = "1")]
+    pub device_id: Id,
+    /// If a policy is in force: the hash of the node's attributes that it was evaluated with.
+    #[prost(message, optional, tag = "2")]
+    pub attributes: Option<Digest>,
+    /// If a policy is in force: whether it allows both the capability and the check.
+    #[prost(bool, tag = "3")]
+    pub allowed: bool,
+}
+
+/// Records the results of rollouts' dispatches, which nodes sent to one replica. Actor: replica. Reply: `Reported`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Report {
+    /// The results, at most `limits::JOB_BATCH`.
+    #[prost(message, repeated, tag = "1")]
+    pub results: Vec<NodeResult>,
+}
+
+/// One node's result in a [`Report`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct NodeResult {
+    /// The node that sent the result, as the replica authenticated it.
+    #[prost(message, required, tag = "1")]
+    pub device_id: Id,
+    /// The result.
+    #[prost(message, required, tag = "2")]
+    pub complete: Complete,
+}
+
+/// The reply to [`Report`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Reported {
+    /// One answer for each result, in order.
+    #[prost(message, repeated, tag = "1")]
+    pub answers: Vec<ResultAnswer>,
+}
+
+/// What became of one result in a [`Report`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ResultAnswer {
+    /// Why the result was not recorded; `None` if it was.
+    #[prost(message, optional, tag = "1")]
+    pub reject: Option<Reject>,
+}
+
+/// Applies what has become due: silence timeouts, the end of a soak time, the time limit, and the next batch of a
+/// sweep. Actor: replica. Reply: `Done`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Advance {
+    /// The rollout's id.
+    #[prost(message, required, tag = "1")]
+    pub rollout_id: Id,
+}
+
+/// Deletes a batch of a finished rollout's rows, and finally the rollout. Actor: replica. Reply: `Done`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Prune {
+    /// The rollout's id.
+    #[prost(message, required, tag = "1")]
+    pub rollout_id: Id,
+}
+
+/// Declares the commands with which an operator changes a rollout.
+macro_rules! changes {
+    ($($(#[$doc:meta])* $name:ident;)*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, prost::Message)]
+        pub struct $name {
+            /// The rollout's id.
+            #[prost(message, required, tag = "1")]
+            pub rollout_id: Id,
+            /// The reason for the change; may be empty.
+            #[prost(string, tag = "2")]
+            pub reason: String,
+        }
+    )*};
+}
+
+changes! {
+    /// Pauses a rollout. Actor: any operator. Reply: `Done`.
+    Pause;
+    /// Resumes a paused rollout, and accepts its failures so far. Actor: its owner or an admin. Reply: `Done`.
+    Resume;
+    /// Cancels a rollout. Actor: any operator. Reply: `Done`.
+    Cancel;
+    /// Makes the retriable targets pending, and lets the rollout run. A finished rollout then acts as the caller.
+    /// Actor: its owner or an admin. Reply: `Done`.
+    Retry;
+}

@@ -1,0 +1,143 @@
+//! Keeps targets in step with their nodes: sessions that open and close, revocations, and restores.
+//!
+//! A node that disconnects soon after its job gets a timer, and its target fails unless the node reconnects in time.
+
+use super::progress::{self, save};
+use super::{Rollout, State, Target, TargetState, jobs, limits, reasons, store};
+use crate::dispatch::{self, Effect};
+use crate::ids::Id;
+use crate::read::Read;
+use crate::txn::Txn;
+use crate::{nodes, tables};
+
+/// Whether a device has no session.
+pub(super) fn is_offline(r: &dyn Read, device_id: Id) -> bool {
+    nodes::node(r, device_id).is_none_or(|node| node.session.is_none())
+}
+
+/// Applies `action` to the node's target in each open rollout, if that target still depends on the node.
+fn each_target(txn: &mut Txn<'_>, device_id: Id, action: impl Fn(&mut Txn<'_>, &mut Rollout, &Target)) {
+    for id in store::totals(txn).open {
+        let target = store::target(txn, id, device_id).filter(|it| it.state() <= TargetState::Succeeded);
+        let Some((target, mut it)) = target.and_then(|target| Some((target, store::rollout(txn, id)?)))
+        else {
+            continue;
+        };
+        action(txn, &mut it, &target);
+        if store::target(txn, id, device_id).as_ref() != Some(&target) {
+            save(txn, it);
+        }
+    }
+}
+
+/// Queues a node's pending targets and stops its silence timers. Call it before the node's dispatches are moved.
+pub(crate) fn on_attach(txn: &mut Txn<'_>, device_id: Id) {
+    each_target(txn, device_id, |txn, it, target| {
+        if target.is_offline || target.silent_at != 0 {
+            store::change(txn, it, target, |it| (it.is_offline, it.silent_at) = (false, 0));
+        }
+    });
+}
+
+/// Frees the places of a node's targets that have not started, and starts silence timers for those that just ran.
+pub(crate) fn on_detach(txn: &mut Txn<'_>, device_id: Id, last_seen_at: u64) {
+    each_target(txn, device_id, |txn, it, before| {
+        let mut target = before.clone();
+        target.is_offline = true;
+        match target.state() {
+            TargetState::Pending => target.leave_group(),
+            TargetState::Running if target.reason != reasons::CHECKING => {}
+            TargetState::Succeeded if last_seen_at > target.ended_at + it.pace.soak_ms + limits::WATCH => {
+                return;
+            }
+            _ => expect_return(it, &mut target, txn.now),
+        }
+        store::put_target(txn, it, Some(before), &target);
+        if target.state() == TargetState::Running {
+            jobs::withdraw(txn, it, &target);
+        }
+    });
+}
+
+/// Starts the silence timer of a target whose job has succeeded and whose node is offline.
+pub(super) fn expect_return(it: &Rollout, target: &mut Target, now: u64) {
+    if !it.is_cancelled {
+        target.silent_at = now + it.pace.silence_ms;
+    }
+}
+
+/// Fails a batch of the targets whose silence timers have expired.
+pub(super) fn fail_silent(txn: &mut Txn<'_>, it: &mut Rollout) {
+    let now = txn.now;
+    for (at, device_id) in store::silent(txn, it.id, limits::JOB_BATCH) {
+        let Some(target) = store::target(txn, it.id, device_id).filter(|_| at <= now) else {
+            break;
+        };
+        if target.state() == TargetState::Running {
+            // The check waits for the node, or was delivered to it. Its end decides the target's state.
+            store::change(txn, it, &target, |it| it.silent_at = 0);
+            jobs::cancel(txn, it, &target, reasons::SILENT);
+        } else {
+            store::change(txn, it, &target, |it| {
+                it.end(TargetState::Failed, reasons::SILENT, now)
+            });
+        }
+    }
+}
+
+/// Skips the pending targets of a device that was revoked or replaced by another machine, and stops its timers.
+pub(crate) fn on_untrusted(txn: &mut Txn<'_>, device_id: Id, reason: &str) {
+    each_target(txn, device_id, |txn, it, target| {
+        let now = txn.now;
+        match target.state() {
+            TargetState::Pending => {
+                store::change(txn, it, target, |it| it.end(TargetState::Skipped, reason, now))
+            }
+            TargetState::Succeeded => store::change(txn, it, target, |it| it.silent_at = 0),
+            _ => {}
+        }
+    });
+}
+
+/// Pauses every running rollout after a restore, and cancels those that had not begun. The old cluster may have started
+/// any target since the backup, so `once` targets that have not run become unknown.
+pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
+    for mut it in store::all(txn) {
+        it.is_restored = true;
+        if it.state() < State::Running {
+            progress::stop(txn, &mut it, reason, true);
+        } else if it.state().is_open() {
+            progress::pause(txn, &mut it, reason);
+            for device_id in tables::TARGETS.ids(txn, it.id, None, usize::MAX) {
+                doubt(txn, &mut it, device_id);
+            }
+        }
+        save(txn, it);
+    }
+}
+
+fn doubt(txn: &mut Txn<'_>, it: &mut Rollout, device_id: Id) {
+    let running = store::target(txn, it.id, device_id).filter(|it| it.state() == TargetState::Running);
+    if let Some(running) = running {
+        let job = running.dispatch_id.and_then(|id| dispatch::dispatch(txn, id));
+        let may_repeat = job.is_some_and(|job| job.attempt == 0 && job.effect() == Effect::Once);
+        if running.reason == reasons::CHECKING && may_repeat {
+            jobs::cancel(txn, it, &running, reasons::RESTORED);
+        } else {
+            jobs::withdraw(txn, it, &running);
+        }
+    }
+    let effect = nodes::node(txn, device_id).and_then(|node| Some(node.capability(&it.capability)?.effect()));
+    let (now, Some(target)) = (txn.now, store::target(txn, it.id, device_id)) else {
+        return;
+    };
+    if target.state() == TargetState::Pending && effect == Some(Effect::Once) {
+        store::change(txn, it, &target, |target| {
+            (target.is_once, target.may_have_run) = (true, true);
+            target.end(TargetState::Unknown, reasons::RESTORED, now);
+        });
+    } else if target.silent_at != 0 {
+        // The node has not had a chance to reach the new cluster.
+        store::change(txn, it, &target, |target| target.silent_at = 0);
+    }
+}

@@ -1,0 +1,275 @@
+//! [`Target`]: one node's part in a rollout. [`Counts`] sums the targets, and an [`Output`] is a result that they share.
+
+use bytes::Bytes;
+
+use crate::dispatch::Failure;
+use crate::ids::{Digest, Id};
+
+/// The stable words that explain a target's state.
+pub mod reasons {
+    /// Skipped: the access policy does not allow the capability or the check on this node.
+    pub const DENIED: &str = "denied";
+    /// Skipped: the node does not offer the capability or the check.
+    pub const NO_CAPABILITY: &str = "no_capability";
+    /// Skipped: the node is cordoned.
+    pub const CORDONED: &str = "cordoned";
+    /// Skipped: the node was offline when the rollout's time was up.
+    pub const OFFLINE: &str = "offline";
+    /// Skipped: the rollout's time was up before the target's turn.
+    pub const EXPIRED: &str = "expired";
+    /// Skipped, failed or unknown: the rollout or the job was cancelled.
+    pub const CANCELLED: &str = "cancelled";
+    /// Skipped: the device was revoked or removed.
+    pub const REVOKED: &str = "revoked";
+    /// Skipped: another machine has paired as this device.
+    pub const PAIRED_AGAIN: &str = "paired_again";
+    /// Unknown: the capability became `once` after an earlier try, so it is not started again.
+    pub const RAN_BEFORE: &str = "ran_before";
+    /// Unknown: the cluster was restored from a backup, and may have run this `once` target before.
+    pub const RESTORED: &str = "restored";
+    /// Unknown: the node reported nothing before the job's timeout.
+    pub const TIMED_OUT: &str = "timed_out";
+    /// Unknown: the node reconnected without the job.
+    pub const SESSION_LOST: &str = "session_lost";
+    /// Unknown: the job's success arrived after its timeout, so the check did not run.
+    pub const UNCHECKED: &str = "unchecked";
+    /// Failed: the node reported an error.
+    pub const ERROR: &str = "error";
+    /// Failed: the node refused to start the job.
+    pub const REJECTED: &str = "rejected";
+    /// Failed: the job succeeded, but the check did not.
+    pub const CHECK_FAILED: &str = "check_failed";
+    /// Failed: the job succeeded, but then the node disconnected and did not return in time.
+    pub const SILENT: &str = "silent";
+    /// Running: the job succeeded, and the check is waiting or running.
+    pub const CHECKING: &str = "checking";
+}
+
+/// The state of a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
+#[repr(i32)]
+#[derive(strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum TargetState {
+    /// Waiting for its turn.
+    Pending = 0,
+    /// Its job or check is open.
+    Running = 1,
+    /// Its job succeeded, and so did the check if there is one.
+    Succeeded = 2,
+    /// Its job or check failed, or the node fell silent afterwards.
+    Failed = 3,
+    /// Its job may have run, but no outcome is known.
+    Unknown = 4,
+    /// Its job was not started in this try.
+    Skipped = 5,
+}
+
+named!(TargetState);
+
+/// One node's part in a rollout.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Target {
+    /// The node's device id.
+    #[prost(message, required, tag = "1")]
+    pub device_id: Id,
+    /// The device's name when it was selected. The device may be removed before the rollout is.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// The target's state.
+    #[prost(enumeration = "TargetState", tag = "3")]
+    pub state: i32,
+    /// One of [`reasons`]; empty if the state needs no explanation.
+    #[prost(string, tag = "4")]
+    pub reason: String,
+    /// Whether the node has no session. Kept current only while the target is pending or running.
+    #[prost(bool, tag = "5")]
+    pub is_offline: bool,
+    /// The value of the limited label, while the target holds or awaits a place in that value's group.
+    #[prost(string, optional, tag = "6")]
+    pub group: Option<String>,
+    /// Whether the target waits for a place in `group`.
+    #[prost(bool, tag = "7")]
+    pub is_blocked: bool,
+    /// The wave in which the target started, from 1; 0 if it has not started in this try.
+    #[prost(uint32, tag = "8")]
+    pub wave: u32,
+    /// How many times the target was started.
+    #[prost(uint32, tag = "9")]
+    pub tries: u32,
+    /// The open dispatch, or the last one.
+    #[prost(message, optional, tag = "10")]
+    pub dispatch_id: Option<Id>,
+    /// Whether the program may have started on the node, in any try.
+    #[prost(bool, tag = "11")]
+    pub may_have_run: bool,
+    /// Whether the node declared the capability as `once` when the target last started.
+    #[prost(bool, tag = "12")]
+    pub is_once: bool,
+    /// When the target last started.
+    #[prost(uint64, tag = "13")]
+    pub started_at: u64,
+    /// When the target reached its state; 0 while it is pending or running.
+    #[prost(uint64, tag = "14")]
+    pub ended_at: u64,
+    /// When the target fails unless its node reconnects; 0 if it will not.
+    #[prost(uint64, tag = "15")]
+    pub silent_at: u64,
+    /// The key of the [`Output`] with the result or the error.
+    #[prost(message, optional, tag = "16")]
+    pub output: Option<Digest>,
+    /// The key of the [`Output`] with the program's last log lines.
+    #[prost(message, optional, tag = "17")]
+    pub log_tail: Option<Digest>,
+}
+
+impl Target {
+    /// Whether the leader may try to start the target.
+    #[must_use]
+    pub fn is_queued(&self) -> bool {
+        self.state() == TargetState::Pending && !self.is_offline && !self.is_blocked
+    }
+
+    /// Whether a retry would make the target pending again.
+    #[must_use]
+    pub fn is_retriable(&self) -> bool {
+        // Deliberate bug for the fault harness: a retry takes `once` targets that have run.
+        let is_spent = self.is_once && self.may_have_run && !palyra_fault::planted("rollout-once-retried");
+        let is_other_machine = [reasons::REVOKED, reasons::PAIRED_AGAIN].contains(&self.reason.as_str());
+        self.state() > TargetState::Succeeded && !is_spent && !is_other_machine
+    }
+
+    /// The group in which the target occupies a place.
+    pub(crate) fn place(&self) -> Option<&str> {
+        self.group.as_deref().filter(|_| !self.is_blocked)
+    }
+
+    /// The group in which the target waits for a place.
+    pub(crate) fn blocked_in(&self) -> Option<&str> {
+        self.group.as_deref().filter(|_| self.is_blocked)
+    }
+
+    /// Gives up the target's place in its group, or its wait for one.
+    pub(super) fn leave_group(&mut self) {
+        (self.group, self.is_blocked) = (None, false);
+    }
+
+    /// Gives the target a final state.
+    pub(super) fn end(&mut self, state: TargetState, reason: &str, now: u64) {
+        self.set_state(state);
+        (self.reason, self.ended_at, self.silent_at) = (reason.to_owned(), now, 0);
+        self.leave_group();
+        if state == TargetState::Skipped {
+            self.wave = 0;
+        }
+    }
+
+    /// Makes the target pending again.
+    pub(super) fn requeue(&mut self, is_offline: bool) {
+        *self = Target {
+            device_id: self.device_id,
+            name: std::mem::take(&mut self.name),
+            is_offline,
+            tries: self.tries,
+            may_have_run: self.may_have_run,
+            is_once: self.is_once,
+            ..Target::default()
+        };
+    }
+}
+
+/// The numbers of a rollout's targets.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Counts {
+    /// Pending targets.
+    #[prost(uint32, tag = "1")]
+    pub pending: u32,
+    /// Running targets.
+    #[prost(uint32, tag = "2")]
+    pub running: u32,
+    /// Targets that succeeded.
+    #[prost(uint32, tag = "3")]
+    pub succeeded: u32,
+    /// Targets that failed.
+    #[prost(uint32, tag = "4")]
+    pub failed: u32,
+    /// Targets with an unknown outcome.
+    #[prost(uint32, tag = "5")]
+    pub unknown: u32,
+    /// Skipped targets.
+    #[prost(uint32, tag = "6")]
+    pub skipped: u32,
+    /// Pending targets whose node has no session.
+    #[prost(uint32, tag = "7")]
+    pub offline: u32,
+    /// Pending targets that wait for a place in their group.
+    #[prost(uint32, tag = "8")]
+    pub blocked: u32,
+    /// Targets that fail unless their node reconnects.
+    #[prost(uint32, tag = "9")]
+    pub silent: u32,
+    /// Targets that belong to a wave.
+    #[prost(uint32, tag = "10")]
+    pub started: u32,
+    /// Targets that a retry would take.
+    #[prost(uint32, tag = "11")]
+    pub retriable: u32,
+}
+
+impl Counts {
+    /// The number of all targets.
+    #[must_use]
+    pub fn total(&self) -> u32 {
+        self.pending + self.running + self.succeeded + self.failures() + self.skipped
+    }
+
+    /// The number of targets that count towards the failure threshold.
+    #[must_use]
+    pub fn failures(&self) -> u32 {
+        self.failed + self.unknown
+    }
+
+    /// The number of targets that the leader may try to start.
+    #[must_use]
+    pub fn queued(&self) -> u32 {
+        self.pending - self.offline - self.blocked
+    }
+
+    /// Adds a target (`by` is 1) or removes it (`by` is -1).
+    pub(crate) fn count(&mut self, target: &Target, by: i32) {
+        let is_pending = target.state() == TargetState::Pending;
+        let of_state = match target.state() {
+            TargetState::Pending => &mut self.pending,
+            TargetState::Running => &mut self.running,
+            TargetState::Succeeded => &mut self.succeeded,
+            TargetState::Failed => &mut self.failed,
+            TargetState::Unknown => &mut self.unknown,
+            TargetState::Skipped => &mut self.skipped,
+        };
+        let counters = [
+            (of_state, true),
+            (&mut self.offline, is_pending && target.is_offline),
+            (&mut self.blocked, target.is_blocked),
+            (&mut self.silent, target.silent_at != 0),
+            (&mut self.started, target.wave != 0),
+            (&mut self.retriable, target.is_retriable()),
+        ];
+        for (counter, _) in counters.into_iter().filter(|(_, applies)| *applies) {
+            *counter = counter.saturating_add_signed(by);
+        }
+    }
+}
+
+/// A result or a log tail. A rollout stores equal ones once, under their digest.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Output {
+    /// The data. It is only the start if it is shorter than `size`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub bytes: Bytes,
+    /// The size of the whole data.
+    #[prost(uint32, tag = "2")]
+    pub size: u32,
+    /// The error that the node reported.
+    #[prost(message, optional, tag = "3")]
+    pub error: Option<Failure>,
+}
