@@ -80,6 +80,16 @@ fn read(matches: &ArgMatches) -> Cli {
 
 async fn run(cli: Cli) -> Result {
     let global = cli.global;
+    let has_csv = matches!(
+        cli.command,
+        Command::Core(nouns::Command::Rollout(nouns::rollout::Verb::Results(_)))
+    );
+    if global.output == output::Format::Csv && !has_csv {
+        return Err(Failure::usage(
+            "only `palyra rollout results` prints CSV",
+            "use -o json or -o jsonl",
+        ));
+    }
     match cli.command {
         Command::Core(command) => nouns::run(&global, command).await,
         Command::Extra(command) => extras::run(&global, command).await,

@@ -22,6 +22,7 @@ pub(crate) mod node;
 pub(crate) mod operator;
 pub(crate) mod pairing;
 pub(crate) mod policy;
+pub(crate) mod rollout;
 pub(crate) mod run;
 pub(crate) mod secret;
 pub(crate) mod token;
@@ -45,6 +46,9 @@ crate::shared::registry::commands! {
         /// List, follow and cancel jobs (calls of a capability on a node)
         #[command(subcommand, alias = "jobs")]
         Job(job::Verb) => job::run,
+        /// Run a capability on many nodes, in waves and with a failure threshold
+        #[command(subcommand, alias = "rollouts")]
+        Rollout(rollout::Verb) => rollout::run,
         /// Run tools in a sandbox on workers, with input and output files
         #[command(subcommand, alias = "runs")]
         Run(run::Verb) => run::run,

@@ -60,6 +60,9 @@ impl Key {
     /// Validates `value` and returns the form in which it is stored.
     fn check(self, value: &str) -> std::result::Result<String, String> {
         match self {
+            Key::Output if value.eq_ignore_ascii_case("csv") => {
+                Err("most commands cannot print CSV".to_owned())
+            }
             Key::Output => Format::from_str(value, true).map(|_| value.to_ascii_lowercase()),
             Key::Color => Color::from_str(value, true).map(|_| value.to_ascii_lowercase()),
             Key::TimeZone => zone_named(value).map(|_| value.to_owned()),

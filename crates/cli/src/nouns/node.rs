@@ -39,13 +39,15 @@ pub(crate) enum Verb {
         /// The node's name, id, or id prefix
         node: String,
     },
-    /// Run a capability on a node and print its result
+    /// Run a capability on a node, or on a selection of nodes, and print the result
     #[command(
         after_help = "Example:\n  palyra node invoke web-1 echo --input '{\"hello\":1}'\n  \
              palyra node invoke web-1 logs.summary --input @query.json --timeout 2m\n  \
+             palyra node invoke -l site=brno system.health\n  \
              make-query | palyra node invoke web-1 logs.summary --input -\n\n\
              --timeout sets the job's deadline. Default: 30s, or more if the capability has a longer timeout.\n\
              Ctrl-C stops waiting but does not cancel the job. To cancel it: palyra job cancel ID.\n\
+             With -l or --all, this is the short form of `palyra rollout start`, and has its exit codes.\n\
              Exit codes: 0 succeeded, 1 failed, 6 rejected, 7 cancelled or never sent to the node, 13 timed out, \
              session lost or still running"
     )]

@@ -10,6 +10,7 @@ use palyra_proto::common::v1::Query;
 use palyra_proto::dispatch::v1::ListRequest;
 use palyra_proto::node::v1::{ListDevicesRequest, ListNodesRequest};
 use palyra_proto::pairing::v1::{ListCodesRequest, ListRequestsRequest};
+use palyra_proto::rollout::v1::ListRolloutsRequest;
 use palyra_proto::run::v1::{ListLeasesRequest, ListRunsRequest};
 use palyra_proto::task::v1::ListTasksRequest;
 use palyra_proto::worker::v1::ListWorkersRequest;
@@ -33,6 +34,7 @@ pub(crate) enum Kind {
     Operator,
     Pairing,
     Replica,
+    Rollout,
     Run,
     Schedule,
     Secret,
@@ -58,7 +60,8 @@ impl Kind {
             ("journal", "subject") => Kind::Device,
             // Jobs that wait for consent are listed by the node itself, so the cluster cannot look them up.
             ("node", "id") => return None,
-            ("node" | "policy", "capability") => Kind::Capability,
+            ("node" | "policy" | "rollout", "capability") | ("rollout", "check") => Kind::Capability,
+            (_, "rollout") => Kind::Rollout,
             (_, "node") => Kind::Node,
             (_, "device") => Kind::Device,
             (_, "worker") => Kind::Worker,
@@ -174,6 +177,14 @@ async fn tasks(client: &Client) -> Result<Vec<Resource>> {
     )))
 }
 
+async fn rollouts(client: &Client) -> Result<Vec<Resource>> {
+    let mut found: Vec<Resource> = all!(client.list_rollouts(ListRolloutsRequest {}).rollouts, |it| known(
+        it.id, it.name, it.state
+    ));
+    found.reverse();
+    Ok(found)
+}
+
 /// Lists all resources of `kind`, oldest first if they have a creation time.
 pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
     let every = || "all".to_owned();
@@ -203,6 +214,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
             String::new(),
             format!("{} {}", run.tool, run.state)
         )),
+        Kind::Rollout => rollouts(client).await?,
         Kind::Task => tasks(client).await?,
         Kind::Lease => all!(
             client.list_leases(ListLeasesRequest { state: every() }).leases,

@@ -8,11 +8,12 @@ mod ask;
 #[cfg(test)]
 pub(crate) mod check;
 pub(crate) mod clock;
+pub(crate) mod csv;
 pub(crate) mod escape;
 pub(crate) mod table;
 pub(crate) mod time;
 mod view;
-mod wire;
+pub(crate) mod wire;
 
 use std::io::{IsTerminal, Write};
 
@@ -47,6 +48,8 @@ pub(crate) enum Format {
     Toml,
     /// Only names or ids, one per line
     Name,
+    /// Comma-separated values. Only for `palyra rollout results`
+    Csv,
 }
 
 impl Format {
@@ -301,7 +304,7 @@ impl Out {
             )),
             Format::Yaml => self.write(&format!("---\n{}", yaml(item)?)),
             Format::Name => self.write(&name_line(&item.key())),
-            Format::Json | Format::Jsonl | Format::Toml => self.write(&json_line(item)?),
+            Format::Json | Format::Jsonl | Format::Toml | Format::Csv => self.write(&json_line(item)?),
         }
     }
 
@@ -310,7 +313,7 @@ impl Out {
             Format::Yaml => yaml(item),
             Format::Jsonl => json_line(item),
             Format::Toml => toml_text(item),
-            Format::Table | Format::Wide | Format::Json | Format::Name => pretty(item),
+            Format::Table | Format::Wide | Format::Json | Format::Name | Format::Csv => pretty(item),
         }
     }
 
@@ -349,11 +352,12 @@ pub(crate) fn note(text: &str) {
 
 /// Prints a failure on standard error.
 pub(crate) fn report(failure: Failure, format: Format) {
-    let Some(text) = failure.render(!format.is_table()) else {
+    let is_text = format.is_table() || format == Format::Csv;
+    let Some(text) = failure.render(!is_text) else {
         return;
     };
     // Sanitise the message, because it may quote untrusted text from nodes and servers.
-    let text = if format.is_table() {
+    let text = if is_text {
         table::harmless(&text)
     } else {
         table::harmless_json(text)

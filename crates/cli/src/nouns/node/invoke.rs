@@ -1,47 +1,56 @@
-//! `palyra node invoke`: starts a job on one node and prints its result.
+//! `palyra node invoke`: starts a job on one node and prints its result. With `-l` or `--all`, it starts a rollout.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use palyra_client::Client;
 use palyra_proto::dispatch::v1::{DispatchInfo, InvokeRequest};
+use palyra_proto::rollout::v1::RolloutSpec;
+use palyra_state::labels::Selector;
 use tokio::time::Instant;
 
 use crate::nouns::job::{
     JobView, LogEvent, answer, follow, interrupted, is_finished, report_event, report_state, wait_for_end,
 };
+use crate::nouns::rollout::start::{selector, short_form};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
-use crate::shared::output::time::millis;
+use crate::shared::input::InputArgs;
+use crate::shared::output::time::{millis, parse_limit};
 use crate::shared::output::{Out, Source, note};
 use crate::shared::values::one_of;
 use crate::shared::wait::{INTERRUPTED, interrupt};
 
 /// Extra time to wait after the job's deadline, so that the command can report the cluster's timeout.
 const GRACE: Duration = Duration::from_secs(2);
-/// The maximum input size that the CLI reads. The cluster enforces a smaller limit, with its own error.
-const INPUT_MAX: u64 = 16 * 1024 * 1024;
 
 /// The options of `palyra node invoke`.
 #[derive(Debug, Args)]
+#[command(
+    group = ArgGroup::new("many")
+        .args(["labels", "all"])
+        .conflicts_with_all(["capability", "follow", "priority", "retries"]),
+    override_usage = "palyra node invoke [OPTIONS] <NODE> <CAPABILITY>\n       \
+        palyra node invoke [OPTIONS] <-l SELECTOR|--all> <CAPABILITY>"
+)]
 pub(crate) struct Invoke {
-    /// The node's name, id, or id prefix
+    /// The node's name, id, or id prefix. Omit it with -l or --all
     node: String,
     /// The capability to invoke, as listed by `palyra node describe`
-    capability: String,
-    /// The job's input: JSON, @FILE, or - for standard input. Default: {}
-    #[arg(
-        long,
-        visible_aliases = ["params", "payload"],
-        value_name = "JSON",
-        conflicts_with = "input_file",
-        allow_hyphen_values = true
-    )]
-    input: Option<String>,
-    /// Read the job's input from this file. Use - for standard input
-    #[arg(long, value_name = "FILE")]
-    input_file: Option<PathBuf>,
+    #[arg(required_unless_present = "many")]
+    capability: Option<String>,
+    /// Run on all nodes with these labels or facts, as a rollout. Examples: role=web,site!=brno; fact.os=debian
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    labels: Vec<Selector>,
+    /// Run on all nodes, as a rollout
+    #[arg(long)]
+    all: bool,
+    /// How long to wait for an offline node, up to 30d. --timeout then counts from the job's delivery. Default: 10m
+    /// with -l or --all; otherwise --timeout includes the wait
+    #[arg(long, visible_alias = "deliver-within", value_name = "DURATION", value_parser = parse_limit)]
+    until: Option<Duration>,
+    #[command(flatten)]
+    input: InputArgs,
     /// Wait for the job's result. This is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
@@ -65,52 +74,29 @@ pub(crate) struct Invoke {
     retries: Option<u32>,
 }
 
-fn input(invoke: &Invoke) -> Result<Vec<u8>> {
-    // `@FILE` and `-` cannot be confused with inline JSON, which never starts with `@` and is never just `-`.
-    let named = invoke.input.as_deref().and_then(|text| match text {
-        "-" => Some(Path::new("-")),
-        _ => text.strip_prefix('@').map(Path::new),
-    });
-    let (text, origin) = match (named.or(invoke.input_file.as_deref()), &invoke.input) {
-        (Some(path), _) => read_input(path, INPUT_MAX)?,
-        (None, Some(text)) => (
-            text.trim_start_matches('\u{feff}').to_owned(),
-            "--input".to_owned(),
-        ),
-        (None, None) => ("{}".to_owned(), String::new()),
-    };
-    match serde_json::from_str::<serde::de::IgnoredAny>(&text) {
-        Ok(_) => Ok(text.into_bytes()),
-        Err(error) => {
-            let next = "inputs are JSON; quote them for the shell: --input '{\"key\":\"value\"}'";
-            Err(Failure::usage(
-                format!("{origin} is not valid JSON: {error}"),
-                next,
-            ))
-        }
-    }
-}
-
-/// Returns the text of a file, or of standard input for `-`, and its name for messages.
-pub(crate) fn read_input(path: &Path, limit: u64) -> Result<(String, String)> {
-    let origin = if path == Path::new("-") {
-        Path::new("standard input")
-    } else {
-        path
-    };
-    let text = palyra_host::text::read_argument(path, limit)
-        .map_err(|error| Failure::file("read", origin, &error))?;
-    Ok((text, origin.display().to_string()))
-}
-
 /// Submits the job, waits for it unless `--no-wait` is given, and prints the result.
 pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Result {
-    let payload = input(&invoke)?;
+    let payload = invoke.input.read()?;
     let wait = !invoke.no_wait;
+    let Some(capability) = invoke.capability else {
+        let spec = RolloutSpec {
+            // With a selection, the only positional argument is the capability.
+            capability: invoke.node,
+            input: payload.into(),
+            selector: selector(&invoke.labels),
+            all: invoke.all,
+            until_ms: invoke.until.map_or(0, millis),
+            ..RolloutSpec::default()
+        };
+        return short_form(global, client, spec, wait).await;
+    };
+    if invoke.until.is_some() {
+        crate::nouns::approval::require_binding(client, "--until").await?;
+    }
     let request = InvokeRequest {
         request_id: global.request_id(),
         device_id: invoke.node.clone(),
-        capability: invoke.capability,
+        capability,
         payload: payload.into(),
         timeout_ms: global.timeout.map_or(0, millis),
         // Submit without waiting, so that an unavailable cluster is reported quickly, not after the job's deadline.
@@ -118,6 +104,7 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
         priority: invoke.priority.clone(),
         max_attempts: invoke.retries.map_or(0, |retries| retries.saturating_add(1)),
         omit_payload: true,
+        deliver_within_ms: invoke.until.map_or(0, millis),
     };
     let payload = request.payload.clone();
     let again = |id: &str| format!("the same command with --request-id {id}, or: palyra job ls");
@@ -137,7 +124,8 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
     if wait && !is_finished(&dispatch.state) {
         let duplicate = source.duplicate;
         let id = dispatch.id.clone();
-        let allowed = dispatch.deadline_at_ms.saturating_sub(dispatch.submitted_at_ms);
+        let allowed =
+            dispatch.deadline_at_ms.saturating_sub(dispatch.submitted_at_ms) + dispatch.run_timeout_ms;
         let until = Instant::now() + Duration::from_millis(allowed) + GRACE;
         let ended = tokio::select! {
             ended = end_of(client, dispatch, source, until, invoke.follow) => ended,
@@ -205,7 +193,7 @@ fn print(out: Out, view: &JobView, source: Source, wait: bool, node: &str) -> Re
         }
     }
     if out_of_time {
-        note("  for more time: --timeout 5m");
+        note(&format!("  {}", view.more_time()));
     }
     if !is_finished(&view.state) {
         note(&format!(
@@ -216,53 +204,4 @@ fn print(out: Out, view: &JobView, source: Source, wait: bool, node: &str) -> Re
         note(&format!("  {}", view.caveat()));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn invoke(input: Option<&str>, file: Option<&Path>) -> Invoke {
-        Invoke {
-            node: String::new(),
-            capability: String::new(),
-            input: input.map(str::to_owned),
-            input_file: file.map(Path::to_owned),
-            wait: false,
-            no_wait: false,
-            follow: false,
-            priority: String::new(),
-            retries: None,
-        }
-    }
-
-    #[test]
-    fn job_input_is_validated_as_json_before_it_is_sent() {
-        assert_eq!(input(&invoke(None, None)).unwrap(), b"{}");
-        assert_eq!(input(&invoke(Some("[1]"), None)).unwrap(), b"[1]");
-        for bad in ["", "{", "{} {}", "nope"] {
-            assert_eq!(
-                input(&invoke(Some(bad), None)).unwrap_err().exit_code(),
-                2,
-                "{bad:?}"
-            );
-        }
-        let missing = input(&invoke(None, Some(Path::new("/does/not/exist")))).unwrap_err();
-        assert_eq!(missing.exit_code(), 8);
-    }
-
-    #[test]
-    fn job_input_can_be_read_from_a_file() {
-        let file = std::env::temp_dir().join(format!("palyra-input-{}", palyra_client::new_ulid()));
-        let named = format!("@{}", file.display());
-        std::fs::write(&file, "\u{feff}{\"a\":1}").unwrap();
-        assert_eq!(input(&invoke(Some(&named), None)).unwrap(), b"{\"a\":1}");
-        assert_eq!(input(&invoke(None, Some(&file))).unwrap(), b"{\"a\":1}");
-        std::fs::write(&file, b"\"\xff\"").unwrap();
-        let failure = input(&invoke(Some(&named), None)).unwrap_err();
-        assert_eq!(failure.exit_code(), 2, "what is no text is no JSON");
-        std::fs::remove_file(&file).unwrap();
-        assert_eq!(input(&invoke(Some(&named), None)).unwrap_err().exit_code(), 8);
-        assert_eq!(input(&invoke(Some("-1"), None)).unwrap(), b"-1");
-    }
 }

@@ -9,8 +9,8 @@ use palyra_proto::run::v1::{Limits, StartRequest, WorkspaceScope};
 use palyra_state::labels::Selector;
 
 use super::files;
-use crate::nouns::node::invoke::read_input;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::input::read_input;
 use crate::shared::output::time::{millis, parse_limit};
 use crate::shared::values::{one_of, parse_label, parse_size};
 

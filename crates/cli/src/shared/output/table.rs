@@ -242,7 +242,7 @@ fn squeeze(widths: &mut [usize], texts: &[usize], least: &[usize], room: usize) 
 }
 
 /// Truncates `text` to `width`, ending it with an ellipsis.
-fn cut(text: &mut String, width: usize) {
+pub(crate) fn cut(text: &mut String, width: usize) {
     if text.width() <= width {
         return;
     }

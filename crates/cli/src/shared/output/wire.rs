@@ -35,6 +35,18 @@ impl<M: Message> Serialize for Wire<'_, M> {
     }
 }
 
+/// Serialises a message that is a field of a view, as the HTTP API does.
+pub(crate) fn nested<S: Serializer>(
+    message: &Option<impl Message>,
+    to: S,
+) -> std::result::Result<S::Ok, S::Error> {
+    // The form for YAML suits every serialiser.
+    message
+        .as_ref()
+        .map(|message| Wire(message, Format::Yaml))
+        .serialize(to)
+}
+
 impl Out {
     /// Prints a page of protobuf messages in any format. `-o name` prints the first column.
     pub(crate) fn messages<M: Message>(self, items: &[M], fields: &[Field<M>], source: Source) -> Result {
@@ -43,6 +55,20 @@ impl Out {
             self.age_note(source);
         }
         Ok(())
+    }
+
+    /// Prints one page of a long table. Pass an empty `widths` at first to print the header, and reuse it to keep the
+    /// columns aligned.
+    pub(crate) fn table_page<M>(self, items: &[M], fields: &[Field<M>], widths: &mut Vec<usize>) -> Result {
+        let (now_ms, titles) = (wall_ms(), widths.is_empty());
+        let rows = Vec::from_iter(items.iter().map(|item| cells(fields, item, now_ms)));
+        self.write(&table::draw_on(
+            &columns(fields),
+            &rows,
+            self.style,
+            titles,
+            widths,
+        ))
     }
 
     /// Prints one protobuf message in any format. The table formats show `facts`, one `name: value` per line.
@@ -63,7 +89,7 @@ impl Out {
             )),
             Format::Name => Ok(rows.map(|row| name_line(&row[0])).collect()),
             Format::Jsonl => items.iter().map(json_line).collect(),
-            Format::Json | Format::Yaml | Format::Toml => self.render(&List { items, source }),
+            Format::Json | Format::Yaml | Format::Toml | Format::Csv => self.render(&List { items, source }),
         }
     }
 }

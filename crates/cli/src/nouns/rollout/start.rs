@@ -1,0 +1,190 @@
+//! Starts a rollout: `palyra rollout start` with its preview, and the short form `palyra node invoke -l`.
+//!
+//! Invariant: a rollout that the user confirmed never runs on more nodes than the preview showed.
+
+use std::time::Duration;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+use palyra_client::{Class, Client};
+use palyra_proto::rollout::v1::{PreviewRolloutRequest, RolloutSpec, StartRolloutRequest};
+use palyra_state::labels::Selector;
+
+use super::follow::{self, Patience};
+use super::view;
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::input::InputArgs;
+use crate::shared::output::time::millis;
+use crate::shared::output::{clock, confirm, note, table};
+use crate::shared::pace::PaceArgs;
+use crate::shared::wait::{INTERRUPTED, interrupt};
+
+/// How long offline nodes get their turn in the short form by default. A one-off command should not run days later.
+const SHORT_UNTIL: Duration = Duration::from_secs(10 * 60);
+
+/// The options of `palyra rollout start`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("targets").required(true).args(["labels", "all", "node"]))]
+pub(crate) struct Start {
+    /// The capability to run, as listed by `palyra node describe`
+    capability: String,
+    /// Run on the nodes with these labels or facts. Examples: role=web,site!=brno; fact.os=debian. If repeated, all
+    /// selectors must match
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    labels: Vec<Selector>,
+    /// Run on all nodes
+    #[arg(long)]
+    all: bool,
+    /// Run on these nodes: names, ids or id prefixes
+    #[arg(
+        long,
+        alias = "nodes",
+        value_name = "NAME",
+        num_args = 1..,
+        value_delimiter = ',',
+        value_parser = NonEmptyStringValueParser::new(),
+        conflicts_with = "follow_selector"
+    )]
+    node: Vec<String>,
+    #[command(flatten)]
+    input: InputArgs,
+    /// The rollout's name. Default: the capability and a number
+    #[arg(long)]
+    name: Option<String>,
+    /// Show which nodes would be selected, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Exit as soon as the rollout is accepted, without waiting for its results
+    #[arg(long)]
+    no_wait: bool,
+    /// Start without a preview and without asking for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    pace: PaceArgs,
+    /// The time zone of --window, such as Europe/Prague or local. Default: UTC
+    #[arg(long, requires = "window")]
+    zone: Option<String>,
+}
+
+impl Start {
+    pub(super) async fn run(self, global: &Global, client: &Client) -> Result {
+        let mut spec = RolloutSpec {
+            capability: self.capability,
+            input: self.input.read()?.into(),
+            selector: selector(&self.labels),
+            all: self.all,
+            nodes: self.node,
+            zone: zone_name(self.zone.unwrap_or_default())?,
+            timeout_ms: global.timeout.map_or(0, millis),
+            ..RolloutSpec::default()
+        };
+        self.pace.fill(&mut spec);
+        let mut max_targets = 0;
+        if self.dry_run || !self.yes {
+            let request = PreviewRolloutRequest {
+                read: None,
+                spec: Some(spec.clone()),
+            };
+            let preview = client.preview_rollout(request).await?;
+            if preview.total == 0 && !spec.follow_selector {
+                return Err(no_match(&spec));
+            }
+            let facts = view::preview(&preview);
+            if self.dry_run {
+                return global.out().message(&preview, preview.read.into(), &facts);
+            }
+            note(table::facts(&facts).trim_end());
+            let what = format!("{} will run on {}", spec.capability, view::nodes(preview.total));
+            confirm(&what, "the same command")?;
+            max_targets = preview.total;
+        }
+        let request = StartRolloutRequest {
+            request_id: global.request_id(),
+            name: self.name.unwrap_or_default(),
+            spec: Some(spec),
+            max_targets,
+        };
+        let patience = (!self.no_wait).then_some(Patience::Unlimited);
+        submit(global, client, request, patience).await
+    }
+}
+
+/// Runs `palyra node invoke -l` or `--all`, which neither asks nor waits long for offline nodes.
+pub(crate) async fn short_form(
+    global: &Global,
+    client: &Client,
+    mut spec: RolloutSpec,
+    wait: bool,
+) -> Result {
+    spec.timeout_ms = global.timeout.map_or(0, millis);
+    if spec.until_ms == 0 {
+        spec.until_ms = millis(SHORT_UNTIL);
+    }
+    let request = StartRolloutRequest {
+        request_id: global.request_id(),
+        spec: Some(spec),
+        ..StartRolloutRequest::default()
+    };
+    let done = submit(global, client, request, wait.then_some(Patience::OnlineNodes)).await;
+    done.map_err(super::explain_old_replica)
+}
+
+/// The text of all given selectors, combined with AND.
+pub(crate) fn selector(labels: &[Selector]) -> String {
+    let all = labels.iter().cloned().fold(Selector::default(), Selector::and);
+    all.to_string()
+}
+
+/// The error for a selection without nodes.
+pub(super) fn no_match(spec: &RolloutSpec) -> Failure {
+    let message = match spec.selector.as_str() {
+        "" => "the cluster has no nodes".to_owned(),
+        selector => format!("no node matches {selector}"),
+    };
+    Failure::local(Class::NotFound, message, "to list all: palyra node ls -o wide")
+}
+
+/// Resolves the zone `local` to its IANA name, because a replica does not know this machine's zone.
+fn zone_name(typed: String) -> Result<String> {
+    if !typed.eq_ignore_ascii_case("local") {
+        return Ok(typed);
+    }
+    let zone = clock::zone_named(&typed).ok();
+    let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
+    name.ok_or_else(|| {
+        Failure::usage(
+            "this machine's time zone has no name",
+            "name a zone: --zone Europe/Prague",
+        )
+    })
+}
+
+/// Starts the rollout, and waits for it unless `patience` is `None`.
+async fn submit(
+    global: &Global,
+    client: &Client,
+    request: StartRolloutRequest,
+    patience: Option<Patience>,
+) -> Result {
+    let again = |id: &str| format!("the same command with --request-id {id}, or: palyra rollout ls");
+    let request_id = request.request_id.clone();
+    let change = tokio::select! {
+        change = client.start_rollout(request) => change.map_err(|error| Failure::from(error).with_recheck(again))?,
+        () = interrupt() => {
+            note(&format!("interrupted; the rollout may have been accepted: {}", again(&request_id)));
+            return Err(Failure::Silent(INTERRUPTED));
+        }
+    };
+    let name = change
+        .rollout
+        .as_ref()
+        .map(|it| it.name.clone())
+        .unwrap_or_default();
+    let Some(patience) = patience else {
+        return view::print_change(global.out(), &change, &name);
+    };
+    note(&format!("started rollout {name}"));
+    follow::after_change(global.out(), client, change, &name, patience).await
+}
