@@ -21,6 +21,8 @@ mod presence;
 mod read;
 mod report;
 mod revoke;
+mod rollout;
+mod salt;
 mod sim;
 mod snapshot;
 mod soak;
@@ -57,6 +59,8 @@ Examples:
   palyra-bench read --linearizable --against etcd --clients 256
   palyra-bench takeover --against etcd --kills 20 --transfers 20
   palyra-bench growth --nodes 1000,100000,1000000 --against etcd --dir /var/tmp/palyra-growth
+  palyra-bench rollout --nodes 10000 --sizes 1000,100000
+  palyra-bench salt --agents 25
   palyra-bench soak --time 600s
   palyra-bench targets --against etcd --dir /var/tmp/palyra-growth
   palyra-bench lease --time 60s --workers 30 --slots 4 --runs 3000 --kill --pause
@@ -100,6 +104,10 @@ enum Command {
     Takeover(takeover::Args),
     /// Measure job latency from invoke to result on an idle cluster, and its components
     Dispatch(dispatch::Args),
+    /// Measure the log entries and CPU time of a rollout, compared with single jobs and at two sizes
+    Rollout(rollout::Args),
+    /// Measure the time to run a trivial program on every agent, compared with Salt
+    Salt(salt::Args),
     /// Measure pairing, from ticket creation to the issued certificate
     Pair(pairing::Args),
     /// Measure how the number of registered nodes affects writes, memory and replica startup
@@ -170,6 +178,8 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Heartbeat(args) => Box::pin(heartbeat::run(args, keep)).await,
         Command::Takeover(args) => Box::pin(takeover::run(args, keep)).await,
         Command::Dispatch(args) => Box::pin(dispatch::run(args, keep)).await,
+        Command::Rollout(args) => Box::pin(rollout::run(args, keep)).await,
+        Command::Salt(args) => Box::pin(salt::run(args, keep)).await,
         Command::Pair(args) => Box::pin(pairing::run(args, keep)).await,
         Command::Growth(args) => Box::pin(growth::run(args, keep)).await,
         Command::Lists(args) => Box::pin(lists::run(args, keep)).await,

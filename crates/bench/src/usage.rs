@@ -62,6 +62,13 @@ impl Usage {
     }
 }
 
+/// Returns a process's CPU time so far. Unlike [`Usage::cpu`], it is not rounded to clock ticks.
+pub(crate) fn cpu_time(pid: u32) -> Result<Duration> {
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(i32::try_from(pid)?));
+    let time = clock.and_then(nix::time::clock_gettime);
+    Ok(time.with_context(|| format!("process {pid} has exited"))?.into())
+}
+
 /// The columns that [`cells`] fills.
 pub(crate) const COLUMNS: [&str; 4] = ["process", "cpu_percent", "resident_mib", "anonymous_mib"];
 

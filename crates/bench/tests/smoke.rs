@@ -1,9 +1,10 @@
 //! Short end-to-end runs of the benchmarks on three real replicas: a fleet of fifty nodes, and each comparison
 //! workload.
 //!
-//! They need `palyrad` and `palyra` next to the bench program: `cargo build --workspace --bins`.
+//! They need `palyrad`, `palyra` and `palyra-populate` next to the bench program: `cargo build --workspace --bins`.
 #![allow(clippy::unwrap_used)]
 
+use std::io::Write as _;
 use std::process::Command;
 
 use serde_json::Value;
@@ -107,4 +108,50 @@ fn dispatch_benchmark_reports_latency_components() {
     let counts = report["took"].as_array().unwrap().iter().map(|row| &row["count"]);
     assert_eq!(counts.collect::<Vec<_>>(), [6, 6, 6, 6]);
     assert!(report["ratio"]["p50_us"].as_f64().unwrap() > 0.0, "{report}");
+}
+
+#[test]
+#[ignore = "takes a minute: ./tests/run --full"]
+fn rollout_benchmark_measures_both_parts_and_finds_all_records() {
+    let report = measured("rollout --nodes 60 --sizes 50,200 --rounds 1 --quiet 1");
+    let costs = report["per_target"].as_array().unwrap();
+    let work: Vec<&Value> = costs.iter().map(|row| &row["work"]).collect();
+    assert_eq!(
+        work,
+        ["single jobs", "rollout", "rollouts of 50", "rollouts of 200"]
+    );
+    assert!(
+        costs.iter().all(|row| row["raw_cpu_us"].as_f64() > Some(0.0)),
+        "{report}"
+    );
+    let entries = |at: usize| costs[at]["entries_per_1000"].as_f64().unwrap();
+    assert!(entries(0) >= 2_000.0 && entries(1) < entries(0), "{report}");
+    // The targets for cost start with "a", and apply only to the full sizes.
+    let promises = report["promises"].as_array().unwrap().iter();
+    let of_records = promises.filter(|it| !it["promise"].as_str().unwrap().starts_with("a "));
+    assert_eq!(
+        of_records.map(|it| &it["kept"]).collect::<Vec<_>>(),
+        [true; 7],
+        "{report}"
+    );
+}
+
+#[test]
+#[ignore = "takes a minute, and installs Salt: ./tests/run --full"]
+fn salt_benchmark_times_both_systems() {
+    let report = measured("salt --agents 2 --rounds 1");
+    if let Some(reason) = report["skipped"].as_str() {
+        // Bypass the test harness's capture, so that `./tests/run` counts the skip.
+        let reason = reason.replace('\n', " ");
+        return writeln!(
+            std::io::stdout(),
+            "skipped: salt_benchmark_times_both_systems: {reason}"
+        )
+        .unwrap();
+    }
+    assert_eq!(
+        (&report["agents"], report["rounds"].as_array().unwrap().len()),
+        (&2.into(), 1)
+    );
+    assert!(report["times_faster"].as_f64().unwrap() > 0.0, "{report}");
 }

@@ -45,18 +45,9 @@ impl Machine {
         std::fs::create_dir_all(&folder)?;
         std::fs::write(&log, "")?;
         write_file(&program, PROGRAM, 0o755)?;
-        let capabilities = folder.join("capabilities.toml");
-        std::fs::write(&capabilities, capabilities_of(&program))?;
-        let ticket = folder.join("ticket");
-        write_file(&ticket, &pairing::mint_ticket(client, "").await?, 0o600)?;
-        let mut command = Command::new(&cluster.programs.palyra);
-        command.args(["node", "run", "--name", &name, "--transport", transport]);
-        command.arg("--data-dir").arg(folder.join("data"));
-        command.arg("--ticket-file").arg(ticket);
-        command.arg("--capabilities").arg(capabilities);
-        let mut agent = cluster.spawn(&name, command.env("BENCH_LOG", &log))?;
-        approve(client, &name, &mut agent).await?;
-        let node = online(client, &name).await?;
+        let mut command = command(cluster, client, &name, &capabilities_of(&program)).await?;
+        command.args(["--transport", transport]).env("BENCH_LOG", &log);
+        let (agent, node) = start(cluster, client, &name, &mut command).await?;
         Ok(Machine {
             device_id: node.device_id,
             transport,
@@ -76,6 +67,38 @@ impl Machine {
             std::fs::read_to_string(&self.log).with_context(|| format!("no {}", self.log.display()))?;
         Ok(count(&text))
     }
+}
+
+/// Builds the command of an agent with a new ticket. `capabilities` is the text of its capabilities file.
+pub(crate) async fn command(
+    cluster: &Cluster,
+    client: &Client,
+    name: &str,
+    capabilities: &str,
+) -> Result<Command> {
+    let dir = cluster.dir().join(name);
+    let (file, ticket) = (dir.join("capabilities.toml"), dir.join("ticket"));
+    std::fs::create_dir_all(&dir)?;
+    std::fs::write(&file, capabilities)?;
+    write_file(&ticket, &pairing::mint_ticket(client, "").await?, 0o600)?;
+    let mut command = Command::new(&cluster.programs.palyra);
+    command.args(["node", "run", "--name", name]);
+    command.arg("--data-dir").arg(dir.join("data"));
+    command.arg("--ticket-file").arg(ticket);
+    command.arg("--capabilities").arg(file);
+    Ok(command)
+}
+
+/// Starts an agent, approves its pairing request, and waits until it is online.
+pub(crate) async fn start(
+    cluster: &Cluster,
+    client: &Client,
+    name: &str,
+    command: &mut Command,
+) -> Result<(Process, NodeInfo)> {
+    let mut agent = cluster.spawn(name, command)?;
+    approve(client, name, &mut agent).await?;
+    Ok((agent, online(client, name).await?))
 }
 
 fn check(agent: &mut Process) -> Result<()> {

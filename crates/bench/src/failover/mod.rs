@@ -4,7 +4,7 @@
 //! Latency is measured from the scheduled send time. A request with an unknown outcome is retried with the same request
 //! id.
 
-mod agent;
+pub(crate) mod agent;
 mod tally;
 
 use std::collections::BTreeMap;

@@ -29,7 +29,7 @@ const ENTRIES_PER_SECOND: f64 = 5.0;
 /// Delay before measuring, so that startup work can finish.
 const SETTLE: Duration = Duration::from_secs(5);
 /// Timeout for all nodes to attach. It is long because thousands of handshakes compete with the load for CPU.
-const ATTACH: Duration = Duration::from_secs(900);
+pub(crate) const ATTACH: Duration = Duration::from_secs(900);
 /// Number of nodes that receive a job, and the jobs per second.
 const REACHED: usize = 200;
 const REACHED_PER_SECOND: f64 = 20.0;
@@ -57,21 +57,20 @@ pub(crate) struct Args {
     no_faults: bool,
 }
 
-impl Args {
-    /// Returns replica settings with raised connection limits, because all nodes share one address.
-    fn settings(&self) -> Result<Settings> {
-        let connections = u64::from(self.nodes) * 2 + 1_000;
-        let quic = connections.min(100_000);
-        let mut text = format!(
-            "[limits]\nconnections = {connections}\nconnections_per_source = {connections}\nhandshakes = 1024\n\
-             [quic]\nconnections = {quic}\nper_source = {quic}\n"
-        );
-        if let Some(seconds) = self.heartbeat {
-            let timeout = seconds * 7 / 2 + 1;
-            text += &format!("[timers]\nheartbeat = \"{seconds}s\"\nheartbeat_timeout = \"{timeout}s\"\n");
-        }
-        Ok(text.parse()?)
+/// Returns replica settings with raised connection limits, because all nodes share one address. `heartbeat` is in
+/// seconds.
+pub(crate) fn settings(nodes: u32, heartbeat: Option<u64>) -> Result<Settings> {
+    let connections = u64::from(nodes) * 2 + 1_000;
+    let quic = connections.min(100_000);
+    let mut text = format!(
+        "[limits]\nconnections = {connections}\nconnections_per_source = {connections}\nhandshakes = 1024\n\
+         [quic]\nconnections = {quic}\nper_source = {quic}\n"
+    );
+    if let Some(seconds) = heartbeat {
+        let timeout = seconds * 7 / 2 + 1;
+        text += &format!("[timers]\nheartbeat = \"{seconds}s\"\nheartbeat_timeout = \"{timeout}s\"\n");
     }
+    Ok(text.parse()?)
 }
 
 /// The state of a running benchmark.
@@ -138,7 +137,8 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
 
 /// Pairs the nodes and restarts the replicas to clear their memory. Returns the cluster and the identities.
 async fn prepare(args: &Args, nodes: usize, report: &mut Report) -> Result<(Cluster, Vec<Identity>)> {
-    let mut cluster = Cluster::start(args.dir.as_deref(), Network::loopback()?, 3, args.settings()?).await?;
+    let settings = settings(args.nodes, args.heartbeat)?;
+    let mut cluster = Cluster::start(args.dir.as_deref(), Network::loopback()?, 3, settings).await?;
     say(&format!("a cluster of three runs in {}", cluster.dir().display()));
     let began = Instant::now();
     let credentials = pair(&cluster, nodes).await?;

@@ -42,6 +42,16 @@ impl Grown {
     /// Starts the cluster of this size under `parent`, creating it if needed. Without `parent`, uses a temporary
     /// directory.
     pub(crate) async fn start(parent: Option<&Path>, nodes: u64, settings: &Settings) -> Result<Grown> {
+        Grown::with_paired(parent, nodes, WRITERS, settings).await
+    }
+
+    /// Like [`Grown::start`], but pairs `paired` nodes over the network.
+    pub(crate) async fn with_paired(
+        parent: Option<&Path>,
+        nodes: u64,
+        paired: usize,
+        settings: &Settings,
+    ) -> Result<Grown> {
         let dir = parent.map(|parent| parent.join(nodes.to_string()));
         let known = dir
             .as_deref()
@@ -53,9 +63,9 @@ impl Grown {
                     Cluster::start(dir.as_deref(), Network::loopback()?, 3, settings.clone()).await?;
                 (cluster, serde_json::from_slice(&std::fs::read(told)?)?)
             }
-            None => make(dir.as_deref(), nodes, settings).await?,
+            None => make(dir.as_deref(), nodes, paired, settings).await?,
         };
-        let identities = identities(&cluster, WRITERS).await?;
+        let identities = identities(&cluster, paired).await?;
         let sample = told["sample"].as_array().into_iter().flatten();
         Ok(Grown {
             nodes,
@@ -77,7 +87,12 @@ impl Grown {
     }
 }
 
-async fn make(dir: Option<&Path>, nodes: u64, settings: &Settings) -> Result<(Cluster, Value)> {
+async fn make(
+    dir: Option<&Path>,
+    nodes: u64,
+    paired: usize,
+    settings: &Settings,
+) -> Result<(Cluster, Value)> {
     let started = dir.is_some_and(|dir| dir.join("r2").exists());
     ensure!(
         !started,
@@ -85,7 +100,7 @@ async fn make(dir: Option<&Path>, nodes: u64, settings: &Settings) -> Result<(Cl
         dir.unwrap_or(Path::new(".")).display()
     );
     let mut cluster = Cluster::start(dir, Network::loopback()?, 1, settings.clone()).await?;
-    pair(&cluster, WRITERS).await?;
+    pair(&cluster, paired).await?;
     cluster.terminate(1).await?;
     say(&format!(
         "registering {nodes} nodes in {}",

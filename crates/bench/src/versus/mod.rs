@@ -325,7 +325,8 @@ pub(crate) fn tell_round(side: &str, round: &Round) -> Result<()> {
     Ok(())
 }
 
-fn median(mut all: Vec<f64>) -> f64 {
+/// Returns the median, or 0 if there are no values.
+pub(crate) fn median(mut all: Vec<f64>) -> f64 {
     all.sort_by(f64::total_cmp);
     match all.len() {
         0 => 0.0,
