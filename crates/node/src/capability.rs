@@ -31,6 +31,8 @@ pub const MAX_DESCRIPTION: usize = limits::DESCRIPTION_MAX;
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The default timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default timeout of a capability that reboots the machine.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum number of concurrent jobs of one capability.
 pub const MAX_CONCURRENCY: u32 = 64;
 /// The maximum number of jobs queued for one capability.
@@ -135,6 +137,8 @@ pub struct Capability {
     pub grace: Duration,
     /// Whether a user on this machine must allow each run.
     pub local_mediation: bool,
+    /// Whether the program reboots the machine. The job then succeeds when the agent starts after that reboot.
+    pub reboots: bool,
     /// The maximum size of the output, in bytes.
     pub max_output: usize,
     /// The built-in function or program to run.
@@ -165,6 +169,8 @@ struct Entry {
     env: Vec<String>,
     #[serde(default)]
     local_mediation: bool,
+    #[serde(default)]
+    reboots: bool,
     max_output: Option<usize>,
     queue_limit: Option<u32>,
     attempts: Option<u32>,
@@ -185,6 +191,7 @@ pub fn builtins() -> Vec<Capability> {
         retry: Retry::default(),
         grace: DEFAULT_GRACE,
         local_mediation: false,
+        reboots: false,
         max_output: MAX_OUTPUT,
         action: Action::Builtin(builtin),
     };
@@ -299,10 +306,15 @@ fn invalid(path: &Path, line: usize, why: &str) -> Error {
 fn check(entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
     check_name(&entry.name)?;
     check_texts(&entry)?;
-    let timeout = entry
-        .timeout
-        .as_deref()
-        .map_or(Ok(DEFAULT_TIMEOUT), parse_duration)?;
+    if entry.reboots && entry.effect != Effect::Once {
+        return Err("a capability with `reboots = true` must have `effect = \"once\"`".to_owned());
+    }
+    let default = if entry.reboots {
+        REBOOT_TIMEOUT
+    } else {
+        DEFAULT_TIMEOUT
+    };
+    let timeout = entry.timeout.as_deref().map_or(Ok(default), parse_duration)?;
     if timeout.is_zero() || timeout > MAX_TIMEOUT {
         return Err("`timeout` must be between 1ms and 24h".to_owned());
     }
@@ -342,6 +354,7 @@ fn check(entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
         retry,
         grace,
         local_mediation: entry.local_mediation,
+        reboots: entry.reboots,
         max_output,
         action: Action::Program(Program {
             path,

@@ -9,6 +9,7 @@ pub(crate) mod builtin;
 mod exec;
 pub(crate) mod ledger;
 pub mod mediation;
+mod reboot;
 pub(crate) mod runner;
 
 use std::collections::BTreeMap;
@@ -55,6 +56,8 @@ struct Running {
     attempt: u32,
     /// The prompt, while the job waits for the local user.
     waiting: Option<String>,
+    /// Whether the job only waits for the machine to reboot, and so must not delay the agent's shutdown.
+    is_rebooting: bool,
     input: usize,
     output: Arc<Output>,
     /// When to send the pending output. `None` if there is none.
@@ -230,6 +233,7 @@ impl Jobs {
             stop,
             attempt: assignment.attempt,
             waiting: None,
+            is_rebooting: false,
             input,
             output,
             output_at: None,
@@ -298,6 +302,12 @@ impl Jobs {
                     running.waiting = waiting;
                 }
                 vec![body]
+            }
+            Event::Rebooting(id) => {
+                if let Some(State::Running(running)) = self.held.get_mut(&id) {
+                    running.is_rebooting = true;
+                }
+                Vec::new()
             }
             Event::Output(id) => {
                 if let Some(State::Running(running)) = self.held.get_mut(&id) {
@@ -423,7 +433,9 @@ impl Jobs {
 
     /// Whether any job is running.
     pub(crate) fn is_busy(&self) -> bool {
-        self.held.values().any(|state| matches!(state, State::Running(_)))
+        self.held
+            .values()
+            .any(|state| matches!(state, State::Running(running) if !running.is_rebooting))
     }
 
     /// Asks all running jobs to stop.

@@ -133,6 +133,7 @@ async fn create(cluster: &Cluster, number: u64, device_id: Id, wall_ms: u64) -> 
         start_within: if chance::percent(20) { 30_000 } else { limits::HOUR },
         pause_after: 0,
         target: Some(Target::Job(job)),
+        rollout: None,
     };
     let set = Set {
         name: name.clone(),

@@ -17,9 +17,10 @@ use view::ScheduleView;
 /// The subcommands of `palyra schedule`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Create a schedule that invokes a node's capability or runs a tool
+    /// Create a schedule that invokes a capability on one node or on many, or runs a tool
     #[command(
         after_help = "Example:\n  palyra schedule create ping --every 5m --node web-1 --capability echo\n  \
+        palyra schedule create updates --cron '0 2 * * *' -l role=till --capability app.update --waves 1,10%\n  \
         palyra schedule create report --cron @daily --zone Asia/Tokyo --tool csv-sum"
     )]
     Create(Box<create::Create>),
@@ -142,11 +143,7 @@ async fn ask(global: &Global, client: &Client, verb: Verb) -> Result {
                 &[("removed", name)],
             );
         }
-        Verb::Create(options) => {
-            client
-                .create_schedule(options.request(global.request_id())?)
-                .await?
-        }
+        Verb::Create(options) => options.run(global, client).await?,
         Verb::Run(named) => client.run_schedule(request(named)).await?,
         Verb::Pause(named) => client.pause_schedule(request(named)).await?,
         Verb::Resume { named, rewind } => client.resume_schedule(named.resume(global, rewind)).await?,

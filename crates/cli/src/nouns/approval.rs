@@ -28,7 +28,7 @@ pub(crate) const WAIT: Duration = Duration::from_secs(600);
 /// The subcommands of `palyra approval`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List approval requests for grants, schedules and pairings
+    /// List approval requests for grants, schedules, rollouts and pairings
     #[command(
         visible_alias = "list",
         after_help = "Example:\n  palyra approval ls -w\n  palyra approval ls --state all --subject grant"
@@ -89,7 +89,7 @@ pub(crate) struct List {
         value_name = "SUBJECT",
         default_value = "",
         hide_default_value = true,
-        value_parser = one_of(&["pairing", "grant", "schedule"])
+        value_parser = one_of(&["pairing", "grant", "schedule", "rollout"])
     )]
     subject: String,
     #[command(flatten)]
@@ -255,10 +255,11 @@ async fn withdraw(global: &Global, client: &Client, id: String, reason: String, 
     required_reason(&reason)?;
     let (view, _) = find(client, id).await?;
     if !yes {
-        let what = format!(
-            "{}: the approval will be withdrawn, together with its unused grants",
-            view.title
-        );
+        let effect = match view.subject.as_str() {
+            "rollout" => "and the rollout will be cancelled",
+            _ => "together with its unused grants",
+        };
+        let what = format!("{}: the approval will be withdrawn, {effect}", view.title);
         let again = format!("palyra approval withdraw {} --reason ... --yes", view.id);
         confirm(&what, &again)?;
     }

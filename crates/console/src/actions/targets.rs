@@ -6,9 +6,12 @@ use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::node::v1::{GetDeviceResponse, GetNodeResponse};
 use palyra_proto::pairing::v1::GetRequestResponse;
 use palyra_proto::policy::v1::ExplainPolicyResponse;
+use palyra_proto::rollout::v1::GetRolloutResponse;
 
 use super::{Action, results};
+use crate::charts::Bar;
 use crate::params::Params;
+use crate::progress::by_state;
 use crate::view::{Section, Span, actor, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit, refusal};
 use crate::words::{count, duration, short};
@@ -25,6 +28,7 @@ pub(super) enum Target {
     Capability,
     Pairing,
     Approval,
+    Rollout,
     /// A replica. The string names the request field that holds its id.
     Replica(&'static str),
     /// The selected rows of a list, or all rows that match its filters. The string is the singular noun for a row.
@@ -81,6 +85,7 @@ impl Target {
             Target::Named(field) | Target::Replica(field) => field,
             Target::Device | Target::Capability => "device_id",
             Target::Worker | Target::Pairing | Target::Approval => "id",
+            Target::Rollout => "rollout",
             Target::Selection(_) => "ids",
         }
     }
@@ -119,6 +124,7 @@ impl Target {
             }
             Target::Capability => capability(visit, given).await,
             Target::Pairing => pairing(visit, given).await,
+            Target::Rollout => rollout(visit, given).await,
             Target::Approval => approval(visit, given).await,
             Target::Selection(noun) => selection(visit, action, noun, given).await,
         }
@@ -264,7 +270,11 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         ));
     }
     let found = Found::new(
-        &approval.tool,
+        if approval.rollout.is_empty() {
+            &approval.tool
+        } else {
+            &approval.rollout
+        },
         &approval.id,
         given.with("id", &approval.id),
         sections,
@@ -278,6 +288,33 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
             approval.state != "pending",
             &format!("it is {} already", approval.state),
         ))
+}
+
+async fn rollout(visit: &Visit<'_>, given: &Params) -> Result<Found> {
+    let found: GetRolloutResponse = visit
+        .ask("RolloutService/GetRollout", given.only(&["rollout"]))
+        .await?;
+    let rollout = found.rollout.unwrap_or_default();
+    let counts = rollout.targets.unwrap_or_default();
+    let facts = vec![
+        ("State", vec![state(&rollout.state), quiet(&rollout.reason)]),
+        (
+            "Capability",
+            vec![mono(rollout.spec.unwrap_or_default().capability)],
+        ),
+        ("Nodes", vec![text(Bar::in_order(&by_state(&counts)).legend)]),
+        (
+            "A retry would take",
+            vec![text(count(counts.retriable.into(), "node")).when(counts.retriable > 0)],
+        ),
+    ];
+    let given = given.with("rollout", &rollout.id);
+    Ok(Found::new(
+        &rollout.name,
+        &rollout.id,
+        given,
+        vec![Section::facts("Rollout", facts)],
+    ))
 }
 
 async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Params) -> Result<Found> {

@@ -97,7 +97,8 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
         } else {
             (&action::DENY, &action::ALLOW)
         };
-        let is_own = four_eyes && approval.requested_by.trim_start_matches("operator/") == visit.operator;
+        let needs_two = four_eyes || approval.subject == "rollout";
+        let is_own = needs_two && approval.requested_by.trim_start_matches("operator/") == visit.operator;
         let answers = vec![
             no.button(visit, &approval.id),
             yes.button(visit, &approval.id)
@@ -107,6 +108,8 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
         let line = vec![
             strong(approval.prompt.unwrap_or_default().title),
             quiet("· any parameters, any network").when(is_unbound),
+            link(format!("rollouts/{}", approval.subject_id), "Show targets")
+                .when(approval.subject == "rollout"),
             quiet("· expires"),
             time(approval.expires_at_ms),
         ];

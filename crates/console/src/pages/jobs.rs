@@ -150,6 +150,7 @@ fn facts(job: &DispatchInfo) -> Section {
         ),
         ("Took", vec![took(job.submitted_at_ms, job.ended_at_ms)]),
         ("Deadline", vec![time(job.deadline_at_ms).when(is_open)]),
+        ("Time limits", time_limits(job)),
         (
             "Attempt",
             vec![
@@ -198,4 +199,15 @@ pub(super) fn output(
         &all[all.ceil_char_boundary(all.len().saturating_sub(100_000))..]
     };
     Section::text("Output", shown).aside([vec![strong(percent), text(progress.message)], download].concat())
+}
+
+/// The separate times to deliver and to run, if the job has them.
+fn time_limits(job: &DispatchInfo) -> Line {
+    let parts = [
+        quiet("deliver by"),
+        time(job.deliver_by_ms),
+        quiet(format!("· then {} to run", duration(job.run_timeout_ms))),
+        quiet("· never delivered").when(job.attempt == 0 && job.ended_at_ms != 0),
+    ];
+    parts.into_iter().filter(|_| job.deliver_by_ms != 0).collect()
 }

@@ -1,7 +1,8 @@
-//! Handlers for schedules, which start a job or run at recurring times. `scheduler` fires the due occurrences.
+//! Handlers for schedules, which start a job, run or rollout at set times. `scheduler` fires the due occurrences.
 
 pub(crate) mod health;
 mod info;
+mod rollouts;
 mod scheduler;
 
 use std::collections::BTreeSet;
@@ -54,35 +55,38 @@ async fn parse_expression(text: String, zone: String) -> Result<Expression, Erro
     })
 }
 
+fn parse_overlap(text: &str) -> Result<Overlap, Error> {
+    match text.to_lowercase().replace(['-', '_', ' '], "").as_str() {
+        "" | "forbid" => Ok(Overlap::Forbid),
+        "replace" => Ok(Overlap::Replace),
+        "queueone" => Ok(Overlap::QueueOne),
+        _ => Err(Error::invalid(
+            "overlap",
+            "it is unknown",
+            "use forbid, replace or queue-one",
+        )),
+    }
+}
+
 impl Control {
     /// Creates or replaces a schedule that runs as the caller. A bad expression, zone or target is [`Error::Invalid`].
     pub async fn create_schedule(&self, caller: &Caller, request: wire::CreateScheduleRequest) -> Change {
         let request_id = self.request_id(&request.request_id)?;
         let rhythm = parse_expression(request.rhythm, request.zone).await?;
-        let overlap = match request
-            .overlap
-            .to_lowercase()
-            .replace(['-', '_', ' '], "")
-            .as_str()
-        {
-            "" | "forbid" => Overlap::Forbid,
-            "replace" => Overlap::Replace,
-            "queueone" => Overlap::QueueOne,
-            _ => {
-                return Err(Error::invalid(
-                    "overlap",
-                    "it is unknown",
-                    "use forbid, replace or queue-one",
-                ));
+        let overlap = parse_overlap(&request.overlap)?;
+        let (target, rollout) = match (request.job, request.run, request.rollout) {
+            (Some(job), None, None) => (Some(Target::Job(self.submit_of(&job).await?)), None),
+            (None, Some(run), None) => (Some(Target::Run(start_of(run, Id::ZERO)?)), None),
+            (None, None, Some(asked)) => {
+                self.barrier().await?;
+                let (rhythm, wall_ms) = (rhythm.clone(), self.wall_time_estimate());
+                let start = self.evaluate(move |view, _| rollouts::template(view, &asked, &rhythm, wall_ms));
+                (None, Some(Box::new(start.await?)))
             }
-        };
-        let target = match (request.job, request.run) {
-            (Some(job), None) => Target::Job(self.submit_of(&job).await?),
-            (None, Some(run)) => Target::Run(start_of(run, Id::ZERO)?),
             _ => {
                 return Err(Error::invalid(
                     "job",
-                    "a schedule has either a job or a run",
+                    "a schedule has a job, a run or a rollout",
                     "give one of them",
                 ));
             }
@@ -97,7 +101,8 @@ impl Control {
                 request.start_within_ms
             },
             pause_after: request.pause_after,
-            target: Some(target),
+            target,
+            rollout,
         };
         let (name, wall_ms) = (name_of(&request.name), self.measure_wall_time().await?);
         let (old_next_at, old_missed) = if request.replace {

@@ -67,6 +67,14 @@ fn details_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
     }
 }
 
+fn cannot_wait() -> Error {
+    Error::invalid(
+        "deliver_within_ms",
+        "a task's job cannot wait for its node",
+        "leave it out",
+    )
+}
+
 impl Control {
     /// Waits until `look` returns `Some` for this replica's state.
     async fn until<T>(&self, look: impl Fn(&dyn Read) -> Option<T>) -> T {
@@ -94,6 +102,7 @@ impl Control {
             crate::base::json::check("schema", given.schema.as_bytes())?;
         }
         let (name, description, target) = match (given.job, given.run) {
+            (Some(job), None) if job.deliver_within_ms != 0 => return Err(cannot_wait()),
             (Some(job), None) => {
                 let job = self
                     .submit_of(&InvokeRequest {

@@ -146,13 +146,21 @@ fn labels(owners: &NodeConfig, options: &Options) -> Result<BTreeMap<String, Str
 
 /// Converts a capability for registration. The program and its arguments are private and are left out.
 fn announce(capability: &Capability) -> wire::Capability {
+    // The cluster treats a reboot like any `once` job, so only the description mentions it.
+    let mut description = capability.description.clone();
+    if capability.reboots {
+        description = format!("(reboots the machine) {description}")
+            .trim_end()
+            .to_owned();
+        description.truncate(description.floor_char_boundary(crate::capability::MAX_DESCRIPTION));
+    }
     wire::Capability {
         name: capability.name.clone(),
         effect: capability.effect.as_str().to_owned(),
         timeout_ms: u64::try_from(capability.timeout.as_millis()).unwrap_or(u64::MAX),
         max_concurrency: capability.concurrency,
         local_mediation: capability.local_mediation,
-        description: capability.description.clone(),
+        description,
         queue_limit: capability.queue_limit,
         max_attempts: capability.retry.attempts,
         backoff_ms: u64::try_from(capability.retry.backoff.as_millis()).unwrap_or(u64::MAX),

@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::capability::{MAX_OUTPUT, Program};
+use crate::jobs::reboot;
 use crate::jobs::runner::{Outcome, Stop, stopped};
 
 /// The bytes of stderr kept for the error message.
@@ -50,6 +51,8 @@ pub(crate) struct Run<'a> {
     pub(crate) max_output: usize,
     /// Environment variables set in addition to the allowed ones.
     pub(crate) extra_env: &'a [(&'a str, &'a str)],
+    /// Set if the program reboots the machine. It is called when only the reboot remains to be awaited.
+    pub(crate) on_reboot: Option<&'a (dyn Fn() + Sync)>,
 }
 
 enum End {
@@ -58,6 +61,16 @@ enum End {
     Timeout,
     Overflow,
     Stopped(Stop),
+}
+
+impl End {
+    /// Whether a reboot may be in progress.
+    fn may_reboot(&self) -> bool {
+        match self {
+            End::Exited(Ok(status)) => reboot::may_follow(*status),
+            other => matches!(other, End::Stopped(Stop::Agent)),
+        }
+    }
 }
 
 /// Runs the program. `stop` cancels it. `spawned` receives the process id, which is also the group id.
@@ -108,14 +121,12 @@ pub(crate) async fn run(
         reason = stopped(stop) => End::Stopped(reason),
         () = feed => End::Deadline,
     };
-    let mut killed = false;
-    let end = match end {
-        End::Exited(status) => End::Exited(status),
-        early => {
-            killed = terminate(&mut child, group, run.grace).await;
-            early
-        }
-    };
+    let killed = !matches!(end, End::Exited(_)) && terminate(&mut child, group, run.grace).await;
+    if let Some(notify) = run.on_reboot.filter(|_| end.may_reboot()) {
+        notify();
+        // The process group stays alive meanwhile, because the program may have left the reboot to a child.
+        return reboot::wait(begun, run.deadline.min(begun + run.timeout), stop).await;
+    }
     let stopped = Stopped {
         ran: begun.elapsed(),
         killed,

@@ -6,8 +6,8 @@
 //!
 //! Invariants: a `once` start is on disk before [`Ledger::begin`] returns; a result is on disk before
 //! [`Ledger::finish`] returns, and is kept until [`Ledger::forget`]; a `once` job interrupted by a crash is reported as
-//! failed and never rerun; entries and bytes are bounded; after a failed write, all writes fail until a restart, unless
-//! the cause was a full disk.
+//! failed, unless it was to reboot the machine, and is never rerun; entries and bytes are bounded; after a failed
+//! write, all writes fail until a restart, unless the cause was a full disk.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,6 +20,7 @@ use palyra_worker::files::{open_append, write_atomic};
 use serde::{Deserialize, Serialize};
 
 use crate::capability::Effect;
+use crate::jobs::reboot;
 use crate::{Error, Kind, Result};
 
 /// The maximum number of jobs in the ledger.
@@ -67,10 +68,21 @@ pub(crate) struct Started {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Line {
-    Begun { id: String, once: bool },
-    Process { id: String, process: Started },
+    Begun {
+        id: String,
+        once: bool,
+        /// The boot id at the start of a job that reboots the machine.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        boot: Option<String>,
+    },
+    Process {
+        id: String,
+        process: Started,
+    },
     Finished(StoredResult),
-    Forgotten { id: String },
+    Forgotten {
+        id: String,
+    },
 }
 
 impl Line {
@@ -87,6 +99,7 @@ impl Line {
 #[derive(Debug, Clone, Default)]
 struct Entry {
     once: bool,
+    boot: Option<String>,
     attempt: u32,
     process: Option<Started>,
     result: Option<Arc<StoredResult>>,
@@ -99,11 +112,14 @@ pub(crate) enum Refused {
     Full,
     /// The write to disk failed.
     Io(io::Error),
+    /// The job reboots the machine, but the boot id cannot be read.
+    NoBootId(io::Error),
 }
 
 /// The open ledger file and its contents in memory.
 pub(crate) struct Ledger {
     path: PathBuf,
+    boot_id_file: PathBuf,
     file: File,
     length: u64,
     held: BTreeMap<String, Entry>,
@@ -115,6 +131,11 @@ impl Ledger {
     /// Opens or creates the ledger in `dir`. Also returns the processes left by an earlier agent, which the caller must
     /// kill before starting jobs. Lines torn by a power loss are dropped; other damage is an error.
     pub(crate) fn open(dir: &Path) -> Result<(Self, Vec<Started>)> {
+        Self::open_with(dir, reboot::boot_id_file())
+    }
+
+    /// Like [`Ledger::open`], with the boot id in this file.
+    pub(crate) fn open_with(dir: &Path, boot_id_file: PathBuf) -> Result<(Self, Vec<Started>)> {
         let path = dir.join("ledger.log");
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
@@ -133,7 +154,9 @@ impl Ledger {
         held.retain(|_, one| one.once || one.result.is_some());
         for (id, one) in &mut held {
             if one.result.is_none() {
-                one.result = Some(Arc::new(interrupted(id)));
+                let of_reboot = |boot: &String| reboot::outcome(boot, &boot_id_file).into_result(id);
+                let result = one.boot.as_ref().and_then(of_reboot);
+                one.result = Some(Arc::new(result.unwrap_or_else(|| interrupted(id))));
             }
         }
         // Rewrite the file, which also saves the results of interrupted jobs, so their request ids survive restarts.
@@ -144,6 +167,7 @@ impl Ledger {
         Ok((
             Self {
                 path,
+                boot_id_file,
                 file,
                 length: text.len() as u64,
                 held,
@@ -161,6 +185,22 @@ impl Ledger {
         attempt: u32,
         effect: Effect,
     ) -> std::result::Result<(), Refused> {
+        self.begin_with(id, attempt, effect, None)
+    }
+
+    /// Records the start of a job that reboots the machine, with the current boot id.
+    pub(crate) fn begin_reboot(&mut self, id: &str, attempt: u32) -> std::result::Result<(), Refused> {
+        let boot = reboot::boot_id(&self.boot_id_file).map_err(Refused::NoBootId)?;
+        self.begin_with(id, attempt, Effect::Once, Some(boot))
+    }
+
+    fn begin_with(
+        &mut self,
+        id: &str,
+        attempt: u32,
+        effect: Effect,
+        boot: Option<String>,
+    ) -> std::result::Result<(), Refused> {
         // Replace an earlier attempt, whose outcome the control plane already knows.
         if let Some(before) = self.held.remove(id) {
             self.bytes -= size_of_held(&before);
@@ -172,6 +212,7 @@ impl Ledger {
         let line = Line::Begun {
             id: id.to_owned(),
             once,
+            boot: boot.clone(),
         };
         match self.append(&line, once) {
             Err(error) if once => return Err(Refused::Io(error)),
@@ -182,6 +223,7 @@ impl Ledger {
             id.to_owned(),
             Entry {
                 once,
+                boot,
                 attempt,
                 ..Entry::default()
             },
@@ -325,6 +367,7 @@ fn render(held: &BTreeMap<String, Entry>) -> io::Result<Vec<u8>> {
         text += &encode(&Line::Begun {
             id: id.clone(),
             once: one.once,
+            boot: one.boot.clone(),
         })?;
         if let Some(process) = &one.process {
             text += &encode(&Line::Process {
@@ -375,11 +418,12 @@ fn decode(line: &[u8]) -> Option<Line> {
 
 fn replay(held: &mut BTreeMap<String, Entry>, line: Line) {
     match line {
-        Line::Begun { id, once } => {
+        Line::Begun { id, once, boot } => {
             held.insert(
                 id,
                 Entry {
                     once,
+                    boot,
                     ..Entry::default()
                 },
             );

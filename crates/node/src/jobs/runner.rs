@@ -64,6 +64,8 @@ pub(crate) enum Outcome {
     },
     /// The agent stopped before the job started, so the next agent may run it.
     NotBegun,
+    /// The agent stopped while the job was to reboot the machine. The next agent reports the outcome.
+    Rebooting,
 }
 
 impl Outcome {
@@ -101,7 +103,7 @@ impl Outcome {
             Self::Failed { code, message } => ("failed", String::new(), code, message),
             Self::Rejected { code, message } => ("rejected", String::new(), code, message),
             Self::Cancelled { code, message } => ("cancelled", String::new(), code, message),
-            Self::NotBegun => return None,
+            Self::NotBegun | Self::Rebooting => return None,
         };
         Some(StoredResult {
             id: id.to_owned(),
@@ -147,6 +149,8 @@ pub(crate) enum Event {
     },
     /// The job with this id has new output.
     Output(String),
+    /// The program of the job with this id has exited, and the job waits for the machine to reboot.
+    Rebooting(String),
 }
 
 struct CapabilitySlots {
@@ -200,9 +204,13 @@ impl Runner {
         self.slots.get(name).map(|slot| &slot.capability)
     }
 
-    /// Executes the job. The last event is exactly one of [`Event::Finished`] and [`Event::Gone`].
+    /// Executes the job. The last event is [`Event::Finished`], [`Event::Gone`] or [`Event::Rebooting`].
     pub(crate) async fn perform(self: Arc<Self>, task: Task, mut stop: watch::Receiver<Option<Stop>>) {
         let outcome = self.attempt(&task, &mut stop).await;
+        if outcome == Outcome::Rebooting {
+            // The job stays open in the ledger.
+            return;
+        }
         let event = match outcome.into_result(&task.id) {
             Some(mut result) => {
                 result.attempt = task.attempt;
@@ -268,11 +276,16 @@ impl Runner {
             return outcome;
         }
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
-        match self
-            .with_ledger(move |ledger| Ok(ledger.begin(&id, attempt, effect)))
-            .await
-        {
+        let reboots = slot.capability.reboots;
+        let begin = move |ledger: &mut Ledger| match reboots {
+            true => Ok(ledger.begin_reboot(&id, attempt)),
+            false => Ok(ledger.begin(&id, attempt, effect)),
+        };
+        match self.with_ledger(begin).await {
             Ok(Ok(())) => {}
+            Ok(Err(Refused::NoBootId(error))) => {
+                return Outcome::rejected("boot_id_unreadable", error.to_string());
+            }
             Ok(Err(Refused::Full)) => {
                 return Outcome::rejected(
                     "node_full",
@@ -369,7 +382,9 @@ impl Runner {
             ("PALYRA_CAPABILITY", capability.name.as_str()),
             ("PALYRA_DEVICE_ID", device_id.as_str()),
         ];
+        let on_reboot = || drop(self.events.send(Event::Rebooting(task.id.clone())));
         let run = exec::Run {
+            on_reboot: capability.reboots.then_some(&on_reboot),
             program,
             data: &self.data,
             input: &task.payload,

@@ -9,6 +9,8 @@ use crate::capability;
 use crate::jobs::mediation::Prompts;
 use crate::testing::Fifo;
 
+mod reboot;
+
 struct Bench {
     jobs: Jobs,
     events: mpsc::UnboundedReceiver<Event>,
@@ -20,7 +22,11 @@ fn bench_in(dir: tempfile::TempDir, file: &str) -> Bench {
     let path = dir.path().join("caps.toml");
     std::fs::write(&path, file).unwrap();
     let capabilities = capability::load(&[path]).unwrap();
-    let ledger = Arc::new(Mutex::new(Ledger::open(dir.path()).unwrap().0));
+    let ledger = Arc::new(Mutex::new(
+        Ledger::open_with(dir.path(), dir.path().join("boot_id"))
+            .unwrap()
+            .0,
+    ));
     let prompts = Arc::new(Prompts::default());
     let (_, status) = watch::channel(AgentStatus::default());
     let (sender, events) = mpsc::unbounded_channel();

@@ -2,19 +2,26 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
+use palyra_client::Client;
 use palyra_proto::dispatch::v1::InvokeRequest;
+use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::run::v1::StartRequest;
-use palyra_proto::schedule::v1::CreateScheduleRequest;
+use palyra_proto::schedule::v1::{CreateScheduleRequest, ScheduleChange};
 use palyra_state::labels::Selector;
 
+use crate::nouns::approval::require_binding;
+use crate::nouns::rollout::start::selector;
 use crate::nouns::run::terms::{labels, limits, params, scope};
 use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
 use crate::shared::output::time::{millis, parse_limit};
+use crate::shared::pace::PaceArgs;
 use crate::shared::values::parse_label;
 
 /// The options of `palyra schedule create`.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("place").multiple(true).args(["node", "labels", "all"]))]
 pub(crate) struct Create {
     /// The schedule's name
     name: String,
@@ -29,19 +36,22 @@ pub(crate) struct Create {
     /// Run at a fixed interval instead of --cron, from 10s to 366d
     #[arg(long, value_name = "DURATION")]
     every: Option<String>,
-    /// The time zone of --cron. Default: UTC
+    /// The time zone of --cron and --window. Default: UTC
     #[arg(long)]
     zone: Option<String>,
     /// The node on which to start a job
+    #[arg(long, conflicts_with = "tool")]
+    node: Option<String>,
+    /// Start a rollout on all nodes
+    #[arg(long, conflicts_with_all = ["tool", "node", "labels"])]
+    all: bool,
+    /// The capability to invoke on --node, or on the nodes that -l or --all selects
     #[arg(
         long,
-        requires = "capability",
+        requires = "place",
         required_unless_present = "tool",
         conflicts_with = "tool"
     )]
-    node: Option<String>,
-    /// The capability that the job invokes on --node
-    #[arg(long, requires = "node", conflicts_with = "tool")]
     capability: Option<String>,
     /// Run this tool on a worker instead of starting a job. The schedule then needs an approval
     #[arg(long)]
@@ -67,26 +77,39 @@ pub(crate) struct Create {
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     deadline: Option<Duration>,
     /// The paths that each run may access, as for `palyra run start`. Can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "node")]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "capability")]
     scope: Vec<(String, String)>,
     /// A resource limit for each run, as for `palyra run start`. Can be repeated
-    #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "node")]
+    #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "capability")]
     limits: Vec<(String, String)>,
-    /// With --tool: run only on a worker that has all of these labels, such as role=web,site=brno. Can be repeated
+    /// Start a rollout on the nodes with these labels or facts, such as role=web,site=brno. With --tool: run only on a
+    /// worker that has all of these labels. Can be repeated
     #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
     labels: Vec<Selector>,
     /// Overwrite an existing schedule with this name
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    pace: PaceArgs,
 }
 
 impl Create {
-    pub(super) fn request(self, request_id: String) -> Result<CreateScheduleRequest> {
+    /// Creates the schedule, unless the cluster is too old to know one of its options.
+    pub(super) async fn run(self, global: &Global, client: &Client) -> Result<ScheduleChange> {
+        let request = self.request(global.request_id())?;
+        if request.rollout.is_some() {
+            require_binding(client, "a schedule with -l or --all").await?;
+        } else if request.job.as_ref().is_some_and(|job| job.deliver_within_ms != 0) {
+            require_binding(client, "--until").await?;
+        }
+        Ok(client.create_schedule(request).await?)
+    }
+
+    fn request(self, request_id: String) -> Result<CreateScheduleRequest> {
         let (input, timeout_ms) = (
             params(self.params.as_deref())?.into(),
             self.deadline.map_or(0, millis),
         );
-        let labels = labels(&self.labels)?;
         let mut request = CreateScheduleRequest {
             request_id,
             name: self.name,
@@ -101,7 +124,11 @@ impl Create {
             replace: self.replace,
             ..Default::default()
         };
+        let until_ms = self.pace.only_until();
         if let Some(tool) = self.tool {
+            if until_ms != Some(0) {
+                return Err(only_for_rollouts("--tool"));
+            }
             let (scope, limits) = (scope(&self.scope)?, limits(&self.limits)?);
             request.run = Some(StartRequest {
                 tool,
@@ -109,24 +136,46 @@ impl Create {
                 scope,
                 limits,
                 timeout_ms,
-                labels,
+                labels: labels(&self.labels)?,
                 ..Default::default()
             });
-        } else if labels.is_empty() {
-            let (device_id, capability) = self.node.zip(self.capability).unwrap_or_default();
+        } else if let Some(device_id) = self.node {
+            if !self.labels.is_empty() {
+                return Err(Failure::usage(
+                    "--label selects the worker of a tool or the nodes of a rollout; --node names one node",
+                    "omit --label or --node",
+                ));
+            }
             request.job = Some(InvokeRequest {
                 device_id,
-                capability,
+                capability: self.capability.unwrap_or_default(),
                 payload: input,
                 timeout_ms,
+                deliver_within_ms: until_ms.ok_or_else(|| only_for_rollouts("--node"))?,
                 ..Default::default()
             });
         } else {
-            return Err(Failure::usage(
-                "--label selects the worker of a tool; a job runs on the one node that --node names",
-                "omit --label, or use --tool instead of --node",
-            ));
+            let mut spec = RolloutSpec {
+                capability: self.capability.unwrap_or_default(),
+                input,
+                selector: selector(&self.labels),
+                all: self.all,
+                timeout_ms,
+                ..Default::default()
+            };
+            self.pace.fill(&mut spec);
+            if !spec.window.is_empty() {
+                spec.zone.clone_from(&request.zone);
+            }
+            request.rollout = Some(spec);
         }
         Ok(request)
     }
+}
+
+fn only_for_rollouts(option: &str) -> Failure {
+    Failure::usage(
+        format!("options such as --waves set the pace of a rollout, and have no effect with {option}"),
+        "omit them, or select nodes with -l or --all. --until also works with --node",
+    )
 }

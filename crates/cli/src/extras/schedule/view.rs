@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use palyra_client::wall_ms;
+use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::schedule::v1::ScheduleInfo;
 use serde::Serialize;
 
@@ -10,9 +11,9 @@ use crate::nouns::lease::view::ScopeView;
 use crate::nouns::run::view::LimitsView;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
-use crate::shared::output::table::{Field, column, or_dash, text, wide};
+use crate::shared::output::table::{Field, column, name_or_id, or_dash, text, wide};
 use crate::shared::output::time::{Moment, span};
-use crate::shared::output::{Record, Source, clock, note};
+use crate::shared::output::{Record, Source, clock, note, wire};
 
 #[derive(Serialize)]
 pub(super) struct ScheduleView {
@@ -54,6 +55,9 @@ pub(super) struct ScheduleView {
     ttl_ms: u64,
     min_evidence: String,
     labels: BTreeMap<String, String>,
+    deliver_within_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "wire::nested")]
+    rollout: Option<RolloutSpec>,
 }
 
 #[derive(Serialize)]
@@ -62,6 +66,8 @@ struct OccurrenceView {
     outcome: String,
     work_id: String,
     reason: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    rollout: String,
 }
 
 impl From<ScheduleInfo> for ScheduleView {
@@ -71,9 +77,14 @@ impl From<ScheduleInfo> for ScheduleView {
             outcome: slot.outcome,
             work_id: slot.work_id,
             reason: slot.reason,
+            rollout: slot.rollout,
         });
         ScheduleView {
-            notes: palyra_calendar::notes(&it.rhythm, &it.zone),
+            // Replicas of the previous release send no notes.
+            notes: match it.notes.is_empty() {
+                true => palyra_calendar::notes(&it.rhythm, &it.zone),
+                false => it.notes,
+            },
             name: it.name,
             state: it.state,
             rhythm: it.rhythm,
@@ -111,6 +122,8 @@ impl From<ScheduleInfo> for ScheduleView {
             ttl_ms: it.ttl_ms,
             min_evidence: it.min_evidence,
             labels: it.labels,
+            deliver_within_ms: it.deliver_within_ms,
+            rollout: it.rollout,
         }
     }
 }
@@ -136,7 +149,8 @@ impl Record for OccurrenceView {
     const COLUMNS: &'static [Field<Self>] = &[
         column("SLOT").cell(|row, _| clock::to_text(row.at)),
         column("OUTCOME").cell(|row, _| row.outcome.clone()),
-        text("WORK OR REASON").cell(|row, _| format!("{}{}", row.work_id, row.reason)),
+        text("WORK OR REASON")
+            .cell(|row, _| format!("{}{}", name_or_id(&row.rollout, &row.work_id), row.reason)),
     ];
 
     fn key(&self) -> String {
@@ -153,12 +167,13 @@ impl ScheduleView {
     }
 
     /// The settings of the schedule's job or run, as labelled lines. A setting with its default value is empty.
-    fn settings(&self) -> [(&'static str, String); 9] {
+    fn settings(&self) -> [(&'static str, String); 10] {
         let unless = |default: &str, text: String| if text == default { String::new() } else { text };
         let duration = |ms: u64| if ms == 0 { String::new() } else { span(ms) };
         let labels = self.labels.iter().map(|(name, value)| format!("{name}={value}"));
         [
             ("deadline", duration(self.timeout_ms)),
+            ("until", duration(self.deliver_within_ms)),
             ("priority", unless("normal", self.priority.clone())),
             ("attempts", unless("0", self.max_attempts.to_string())),
             ("effect", unless("once", self.effect.clone())),
@@ -217,6 +232,14 @@ impl ScheduleView {
             ("input", self.input.clone()),
         ];
         facts.extend(self.settings());
+        if let Some(spec) = &self.rollout {
+            let mut pace = crate::nouns::rollout::view::settings(spec);
+            pace.retain(|(name, _)| !["capability", "input", "job timeout"].contains(name));
+            for (_, until) in pace.iter_mut().filter(|(name, _)| *name == "until") {
+                until.push_str(", or the next occurrence if that is earlier");
+            }
+            facts.extend(pace);
+        }
         facts.extend([
             ("overlap", self.overlap.clone()),
             ("approval", self.approval_id.clone()),

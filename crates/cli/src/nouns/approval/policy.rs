@@ -21,7 +21,8 @@ pub(crate) enum Verb {
     /// Change the rules for approvals. An omitted option keeps its value
     #[command(
         after_help = "Example:\n  palyra approval policy set --four-eyes on --unbound-grants forbid\n  \
-             palyra approval policy set --wait-for 30m --max-timebox 8h\n\n\
+             palyra approval policy set --wait-for 30m --max-timebox 8h\n  \
+             palyra approval policy set --rollouts-above 50\n\n\
              With --four-eyes on, operators cannot approve their own requests, or pairings with their own codes.\n\
              Pending requests keep their current deadlines."
     )]
@@ -53,7 +54,7 @@ pub(crate) struct Set {
     /// Require a second person: operators cannot approve their own requests
     #[arg(long, value_enum, value_name = "SWITCH")]
     four_eyes: Option<Switch>,
-    /// How long a grant request waits for a decision before it expires, from 1s to 7d
+    /// How long a request for a grant or rollout waits for a decision before it expires, from 1s to 7d
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     wait_for: Option<Duration>,
     /// The maximum --ttl of approvals with --scope session or timeboxed, up to 7d. Use 0 to forbid those scopes
@@ -62,6 +63,18 @@ pub(crate) struct Set {
     /// Whether to accept grants that restrict neither parameters nor network access. Older clients need such grants
     #[arg(long, value_enum, value_name = "RULE")]
     unbound_grants: Option<Unbound>,
+    /// Require a second person for a rollout on more than N nodes, or one that follows its selector. Default: off
+    #[arg(long, value_name = "N|off", value_parser = parse_targets)]
+    rollouts_above: Option<i32>,
+}
+
+/// Parses the value of `--rollouts-above`. The API uses -1 for `off`.
+fn parse_targets(text: &str) -> std::result::Result<i32, String> {
+    match text.trim().to_lowercase().as_str() {
+        "off" | "never" | "none" => Ok(-1),
+        number => (number.parse().ok().filter(|number| *number >= 0))
+            .ok_or_else(|| "give a number of nodes, such as 50, or `off`".to_owned()),
+    }
 }
 
 view! {
@@ -71,6 +84,7 @@ view! {
         timeout_ms: u64,
         max_timebox_ms: u64,
         forbid_unbound: bool = policy.forbid_unbound(),
+        rollouts_above: Option<i32> = policy.rollouts_above.filter(|limit| *limit >= 0),
         set_at: Moment = Moment(policy.set_at_ms),
         set_by: String,
     }
@@ -93,6 +107,15 @@ impl PolicyView {
         }
     }
 
+    fn rollouts(&self) -> String {
+        match self.rollouts_above {
+            None => "need no approval".to_owned(),
+            Some(0) => "all need a second person".to_owned(),
+            Some(1) => "need a second person above 1 node".to_owned(),
+            Some(limit) => format!("need a second person above {limit} nodes"),
+        }
+    }
+
     fn facts(&self) -> Vec<(&'static str, String)> {
         let set = match self.set_by.as_str() {
             "" => "never; these are the defaults".to_owned(),
@@ -111,6 +134,7 @@ impl PolicyView {
                 }
                 .to_owned(),
             ),
+            ("rollouts", self.rollouts()),
             ("set", set),
         ]
     }
@@ -142,8 +166,12 @@ pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
     if forbid_unbound == Some(true) && before.forbid_unbound.is_none() {
         return Err(super::too_old("--unbound-grants forbid"));
     }
+    if set.rollouts_above.is_some_and(|limit| limit >= 0) && before.rollouts_above.is_none() {
+        return Err(super::too_old("--rollouts-above"));
+    }
     let policy = ApprovalPolicy {
         forbid_unbound,
+        rollouts_above: set.rollouts_above,
         four_eyes: set
             .four_eyes
             .map_or(before.four_eyes, |switch| switch == Switch::On),

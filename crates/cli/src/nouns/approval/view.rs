@@ -28,6 +28,8 @@ pub(crate) struct ApprovalView {
     secrets: Vec<String>,
     options: Vec<OptionView>,
     tool: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    rollout: String,
     session: String,
     requested_by: String,
     requested_at: Moment,
@@ -87,6 +89,7 @@ impl From<ApprovalInfo> for ApprovalView {
             secrets: prompt.secrets,
             options: options.collect(),
             tool: info.tool,
+            rollout: info.rollout,
             session: info.session,
             requested_by: info.requested_by,
             requested_at: Moment(info.requested_at_ms),
@@ -106,6 +109,7 @@ impl ApprovalView {
     fn about(&self) -> (&'static str, String) {
         match self.subject.as_str() {
             "pairing" => ("pairing", self.subject_id.clone()),
+            "rollout" => ("rollout", self.rollout.clone()),
             "schedule" => (
                 "covers",
                 "every run of the schedule, until the schedule changes".to_owned(),
@@ -242,6 +246,7 @@ impl ApprovalView {
         };
         let next = match (self.subject.as_str(), self.state.as_str()) {
             ("grant", "allowed") => format!("palyra grant show {}", self.subject_id),
+            ("rollout", "allowed") => format!("palyra rollout get {}", self.rollout),
             ("pairing", "allowed") => "palyra node ls".to_owned(),
             _ => String::new(),
         };

@@ -27,6 +27,11 @@ view! {
         submitted_at: Moment = Moment(info.submitted_at_ms),
         submitted_by: String,
         deadline_at: Moment = Moment(info.deadline_at_ms),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        delivery: Option<DeliveryView> = (info.deliver_by_ms != 0).then_some(DeliveryView {
+            deliver_by: Moment(info.deliver_by_ms),
+            run_timeout_ms: info.run_timeout_ms,
+        }),
         ended_at: Moment = Moment(info.ended_at_ms),
         #[serde(skip_serializing_if = "Option::is_none")]
         input: Option<Value> = embedded(&info.payload),
@@ -80,6 +85,13 @@ view! {
         prompt: String,
         command: String,
     }
+}
+
+/// The two time limits of a job that was submitted with `--until`.
+#[derive(Debug, Clone, Serialize)]
+struct DeliveryView {
+    deliver_by: Moment,
+    run_timeout_ms: u64,
 }
 
 /// The cancellation request: who made it, when and why.
@@ -191,6 +203,7 @@ impl JobView {
                     String::new()
                 },
             ),
+            ("time limits", self.limits_text()),
             ("took", self.took(now)),
             ("attempts", self.attempts_text(now)),
             ("cancel", self.cancel_text(now)),
@@ -201,6 +214,21 @@ impl JobView {
             ("result", pretty(&self.result)),
             ("log", self.log_tail.clone()),
         ]
+    }
+
+    fn limits_text(&self) -> String {
+        self.delivery.as_ref().map_or_else(String::new, |it| {
+            let to_deliver = span(it.deliver_by.0.saturating_sub(self.submitted_at.0));
+            format!("{to_deliver} to deliver, then {} to run", span(it.run_timeout_ms))
+        })
+    }
+
+    /// The option that gives a job which ran out of time more of it.
+    pub(crate) fn more_time(&self) -> &'static str {
+        match self.attempt {
+            0 => "to wait longer for the node: --until 7d",
+            _ => "for more time: --timeout 5m",
+        }
     }
 
     fn priority_text(&self) -> String {

@@ -121,7 +121,7 @@ impl Control {
         }
         if !request.sas.is_empty() {
             let next = "check digits belong to pairing requests; leave them out";
-            return Err(Error::invalid("sas", "the approval is for a grant", next));
+            return Err(Error::invalid("sas", "the approval is not for a pairing", next));
         }
         if !allow && scope != Scope::Once {
             let next = "leave the scope out: a denial applies only to this request";
@@ -264,7 +264,7 @@ impl Control {
             "" => None,
             text => Some(
                 Subject::parse(text)
-                    .ok_or_else(|| bad_word("subject", text, "use pairing, grant or schedule"))?,
+                    .ok_or_else(|| bad_word("subject", text, "use pairing, grant, schedule or rollout"))?,
             ),
         };
         let mut found = self.search(&view, query).await;
@@ -400,10 +400,11 @@ impl Control {
     ) -> Result<wire::SetApprovalPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let asked = request.policy.unwrap_or_default();
-        // Below feature level 5 this setting does not exist and `false` is implied, so omit `false` from the command.
+        // Below feature level 5 these settings do not exist and are off, so omit "off" from the command.
         let has_level = self.replica().look(cluster::has_level_5);
         let policy = Policy {
             forbid_unbound: asked.forbid_unbound.filter(|forbids| *forbids || has_level),
+            rollouts_above: asked.rollouts_above.filter(|limit| *limit >= 0 || has_level),
             four_eyes: asked.four_eyes,
             timeout: asked.timeout_ms,
             max_timebox: asked.max_timebox_ms,
@@ -435,13 +436,17 @@ fn either<'a>(field: &'static str, outer: &'a str, nested: &'a str) -> Result<&'
 
 fn approval_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::ApprovalInfo, Error> {
     let found = records::approval(view, id).ok_or_else(|| Reject::new(Code::NoSuchApproval, [&id]))?;
+    let terms = match &found.rollout {
+        Some(scope) => Some(scope.terms(view, found.subject_id)),
+        None => records::run_of_approval(view, id).map(|run| records::terms(&run)),
+    };
     let mut info = approval_info(view, found, now);
-    if let Some((prompt, run)) = info.prompt.as_mut().zip(records::run_of_approval(view, id)) {
+    if let Some((prompt, terms)) = info.prompt.as_mut().zip(terms) {
         let term = |(name, value): (&str, String)| wire::RunTerm {
             name: name.to_owned(),
             value,
         };
-        prompt.terms = records::terms(&run).into_iter().map(term).collect();
+        prompt.terms = terms.into_iter().map(term).collect();
     }
     Ok(info)
 }

@@ -9,6 +9,7 @@ mod logs;
 use std::time::Duration;
 
 use bytes::Bytes;
+use palyra_platform as platform;
 use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::dispatch::v1 as wire;
 use palyra_replica::View;
@@ -18,14 +19,18 @@ use palyra_state::dispatch::{
 };
 use palyra_state::reply::Submitted;
 use palyra_state::{Code, Id, Read, Reject, Reply, limits, tables};
+use tokio::sync::oneshot;
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::DISPATCH_WAIT_MAX;
 use crate::base::selector;
 use crate::components::lists::{Query, kinds};
+use crate::components::rollouts::Sender;
 use crate::control::{Control, bounded_wait};
 use crate::domains::work::dispatch::info::{dispatch_info, record_of, whole_dispatch};
+use crate::domains::work::rollouts::jobs;
+use crate::domains::work::rollouts::reports::already_recorded;
 
 /// The milliseconds allowed for delivering a job. They are added to the capability's timeout to get the deadline.
 const ON_ITS_WAY: u64 = 5_000;
@@ -120,6 +125,7 @@ impl Control {
             timeout_ms,
             priority: priority as i32,
             max_attempts: request.max_attempts,
+            deliver_within_ms: request.deliver_within_ms,
             policy_decision: None,
         })
     }
@@ -176,7 +182,9 @@ impl Control {
     async fn wait_for(&self, id: Id, wait_ms: u32, known: Option<State>) -> Result<View, Error> {
         let moved = |state: State| state.is_terminal() || known.is_some_and(|known| known != state);
         let wait = bounded_wait(wait_ms.into(), Duration::ZERO, DISPATCH_WAIT_MAX);
-        let seen = self.waiters().until(id, wait, || {
+        // A batch of results has one journal row, which names the rollout instead of its jobs.
+        let of = self.replica().look(|state| records::dispatch(state, id)?.rollout);
+        let seen = self.waiters().until(of.map_or(id, |of| of.rollout_id), wait, || {
             let view = self.replica().view();
             let found = records::dispatch(&view, id);
             let over = found.is_none_or(|dispatch| moved(dispatch.state()));
@@ -235,9 +243,25 @@ impl Control {
             dispatch_id,
             reason: request.reason,
         };
-        let written = self.write(request_id, caller.actor(), cancel).await?;
+        let before = self.replica().look(|state| records::dispatch(state, dispatch_id));
+        let written = match self.write(request_id, caller.actor(), cancel).await {
+            Err(Error::Rejected(reject)) if reject.kind() == Code::NoSuchDispatch => {
+                let state = jobs::finished(&self.replica().view(), dispatch_id)?
+                    .record
+                    .state();
+                return Err(Reject::new(Code::DispatchEnded, [&dispatch_id, &state.as_str()]).into());
+            }
+            written => written?,
+        };
+        let view = self.replica().view();
+        let dispatch = whole_dispatch(&view, dispatch_id, false).or_else(|error| {
+            // A rollout's job that is cancelled before its node got it leaves no trace in its target.
+            let mut record = before.filter(|job| job.rollout.is_some()).ok_or(error)?;
+            record.set_state(State::Cancelled);
+            Ok::<_, Error>(dispatch_info(&view, record))
+        });
         Ok(wire::CancelResponse {
-            dispatch: Some(whole_dispatch(&self.replica().view(), dispatch_id, false)?),
+            dispatch: Some(dispatch?),
             write: Some(written.info),
         })
     }
@@ -247,6 +271,21 @@ impl Control {
     ///
     /// Fails for invalid JSON, an unknown outcome, a duplicate, or a result from another node, session or attempt.
     pub async fn complete(&self, caller: &Caller, completion: Completion) -> Result<bool, Error> {
+        let (request_id, complete) = self.check_completion(completion)?;
+        let (call, answer) = oneshot::channel();
+        if !self.queue_result(caller, &complete, || Sender::Call(call)) {
+            return self.commit_result(caller, request_id, complete).await;
+        }
+        // The batch loop ends when this replica stops, and then answers nothing.
+        let answer = platform::timeout(self.timings().call_timeout * 2, answer).await;
+        answer.ok().and_then(Result::ok).unwrap_or_else(|| {
+            let request_id = request_id.to_string();
+            Err(Error::Unknown { request_id })
+        })
+    }
+
+    /// Validates a node's result, and returns its request id and its command.
+    pub(crate) fn check_completion(&self, completion: Completion) -> Result<(Id, Complete), Error> {
         let request_id = self.request_id(&completion.request_id)?;
         let dispatch_id = selector::parse_id("dispatch_id", &completion.dispatch_id)?;
         let outcome = Outcome::parse(&completion.outcome).ok_or_else(|| {
@@ -274,8 +313,27 @@ impl Control {
             log_tail: completion.log_tail,
             attempt: completion.attempt,
         };
-        let written = self.propose(request_id, caller.actor(), complete).await?;
-        Ok(matches!(written.reply, Reply::Late(_)))
+        Ok((request_id, complete))
+    }
+
+    /// Commits one result in a log entry of its own. Returns true if the job had already ended.
+    pub(crate) async fn commit_result(
+        &self,
+        caller: &Caller,
+        request_id: Id,
+        complete: Complete,
+    ) -> Result<bool, Error> {
+        let job = complete.dispatch_id;
+        match (self.propose(request_id, caller.actor(), complete).await, caller) {
+            (Err(Error::Rejected(reject)), Caller::Node { device_id, .. })
+                if reject.kind() == Code::NoSuchDispatch
+                    && jobs::may_have_run(&self.replica().view(), *device_id, job) =>
+            {
+                self.forget_job(*device_id, job);
+                Err(already_recorded(job))
+            }
+            (written, _) => Ok(matches!(written?.reply, Reply::Late(_))),
+        }
     }
 
     /// Records that a job waits for a person at the node (`asked` has the prompt and host), or that the wait is over.

@@ -111,6 +111,8 @@ impl Checker<'_> {
             ("overdue", (problem.to_owned(), "palyra doctor".to_owned()))
         } else if let Some(problem) = self.approval_problem(it) {
             ("unapproved", problem)
+        } else if let Some(found) = super::rollouts::problem(self.view, it) {
+            found
         } else if let Some(problem) = self.owner_problem(it).or_else(|| self.target_problem(it)) {
             ("blocked", problem)
         } else if let Some(problem) = self.outcome_problem(it) {
@@ -164,7 +166,9 @@ impl Checker<'_> {
         let name = device_label(view, id);
         let status = identity::device(view, id).map(|device| device.status());
         let (problem, fix) = match (status, nodes::node(view, id)) {
-            (Some(DeviceStatus::Trusted), Some(node)) if node.status() == NodeStatus::Gone => {
+            (Some(DeviceStatus::Trusted), Some(node))
+                if node.status() == NodeStatus::Gone && job.deliver_within_ms == 0 =>
+            {
                 ("is gone".to_owned(), format!("palyra node describe {id}"))
             }
             (Some(DeviceStatus::Trusted), Some(node)) if node.cordon.is_some() => {

@@ -74,10 +74,21 @@ impl Control {
 fn info(checker: &mut Checker<'_>, it: Schedule) -> wire::ScheduleInfo {
     let (health, token) = (checker.health(&it), it.expiring_token(checker.view));
     let target = it.spec.target.as_ref();
-    let work = target
-        .map(|target| target_info(checker.view, target))
-        .unwrap_or_default();
-    let mut slots: Vec<_> = it.history.into_iter().map(slot_info).collect();
+    let mut work = match (target, &it.spec.rollout) {
+        (Some(target), _) => wire::ScheduleInfo {
+            input: String::from_utf8_lossy(target.input()).into_owned(),
+            ..target_info(checker.view, target)
+        },
+        (None, Some(start)) => super::rollouts::info(checker.view, start),
+        (None, None) => wire::ScheduleInfo::default(),
+    };
+    work.notes
+        .extend(palyra_calendar::notes(&it.spec.rhythm, &it.spec.zone));
+    let mut slots: Vec<_> = it
+        .history
+        .into_iter()
+        .map(|slot| slot_info(checker.view, slot))
+        .collect();
     if !work.device_id.is_empty() {
         for slot in &mut slots {
             slot.reason = slot.reason.replace(&work.device_id, &work.device_name);
@@ -87,13 +98,11 @@ fn info(checker: &mut Checker<'_>, it: Schedule) -> wire::ScheduleInfo {
         state: health.state.to_owned(),
         problem: health.problem,
         fix: health.fix,
-        notes: palyra_calendar::notes(&it.spec.rhythm, &it.spec.zone),
         token_expires_at_ms: token.as_ref().map_or(0, |token| token.expires_at),
         token: token.map(|token| token.name).unwrap_or_default(),
         overlap: it.spec.overlap().as_str().to_owned(),
         start_within_ms: it.spec.start_within,
         pause_after: it.spec.pause_after,
-        input: String::from_utf8_lossy(target.map_or(&[], Target::input)).into_owned(),
         approval_id: it.approval_id.map(|id| id.to_string()).unwrap_or_default(),
         next_at_ms: if it.paused.is_empty() { it.next_at } else { 0 },
         due: it.due,
@@ -120,6 +129,7 @@ fn target_info(view: &dyn Read, target: &Target) -> wire::ScheduleInfo {
                 kind: "job".to_owned(),
                 target: format!("{} on {device_name}", job.capability),
                 timeout_ms: job.timeout_ms,
+                deliver_within_ms: job.deliver_within_ms,
                 max_attempts: job.max_attempts,
                 device_id: job.device_id.to_string(),
                 device_name,
@@ -145,7 +155,8 @@ fn target_info(view: &dyn Read, target: &Target) -> wire::ScheduleInfo {
     }
 }
 
-fn slot_info(slot: Occurrence) -> wire::SlotInfo {
+fn slot_info(view: &dyn Read, slot: Occurrence) -> wire::SlotInfo {
+    let rollout = slot.work.and_then(|id| palyra_state::rollouts::rollout(view, id));
     let (outcome, reason) = match slot.work {
         None => ("skipped".to_owned(), slot.outcome),
         Some(_) if slot.outcome.is_empty() => ("started".to_owned(), String::new()),
@@ -156,5 +167,6 @@ fn slot_info(slot: Occurrence) -> wire::SlotInfo {
         outcome,
         work_id: slot.work.map(|id| id.to_string()).unwrap_or_default(),
         reason,
+        rollout: rollout.map(|it| it.name).unwrap_or_default(),
     }
 }

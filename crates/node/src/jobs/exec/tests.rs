@@ -31,6 +31,7 @@ fn job<'a>(program: &'a Program, input: &'a [u8], limit: Duration) -> Run<'a> {
         output: Arc::new(Output::new("x", drop)),
         max_output: 1000,
         extra_env: &[("PALYRA_DISPATCH_ID", "x")],
+        on_reboot: None,
     }
 }
 

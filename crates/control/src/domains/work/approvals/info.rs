@@ -32,7 +32,11 @@ pub(crate) fn approval_info(view: &dyn Read, record: Approval, now: u64) -> wire
         covered: record.covered,
         standing: record.standing,
         prompt: Some(prompt),
-        digest: digest_of(record.binding.as_deref()),
+        digest: record
+            .digest()
+            .map(|digest| digest.to_string())
+            .unwrap_or_default(),
+        rollout: record.rollout.map(|scope| scope.name).unwrap_or_default(),
         requested_by: record.requested_by,
         decided_by: record.decided_by,
         reason: record.reason,
@@ -115,6 +119,7 @@ pub(crate) fn policy_info(policy: Policy) -> wire::ApprovalPolicy {
     wire::ApprovalPolicy {
         four_eyes: policy.four_eyes,
         forbid_unbound: Some(policy.forbid_unbound()),
+        rollouts_above: Some(policy.rollouts_above.unwrap_or(-1)),
         timeout_ms: policy.timeout,
         max_timebox_ms: policy.max_timebox,
         set_at_ms: policy.set_at,

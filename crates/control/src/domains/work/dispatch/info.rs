@@ -2,13 +2,15 @@
 
 use palyra_proto::dispatch::v1 as wire;
 use palyra_state::dispatch::{self as records, Attempt, Dispatch, Late, State};
-use palyra_state::{Code, Id, Read, Reject};
+use palyra_state::{Id, Read};
 
 use crate::base::error::Error;
 use crate::base::selector;
+use crate::domains::work::rollouts::jobs;
 
+/// Returns a job's record. That of a rollout's finished job is rebuilt from its target.
 pub(crate) fn record_of(view: &dyn Read, id: Id) -> Result<Dispatch, Error> {
-    records::dispatch(view, id).ok_or_else(|| Reject::new(Code::NoSuchDispatch, [&id]).into())
+    records::dispatch(view, id).map_or_else(|| Ok(jobs::finished(view, id)?.record), Ok)
 }
 
 /// Converts a dispatch with its result and last log lines, and with its payload unless `omit_payload` is set.
@@ -17,6 +19,14 @@ pub(crate) fn whole_dispatch(
     id: Id,
     omit_payload: bool,
 ) -> Result<wire::DispatchInfo, Error> {
+    let Some(record) = records::dispatch(view, id) else {
+        let finished = jobs::finished(view, id)?;
+        return Ok(wire::DispatchInfo {
+            result: finished.result,
+            log_tail: finished.log_tail,
+            ..dispatch_info(view, finished.record)
+        });
+    };
     let payload = if omit_payload {
         None
     } else {
@@ -26,7 +36,7 @@ pub(crate) fn whole_dispatch(
         payload: payload.unwrap_or_default(),
         result: records::result(view, id).unwrap_or_default(),
         log_tail: records::log_tail(view, id).unwrap_or_default(),
-        ..dispatch_info(view, record_of(view, id)?)
+        ..dispatch_info(view, record)
     })
 }
 
@@ -69,6 +79,8 @@ pub(crate) fn dispatch_info(view: &dyn Read, record: Dispatch) -> wire::Dispatch
         cancel_asked_at_ms: cancel.at,
         cancel_asked_by: cancel.by,
         assigned_at_ms: record.assigned_at,
+        deliver_by_ms: record.deliver_by,
+        run_timeout_ms: record.run_timeout_ms,
         attempts: record.attempts.into_iter().map(attempt_info).collect(),
         late: record.late.map(|late| late_info(&late)),
         capability: record.capability,

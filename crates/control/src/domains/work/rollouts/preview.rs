@@ -1,0 +1,268 @@
+//! Predicts what a rollout would do on the nodes that it selects, and refuses options that would have no effect.
+
+use std::collections::BTreeSet;
+
+use palyra_policy::Action;
+use palyra_proto::rollout::v1 as wire;
+use palyra_state::nodes::{self, Effect, Node};
+use palyra_state::policy::{Principal, Resource};
+use palyra_state::rollouts::{self, Candidate, Readiness, Rollout, Start, limits, reasons};
+use palyra_state::{Code, Id, Read, Reject, approvals, duration};
+
+use super::results::Names;
+use super::selection::{selected, trusted_name};
+use super::{info, spec, window};
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::selector::device_label;
+use crate::components::evaluator::{Evaluator, Usage};
+use crate::control::Control;
+
+/// The outcome of a node that would get the job at its turn.
+const READY: &str = "ready";
+/// The outcomes in a preview, in the order in which they are listed.
+const OUTCOMES: [&str; 5] = [
+    READY,
+    reasons::OFFLINE,
+    reasons::NO_CAPABILITY,
+    reasons::CORDONED,
+    reasons::DENIED,
+];
+/// The most capabilities that an error suggests.
+const SUGGESTED: usize = 16;
+
+/// Evaluates the access policy for the rollout's capability and its check on one node. `None` if the node is unknown.
+pub(crate) fn judge(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    it: &Rollout,
+    device_id: Id,
+) -> Option<Candidate> {
+    let mut candidate = Candidate {
+        device_id,
+        attributes: None,
+        allowed: true,
+    };
+    if evaluator.in_force() {
+        let node = Resource::of(view, device_id)?;
+        let mut names = [&it.capability, &it.pace.check]
+            .into_iter()
+            .filter(|name| !name.is_empty());
+        candidate.attributes = Some(node.target().attributes);
+        candidate.allowed = names.all(|name| {
+            let usage = Usage {
+                principal: it.owner.clone(),
+                action: Action::Invoke,
+                name: name.clone(),
+            };
+            evaluator.decide_among(&usage, &node, it.counts.total()).allowed
+        });
+    }
+    Some(candidate)
+}
+
+/// Refuses a rollout with an option that cannot take effect. Nodes that match later may suit a rollout that follows its
+/// selector, so its nodes are not checked.
+pub(super) fn check_effect(view: &dyn Read, start: &Start, wall_ms: u64) -> Result<(), Error> {
+    if let Some(hours) = &start.pace.hours
+        && window::opens_in(hours, wall_ms).is_ok_and(|wait| wait >= start.pace.until_ms)
+    {
+        let (until, window) = (duration(start.pace.until_ms), window::describe(hours));
+        let cause = format!("the time limit of {until} would pass before the window {window} opens");
+        return Err(Error::invalid(
+            "until_ms",
+            cause,
+            "raise --until, or change --window",
+        ));
+    }
+    if let Some(id) = start
+        .selection
+        .nodes
+        .iter()
+        .find(|id| trusted_name(view, **id).is_none())
+    {
+        let is_known = palyra_state::identity::device(view, *id).is_some();
+        let code = if is_known {
+            Code::DeviceRevoked
+        } else {
+            Code::NoSuchDevice
+        };
+        return Err(Reject::new(code, [&device_label(view, *id)]).into());
+    }
+    if start.follows {
+        Ok(())
+    } else {
+        check_nodes(view, start)
+    }
+}
+
+/// Refuses a rollout unless some selected node can run it. Reads nodes only until it has found one.
+pub(crate) fn check_nodes(view: &dyn Read, start: &Start) -> Result<(), Error> {
+    let (capability, check) = (&start.capability, &start.pace.check);
+    let mut missing_label = start.pace.per_label.as_ref().map(|it| &it.key);
+    let (mut count, mut has_capability, mut has_both, mut offered) = (0, false, false, BTreeSet::new());
+    for (id, _) in selected(view, &start.selection) {
+        let node = nodes::node(view, id).unwrap_or_default();
+        count += 1;
+        has_capability |= offers(&node, capability);
+        has_both |= offers(&node, capability) && offers(&node, check);
+        missing_label = missing_label.filter(|key| !nodes::labels(view, id).contains_key(*key));
+        if has_both && missing_label.is_none() {
+            return Ok(());
+        }
+        let room = SUGGESTED.saturating_sub(offered.len());
+        offered.extend(node.capabilities.into_iter().map(|it| it.name).take(room));
+    }
+    let next = match Vec::from_iter(offered).join(", ") {
+        names if names.is_empty() => {
+            "add it to node.toml on the nodes, which offer no capabilities".to_owned()
+        }
+        names => format!("choose a capability that they offer, such as: {names}"),
+    };
+    Err(match missing_label {
+        _ if count == 0 => {
+            let cause = match start.selection.selector.as_str() {
+                "" => "the cluster has no nodes".to_owned(),
+                selector => format!("no node matches {selector:?}"),
+            };
+            let next = "run `palyra node ls`, or add --follow-selector to wait for nodes that match later";
+            Error::invalid("selector", cause, next)
+        }
+        _ if !has_capability => Error::invalid(
+            "capability",
+            format!("no selected node offers {capability}"),
+            next,
+        ),
+        Some(key) if has_both => {
+            let next = "run `palyra node ls` to see their labels, or set it with `palyra node label`";
+            Error::invalid(
+                "per_label",
+                format!("no selected node has the label {key:?}"),
+                next,
+            )
+        }
+        _ => Error::invalid(
+            "check",
+            format!("no selected node offers both {capability} and {check}"),
+            next,
+        ),
+    })
+}
+
+/// Whether the node offers this capability. An empty name stands for a rollout without a check.
+fn offers(node: &Node, name: &str) -> bool {
+    name.is_empty() || node.capability(name).is_some()
+}
+
+/// What would happen to a node at its turn, as one of [`OUTCOMES`]. An offline node is judged by its last registration.
+fn outcome(view: &dyn Read, evaluator: &Evaluator, it: &Rollout, node: &Node) -> &'static str {
+    let Some(candidate) = judge(view, evaluator, it, node.device_id) else {
+        return reasons::OFFLINE;
+    };
+    match rollouts::readiness(view, it, node) {
+        _ if !candidate.allowed => reasons::DENIED,
+        Readiness::Skipped(reason) => reason,
+        _ if node.session.is_none() => reasons::OFFLINE,
+        Readiness::Ready | Readiness::Busy => READY,
+    }
+}
+
+fn preview(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    start: &Start,
+    owner: Principal,
+) -> wire::PreviewRolloutResponse {
+    let targets: Vec<(Id, String)> = selected(view, &start.selection).collect();
+    let mut it = Rollout {
+        capability: start.capability.clone(),
+        pace: start.pace.clone(),
+        owner,
+        follows: start.follows,
+        ..Rollout::default()
+    };
+    it.counts.pending = targets.len() as u32;
+    let mut groups = OUTCOMES.map(|outcome| (outcome, Names::default()));
+    let (mut once, mut unchecked, mut unlabelled) = (0, 0, 0);
+    let key = it.pace.per_label.as_ref().map(|limit| &limit.key);
+    for (id, name) in targets {
+        let node = nodes::node(view, id);
+        let outcome = node
+            .as_ref()
+            .map_or(reasons::OFFLINE, |node| outcome(view, evaluator, &it, node));
+        if let Some((_, names)) = groups.iter_mut().find(|(listed, _)| *listed == outcome) {
+            names.add(name);
+        }
+        let node = node.unwrap_or_default();
+        let capability = node.capability(&it.capability);
+        once += u32::from(capability.is_some_and(|capability| capability.effect() == Effect::Once));
+        unchecked += u32::from(capability.is_some() && !offers(&node, &it.pace.check));
+        unlabelled += u32::from(key.is_some_and(|key| !nodes::labels(view, id).contains_key(key)));
+    }
+    let mut warnings = Vec::new();
+    if unchecked > 0 {
+        let (nodes, check) = (info::count(unchecked, "node"), &it.pace.check);
+        warnings.push(format!("{nodes} without the check {check} will be skipped"));
+    }
+    if let Some(key) = key.filter(|_| unlabelled > 0) {
+        let nodes = info::count(unlabelled, "node");
+        warnings.push(format!(
+            "{nodes} without the label {key:?} will count as one group"
+        ));
+    }
+    let groups = groups.into_iter().filter(|(_, names)| names.count > 0);
+    let groups = groups.map(|(outcome, names)| wire::PreviewGroup {
+        outcome: outcome.to_owned(),
+        count: names.count,
+        nodes: names.into_vec(),
+    });
+    wire::PreviewRolloutResponse {
+        total: it.counts.total(),
+        groups: groups.collect(),
+        waves: info::waves(&it),
+        once,
+        needs_approval: approvals::rollout_needs_approval(view, it.counts.total(), it.follows),
+        warnings,
+        spec: Some(spec::spec_of(start)),
+        ..wire::PreviewRolloutResponse::default()
+    }
+}
+
+impl Control {
+    /// Shows what a rollout would do, and changes nothing. Refuses the same options as [`Control::start_rollout`].
+    pub async fn preview_rollout(
+        &self,
+        caller: &Caller,
+        request: wire::PreviewRolloutRequest,
+    ) -> Result<wire::PreviewRolloutResponse, Error> {
+        let (_, read) = self.read(request.read).await?;
+        let (actor, wall_ms) = (caller.actor(), self.wall_time_estimate());
+        let previewed = self.evaluate(move |view, evaluator| {
+            let start = spec::start_of(view, &request.spec.unwrap_or_default())?;
+            check_effect(view, &start, wall_ms)?;
+            let owner =
+                Principal::of(view, &actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [&actor]))?;
+            let mut response = preview(view, evaluator, &start, owner);
+            if response.total > limits::TARGETS {
+                let cause = format!(
+                    "it selects {} nodes; the limit is {}",
+                    response.total,
+                    limits::TARGETS
+                );
+                return Err(Error::invalid(
+                    "selector",
+                    cause,
+                    "divide the nodes between several rollouts",
+                ));
+            }
+            if let Some(error) = start.follows.then(|| check_nodes(view, &start).err()).flatten()
+                && let Error::Invalid { cause, .. } = error
+            {
+                response.warnings.push(format!("at the moment, {cause}"));
+            }
+            response.read = Some(read);
+            Ok(response)
+        });
+        previewed.await
+    }
+}
