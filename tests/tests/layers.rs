@@ -23,7 +23,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-policy", &[]),
     ("palyra-platform", &["palyra-fault"]),
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
-    ("palyra-console", &["palyra-proto", "palyra-state"]),
+    ("palyra-console", &["palyra-host", "palyra-proto", "palyra-state"]),
     ("palyra-egress", &["palyra-fault", "palyra-types", "palyra-pki"]),
     ("palyra-backup", &["palyra-pki"]),
     ("palyra-calendar", &["palyra-host"]),

@@ -168,7 +168,7 @@ function followVisibility() {
 
 function pause() {
   live.paused = !live.paused;
-  write(byId("pause"), live.paused ? "Resume" : "Pause");
+  write(byId("pause"), live.paused ? "Resume updates" : "Pause updates");
   show();
   tell();
 }
@@ -188,7 +188,21 @@ const KEYS = {
 };
 let lastKey = "";
 
+// The arrow keys move within the grid of targets, and Tab leaves it.
+function moveInGrid(event) {
+  const cells = all("#grid a");
+  const at = cells.indexOf(event.target);
+  const columns = cells.filter((cell) => cell.offsetTop === cells[0].offsetTop).length;
+  const [first, last] = [0, cells.length - 1];
+  const steps = { ArrowLeft: at - 1, ArrowRight: at + 1, ArrowUp: at - columns, ArrowDown: at + columns, Home: first, End: last };
+  if (event.key === "Tab") cells[event.shiftKey ? first : last].focus({ preventScroll: true });
+  if (!(event.key in steps) || event.altKey) return;
+  event.preventDefault();
+  cells[steps[event.key]]?.focus();
+}
+
 function press(event) {
+  if (event.target.matches("#grid a")) moveInGrid(event);
   if (event.key === "Escape") event.target.blur();
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input:not([type=checkbox]), select, textarea")) return;
   const area = lastKey === "g" && all("[data-go]").find((link) => link.dataset.go === event.key);

@@ -4,6 +4,7 @@
 //! only the targets that its preview showed.
 
 mod results;
+pub(crate) mod rollout;
 pub(crate) mod table;
 mod targets;
 
@@ -83,6 +84,9 @@ pub(crate) fn named(name: &str) -> Result<&'static Action> {
 /// Runs the action `name` with the submitted form values.
 pub async fn submit(visit: &Visit<'_>, name: &str, given: &Params) -> Result<Outcome> {
     let action = named(name)?;
+    if action.name == table::START_ROLLOUT.name {
+        return Ok(rollout::submit(visit, given).await);
+    }
     match action.carry_out(visit, given).await {
         Err(failure) => Ok(Outcome::Page(action.again(visit, given, failure).await)),
         done => done,
@@ -228,6 +232,7 @@ impl Action {
             submit,
             back: self.back(&request),
             pattern,
+            edits: false,
         };
         let mut sections = found.sections;
         let place = if matches!(self.target, Target::Selection(_)) {

@@ -12,7 +12,7 @@ use crate::words::{count, grouped, spaced};
 const SPOKES: u64 = 15;
 
 /// A stacked bar chart, 1,000 units long.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Bar {
     /// The colour class, start and length of each segment.
     pub(crate) shares: Vec<(&'static str, u64, u64)>,
@@ -32,13 +32,33 @@ impl Bar {
             bar.shares.push((tone(state), at, length));
             at += length;
         }
-        let named: Vec<String> = counts
-            .iter()
-            .map(|(state, count)| format!("{} {}", grouped(*count), spaced(state)))
-            .collect();
-        bar.legend = named.join(" · ");
+        bar.legend = legend(&counts);
         bar
     }
+
+    /// Builds a progress bar. It keeps the order of the states, and uses their names as classes.
+    pub(crate) fn in_order(counts: &[(&'static str, u64)]) -> Bar {
+        const SHORTEST: u64 = 4;
+        let counts = Vec::from_iter(counts.iter().copied().filter(|(_, count)| *count > 0));
+        let total: u64 = counts.iter().map(|(_, count)| count).sum();
+        let room = 1_000_u64.saturating_sub(SHORTEST * counts.len() as u64);
+        let (mut shares, mut at, mut so_far) = (Vec::new(), 0, 0);
+        for (state, count) in &counts {
+            so_far += count;
+            let end = SHORTEST * (shares.len() as u64 + 1) + room * so_far / total;
+            shares.push((*state, at, end - at));
+            at = end;
+        }
+        let legend = legend(&counts);
+        Bar { shares, legend }
+    }
+}
+
+fn legend(counts: &[(&str, u64)]) -> String {
+    let named = counts
+        .iter()
+        .map(|(state, count)| format!("{} {}", grouped(*count), spaced(state)));
+    Vec::from_iter(named).join(" · ")
 }
 
 /// The cluster diagram: replicas on an ellipse, their nodes around them, and lines from the leader.

@@ -11,6 +11,7 @@ mod charts;
 mod list;
 mod pages;
 mod params;
+mod progress;
 mod render;
 mod settings;
 mod view;

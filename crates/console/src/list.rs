@@ -159,9 +159,9 @@ impl List {
         self.columns.iter().map(column).collect()
     }
 
-    fn chips(&self, view: &Params, info: &PageInfo) -> Vec<Chip> {
-        let picked = view.get("states");
-        let chip = |state: &str, count: String| Chip {
+    /// Builds the link that filters by a state, or shows all rows if `state` is empty.
+    pub(crate) fn state_chip(&self, view: &Params, state: &str, count: String) -> Chip {
+        Chip {
             label: if state.is_empty() {
                 "all".to_owned()
             } else {
@@ -169,8 +169,13 @@ impl List {
             },
             count,
             to: view.with("states", state).at(self.path),
-            current: state == picked,
-        };
+            current: state == view.get("states"),
+        }
+    }
+
+    fn chips(&self, view: &Params, info: &PageInfo) -> Vec<Chip> {
+        let picked = view.get("states");
+        let chip = |state: &str, count: String| self.state_chip(view, state, count);
         let mut chips = Vec::from_iter(self.has_states.then(|| chip("", String::new())));
         let present = info.counts.iter().filter(|(_, count)| **count > 0);
         chips.extend(present.map(|(state, count)| chip(state, grouped(*count))));

@@ -9,6 +9,7 @@ mod labels;
 mod node;
 mod nodes;
 mod overview;
+mod rollouts;
 mod runs;
 mod search;
 mod security;
@@ -31,6 +32,8 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("labels", "") => labels::page(visit, view).await,
         ("jobs", "") => jobs::list(visit, view).await,
         ("jobs", id) => jobs::one(visit, id).await,
+        ("rollouts", "") => rollouts::list(visit, view).await,
+        ("rollouts", id) => rollouts::one(visit, id, view).await,
         ("approvals", "") => approvals::page(visit, view).await,
         ("keys", "") => keys::list(visit).await,
         ("keys", name) => keys::one(visit, name, view).await,
@@ -46,6 +49,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("journal", cursor) => journal::proof(visit, cursor).await,
         ("search", "") => search::page(visit, view).await,
         ("settings", "") => Ok(settings::page(visit)),
+        ("do", "start-rollout") => actions::rollout::page(visit, view).await,
         ("do", name) => actions::named(name)?.page(visit, view).await,
         _ => Err(missing()),
     }?;

@@ -9,9 +9,10 @@ use crate::visit::Visit;
 use crate::words;
 
 /// The navigation entries, as (path, label, shortcut key pressed after `g`).
-const AREAS: [(&str, &str, char); 14] = [
+const AREAS: [(&str, &str, char); 15] = [
     ("", "Overview", 'o'),
     ("nodes", "Nodes", 'n'),
+    ("rollouts", "Rollouts", 'u'),
     ("jobs", "Jobs", 'j'),
     ("approvals", "Approvals", 'a'),
     ("workers", "Workers", 'w'),

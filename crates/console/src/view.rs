@@ -1,8 +1,10 @@
 //! The view model: a [`Page`] consists of [`Section`]s and [`Span`]s. The templates decide how these look.
 
+use crate::actions::rollout::Plan;
 use crate::charts::{Bar, Diagram, Qr};
 use crate::list::Filters;
 use crate::params::Params;
+use crate::progress::{Grid, Group, Progress};
 use crate::words::{self, visible};
 
 /// Text longer than this many bytes is truncated on the page. The download is complete.
@@ -124,6 +126,10 @@ pub(crate) enum Body {
     Table(Box<Table>),
     Text(String),
     Form(Form),
+    Plan(Box<Plan>),
+    Progress(Box<Progress>),
+    Grid(Grid),
+    Groups(Vec<Group>),
     Diagram(Diagram),
     Secret(String, Option<Qr>),
 }
@@ -214,6 +220,8 @@ pub(crate) struct Form {
     pub(crate) back: String,
     /// The CLI command with `{field}` placeholders, which the script fills in as the user types.
     pub(crate) pattern: String,
+    /// Whether "Back" submits the form with the field `edit`, instead of opening `back`.
+    pub(crate) edits: bool,
 }
 
 #[derive(Debug, Default)]
@@ -252,6 +260,7 @@ pub(crate) enum Span {
     State(&'static str, String),
     Time(u64),
     Countdown(u64),
+    Bar(Bar),
     Button(Button),
 }
 
@@ -333,7 +342,7 @@ pub(crate) fn tone(state: &str) -> &'static str {
     match state {
         "online" | "succeeded" | "trusted" | "active" | "available" | "allowed" | "approved"
         | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" => "good",
-        "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" => "busy",
+        "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" | "selecting" => "busy",
         "suspect"
         | "pending"
         | "pending_approval"
@@ -344,6 +353,9 @@ pub(crate) fn tone(state: &str) -> &'static str {
         | "candidate"
         | "learner"
         | "fenced"
+        | "paused"
+        | "awaiting_approval"
+        | "stopping"
         | "ending" => "warn",
         "offline" | "failed" | "timed_out" | "session_lost" | "revoked" | "quarantined" | "unreachable"
         | "refused" | "rejected" | "denied" | "false" | "broken" => "bad",

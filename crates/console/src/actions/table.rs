@@ -174,6 +174,27 @@ actions! {
         Target::Selection("job"), Some, [REASON],
         "A queued job is cancelled immediately. A running program is stopped."
         "palyra job cancel {ids} --reason {reason}" => Results "jobs";
+    START_ROLLOUT "start-rollout" "Start a rollout" "RolloutService/StartRollout",
+        Target::None, None, [],
+        "Runs a capability on many nodes. It has its own form, in the module `rollout`."
+        "palyra rollout start" => Back "rollouts";
+    PAUSE_ROLLOUT "pause-rollout" "Pause rollout" "RolloutService/PauseRollout",
+        Target::Rollout, None, [REASON],
+        "No further node starts until you resume the rollout. Running jobs continue."
+        "palyra rollout pause {rollout} --reason {reason}" => Back "rollouts/{}";
+    RESUME_ROLLOUT "resume-rollout" "Resume rollout" "RolloutService/ResumeRollout",
+        Target::Rollout, None, [REASON],
+        "Pending nodes start again. Failed nodes stay failed, and no longer count towards the failure limit."
+        "palyra rollout resume {rollout} --reason {reason}" => Admitted "rollouts/{}";
+    RETRY_ROLLOUT "retry-rollout" "Retry" "RolloutService/RetryRollout",
+        Target::Rollout, None, [REASON],
+        "The rollout resumes, and takes its failed, unknown and skipped nodes again. It leaves out nodes where a \
+         “once” capability may have run."
+        "palyra rollout retry {rollout} --reason {reason}" => Back "rollouts/{}";
+    CANCEL_ROLLOUT "cancel-rollout" "Cancel rollout" "RolloutService/CancelRollout",
+        Target::Rollout, Some, [REASON],
+        "Pending nodes are skipped, and running programs are stopped. Finished jobs are not undone."
+        "palyra rollout cancel {rollout} --reason {reason}" => Back "rollouts/{}";
     CORDON "cordon" "Cordon" "BulkService/CordonNodes",
         Target::Selection("node"), None, [REASON],
         "New jobs are rejected. Accepted jobs continue."

@@ -3,6 +3,7 @@
 use palyra_proto::journal::v1::{Cursor, ListRowsResponse, Row as Entry, VerifyResponse};
 use palyra_state::{Digest, Id};
 
+use super::rollouts;
 use crate::list::{List, newest};
 use crate::params::Params;
 use crate::view::{
@@ -67,12 +68,27 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
 
 /// Lists the newest journal rows about a subject, or about all subjects if `about` is empty.
 pub(super) async fn latest(visit: &Visit<'_>, title: &'static str, about: &str) -> Result<Section> {
-    let found: ListRowsResponse = visit.ask(JOURNAL.call, newest(8).and("subject", about)).await?;
+    matching(visit, title, about, Params::default()).await
+}
+
+/// Like [`latest`], with further filters of the API request.
+pub(super) async fn matching(
+    visit: &Visit<'_>,
+    title: &'static str,
+    about: &str,
+    filters: Params,
+) -> Result<Section> {
+    let request = filters
+        .and("descending", true)
+        .and("limit", 8)
+        .and("subject", about);
+    let found: ListRowsResponse = visit.ask(JOURNAL.call, request).await?;
     let note = |entry: &Entry| {
         let detail = |name| entry.detail.get(name).map_or("", String::as_str);
         let words = spaced(&entry.action.replace("finished", detail("state")))
             .replace("dispatch.", "job ")
             .replace('.', " ");
+        let (tone, words) = rollouts::event(entry).unwrap_or((tone(detail("state")), words));
         let by_person = entry.actor.starts_with("operator/");
         let line = vec![
             link(format!("journal/{}", place(entry.cursor)), &words),
@@ -81,7 +97,7 @@ pub(super) async fn latest(visit: &Visit<'_>, title: &'static str, about: &str) 
             who(&found, entry).when(by_person),
             because(detail("reason")),
         ];
-        Note::new(tone(detail("state")), line, vec![time(entry.at_ms)])
+        Note::new(tone, line, vec![time(entry.at_ms)])
     };
     let all = link(Params::of("subject", about).at("journal"), "All rows");
     Ok(Section::new(title, Body::Notes(found.rows.iter().map(note).collect())).aside(vec![all]))
@@ -122,6 +138,7 @@ pub(super) fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
         _ if Id::parse(id).is_none() => strong(id),
         (Some(name), _) => item("nodes", id, name),
         (None, Some("dispatch")) => item("jobs", id, name),
+        (None, Some("rollout")) => rollouts::of_event(&found.rows, entry),
         (None, Some("run")) => item("runs", id, name),
         (None, _) if !name.is_empty() => strong(name),
         (None, _) => Span::Link(

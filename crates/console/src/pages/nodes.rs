@@ -26,7 +26,12 @@ static NODES: List = List {
     boxes: TEXT_AND_LABELS,
     sort: "name",
     has_states: true,
-    actions: &[&action::LABEL, &action::CORDON, &action::UNCORDON],
+    actions: &[
+        &action::START_ROLLOUT,
+        &action::LABEL,
+        &action::CORDON,
+        &action::UNCORDON,
+    ],
 };
 
 static DEVICES: List = List {

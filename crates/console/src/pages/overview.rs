@@ -7,7 +7,7 @@ use palyra_proto::dispatch::v1::ListResponse;
 use palyra_proto::node::v1::ListNodesResponse;
 use palyra_proto::worker::v1::GetFleetResponse;
 
-use super::{approvals, cluster, journal};
+use super::{approvals, cluster, journal, rollouts};
 use crate::actions::table as action;
 use crate::charts::Bar;
 use crate::list::newest;
@@ -38,6 +38,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     let jobs: ListResponse = visit.ask("DispatchService/List", recent).await?;
     let mut needs = cluster::troubles(&status);
     needs.extend(approvals::waiting(visit, NAMED).await?);
+    needs.extend(rollouts::paused(visit, NAMED).await?);
     needs.extend(absent(visit).await?);
     for job in &jobs.dispatches {
         let line = vec![

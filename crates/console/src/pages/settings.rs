@@ -42,15 +42,17 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         },
         back: String::new(),
         pattern: String::new(),
+        edits: false,
     };
     let keys = [
         ("/", "search"),
         ("j, k", "next and previous row; Enter opens it"),
         ("x", "select the row"),
-        ("p", "pause and resume"),
+        ("arrow keys", "move in the grid of a rollout's targets"),
+        ("p", "pause and resume live updates"),
         (
             "g, then a letter",
-            "go to the page that starts with that letter; h for the journal",
+            "go to the page that starts with that letter; h for the journal, u for rollouts",
         ),
         ("?", "this page"),
     ];

@@ -1,0 +1,230 @@
+//! The list of rollouts, and how other pages mention a rollout. The page of one rollout is in [`one`].
+
+mod grid;
+mod one;
+mod results;
+
+use palyra_proto::journal::v1::Row as Entry;
+use palyra_proto::rollout::v1::{ListRolloutsResponse, RolloutInfo, RolloutSpec};
+
+use crate::actions::table as action;
+use crate::charts::Bar;
+use crate::list::List;
+use crate::params::Params;
+use crate::progress::by_state;
+use crate::view::{
+    Body, Button, Note, Page, Row, Span, actor, because, item, link, mono, quiet, row, state, strong, text,
+    time,
+};
+use crate::visit::{Result, Visit};
+use crate::words::{count, grouped, spaced};
+pub(super) use one::page as one;
+
+static ROLLOUTS: List = List {
+    path: "rollouts",
+    title: "Rollouts",
+    call: "RolloutService/ListRollouts",
+    command: "palyra rollout ls",
+    columns: &[
+        ("Rollout", ""),
+        ("State", ""),
+        ("Progress", ""),
+        ("Capability~", ""),
+        ("Nodes~", ""),
+        ("Started~", ""),
+        ("By~", ""),
+    ],
+    boxes: &[],
+    sort: "",
+    has_states: false,
+    actions: &[],
+};
+
+/// The states by which the list can be filtered.
+const FILTERS: [&str; 6] = ["", "open", "paused", "succeeded", "failed", "cancelled"];
+
+pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
+    let request = ROLLOUTS.request(view).only(&["states", "after", "limit"]);
+    let found = visit.ask::<ListRolloutsResponse>(ROLLOUTS.call, request).await;
+    let found = found.map(|found| (found.rollouts.iter().map(rollout_row).collect(), found.page));
+    let mut page = ROLLOUTS.page(visit, view, found)?;
+    let section = &mut page.sections[0];
+    section.command = section.command.replace(" --desc", "");
+    if let Body::Table(table) = &mut section.body
+        && let Some(filters) = &mut table.filters
+    {
+        let first = view.without(&["after", "done"]);
+        filters.chips = FILTERS
+            .map(|state| ROLLOUTS.state_chip(&first, state, String::new()))
+            .into();
+    }
+    let start = Button {
+        style: "main",
+        ..action::START_ROLLOUT.control(visit, &Params::of("scope", "selector"))
+    };
+    Ok(Page {
+        head: vec![Span::Button(start)],
+        ..page
+    })
+}
+
+fn rollout_row(rollout: &RolloutInfo) -> Row {
+    let (spec, counts) = (
+        rollout.spec.clone().unwrap_or_default(),
+        rollout.targets.unwrap_or_default(),
+    );
+    let failures = counts.failed + counts.unknown;
+    row![rollout.id;
+        [item("rollouts", &rollout.id, &rollout.name)],
+        [state(&rollout.state), because(&rollout.reason)],
+        [
+            Span::Bar(Bar::in_order(&by_state(&counts))),
+            text(format!("{} of {}", grouped(counts.succeeded.into()), grouped(counts.total.into()))),
+            because(format!("{} failed", grouped(counts.failed.into()))).when(counts.failed > 0),
+            because(format!("{} unknown", grouped(counts.unknown.into()))).when(failures > counts.failed),
+        ],
+        [mono(&spec.capability)],
+        [selection(&spec)],
+        [time(rollout.created_at_ms)],
+        [actor(&rollout.owner)],
+    ]
+}
+
+/// Describes which nodes a rollout selects.
+fn selection(spec: &RolloutSpec) -> Span {
+    match (spec.selector.as_str(), spec.all) {
+        ("", true) => text("all nodes"),
+        ("", false) => text("named nodes"),
+        (selector, _) => Span::Link(
+            "tag",
+            Params::of("selector", selector).at("nodes"),
+            crate::words::visible(selector),
+        ),
+    }
+}
+
+/// Lists the newest paused rollouts for the overview.
+pub(super) async fn paused(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
+    let request = Params::of("states", "paused").and("limit", most);
+    let found: ListRolloutsResponse = visit.ask(ROLLOUTS.call, request).await?;
+    let note = |rollout: &RolloutInfo| {
+        let line = vec![
+            text("Rollout"),
+            item("rollouts", &rollout.id, &rollout.name),
+            text("is paused"),
+            because(&rollout.reason),
+        ];
+        let bar = Bar::in_order(&by_state(&rollout.targets.unwrap_or_default()));
+        Note::new("warn", line, vec![Span::Bar(bar)])
+    };
+    let mut notes: Vec<Note> = found.rollouts.iter().map(note).collect();
+    if found.page.is_some_and(|page| !page.next.is_empty()) {
+        let more = link("rollouts?states=paused", "More paused rollouts");
+        notes.push(Note::new("warn", vec![more], Vec::new()));
+    }
+    Ok(notes)
+}
+
+/// Describes a `rollout.*` journal row, and returns its colour class. Returns `None` for any other row.
+pub(super) fn event(entry: &Entry) -> Option<(&'static str, String)> {
+    let detail = |name: &str| entry.detail.get(name).map_or("", String::as_str);
+    let counted = |name: &str, noun: &str| count(detail(name).parse().unwrap_or(0), noun);
+    Some(match entry.action.strip_prefix("rollout.")? {
+        "started" => ("busy", "rollout started".to_owned()),
+        "selected" => ("idle", format!("{} selected", counted("added", "node"))),
+        "begun" => ("busy", format!("running on {}", counted("targets", "node"))),
+        "released" => ("idle", format!("{} started", counted("started", "target"))),
+        "reported" => ("idle", format!("{} recorded", counted("results", "result"))),
+        "result_late" => ("idle", "late result recorded".to_owned()),
+        "job" => ("idle", format!("rollout job {}", spaced(detail("event")))),
+        "advanced" => ("idle", "targets updated".to_owned()),
+        "wave_passed" => ("good", format!("wave {} passed", detail("wave"))),
+        "paused" => ("warn", "rollout paused".to_owned()),
+        "expired" => ("warn", "rollout stopped".to_owned()),
+        "pruned" => ("idle", "rollout deleted".to_owned()),
+        "finished" if detail("state") == "cancelled" => ("idle", "rollout ended".to_owned()),
+        "finished" => (
+            crate::view::tone(detail("state")),
+            format!("rollout {}", detail("state")),
+        ),
+        other => ("idle", format!("rollout {}", spaced(other))),
+    })
+}
+
+/// Links to the rollout of a `rollout.*` row. Not every row has the name, so it is taken from any of `rows`.
+pub(super) fn of_event(rows: &[Entry], entry: &Entry) -> Span {
+    let same = || rows.iter().filter(|row| row.subject == entry.subject);
+    let name = same()
+        .find_map(|row| row.detail.get("name"))
+        .map_or("", String::as_str);
+    if same().any(|row| row.action == "rollout.pruned") {
+        return strong(name);
+    }
+    item("rollouts", &entry.subject, name)
+}
+
+/// Explains a target's reason in words.
+fn explained(reason: &str) -> Span {
+    quiet(explanation(reason))
+}
+
+fn explanation(reason: &str) -> String {
+    match reason {
+        "denied" => "the access policy does not allow it",
+        "no_capability" => "the node does not offer the capability or the check",
+        "cordoned" => "the node is cordoned",
+        "offline" => "the node is not connected",
+        "expired" => "the time limit passed before its turn",
+        "revoked" => "the device was revoked",
+        "paired_again" => "another machine has paired as this device",
+        "ran_before" => "an earlier try may have run it",
+        "restored" => "it may have run before the cluster was restored",
+        "timed_out" => "the node reported nothing before the timeout",
+        "session_lost" => "the node reconnected without the job",
+        "unchecked" => "the result came too late for the check",
+        "error" => "the program reported an error",
+        "rejected" => "the node refused to start the job",
+        "check_failed" => "the check failed",
+        "silent" => "the node disconnected after its job",
+        "label_limit" => "waiting for a place under the limit per label",
+        "checking" => "waiting for the check",
+        other => return spaced(other),
+    }
+    .to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(action: &str, detail: &[(&str, &str)]) -> Entry {
+        Entry {
+            action: action.to_owned(),
+            subject: "01J00000000000000000ABCDEF".to_owned(),
+            detail: detail
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect(),
+            ..Entry::default()
+        }
+    }
+
+    #[test]
+    fn journal_rows_are_described_and_link_to_the_rollout_by_name() {
+        let rows = [
+            row("rollout.released", &[("started", "1024")]),
+            row("rollout.finished", &[("name", "patch"), ("state", "failed")]),
+            row("node.attached", &[]),
+        ];
+        assert_eq!(
+            event(&rows[0]),
+            Some(("idle", "1,024 targets started".to_owned()))
+        );
+        assert_eq!(event(&rows[1]), Some(("bad", "rollout failed".to_owned())));
+        assert_eq!(event(&rows[2]), None);
+        let shown = of_event(&rows, &rows[0]);
+        assert!(
+            matches!(&shown, Span::Link(_, to, name) if to.starts_with("rollouts/01J") && name == "patch")
+        );
+    }
+}
