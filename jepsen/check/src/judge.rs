@@ -9,7 +9,8 @@ use crate::context::{Context, Facts};
 use crate::history::{History, Problem, Process};
 use crate::resolve::Canonical;
 use crate::verdict::{Check, Verdict};
-use crate::{dispatch, failover, journal, lease, membership, pairing, recover, registry, revocation, watch};
+use crate::{dispatch, failover, journal, lease, membership, pairing, recover, registry, revocation};
+use crate::{rollout, watch};
 
 /// An error in the harness that prevents a verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,6 +74,11 @@ const MODULES: &[Module] = &[
         name: "dispatch",
         functions: &["submit", "deliver", "complete"],
         check: |history, _| dispatch::check(history),
+    },
+    Module {
+        name: "rollout",
+        functions: &[rollout::START],
+        check: |history, _| rollout::check(history),
     },
     Module {
         name: "pairing",

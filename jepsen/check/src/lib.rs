@@ -26,6 +26,7 @@ pub mod recover;
 pub mod registry;
 pub mod resolve;
 pub mod revocation;
+pub mod rollout;
 pub mod schedule;
 #[cfg(test)]
 mod sketch;

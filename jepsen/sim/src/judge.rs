@@ -62,8 +62,13 @@ pub(crate) fn check(cluster: &Cluster, times: &Times, rows: &[Row]) -> Vec<Strin
         let name = check.name.as_str();
         (exact || !BY_CLOCKS.contains(&name)) && !WITHOUT_MATTER.contains(&name)
     });
+    violations(cluster, &checks)
+}
+
+/// Returns the first violation of each check.
+pub(crate) fn violations(cluster: &Cluster, checks: &[Check]) -> Vec<String> {
     // Count the checks that reached a result, because a range of seeds does not pass if a check is unknown in all.
-    for check in &checks {
+    for check in checks {
         if !matches!(check.outcome, Outcome::Unknown { .. }) {
             cluster.world.reach(&check.name);
         }
@@ -187,6 +192,7 @@ pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
         Workload::Schedule => return palyra_jepsen_check::schedule::CHECKS.to_vec(),
         Workload::Key => return crate::keys::CHECKS.to_vec(),
         Workload::Task => return crate::tasks::CHECKS.to_vec(),
+        Workload::Rollout => return palyra_jepsen_check::rollout::CHECKS.to_vec(),
         other => other.draw(),
     };
     let parts: [(bool, &[&str]); 8] = [

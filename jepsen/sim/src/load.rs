@@ -37,6 +37,8 @@ pub(crate) enum Workload {
     Task,
     /// Machines race for the uses of enrolment keys, which are then revoked with their devices
     Key,
+    /// Rollouts on nodes that fail, hang and disconnect; operators pause, resume, retry and cancel them
+    Rollout,
     /// A mix of workloads, chosen by the seed
     #[default]
     Mix,
@@ -68,6 +70,8 @@ pub(crate) struct Load {
     pub(crate) schedules: bool,
     /// Whether replicas drive tasks and call the simulated model provider.
     pub(crate) tasks: bool,
+    /// Whether the nodes run rollouts instead of single jobs.
+    pub(crate) rollouts: bool,
     /// Whether machines enrol with keys.
     pub(crate) keys: bool,
 }
@@ -147,6 +151,11 @@ impl Workload {
                 ..calm
             },
             Workload::Key => Load { keys: true, ..calm },
+            Workload::Rollout => Load {
+                nodes: palyra_jepsen_check::rollout::node::SITES.len(),
+                rollouts: true,
+                ..calm
+            },
             Workload::Mix => mix(),
         }
     }
@@ -193,6 +202,7 @@ fn mix() -> Load {
         replaced: false,
         schedules: false,
         tasks: false,
+        rollouts: false,
         keys: false,
     }
 }
@@ -224,6 +234,7 @@ mod tests {
                 Workload::Schedule => assert!(load.schedules && load.nodes > 0),
                 Workload::Key => assert!(load.keys),
                 Workload::Task => assert!(load.tasks && load.nodes > 0),
+                Workload::Rollout => assert!(load.rollouts && load.nodes > 1),
                 Workload::Registry | Workload::Mix => {}
             }
         }

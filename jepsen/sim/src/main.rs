@@ -37,6 +37,7 @@ mod reach;
 mod readers;
 mod recorder;
 mod revocation;
+mod rollouts;
 mod run;
 mod runs;
 mod schedules;

@@ -66,6 +66,7 @@ fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
         Workload::Journal => &[PAIRING, DISPATCHES, WATCH],
         Workload::Schedule => &[&["slot-fired", "slot-queued", "slot-skipped", "firing-repeated"]],
         Workload::Task => &[TASKS],
+        Workload::Rollout => &[ROLLOUTS],
         Workload::Watch => &[WATCH],
         Workload::Mix => &[PAIRING, REVOCATION, LEASES, DISPATCHES, WATCH],
     }
@@ -77,6 +78,20 @@ const TASKS: &[&str] = &[
     "task-taken-over-in-job",
     "task-over-budget",
     "model-call-lost",
+];
+const ROLLOUTS: &[&str] = &[
+    "leader-changed",
+    "line-held",
+    "rollout-pause",
+    "rollout-resume",
+    "rollout-retry",
+    "rollout-cancel",
+    "target-failed-check_failed",
+    "target-failed-silent",
+    "target-skipped-expired",
+    "target-skipped-offline",
+    "target-unknown-session_lost",
+    "target-unknown-timed_out",
 ];
 const PAIRING: &[&str] = &["code-raced", "approval-raced"];
 const REVOCATION: &[&str] = &[
@@ -167,7 +182,10 @@ impl Reached {
     /// Returns the names that a range of `seeds` seeds should have reached but did not.
     pub(crate) fn missing(&self, workload: Workload, seeds: u64) -> Vec<&'static str> {
         // These workloads have no register clients, so they cannot reach the code paths in `NEEDED` and `RARE`.
-        let has_clients = !matches!(workload, Workload::Key | Workload::Schedule | Workload::Task);
+        let has_clients = !matches!(
+            workload,
+            Workload::Key | Workload::Schedule | Workload::Task | Workload::Rollout
+        );
         let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED
         } else {

@@ -261,7 +261,7 @@ fn programs(ledger: &Path) -> Result<String> {
 }
 
 /// Waits until all nodes are online.
-async fn online(client: &Client, devices: &[String]) -> Result<()> {
+pub(super) async fn online(client: &Client, devices: &[String]) -> Result<()> {
     palyra_testkit::retry(Duration::from_secs(40), Duration::from_millis(100), || async {
         let mut nodes = client.list_nodes(ListNodesRequest::default()).await?.nodes;
         nodes.retain(|node| node.status == "online" && !node.capabilities.is_empty());

@@ -1,7 +1,7 @@
 //! The `mix` workload: runs the other workloads at once, on one cluster and in one history, each with its own checks.
 //!
 //! Clients are divided among the parts, so `--concurrency` must cover them all. The journal is read once at the end.
-//! `failover` is excluded, because its bounds assume no other load.
+//! `failover` and `rollout` are excluded, because their bounds and timeouts assume no other load.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::run::Run;
 
 pub(super) const KIND: Kind = Kind {
     name: "mix",
-    does: "all workloads at once, but for failover; at least 14 clients",
+    does: "all workloads at once, but for failover and rollout; at least 14 clients",
     usual: &["all"],
     make: || {
         let found = PARTS

@@ -20,6 +20,7 @@ mod procedures;
 mod recover;
 mod registry;
 mod revocation;
+mod rollout;
 mod session;
 mod watch;
 
@@ -114,6 +115,7 @@ pub fn kinds() -> Vec<Kind> {
         revocation::KIND,
         lease::KIND,
         dispatch::KIND,
+        rollout::KIND,
         journal::KIND,
         watch::KIND,
         membership::KIND,

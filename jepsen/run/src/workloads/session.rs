@@ -40,6 +40,7 @@ pub(super) struct Reconnect {
     next: u64,
     /// `None` once the node has registered.
     capabilities: Option<Vec<Capability>>,
+    labels: Vec<(String, String)>,
 }
 
 impl Reconnect {
@@ -48,7 +49,14 @@ impl Reconnect {
         Reconnect {
             next: first,
             capabilities: Some(capabilities),
+            labels: Vec::new(),
         }
+    }
+
+    /// Adds a label to the node's registration.
+    pub(super) fn with_label(mut self, key: &str, value: &str) -> Reconnect {
+        self.labels.push((key.to_owned(), value.to_owned()));
+        self
     }
 
     /// Makes one attempt at the next replica.
@@ -63,8 +71,9 @@ impl Reconnect {
         self.next += 1;
         let connection = connect(run, node, at, transport(chance, 40)).await?;
         if let Some(capabilities) = self.capabilities.clone() {
-            node.register(&connection, node.registration(capabilities))
-                .await?;
+            let mut registration = node.registration(capabilities);
+            registration.labels.extend(self.labels.iter().cloned());
+            node.register(&connection, registration).await?;
             self.capabilities = None;
         }
         Ok(connection)
