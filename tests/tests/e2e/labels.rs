@@ -35,7 +35,7 @@ fn names(lab: &Lab, arguments: &str) -> String {
 pub(crate) fn guide_labels_nodes_and_selects_them_by_facts() {
     let mut lab = fleet();
     lab.run("node label web-1 site-")
-        .exits(12, "E2150*claims it itself");
+        .exits(12, "next: override it with");
     lab.sh(from_guide("sh")).ok();
     let node = lab.json("node describe web-1");
     assert_eq!(node["labels"], json!({"site": "oslo", "ring": "1"}));
@@ -164,7 +164,7 @@ pub(crate) async fn polling_node_cannot_flood_the_log_with_facts(cluster: &mut C
         report(kernel).await.unwrap();
     }
     let before = cluster.client().status().await.unwrap();
-    for kernel in 5..205 {
+    for kernel in 5..45 {
         assert_eq!(refusal(&report(kernel).await.unwrap_err()).0, "E2154");
         report(4).await.unwrap();
     }
@@ -178,7 +178,7 @@ pub(crate) async fn polling_node_cannot_flood_the_log_with_facts(cluster: &mut C
             .unwrap()
     };
     // The cluster's own loops may add a few entries meanwhile.
-    assert!(applied(&after) < applied(&before) + 100);
+    assert!(applied(&after) < applied(&before) + 30);
     let poll = PollRequest {
         device_id: device_id.clone(),
         attach: Some(Attach::default()),

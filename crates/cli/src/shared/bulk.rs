@@ -177,6 +177,9 @@ impl Action {
 
     fn print(self, out: Out, results: Vec<BulkResult>, dry_run: bool, source: Source) -> Result {
         let done = format!("{}{}", if dry_run { "would be " } else { "" }, self.done);
+        let next = results
+            .iter()
+            .find_map(|one| Some(one.error.as_ref()?.next.clone()));
         let items: Vec<ResultView> = results
             .into_iter()
             .map(|one| ResultView::new(one, &done))
@@ -192,6 +195,9 @@ impl Action {
                 .filter(|(outcome, count)| **outcome != CHANGED && **count > 0);
             parts.extend(others.map(|(outcome, count)| format!("{count} {outcome}")));
             note(&parts.join(", "));
+            if let Some(next) = next.filter(|next| !next.is_empty()) {
+                note(&format!("next: {next}"));
+            }
         } else if matches!(out.format, Format::Jsonl | Format::Name) {
             out.list(&items, source)?;
         } else {

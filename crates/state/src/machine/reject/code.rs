@@ -91,8 +91,10 @@ impl Code {
     /// The number of arguments that the stored texts use.
     pub(super) fn arguments(self) -> usize {
         let texts = self.row().stored.concat();
-        let is_used =
-            |at: &usize| texts.contains(&format!("{{{at}}}")) || texts.contains(&format!("{{{at}@}}"));
+        let is_used = |at: &usize| {
+            let has = |form: &&str| texts.contains(&format!("{{{at}{form}}}"));
+            ["", "@", "~"].iter().any(has)
+        };
         (0..10).take_while(is_used).count()
     }
 
