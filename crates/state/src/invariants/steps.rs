@@ -41,8 +41,9 @@ pub fn check_step(
     findings.found
 }
 
-/// Core commands that write no journal row: renewals, of which there are thousands a second, and chunks of files.
-const UNJOURNALED: [&str; 2] = ["leases.renew", "leases.put_artifact"];
+/// Core commands that write no journal row: renewals, of which there are thousands a second, chunks of files, and a
+/// sweep that only sets the next check of an ephemeral device.
+const UNJOURNALED: [&str; 3] = ["leases.renew", "leases.put_artifact", "pairing.sweep_keys"];
 
 fn effects_are_journaled(envelope: &Envelope, applied: &Applied, findings: &mut Findings) {
     let changes = applied.writes.keys().filter(|key| key[0] > BOOKKEEPING).count();

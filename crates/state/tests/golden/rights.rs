@@ -23,10 +23,13 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         detail: text(kind.outcome()),
     });
     let reply = Some(Reply::Stopped(Stopped {
-        records: records.to_vec(),
+        records: records[..10].to_vec(),
         count: 11,
     }));
     add(all, "reply.stopped", &Accepted { reply });
+    for record in &records[10..] {
+        add(all, &format!("record.stopped.{}", record.id), record);
+    }
     let revoked = cluster::JoinToken {
         revoked_at: 6,
         ..Default::default()

@@ -39,7 +39,12 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
             name: "anna".to_owned(),
         },
     );
-    all.insert("enum.pool".to_owned(), Pool::ALL.map(|pool| pool as u8).to_vec());
+    let pools = Pool::ALL.map(|pool| pool as u8);
+    all.insert("enum.pool".to_owned(), pools[..8].to_vec());
+    all.insert(
+        "enum.pool.enrolment_keys".to_owned(),
+        vec![Pool::EnrolmentKeys as u8],
+    );
     for command in [Command::from(SetLimit { limit }), forget("anna").into()] {
         let name = format!("command.{}", command.name());
         all.insert(name, Envelope::new(id(9), Actor::System, command).encode());

@@ -80,6 +80,10 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, command: &Enrol) -> Result<Reply, Reject>
     let found = known(txn, command.key_id)?;
     let (device_id, spki, now) = (command.device_id, command.certificate.spki, txn.now);
     if enrolment(txn, &found, device_id, spki, now)? != Enrolment::New {
+        // Deliberate bug for the fault harness: a retry takes another use.
+        if palyra_fault::planted("key-retry-counted") {
+            change(txn, found.id, |key| key.used = key.uses.min(key.used + 1));
+        }
         return Ok(Reply::done());
     }
     let waits = !approves(txn, &found);
