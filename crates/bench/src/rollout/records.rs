@@ -87,10 +87,13 @@ fn are_complete(rows: &[Row], targets: u32, jobs: u32) -> bool {
         let numbers = of(action).filter_map(|row| row.detail.get(detail)?.parse::<u32>().ok());
         numbers.sum()
     };
+    // A result that was not part of a batch has a row of its own.
+    let is_end = |row: &&Row| row.detail.get("event").is_some_and(|event| event == "finished");
+    let alone: u32 = of("rollout.job").filter(is_end).map(|_| 1).sum();
     of("rollout.started").count() == 1
         && sum("rollout.selected", "added") == targets
         && sum("rollout.released", "started") == jobs
-        && sum("rollout.reported", "results") == jobs
+        && sum("rollout.reported", "results") + alone == jobs
         && of("rollout.finished").count() == 1
 }
 
