@@ -136,6 +136,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports nodes that have been offline long enough to be marked as gone.
           runbook: docs/alerts/PalyraNodesGone.md
+      - alert: PalyraRolloutsPaused
+        expr: palyra_rollouts_paused > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports rollouts that are paused.
+          runbook: docs/alerts/PalyraRolloutsPaused.md
       - alert: PalyraSchedulesBlocked
         expr: palyra_schedules_blocked + palyra_schedules_auto_paused + palyra_schedules_unapproved > 0
         for: 15m

@@ -283,6 +283,18 @@ tests:
               runbook: docs/alerts/PalyraNodesGone.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_rollouts_paused{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_rollouts_paused{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraRolloutsPaused
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports rollouts that are paused.
+              runbook: docs/alerts/PalyraRolloutsPaused.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_schedules_blocked{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_schedules_blocked{job="palyra",instance="good"}', values: 0+0x90}
       - {series: 'palyra_schedules_auto_paused{job="palyra",instance="bad"}', values: 0+0x90}

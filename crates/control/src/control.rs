@@ -44,6 +44,7 @@ use crate::components::pools::Pools;
 use crate::components::process;
 use crate::components::readers::Readers;
 use crate::components::registry::Registry;
+use crate::components::rollouts::Rollouts;
 use crate::components::token_uses::TokenUses;
 use crate::components::waiters::Waiters;
 use crate::components::work::Work;
@@ -109,6 +110,7 @@ struct Inner {
     outputs: Outputs,
     work: Work,
     workers: Workers,
+    rollouts: Rollouts,
     policies: Policies,
     exchanges: Exchanges,
     polled: Polled,
@@ -190,6 +192,7 @@ impl Control {
         policies: Policies;
         work: Work;
         workers: Workers;
+        rollouts: Rollouts;
         exchanges: Exchanges;
         polled: Polled;
         process: process::ProcessRef;
@@ -233,6 +236,7 @@ impl Control {
                 outputs: Outputs::default(),
                 work: Work::default(),
                 workers: Workers::new(),
+                rollouts: Rollouts::default(),
                 policies: Policies::new(),
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
                 polled: Polled::default(),

@@ -58,6 +58,7 @@ pub(crate) mod work {
     pub(crate) mod dispatch;
     pub(crate) mod policy;
     pub(crate) mod report;
+    pub(crate) mod rollouts;
     pub(crate) mod shares;
     pub(crate) mod workers;
 }

@@ -5,6 +5,7 @@ mod feed;
 mod journal;
 mod keks;
 mod reconcile;
+mod rollouts;
 mod sweep;
 mod watch;
 
@@ -55,6 +56,8 @@ impl Control {
         run_vital("the worker monitor", control.clone().monitor_workers());
         run_vital("the sweeper of leases", control.clone().sweep_leases());
         run_vital("the sweeper of deadlines", control.clone().sweep());
+        run_vital("the rollout loop", control.clone().run_rollouts());
+        run_vital("the results of rollouts", control.clone().report_results());
         run_vital("the journal loop", control.clone().keep_journal());
         run_vital("the reconciler of members", control.clone().reconcile());
         run_vital("the CA loop", control.clone().keep_authorities());

@@ -76,6 +76,8 @@ pub struct Request<'a> {
     pub action: Action,
     /// The capability or the tool.
     pub name: &'a str,
+    /// For [`Action::Invoke`]: the number of nodes in the job's rollout, or 1 for a single job.
+    pub targets: u32,
     /// The node's device id.
     pub node_id: &'a str,
     /// The node's name.
@@ -290,11 +292,11 @@ fn to_cedar(request: &Request<'_>) -> Result<(cedar_policy::Request, Entities), 
     ];
     let tags = request.labels.iter().map(|(key, value)| pair(key, value));
     entities.push(Entity::new_with_tags(resource.clone(), attributes, [], tags)?);
-    let key = match request.action {
-        Action::Invoke => "capability",
-        Action::Run => "tool",
-    };
-    let context = Context::from_pairs([pair(key, request.name)])?;
+    let targets = RestrictedExpression::new_long(request.targets.into());
+    let context = Context::from_pairs(match request.action {
+        Action::Invoke => vec![pair("capability", request.name), ("targets".to_owned(), targets)],
+        Action::Run => vec![pair("tool", request.name)],
+    })?;
     let action = uid(action, request.action.as_str());
     Ok((
         cedar_policy::Request::new(principal, action, resource, context, None)?,

@@ -10,6 +10,7 @@ fn decide(text: &str, token: &str) -> Decision {
     policy.validate().unwrap();
     let site = ("site".to_owned(), "oslo".to_owned());
     policy.decide(&Request {
+        targets: 1,
         operator: "ann",
         token,
         role: "operator",

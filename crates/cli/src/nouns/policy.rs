@@ -106,6 +106,9 @@ pub(crate) struct Explain {
     /// The target node's name or id. Default: any worker that offers the tool
     #[arg(long, visible_alias = "worker")]
     node: Option<String>,
+    /// Test the capability as part of a rollout with this many nodes. Default: a single job
+    #[arg(long, value_name = "N", conflicts_with = "tool")]
+    targets: Option<u32>,
 }
 
 /// Runs a subcommand of `palyra policy`.
@@ -222,6 +225,7 @@ async fn explain(global: &Global, client: &Client, args: Explain) -> Result {
         capability: args.capability.unwrap_or_default(),
         tool: args.tool.unwrap_or_default(),
         node: args.node.unwrap_or_default(),
+        targets: args.targets.unwrap_or_default(),
     };
     let answer = client.explain_policy(request).await?;
     let (source, allowed) = (answer.read.into(), answer.allowed);

@@ -14,6 +14,7 @@ use palyra_proto::node::v1::{
     RemoveDeviceRequest, RemoveDeviceResponse, RevokeDeviceRequest, RevokeDeviceResponse,
     RotateDeviceRequest, RotateDeviceResponse,
 };
+use palyra_proto::rollout::v1::{GetRolloutRequest, GetRolloutResponse};
 use palyra_proto::run::v1::{GetRunResponse, RunLogsRequest, RunLogsResponse, WaitRunRequest};
 use palyra_proto::task::v1::{ReadTapeRequest, ReadTapeResponse};
 use prost::Message;
@@ -95,6 +96,12 @@ impl Client {
     /// Returns a job's new output and its progress. Waits up to `wait_ms` if there is nothing new.
     pub async fn dispatch_logs(&self, request: LogsRequest) -> Result<LogsResponse, Error> {
         self.long_poll(calls::LOGS, request, |r| &mut r.wait_ms, 0).await
+    }
+
+    /// Returns a rollout. With `wait_ms`, first waits until its revision is above `known_revision`.
+    pub async fn get_rollout(&self, request: GetRolloutRequest) -> Result<GetRolloutResponse, Error> {
+        self.long_poll(calls::GET_ROLLOUT, request, |r| &mut r.wait_ms, 0)
+            .await
     }
 
     /// Waits up to `wait_ms` until an approval is decided or closed.

@@ -12,6 +12,9 @@ use palyra_proto::backup::v1::{BackupStatus, GetBackupsResponse};
 use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::node::v1::{DeviceInfo, GetDeviceResponse, ListDevicesResponse};
 use palyra_proto::pairing::v1::{GetRequestResponse, ListRequestsResponse};
+use palyra_proto::rollout::v1::{
+    GetRolloutResponse, GroupRolloutResultsResponse, ListRolloutsResponse, RolloutInfo,
+};
 use palyra_state::access::Role;
 use palyra_state::facts;
 use palyra_state::labels::Selector;
@@ -65,6 +68,12 @@ fn hide(reply: &mut dyn Any) {
         it.devices.iter_mut().for_each(hide_in_device);
     } else if let Some(it) = reply.downcast_mut::<GetDeviceResponse>() {
         it.device.iter_mut().for_each(hide_in_device);
+    } else if let Some(it) = reply.downcast_mut::<ListRolloutsResponse>() {
+        it.rollouts.iter_mut().for_each(hide_in_rollout);
+    } else if let Some(it) = reply.downcast_mut::<GetRolloutResponse>() {
+        it.rollout.iter_mut().for_each(hide_in_rollout);
+    } else if let Some(it) = reply.downcast_mut::<GroupRolloutResultsResponse>() {
+        it.rollout.iter_mut().for_each(hide_in_rollout);
     } else if let Some(it) = reply.downcast_mut::<ListSessionsResponse>() {
         it.sessions.iter_mut().for_each(|session| session.source.clear());
     }
@@ -73,6 +82,16 @@ fn hide(reply: &mut dyn Any) {
 fn hide_in_backups(status: &mut BackupStatus) {
     if let Some(schedule) = &mut status.schedule {
         schedule.s3_access_key.clear();
+    }
+}
+
+/// Hides a selector that uses the addresses of nodes, because the rollout's targets would reveal them.
+fn hide_in_rollout(rollout: &mut RolloutInfo) {
+    let uses_addresses = |selector: Selector| selector.facts().any(|name| name == facts::ADDRESS);
+    if let Some(spec) = &mut rollout.spec
+        && Selector::parse(&spec.selector).is_ok_and(uses_addresses)
+    {
+        spec.selector = "(hidden from viewers)".to_owned();
     }
 }
 

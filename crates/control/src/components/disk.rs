@@ -9,12 +9,14 @@ const MIB: u64 = 1 << 20;
 const SLOW_SYNC_US: u64 = 250_000;
 /// The commands that are refused when the disk is full. All others still work, so that running work can finish and
 /// access can be revoked.
-const NEW_WORK: [&str; 7] = [
+const NEW_WORK: [&str; 9] = [
     "approvals.create_grant",
     "dispatch.submit",
     "leases.start_run",
     "pairing.mint_code",
     "pairing.create_key",
+    "rollouts.retry",
+    "rollouts.start",
     "tasks.start",
     "vault.set_secret",
 ];

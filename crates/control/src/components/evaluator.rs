@@ -69,7 +69,7 @@ pub(crate) struct Evaluator {
     pub(crate) version: u64,
     /// `None` while no policy is active.
     policy: Option<Result<Policy, String>>,
-    decisions: Mutex<BTreeMap<(Digest, Usage), Decision>>,
+    decisions: Mutex<BTreeMap<(Digest, u32, Usage), Decision>>,
 }
 
 impl Evaluator {
@@ -89,7 +89,13 @@ impl Evaluator {
         self.policy.as_ref()?.as_ref().ok()?.rule_text(name)
     }
 
+    /// Evaluates the policy for a single job or a run.
     pub(crate) fn decide(&self, usage: &Usage, node: &Resource) -> Decision {
+        self.decide_among(usage, node, 1)
+    }
+
+    /// Evaluates the policy for one of the nodes of a rollout that has `targets` of them.
+    pub(crate) fn decide_among(&self, usage: &Usage, node: &Resource, targets: u32) -> Decision {
         let policy = match &self.policy {
             Some(Ok(policy)) => policy,
             Some(Err(error)) => {
@@ -110,7 +116,7 @@ impl Evaluator {
             return Decision::default();
         }
         let lock = || self.decisions.lock();
-        let key = (node.target().attributes, usage.clone());
+        let key = (node.target().attributes, targets, usage.clone());
         if let Some(known) = lock().get(&key) {
             return known.clone();
         }
@@ -120,6 +126,7 @@ impl Evaluator {
             role: usage.principal.role().as_str(),
             action: usage.action,
             name: &usage.name,
+            targets,
             node_id: &node.id.to_string(),
             node_name: &node.name,
             platform: &node.platform,

@@ -262,6 +262,7 @@ impl Pools {
             "get_artifact" => Some(&self.downloads),
             "logs" | "run_logs" | "watch_revocation" | "get_nodes" | "call_model" => Some(&self.waits),
             "search_record" | "verify_journal" | "explain_policy" => Some(&self.lists),
+            "preview_rollout" | "group_rollout_results" => Some(&self.lists),
             _ if method.starts_with("wait_") => Some(&self.waits),
             _ if method.starts_with("list_") => Some(&self.lists),
             _ => None,

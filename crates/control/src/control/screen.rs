@@ -18,6 +18,13 @@ use crate::components::pools::{Holder, Pools, Write};
 const UNCHECKED_BYTES: usize = 16 * 1024;
 /// The maximum size of a command that is written to the Raft log even though it will be rejected.
 const REFUSED_BYTES: usize = 1024;
+/// The commands that skip the dry run because they are large and frequent, and a replica has checked their parts.
+const BATCHES: [&str; 4] = [
+    "leases.renew",
+    "rollouts.enlist",
+    "rollouts.release",
+    "rollouts.report",
+];
 /// Domains whose commands are exempt from the write rate limit, because quotas and the job rate limit cover them.
 const WORK: [&str; 5] = ["dispatch", "leases", "approvals", "models", "tasks"];
 
@@ -59,8 +66,7 @@ impl Control {
                 self.pools().was_refused_lately(&holder, self.replica().log_ms())
             }
             Actor::Operator { .. } => true,
-            // Lease renewals skip the dry run: their batches are large and frequent, and never rejected as a whole.
-            _ => name == "access.company_sign_in" || (is_large && name != "leases.renew"),
+            _ => name == "access.company_sign_in" || (is_large && !BATCHES.contains(&name)),
         }
     }
 

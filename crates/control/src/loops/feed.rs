@@ -4,6 +4,8 @@
 //! Each row is only a hint to read the state again, so duplicate or late rows are harmless. The enforced index advances
 //! only after all effects up to it are done. After a gap in the feed, everything is checked again.
 
+mod rollouts;
+
 use std::sync::Arc;
 
 use palyra_replica::FeedItem;
@@ -14,6 +16,7 @@ use crate::components::outbox::{End, Waiting};
 use crate::components::registry::Entry;
 use crate::control::Control;
 use crate::domains::identity::admit::end_of;
+use crate::domains::work::rollouts::jobs::ended_unreported;
 use crate::domains::work::workers::delivery::concerned;
 
 impl Control {
@@ -48,12 +51,20 @@ impl Control {
         self.enforced_times().note(last.index);
         let view = self.replica().view();
         self.on_workers(concerned(rows));
+        self.rollouts().news.note(rows);
+        if rows
+            .iter()
+            .any(|row| row.action.starts_with("node.") || row.action.starts_with("identity."))
+        {
+            self.wake_open_rollouts(&view);
+        }
         for row in rows {
             self.work().note(row);
             let id = Id::parse(&row.subject);
             let (domain, _) = row.action.split_once('.').unwrap_or((row.action.as_str(), ""));
             match (domain, id) {
                 ("dispatch", Some(id)) => self.on_dispatch(&view, id),
+                ("rollout", Some(id)) => self.on_rollout(&view, id, row),
                 ("pairing" | "approval" | "grant" | "run", Some(id)) => self.waiters().wake(id),
                 ("lease", _) => self.wake_run(row),
                 ("fleet", _) => self.on_fleet_policy(),
@@ -94,6 +105,7 @@ impl Control {
         }
         self.recheck_connections(None);
         self.waiters().wake_all();
+        self.rollouts().news.note_gap();
         self.readers().publish_gap(view.index());
         self.enforced()
             .send_modify(|index| *index = (*index).max(view.index()));
@@ -180,6 +192,9 @@ impl Control {
                 confirm: Some((record.epoch, record.attempt)),
             })
         } else {
+            if record.rollout.is_some() {
+                self.rollouts().reports.expect();
+            }
             entry.deliver(record.id, record.attempt)
         };
         if !fits {
@@ -197,6 +212,7 @@ impl Control {
                 }
                 Some(record) if record.state().is_terminal() => self.cancel_on_node(entry, &record),
                 Some(_) => {}
+                None if ended_unreported(view, entry.device_id, *id) => self.stop_deleted_job(entry, *id),
                 None => {
                     entry.forget(*id);
                 }

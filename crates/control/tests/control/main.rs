@@ -27,6 +27,8 @@ mod policy;
 mod requests;
 mod revocation;
 mod rights;
+mod rollouts;
+mod rollouts_support;
 mod schedules;
 mod sessions;
 mod shares;

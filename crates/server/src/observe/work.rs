@@ -1,5 +1,5 @@
-//! Metrics about schedules, approvals and failed work. They are not in the `health` module, because collecting them may
-//! block and readiness probes do not need them.
+//! Metrics about schedules, rollouts, approvals and failed work. They are not in the `health` module, because
+//! collecting them may block and readiness probes do not need them.
 
 use palyra_control::Control;
 use palyra_replica::Replica;
@@ -16,6 +16,10 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("schedules_failing", "Schedules that keep failing or being skipped.", work.schedules_failing),
         ("schedules_auto_paused", "Schedules that the cluster has paused.", work.schedules_auto_paused),
         ("schedules_unapproved", "Schedules without a valid approval.", work.schedules_unapproved),
+        ("rollouts_open", "Rollouts that have not finished.", work.rollouts_open),
+        ("rollouts_paused", "Rollouts that wait for a person to resume them.", work.rollouts_paused),
+        ("rollouts_stalled", "Running rollouts that cannot start their pending targets.", work.rollouts_stalled),
+        ("rollouts_failed", "Rollouts that failed in the last hour.", work.rollouts_failed),
         ("nodes_gone_expected", "Gone nodes that are revoked or cordoned.", work.nodes_gone_expected),
         ("approvals_pending", "Pending approvals of pairings, grants and schedules.", pending),
         ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),

@@ -1,4 +1,4 @@
-//! The lines of `palyra cluster status` about nodes, approvals, schedules and failed work.
+//! The lines of `palyra cluster status` about nodes, approvals, rollouts, schedules and failed work.
 
 use crate::shared::output::view;
 use palyra_proto::cluster::v1::{FleetCounts, WorkStatus};
@@ -53,10 +53,23 @@ view! {
         failed_jobs: u64,
         failed_runs: u64,
         failed_tasks: u64,
+        rollouts_open: u64,
+        rollouts_paused: u64,
+        rollouts_stalled: u64,
+        rollouts_failed: u64,
     }
 }
 
 impl WorkView {
+    /// The counts of unfinished rollouts, or empty if there are none.
+    pub(super) fn rollouts(&self) -> String {
+        counted(&[
+            (self.rollouts_open, "unfinished"),
+            (self.rollouts_paused, "paused"),
+            (self.rollouts_stalled, "stalled"),
+        ])
+    }
+
     /// The counts of schedules by state, or empty if there are no schedules.
     pub(super) fn schedules(&self) -> String {
         counted(&[
@@ -80,6 +93,7 @@ impl WorkView {
     pub(crate) fn failures(&self) -> String {
         let failed = counted(&[
             (self.failed_jobs, "job(s)"),
+            (self.rollouts_failed, "rollout(s)"),
             (self.failed_runs, "run(s)"),
             (self.failed_tasks, "task(s)"),
         ]);

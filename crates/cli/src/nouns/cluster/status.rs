@@ -189,7 +189,9 @@ impl StatusView {
             self.term,
             self.voters,
             self.fleet.clone(),
-            self.work.as_ref().map(|work| (work.schedules(), work.failures())),
+            self.work
+                .as_ref()
+                .map(|work| (work.rollouts(), work.schedules(), work.failures())),
             replicas,
         )
     }
@@ -223,6 +225,7 @@ impl StatusView {
             ("backup", self.backup_ages.clone()),
             ("fleet", self.fleet.line()),
             ("mediation", work.mediation()),
+            ("rollouts", work.rollouts()),
             ("schedules", work.schedules()),
             ("failures", work.failures()),
         ]);

@@ -23,6 +23,7 @@ use crate::components::outbox::{
 use crate::components::outputs::Output;
 use crate::components::polled::Parked;
 use crate::components::registry::{Entry, Transport};
+use crate::components::rollouts::Sender;
 use crate::components::worker_messages::FromWorker;
 use crate::control::{Control, WeakControl};
 use crate::domains::identity::certificates::CertificateTimes;
@@ -221,7 +222,7 @@ impl Control {
     }
 
     /// Queues a message for a session. If the outbox is full, closes the session as a slow reader.
-    fn answer(&self, entry: &Arc<Entry>, message: Waiting) {
+    pub(crate) fn answer(&self, entry: &Arc<Entry>, message: Waiting) {
         if !entry.outbox.put(message) {
             self.end_session(entry, End::SlowReader);
         }
@@ -384,9 +385,22 @@ impl Session {
 
     async fn complete(&self, caller: Caller, completion: Completion) -> Result<(), Error> {
         let dispatch_id = crate::base::selector::parse_id("dispatch_id", &completion.dispatch_id)?;
+        let checked = self.control.check_completion(completion);
+        let sender = || Sender::Session {
+            entry: Arc::clone(&self.entry),
+            _permit: Arc::clone(self.control.committing()).try_acquire_owned().ok(),
+        };
+        if let Ok((_, complete)) = &checked
+            && self.control.queue_result(&caller, complete, sender)
+        {
+            return Ok(());
+        }
         let (control, entry) = (self.control.clone(), Arc::clone(&self.entry));
         self.commit(Box::pin(async move {
-            let outcome = control.complete(&caller, completion).await;
+            let outcome = match checked {
+                Ok((request_id, complete)) => control.commit_result(&caller, request_id, complete).await,
+                Err(error) => Err(error),
+            };
             control.answer(&entry, Waiting::Result(result_answer(dispatch_id, &outcome)));
         }))
         .await

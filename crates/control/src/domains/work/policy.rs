@@ -285,6 +285,9 @@ fn explain(
         Some(id) => Reject::new(Code::NodeUnknown, [&id]).into(),
         None => no_node("none is named, and no worker offers this tool"),
     })?;
+    if request.targets > 1 {
+        decision = evaluator.decide_among(&usage, &node, request.targets);
+    }
     let mut reason = decision.reason();
     if usage.principal.role() < Role::Operator {
         decision = Decision::default();

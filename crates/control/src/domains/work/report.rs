@@ -1,5 +1,5 @@
 //! The report on work that needs attention, for the cluster status and the metrics: schedules that cannot start or keep
-//! failing, nodes that are gone, approvals that wait, and recent failures.
+//! failing, rollouts that have stopped, nodes that are gone, approvals that wait, and recent failures.
 //!
 //! It is made from this replica's own state, so it needs no quorum.
 
@@ -7,10 +7,11 @@ use palyra_proto::cluster::v1::WorkStatus;
 use palyra_state::approvals::{self, ApprovalState};
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::nodes::{self, NodeStatus};
-use palyra_state::{Read, dispatch, limits, schedules};
+use palyra_state::{Read, dispatch, limits, rollouts, schedules};
 
 use crate::components::work::{Finished, WorkReport};
 use crate::control::Control;
+use crate::domains::work::rollouts::health::{Trouble, trouble};
 use crate::extras::schedules::health;
 
 /// A report that reads more records than this is cached, because clients and the console poll the status.
@@ -65,11 +66,15 @@ impl Control {
         let make = || {
             let mut report = WorkReport::default();
             self.report_schedules(&view, &mut report);
+            report_rollouts(&view, now, self.wall_time_estimate(), &mut report);
             report_nodes(&view, &mut report);
             report_approvals(&view, now, &mut report);
             report
         };
-        let records = schedules::count(&view) + nodes::totals(&view).gone + approvals::totals(&view).pending;
+        let records = schedules::count(&view)
+            + rollouts::totals(&view).started
+            + nodes::totals(&view).gone
+            + approvals::totals(&view).pending;
         let mut report = if records > UNCACHED_RECORDS {
             self.work().cached(make)
         } else {
@@ -109,6 +114,49 @@ impl Control {
                 .warnings
                 .extend(group.warning(code, "schedule", state, &next));
         }
+    }
+}
+
+fn report_rollouts(view: &dyn Read, now: u64, wall_ms: u64, report: &mut WorkReport) {
+    let status = &mut report.status;
+    let mut groups = [
+        (
+            Trouble::Paused,
+            "E2050",
+            "paused",
+            "paused",
+            &mut status.rollouts_paused,
+        ),
+        (
+            Trouble::Stalled,
+            "E2051",
+            "stalled",
+            "running",
+            &mut status.rollouts_stalled,
+        ),
+        (
+            Trouble::Failed,
+            "E2052",
+            "marked as failed",
+            "failed",
+            &mut status.rollouts_failed,
+        ),
+    ]
+    .map(|row| (row, Group::default()));
+    for it in rollouts::all(view).into_iter().rev() {
+        status.rollouts_open += u64::from(it.state().is_open());
+        if let Some((trouble, cause)) = trouble(view, &it, now, wall_ms)
+            && let Some((_, group)) = groups.iter_mut().find(|(row, _)| row.0 == trouble)
+        {
+            group.add(|| format!("{} ({cause})", it.name));
+        }
+    }
+    for ((_, code, adjective, state, count), group) in groups {
+        *count = group.count;
+        let next = format!("palyra rollout ls --state {state}");
+        report
+            .warnings
+            .extend(group.warning(code, "rollout", adjective, &next));
     }
 }
 

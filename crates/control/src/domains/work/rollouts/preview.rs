@@ -236,6 +236,11 @@ impl Control {
         request: wire::PreviewRolloutRequest,
     ) -> Result<wire::PreviewRolloutResponse, Error> {
         let (_, read) = self.read(request.read).await?;
+        // Refuse now, so that nobody is asked to confirm a rollout that cannot start.
+        let command: palyra_state::Command = Start::default().into();
+        if self.check_level(&command).is_err() {
+            self.await_level(&command).await?;
+        }
         let (actor, wall_ms) = (caller.actor(), self.wall_time_estimate());
         let previewed = self.evaluate(move |view, evaluator| {
             let start = spec::start_of(view, &request.spec.unwrap_or_default())?;

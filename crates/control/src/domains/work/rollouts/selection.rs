@@ -1,0 +1,61 @@
+//! Finds the nodes that a rollout selects. The preview and the leader share this code, so they agree.
+
+use palyra_state::identity::{self, DeviceStatus};
+use palyra_state::labels::Selector;
+use palyra_state::rollouts::{Selection, limits};
+use palyra_state::{Id, Read, nodes, tables};
+
+/// Decides whether nodes match a rollout's selector.
+pub(crate) struct Matcher(Option<Selector>);
+
+impl Matcher {
+    /// A matcher for this selector. An empty one matches every node, and one that cannot be parsed matches none.
+    pub(crate) fn new(selector: &str) -> Matcher {
+        Matcher(match selector {
+            "" => Some(Selector::default()),
+            text => Selector::parse(text).ok(),
+        })
+    }
+
+    /// Whether the node matches. A revoked device may match too.
+    pub(crate) fn matches(&self, view: &dyn Read, device_id: Id) -> bool {
+        self.0.as_ref().is_some_and(|selector| {
+            selector.is_all() || {
+                let labels = nodes::labels(view, device_id);
+                let label = |key: &str| labels.get(key).map(String::as_str);
+                selector.matches_node(label, || nodes::facts(view, device_id))
+            }
+        })
+    }
+}
+
+/// The ids of the registered nodes after `after`, in order.
+pub(crate) fn fleet(view: &dyn Read, mut after: Option<Id>) -> impl Iterator<Item = Id> {
+    let pages = std::iter::from_fn(move || {
+        let page = tables::NODES.ids(view, (), after, limits::TARGET_BATCH);
+        after = Some(*page.last()?);
+        Some(page)
+    });
+    pages.flatten()
+}
+
+/// The device's name, unless it was revoked or removed.
+pub(crate) fn trusted_name(view: &dyn Read, device_id: Id) -> Option<String> {
+    let device = identity::device(view, device_id)?;
+    (device.status() != DeviceStatus::Revoked).then_some(device.name)
+}
+
+/// The id and the name of each node that a new rollout would take as a target.
+pub(crate) fn selected<'a>(
+    view: &'a dyn Read,
+    selection: &'a Selection,
+) -> impl Iterator<Item = (Id, String)> {
+    let matcher = Matcher::new(&selection.selector);
+    let scanned = selection.nodes.is_empty().then(|| fleet(view, None));
+    let matching = scanned
+        .into_iter()
+        .flatten()
+        .filter(move |id| matcher.matches(view, *id));
+    let ids = selection.nodes.iter().copied().chain(matching);
+    ids.filter_map(move |id| Some((id, trusted_name(view, id)?)))
+}
