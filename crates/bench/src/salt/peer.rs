@@ -6,19 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use palyra_testkit::process::{log_tail, run};
 use palyra_testkit::{Output, Process, retry};
 use serde_json::{Value, json};
 use tokio::process::Command;
-use tokio::time::timeout;
 
 /// The release of Salt.
 pub(super) const VERSION: &str = "3008.4";
 /// Timeout for all minions to respond. Each one takes seconds of CPU time to start.
 const READY: Duration = Duration::from_secs(600);
-/// Timeout for a process to exit after SIGTERM.
-const STOP: Duration = Duration::from_secs(30);
 
 /// Returns the directory of Salt's programs. The first call installs them into a virtual environment in the cache.
 pub(super) async fn install() -> Result<PathBuf> {
@@ -100,7 +98,7 @@ impl Salt {
         // Salt reads YAML, of which JSON is a subset.
         std::fs::write(root.join(role), config.to_string())?;
         let mut command = self.command(&format!("salt-{role}"), name);
-        let process = Process::spawn(&mut command, &root.with_extension("log"))?;
+        let process = Process::spawn(command.process_group(0), &root.with_extension("log"))?;
         self.processes.push(process);
         Ok(())
     }
@@ -131,14 +129,11 @@ impl Salt {
         Ok(())
     }
 
-    /// Stops the master and the minions.
+    /// Kills the master and the minions, with their children. Minions are slow to exit after SIGTERM.
     pub(super) async fn stop(mut self) -> Result<()> {
-        for process in &self.processes {
-            process.signal(Signal::SIGTERM)?;
-        }
         for process in &mut self.processes {
-            // Dropping a process that is still running kills it.
-            let _ = timeout(STOP, process.child.wait()).await;
+            killpg(Pid::from_raw(i32::try_from(process.pid)?), Signal::SIGKILL)?;
+            process.child.wait().await?;
         }
         Ok(())
     }
