@@ -1,5 +1,7 @@
 //! Fixtures for the tests of rollouts: connected nodes ([`Agent`]), and short forms of the rollout calls.
 
+use std::cell::Cell;
+
 use palyra_control::{Assignment, Completion, Control, Error, Inbound, Outbound, Outgoing, Registration};
 use palyra_control::{ResultAnswer, Session};
 use palyra_proto::rollout::v1 as wire;
@@ -14,6 +16,8 @@ pub(crate) struct Agent {
     pub(crate) machine: Machine,
     pub(crate) session: Session,
     pub(crate) outgoing: Outgoing,
+    /// The next job, if it arrived before the answer to the last result.
+    early: Cell<Option<Assignment>>,
 }
 
 impl Agent {
@@ -21,6 +25,7 @@ impl Agent {
         let session = machine.attach_at(control, &[]).await.unwrap();
         Agent {
             outgoing: session.outgoing(),
+            early: Cell::new(None),
             machine,
             session,
         }
@@ -28,6 +33,9 @@ impl Agent {
 
     /// Waits for the next message, which must be a job.
     pub(crate) async fn job(&self) -> Assignment {
+        if let Some(job) = self.early.take() {
+            return job;
+        }
         match next(&self.outgoing).await {
             Some(Outbound::Assignment(job)) => job,
             other => panic!("{} got {other:?} instead of a job", self.machine.name),
@@ -41,9 +49,12 @@ impl Agent {
             .receive(peer, &device, Inbound::Result(result))
             .await
             .unwrap();
-        match next(&self.outgoing).await {
-            Some(Outbound::Result(answer)) => answer,
-            other => panic!("{} got {other:?} instead of an answer", self.machine.name),
+        loop {
+            match next(&self.outgoing).await {
+                Some(Outbound::Result(answer)) => return answer,
+                Some(Outbound::Assignment(job)) => assert!(self.early.replace(Some(job)).is_none()),
+                other => panic!("{} got {other:?} instead of an answer", self.machine.name),
+            }
         }
     }
 
@@ -73,6 +84,8 @@ pub(crate) async fn register(cluster: &Cluster, machine: &Machine, site: &str) {
             .map(capability)
             .into(),
         labels: [("site".to_owned(), site.to_owned())].into(),
+        platform: "linux/x86_64".to_owned(),
+        agent_version: "test".to_owned(),
         max_concurrency: 1,
         queue_limit: 1,
         ..Registration::default()
