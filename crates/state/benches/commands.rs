@@ -79,6 +79,11 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::pairing_reject("pairing.reject")]
 #[bench::pairing_mark_completed("pairing.mark_completed")]
 #[bench::pairing_expire("pairing.expire")]
+#[bench::pairing_create_key("pairing.create_key")]
+#[bench::pairing_extend_key("pairing.extend_key")]
+#[bench::pairing_revoke_key("pairing.revoke_key")]
+#[bench::pairing_enrol("pairing.enrol")]
+#[bench::pairing_sweep_keys("pairing.sweep_keys")]
 #[bench::nodes_register("nodes.register")]
 #[bench::nodes_attach("nodes.attach")]
 #[bench::nodes_detach("nodes.detach")]
@@ -179,6 +184,16 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::journal_set_retention("journal.set_retention")]
 #[bench::journal_trim("journal.trim")]
 #[bench::journal_record_denials("journal.record_denials")]
+#[bench::rollouts_start("rollouts.start")]
+#[bench::rollouts_enlist("rollouts.enlist")]
+#[bench::rollouts_release("rollouts.release")]
+#[bench::rollouts_report("rollouts.report")]
+#[bench::rollouts_advance("rollouts.advance")]
+#[bench::rollouts_prune("rollouts.prune")]
+#[bench::rollouts_pause("rollouts.pause")]
+#[bench::rollouts_resume("rollouts.resume")]
+#[bench::rollouts_cancel("rollouts.cancel")]
+#[bench::rollouts_retry("rollouts.retry")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

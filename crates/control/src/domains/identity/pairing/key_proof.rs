@@ -115,7 +115,7 @@ impl Control {
             spki: csr_key(&request.csr)?,
             pairing_id: Id::parse(&request.pairing_id),
         };
-        // The barrier keeps a lagging replica from refusing a key that was extended, and refused machines out of the log.
+        // Without the barrier, a lagging replica could refuse a key that was just extended.
         self.barrier().await?;
         let mut outcome = self.key_outcome(machine)?;
         if outcome.is_none() {
