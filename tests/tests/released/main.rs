@@ -6,6 +6,7 @@ mod day;
 mod folders;
 mod level_4;
 mod programs;
+mod rollouts;
 mod upgrade;
 
 use palyra_tests::cluster::Cluster;
@@ -32,6 +33,8 @@ const TESTS: &[Test] = &[
     palyra_tests::tests!(@test shared_sync programs::released_cli_works_with_current_cluster),
     each!(true, upgrade::rolling_upgrade_under_load_loses_no_jobs),
     each!(true, level_4::mixed_builds_keep_same_state),
+    each!(true, rollouts::released_agent_takes_part),
+    each!(true, rollouts::cluster_below_level_5_refuses_rollouts),
     each!(true, programs::current_cli_works_with_released_cluster),
 ];
 

@@ -41,8 +41,8 @@ pub(crate) enum Verb {
         palyra rollout start app.update --node web-1 web-2 --input @release.json --yes\n\n\
         --timeout sets how long each job may run. Default: 30s, or more if the capability has a longer timeout.\n\
         Ctrl-C stops waiting but does not cancel the rollout.\n\
-        Exit codes: 0 every node succeeded, 7 paused or cancelled, 8 no node matches, 12 finished but not every \
-        node succeeded, 13 still running")]
+        Exit codes: 0 every node succeeded, 2 invalid or no node matches, 7 paused or cancelled, \
+        12 finished but not every node succeeded, 13 still running")]
     Start(Box<start::Start>),
     /// List rollouts, newest first
     #[command(

@@ -11,7 +11,7 @@ use palyra_proto::rollout::v1::{
 use tokio::time::Instant;
 
 use super::progress::Progress;
-use super::{groups, start, view};
+use super::{groups, view};
 use crate::shared::failure::{Failure, PARTIAL, Result, UNKNOWN};
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, millis};
@@ -106,9 +106,6 @@ pub(super) async fn to_end(
     })?;
     let it = answer.rollout.clone().unwrap_or_default();
     let printed = groups::print(out, &answer, name);
-    if it.state == "failed" && it.targets.unwrap_or_default().total == 0 {
-        return Err(start::no_match(&it.spec.unwrap_or_default()));
-    }
     note(&view::summary(&it));
     if only_offline_remain(&it) {
         let until = Moment(it.until_at_ms);

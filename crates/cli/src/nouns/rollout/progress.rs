@@ -46,13 +46,13 @@ impl Progress {
         // The reason for waiting may contain counts and times, which do not make a new phase.
         let reason = it.waits_for.replace(|c: char| c.is_ascii_digit(), "");
         let phase = format!("{} {wave} {reason}", it.state);
-        let line = format!(
-            "{}{}: {}{}",
-            it.state.replace('_', " "),
-            prefixed(", ", &wave),
-            view::counts(it),
-            prefixed("; ", &view::waits_for(it))
-        );
+        let counts = view::counts(it) + &prefixed("; ", &view::waits_for(it));
+        let line = match it.state.as_str() {
+            "selecting" => "selecting the nodes".to_owned(),
+            "running" if wave.is_empty() => counts,
+            "running" => format!("{wave}: {counts}"),
+            state => format!("{}: {counts}", state.replace('_', " ")),
+        };
         let counts_down = self.is_terminal && !it.waits_for.is_empty();
         self.print(phase, line).or(counts_down.then_some(REDRAW))
     }

@@ -29,7 +29,7 @@ const COLUMNS: &[Field<TargetInfo>] = &[
     }),
     wide("RETRIABLE").cell(|it, _| yes_no(it.retriable)),
     wide("DEVICE").cell(|it, _| it.device_id.clone()),
-    text("RESULT").cell(|it, _| abridged(&detail(it))),
+    text("RESULT").cell(|it, _| abridged(&detail(it)).replace('\t', " ")),
 ];
 
 const CSV_HEADER: [&str; 12] = [

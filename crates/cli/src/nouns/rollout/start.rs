@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
-use palyra_client::{Class, Client};
+use palyra_client::Client;
 use palyra_proto::rollout::v1::{PreviewRolloutRequest, RolloutSpec, StartRolloutRequest};
 use palyra_state::labels::Selector;
 
@@ -88,9 +88,6 @@ impl Start {
                 spec: Some(spec.clone()),
             };
             let preview = client.preview_rollout(request).await?;
-            if preview.total == 0 && !spec.follow_selector {
-                return Err(no_match(&spec));
-            }
             let facts = view::preview(&preview);
             if self.dry_run {
                 return global.out().message(&preview, preview.read.into(), &facts);
@@ -135,15 +132,6 @@ pub(crate) async fn short_form(
 pub(crate) fn selector(labels: &[Selector]) -> String {
     let all = labels.iter().cloned().fold(Selector::default(), Selector::and);
     all.to_string()
-}
-
-/// The error for a selection without nodes.
-pub(super) fn no_match(spec: &RolloutSpec) -> Failure {
-    let message = match spec.selector.as_str() {
-        "" => "the cluster has no nodes".to_owned(),
-        selector => format!("no node matches {selector}"),
-    };
-    Failure::local(Class::NotFound, message, "to list all: palyra node ls -o wide")
 }
 
 /// Resolves the zone `local` to its IANA name, because a replica does not know this machine's zone.
