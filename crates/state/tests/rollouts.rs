@@ -278,6 +278,29 @@ fn late_result_resolves_an_unknown_target_once() {
 }
 
 #[test]
+fn late_success_of_an_accepted_failure_does_not_raise_the_threshold() {
+    let mut fleet = Fleet::of(6);
+    fleet.start(
+        "echo",
+        pace(|it| (it.max_in_flight, it.max_failures) = (1, Some(amount("1")))),
+    );
+    let results = vec![kit::result(&fleet.job(0), Outcome::Succeeded)];
+    fleet.wait(30_000);
+    fleet.finish(&[1], Outcome::Failed);
+    assert_eq!(fleet.it().state(), State::Paused);
+    fleet.tell("resume");
+    fleet.finish(&[2], Outcome::Failed);
+    fleet.world.accept(Actor::System, Report { results });
+    assert_eq!(fleet.it().state(), State::Running);
+    fleet.finish(&[3], Outcome::Failed);
+    assert_eq!(
+        fleet.states(),
+        "succeeded failed:error failed:error failed:error pending pending"
+    );
+    assert_eq!(fleet.it().state(), State::Paused);
+}
+
+#[test]
 fn restore_pauses_rollouts_and_never_starts_a_pending_once_target() {
     for (capability, states) in [("pay", "running unknown:restored"), ("echo", "running pending")] {
         let mut fleet = Fleet::of(2);

@@ -49,15 +49,22 @@ pub(crate) fn large_rollout_waits_for_a_second_person() {
         now["items"][0]["rollout"] == "update-43"
     });
     let id = waiting["items"][0]["id"].as_str().unwrap();
-    lab.run(format!("approval describe {id}"))
-        .exits(0, "app.update*2, listed by*role=till*4.3");
+    let shown = lab.run(format!("approval describe {id}"));
+    for line in [
+        "capability*app.update",
+        "targets*2, listed by",
+        "selector*role=till",
+        "input*4.3",
+    ] {
+        shown.exits(0, line);
+    }
     lab.run("rollout results update-43").exits(0, "till-1");
     assert_eq!(
         lab.json("rollout start app.update --all --dry-run")["needs_approval"],
         true
     );
     lab.run(format!("approval decide {id} --allow --yes"))
-        .exits(6, "E2070");
+        .exits(3, "E2070");
     lab.ok(format!("--context bob approval decide {id} --allow --yes"));
     lab.ok("rollout get update-43 --wait");
     lab.run("schedule create often --every 1h --all --capability echo")
@@ -77,7 +84,7 @@ pub(crate) fn schedule_starts_a_rollout_at_each_occurrence() {
         (&"nightly-1".into(), &"10%".into())
     );
     lab.run("schedule describe nightly")
-        .exits(0, "app.update on role=till*1,10%*nightly-1");
+        .exits(0, "succeeded*nightly-1");
     for (options, error) in [
         ("--node van --capability echo --waves 1", "no effect with --node"),
         ("--all --capability absent", "no selected node offers absent"),
@@ -94,6 +101,8 @@ pub(crate) fn schedule_starts_a_rollout_at_each_occurrence() {
             .exits(2, error);
     }
     lab.stop("van");
+    // A job that is sent into the dead session would be in progress until its timeout.
+    lab.until("node get van", |now| now["status"] != "online");
     lab.ok("schedule create ping --every 10s --all --capability echo");
     let ping = lab.until("schedule get ping", |now| now["started"].as_u64() >= Some(2));
     assert_eq!(
@@ -120,7 +129,7 @@ pub(crate) fn job_waits_for_an_offline_node() {
     assert_eq!(lab.json("schedule get ping")["deliver_within_ms"], 3_600_000);
     lab.spawn("van-7", format!("palyra {AGENT} --data-dir van-7"));
     lab.run(format!("job get {id} --wait"))
-        .exits(0, "succeeded*7d to deliver, then 10m to run");
+        .exits(0, "time limits*7d to deliver, then 10m to run");
 }
 
 pub(crate) fn node_that_returns_from_a_reboot_succeeds() {

@@ -150,7 +150,7 @@ fn rollout_and_its_pending_approval_end_together() {
     };
     let advance = kit::command(&mut base.world.clone(), "advance");
     let cancel = kit::command(&mut base.world.clone(), "cancel");
-    let cases: [(u64, Actor, Command, ApprovalState, State); 5] = [
+    let cases: [(u64, Actor, Command, ApprovalState, State); 6] = [
         (
             0,
             operator("bob"),
@@ -168,7 +168,7 @@ fn rollout_and_its_pending_approval_end_together() {
         (
             HOUR,
             Actor::System,
-            expire.into(),
+            expire.clone().into(),
             ApprovalState::Expired,
             State::Cancelled,
         ),
@@ -184,6 +184,13 @@ fn rollout_and_its_pending_approval_end_together() {
             Actor::System,
             advance,
             ApprovalState::Withdrawn,
+            State::Failed,
+        ),
+        (
+            DAY,
+            Actor::System,
+            expire.into(),
+            ApprovalState::Expired,
             State::Failed,
         ),
     ];

@@ -131,7 +131,7 @@ fn pace_text(pace: &Pace) -> String {
         ("max-failures", pace.max_failures.map(|it| it.to_string())),
         ("until", time(pace.until_ms)),
         ("timeout", time(pace.timeout_ms)),
-        ("silence", time(pace.silence_ms)),
+        ("silence-timeout", time(pace.silence_ms)),
     ];
     let set = options
         .into_iter()
@@ -221,6 +221,13 @@ pub(super) fn decide(txn: &mut Txn<'_>, found: Approval, command: &Decide) -> Re
 
 /// Stops the rollout of an approval that was just denied or withdrawn, or has expired.
 pub(super) fn stop_rollout(txn: &mut Txn<'_>, ended: &Approval, reason: &str) {
+    let is_over = |it: Rollout| txn.now >= it.until_at;
+    if ended.state() == ApprovalState::Expired
+        && rollouts::rollout(txn, ended.subject_id).is_some_and(is_over)
+    {
+        // Both deadlines have passed. The outcome must not depend on which of them the leader notices first.
+        return rollouts::expire_for(txn, ended.subject_id, "its time limit has passed");
+    }
     let actor = txn.actor.to_string();
     let by = actor.strip_prefix("operator/").unwrap_or(&actor);
     let colon = if reason.is_empty() { "" } else { ": " };
