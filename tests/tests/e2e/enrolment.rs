@@ -239,7 +239,7 @@ pub(crate) fn key_survives_root_rotation_rekey_and_restore() {
     lab.ok("pairing key create stock --uses 9 --approve --file stock.key");
     lab.ok("ca rotate root begin");
     for phase in ["distribute", "issue"] {
-        lab.retry(format!("ca rotate root advance --from {phase} --yes"));
+        lab.retry(format!("ca rotate root advance --from {phase}"));
     }
     lab.until("ca status", |ca| ca["phase"] == "idle");
     lab.ok("vault rekey begin");
