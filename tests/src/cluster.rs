@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 
 /// Runs a future of the test kit to completion. It uses a separate thread and runtime, so that both synchronous and
 /// asynchronous tests can call it.
-pub(crate) fn block<T: Send>(work: impl Future<Output = T> + Send) -> T {
+pub fn block<T: Send>(work: impl Future<Output = T> + Send) -> T {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(work)).join().unwrap())
 }

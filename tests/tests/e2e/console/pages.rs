@@ -60,7 +60,7 @@ fn walk(desk: &Console, look: impl Fn(&str)) {
 }
 
 /// Asserts that the page is not wider than its window.
-fn fits(browser: &Browser, kind: &str) {
+pub(super) fn fits(browser: &Browser, kind: &str) {
     assert_eq!(
         browser.run("return document.documentElement.scrollWidth - innerWidth"),
         0,
@@ -75,6 +75,7 @@ pub(crate) fn markup_in_user_text_is_escaped() {
     desk.sign_in(1, "admin");
     let _worker = desk.work();
     let long = format!("{MARKUP}{}", "W".repeat(300));
+    let input = json!(long).to_string();
     let (program, offered) = (desk.hands.dir.join("say"), desk.hands.dir.join("offered.toml"));
     std::fs::write(
         &program,
@@ -100,9 +101,7 @@ pub(crate) fn markup_in_user_text_is_escaped() {
             &format!("note={MARKUP}"),
         ],
     );
-    let job = desk
-        .hands
-        .ask(&["node", "invoke", "a", "say", "--input", &json!(long).to_string()]);
+    let job = desk.hands.ask(&["node", "invoke", "a", "say", "--input", &input]);
     desk.hands.ask(&[
         "grant",
         "create",
@@ -112,6 +111,9 @@ pub(crate) fn markup_in_user_text_is_escaped() {
         "other",
         "--summary",
         &long,
+    ]);
+    desk.hands.ask(&[
+        "rollout", "start", "say", "--node", "a", "--yes", "--input", &input,
     ]);
     desk.hands.ask(&["node", "cordon", "a", "--reason", &long]);
     desk.hands.ask(&["node", "rename", "a", MARKUP]);
@@ -218,10 +220,24 @@ pub(crate) fn large_fleet_page_stays_within_size_budget() {
     assert!(filled.status.success(), "{filled:?}");
     desk.cluster.start_replica(1);
     desk.hands.until(&["node", "ls", "--count"], |_| true);
+    desk.hands.ask(&[
+        "rollout",
+        "start",
+        "echo",
+        "--all",
+        "--name",
+        "wide",
+        "--yes",
+        "--no-wait",
+    ]);
+    desk.hands.until(&["rollout", "get", "wide"], |rollout| {
+        rollout["state"] != "selecting"
+    });
     for (page, calls) in [
+        ("rollouts/wide", 3),
         ("nodes?selector=!spare&text=1&sort=changed", 1),
         ("nodes", 1),
-        ("", 7),
+        ("", 8),
     ] {
         desk.open(1, page);
         desk.browser.sees("#areas", "50,000");
