@@ -222,7 +222,11 @@ fn simulate(case: &Case, trace: bool) -> String {
     let Ok(cluster) = ran else {
         return format!("FAIL the simulation itself panicked: {:?}", world.panics());
     };
-    let (ok, fail, info) = cluster.history.borrow().tally();
+    let (ok, fail, info) = if cluster.load.rollouts {
+        rollouts::tally(&cluster)
+    } else {
+        cluster.history.borrow().tally()
+    };
     let facts = format!(
         "seed={} digest={:016x} virtual_ms={} ok={ok} fail={fail} info={info} faults={} messages={} reached={}",
         case.seed,

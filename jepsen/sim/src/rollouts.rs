@@ -91,6 +91,13 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, devices: &[Id]) {
     }
 }
 
+/// Counts the operations that succeeded, failed, and have an unknown outcome.
+pub(crate) fn tally(cluster: &Cluster) -> (usize, usize, usize) {
+    let tape = cluster.tape.borrow();
+    let count = |kind| tape.history().events.iter().filter(|it| it.kind == kind).count();
+    (count(Kind::Ok), count(Kind::Fail), count(Kind::Info))
+}
+
 /// Raises the feature level and registers the nodes. Returns the site of each node, by device id.
 async fn prepare(cluster: &Cluster, devices: &[Id]) -> BTreeMap<String, String> {
     for id in cluster.members() {

@@ -44,16 +44,16 @@ fn target(job: &str, state: &str, wave: u32, (started_at_ms, ended_at_ms): (u64,
     }
 }
 
-/// A correct history that exercises every check. The first wave is `a`. Then `b` fails and `c` times out, which pauses
+/// A correct history that exercises every check. The first wave is `a`. Then `c` times out and `b` fails, which pauses
 /// the rollout while `e` is in flight. The operator cancels it, and retries `d` and `f` until the time limit passes.
 fn story() -> Story {
     let targets = |unstarted| {
         vec![
             target("a1", "succeeded", 1, (10, 22)),
             target("b1", "failed error", 2, (23, 42)),
-            target("c1", "unknown timed_out", 2, (23, 60)),
+            target("c1", "unknown timed_out", 2, (23, 28)),
             target("d", unstarted, 0, (0, 0)),
-            target("e1", "succeeded", 2, (43, 72)),
+            target("e1", "succeeded", 2, (29, 72)),
             target("f", unstarted, 0, (0, 0)),
         ]
     };
@@ -74,7 +74,7 @@ fn story() -> Story {
             ("a1", 11, Some((20, End::Succeeded))),
             ("b1", 25, Some((40, End::Failed))),
             ("c1", 25, None),
-            ("e1", 45, Some((70, End::Succeeded))),
+            ("e1", 30, Some((70, End::Succeeded))),
         ],
         abandoned: vec!["c1"],
         changes: vec![(Change::Cancel, 110, Kind::Ok), (Change::Retry, 120, Kind::Ok)],
@@ -223,7 +223,7 @@ fn failures_on_the_nodes_reveal_an_overshoot_that_no_listing_shows() {
         broken(|story| {
             story.reads.remove(0);
             story.jobs[3].2 = Some((70, End::Failed));
-            story.list(&target("e1", "failed error", 2, (43, 72)));
+            story.list(&target("e1", "failed error", 2, (29, 72)));
             jobs.iter().for_each(|(job, at)| story.run(job, *at, End::Failed));
         })
     };
@@ -237,19 +237,15 @@ fn failures_on_the_nodes_reveal_an_overshoot_that_no_listing_shows() {
 
 #[test]
 fn too_many_jobs_on_the_nodes_violate_the_window() {
-    let three = |story: &mut Story| {
-        story.jobs[3].1 = 26;
-        story.run("d1", 30, End::Succeeded);
-    };
-    assert_eq!(broken(three), [WINDOW]);
+    assert_eq!(broken(|story| story.run("d1", 31, End::Succeeded)), [WINDOW]);
     assert_eq!(
-        broken(|story| story.run("f1", 50, End::Succeeded)),
+        broken(|story| story.run("f1", 41, End::Succeeded)),
         [WINDOW],
         "two at one site"
     );
     let beside_abandoned = |story: &mut Story| {
         story.jobs[2].2 = Some((150, End::Cancelled));
-        story.run("d1", 50, End::Succeeded);
+        story.run("d1", 41, End::Succeeded);
     };
     assert_eq!(broken(beside_abandoned), NONE);
 }
@@ -317,7 +313,7 @@ fn target_with_a_check_succeeds_only_if_the_check_does() {
             story.list(&target("a1", "failed silent", 1, (10, 60)));
             if let Some(end) = end {
                 story.jobs.push(("e-check", 71, Some((72, end))));
-                story.list(&target("e-check", "succeeded", 2, (43, 73)));
+                story.list(&target("e-check", "succeeded", 2, (29, 73)));
             }
         })
     };
