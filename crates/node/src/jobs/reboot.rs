@@ -65,7 +65,8 @@ pub(crate) async fn wait(
         },
         () = sleep_until(until) => {
             let waited = Duration::from_secs_f64(begun.elapsed().as_secs_f64().round());
-            Outcome::failed(NOT_REBOOTED, format!("its program has run, but the machine did not reboot within {waited:?}"))
+            let message = format!("its program has run, but the machine did not reboot within {waited:?}");
+            Outcome::failed(NOT_REBOOTED, message)
         }
     }
 }
