@@ -309,7 +309,7 @@ const CORE: &[Audience] = &[
     operators("rollout.resumed", &[]),
     operators("rollout.retried", &[]),
     operators("rollout.selected", &[]),
-    operators("rollout.started", &[]),
+    operators("rollout.started", &["selector"]),
     operators("rollout.wave_passed", &[]),
     of("run.cancelling", Nodes::Device, &["device", "lease", "fence"]),
     of(

@@ -18,7 +18,7 @@ use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{check, labels, shares};
+use crate::{check, shares};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -44,7 +44,8 @@ fn caller(txn: &Txn<'_>) -> Result<Principal, Reject> {
 }
 
 impl Start {
-    /// Checks the parts of the command that do not depend on the state.
+    /// Checks the parts of the command that do not depend on the state. Only the proposing replica parses the
+    /// selector, so that its syntax can grow without a new feature level.
     ///
     /// # Errors
     /// A rejection that names the invalid part.
@@ -72,9 +73,6 @@ impl Start {
         check::text("the schedule", &self.schedule, SHORT_NAME_MAX)?;
         check::text("the selector", selector, limits::SELECTOR)?;
         check::count("the list of nodes", nodes.len(), limits::NAMED_NODES)?;
-        if !selector.is_empty() {
-            labels::Selector::parse(selector).map_err(|cause| check::invalid("the selector", &cause))?;
-        }
         require(
             nodes.is_empty() || (selector.is_empty() && !self.follows),
             format_args!("a rollout on named nodes cannot have or follow a selector"),

@@ -1,4 +1,4 @@
-//! [`Target`]: one node's part in a rollout. [`Counts`] sums the targets, and an [`Output`] is a result that they share.
+//! [`Target`]: one node's part in a rollout. [`Counts`] sums the targets, and an [`Output`] is a shared result.
 
 use bytes::Bytes;
 
