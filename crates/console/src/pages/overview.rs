@@ -29,7 +29,9 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
             ..cluster::page(visit).await?
         });
     }
-    let status: StatusResponse = visit.get("ClusterService/Status").await?;
+    let mut status: StatusResponse = visit.get("ClusterService/Status").await?;
+    // Paused rollouts are listed below with their links, so leave out the warning about them.
+    status.warnings.retain(|warning| !warning.starts_with("E2050"));
     let workers: GetFleetResponse = visit.get("WorkerService/GetFleet").await?;
     let recent = newest(NAMED)
         .and("states", "awaiting_local_mediation")

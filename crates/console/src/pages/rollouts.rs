@@ -76,7 +76,7 @@ fn rollout_row(rollout: &RolloutInfo) -> Row {
     let failures = counts.failed + counts.unknown;
     row![rollout.id;
         [item("rollouts", &rollout.id, &rollout.name)],
-        [state(&rollout.state), because(&rollout.reason)],
+        [state(&rollout.state), why(rollout)],
         [
             Span::Bar(Bar::in_order(&by_state(&counts))),
             text(format!("{} of {}", grouped(counts.succeeded.into()), grouped(counts.total.into()))),
@@ -88,6 +88,12 @@ fn rollout_row(rollout: &RolloutInfo) -> Row {
         [time(rollout.created_at_ms)],
         [actor(&rollout.owner)],
     ]
+}
+
+/// Says why a rollout was paused or stopped. It follows the state, so it does not repeat the state's word.
+fn why(rollout: &RolloutInfo) -> Span {
+    let repeated = format!("{} ", rollout.state);
+    because(rollout.reason.trim_start_matches(&repeated))
 }
 
 /// Describes which nodes a rollout selects.
@@ -112,7 +118,7 @@ pub(super) async fn paused(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
             text("Rollout"),
             item("rollouts", &rollout.id, &rollout.name),
             text("is paused"),
-            because(&rollout.reason),
+            why(rollout),
         ];
         let bar = Bar::in_order(&by_state(&rollout.targets.unwrap_or_default()));
         Note::new("warn", line, vec![Span::Bar(bar)])

@@ -127,7 +127,7 @@ pub(crate) fn markup_in_user_text_is_escaped() {
     desk.browser.sees("#s-result", shown);
     desk.browser.sees("#s-output", "<i id=injected>");
     desk.browser.click("#s-job a");
-    for part in ["h1", "#s-state", "#s-machine .tag", "#s-journal"] {
+    for part in ["h1", "#s-state", "#s-labels .tag", "#s-journal"] {
         desk.browser.sees(part, shown);
     }
     fits(&desk.browser, "the hostile node");

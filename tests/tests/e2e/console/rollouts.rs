@@ -47,9 +47,11 @@ fn result_of(number: usize, job: &wire::Assignment) -> wire::Result {
 
 async fn serve(number: usize, mut session: Session, gate: Arc<Semaphore>) {
     while session.keep_alive().await.is_ok() {
-        if let Ok(Ok(Some(Said::Assignment(job)))) =
-            tokio::time::timeout(session.interval / 4, session.receive()).await
-        {
+        let received = tokio::time::timeout(session.interval / 4, session.receive()).await;
+        let Ok(said) = received.unwrap_or(Ok(None)) else {
+            return;
+        };
+        if let Some(Said::Assignment(job)) = said {
             let _ = session.acknowledge(&job).await;
             let result = message(&session.device_id, Body::Result(result_of(number, &job)));
             let (gate, sender) = (Arc::clone(&gate), session.sender.clone());

@@ -144,7 +144,7 @@ fn status(rollout: &RolloutInfo) -> Line {
     let waits = ["running", "stopping"].contains(&rollout.state.as_str());
     vec![
         strong(headline),
-        because(&rollout.reason),
+        super::why(rollout),
         because(format!("waiting for {}", rollout.waits_for)).when(waits && !rollout.waits_for.is_empty()),
         link("approvals", "Open the request").when(rollout.state == "awaiting_approval"),
     ]
