@@ -257,6 +257,16 @@ fn retry_repeats_only_what_cannot_run_twice_by_mistake() {
 }
 
 #[test]
+fn retry_does_not_repeat_a_once_check() {
+    let mut fleet = Fleet::of(2);
+    fleet.start("echo", pace(|it| it.check = "pay".to_owned()));
+    fleet.finish(&[0], Outcome::Succeeded);
+    fleet.finish(&[0, 1], Outcome::Failed);
+    fleet.tell("retry");
+    assert_eq!(fleet.states(), "failed:check_failed running");
+}
+
+#[test]
 fn late_result_resolves_an_unknown_target_once() {
     let mut fleet = Fleet::of(2);
     fleet.start("pay", Pace::unlimited());

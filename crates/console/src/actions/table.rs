@@ -160,11 +160,11 @@ actions! {
         "palyra pairing reject {id} --reason {reason}" => Back "approvals";
     ALLOW "allow" "Allow" "ApprovalService/Decide",
         Target::Approval, None, [Input::Fixed("decision", "allow"), SCOPE, REASON],
-        "The tool may run on a worker."
+        "The run or rollout may start."
         "palyra approval decide {id} --allow --scope {scope} --reason {reason}" => Admitted "approvals";
     DENY "deny" "Deny" "ApprovalService/Decide",
         Target::Approval, Some, [Input::Fixed("decision", "deny"), REASON],
-        "The run does not start."
+        "The run or rollout does not start."
         "palyra approval decide {id} --deny --reason {reason}" => Back "approvals";
     INVOKE "invoke" "Run" "DispatchService/Invoke",
         Target::Capability, None, [Input::Given("capability"), Input::Json("payload", "Input, as JSON"), PRIORITY],

@@ -15,7 +15,7 @@ mod store;
 mod submit;
 
 pub use attempts::{ANY_FAILURE, Attempt, CancelAsked, Late, Mediation, Priority, Retry, SESSION_LOST};
-pub(crate) use bulk::{cancel_all, on_attach, on_gone, on_paired_again, on_restore};
+pub(crate) use bulk::{GONE, cancel_all, on_attach, on_gone, on_paired_again, on_restore};
 pub(crate) use rollout::{WITHDRAWN, open_for_rollout, takes_rollout_job};
 pub(crate) use rules::{apply, cancel_open, check_result, complete};
 pub(crate) use slots::fill;

@@ -12,7 +12,13 @@ use super::World;
 use super::samples::Samples;
 
 /// The domains that have a kit here, in the order in which random tests run their steps.
-pub const EXTRAS: &[Extra] = &[schedules::EXTRA, models::EXTRA, tasks::EXTRA, rollouts::EXTRA, keys::EXTRA];
+pub const EXTRAS: &[Extra] = &[
+    schedules::EXTRA,
+    models::EXTRA,
+    tasks::EXTRA,
+    rollouts::EXTRA,
+    keys::EXTRA,
+];
 
 /// The `key=value` arguments of a script line.
 type Arguments<'a> = &'a [(&'a str, &'a str)];

@@ -14,6 +14,9 @@ use crate::ids::Id;
 use crate::nodes;
 use crate::txn::Txn;
 
+/// The reason of a dispatch that finished because its node was declared gone.
+pub(crate) const GONE: &str = "the node is gone";
+
 /// The error message of a dispatch whose session was lost.
 const NOT_HELD: &str = "the node came back and does not hold it";
 
@@ -39,7 +42,7 @@ pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
             (State::Queued | State::Cancelling, _) | (_, Effect::Idempotent) => State::Cancelled,
             (_, Effect::Once) => State::SessionLost,
         };
-        finish(txn, found, state, "the node is gone");
+        finish(txn, found, state, GONE);
     }
     count
 }

@@ -154,7 +154,7 @@ pub(crate) fn on_job_end(txn: &mut Txn<'_>, job: &Dispatch, of: Membership, repo
         None => {
             let reason = match job.state() {
                 dispatch::State::TimedOut => reasons::TIMED_OUT,
-                dispatch::State::Cancelled => reasons::CANCELLED,
+                dispatch::State::Cancelled if job.reason != dispatch::GONE => reasons::CANCELLED,
                 _ => reasons::SESSION_LOST,
             };
             // Deliberate bug for the fault harness: a job without a result counts as a success.
@@ -204,7 +204,9 @@ fn after_success(txn: &mut Txn<'_>, it: &mut Rollout, target: &mut Target) {
         };
         target.set_state(TargetState::Running);
         (target.reason, target.ended_at) = (reasons::CHECKING.to_owned(), 0);
-        target.dispatch_id = Some(open(txn, it, &node, true).id);
+        let check = open(txn, it, &node, true);
+        target.dispatch_id = Some(check.id);
+        target.is_once |= check.effect() == dispatch::Effect::Once;
     }
     if target.is_offline {
         presence::expect_return(it, target, txn.now);
@@ -222,7 +224,9 @@ fn end_check(
         Some(report) if report.outcome() == Outcome::Succeeded => {
             target.end(TargetState::Succeeded, "", txn.now)
         }
-        _ if job.reason == reasons::SILENT => target.end(TargetState::Failed, reasons::SILENT, txn.now),
+        _ if [reasons::SILENT, dispatch::GONE].contains(&job.reason.as_str()) => {
+            target.end(TargetState::Failed, reasons::SILENT, txn.now)
+        }
         _ if job.state() == dispatch::State::Cancelled => {
             target.end(TargetState::Unknown, reasons::CANCELLED, txn.now)
         }

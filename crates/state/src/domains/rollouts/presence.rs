@@ -127,11 +127,11 @@ fn doubt(txn: &mut Txn<'_>, it: &mut Rollout, device_id: Id) {
             jobs::withdraw(txn, it, &running);
         }
     }
-    let effect = nodes::node(txn, device_id).and_then(|node| Some(node.capability(&it.capability)?.effect()));
+    let is_once = nodes::node(txn, device_id).is_some_and(|node| super::release::runs_once(it, &node));
     let (now, Some(target)) = (txn.now, store::target(txn, it.id, device_id)) else {
         return;
     };
-    if target.state() == TargetState::Pending && effect == Some(Effect::Once) {
+    if target.state() == TargetState::Pending && is_once {
         store::change(txn, it, &target, |target| {
             (target.is_once, target.may_have_run) = (true, true);
             target.end(TargetState::Unknown, reasons::RESTORED, now);

@@ -92,6 +92,16 @@ fn decision(r: &dyn Read, candidate: &Candidate, in_force: bool) -> Option<bool>
     (candidate.attributes == Some(attributes)).then_some(candidate.allowed)
 }
 
+fn declares_once(node: &Node, capability: &str) -> bool {
+    node.capability(capability)
+        .is_some_and(|it| it.effect() == Effect::Once)
+}
+
+/// Whether the node declares the rollout's capability or its check as `once`.
+pub(super) fn runs_once(it: &Rollout, node: &Node) -> bool {
+    declares_once(node, &it.capability) || declares_once(node, &it.pace.check)
+}
+
 /// Returns the target as it is after its turn. If it starts, this opens its dispatch.
 fn decide(
     txn: &mut Txn<'_>,
@@ -102,15 +112,13 @@ fn decide(
     batch: &mut Batch,
 ) -> Target {
     let mut target = target.clone();
-    let is_once = node
-        .capability(&it.capability)
-        .is_some_and(|it| it.effect() == Effect::Once);
-    let may_repeat = is_once && (target.may_have_run || it.is_restored);
+    let is_once = declares_once(node, &it.capability);
+    let may_repeat = (is_once && target.may_have_run) || (it.is_restored && runs_once(it, node));
     match readiness(txn, it, node) {
         _ if !allowed => target.end(TargetState::Skipped, reasons::DENIED, txn.now),
         Readiness::Skipped(reason) => target.end(TargetState::Skipped, reason, txn.now),
         _ if may_repeat && !palyra_fault::planted("rollout-once-retried") => {
-            let reason = if target.may_have_run {
+            let reason = if is_once && target.may_have_run {
                 reasons::RAN_BEFORE
             } else {
                 reasons::RESTORED

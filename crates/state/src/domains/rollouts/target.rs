@@ -103,7 +103,7 @@ pub struct Target {
     /// Whether the program may have started on the node, in any try.
     #[prost(bool, tag = "11")]
     pub may_have_run: bool,
-    /// Whether the node declared the capability as `once` when the target last started.
+    /// Whether the capability, or a check that followed it, was `once` when the target last started.
     #[prost(bool, tag = "12")]
     pub is_once: bool,
     /// When the target last started.

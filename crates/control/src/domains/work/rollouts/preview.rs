@@ -125,7 +125,8 @@ pub(crate) fn check_nodes(view: &dyn Read, start: &Start) -> Result<(), Error> {
                 "" => "the cluster has no nodes".to_owned(),
                 selector => format!("no node matches {selector:?}"),
             };
-            let next = "run `palyra node ls`, or add --follow-selector to wait for nodes that match later";
+            let next =
+                "run `palyra node ls`. A rollout with --follow-selector waits for nodes that match later";
             Error::invalid("selector", cause, next)
         }
         _ if !has_capability => Error::invalid(
