@@ -257,6 +257,20 @@ fn retry_repeats_only_what_cannot_run_twice_by_mistake() {
 }
 
 #[test]
+fn retried_target_starts_before_any_new_one() {
+    let mut fleet = Fleet::of(3);
+    fleet.detach(0);
+    fleet.start(
+        "echo",
+        pace(|it| (it.waves, it.max_failures) = (vec![amount("1")], Some(amount("0")))),
+    );
+    fleet.attach(0, &[]);
+    fleet.finish(&[1], Outcome::Failed);
+    fleet.tell("retry");
+    assert_eq!(fleet.states(), "pending running pending");
+}
+
+#[test]
 fn retry_does_not_repeat_a_once_check() {
     let mut fleet = Fleet::of(2);
     fleet.start("echo", pace(|it| it.check = "pay".to_owned()));

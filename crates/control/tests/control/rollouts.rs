@@ -215,7 +215,9 @@ async fn failed_wave_pauses_the_rollout_until_it_is_retried() {
         .retry_rollout(&cluster.operator(), retry)
         .await
         .unwrap();
-    join_all(agents.iter().map(|agent| agent.run("succeeded"))).await;
+    // The failed target is the first wave again.
+    agents[first].run("succeeded").await;
+    agents[1 - first].run("succeeded").await;
     let it = wait_state(&cluster, "up", "succeeded").await;
     assert_eq!(
         Vec::from_iter(it.waves.iter().map(|it| (it.size, it.state.as_str()))),

@@ -111,6 +111,11 @@ fn search(view: &dyn Read, evaluator: &Evaluator, it: &Rollout, cursor: Option<I
             continue;
         };
         (found.cursor, found.examined) = (Some(id), found.examined + 1);
+        if it.counts.retried > 0
+            && !rollouts::target(view, it.id, id).is_some_and(|target| it.counts.is_next(&target))
+        {
+            continue;
+        }
         let readiness = nodes::node(view, id).map(|node| rollouts::readiness(view, it, &node));
         // Apply gives a place that is reserved for a busy node to another node of the group.
         let holds_place =

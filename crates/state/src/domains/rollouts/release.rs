@@ -54,7 +54,7 @@ pub(super) fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Rej
             break;
         }
         let device_id = candidate.device_id;
-        let target = store::target(txn, it.id, device_id).filter(Target::is_queued);
+        let target = store::target(txn, it.id, device_id).filter(|target| it.counts.is_next(target));
         let Some((target, node)) = target.zip(nodes::node(txn, device_id)) else {
             continue;
         };

@@ -214,6 +214,9 @@ pub struct Counts {
     /// Targets that a retry would take.
     #[prost(uint32, tag = "11")]
     pub retriable: u32,
+    /// Queued targets that were started before. They go first, so that a retry cannot spread a failure to new nodes.
+    #[prost(uint32, tag = "12")]
+    pub retried: u32,
 }
 
 impl Counts {
@@ -235,6 +238,12 @@ impl Counts {
         self.pending - self.offline - self.blocked
     }
 
+    /// Whether a target may have its turn now: it is queued, and no retried target has to go before it.
+    #[must_use]
+    pub fn is_next(&self, target: &Target) -> bool {
+        target.is_queued() && (self.retried == 0 || target.tries > 0)
+    }
+
     /// Adds a target (`by` is 1) or removes it (`by` is -1).
     pub(crate) fn count(&mut self, target: &Target, by: i32) {
         let is_pending = target.state() == TargetState::Pending;
@@ -253,6 +262,7 @@ impl Counts {
             (&mut self.silent, target.silent_at != 0),
             (&mut self.started, target.wave != 0),
             (&mut self.retriable, target.is_retriable()),
+            (&mut self.retried, target.is_queued() && target.tries > 0),
         ];
         for (counter, _) in counters.into_iter().filter(|(_, applies)| *applies) {
             *counter = counter.saturating_add_signed(by);

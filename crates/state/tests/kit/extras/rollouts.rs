@@ -202,6 +202,7 @@ fn sample_rollout() -> Rollout {
         silent: 9,
         started: 10,
         retriable: 11,
+        retried: 12,
     };
     Rollout {
         id: id(1),
