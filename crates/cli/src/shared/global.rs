@@ -35,6 +35,7 @@ pub(crate) struct Global {
         global = true,
         env = "PALYRA_OUTPUT",
         value_enum,
+        ignore_case = true,
         default_value = "table",
         value_name = "FORMAT"
     )]

@@ -16,7 +16,8 @@ pub(crate) struct PaceArgs {
     /// Run in waves of these cumulative sizes, such as 1,10%,100%. A last wave takes all remaining nodes
     #[arg(long, value_name = "SIZES", value_delimiter = ',', value_parser = NonEmpty::new())]
     waves: Vec<String>,
-    /// Wait this long after each wave. With --check: between each node's job and its check
+    /// Wait this long after each wave. With --check: between each node's job and its check. The cluster
+    /// needs about 7s to notice a lost node, so without --check it can miss one that is lost in the last 7s
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     soak: Option<Duration>,
     /// A capability that must succeed on each node after its job
@@ -41,7 +42,8 @@ pub(crate) struct PaceArgs {
     /// Also run on nodes that match the selector later, until --until has passed
     #[arg(long)]
     follow_selector: bool,
-    /// Count a node as failed if it disconnects soon after its job and stays away this long. Default: 1m
+    /// Count a node as failed if it disconnects soon after its job and stays away this long. The time starts when the
+    /// cluster notices the loss, which takes about 7s, so --soak must be longer than that. Default: 1m
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     silence_timeout: Option<Duration>,
 }

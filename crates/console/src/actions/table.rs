@@ -177,14 +177,15 @@ actions! {
     START_ROLLOUT "start-rollout" "Start a rollout" "RolloutService/StartRollout",
         Target::None, None, [],
         "Runs a capability on many nodes. It has its own form, in the module `rollout`."
-        "palyra rollout start" => Back "rollouts";
+        "palyra rollout start --help" => Back "rollouts";
     PAUSE_ROLLOUT "pause-rollout" "Pause rollout" "RolloutService/PauseRollout",
         Target::Rollout, None, [REASON],
         "No further node starts until you resume the rollout. Running jobs continue."
         "palyra rollout pause {rollout} --reason {reason}" => Back "rollouts/{}";
     RESUME_ROLLOUT "resume-rollout" "Resume rollout" "RolloutService/ResumeRollout",
         Target::Rollout, None, [REASON],
-        "Pending nodes start again. Failed nodes stay failed, and no longer count towards the failure limit."
+        "Resuming accepts the failures: failed nodes stay failed, and no longer count towards the failure limit. \
+         After a failed wave, the next and usually larger wave starts. To run on the failed nodes first, use Retry."
         "palyra rollout resume {rollout} --reason {reason}" => Admitted "rollouts/{}";
     RETRY_ROLLOUT "retry-rollout" "Retry" "RolloutService/RetryRollout",
         Target::Rollout, None, [REASON],

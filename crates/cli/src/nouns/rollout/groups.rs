@@ -29,6 +29,14 @@ pub(super) fn print(out: Out, answer: &GroupRolloutResultsResponse, name: &str) 
             answer.more_groups
         );
     }
+    let has_denied = answer.groups.iter().any(|it| it.reason == "denied");
+    if let Some(it) = answer.rollout.as_ref().filter(|_| has_denied) {
+        let (spec, total) = (
+            it.spec.clone().unwrap_or_default(),
+            it.targets.unwrap_or_default().total,
+        );
+        text += &format!("{} --as {}\n", view::explain_denial(&spec, total), it.owner);
+    }
     out.write(&harmless_with_tabs(&text))
 }
 

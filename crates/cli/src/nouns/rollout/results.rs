@@ -175,7 +175,7 @@ fn csv_line(target: &TargetInfo) -> String {
     let result = target.result.clone().unwrap_or_default();
     let time = |at| Moment(at).rfc3339().unwrap_or_default();
     let cells: [String; CSV_HEADER.len()] = [
-        target.node.clone(),
+        csv::verbatim(&target.node),
         target.device_id.clone(),
         target.state.clone(),
         target.reason.clone(),
@@ -183,10 +183,10 @@ fn csv_line(target: &TargetInfo) -> String {
         target.tries.to_string(),
         time(target.started_at_ms),
         time(target.ended_at_ms),
-        groups::output(&result),
+        csv::verbatim(&groups::output(&result)),
         result.truncated.to_string(),
-        result.error_code,
-        result.error_message,
+        csv::verbatim(&result.error_code),
+        csv::verbatim(&result.error_message),
     ];
     csv::line(&cells)
 }

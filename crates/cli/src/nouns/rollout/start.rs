@@ -9,6 +9,7 @@ use clap::{ArgGroup, Args};
 use palyra_client::Client;
 use palyra_proto::rollout::v1::{PreviewRolloutRequest, RolloutSpec, StartRolloutRequest};
 use palyra_state::labels::Selector;
+use palyra_state::rollouts;
 
 use super::follow::{self, Patience};
 use super::view;
@@ -27,7 +28,7 @@ const SHORT_UNTIL: Duration = Duration::from_secs(10 * 60);
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("targets").required(true).args(["labels", "all", "node"]))]
 pub(crate) struct Start {
-    /// The capability to run, as listed by `palyra node describe`
+    /// The capability to run, as listed by `palyra node describe`. Put it first, before --node
     capability: String,
     /// Run on the nodes with these labels or facts. Examples: role=web,site!=brno; fact.os=debian. If repeated, all
     /// selectors must match
@@ -36,7 +37,7 @@ pub(crate) struct Start {
     /// Run on all nodes
     #[arg(long)]
     all: bool,
-    /// Run on these nodes: names, ids or id prefixes
+    /// Run on these nodes: names, ids or id prefixes. Takes every word that follows, so put the capability first
     #[arg(
         long,
         alias = "nodes",
@@ -83,6 +84,7 @@ impl Start {
         self.pace.fill(&mut spec);
         let mut max_targets = 0;
         if self.dry_run || !self.yes {
+            check_name(self.name.as_deref().unwrap_or_default())?;
             let request = PreviewRolloutRequest {
                 read: None,
                 spec: Some(spec.clone()),
@@ -93,7 +95,7 @@ impl Start {
                 return global.out().message(&preview, preview.read.into(), &facts);
             }
             note(table::facts(&facts).trim_end());
-            let what = format!("{} will run on {}", spec.capability, view::nodes(preview.total));
+            let what = format!("{} {}", spec.capability, view::reach(&preview));
             confirm(&what, "the same command")?;
             max_targets = preview.total;
         }
@@ -132,6 +134,24 @@ pub(crate) async fn short_form(
 pub(crate) fn selector(labels: &[Selector]) -> String {
     let all = labels.iter().cloned().fold(Selector::default(), Selector::and);
     all.to_string()
+}
+
+/// Refuses a name that the start would refuse, because the request for a preview does not include the name.
+fn check_name(typed: &str) -> Result {
+    let name = typed.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    // Everything except the name is valid.
+    let start = rollouts::Start {
+        name: name.to_lowercase(),
+        capability: "echo".to_owned(),
+        pace: rollouts::Pace::unlimited(),
+        ..rollouts::Start::default()
+    };
+    start.validate().map_err(|_| {
+        Failure::usage(
+            format!("the name {typed:?} is invalid"),
+            "use up to 63 letters, digits, '.', '_' and '-', and start with a letter or digit",
+        )
+    })
 }
 
 /// Resolves the zone `local` to its IANA name, because a replica does not know this machine's zone.
@@ -175,4 +195,15 @@ async fn submit(
     };
     note(&format!("started rollout {name}"));
     follow::after_change(global.out(), client, change, &name, patience).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn preview_accepts_the_same_names_as_the_start() {
+        let accepted = ["", " Update-42 ", "My Update"].map(|name| check_name(name).is_ok());
+        assert_eq!(accepted, [true, true, false]);
+    }
 }

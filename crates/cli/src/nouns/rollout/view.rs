@@ -106,6 +106,34 @@ pub(super) fn while_open(name: &str) -> String {
     format!("  to follow it: palyra rollout get {name} --wait\n  to cancel it: palyra rollout cancel {name}")
 }
 
+/// What `resume` does to a paused rollout, as in "accept 1 failure and start wave 2 (9 nodes)".
+fn resume_effect(it: &RolloutInfo) -> String {
+    let counts = it.targets.unwrap_or_default();
+    let next = it.waves.iter().find(|wave| wave.started < wave.size);
+    let step = match next.filter(|_| it.waves.len() > 1 && counts.pending > 0) {
+        Some(wave) if wave.started == 0 => format!("start wave {} ({})", wave.number, nodes(wave.size)),
+        Some(wave) => format!(
+            "continue wave {} ({} left)",
+            wave.number,
+            nodes(wave.size - wave.started)
+        ),
+        None => "continue".to_owned(),
+    };
+    match counts.failed + counts.unknown {
+        0 => step,
+        1 => format!("accept 1 failure and {step}"),
+        failures => format!("accept {failures} failures and {step}"),
+    }
+}
+
+/// The command that explains why the access policy denies a target of a rollout on `total` nodes.
+pub(super) fn explain_denial(spec: &RolloutSpec, total: u32) -> String {
+    let capability = &spec.capability;
+    format!(
+        "to explain a denial: palyra policy explain --capability {capability} --node NODE --targets {total}"
+    )
+}
+
 /// Prints the commands that make sense in the rollout's state.
 pub(super) fn note_next_steps(it: &RolloutInfo, name: &str) {
     let counts = it.targets.unwrap_or_default();
@@ -127,7 +155,8 @@ pub(super) fn note_next_steps(it: &RolloutInfo, name: &str) {
     }
     if is_paused {
         note(&format!(
-            "  to continue: palyra rollout resume {name}\n  to cancel it: palyra rollout cancel {name}"
+            "  to {}: palyra rollout resume {name}\n  to cancel it: palyra rollout cancel {name}",
+            resume_effect(it)
         ));
     } else if it.state == "stopping" {
         note(&format!("  to follow it: palyra rollout get {name} --wait"));
@@ -251,6 +280,18 @@ pub(crate) fn settings(spec: &RolloutSpec) -> Facts {
     ]
 }
 
+/// How many nodes a rollout would run on, as in "will run on 6 nodes and skip 1".
+pub(super) fn reach(preview: &PreviewRolloutResponse) -> String {
+    let groups = preview.groups.iter();
+    let skipped = groups.filter(|group| !matches!(group.outcome.as_str(), "ready" | "offline"));
+    let skipped: u32 = skipped.map(|group| group.count).sum();
+    let runs = format!("will run on {}", nodes(preview.total.saturating_sub(skipped)));
+    match skipped {
+        0 => runs,
+        _ => format!("{runs} and skip {skipped}"),
+    }
+}
+
 /// What a rollout would do.
 pub(super) fn preview(preview: &PreviewRolloutResponse) -> Facts {
     let mut facts: Facts = preview.spec.iter().flat_map(settings).collect();
@@ -265,6 +306,14 @@ pub(super) fn preview(preview: &PreviewRolloutResponse) -> Facts {
         };
         let names = names(&group.nodes, group.count);
         lines.push(format!("{} {outcome}: {names}", group.count));
+    }
+    if preview.groups.iter().any(|group| group.outcome == "denied") {
+        lines.extend(
+            preview
+                .spec
+                .iter()
+                .map(|spec| explain_denial(spec, preview.total)),
+        );
     }
     facts.push(("nodes", lines.join("\n")));
     if preview.waves.len() > 1 {
@@ -283,4 +332,50 @@ pub(super) fn preview(preview: &PreviewRolloutResponse) -> Facts {
     }
     facts.extend(preview.warnings.iter().map(|text| ("warning", text.clone())));
     facts
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_proto::rollout::v1::{PreviewGroup, TargetCounts};
+
+    use super::*;
+
+    #[test]
+    fn resume_hint_names_the_failures_and_the_size_of_the_next_wave() {
+        let effect = |failed, started| {
+            let wave = |number, size, started| WaveInfo {
+                number,
+                size,
+                started,
+                ..WaveInfo::default()
+            };
+            resume_effect(&RolloutInfo {
+                waves: vec![wave(1, 1, 1), wave(2, 9, started)],
+                targets: Some(TargetCounts {
+                    failed,
+                    pending: 9 - started,
+                    ..TargetCounts::default()
+                }),
+                ..RolloutInfo::default()
+            })
+        };
+        assert_eq!(effect(1, 0), "accept 1 failure and start wave 2 (9 nodes)");
+        assert_eq!(effect(0, 4), "continue wave 2 (5 nodes left)");
+        assert_eq!(effect(2, 9), "accept 2 failures and continue");
+    }
+
+    #[test]
+    fn confirmation_counts_skipped_nodes_separately() {
+        let groups = [("ready", 5), ("offline", 1), ("cordoned", 1)].map(|(outcome, count)| PreviewGroup {
+            outcome: outcome.to_owned(),
+            count,
+            nodes: Vec::new(),
+        });
+        let preview = PreviewRolloutResponse {
+            total: 7,
+            groups: groups.into(),
+            ..PreviewRolloutResponse::default()
+        };
+        assert_eq!(reach(&preview), "will run on 6 nodes and skip 1");
+    }
 }

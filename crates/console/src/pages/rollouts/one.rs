@@ -142,9 +142,23 @@ fn status(rollout: &RolloutInfo) -> Line {
         ),
     };
     let waits = ["running", "stopping"].contains(&rollout.state.as_str());
+    let next = rollout.waves.iter().find(|wave| wave.started < wave.size);
+    let resumes = next
+        .filter(|wave| {
+            rollout.state == "paused" && counts.pending > 0 && wave.number > 1 && wave.started == 0
+        })
+        .map(|wave| {
+            format!(
+                "resuming starts wave {} on {}",
+                wave.number,
+                count(wave.size.into(), "node")
+            )
+        })
+        .unwrap_or_default();
     vec![
         strong(headline),
         super::why(rollout),
+        because(resumes),
         because(format!("waiting for {}", rollout.waits_for)).when(waits && !rollout.waits_for.is_empty()),
         link("approvals", "Open the request").when(rollout.state == "awaiting_approval"),
     ]

@@ -1,7 +1,7 @@
 //! Converts a rollout to its wire message, and explains what an open rollout is waiting for.
 
 use palyra_proto::rollout::v1 as wire;
-use palyra_state::limits::{MINUTE, SECOND};
+use palyra_state::limits::{HOUR, MINUTE, SECOND};
 use palyra_state::rollouts::{self, Rollout, Start, State};
 use palyra_state::{Read, duration};
 
@@ -19,7 +19,11 @@ pub(super) fn count(number: u32, noun: &str) -> String {
 /// Formats the time that remains, rounded up so that the text does not change with every call.
 fn remaining(ms: u64) -> String {
     let unit = if ms > 10 * MINUTE { MINUTE } else { SECOND };
-    duration(ms.max(1).next_multiple_of(unit))
+    let ms = ms.max(1).next_multiple_of(unit);
+    match (ms / HOUR, ms % HOUR / MINUTE) {
+        (0, _) | (_, 0) => duration(ms),
+        (hours, minutes) => format!("{hours}h {minutes}m"),
+    }
 }
 
 impl Control {
@@ -173,4 +177,15 @@ fn waits_for_turn(view: &dyn Read, it: &Rollout, wall_ms: u64) -> String {
         return "nodes that are busy with other jobs".to_owned();
     }
     String::new()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rollout_shows_a_long_wait_in_hours_and_minutes() {
+        let waits = [1, 59 * MINUTE, 2 * HOUR - 1, 934 * MINUTE];
+        assert_eq!(waits.map(remaining), ["1s", "59m", "2h", "15h 34m"]);
+    }
 }

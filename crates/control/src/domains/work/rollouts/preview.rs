@@ -6,7 +6,7 @@ use palyra_policy::Action;
 use palyra_proto::rollout::v1 as wire;
 use palyra_state::nodes::{self, Effect, Node};
 use palyra_state::policy::{Principal, Resource};
-use palyra_state::rollouts::{self, Candidate, Readiness, Rollout, Start, limits, reasons};
+use palyra_state::rollouts::{self, Candidate, Pace, Readiness, Rollout, Start, limits, reasons};
 use palyra_state::{Code, Id, Read, Reject, approvals, duration};
 
 use super::results::Names;
@@ -30,6 +30,8 @@ const OUTCOMES: [&str; 5] = [
 ];
 /// The most capabilities that an error suggests.
 const SUGGESTED: usize = 16;
+/// An agent starts the description of a capability with `reboots = true` with this text. It sends no other sign.
+const REBOOTS: &str = "(reboots the machine)";
 
 /// Evaluates the access policy for the rollout's capability and its check on one node. `None` if the node is unknown.
 pub(crate) fn judge(
@@ -62,7 +64,7 @@ pub(crate) fn judge(
 }
 
 /// Refuses a rollout with an option that cannot take effect. Nodes that match later may suit a rollout that follows its
-/// selector, so its nodes are not checked.
+/// selector, so only its check is compared with its nodes.
 pub(super) fn check_effect(view: &dyn Read, start: &Start, wall_ms: u64) -> Result<(), Error> {
     if let Some(hours) = &start.pace.hours
         && window::opens_in(hours, wall_ms).is_ok_and(|wait| wait >= start.pace.until_ms)
@@ -90,14 +92,80 @@ pub(super) fn check_effect(view: &dyn Read, start: &Start, wall_ms: u64) -> Resu
         return Err(Reject::new(code, [&device_label(view, *id)]).into());
     }
     if start.follows {
-        Ok(())
+        check_reboots(view, start)
     } else {
         check_nodes(view, start)
     }
 }
 
-/// Refuses a rollout unless some selected node can run it. Reads nodes only until it has found one.
+/// Refuses a rollout whose options do not suit the selected nodes.
 pub(crate) fn check_nodes(view: &dyn Read, start: &Start) -> Result<(), Error> {
+    check_offers(view, start)?;
+    check_reboots(view, start)?;
+    check_soaks(&start.pace, || selected(view, &start.selection).count() as u32)
+}
+
+/// Refuses a check that would reboot a selected node.
+fn check_reboots(view: &dyn Read, start: &Start) -> Result<(), Error> {
+    let check = &start.pace.check;
+    if check.is_empty() {
+        return Ok(());
+    }
+    for (id, name) in selected(view, &start.selection) {
+        let node = nodes::node(view, id).unwrap_or_default();
+        if node
+            .capability(check)
+            .is_some_and(|it| it.description.starts_with(REBOOTS))
+        {
+            let cause = format!("{check} reboots the machine on {name}");
+            return Err(Error::invalid(
+                "check",
+                cause,
+                "choose a check that only tests the node",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses soak times that use up the time limit before the last wave. Calls `total` only if the result depends on it.
+fn check_soaks(pace: &Pace, total: impl FnOnce() -> u32) -> Result<(), Error> {
+    let listed = pace.waves.len() as u32;
+    if u64::from(listed) * pace.soak_ms < pace.until_ms {
+        return Ok(());
+    }
+    // An empty wave does not soak, and no wave follows the one that takes the last target.
+    let total = total();
+    let ends = (0..listed).map(|wave| pace.wave_end(wave, total));
+    let soaks = ends.filter(|end| *end < total).collect::<BTreeSet<_>>().len() as u64;
+    if soaks * pace.soak_ms < pace.until_ms {
+        return Ok(());
+    }
+    let (soak, until) = (duration(pace.soak_ms), duration(pace.until_ms));
+    let cause = format!(
+        "the time limit of {until} would pass before the last wave, which follows {soaks} soak times of {soak}"
+    );
+    Err(Error::invalid(
+        "soak_ms",
+        cause,
+        "shorten --soak, use fewer waves, or raise --until",
+    ))
+}
+
+/// Warns if a wave can pass before the cluster notices a lost node, which takes up to `notice_ms`.
+fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> {
+    let is_paced = !pace.waves.is_empty() || pace.soak_ms > 0;
+    (is_paced && pace.check.is_empty() && pace.soak_ms < notice_ms).then(|| {
+        format!(
+            "the cluster needs about {} to notice a lost node, so a wave can pass although its job cut a node off; \
+             use a longer --soak, or --check",
+            duration(notice_ms)
+        )
+    })
+}
+
+/// Refuses a rollout unless some selected node can run it. Reads nodes only until it has found one.
+fn check_offers(view: &dyn Read, start: &Start) -> Result<(), Error> {
     let (capability, check) = (&start.capability, &start.pace.check);
     let mut missing_label = start.pace.per_label.as_ref().map(|it| &it.key);
     let (mut count, mut has_capability, mut has_both, mut offered) = (0, false, false, BTreeSet::new());
@@ -126,7 +194,7 @@ pub(crate) fn check_nodes(view: &dyn Read, start: &Start) -> Result<(), Error> {
                 selector => format!("no node matches {selector:?}"),
             };
             let next =
-                "run `palyra node ls`. A rollout with --follow-selector waits for nodes that match later";
+                "run `palyra node labels`. A rollout with --follow-selector waits for nodes that match later";
             Error::invalid("selector", cause, next)
         }
         _ if !has_capability => Error::invalid(
@@ -135,7 +203,7 @@ pub(crate) fn check_nodes(view: &dyn Read, start: &Start) -> Result<(), Error> {
             next,
         ),
         Some(key) if has_both => {
-            let next = "run `palyra node ls` to see their labels, or set it with `palyra node label`";
+            let next = "run `palyra node ls` to see their labels, or set it with `palyra node label NODE NAME=VALUE`";
             Error::invalid(
                 "per_label",
                 format!("no selected node has the label {key:?}"),
@@ -175,6 +243,11 @@ fn preview(
     owner: Principal,
 ) -> wire::PreviewRolloutResponse {
     let targets: Vec<(Id, String)> = selected(view, &start.selection).collect();
+    let mut spec = spec::spec_of(start);
+    if !spec.nodes.is_empty() {
+        spec.nodes = targets.iter().map(|(_, name)| name.clone()).collect();
+        spec.nodes.sort();
+    }
     let mut it = Rollout {
         capability: start.capability.clone(),
         pace: start.pace.clone(),
@@ -224,7 +297,7 @@ fn preview(
         once,
         needs_approval: approvals::rollout_needs_approval(view, it.counts.total(), it.follows),
         warnings,
-        spec: Some(spec::spec_of(start)),
+        spec: Some(spec),
         ..wire::PreviewRolloutResponse::default()
     }
 }
@@ -243,6 +316,7 @@ impl Control {
             self.await_level(&command).await?;
         }
         let (actor, wall_ms) = (caller.actor(), self.wall_time_estimate());
+        let notice_ms = u64::try_from(self.timings().heartbeat_timeout.as_millis()).unwrap_or(u64::MAX);
         let previewed = self.evaluate(move |view, evaluator| {
             let start = spec::start_of(view, &request.spec.unwrap_or_default())?;
             check_effect(view, &start, wall_ms)?;
@@ -266,9 +340,50 @@ impl Control {
             {
                 response.warnings.push(format!("at the moment, {cause}"));
             }
+            response
+                .warnings
+                .extend(short_soak_warning(&start.pace, notice_ms));
             response.read = Some(read);
             Ok(response)
         });
         previewed.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_state::limits::{HOUR, MINUTE};
+
+    use super::super::text::amount;
+    use super::*;
+
+    fn pace(waves: &[&str], soak_ms: u64) -> Pace {
+        Pace {
+            waves: waves.iter().map(|size| amount(size).unwrap()).collect(),
+            soak_ms,
+            until_ms: HOUR,
+            ..Pace::unlimited()
+        }
+    }
+
+    #[test]
+    fn rollout_must_reach_its_last_wave_within_the_time_limit() {
+        let fits = |waves: &[&str], total: u32| check_soaks(&pace(waves, 40 * MINUTE), || total).is_ok();
+        assert!(!fits(&["1", "2", "3"], 3));
+        assert!(fits(&["1", "2", "3"], 2));
+        assert!(!fits(&["1", "10%", "100%"], 11));
+        assert!(fits(&["1", "10%", "100%"], 10));
+    }
+
+    #[test]
+    fn rollout_preview_warns_of_a_soak_that_cannot_notice_a_lost_node() {
+        let warns = |pace: Pace| short_soak_warning(&pace, 7_000).is_some();
+        assert!(warns(pace(&["1"], 0)) && warns(pace(&[], 4_000)));
+        assert!(!warns(pace(&[], 0)) && !warns(pace(&["1"], 7_000)));
+        let check = "health".to_owned();
+        assert!(!warns(Pace {
+            check,
+            ..pace(&["1"], 0)
+        }));
     }
 }
