@@ -86,7 +86,7 @@ async fn run(cli: Cli) -> Result {
     );
     if global.output == output::Format::Csv && !has_csv {
         return Err(Failure::usage(
-            "only `palyra rollout results` prints CSV",
+            "only `palyra rollout results ROLLOUT` prints CSV",
             "use -o json or -o jsonl",
         ));
     }

@@ -226,6 +226,9 @@ async function click({ target }) {
 function retype({ currentTarget: form }) {
   const quoted = (value) => (/^[\w.,:/=@-]+$/.test(value) ? value : `'${value.replaceAll("'", "'\\''")}'`);
   const values = new FormData(form);
+  // In one argument of a command, commas separate labels.
+  const labels = values.get("labels")?.trim().split(/,?\s+/);
+  if (labels?.every((word) => /^[^=]+(=|-$)/.test(word))) values.set("labels", labels.join(","));
   const fill = (_, option = "", name) => {
     const words = values.getAll(name).map((value) => value.trim()).filter(Boolean);
     return words.length ? `${option} ${words.map(quoted).join(" ")}` : "";

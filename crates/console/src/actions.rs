@@ -143,7 +143,8 @@ impl Action {
                 return Err(refusal("invalid", format!("“{label}” is empty"), "fill it in"));
             }
             if let Input::Pairs(name, _) = input {
-                let pairs = given.get(name).split(',').map(str::trim);
+                let listed = with_commas(given.get(name));
+                let pairs = listed.split(',').map(str::trim);
                 request = pairs.fold(request.without(&[name]), |request, pair| request.and(name, pair));
             }
         }
@@ -215,10 +216,7 @@ impl Action {
                 ..Field::default()
             });
         }
-        let pattern = match request.only(&["ids"]).pairs().count() {
-            0 | 1 => self.command.to_owned(),
-            _ => format!("echo {{ids}} | xargs -n 1 {}", self.command.replace(" {ids}", "")),
-        };
+        let pattern = self.pattern(&request);
         let command = fill(&pattern, &request);
         let mut submit = self.control(visit, &Params::default());
         if submit.off.is_empty() {
@@ -248,6 +246,14 @@ impl Action {
             sections,
         )
         .still()
+    }
+
+    /// The pattern of the equivalent command. Only `palyra node label` takes several targets at once.
+    fn pattern(&self, request: &Params) -> String {
+        if self.changes_labels() || request.only(&["ids"]).pairs().count() < 2 {
+            return self.command.to_owned();
+        }
+        format!("echo {{ids}} | xargs -n 1 {}", self.command.replace(" {ids}", ""))
     }
 
     fn changes_labels(&self) -> bool {
@@ -304,12 +310,28 @@ fn with_label_changes(request: &Params) -> Result<Params> {
         .fold(request, |request, name| request.and("remove_labels", name)))
 }
 
+/// Rewrites `a=1 b=2` as `a=1,b=2`, which is one argument of a command. White space within a value stays.
+fn with_commas(labels: &str) -> String {
+    let words = labels.split_whitespace().map(|word| word.trim_matches(','));
+    if words
+        .clone()
+        .all(|word| Changes::is_change(word) && !word.starts_with('='))
+    {
+        words.collect::<Vec<_>>().join(",")
+    } else {
+        labels.to_owned()
+    }
+}
+
 /// Fills a command pattern with shell-quoted values.
 fn fill(pattern: &str, values: &Params) -> String {
     let mut words: Vec<String> = Vec::new();
     for word in pattern.split(' ') {
         match word.strip_prefix('{').and_then(|rest| rest.split_once('}')) {
             None => words.push(word.to_owned()),
+            Some(("labels", _)) if values.has("labels") => {
+                words.push(quoted(&with_commas(values.get("labels"))));
+            }
             Some((name, unit)) if values.has(name) => words.extend(
                 values
                     .only(&[name])
@@ -325,6 +347,16 @@ fn fill(pattern: &str, values: &Params) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn command_that_labels_several_nodes_names_them_before_the_changes() {
+        let request = Params::parse(b"ids=a&ids=b&labels=k%3D1+old-");
+        assert_eq!(
+            fill(&table::LABEL.pattern(&request), &request),
+            "palyra node label a b k=1,old-"
+        );
+        assert_eq!(with_commas("site=new york"), "site=new york");
+    }
 
     #[test]
     fn submitted_form_can_set_only_the_fields_that_its_action_declares() {

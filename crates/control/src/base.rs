@@ -4,6 +4,7 @@ pub(crate) mod caller;
 pub mod convert;
 pub(crate) mod error;
 pub(crate) mod json;
+pub(crate) mod labels;
 pub mod limits;
 pub(crate) mod pace;
 pub(crate) mod pages;

@@ -77,6 +77,30 @@ pub(crate) fn guide_enrols_a_machine_with_one_command() {
         .exits(0, "3 revoked");
     assert_eq!(column(&lab.json("device ls"), "status"), ["revoked"; 3]);
     assert!(lab.run(enrol("four", "shops.key")).has("E2103"));
+    lab.run("node run --data-dir two --ticket-file shops.key").exits(
+        3,
+        "node stop*node pair*--replace --ticket-file shops.key*node start",
+    );
+    keys_are_accepted_as_people_type_and_save_them(&lab);
+}
+
+fn keys_are_accepted_as_people_type_and_save_them(lab: &Lab) {
+    let create = "pairing key create --uses 9 --approve";
+    lab.ok(format!("{create} Padded -l 'site = oslo' >table.key"));
+    assert_eq!(lab.json("pairing key get padded")["labels"]["site"], "oslo");
+    lab.ok(enrol("five", "table.key"));
+    for options in ["named -o name", "piped --file -"] {
+        KeyFile::parse(&lab.ok(format!("{create} {options}"))).unwrap();
+    }
+    lab.sh(": >empty.key").ok();
+    lab.run(enrol("six", "empty.key")).exits(2, "empty.key is empty");
+    for (options, cause) in [
+        ("-l 'site=oslo role=till'", "several labels"),
+        ("-l site=oslo -l 'site =brno'", "given twice"),
+        ("--ttl 90", "has no unit"),
+    ] {
+        lab.run(format!("{create} refused {options}")).exits(2, cause);
+    }
 }
 
 fn wrong_proofs_are_limited_and_stay_out_of_the_log(lab: &Lab) {
@@ -119,6 +143,8 @@ pub(crate) fn waiting_machines_are_approved_as_a_selection() {
     let metrics = lab.sh(format!("curl -s 127.0.0.1:{}/metrics", lab.port(1, 5)));
     metrics.exits(0, "palyra_enrolment_keys{status=\"used_up\"} 1");
     let ids = column(&lab.json("pairing approve --key vans --dry-run"), "id");
+    lab.run("pairing approve --key vans --dry-run")
+        .exits(0, "till*vans*fleet=vans");
     wait_for("the check digits", || {
         ["a", "b", "c"]
             .iter()

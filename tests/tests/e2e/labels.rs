@@ -32,6 +32,24 @@ fn names(lab: &Lab, arguments: &str) -> String {
     Vec::from_iter(names.map(|node| node["name"].as_str().unwrap())).join(" ")
 }
 
+fn mistakes_are_explained(lab: &Lab) {
+    for (command, code, message) in [
+        ("node label web-1 fact.os=debian", 2, "E2153"),
+        ("node label web-1 site", 2, "no label is given"),
+        ("node label site=oslo", 2, "no node is given"),
+        ("node label site=oslo web-1", 2, "the nodes come first"),
+        ("node label web-1 'site=oslo role=web'", 2, "several labels"),
+        ("node label -l site=mars ring=1", 8, "palyra node labels"),
+        ("node ls -l fact.oss!=debian", 2, "there is no fact"),
+        ("node labels fact.nope", 2, "there is no fact"),
+    ] {
+        lab.run(command).exits(code, message);
+    }
+    let removal = lab.run("node label web-1 ring- --dry-run");
+    removal.exits(0, "1 node would be updated");
+    assert!(!removal.has("trusted"), "{removal}");
+}
+
 pub(crate) fn guide_labels_nodes_and_selects_them_by_facts() {
     let mut lab = fleet();
     lab.run("node label web-1 site-")
@@ -57,11 +75,7 @@ pub(crate) fn guide_labels_nodes_and_selects_them_by_facts() {
         .exits(0, &format!("{kernel} * 2"));
     lab.run("node label --all site=oslo --dry-run")
         .exits(0, "1 node would be labelled, 1 unchanged");
-    lab.run("node label web-1 fact.os=debian").exits(2, "E2153");
-    lab.run("node label web-1 site").exits(2, "no label is given");
-    lab.run("node label site=oslo").exits(2, "no node is given");
-    lab.run("node ls -l fact.oss!=debian")
-        .exits(2, "there is no fact");
+    mistakes_are_explained(&lab);
 
     // A restarted agent claims another value, and has the same facts.
     lab.stop("web-1");
@@ -119,6 +133,7 @@ pub(crate) fn console_shows_and_changes_labels() {
     curl("sign-in", &format!("-d secret={secret}"));
     let form = curl("do/label?selector=fact.kernel", "");
     assert!(form.contains("Label 2 nodes"), "{form}");
+    assert!(!form.contains("xargs") && !form.contains("2 unchanged"), "{form}");
     let submit = |labels: &str| {
         curl(
             "do/label",

@@ -47,7 +47,7 @@ pub(crate) enum Verb {
              make-query | palyra node invoke web-1 logs.summary --input -\n\n\
              --timeout sets the job's deadline. Default: 30s, or more if the capability has a longer timeout.\n\
              Ctrl-C stops waiting but does not cancel the job. To cancel it: palyra job cancel ID.\n\
-             With -l or --all, this is the short form of `palyra rollout start`, and has its exit codes.\n\
+             With -l or --all, this is the short form of `rollout start`, and has its exit codes.\n\
              Exit codes: 0 succeeded, 1 failed, 6 rejected, 7 cancelled or never sent to the node, 13 timed out, \
              session lost or still running"
     )]
@@ -229,7 +229,7 @@ async fn ls(client: &Client, out: Out, list: &List) -> Result {
     let empty = listed.is_some_and(|items| items.is_empty());
     if empty && !selector.is_all() {
         note(&format!(
-            "no node matches {selector}; to see all labels: palyra node ls -o wide"
+            "no node matches {selector}; to see all labels: palyra node labels"
         ));
     } else if empty && out.format.is_table() {
         note(if list.status.is_empty() && !list.search.is_filtered() {

@@ -82,6 +82,7 @@ const fn action(call: BulkAction, noun: &'static str, done: &'static str) -> Act
 pub(crate) const CORDON: Action = action(BulkAction::CordonNodes, "node", "cordoned");
 pub(crate) const UNCORDON: Action = action(BulkAction::UncordonNodes, "node", "uncordoned");
 pub(crate) const LABEL: Action = action(BulkAction::LabelNodes, "node", "labelled");
+pub(crate) const RELABEL: Action = action(BulkAction::LabelNodes, "node", "updated");
 pub(crate) const ROTATE: Action = action(BulkAction::RotateDevices, "device", "asked to rotate");
 pub(crate) const DRAIN: Action = action(BulkAction::DrainWorkers, "worker", "drained");
 pub(crate) const RELEASE: Action = action(BulkAction::ReleaseWorkers, "worker", "released");
@@ -114,7 +115,15 @@ impl Action {
         });
         let (mut results, mut source) = preview.await?;
         if results.is_empty() {
-            let next = format!("to list all: palyra {} ls -o wide", self.noun);
+            let next = if request
+                .query
+                .as_ref()
+                .is_some_and(|query| !query.selector.is_empty())
+            {
+                "to see the labels in use: palyra node labels".to_owned()
+            } else {
+                format!("to list all: palyra {} ls -o wide", self.noun)
+            };
             return Err(Failure::local(
                 Class::NotFound,
                 format!("no {} matches", self.noun),
@@ -188,7 +197,11 @@ impl Action {
         let outcomes = BTreeMap::from([CHANGED, "unchanged", "skipped", "refused"].map(count));
         let refused = outcomes["refused"];
         if out.format.is_table() {
-            out.list(&items, source)?;
+            if matches!(self.call, BulkAction::LabelNodes) {
+                out.list(&Vec::from_iter(items.into_iter().map(LabelResult)), source)?;
+            } else {
+                out.list(&items, source)?;
+            }
             let mut parts = vec![format!("{} {done}", self.counted(outcomes[CHANGED]))];
             let others = outcomes
                 .iter()
@@ -272,5 +285,21 @@ impl Record for ResultView {
 
     fn key(&self) -> String {
         self.id.clone()
+    }
+}
+
+/// A result without the column for the previous state, which labels do not change.
+#[derive(Serialize)]
+struct LabelResult(ResultView);
+
+impl Record for LabelResult {
+    const COLUMNS: &'static [Field<Self>] = &[
+        text("NAME").cell(|row, _| row.0.name.clone()),
+        text("RESULT").cell(|row, _| row.0.rendered.clone()),
+        column("ID").cell(|row, _| row.0.id.clone()),
+    ];
+
+    fn key(&self) -> String {
+        self.0.key()
     }
 }

@@ -8,7 +8,7 @@ use palyra_proto::common::v1::Query;
 use palyra_proto::node::v1::{ListNodesRequest, NodeInfo};
 use palyra_state::labels::Selector;
 
-use crate::shared::failure::Result;
+use crate::shared::failure::{Failure, Result};
 use crate::shared::output::Source;
 use crate::shared::pages::Limit;
 use crate::shared::values::parse_label;
@@ -78,6 +78,19 @@ pub(crate) fn parse_given(text: &str) -> std::result::Result<GivenLabels, String
         .map(parse_label)
         .collect::<std::result::Result<_, _>>()
         .map(GivenLabels)
+}
+
+/// Refuses a value such as `oslo role=web`, which is two labels in one quoted argument. `option` precedes each label on
+/// the command line.
+pub(crate) fn check_single(name: &str, value: &str, option: &str) -> Result {
+    let starts_label = |word: &str| word.find('=').is_some_and(|at| at > 0);
+    if !value.split_whitespace().skip(1).any(starts_label) {
+        return Ok(());
+    }
+    Err(Failure::usage(
+        format!("the value {value:?} of the label {name:?} looks like several labels"),
+        format!("write {option}site=oslo {option}role=web without quotes, or {option}site=oslo,role=web"),
+    ))
 }
 
 /// The labels of one `-l` option.

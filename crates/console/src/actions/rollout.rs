@@ -332,7 +332,8 @@ fn request(values: &Params) -> Result<Params> {
 /// Writes the CLI command that starts the same rollout.
 fn command(values: &Params) -> String {
     let mut words = vec![
-        "palyra rollout start".to_owned(),
+        "palyra".to_owned(),
+        "rollout start".to_owned(),
         quoted(values.get("capability")),
     ];
     let mut option = |name: &str, value: &str| words.push(format!("--{name} {}", quoted(value)));

@@ -342,6 +342,8 @@ async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Param
         {
             "changed".clone_into(&mut one.outcome);
         }
+        let unchanged = preview.outcomes.remove("unchanged").unwrap_or(0);
+        *preview.outcomes.entry("changed".to_owned()).or_default() += unchanged;
     }
     let due: Vec<_> = preview
         .results

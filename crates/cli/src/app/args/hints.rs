@@ -1,5 +1,6 @@
 //! Checks that every `palyra` command quoted in a string literal of any crate parses.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::Command as Tree;
@@ -8,11 +9,13 @@ use clap::error::ErrorKind;
 use super::tests::words;
 use crate::shared::hint::{COLUMNS, agent_data_dir, with_data_dir};
 
-/// Sample values to try in place of a format placeholder: an id, a number, a word, an option or nothing.
-const VALUES: [&str; 8] = [
+/// Sample values to try in place of a format placeholder: an id, a number, a label, a word, an option or nothing.
+const VALUES: [&str; 10] = [
     "01ARZ3NDEKTSV4RRFFQ69G5FAV",
     "7",
+    "site=oslo",
     "admin",
+    "failed",
     "--yes",
     "--allow",
     "--tool=lint",
@@ -112,11 +115,13 @@ fn filled(command: &str) -> Vec<String> {
     all.collect()
 }
 
-/// Whether the command parses. Trailing lowercase words may be dropped, because they can be prose.
-fn is_taken(command: &str, tree: &Tree) -> bool {
-    let mut words = words(command);
+/// Whether the command parses. Trailing lowercase words may be dropped, because they can be prose. The word
+/// `N` stands for a number. The tree is reused, because building it takes far longer than parsing a command.
+fn is_taken(command: &str, tree: &mut Tree) -> bool {
+    let number = |word: String| if word == "N" { "7".to_owned() } else { word };
+    let mut words: Vec<String> = words(command).into_iter().map(number).collect();
     loop {
-        match tree.clone().try_get_matches_from(&words) {
+        match tree.try_get_matches_from_mut(&words) {
             Err(error) if error.kind() != ErrorKind::DisplayHelp => {}
             _ => return true,
         }
@@ -129,8 +134,9 @@ fn is_taken(command: &str, tree: &Tree) -> bool {
 
 #[test]
 fn every_command_suggested_in_a_message_is_valid() {
-    let tree = super::tree();
-    let (mut count, mut problems) = (0, Vec::new());
+    // Parsing adds the subcommand `help`, so hints are recognised with a tree that has parsed nothing.
+    let (tree, mut parser) = (super::tree(), super::tree());
+    let (mut count, mut problems, mut checked) = (0, Vec::new(), BTreeMap::new());
     let mut folders = vec![Path::new("..").to_path_buf()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(&folder).unwrap() {
@@ -143,7 +149,12 @@ fn every_command_suggested_in_a_message_is_valid() {
                 for Text { line, text } in literals(&source) {
                     for command in commands(&text, &tree) {
                         count += 1;
-                        if !filled(&command).iter().any(|command| is_taken(command, &tree)) {
+                        let parses = || {
+                            filled(&command)
+                                .iter()
+                                .any(|command| is_taken(command, &mut parser))
+                        };
+                        if !*checked.entry(command.clone()).or_insert_with(parses) {
                             problems.push(format!("{}:{line}: {command}", path.display()));
                         }
                     }
@@ -157,7 +168,7 @@ fn every_command_suggested_in_a_message_is_valid() {
 
 #[test]
 fn check_of_suggested_commands_detects_a_missing_argument() {
-    let tree = super::tree();
+    let mut tree = super::tree();
     let found = commands(
         "approve it (`palyra pairing approve {0} {how}`), or: palyra pairing reject {0}, and wait",
         &tree,
@@ -168,11 +179,11 @@ fn check_of_suggested_commands_detects_a_missing_argument() {
     );
     let taken: Vec<bool> = found
         .iter()
-        .map(|command| filled(command).iter().any(|command| is_taken(command, &tree)))
+        .map(|command| filled(command).iter().any(|command| is_taken(command, &mut tree)))
         .collect();
     assert_eq!(taken, [true, false], "a rejection takes a reason");
-    assert!(is_taken("palyra cluster status shows them", &tree));
-    assert!(!is_taken("palyra node status --of x", &tree));
+    assert!(is_taken("palyra cluster status shows them", &mut tree));
+    assert!(!is_taken("palyra node status --of x", &mut tree));
     let source = "let a = \"x \\\"y\\\" \\\n   z\"; // \"no\"\nlet b = '\"'; let c = \"two\";";
     let texts: Vec<String> = literals(source).into_iter().map(|one| one.text).collect();
     assert_eq!(texts, ["x \"y\" z", "two"]);

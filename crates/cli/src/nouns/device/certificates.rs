@@ -164,7 +164,7 @@ async fn rotate_many(global: &Global, client: &Client, rotate: &Rotate) -> Resul
         devices.retain(|device| labelled.contains(device));
         if devices.is_empty() {
             let message = format!("no node of a trusted device matches {selector}");
-            let next = "see the labels of nodes: palyra node ls -o wide";
+            let next = "see the labels of nodes: palyra node labels";
             return Err(Failure::local(Class::NotFound, message, next));
         }
     }

@@ -13,7 +13,7 @@ use palyra_node::{Options, PairConfig, Paired, RunConfig};
 use serde::Serialize;
 
 use super::options::{Offer, Relaunch};
-use super::proof::{PairingProgress, Proof};
+use super::proof::{PairingProgress, Proof, TicketFile};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, parse_duration, span};
@@ -114,17 +114,17 @@ struct PairFirst {
 
 impl PairFirst {
     /// Pairs if a secret was given and the machine is not paired, and returns the agent's start configuration. The
-    /// flag is whether a secret was given.
+    /// second value is `None` if no secret was given.
     async fn run(
         self,
         global: &Global,
         folder: &DataDir,
         again: Relaunch,
         wait: Duration,
-    ) -> Result<(StartConfig, bool)> {
-        let (method, data_dir) = (self.proof.method()?, folder.dir());
+    ) -> Result<(StartConfig, Option<TicketFile>)> {
+        let ((method, file), data_dir) = (self.proof.method()?, folder.dir());
         if method.resumes() {
-            return Ok((start_config(folder, again, wait)?, false));
+            return Ok((start_config(folder, again, wait)?, None));
         }
         let is_paired = palyra_node::DataDir::create(&data_dir)?.record()?.is_some();
         let config = start_config(folder, again, wait)?;
@@ -133,7 +133,7 @@ impl PairFirst {
             palyra_node::check(&data_dir, &config.options)?;
         } else if method.key_file().is_none() {
             note("already paired; using the identity and name in this data directory");
-            return Ok((config, true));
+            return Ok((config, Some(file)));
         }
         let pairing = PairConfig {
             data_dir,
@@ -142,8 +142,10 @@ impl PairFirst {
             wait: global.timeout.unwrap_or(PAIR_WAIT),
             replace: false,
         };
-        palyra_node::pair(pairing, &PairingProgress).await?;
-        Ok((config, true))
+        palyra_node::pair(pairing, &PairingProgress)
+            .await
+            .map_err(|error| file.explain(error))?;
+        Ok((config, Some(file)))
     }
 }
 
@@ -200,7 +202,7 @@ fn print_paired(out: Out, paired: Paired, next: &str) -> Result {
 
 /// Pairs this machine with a cluster.
 pub(crate) async fn pair(global: &Global, pair: Pair) -> Result {
-    let method = pair.proof.method()?;
+    let (method, file) = pair.proof.method()?;
     let wait = global.timeout.unwrap_or(PAIR_WAIT);
     let config = PairConfig {
         data_dir: pair.folder.dir(),
@@ -209,7 +211,9 @@ pub(crate) async fn pair(global: &Global, pair: Pair) -> Result {
         wait,
         replace: pair.replace,
     };
-    let paired = palyra_node::pair(config, &PairingProgress).await?;
+    let paired = palyra_node::pair(config, &PairingProgress)
+        .await
+        .map_err(|error| file.explain(error))?;
     print_paired(global.out(), paired, &pair.folder.hint("palyra node start"))
 }
 
@@ -226,7 +230,7 @@ pub(crate) async fn run(
         worker: worker.as_ref().and_then(|worker| worker.file.clone()),
         ..run.offer.options()
     };
-    let method = run.proof.method()?;
+    let (method, file) = run.proof.method()?;
     let mut replicas = palyra_node::replicas_at(&method.endpoints(), &endpoints(global))?;
     if !method.resumes() {
         // A pairing secret works only once, so validate the options before spending it.
@@ -251,7 +255,7 @@ pub(crate) async fn run(
             Err(error) if error.code == PAIRED_ALREADY => {
                 note("already paired; running with the identity and name in this data directory");
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(file.explain(error)),
         }
     }
     let config = RunConfig {
@@ -262,7 +266,9 @@ pub(crate) async fn run(
         proxy,
         detached: run.detached,
     };
-    palyra_node::run(config).await?;
+    palyra_node::run(config)
+        .await
+        .map_err(|error| file.explain(error))?;
     Ok(())
 }
 
@@ -319,21 +325,26 @@ fn print_started(out: Out, agent: &AgentStatus, folder: &DataDir) -> Result {
 /// Starts the agent in the background.
 pub(crate) async fn start(global: &Global, start: Start) -> Result {
     let folder = start.folder.clone();
-    let (config, has_secret) = start_of(global, start).await?;
+    let (config, file) = start_of(global, start).await?;
     // Provisioning tools repeat their command, so with a secret it is not an error that the agent already runs.
-    if has_secret && let Some(agent) = service::status(&config.data_dir).await?.agent {
+    if file.is_some()
+        && let Some(agent) = service::status(&config.data_dir).await?.agent
+    {
         note(&folder.hint("the agent already runs; to apply other options: palyra node restart"));
         return print_started(global.out(), &agent, &folder);
     }
-    print_started(global.out(), &service::start(config).await?, &folder)
+    let started = service::start(config).await;
+    let started = started.map_err(|error| file.unwrap_or_default().explain(error))?;
+    print_started(global.out(), &started, &folder)
 }
 
 /// Stops the agent and starts it again.
 pub(crate) async fn restart(global: &Global, start: Start) -> Result {
     let folder = start.folder.clone();
-    let (config, _) = start_of(global, start).await?;
+    let (config, file) = start_of(global, start).await?;
     let keeper = service::keeper(&config.data_dir)?;
-    let restarted = patiently(service::restart(config, global.timeout.unwrap_or(STOP_WAIT))).await?;
+    let restarted = patiently(service::restart(config, global.timeout.unwrap_or(STOP_WAIT))).await;
+    let restarted = restarted.map_err(|error| file.unwrap_or_default().explain(error))?;
     print_started(global.out(), &restarted, &folder)?;
     if restarted.state == "restarting" {
         note("the agent restarts when this job has finished");
@@ -345,11 +356,11 @@ pub(crate) async fn restart(global: &Global, start: Start) -> Result {
     Ok(())
 }
 
-async fn start_of(global: &Global, start: Start) -> Result<(StartConfig, bool)> {
+async fn start_of(global: &Global, start: Start) -> Result<(StartConfig, Option<TicketFile>)> {
     let replicas = palyra_node::replicas_at(&start.first.proof.enrol, &endpoints(global))?;
     let wait = global.timeout.unwrap_or(START_WAIT);
-    let (config, has_secret) = start.first.run(global, &start.folder, start.again, wait).await?;
-    Ok((StartConfig { replicas, ..config }, has_secret))
+    let (config, file) = start.first.run(global, &start.folder, start.again, wait).await?;
+    Ok((StartConfig { replicas, ..config }, file))
 }
 
 /// Waits for the agent to exit, and explains the delay if that takes long.

@@ -10,7 +10,7 @@ use palyra_state::labels::Changes;
 use crate::shared::bulk::{self, Selection};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
-use crate::shared::labels::Labels;
+use crate::shared::labels::{Labels, check_single};
 use crate::shared::output::table::{Field, column, text};
 use crate::shared::output::{Out, note};
 
@@ -39,7 +39,13 @@ impl Label {
         let (nodes, changes): (Vec<_>, Vec<_>) = self.words.iter().enumerate().partition(is_node);
         let changes = Changes::parse(changes.iter().map(|(_, word)| word.as_str()))
             .map_err(|cause| Failure::usage(cause, USAGE))?;
+        for (name, value) in &changes.set {
+            check_single(name, value, "")?;
+        }
         let problem = match (nodes.first(), self.selection.is_given()) {
+            (Some((_, word)), false) if changes == Changes::default() && Changes::is_change(word) => {
+                Some(format!("the nodes come first, and then changes such as {word:?}"))
+            }
             _ if changes == Changes::default() => {
                 Some("no label is given; write NAME=VALUE to set one, or NAME- to remove one".to_owned())
             }
@@ -64,7 +70,12 @@ impl Label {
 /// Changes the labels. No confirmation is needed, because no running work stops.
 pub(super) async fn change(global: &Global, client: &Client, label: &Label) -> Result {
     let request = label.request()?;
-    bulk::LABEL.run(global, client, request.clone(), true).await?;
+    let action = if request.remove_labels.is_empty() {
+        bulk::LABEL
+    } else {
+        bulk::RELABEL
+    };
+    action.run(global, client, request.clone(), true).await?;
     if let ([node], false) = (request.ids.as_slice(), request.dry_run) {
         note_claims(client, node, &request.remove_labels).await;
     }

@@ -12,8 +12,10 @@ use zeroize::Zeroizing;
 
 use crate::nouns::pairing::grouped;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::hint::quoted;
 use crate::shared::output::time::span;
 use crate::shared::output::{note, table};
+use crate::shared::ticket_text;
 
 /// The secret that proves this machine was invited: a PIN or a ticket.
 #[derive(Debug, Args)]
@@ -49,22 +51,69 @@ fn parse_code(text: &str) -> std::result::Result<u32, String> {
 
 impl Proof {
     /// The pairing method for these options. Without a secret, it resumes an interrupted pairing.
-    pub(super) fn method(self) -> Result<PairMethod> {
+    pub(super) fn method(self) -> Result<(PairMethod, TicketFile)> {
         let pin = secret(self.pin, self.pin_file.as_deref())?;
         if let Some(pin) = pin {
-            return Ok(PairMethod::Pin {
+            let method = PairMethod::Pin {
                 pin,
                 code: self.code,
                 endpoints: self.enrol,
-            });
+            };
+            return Ok((method, TicketFile::default()));
         }
         let Some(ticket) = secret(self.ticket, self.ticket_file.as_deref())? else {
-            return Ok(PairMethod::ResumeAt(self.enrol));
+            return Ok((PairMethod::ResumeAt(self.enrol), TicketFile::default()));
         };
         if self.code != 0 {
             note("--code is for a PIN, and has no effect with a ticket");
         }
-        Ok(PairMethod::ticket_at(ticket, &self.enrol)?)
+        // A paired node starts even with an unreadable ticket, so the problem is reported only if pairing needs it.
+        let found = ticket_text::find(&ticket);
+        let file = TicketFile {
+            path: self.ticket_file,
+            problem: found.as_ref().err().copied(),
+        };
+        Ok((PairMethod::ticket_at(found.unwrap_or(ticket), &self.enrol)?, file))
+    }
+}
+
+/// The error code for a ticket that cannot be parsed.
+const UNREADABLE: &str = "N0205";
+/// The error code for a background agent that exited at once. The message quotes the agent's own error.
+const EXITED: &str = "N0109";
+/// The error codes of an agent that the cluster has revoked or does not know.
+const REFUSED: [&str; 2] = ["N0501", "N0503"];
+
+/// The `--ticket-file` option, if it was given, for use in error messages.
+#[derive(Debug, Default)]
+pub(super) struct TicketFile {
+    path: Option<PathBuf>,
+    /// Why the file has no usable ticket.
+    problem: Option<&'static str>,
+}
+
+impl TicketFile {
+    /// Names the file in an error about its contents, and in the advice for an agent that must enrol again.
+    pub(super) fn explain(&self, mut error: palyra_node::Error) -> Failure {
+        let Some(file) = self.path.as_deref().map(quoted) else {
+            return error.into();
+        };
+        let is_refused =
+            |code: &&str| error.code == *code || (error.code == EXITED && error.message.contains(*code));
+        if REFUSED.iter().any(is_refused) {
+            let lines = error.message.lines().filter(|line| !line.starts_with("  next: "));
+            error.message = lines.collect::<Vec<_>>().join("\n");
+            error.next = format!(
+                "to enrol as a new device: palyra node stop; palyra node pair --replace --ticket-file {file}; \
+                 palyra node start"
+            );
+        } else if error.code == UNREADABLE {
+            error.message = match self.problem {
+                Some(problem) => format!("{file} {problem}"),
+                None => format!("{file}: {}", error.message),
+            };
+        }
+        error.into()
     }
 }
 
@@ -127,6 +176,26 @@ mod tests {
         assert_eq!(parse_code("C3"), Ok(3));
         assert_eq!(parse_code("12"), Ok(12));
         assert!(parse_code("X").is_err());
+    }
+
+    #[test]
+    fn refused_agent_is_advised_to_enrol_again_with_its_ticket_file() {
+        let file = TicketFile {
+            path: Some("ci.key".into()),
+            problem: None,
+        };
+        let shown = |code, message| {
+            let error = palyra_node::Error::new(palyra_node::Kind::Auth, code, message, "ask");
+            file.explain(error).render(false).unwrap()
+        };
+        let commands = "palyra node stop; palyra node pair --replace --ticket-file ci.key; palyra node start";
+        for text in [
+            shown("N0503", "unknown"),
+            shown(EXITED, "exited: error[N0501]: revoked\n  next: ask"),
+        ] {
+            assert!(text.contains(commands) && !text.contains("ask"), "{text}");
+        }
+        assert!(!shown(EXITED, "exited: error[N0502]").contains(commands));
     }
 
     #[test]

@@ -18,10 +18,10 @@ use palyra_state::duration;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
-use crate::shared::labels::{GivenLabels, parse_given};
+use crate::shared::labels::{GivenLabels, check_single, parse_given};
 use crate::shared::output::table::{Field, column, text, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
-use crate::shared::output::{confirm, note};
+use crate::shared::output::{Format, confirm, note};
 use crate::shared::pages::Limit;
 
 /// The error code for a repeated request whose secret cannot be shown again.
@@ -63,7 +63,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         uses: Option<u32>,
         /// How long the key is valid, from now
-        #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
+        #[arg(long, value_parser = parse_ttl, value_name = "DURATION")]
         ttl: Option<Duration>,
     },
     /// Revoke an enrolment key, and reject its pending requests
@@ -81,7 +81,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N")]
     uses: u32,
     /// How long the key is valid. Default: 90d
-    #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_ttl, value_name = "DURATION")]
     ttl: Option<Duration>,
     /// Labels that each machine gets and cannot override, such as site=brno. Can be repeated
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_given)]
@@ -92,7 +92,7 @@ pub(crate) struct Create {
     /// Remove a machine once it has been offline for this long
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     ephemeral: Option<Duration>,
-    /// Write the key to this new file, which only you can read. Without it, the key is printed
+    /// Write the key to this new file, which only you can read. With -, print only the key
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -111,6 +111,17 @@ pub(crate) struct Revoke {
     /// Revoke the devices without asking
     #[arg(short, long)]
     yes: bool,
+}
+
+/// Parses a key's lifetime. A bare number is refused, because it would mean seconds where days are intended.
+fn parse_ttl(text: &str) -> std::result::Result<Duration, String> {
+    let number = text.trim();
+    if number.parse::<f64>().is_ok_and(f64::is_finite) {
+        return Err(format!(
+            "{text:?} has no unit: write {number}d for days, or {number}h for hours"
+        ));
+    }
+    parse_limit(text)
 }
 
 const COLUMNS: &[Field<KeyInfo>] = &[
@@ -285,9 +296,11 @@ impl Drop for NewFile<'_> {
     }
 }
 
-async fn create(global: &Global, client: &Client, options: Create) -> Result {
+/// Combines the labels of all `--label` options.
+fn merged(given: Vec<GivenLabels>) -> Result<BTreeMap<String, String>> {
     let mut labels = BTreeMap::new();
-    for (name, value) in options.labels.into_iter().flat_map(|given| given.0) {
+    for (name, value) in given.into_iter().flat_map(|given| given.0) {
+        check_single(&name, &value, "-l ")?;
         if labels
             .insert(name.clone(), value.clone())
             .is_some_and(|old| old != value)
@@ -298,7 +311,15 @@ async fn create(global: &Global, client: &Client, options: Create) -> Result {
             ));
         }
     }
-    let mut file = options.file.as_deref().map(NewFile::create).transpose()?;
+    Ok(labels)
+}
+
+async fn create(global: &Global, client: &Client, options: Create) -> Result {
+    let (labels, out) = (merged(options.labels)?, global.out());
+    let path = options.file.as_deref().filter(|path| *path != Path::new("-"));
+    let prints_only_key =
+        path.is_none() && (out.format == Format::Name || (options.file.is_some() && out.format.is_table()));
+    let mut file = path.map(NewFile::create).transpose()?;
     let request = CreateKeyRequest {
         request_id: global.request_id(),
         name: options.name.to_ascii_lowercase(),
@@ -332,7 +353,13 @@ async fn create(global: &Global, client: &Client, options: Create) -> Result {
     if !key.approve {
         lines.push(("then", format!("palyra pairing approve --key {}", key.name)));
     }
-    let print = || global.out().message(&answer, answer.write.into(), &lines);
+    let print = || {
+        if prints_only_key {
+            out.write(&format!("{}\n", answer.text))
+        } else {
+            out.message(&answer, answer.write.into(), &lines)
+        }
+    };
     let delivered = if file.is_none() { print() } else { delivered };
     if let Err(failure) = delivered {
         match discard(client, &key.id, "the key could not be saved").await {

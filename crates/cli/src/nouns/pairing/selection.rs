@@ -2,13 +2,34 @@
 
 use palyra_client::{Client, new_ulid, wall_ms};
 use palyra_proto::pairing::v1::ApproveRequest;
+use serde::Serialize;
 
 use super::view::RequestView;
 use super::{Approve, List, PENDING, key, request, requests};
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
-use crate::shared::output::{Record as _, Source, confirm, note};
+use crate::shared::output::table::{Field, column, text};
+use crate::shared::output::{Record, Source, confirm, note};
 use crate::shared::pages::ALL;
+
+/// A request in a dry run, with the key and the labels that its machine would get.
+#[derive(Serialize)]
+struct Preview(RequestView);
+
+impl Record for Preview {
+    const COLUMNS: &'static [Field<Self>] = &[
+        text("NAME").cell(|row, _| row.0.device_name.clone()),
+        column("CHECK").cell(|row, _| row.0.digits()),
+        text("SOURCE").cell(|row, _| row.0.source.clone()),
+        text("KEY").cell(|row, _| row.0.enrolment_key.clone()),
+        text("LABELS").cell(|row, _| key::pairs(&row.0.labels)),
+        column("ID").cell(|row, _| row.0.id.clone()),
+    ];
+
+    fn key(&self) -> String {
+        self.0.key()
+    }
+}
 
 /// Approves the selected requests one by one. Exits with [`PARTIAL`] if some could not be approved.
 pub(super) async fn approve(global: &Global, client: &Client, approval: Approve) -> Result {
@@ -25,7 +46,7 @@ pub(super) async fn approve(global: &Global, client: &Client, approval: Approve)
         note("no selected request is waiting for approval");
     }
     if approval.dry_run || selected.is_empty() {
-        return out.list(&selected, source);
+        return out.list(&Vec::from_iter(selected.into_iter().map(Preview)), source);
     }
     if !approval.yes {
         for view in &selected {

@@ -19,6 +19,7 @@ use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::session::Session;
+use crate::shared::ticket_text;
 
 /// The operator's next step after the machine has used the ticket.
 const THEN: &str = "palyra pairing ls, compare the check digits, and: palyra pairing approve ID --sas DIGITS";
@@ -28,14 +29,16 @@ const THEN: &str = "palyra pairing ls, compare the check digits, and: palyra pai
 pub(crate) struct Ticket {
     #[command(flatten)]
     mint: Mint,
-    /// Write the ticket to a private file instead of printing it. An existing file is replaced only if it is a ticket
+    /// Write the ticket to a private file instead of printing it. An existing file is replaced only if it is a ticket.
+    /// With -, print only the ticket
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
 
 /// Creates a ticket. Checks first that the output file can be written.
 pub(super) async fn run(global: &Global, session: &Session, ticket: Ticket) -> Result {
-    let place = ticket.file.as_deref().map(Destination::reserve).transpose()?;
+    let path = ticket.file.as_deref().filter(|path| *path != Path::new("-"));
+    let place = path.map(Destination::reserve).transpose()?;
     name_clash::warn(&session.client, &ticket.mint.name, "").await;
     let request = MintTicketRequest {
         request_id: global.request_id(),
@@ -62,6 +65,9 @@ pub(super) async fn run(global: &Global, session: &Session, ticket: Ticket) -> R
             ("then", THEN.to_owned()),
         ];
         return out.one(&view, answer.write.into(), &facts);
+    }
+    if ticket.file.is_some() && out.format.is_table() {
+        return out.write(&format!("{}\n", answer.ticket));
     }
     let minted = MintedTicket {
         ticket: answer.ticket,
@@ -109,7 +115,8 @@ fn check_replaceable(path: &Path) -> Result {
     let mut start = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_TEXT as u64).read_to_end(&mut start));
     // An enrolment key has the same prefix, and may be the only copy.
-    let is_key = KeyFile::parse(&String::from_utf8_lossy(&start)).is_ok();
+    let is_key =
+        ticket_text::find(&String::from_utf8_lossy(&start)).is_ok_and(|text| KeyFile::parse(&text).is_ok());
     match read {
         Ok(_) if start.is_empty() || (start.starts_with(Text::PREFIX.as_bytes()) && !is_key) => Ok(()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

@@ -79,6 +79,10 @@ impl Control {
     ) -> Result<ListLabelsResponse, Error> {
         let selector = parse_selector(&request.selector)?;
         viewer::check_selector(caller, &selector)?;
+        if request.name.trim().starts_with(facts::PREFIX) {
+            // The name of a fact is also a selector, and the parser refuses an unknown fact.
+            parse_selector(&request.name)?;
+        }
         let is_viewer = viewer::is_viewer(caller);
         let summary = Summary::new(selector, request.name.trim(), request.facts, is_viewer);
         let (view, read) = self.read(request.read).await?;

@@ -17,7 +17,7 @@ use palyra_state::{
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::BULK_PROPOSALS;
-use crate::base::{convert, selector};
+use crate::base::{convert, labels, selector};
 use crate::components::lists::{Hit, Kind, Query, kinds};
 use crate::control::Control;
 
@@ -83,10 +83,18 @@ impl Control {
     }
 
     /// Sets and removes operator labels. A dry run without labels only lists the selection.
-    pub async fn label_nodes(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+    pub async fn label_nodes(
+        &self,
+        caller: &Caller,
+        mut request: BulkRequest,
+    ) -> Result<BulkResponse, Error> {
         if request.set_labels.is_empty() && request.remove_labels.is_empty() && !request.dry_run {
             let next = "send `set_labels`, `remove_labels` or both";
             return Err(Error::invalid("set_labels", "no label is given", next));
+        }
+        request.set_labels = labels::trimmed("set_labels", &request.set_labels)?;
+        for name in &mut request.remove_labels {
+            *name = name.trim().to_owned();
         }
         let make: Make = |device_id, request| {
             nodes::Label {

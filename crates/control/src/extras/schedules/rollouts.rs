@@ -21,7 +21,7 @@ pub(super) fn template(
     wall_ms: u64,
 ) -> Result<Start, Error> {
     if !asked.nodes.is_empty() {
-        let next = "give the nodes a label with `palyra node label`, and select them by it";
+        let next = "give the nodes a label with `palyra node label NODE NAME=VALUE`, and select them by it";
         return Err(Error::invalid(
             "nodes",
             "a schedule cannot name its rollout's nodes",

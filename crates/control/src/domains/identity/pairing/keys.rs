@@ -16,6 +16,7 @@ use palyra_state::{Code, Command, Id, Read, Reject, identity};
 
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
+use crate::base::labels;
 use crate::base::pages::{next_page, page_size, page_start};
 use crate::control::Control;
 
@@ -49,11 +50,11 @@ impl Control {
             .map_err(|error| internal(&error))?;
         let command = CreateKey {
             key_id,
-            name: request.name.clone(),
+            name: request.name.to_ascii_lowercase(),
             sealed: sealed.into(),
             uses: request.uses,
             ttl_ms: request.ttl_ms,
-            labels: request.labels,
+            labels: labels::trimmed("labels", &request.labels)?,
             approve: request.approve,
             ephemeral_ms: request.ephemeral_ms,
         };
