@@ -165,7 +165,7 @@ view! {
         pub(crate) status: String,
         pub(crate) sas: String = digits_of(&info.sas),
         key_fingerprint: String,
-        source: String,
+        pub(super) source: String,
         method: String,
         code_id: String,
         proved_at_replica: u64 = info.served_by,
@@ -179,7 +179,7 @@ view! {
         #[serde(skip_serializing_if = "String::is_empty")]
         pub(crate) enrolment_key: String,
         #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-        labels: std::collections::BTreeMap<String, String>,
+        pub(super) labels: std::collections::BTreeMap<String, String>,
     }
 }
 
