@@ -14,7 +14,7 @@ refusals! {
         "an operator can renew it with `palyra pairing key extend {0} --ttl 90d`";
     2103 KeyRevoked Denied:
         "enrolment key {0} was revoked",
-        "an operator can create another with `palyra pairing key create`";
+        "an operator can create another with `palyra pairing key create NAME --uses N`";
     2104 KeySuspended Precondition:
         "enrolment key {0} is suspended, because the cluster was restored and its use count may be too low",
         "an operator can resume it with `palyra pairing key extend {0}`";
@@ -46,7 +46,7 @@ refusals! {
         "device id {0} belongs to another machine, and an enrolment key cannot replace a device",
         "enrol from an empty data directory";
     2114 WrongKey Denied:
-        "the cluster does not accept this enrolment key: the key was deleted, or the connection is intercepted",
+        "the cluster does not accept this enrolment key: it was deleted or replaced, or the connection is intercepted",
         "check the address, and look for the key in `palyra pairing key ls`";
     // The next two are warnings in the cluster status. No command is refused with them.
     2115 KeyExpiring Precondition:

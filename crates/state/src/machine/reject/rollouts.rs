@@ -33,5 +33,5 @@ refusals! {
         "ask another operator to run `palyra approval decide {2} --allow`";
     2071 RetryNeedsApproval Precondition:
         "rollout {0} cannot be retried: {1}",
-        "start a new rollout on the nodes that `palyra rollout results {0}` shows: `palyra rollout start {2}`";
+        "see `palyra rollout results {0}`, and start a new rollout: `palyra rollout start {2} --node NAME`";
 }
