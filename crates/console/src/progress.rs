@@ -16,7 +16,7 @@ pub(crate) struct Progress {
     pub(crate) bar: Bar,
     /// The colour class of `status`.
     pub(crate) tone: &'static str,
-    /// What the rollout is doing or waiting for.
+    /// The rollout's current activity, or the reason why it waits.
     pub(crate) status: Line,
     pub(crate) waves: Vec<Wave>,
 }

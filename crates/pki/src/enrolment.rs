@@ -163,7 +163,7 @@ impl ServerKey {
     }
 }
 
-/// What both proofs cover. The machine and the replica each build it from what they see.
+/// The data that both proofs cover. The machine and the replica each build it independently.
 #[derive(Debug, Clone, Copy)]
 pub struct Exchange<'a> {
     /// The cluster's id.

@@ -140,7 +140,7 @@ struct Program {
 struct Run {
     ms: f64,
     output: Output,
-    /// What the program printed on every machine.
+    /// The program's output on every machine.
     result: String,
 }
 

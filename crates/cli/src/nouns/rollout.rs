@@ -79,8 +79,8 @@ pub(crate) enum Verb {
     /// Resume a paused rollout and wait for it. This accepts its failures, and goes on to the next wave
     #[command(after_help = "Example:\n  palyra rollout resume update-42\n\n\
         Failed nodes stay failed, and no longer count towards --max-failures. After a failed wave, the next and \
-        usually larger wave starts; `palyra rollout get` shows its size.\n\
-        To run on the failed nodes first, use `palyra rollout retry`.")]
+        usually larger wave starts; `palyra rollout get NAME` shows its size.\n\
+        To run on the failed nodes first, use `palyra rollout retry NAME`.")]
     Resume(Continued),
     /// Cancel a rollout: skip its pending nodes, and cancel its running jobs
     #[command(after_help = "Example:\n  palyra rollout cancel update-42")]

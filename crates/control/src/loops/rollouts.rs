@@ -40,7 +40,7 @@ enum Step {
     Advance,
 }
 
-/// What the leader remembers about one open rollout.
+/// The leader's in-memory state for one open rollout.
 struct Memory {
     /// The number of the last step that the rollout was given.
     turn: u64,
@@ -50,7 +50,7 @@ struct Memory {
     releasing: Releasing,
 }
 
-/// What the leader remembers during one term.
+/// The leader's in-memory state during one term.
 struct Leading {
     term: u64,
     /// The start of this leader's uninterrupted quorum contact. Nodes may have been unable to reconnect before then.

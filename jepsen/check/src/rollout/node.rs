@@ -30,7 +30,7 @@ pub(super) const HANG_MS: u64 = 1_800;
 /// The time after which a node resends a result, in milliseconds.
 const RESEND_MS: u64 = 600;
 
-/// What a node needs from its driver.
+/// The operations that a node needs from its driver.
 pub trait Host: Dice {
     /// Reads a monotonic clock, in milliseconds.
     fn now_ms(&self) -> u64;

@@ -30,8 +30,9 @@ const GRACE: Duration = Duration::from_secs(2);
     group = ArgGroup::new("many")
         .args(["labels", "all"])
         .conflicts_with_all(["capability", "follow", "priority", "retries"]),
-    override_usage = "palyra node invoke [OPTIONS] <NODE> <CAPABILITY>\n       \
-        palyra node invoke [OPTIONS] <-l SELECTOR|--all> <CAPABILITY>"
+    override_usage = "palyra node invoke <NODE> <CAPABILITY>\n       \
+        palyra node invoke -l <SELECTOR> <CAPABILITY>\n       \
+        palyra node invoke --all <CAPABILITY>"
 )]
 pub(crate) struct Invoke {
     /// The node's name, id, or id prefix. Omit it with -l or --all

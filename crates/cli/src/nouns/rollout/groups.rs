@@ -71,7 +71,7 @@ pub(super) fn quoted(text: &str, limit: usize) -> String {
     lines.map(|line| format!("  | {line}\n")).collect()
 }
 
-/// What a target returned, or why it did not succeed.
+/// A target's output, or the reason why it did not succeed.
 pub(super) fn detail(reason: &str, result: &TargetResult) -> String {
     let output = match reason {
         "" | "error" | "check_failed" => output(result),

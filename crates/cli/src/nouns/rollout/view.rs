@@ -106,7 +106,7 @@ pub(super) fn while_open(name: &str) -> String {
     format!("  to follow it: palyra rollout get {name} --wait\n  to cancel it: palyra rollout cancel {name}")
 }
 
-/// What `resume` does to a paused rollout, as in "accept 1 failure and start wave 2 (9 nodes)".
+/// The effect of `resume` on a paused rollout, as in "accept 1 failure and start wave 2 (9 nodes)".
 fn resume_effect(it: &RolloutInfo) -> String {
     let counts = it.targets.unwrap_or_default();
     let next = it.waves.iter().find(|wave| wave.started < wave.size);
@@ -292,7 +292,7 @@ pub(super) fn reach(preview: &PreviewRolloutResponse) -> String {
     }
 }
 
-/// What a rollout would do.
+/// The preview of a rollout.
 pub(super) fn preview(preview: &PreviewRolloutResponse) -> Facts {
     let mut facts: Facts = preview.spec.iter().flat_map(settings).collect();
     let mut lines = vec![preview.total.to_string()];

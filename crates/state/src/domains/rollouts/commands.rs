@@ -124,7 +124,7 @@ pub struct Reported {
     pub answers: Vec<ResultAnswer>,
 }
 
-/// What became of one result in a [`Report`].
+/// The answer to one result in a [`Report`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ResultAnswer {
     /// Why the result was not recorded; `None` if it was.

@@ -49,11 +49,11 @@ pub struct Usage {
     pub bytes: u64,
 }
 
-/// What one operator's open rollouts may hold before another is refused.
+/// The limits on one operator's open rollouts. Reaching one refuses the next rollout.
 pub const OPEN_PER_OPERATOR: Usage = Usage::new(100, 400_000, 512 << 20);
-/// What all open rollouts may hold before another is refused. Each attach and detach reads one row for each.
+/// The limits on all open rollouts together. Each attach and detach reads one row for each.
 pub const OPEN: Usage = Usage::new(400, 2_000_000, 2_048 << 20);
-/// What all finished rollouts may hold. Beyond it, the operator who holds the most loses their oldest rollout.
+/// The limits on finished rollouts. Beyond them, the operator who holds the most loses their oldest rollout.
 pub const KEPT: Usage = Usage::new(2_000, 2_000_000, 2_048 << 20);
 /// How long a finished rollout is kept at most.
 pub const KEPT_FOR: u64 = 90 * DAY;

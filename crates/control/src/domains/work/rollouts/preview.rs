@@ -223,7 +223,7 @@ fn offers(node: &Node, name: &str) -> bool {
     name.is_empty() || node.capability(name).is_some()
 }
 
-/// What would happen to a node at its turn, as one of [`OUTCOMES`]. An offline node is judged by its last registration.
+/// A node's expected outcome at its turn, as one of [`OUTCOMES`]. An offline node is judged by its last registration.
 fn outcome(view: &dyn Read, evaluator: &Evaluator, it: &Rollout, node: &Node) -> &'static str {
     let Some(candidate) = judge(view, evaluator, it, node.device_id) else {
         return reasons::OFFLINE;
