@@ -46,13 +46,8 @@ async fn rollout_commits_results_in_batches_and_groups_them() {
             "succeeded"
         }
     };
-    join_all(
-        agents
-            .iter()
-            .zip(&jobs)
-            .map(|(agent, job)| agent.finish(job, outcome(agent))),
-    )
-    .await;
+    let given = agents.iter().zip(&jobs);
+    join_all(given.map(|(agent, job)| agent.finish(job, outcome(agent)))).await;
 
     let it = wait_state(&cluster, "HELLO", "failed").await;
     assert!(
