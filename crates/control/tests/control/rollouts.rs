@@ -221,7 +221,7 @@ async fn failed_wave_pauses_the_rollout_until_it_is_retried() {
     assert!(!warnings(&cluster).await.contains("E205"));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn rollout_proposes_nothing_while_its_nodes_are_offline_or_busy() {
     let (cluster, agents) = fleet(&["a"]).await;
     let (offline, busy) = (cluster.node("van").await, &agents[0]);
@@ -231,11 +231,14 @@ async fn rollout_proposes_nothing_while_its_nodes_are_offline_or_busy() {
     start(&cluster, "up", all()).await.unwrap();
     let it = wait_state(&cluster, "up", "running").await;
     assert_eq!(it.waits_for, "nodes that are busy with other jobs");
-    // The clock is simulated, so this takes no real time.
+    // A paused clock makes these waits instant. It must run during writes, which would otherwise time out while the
+    // replica's I/O thread is working.
+    tokio::time::pause();
     palyra_platform::sleep(std::time::Duration::from_secs(1)).await;
     let before = cluster.last_log();
     palyra_platform::sleep(std::time::Duration::from_secs(3)).await;
     assert_eq!(cluster.last_log(), before);
+    tokio::time::resume();
 
     busy.finish(&single, "succeeded").await;
     busy.run("succeeded").await;
