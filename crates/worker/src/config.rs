@@ -3,27 +3,25 @@
 //! Invariants: every setting is validated on reading, and errors name it; relative paths start at the file's directory;
 //! defaults are the safer choice.
 
+mod tool;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use palyra_client::context::read_text;
 use palyra_types::limits::SLOTS_PER_WORKER;
 use serde::Deserialize;
 
 use crate::egress::binding::Setting;
-use crate::sandbox::directory::relative;
 use crate::sandbox::machine::may_become;
 use crate::warden::spec::{Arg, Bounds, Spec, Term};
 use crate::{Error, Kind, Result};
 
+pub use tool::{Builtin, GRACE_MAX_S, Tool};
+
 const MIB: u64 = 1 << 20;
 /// The maximum number of tools on one worker.
 const TOOLS_MAX: usize = 64;
-/// The maximum number of files in one tool.
-const FILES_MAX: usize = 1024;
-/// The longest grace period that a tool may configure, in seconds. Stopping the agent can take this long.
-pub const GRACE_MAX_S: u64 = 60;
 /// The sandbox features that the `require` setting may list.
 pub const PARTS: [&str; 14] = [
     "landlock",
@@ -43,8 +41,6 @@ pub const PARTS: [&str; 14] = [
 ];
 /// The first uid used for tools when the worker runs as root. Linux distributions reserve this range for dynamic users.
 const UID_BASE: u32 = 61_184;
-/// The default `PATH` of a tool.
-const PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 
 /// The strength of the worker's attestation evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
@@ -127,41 +123,6 @@ impl Default for Defaults {
             open_files: 1024,
         }
     }
-}
-
-/// A tool that the worker offers.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Tool {
-    /// The tool's name, as used in grants.
-    pub name: String,
-    /// The name of the organisation or team that vouches for the tool. The worker policy must list it.
-    pub authority: String,
-    /// The program and its arguments. An element that starts with `./` is the path of one of the tool's own files.
-    pub command: Vec<String>,
-    /// Additional files of the tool, relative to `dir`.
-    #[serde(default)]
-    pub files: Vec<String>,
-    /// The directory of the tool's files. Default: the configuration file's directory.
-    #[serde(default)]
-    pub dir: PathBuf,
-    /// Environment variables for the tool.
-    #[serde(default)]
-    pub env: BTreeMap<String, String>,
-    /// The tool's time limit, in seconds.
-    #[serde(default = "ten_minutes")]
-    pub timeout_s: u64,
-    /// The time between SIGTERM and SIGKILL, in seconds.
-    #[serde(default = "two")]
-    pub grace_s: u64,
-}
-
-fn ten_minutes() -> u64 {
-    600
-}
-
-fn two() -> u64 {
-    2
 }
 
 fn one() -> u32 {
@@ -410,89 +371,6 @@ impl Config {
             open_files: small("open_files", asked.open_files, own.open_files)?,
             network: asked.network,
         })
-    }
-}
-
-impl Tool {
-    fn check(&mut self, dir: &Path) -> Result<()> {
-        let name = &self.name;
-        let word = |text: &str| {
-            let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            (1..=64).contains(&text.len()) && text.chars().all(plain)
-        };
-        if !word(name) || !word(&self.authority) {
-            return Err(bad(format!(
-                "the tool {name:?}: name and authority are letters, digits, dots and dashes"
-            )));
-        }
-        match self.command.first() {
-            Some(first) if first.starts_with("./") || first.starts_with('/') => {}
-            _ => {
-                return Err(bad(format!(
-                    "the command of the tool {name} must begin with ./file, a file of the tool, or an absolute path"
-                )));
-            }
-        }
-        self.dir = dir.join(&self.dir);
-        if self.own_files().len() > FILES_MAX {
-            return Err(bad(format!("the tool {name} has more than {FILES_MAX} files")));
-        }
-        for path in self.own_files() {
-            relative(&path).map_err(|why| bad(format!("the tool {name}: {why}")))?;
-        }
-        let reserved = |name: &String| name.starts_with("PALYRA_") || name.is_empty() || name.contains('=');
-        if let Some(variable) = self.env.keys().find(|name| reserved(name)) {
-            return Err(bad(format!(
-                "the tool {name} sets {variable:?}, which a tool may not set"
-            )));
-        }
-        if self.timeout_s == 0 || self.timeout_s > 7 * 86_400 || self.grace_s > GRACE_MAX_S {
-            return Err(bad(format!(
-                "the tool {name}: timeout_s is 1 to 604800, grace_s at most {GRACE_MAX_S}"
-            )));
-        }
-        Ok(())
-    }
-
-    /// The tool's files relative to its directory, sorted and without duplicates.
-    #[must_use]
-    pub fn own_files(&self) -> Vec<String> {
-        let named = self.command.iter().filter_map(|word| word.strip_prefix("./"));
-        let more = self
-            .files
-            .iter()
-            .map(|path| path.strip_prefix("./").unwrap_or(path));
-        let all: std::collections::BTreeSet<String> = named.chain(more).map(str::to_owned).collect();
-        all.into_iter().collect()
-    }
-
-    /// The tool's time limit.
-    #[must_use]
-    pub fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout_s)
-    }
-
-    /// The time between SIGTERM and SIGKILL.
-    #[must_use]
-    pub fn grace(&self) -> Duration {
-        Duration::from_secs(self.grace_s)
-    }
-
-    /// The tool's environment, without the variables that a lease adds.
-    #[must_use]
-    pub fn environment(&self) -> Vec<(String, String)> {
-        let base = [
-            ("PATH", PATH),
-            ("LANG", "C.UTF-8"),
-            ("USER", "worker"),
-            ("SHELL", "/bin/sh"),
-        ];
-        let mut all: BTreeMap<String, String> = base
-            .into_iter()
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .collect();
-        all.extend(self.env.clone());
-        all.into_iter().collect()
     }
 }
 

@@ -163,6 +163,9 @@ fn canonical(config: &Config, files: &[Files]) -> String {
         for word in &tool.command {
             line(&["command", word]);
         }
+        if let Some(port) = tool.port {
+            line(&["port", &port.to_string()]);
+        }
         for (name, value) in &tool.env {
             line(&["env", name, value]);
         }
