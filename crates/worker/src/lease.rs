@@ -10,38 +10,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_client::new_ulid;
-use palyra_proto::run::v1::Manifest;
 use palyra_proto::worker::v1 as wire;
 use palyra_proto::worker::v1::worker_message::Body;
 use palyra_types::limits::RUN_RESULT;
-use prost::Message;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::config::Config;
 use crate::output::Output;
-use crate::output::text::{plain, to_json};
 use crate::sandbox::directory;
 use crate::sandbox::resources::Resources;
 use crate::tools::Measured;
-use crate::warden::execute::{Control, Execution, Exit};
+use crate::warden::execute::{Control, Execution};
 use crate::warden::spec::{Arg, Bounds, Spec, Term};
-use inputs::Fetched;
 use store::{Record, Store};
 
 mod cleanup;
 mod inputs;
 mod outcome;
+mod report;
 pub(crate) mod store;
 pub(crate) mod timing;
+mod transfer;
 
 pub(crate) use cleanup::{clean, owed};
-use outcome::{Failure, outcome, paths, stopped};
+use outcome::{Failure, paths, stopped};
 
 /// The maximum length of an error message, in bytes.
 const MESSAGE_MAX: usize = 1_000;
-/// The maximum number of sandbox features in a run's report, and the maximum length of each in bytes.
-const SANDBOX_MAX: usize = palyra_types::limits::RUN_USAGE;
-const PART_MAX: usize = 120;
 
 /// Error codes that point to a problem with this machine, so the next run would probably fail too.
 const NOT_BEGUN: [&str; 4] = ["disk", "warden", "sandbox_unavailable", "program_not_started"];
@@ -287,53 +282,6 @@ impl Task {
         }
     }
 
-    /// Downloads the stored inputs, and verifies those that are in a workspace.
-    async fn fetch(&mut self, resources: &Resources) -> Result<(), Failure> {
-        let bad = |why: String| Failure::refused("inputs", why);
-        let scope = self.offer.scope.clone().unwrap_or_default();
-        for entry in self.offer.inputs.clone().unwrap_or_default().entries {
-            if !entry.stored {
-                let space = self.shared.config.workspaces.get(&scope.root).cloned();
-                let space = space.ok_or_else(|| {
-                    bad(format!(
-                        "the input {} is neither stored in the cluster nor in a workspace",
-                        entry.path
-                    ))
-                })?;
-                blocking(move || inputs::in_place(&space, &entry))
-                    .await
-                    .map_err(bad)?;
-                continue;
-            }
-            let mut fetched = Fetched::begin(&resources.work(), &entry).map_err(bad)?;
-            while let Some(offset) = fetched.next() {
-                self.ended_already()?;
-                let request_id = new_ulid();
-                let body = Body::Get(wire::ArtifactGet {
-                    request_id: request_id.clone(),
-                    lease_id: self.offer.lease_id.clone(),
-                    fence: self.offer.fence,
-                    digest: entry.digest.clone(),
-                    offset,
-                });
-                match self.call(request_id, body).await {
-                    Some(Reply::Chunk(chunk)) if chunk.code.is_empty() => {
-                        fetched.take(chunk.offset, &chunk.chunk).map_err(bad)?;
-                    }
-                    Some(Reply::Chunk(chunk)) => {
-                        return Err(bad(format!("{}: {}", chunk.code, chunk.message)));
-                    }
-                    Some(Reply::Answer(answer)) => {
-                        return Err(bad(format!("{}: {}", answer.code, answer.message)));
-                    }
-                    None => return Err(stopped("lost", "")),
-                }
-            }
-            blocking(move || fetched.finish()).await.map_err(bad)?;
-        }
-        Ok(())
-    }
-
     /// Copies the tool's files into the lease's directory and builds the warden's spec.
     async fn spec(&mut self, resources: &Resources, bounds: Bounds) -> Result<Spec, Failure> {
         let (shared, name, into) = (
@@ -407,164 +355,6 @@ impl Task {
         };
         let ran = tokio::select! { ran = running => ran, never = asking => never };
         ran.map_err(|error| Failure::refused("warden", format!("no warden could be started: {error}")))
-    }
-
-    /// Builds the run's result, including its outputs, from a finished execution.
-    async fn judge(&mut self, resources: &Resources, ended: Execution) -> Result<wire::LeaseFinish, Failure> {
-        let mut finish = self.finish(Ok(()));
-        let held = ended.sandbox.iter().take(SANDBOX_MAX);
-        finish.sandbox = held.map(|part| plain(part, PART_MAX)).collect();
-        finish.usage = [
-            ("cpu_ms", ended.cpu_ms),
-            ("max_rss_bytes", ended.max_rss_bytes),
-            ("wall_ms", ended.wall_ms),
-        ]
-        .map(|(name, value)| (name.to_owned(), value))
-        .into();
-        let outcome = outcome(&ended, resources.out_of_memory());
-        if outcome.code == "lost" {
-            return Err(outcome);
-        }
-        // Report the violation later, after the result. Reporting it ends the lease, which would discard the run's
-        // error.
-        if !ended.left.is_empty() {
-            let message = format!("processes {:?} of the lease could not be ended", ended.left);
-            self.violation = Some(("escape", message));
-        } else if outcome.code == "disk_exceeded" {
-            self.violation = Some(("disk", outcome.message.clone()));
-        }
-        finish.outcome = outcome.outcome.to_owned();
-        finish.error_code.clone_from(&outcome.code);
-        finish.error_message = plain(&outcome.message, MESSAGE_MAX);
-        if let Exit::Exited(code) = ended.how {
-            finish.exit_code = code;
-        }
-        if outcome.code.is_empty() {
-            finish.result = to_json(ended.stdout, RUN_RESULT).unwrap_or_default().into();
-        }
-        if outcome.outcome != "refused" && ended.gone {
-            finish.outputs = Some(self.outputs(resources).await?);
-        }
-        Ok(finish)
-    }
-
-    /// Lists the outputs and uploads those that the cluster stores.
-    async fn outputs(&mut self, resources: &Resources) -> Result<Manifest, Failure> {
-        let out = resources.work().join("out");
-        let looked = out.clone();
-        let found = blocking(move || directory::outputs(&looked).map_err(|error| error.to_string())).await;
-        let found = found.map_err(|why| Failure::failed("outputs", why))?;
-        for refused in &found.refused {
-            self.output
-                .write(format!("palyra: no output: {refused}\n").as_bytes());
-        }
-        let mut manifest = inputs::manifest(&found.files);
-        let mut sent = std::collections::BTreeSet::new();
-        for entry in &mut manifest.entries {
-            if entry.stored && sent.insert(entry.digest.clone()) && !self.send(&out, entry).await? {
-                entry.stored = false;
-            }
-        }
-        Ok(manifest)
-    }
-
-    /// Uploads one file. Returns false if the cluster does not store it.
-    async fn send(
-        &mut self,
-        out: &std::path::Path,
-        entry: &palyra_proto::run::v1::ManifestEntry,
-    ) -> Result<bool, Failure> {
-        let mut offset = 0;
-        while offset < entry.size {
-            let (out, entry) = (out.to_owned(), entry.clone());
-            let (digest, size, path) = (entry.digest.clone(), entry.size, entry.path.clone());
-            let piece = blocking(move || inputs::piece(&out, &entry, offset)).await;
-            let chunk = piece.map_err(|why| Failure::failed("outputs", why))?;
-            let (length, request_id) = (chunk.len() as u64, new_ulid());
-            let body = Body::Put(wire::ArtifactPut {
-                request_id: request_id.clone(),
-                lease_id: self.offer.lease_id.clone(),
-                fence: self.offer.fence,
-                digest,
-                size,
-                offset,
-                chunk: chunk.into(),
-            });
-            match self.call(request_id, body).await {
-                Some(Reply::Answer(answer)) if answer.accepted => {}
-                Some(Reply::Answer(answer)) => {
-                    let text = format!("palyra: {path} is not kept: {} {}\n", answer.code, answer.message);
-                    self.output.write(text.as_bytes());
-                    return Ok(false);
-                }
-                _ => return Err(stopped("lost", "")),
-            }
-            offset += length;
-        }
-        Ok(true)
-    }
-
-    async fn violate(&mut self, kind: &str, message: &str) {
-        let request_id = new_ulid();
-        let body = Body::Violation(wire::Violation {
-            request_id: request_id.clone(),
-            lease_id: self.offer.lease_id.clone(),
-            fence: self.offer.fence,
-            kind: kind.to_owned(),
-            message: plain(message, MESSAGE_MAX),
-        });
-        if let Some(Reply::Answer(answer)) = self.call(request_id, body).await
-            && !answer.accepted
-        {
-            tracing::warn!(
-                lease = self.offer.lease_id,
-                code = answer.code,
-                "the violation report was rejected"
-            );
-        }
-    }
-
-    fn finish(&self, failure: Result<(), Failure>) -> wire::LeaseFinish {
-        let mut finish = wire::LeaseFinish {
-            request_id: new_ulid(),
-            lease_id: self.offer.lease_id.clone(),
-            fence: self.offer.fence,
-            ..wire::LeaseFinish::default()
-        };
-        if let Err(failure) = failure {
-            finish.outcome = failure.outcome.to_owned();
-            finish.error_code = failure.code;
-            finish.error_message = plain(&failure.message, MESSAGE_MAX);
-        }
-        finish
-    }
-
-    /// Writes the result to disk, then sends it until the control plane responds.
-    async fn report(&mut self, mut finish: wire::LeaseFinish) {
-        finish.log_tail = self.output.tail().into_bytes().into();
-        if finish.error_code == "worker_stopped" && self.offer.effect == "idempotent" {
-            // Report the run as cancelled, so that another worker can retry it.
-            finish.outcome = "cancelled".to_owned();
-        }
-        self.record.finish = Some(hex::encode(finish.encode_to_vec()));
-        let (store, record) = (self.shared.store.clone(), self.record.clone());
-        if let Err(error) = blocking(move || store.put(&record).map_err(|error| error.to_string())).await {
-            tracing::error!(lease = self.offer.lease_id, %error, "the result could not be written to disk");
-        }
-        self.say("finished", "");
-        let request_id = finish.request_id.clone();
-        let answered = self.call(request_id, Body::Finish(finish)).await;
-        if let Some(Reply::Answer(answer)) = answered
-            && !answer.accepted
-        {
-            tracing::warn!(
-                lease = self.offer.lease_id,
-                code = answer.code,
-                answer.message,
-                "the result was refused"
-            );
-        }
-        self.record.finish = None;
     }
 
     /// Sends a request to the control plane. Returns `None` if the worker has lost the lease.
