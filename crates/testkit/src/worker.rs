@@ -60,6 +60,7 @@ impl Tool {
                 name: self.name.to_owned(),
                 authorities: vec![self.authority.to_owned()],
                 min_evidence: "self-reported".to_owned(),
+                ..Default::default()
             }],
             max_lease_ttl_ms: 60_000,
             heartbeat_timeout_ms: 10_000,
@@ -161,6 +162,7 @@ impl Signer {
             capabilities: vec![wire::ClaimedCapability {
                 name: self.tool.name.to_owned(),
                 authority: self.tool.authority.to_owned(),
+                ..Default::default()
             }],
             sdk_protocol: 1,
             wit_abi: WIT_ABI.to_owned(),

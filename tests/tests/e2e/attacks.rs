@@ -217,6 +217,7 @@ fn on_the_wire(policy: &Policy) -> wire::FleetPolicy {
                 name: tool.name.clone(),
                 authorities: tool.authorities.clone(),
                 min_evidence: Evidence::try_from(tool.min_evidence).unwrap().as_str().to_owned(),
+                ..Default::default()
             })
             .collect(),
         max_lease_ttl_ms: policy.max_lease_ttl,

@@ -92,6 +92,7 @@ impl SimulatedWorker {
             capabilities: vec![wire::ClaimedCapability {
                 name: "csv.sum".to_owned(),
                 authority: "ops".to_owned(),
+                ..Default::default()
             }],
             sdk_protocol: 1,
             wit_abi: "0.2.0".to_owned(),

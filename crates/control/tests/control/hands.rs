@@ -48,6 +48,7 @@ pub(crate) fn policy() -> FleetPolicy {
             name: TOOL.to_owned(),
             authorities: vec![AUTHORITY.to_owned()],
             min_evidence: "self-reported".to_owned(),
+            ..Default::default()
         }],
         max_lease_ttl_ms: 60_000,
         heartbeat_timeout_ms: 15_000,

@@ -71,6 +71,7 @@ pub(crate) fn statement(
             .map(|tool| wire::ClaimedCapability {
                 name: tool.name.clone(),
                 authority: tool.authority.clone(),
+                ..Default::default()
             })
             .collect(),
         sdk_protocol: config.sdk_protocol,
@@ -79,6 +80,7 @@ pub(crate) fn statement(
         expires_at_ms: challenge.now_ms + challenge.max_life_ms,
         slots: config.slots,
         quote,
+        ..Default::default()
     };
     Ok(statement.encode_to_vec())
 }

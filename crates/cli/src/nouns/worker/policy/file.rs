@@ -196,6 +196,7 @@ impl File {
                     name: tool.name,
                     authorities: tool.authorities,
                     min_evidence: tool.min_evidence,
+                    ..Default::default()
                 })
                 .collect(),
             max_lease_ttl_ms: self.max_lease_ttl.0,
@@ -334,6 +335,7 @@ mod tests {
                 name: "sum".to_owned(),
                 authorities: vec!["ops".to_owned()],
                 min_evidence: "hardware".to_owned(),
+                ..Default::default()
             }],
             sdk_protocol_min: 1,
             sdk_protocol_max: 2,

@@ -102,6 +102,7 @@ fn policy_info(policy: Policy) -> wire::FleetPolicy {
         min_evidence: trusted.min_evidence().as_str().to_owned(),
         name: trusted.name,
         authorities: trusted.authorities,
+        ..Default::default()
     };
     wire::FleetPolicy {
         version: policy.version,
@@ -123,6 +124,7 @@ fn policy_info(policy: Policy) -> wire::FleetPolicy {
         leases_per_worker: policy.leases_per_worker,
         hardware_providers: keys(policy.hardware_providers),
         max_attestation_life_ms: policy.max_attestation_life,
+        ..Default::default()
     }
 }
 
