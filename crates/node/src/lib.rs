@@ -22,6 +22,7 @@ mod facts;
 mod identity;
 mod jobs;
 mod process;
+mod streams;
 #[cfg(test)]
 mod testing;
 

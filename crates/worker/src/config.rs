@@ -3,6 +3,7 @@
 //! Invariants: every setting is validated on reading, and errors name it; relative paths start at the file's directory;
 //! defaults are the safer choice.
 
+mod limits;
 mod tool;
 
 use std::collections::BTreeMap;
@@ -17,13 +18,14 @@ use crate::sandbox::machine::may_become;
 use crate::warden::spec::{Arg, Bounds, Spec, Term};
 use crate::{Error, Kind, Result};
 
+pub use limits::{Defaults, Overrides};
 pub use tool::{Builtin, GRACE_MAX_S, Tool};
 
 const MIB: u64 = 1 << 20;
 /// The maximum number of tools on one worker.
 const TOOLS_MAX: usize = 64;
 /// The sandbox features that the `require` setting may list.
-pub const PARTS: [&str; 14] = [
+pub const PARTS: [&str; 15] = [
     "landlock",
     "pidns",
     "mountns",
@@ -35,6 +37,7 @@ pub const PARTS: [&str; 14] = [
     "uid",
     "caps",
     "rlimits",
+    "seccomp",
     "cgroup:memory",
     "cgroup:pids",
     "cgroup:cpu",
@@ -97,40 +100,8 @@ pub struct Provider {
     pub key: PathBuf,
 }
 
-/// Resource limits for a lease. Each is both the default and the maximum that a run may request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Defaults {
-    /// Memory for all processes together, in MiB.
-    pub memory_mib: u64,
-    /// The number of concurrent processes.
-    pub processes: u32,
-    /// Disk space, in MiB.
-    pub disk_mib: u64,
-    /// CPU quota in percent; 100 is one core.
-    pub cpu_percent: u32,
-    /// Open files per process.
-    pub open_files: u32,
-}
-
-impl Default for Defaults {
-    fn default() -> Self {
-        Self {
-            memory_mib: 512,
-            processes: 128,
-            disk_mib: 1024,
-            cpu_percent: 100,
-            open_files: 1024,
-        }
-    }
-}
-
 fn one() -> u32 {
     1
-}
-
-fn wit_abi() -> String {
-    "0.2.0".to_owned()
 }
 
 fn required() -> Vec<String> {
@@ -162,9 +133,10 @@ pub struct Config {
     /// Version of the SDK's protocol.
     #[serde(default = "one")]
     pub sdk_protocol: u32,
-    /// Version of the WIT ABI.
-    #[serde(default = "wit_abi")]
-    pub wit_abi: String,
+    /// The configured version of the WIT ABI. The attested one is [`crate::tools::Measured::wit_abi`].
+    pub wit_abi: Option<String>,
+    /// The program `palyra-wasm`. Default: the one beside this program, or else on `PATH`.
+    pub wasm_runner: Option<PathBuf>,
     /// The sandbox features that must be available for a tool to start; see [`PARTS`].
     #[serde(default = "required")]
     pub require: Vec<String>,
@@ -227,9 +199,10 @@ impl Config {
             )));
         }
         self.check_evidence()?;
-        self.check_limits()?;
+        self.limits.check().map_err(bad)?;
         let at = |path: &mut PathBuf| *path = dir.join(&*path);
         self.image.root.iter_mut().for_each(at);
+        self.wasm_runner.iter_mut().for_each(at);
         self.provider
             .iter_mut()
             .for_each(|provider| at(&mut provider.key));
@@ -262,6 +235,7 @@ impl Config {
                 return Err(bad(format!("the tool {} is defined twice", tool.name)));
             }
         }
+        self.tools.iter().try_for_each(|tool| self.check_tool(tool))?;
         self.tools.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(self)
     }
@@ -281,24 +255,31 @@ impl Config {
         Err(bad(why.to_owned()))
     }
 
-    fn check_limits(&self) -> Result<()> {
-        let limits = &self.limits;
-        let ranges = [
-            ("memory_mib", limits.memory_mib, 16, 1 << 22),
-            ("processes", u64::from(limits.processes), 1, 32_768),
-            ("disk_mib", limits.disk_mib, 1, 1 << 22),
-            ("cpu_percent", u64::from(limits.cpu_percent), 1, 102_400),
-            ("open_files", u64::from(limits.open_files), 16, 65_536),
-        ];
-        match ranges
-            .iter()
-            .find(|(_, value, least, most)| !(*least..=*most).contains(value))
-        {
-            Some((name, value, least, most)) => Err(bad(format!(
-                "limits: {name} = {value} must be between {least} and {most}"
-            ))),
-            None => Ok(()),
+    /// Checks a tool against the worker's other settings.
+    fn check_tool(&self, tool: &Tool) -> Result<()> {
+        let name = &tool.name;
+        let limits = self.limits_of(tool).check();
+        limits.map_err(|why| bad(format!("the tool {name}: {why}")))?;
+        if tool.builtin.is_some() && !self.egress.is_on() {
+            return Err(bad(format!(
+                "the tool {name} reaches the network only through an egress proxy, so the worker needs egress = true"
+            )));
         }
+        if !tool.seccomp && self.require.iter().any(|part| part == "seccomp") {
+            return Err(bad(format!(
+                "the tool {name} has seccomp = false, but require names \"seccomp\""
+            )));
+        }
+        Ok(())
+    }
+
+    /// The resource limits of a lease that runs `tool`.
+    #[must_use]
+    pub fn limits_of(&self, tool: &Tool) -> Defaults {
+        tool.limits.over(match tool.builtin {
+            Some(Builtin::Browser) => self.limits.for_browser(),
+            _ => self.limits,
+        })
     }
 
     /// Looks up a tool by name.
@@ -317,7 +298,14 @@ impl Config {
     }
 
     /// Builds the base of a warden's [`Spec`]. The caller fills in the lease's paths and deadline.
-    pub(crate) fn spec(&self, lease_id: &str, argv: Vec<Arg>, bounds: Bounds, slot: u32) -> Spec {
+    pub(crate) fn spec(
+        &self,
+        tool: &Tool,
+        lease_id: &str,
+        argv: Vec<Arg>,
+        bounds: Bounds,
+        slot: u32,
+    ) -> Spec {
         Spec {
             lease_id: lease_id.to_owned(),
             term: Term::default(),
@@ -331,23 +319,31 @@ impl Config {
             allowed: ["in", "out"].map(PathBuf::from).into(),
             read_only: Vec::new(),
             image: self.image.root.clone(),
-            read: self.read.clone(),
+            read: crate::builtin::browser::program::readable(self, tool),
             bounds,
             cgroup_procs: Vec::new(),
             cgroups: Vec::new(),
             uid: self.uid(slot),
             require: self.require.clone(),
             egress: None,
+            port_dir: None,
             trial: false,
-            without: Vec::new(),
+            without: (!tool.seccomp)
+                .then(|| "seccomp".to_owned())
+                .into_iter()
+                .collect(),
         }
     }
 
     /// Resolves the limits that a run requests. A value of 0 selects the default.
     ///
     /// Errors: the run requests more than the worker allows.
-    pub fn bounds(&self, asked: &palyra_proto::run::v1::Limits) -> std::result::Result<Bounds, String> {
-        let own = &self.limits;
+    pub fn bounds(
+        &self,
+        tool: &Tool,
+        asked: &palyra_proto::run::v1::Limits,
+    ) -> std::result::Result<Bounds, String> {
+        let own = self.limits_of(tool);
         let most = |name: &str, asked: u64, most: u64| match asked {
             0 => Ok(most),
             asked if asked <= most => Ok(asked),
@@ -416,6 +412,9 @@ mod tests {
             ),
             (GOOD.replace("lib/b.txt", "../b.txt"), "leaves its directory"),
             (GOOD.replace("acme", "a b"), "authority"),
+            (format!("{GOOD}port = 0\n"), "port = 0"),
+            (format!("{GOOD}port = 80\n"), "port = 80"),
+            (format!("{GOOD}port = 3128\n"), "port = 3128"),
             (
                 format!("{GOOD}env = {{ PALYRA_FENCE = \"1\" }}\n"),
                 "PALYRA_FENCE",
@@ -438,18 +437,53 @@ mod tests {
     }
 
     #[test]
+    fn builtin_tool_has_defaults_that_its_entry_can_override() {
+        let text = "egress = true\nlimits = { processes = 2000, disk_mib = 7 }\n[[tools]]\nbuiltin = \"browser\"\n\
+                    [[tools]]\nbuiltin = \"http.fetch\"\nname = \"get\"\ntimeout_s = 9\nlimits = { memory_mib = 64 }\n";
+        let config = parse(text).unwrap();
+        let summary = |name: &str| {
+            let tool = config.tool(name).unwrap();
+            let bounds = config.bounds(tool, &Default::default()).unwrap();
+            let limits = (
+                bounds.memory_bytes / MIB,
+                bounds.processes,
+                bounds.disk_bytes / MIB,
+            );
+            (tool.authority.as_str(), tool.port, tool.timeout_s, limits)
+        };
+        assert_eq!(
+            summary("browser"),
+            ("palyra", Some(9222), 21_600, (2048, 2000, 7))
+        );
+        assert_eq!(summary("get"), ("palyra", None, 9, (64, 2000, 7)));
+        for (text, named) in [
+            (text.replace("egress = true", ""), "needs egress = true"),
+            (format!("{text}command = [\"/bin/sh\"]"), "cannot set command"),
+            (format!("{text}port = 80"), "cannot set port"),
+            (text.replace("= 64", "= 1"), "the tool get: limits: memory_mib"),
+            (
+                format!("require = [\"seccomp\"]\n{text}seccomp = false"),
+                "seccomp = false",
+            ),
+        ] {
+            assert!(parse(&text).unwrap_err().message.contains(named), "{text}");
+        }
+    }
+
+    #[test]
     fn run_cannot_request_more_resources_than_the_worker_allows() {
         let config = parse(GOOD).unwrap();
+        let tool = &config.tools[0];
         let mut asked = palyra_proto::run::v1::Limits::default();
-        assert_eq!(config.bounds(&asked).unwrap().memory_bytes, 512 * MIB);
+        assert_eq!(config.bounds(tool, &asked).unwrap().memory_bytes, 512 * MIB);
         asked.processes = 7;
-        assert_eq!(config.bounds(&asked).unwrap().processes, 7);
+        assert_eq!(config.bounds(tool, &asked).unwrap().processes, 7);
         asked.disk_bytes = 2048 * MIB;
-        assert!(config.bounds(&asked).unwrap_err().contains("disk_bytes"));
+        assert!(config.bounds(tool, &asked).unwrap_err().contains("disk_bytes"));
         asked = palyra_proto::run::v1::Limits {
             network: true,
             ..Default::default()
         };
-        assert!(config.bounds(&asked).unwrap_err().contains("allow_network"));
+        assert!(config.bounds(tool, &asked).unwrap_err().contains("allow_network"));
     }
 }

@@ -15,8 +15,9 @@ use palyra_proto::worker::v1::worker_message::Body;
 use palyra_types::limits::RUN_RESULT;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::config::Config;
+use crate::config::{Builtin, Config};
 use crate::output::Output;
+use crate::port;
 use crate::sandbox::directory;
 use crate::sandbox::resources::Resources;
 use crate::tools::Measured;
@@ -68,6 +69,7 @@ pub(crate) struct Shared {
     pub(crate) uplink: Arc<crate::egress::uplink::Uplink>,
     /// Serialises self-tests, because they all use the same directory.
     pub(crate) trying: std::sync::Mutex<()>,
+    pub(crate) claims: crate::isolation::Claims,
     pub(crate) said: mpsc::UnboundedSender<TaskEvent>,
 }
 
@@ -77,6 +79,17 @@ impl Shared {
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
             .clone()
+    }
+
+    /// Puts a tool's attested files into a lease's tool directory, and returns its command line.
+    pub(crate) fn install(&self, tool: &str, into: &std::path::Path) -> Result<Vec<Arg>, String> {
+        let measured = self.measured();
+        let argv = measured.install(&self.config, tool, into)?;
+        let Some(wasm) = &measured.wasm else {
+            return Ok(argv);
+        };
+        let copies = self.base.with_file_name("wasm");
+        Ok(wasm.install(tool, &copies, into)?.unwrap_or(argv))
     }
 }
 
@@ -134,6 +147,8 @@ pub(crate) struct Task {
     pub(crate) signals: Signals,
     pub(crate) output: Arc<Output>,
     pub(crate) record: Record,
+    /// The requests of streams to the tool's port, if it has one.
+    pub(crate) port: Option<port::Requests>,
     /// The kind and description of the sandbox rule that the tool broke, if any.
     pub(crate) violation: Option<(&'static str, String)>,
 }
@@ -217,10 +232,12 @@ impl Task {
     /// Checks the offer's tool, scope and limits against this worker's configuration.
     fn fits(&self) -> Result<Bounds, Failure> {
         let config = &self.shared.config;
-        if config.tool(&self.offer.tool).is_none() {
+        let Some(tool) = config.tool(&self.offer.tool) else {
             let message = format!("this worker has no tool {}", self.offer.tool);
             return Err(Failure::refused("unknown_tool", message));
-        }
+        };
+        let isolated = self.shared.claims.check(tool, self.offer.min_isolation);
+        isolated.map_err(|why| Failure::refused("sandbox_unavailable", why))?;
         let scope = self.offer.scope.clone().unwrap_or_default();
         if !scope.root.is_empty() && !config.workspaces.contains_key(&scope.root) {
             let message = format!("this worker has no workspace {}", scope.root);
@@ -230,8 +247,12 @@ impl Task {
             directory::relative(path).map_err(|why| Failure::refused("scope", why))?;
         }
         let asked = self.offer.limits.unwrap_or_default();
+        if tool.builtin == Some(Builtin::Fetch) && !asked.network {
+            let message = format!("{} needs the network: add --limit network=true", tool.name);
+            return Err(Failure::refused("limits", message));
+        }
         config
-            .bounds(&asked)
+            .bounds(tool, &asked)
             .map_err(|why| Failure::refused("limits", why))
     }
 
@@ -266,12 +287,17 @@ impl Task {
         let outlet = crate::egress::listener::EgressListener::open(self, &resources.dir, &mut spec).await;
         self.ended_already()?;
         let _listener = outlet.map_err(|error| Failure::refused("egress_unavailable", error.to_string()))?;
+        let sockets =
+            (self.port.take()).map(|requests| port::Sockets::open(requests, &resources.dir, &mut spec));
+        let sockets = sockets.transpose();
+        let sockets = sockets.map_err(|error| Failure::refused("port_unavailable", error.to_string()))?;
         // Check the renewal again, because fetching the inputs may have taken a long time.
         let renewed = self.renewed().await;
         self.ended_already()?;
         renewed.map_err(|Lost| stopped("lost", ""))?;
         spec.term = *self.signals.term.borrow();
         let ended = self.execute(&spec).await?;
+        drop(sockets);
         self.judge(&resources, ended).await
     }
 
@@ -289,16 +315,16 @@ impl Task {
             self.offer.tool.clone(),
             resources.tool(),
         );
-        let placed = blocking(move || shared.measured().install(&shared.config, &name, &into)).await;
+        let placed = blocking(move || shared.install(&name, &into)).await;
         let argv: Vec<Arg> = placed.map_err(|why| Failure::refused("digest_drift", why))?;
         let config = &self.shared.config;
-        let base = config.spec(&self.offer.lease_id, argv, bounds, self.offer.slot);
-        let (there, params, uid) = (resources.clone(), self.offer.params.to_vec(), base.uid);
-        let filled = blocking(move || there.fill(&params, uid).map_err(|error| error.to_string()));
-        filled.await.map_err(|why| Failure::refused("disk", why))?;
         let tool = config
             .tool(&self.offer.tool)
             .ok_or_else(|| Failure::refused("unknown_tool", ""))?;
+        let base = config.spec(tool, &self.offer.lease_id, argv, bounds, self.offer.slot);
+        let (there, params, uid) = (resources.clone(), self.offer.params.to_vec(), base.uid);
+        let filled = blocking(move || there.fill(&params, uid).map_err(|error| error.to_string()));
+        filled.await.map_err(|why| Failure::refused("disk", why))?;
         let scope = self.offer.scope.clone().unwrap_or_default();
         let (allowed, read_only) = paths(&scope)?;
         let mut spec = Spec {
@@ -308,6 +334,9 @@ impl Task {
             read_only,
             ..base
         };
+        if self.offer.min_isolation != 0 {
+            crate::isolation::require_process(&mut spec);
+        }
         resources.describe(&mut spec);
         Ok(spec)
     }

@@ -14,18 +14,23 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod builtin;
 pub mod config;
 pub mod egress;
 pub mod files;
 pub mod output;
+pub mod port;
 pub mod tools;
 pub mod warden;
 
 mod attestation;
 mod error;
+mod isolation;
 mod lease;
 mod manager;
+mod netns;
 mod sandbox;
+mod wasm;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -57,6 +62,7 @@ pub fn open(
     runner: Box<dyn Runner>,
     uplink: Uplink,
 ) -> Result<LeaseManager> {
+    builtin::browser::program::check(&config)?;
     let measured = tools::measure(&config)?;
     let provider = statement::provider(&config)?;
     let digests = &measured.digests;
@@ -73,6 +79,9 @@ pub fn open(
             "allow_network has no effect beside egress: tools reach the network only through the proxy"
         );
     }
+    // Copies from an earlier process were not synced, so they may be damaged.
+    let copies = data_dir.join("worker/wasm");
+    sandbox::directory::remove(&copies).map_err(|error| Error::io("remove", &copies, &error))?;
     let (said, heard) = mpsc::unbounded_channel();
     let shared = lease::Shared {
         config,
@@ -83,12 +92,14 @@ pub fn open(
         runner,
         uplink: Arc::new(uplink),
         trying: Mutex::new(()),
+        claims: isolation::Claims::default(),
         said,
     };
     let shared = Arc::new(shared);
     let manager = LeaseManager::open(Arc::clone(&shared), heard, provider)?;
     tracing::info!("{}", kernel::summary());
     cgroup::prepare();
+    shared.claims.locate(&shared.uplink, true);
     match self_test::run(&shared) {
         Err(error) if error.code == "N1006" => return Err(error),
         // Not fatal: a full disk may have room later, and otherwise the run reports the error.

@@ -97,6 +97,7 @@ impl LeaseManager {
         let left = shared.store.all()?;
         let (write, lines) = mpsc::unbounded_channel();
         let is_unbound = !shared.config.egress.is_on();
+        let attestation = Attestation::new(provider, &shared.device_id);
         let mut manager = Self {
             shared,
             said,
@@ -106,7 +107,7 @@ impl LeaseManager {
             calls: BTreeMap::new(),
             tasks: JoinSet::new(),
             phase: Phase::Away,
-            attestation: Attestation::new(provider),
+            attestation,
             sequence: 0,
             sent: BTreeMap::new(),
             stopping: false,
@@ -174,6 +175,7 @@ impl LeaseManager {
             term,
             stop,
             clean,
+            port: None,
             output: Arc::new(Output::new(lease_id, move |id| drop(write.send(id)))),
             output_at: None,
             output_sent: None,

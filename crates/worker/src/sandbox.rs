@@ -1,5 +1,5 @@
 //! Sandboxes the calling process, in this order: cgroups, namespaces, a private root, resource limits, another user
-//! without capabilities, Landlock.
+//! without capabilities, Landlock, seccomp.
 //!
 //! Unavailable features are listed with their cause. If the `require` setting names one, the tool does not start.
 //!
@@ -12,6 +12,7 @@ pub(crate) mod kernel;
 pub(crate) mod machine;
 mod mounts;
 pub(crate) mod resources;
+mod seccomp;
 pub(crate) mod self_test;
 
 use std::fs;
@@ -28,7 +29,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid};
 
 use crate::egress::listener;
-use crate::warden::spec::Spec;
+use crate::warden::spec::{Arg, Spec};
 
 /// The newest Landlock ABI that this code uses. An older kernel enforces the subset that it supports.
 const KNOWN: ABI = ABI::V6;
@@ -62,6 +63,10 @@ pub(crate) const SYSTEM: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32",
 /// Devices that every program may use.
 pub(crate) const DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"];
 
+/// The running executable. The kernel follows this link even if the file is outside the root, in a directory that the
+/// user cannot enter, or deleted.
+const OWN_EXE: &str = "/proc/self/exe";
+
 /// The sandbox's paths, as the tool sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct View {
@@ -70,6 +75,8 @@ pub(crate) struct View {
     /// The named workspace, or else the working directory.
     pub(crate) workspace: PathBuf,
     pub(crate) tmp: PathBuf,
+    /// The `palyra` executable. Only a built-in tool may use it.
+    pub(crate) palyra: PathBuf,
     /// Whether the tool has a private root file system.
     pub(crate) own_root: bool,
 }
@@ -95,10 +102,17 @@ pub(crate) fn enter(spec: &Spec, held: &mut Vec<String>) -> Result<View, String>
         listener::hand_over(&egress.folder)
             .map_err(|error| format!("cannot set up the egress listener: {error}"))?;
     }
+    crate::port::inside::prepare(spec, held)?;
     let view = root(spec, held)?;
     limits(spec, held)?;
     identity(spec, &view, held)?;
     confine(spec, &view, held)?;
+    let filtered = if left_out(spec, "seccomp") {
+        Err("left out".to_owned())
+    } else {
+        seccomp::install()
+    };
+    held.push(filtered.map_or_else(|why| format!("-seccomp: {why}"), |()| "seccomp".to_owned()));
     // The tool's files are private. The supervisor can still read them, as root or as the same user.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
     Ok(view)
@@ -169,6 +183,7 @@ fn root(spec: &Spec, held: &mut Vec<String>) -> Result<View, String> {
         work: spec.work_dir.clone(),
         workspace: spec.workspace.clone().unwrap_or_else(|| spec.work_dir.clone()),
         tmp: spec.work_dir.join("tmp"),
+        palyra: PathBuf::from(OWN_EXE),
         own_root: false,
     };
     if !held.iter().any(|part| part == "mountns") {
@@ -310,13 +325,17 @@ fn ruleset(spec: &Spec, view: &View) -> Result<landlock::RestrictionStatus, land
     let mut rules = Ruleset::default()
         .handle_access(all)?
         .scope(Scope::from_all(KNOWN))?;
-    if !spec.bounds.network {
+    // A tool with a port needs TCP. It always has its own network namespace, which contains only loopback.
+    if !spec.bounds.network && spec.port_dir.is_none() {
         rules = rules.handle_access(AccessNet::from_all(KNOWN))?;
     }
     let mut grants: Vec<(PathBuf, BitFlags<AccessFs>)> = Vec::new();
     let mut grant = |path: PathBuf, access: BitFlags<AccessFs>| grants.push((path, access));
     for path in mounts::programs(spec, view) {
         grant(path, execute);
+    }
+    if spec.argv.contains(&Arg::Palyra) {
+        grant(view.palyra.clone(), execute);
     }
     for path in mounts::readable(spec) {
         grant(path, read);

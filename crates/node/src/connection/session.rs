@@ -372,6 +372,7 @@ pub(crate) fn take(agent: &mut Agent, message: wire::ServerMessage) -> std::resu
         }
         Some(Heard::Attached(attached)) => agent.learn(&attached.endpoints),
         Some(Heard::Rotate(rotate)) => agent.credentials.ask(&format!("an operator: {}", rotate.reason)),
+        Some(Heard::Dial(dial)) => crate::streams::serve(agent, dial),
         Some(Heard::Worker(order)) => {
             if let Some(manager) = &mut agent.manager {
                 return Ok(manager.hear(order, &|bytes| agent.credentials.sign_statement(bytes)));

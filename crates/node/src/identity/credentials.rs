@@ -38,6 +38,10 @@ pub(crate) trait Credentials: Send {
     fn dial(&mut self, address: &str) -> Dialling;
     /// Connects over QUIC with the current credential.
     fn dial_quic(&mut self, address: &str) -> Dialling;
+    /// Returns the TLS configuration of the current credential, for the connections of streams.
+    fn tls(&self) -> Option<Arc<ClientConfig>> {
+        None
+    }
     /// Records that a session succeeded, which proves that the credential works.
     fn served(&mut self) -> Result<()>;
     /// Records that a server rejected the credential. Returns whether there is another one to fall back on.
@@ -169,6 +173,10 @@ impl Credentials for TlsCredentials {
             Ok(Connection::Quic(connection))
         }
         .boxed()
+    }
+
+    fn tls(&self) -> Option<Arc<ClientConfig>> {
+        Some(Arc::clone(&self.in_use().tls))
     }
 
     fn served(&mut self) -> Result<()> {

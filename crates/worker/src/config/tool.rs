@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::bad;
+use super::{Overrides, bad};
 use crate::Result;
 use crate::sandbox::directory::relative;
 
@@ -17,6 +17,9 @@ pub const GRACE_MAX_S: u64 = 60;
 /// The default `PATH` of a tool.
 const PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 
+/// The value of `timeout_s` until [`Tool::check`] has chosen the default, which depends on the tool.
+const UNSET: u64 = u64::MAX;
+
 /// A tool that is part of the `palyra` program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Builtin {
@@ -26,6 +29,20 @@ pub enum Builtin {
     /// Runs Chromium, with its debugging port as the tool's port.
     #[serde(rename = "browser")]
     Browser,
+}
+
+impl Builtin {
+    /// Every built-in tool.
+    pub const ALL: [Builtin; 2] = [Builtin::Fetch, Builtin::Browser];
+
+    /// The value of `builtin` in the configuration, which is also the tool's default name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Builtin::Fetch => "http.fetch",
+            Builtin::Browser => "browser",
+        }
+    }
 }
 
 /// A tool that the worker offers.
@@ -43,6 +60,8 @@ pub struct Tool {
     pub command: Vec<String>,
     /// A tool that ships with Palyra. It replaces `command`, and has a default `name` and `authority`.
     pub builtin: Option<Builtin>,
+    /// A component that `palyra-wasm compile` made, relative to `dir`. It replaces `command`.
+    pub wasm: Option<String>,
     /// The TCP port on which the tool listens inside its sandbox, for `palyra run connect`.
     pub port: Option<u16>,
     /// Additional files of the tool, relative to `dir`.
@@ -54,16 +73,26 @@ pub struct Tool {
     /// Environment variables for the tool.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
-    /// The tool's time limit, in seconds.
-    #[serde(default = "ten_minutes")]
+    /// Resource limits that replace the worker's for this tool.
+    #[serde(default)]
+    pub limits: Overrides,
+    /// Whether the seccomp filter applies. Switching it off is attested, and the tool then claims no isolation.
+    #[serde(default = "yes")]
+    pub seccomp: bool,
+    /// The tool's time limit, in seconds. Default: 10 minutes, or 6 hours for the browser.
+    #[serde(default = "unset")]
     pub timeout_s: u64,
     /// The time between SIGTERM and SIGKILL, in seconds.
     #[serde(default = "two")]
     pub grace_s: u64,
 }
 
-fn ten_minutes() -> u64 {
-    600
+fn unset() -> u64 {
+    UNSET
+}
+
+fn yes() -> bool {
+    true
 }
 
 fn two() -> u64 {
@@ -71,7 +100,36 @@ fn two() -> u64 {
 }
 
 impl Tool {
+    /// Fills in the defaults of a built-in tool, and refuses the settings that cannot apply to one.
+    fn complete(&mut self, builtin: Builtin) -> Result<()> {
+        let port = (builtin == Builtin::Browser).then_some(crate::builtin::browser::PORT);
+        let unusable = [
+            ("command", !self.command.is_empty()),
+            ("port", self.port.is_some() && self.port != port),
+        ];
+        if let Some((key, _)) = unusable.iter().find(|(_, is_set)| *is_set) {
+            let builtin = builtin.name();
+            return Err(bad(format!(
+                "the tool with builtin = \"{builtin}\" cannot set {key}: remove one of the two"
+            )));
+        }
+        self.port = port;
+        for (value, default) in [(&mut self.name, builtin.name()), (&mut self.authority, "palyra")] {
+            if value.is_empty() {
+                default.clone_into(value);
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn check(&mut self, dir: &Path) -> Result<()> {
+        if let Some(builtin) = self.builtin {
+            self.complete(builtin)?;
+        }
+        if self.timeout_s == UNSET {
+            let is_browser = self.builtin == Some(Builtin::Browser);
+            self.timeout_s = if is_browser { 6 * 3600 } else { 600 };
+        }
         let name = &self.name;
         let word = |text: &str| {
             let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
@@ -82,8 +140,13 @@ impl Tool {
                 "the tool {name:?}: name and authority are letters, digits, dots and dashes"
             )));
         }
+        if let Some(file) = &self.wasm {
+            crate::wasm::check(self, file)?;
+        }
         match self.command.first() {
+            None if self.wasm.is_some() => {}
             Some(first) if first.starts_with("./") || first.starts_with('/') => {}
+            None if self.builtin.is_some() => {}
             _ => {
                 return Err(bad(format!(
                     "the command of the tool {name} must begin with ./file, a file of the tool, or an absolute path"
@@ -101,6 +164,12 @@ impl Tool {
         if let Some(variable) = self.env.keys().find(|name| reserved(name)) {
             return Err(bad(format!(
                 "the tool {name} sets {variable:?}, which a tool may not set"
+            )));
+        }
+        if let Some(port @ (0..1024 | crate::egress::listener::PORT)) = self.port {
+            return Err(bad(format!(
+                "the tool {} has port = {port}: choose 1024 to 65535, except 3128, which the egress proxy uses",
+                self.name
             )));
         }
         if self.timeout_s == 0 || self.timeout_s > 7 * 86_400 || self.grace_s > GRACE_MAX_S {

@@ -3,19 +3,12 @@
 //!
 //! Invariant: the listener exists before the tool starts, and closes when the [`EgressListener`] is dropped.
 
-use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_proto::egress::v1::{LeaseClaim, Welcome};
-use rustix::net::{
-    self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketType,
-};
 use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream, UnixDatagram};
 use tokio::task::JoinSet;
@@ -24,12 +17,15 @@ use tokio::time::Instant;
 use super::bundle;
 use crate::egress::dial::Dialer;
 use crate::lease::Task;
+use crate::netns;
 use crate::output::Output;
 use crate::warden::spec::{Egress, Spec};
 
 /// The proxy's address, as a tool sees it.
 pub(crate) const HOST: &str = "127.0.0.1";
 pub(crate) const PORT: u16 = 3128;
+/// The Unix socket, in the lease's directory, over which the sandbox passes the listener.
+const SOCKET: &str = "egress.sock";
 /// The limit on a lease's concurrent connections, which protects the supervisor's descriptors. Others wait.
 const CONNECTIONS: usize = 256;
 /// How long a run waits for a proxy. It allows for a proxy restart, which would otherwise waste the run's approval.
@@ -67,7 +63,7 @@ impl EgressListener {
             let spec = spec.clone();
             tokio::task::spawn_blocking(move || bundle::write(&spec, &authority)).await??;
         }
-        let handover = at_socket(folder, UnixDatagram::bind)?;
+        let handover = netns::at_socket(folder, SOCKET, UnixDatagram::bind)?;
         let (mut relay, output) = (JoinSet::new(), Arc::clone(&task.output));
         relay.spawn(async move {
             if let Err(error) = accept(handover, dialer, &output).await {
@@ -89,71 +85,19 @@ async fn first_welcome(task: &Task, dialer: &Dialer) -> io::Result<Welcome> {
     }
 }
 
-/// Calls `act` with a path to the socket. The path goes via `/proc/self/fd` to stay within the 107-byte limit.
-fn at_socket<T>(folder: &Path, act: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
-    let folder = File::open(folder)?;
-    act(format!("/proc/self/fd/{}/egress.sock", folder.as_raw_fd()))
-}
-
 /// Makes the listener in the caller's network namespace, and sends it to the supervisor.
 pub(crate) fn hand_over(folder: &Path) -> io::Result<()> {
-    loopback_up()?;
+    netns::loopback_up()?;
     let listener = std::net::TcpListener::bind((HOST, PORT))?;
     listener.set_nonblocking(true)?;
     let socket = std::os::unix::net::UnixDatagram::unbound()?;
-    at_socket(folder, |path| socket.connect(path))?;
-    let descriptors = [listener.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    net::sendmsg(&socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
-    Ok(())
-}
-
-/// Brings up the loopback interface. It uses netlink, because the equivalent ioctl would need unsafe code.
-fn loopback_up() -> io::Result<()> {
-    const RTM_NEWLINK: u16 = 16;
-    const REQUEST_WITH_ACK: u16 = 1 | 4;
-    const LOOPBACK: u32 = 1;
-    const IFF_UP: u32 = 1;
-    let header = [
-        &32u32.to_ne_bytes()[..],
-        &RTM_NEWLINK.to_ne_bytes(),
-        &REQUEST_WITH_ACK.to_ne_bytes(),
-        &[0; 8],
-    ]
-    .concat();
-    let link = [0, LOOPBACK, IFF_UP, IFF_UP].map(u32::to_ne_bytes).concat();
-    let socket = net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?;
-    net::send(&socket, &[header, link].concat(), SendFlags::empty())?;
-    let mut answer = [0u8; 20];
-    net::recv(&socket, &mut answer, RecvFlags::empty())?;
-    let [.., a, b, c, d] = answer;
-    match i32::from_ne_bytes([a, b, c, d]) {
-        0 => Ok(()),
-        negative => Err(io::Error::from_raw_os_error(-negative)),
-    }
-}
-
-fn take_over(socket: &UnixDatagram) -> io::Result<OwnedFd> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    net::recvmsg(
-        socket,
-        &mut [IoSliceMut::new(&mut [0])],
-        &mut control,
-        RecvFlags::CMSG_CLOEXEC,
-    )?;
-    let received = control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-        _ => None,
-    });
-    received.ok_or_else(|| io::Error::other("the sandbox sent no listener"))
+    netns::at_socket(folder, SOCKET, |path| socket.connect(path))?;
+    netns::send(&socket, &listener)
 }
 
 async fn accept(handover: UnixDatagram, dialer: Arc<Dialer>, output: &Arc<Output>) -> io::Result<()> {
     let listener = handover
-        .async_io(Interest::READABLE, || take_over(&handover))
+        .async_io(Interest::READABLE, || netns::receive(&handover))
         .await?;
     drop(handover);
     let listener = TcpListener::from_std(listener.into())?;
@@ -179,7 +123,8 @@ async fn relay(mut tool: TcpStream, dialer: Arc<Dialer>, output: Arc<Output>) ->
         Err(error) => {
             let text = format!("palyra: {error}\n");
             output.write(text.as_bytes());
-            let head = "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: text/plain";
+            let head = "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: text/plain\r\n\
+                        palyra-egress-rule: proxy";
             tool.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{text}", text.len()).as_bytes())
                 .await?;
             tool.shutdown().await?;

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::OUTPUT_EVERY;
 use crate::output::Output;
+use crate::port::Port;
 use crate::warden::spec::Term;
 
 /// The lease manager's state for one lease.
@@ -23,6 +24,8 @@ pub(super) struct ActiveLease {
     pub(super) term: watch::Sender<Term>,
     pub(super) stop: watch::Sender<Option<String>>,
     pub(super) clean: watch::Sender<u64>,
+    /// The tool's port, if it has one.
+    pub(super) port: Option<Port>,
     pub(super) output: Arc<Output>,
     pub(super) output_at: Option<Instant>,
     pub(super) output_sent: Option<Instant>,

@@ -10,7 +10,9 @@ use tokio::time::Instant;
 use super::{ANSWER_WITHIN, LeaseManager, Phase, RETRY_AFTER, stop};
 use crate::lease::store::Record;
 use crate::lease::{Task, timing};
+use crate::port::{self, Port};
 use crate::warden::spec::{Term, ahead_ms, boot_ms};
+use crate::{Error, Kind, Result};
 
 impl LeaseManager {
     pub(super) fn reconciled(&mut self, reconciled: wire::Reconciled) -> Vec<Body> {
@@ -71,7 +73,12 @@ impl LeaseManager {
         } else {
             offer.run_remaining_ms
         });
-        let (held, signals) = self.hold(&offer.lease_id, offer.fence, offer.ttl_ms, run_ends);
+        let (mut held, signals) = self.hold(&offer.lease_id, offer.fence, offer.ttl_ms, run_ends);
+        let number = self.shared.config.tool(&offer.tool).and_then(|tool| tool.port);
+        let (port, requests) = number
+            .map(|number| Port::new(number, signals.stop.clone()))
+            .unzip();
+        held.port = port;
         let record = Record {
             lease_id: offer.lease_id.clone(),
             fence: offer.fence,
@@ -88,11 +95,24 @@ impl LeaseManager {
                 signals,
                 output,
                 record,
+                port: requests,
                 violation: None,
             }
             .run(),
         );
         Vec::new()
+    }
+
+    /// Returns the port of the tool that runs under a lease.
+    ///
+    /// Errors: N1104 unless this worker holds the lease with this fencing token; N1101 if the tool declares no port.
+    pub fn port(&self, lease_id: &str, fence: u64) -> Result<Port> {
+        let held = self.held.get(lease_id);
+        let held = held.filter(|held| held.fence == fence && held.state == "running");
+        held.ok_or_else(port::not_held)?.port.clone().ok_or_else(|| {
+            let message = "the run's tool declares no `port` in the worker's configuration";
+            Error::new(Kind::Precondition, "N1101", message, "")
+        })
     }
 
     /// Builds the message that refuses an offer, and queues it for retries.

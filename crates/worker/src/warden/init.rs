@@ -25,6 +25,7 @@ use nix::sys::wait::{WaitStatus, wait};
 use nix::unistd::{AccessFlags, Pid, access};
 
 use super::spec::{Arg, Event, Lines, Order, Spec, boot_ms, say};
+use crate::port;
 use crate::sandbox::{self, View};
 
 /// The entry point of the sandbox's init process. It opens the tool's standard input before entering the sandbox.
@@ -42,7 +43,7 @@ pub(crate) fn run(spec: &Spec, mut socket: UnixStream, mut lines: Lines) -> Exit
     };
     share_output_pipes();
     let mut held = spec.cgroups.clone();
-    let view = match sandbox::enter(spec, &mut held) {
+    let view = match enter(spec, &mut held) {
         Ok(view) => view,
         Err(why) => return refuse(&mut socket, "sandbox_unavailable", &why),
     };
@@ -98,6 +99,14 @@ pub(crate) fn run(spec: &Spec, mut socket: UnixStream, mut lines: Lines) -> Exit
         },
     );
     ExitCode::SUCCESS
+}
+
+/// Enters the sandbox, and serves the supervisor's requests for the tool's port from inside it.
+fn enter(spec: &Spec, held: &mut Vec<String>) -> Result<View, String> {
+    let supervisor = port::inside::attach(spec);
+    let view = sandbox::enter(spec, held)?;
+    port::inside::serve(supervisor).map_err(|error| format!("cannot set up the tool's port: {error}"))?;
+    Ok(view)
 }
 
 /// Copies the tool's parameters into a read-only memfd, for use as stdin. The original file would not work, because its
@@ -217,18 +226,26 @@ fn command(spec: &Spec, view: &View) -> std::result::Result<Command, String> {
     let word = |arg: &Arg| match arg {
         Arg::Plain(text) => PathBuf::from(text),
         Arg::Tool(path) => view.tool.join(path),
+        Arg::Palyra => view.palyra.clone(),
     };
     let mut words = spec.argv.iter().map(word);
     let Some(program) = words.next() else {
         return Err("the tool has no command".to_owned());
     };
     let mut command = Command::new(program);
+    if spec.argv.first() == Some(&Arg::Palyra) {
+        access(&view.palyra, AccessFlags::X_OK).map_err(|error| {
+            format!("the tool's user cannot execute the palyra program ({error}); run chmod a+x on its file")
+        })?;
+        command.arg0("palyra");
+    }
     command.args(words).env_clear();
     command.envs(spec.env.iter().map(|(name, value)| (name, value)));
     command.envs(crate::egress::bundle::environment(spec, &view.tool));
     command
         .env("PALYRA_WORK", &view.work)
         .env("PALYRA_WORKSPACE", &view.workspace)
+        .env("PALYRA_MEMORY_BYTES", spec.bounds.memory_bytes.to_string())
         .env("TMPDIR", &view.tmp)
         .env("HOME", &view.tmp)
         .current_dir(&view.work)

@@ -62,6 +62,8 @@ pub enum Arg {
     Plain(String),
     /// The path of one of the tool's files, relative to the tool's directory.
     Tool(String),
+    /// The running `palyra` executable, for a built-in tool.
+    Palyra,
 }
 
 /// A lease's resource limits.
@@ -132,10 +134,13 @@ pub struct Spec {
     /// The egress settings, if the tool uses a proxy.
     #[serde(default)]
     pub egress: Option<Egress>,
+    /// If the tool has a port: the directory of the Unix socket over which the sandbox passes its TCP sockets.
+    #[serde(default)]
+    pub port_dir: Option<PathBuf>,
     /// Self-test: only check that the tool could start.
     #[serde(default)]
     pub trial: bool,
-    /// Sandbox features to disable, so that tests can check the remaining ones on their own.
+    /// Sandbox features to disable: `seccomp` if the tool opts out, or others that a test wants to do without.
     #[serde(default)]
     pub without: Vec<String>,
 }

@@ -94,6 +94,7 @@ impl Lease {
                 .into(),
             trial: false,
             egress: None,
+            port_dir: None,
             without: vec![],
         };
         resources.describe(&mut spec);
