@@ -47,7 +47,7 @@ pub(crate) fn run(run_id: Id) -> StartRun {
 
 /// A change to the sample run, and the name that the error message uses for the changed part.
 type Change = (&'static str, fn(&mut StartRun));
-const CHANGES: [Change; 13] = [
+const CHANGES: [Change; 15] = [
     ("parameters", |run| run.params = r#"{"column":99}"#.into()),
     ("input files", |run| run.inputs = None),
     ("input files", |run| {
@@ -61,8 +61,10 @@ const CHANGES: [Change; 13] = [
         run.scope.as_mut().unwrap().allowed.push("etc".to_owned())
     }),
     ("limits", |run| run.limits = None),
-    ("labels or evidence", |run| run.labels.clear()),
-    ("labels or evidence", |run| {
+    ("worker requirements", |run| run.labels.clear()),
+    ("worker requirements", |run| run.min_isolation = 1),
+    ("worker requirements", |run| run.prefer_local = true),
+    ("worker requirements", |run| {
         run.min_evidence = Evidence::SelfReported.into()
     }),
     ("effect or attempts", |run| run.max_attempts = 3),

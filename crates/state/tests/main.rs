@@ -19,6 +19,7 @@ mod exclusion;
 mod fields;
 mod golden;
 mod grants;
+mod isolation;
 mod journal;
 mod keys;
 mod labelling;

@@ -74,6 +74,10 @@ pub struct Denial {
     pub counts: bool,
 }
 
+/// An entry of `tolerated` that matches every host. A policy cannot contain it: a replica adds it to the terms of a
+/// lease whose tool has `tolerate_refusals`.
+pub const EVERY_HOST: &str = "*";
+
 impl Denial {
     /// A denial that quarantines no worker.
     #[must_use]
@@ -210,7 +214,7 @@ impl Allowlist {
         let tolerated = self
             .tolerated
             .iter()
-            .any(|entry| entry == host.as_str() || host.is_under(entry));
+            .any(|entry| entry == EVERY_HOST || entry == host.as_str() || host.is_under(entry));
         Denial {
             code,
             rule,

@@ -23,12 +23,17 @@ const AGAIN: Duration = Duration::from_secs(30);
 /// The delay before retrying after a retryable error.
 const SOON: Duration = Duration::from_millis(500);
 
+/// The error codes for an image, build, set of tools or supervisor that the policy does not list.
+const DRIFT: [&str; 4] = ["E0830", "E0831", "E0832", "E0833"];
+
 /// Signs a statement with the node's key. Returns the public key (SubjectPublicKeyInfo DER) and the signature.
 pub type Signer<'a> = dyn Fn(&[u8]) -> crate::Result<(Vec<u8>, Vec<u8>)> + 'a;
 
 /// The worker's attestation state.
 pub(crate) struct Attestation {
     provider: Option<Arc<Provider>>,
+    /// The advice for a worker whose software the policy does not list.
+    repair: String,
     /// The egress binding to include in the next statement.
     pub(crate) binding: crate::Result<Option<wire::EgressBinding>>,
     /// When the admission expires. `None` if the worker is not admitted.
@@ -42,9 +47,10 @@ pub(crate) struct Attestation {
 }
 
 impl Attestation {
-    pub(crate) fn new(provider: Option<Arc<Provider>>) -> Self {
+    pub(crate) fn new(provider: Option<Arc<Provider>>, device_id: &str) -> Self {
         Self {
             provider,
+            repair: format!("to allow this software, an admin runs: palyra worker upgrade {device_id}"),
             binding: Ok(None),
             good_until: None,
             evidence: String::new(),
@@ -102,16 +108,12 @@ impl Attestation {
         let now = Instant::now();
         self.ask_at = now + ANSWER_WITHIN;
         let provider = self.provider.as_deref();
-        let made = self.binding.clone().and_then(|binding| {
-            statement::statement(
-                &shared.config,
-                &shared.measured(),
-                provider,
-                &shared.device_id,
-                challenge,
-                binding,
-            )
-        });
+        let made = self
+            .binding
+            .clone()
+            .and_then(|binding| statement::statement(shared, provider, challenge, binding));
+        // Replicas may have moved. The next statement uses the result.
+        shared.claims.locate(&shared.uplink, false);
         let signed = made.and_then(|statement| {
             let (public_key, signature) = sign(&statement)?;
             Ok((statement, public_key, signature))
@@ -150,11 +152,16 @@ impl Attestation {
             self.refusal.clear();
             self.open.clear();
         } else {
-            let (code, message, next) = (&answer.code, &answer.message, &answer.next);
+            let (code, message) = (&answer.code, &answer.message);
+            let is_drift = DRIFT.contains(&code.as_str());
+            let next = if is_drift { &self.repair } else { &answer.next };
             tracing::warn!(code, message, next, "not admitted; this worker gets no leases");
             self.good_until = None;
             self.ask_at = now + AGAIN;
             self.refusal = format!("{code}: {message}");
+            if is_drift {
+                self.refusal.extend(["; ", &self.repair]);
+            }
         }
     }
 
@@ -167,12 +174,16 @@ impl Attestation {
             self.open.retain(|id| *id != answer.request_id);
             self.ask_at = Instant::now() + if answer.retry { SOON } else { AGAIN };
             if !answer.retry {
+                let mut message = answer.message.clone();
+                if message.contains("digest_drift") {
+                    message.extend(["; ", &self.repair]);
+                }
                 tracing::warn!(
                     code = answer.code,
-                    answer.message,
+                    cause = message,
                     "the request for a challenge was rejected"
                 );
-                self.refusal = format!("{}: {}", answer.code, answer.message);
+                self.refusal = format!("{}: {message}", answer.code);
             }
         }
         true

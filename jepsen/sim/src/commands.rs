@@ -362,6 +362,7 @@ pub(crate) fn policy() -> Envelope {
             name: TOOL.to_owned(),
             authorities: vec![AUTHORITY.to_owned()],
             min_evidence: Evidence::SelfReported as i32,
+            ..Default::default()
         }],
         max_lease_ttl: 5_000,
         heartbeat_timeout: 2_000,
@@ -378,6 +379,11 @@ pub(crate) fn policy() -> Envelope {
     envelope(operator(), set)
 }
 
+/// The isolation that a worker has. It follows from the id, so that it takes no random number.
+pub(crate) fn isolation_of(worker: Id) -> workers::Isolation {
+    workers::Isolation::ALL[usize::from(worker.to_bytes()[15]) % workers::Isolation::ALL.len()]
+}
+
 /// Builds a worker's attestation statement for a challenge.
 pub(crate) fn statement(worker: Id, challenge: &Challenge, slots: u32) -> workers::Statement {
     let bytes = |digest: Digest| Bytes::copy_from_slice(&digest.to_bytes());
@@ -392,6 +398,11 @@ pub(crate) fn statement(worker: Id, challenge: &Challenge, slots: u32) -> worker
         capabilities: vec![workers::ClaimedCapability {
             name: TOOL.to_owned(),
             authority: AUTHORITY.to_owned(),
+            isolation: if challenge.isolation {
+                isolation_of(worker) as u32
+            } else {
+                0
+            },
         }],
         sdk_protocol: 1,
         wit_abi: ABI.to_owned(),
@@ -430,14 +441,15 @@ pub(crate) fn decide(approval_id: Id, allow: bool) -> Envelope {
     envelope(operator(), decide)
 }
 
-/// Starts a run. With `again`, the run is idempotent and has three attempts.
-pub(crate) fn start(run_id: Id, again: bool, ttl_ms: u64, timeout_ms: u64) -> Envelope {
+/// Starts a run. With `again`, the run is idempotent and has three attempts. With `isolated`, it needs `process`.
+pub(crate) fn start(run_id: Id, again: bool, isolated: bool, ttl_ms: u64, timeout_ms: u64) -> Envelope {
     let effect = if again { Effect::Idempotent } else { Effect::Once };
     let start = runs::StartRun {
         run_id,
         tool: TOOL.to_owned(),
         effect: effect as i32,
         max_attempts: if again { 3 } else { 1 },
+        min_isolation: isolated.into(),
         ttl_ms,
         timeout_ms,
         ..runs::StartRun::default()

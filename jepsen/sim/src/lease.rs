@@ -5,11 +5,12 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use palyra_control::{CleanedUp, Finished, HeldLease, LeaseName};
+use palyra_control::{CleanedUp, Finished, HeldLease, LeaseName, Offer};
 use palyra_jepsen_check::history::Answer;
 use palyra_state::Id;
 use serde_json::Value;
 
+use crate::cluster::Cluster;
 use crate::commands;
 
 /// A fenced resource. It rejects a write whose fencing token is below the highest seen for that run or slot.
@@ -89,6 +90,16 @@ impl Lease {
             state: state.to_owned(),
             message: String::new(),
         }
+    }
+}
+
+/// Reports an offer that requires more isolation than its worker has.
+pub(crate) fn check_isolation(cluster: &Cluster, worker: Id, offer: &Offer) {
+    if offer.min_isolation > commands::isolation_of(worker) {
+        let run = offer.run_id;
+        cluster.problem(format!(
+            "lease.isolation: {worker} has less isolation than {run} requires"
+        ));
     }
 }
 

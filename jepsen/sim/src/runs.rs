@@ -9,8 +9,9 @@ use palyra_jepsen_check::Kind;
 use palyra_jepsen_check::history::Answer;
 use palyra_platform as platform;
 use palyra_state::approvals::GrantState;
+use palyra_state::cluster::RaiseFeatureLevel;
 use palyra_state::runs::{self, RunState};
-use palyra_state::{Id, Reply};
+use palyra_state::{Actor, Id, Reply, limits};
 use serde_json::json;
 
 use crate::chance;
@@ -22,12 +23,19 @@ use crate::recorder::kind;
 
 /// Starts and sometimes cancels runs until the faults end.
 pub(crate) async fn operator(cluster: Rc<Cluster>) {
+    let (mut wants_isolation, mut is_raised) = (None, false);
     while cluster.phase.get() == Phase::Faults {
         platform::sleep(Duration::from_millis(chance::between(50, 500))).await;
         let Some(run) = granted(&cluster).await else {
             continue;
         };
-        start(&cluster, run).await;
+        // In a quarter of the seeds, the feature level rises under the running workers, and half of the runs then
+        // require isolation. The ids decide, so that the other seeds draw no more random numbers.
+        let chance = run.to_bytes()[15];
+        if *wants_isolation.get_or_insert(chance.is_multiple_of(4)) && !is_raised {
+            is_raised = raise_level(&cluster).await;
+        }
+        start(&cluster, run, is_raised && chance >= 128).await;
         if chance::percent(10) {
             platform::sleep(Duration::from_millis(chance::below(1_500))).await;
             cancel(&cluster, run).await;
@@ -59,10 +67,22 @@ async fn granted(cluster: &Cluster) -> Option<Id> {
     Some(run)
 }
 
-async fn start(cluster: &Cluster, run: Id) {
+/// Tries once to raise the feature level, and returns whether that is known to have worked.
+async fn raise_level(cluster: &Cluster) -> bool {
+    for id in cluster.members() {
+        cluster
+            .ask(cluster.any_member(), commands::announce_level(id))
+            .await;
+    }
+    let level = limits::FEATURE_LEVEL;
+    let raise = commands::envelope(Actor::System, RaiseFeatureLevel { level });
+    matches!(cluster.ask(cluster.any_member(), raise).await.reply, Some(Ok(_)))
+}
+
+async fn start(cluster: &Cluster, run: Id, isolated: bool) {
     let again = chance::percent(60);
     let (ttl_ms, timeout_ms) = (chance::between(1_000, 3_000), chance::between(3_000, 9_000));
-    let envelope = commands::start(run, again, ttl_ms, timeout_ms);
+    let envelope = commands::start(run, again, isolated, ttl_ms, timeout_ms);
     let at = cluster.any_member();
     let effect = if again { "idempotent" } else { "once" };
     let value = json!({"run": run.to_string(), "effect": effect, "max_attempts": if again { 3 } else { 1 }});

@@ -268,6 +268,7 @@ impl Worker {
     }
 
     fn offered(&mut self, offer: &Offer) {
+        crate::lease::check_isolation(&self.cluster, self.device, offer);
         if let Some(id) = self.unclean.keys().next() {
             let (device, offered) = (self.device, offer.lease_id);
             let what = format!(

@@ -226,8 +226,10 @@ async fn ls(client: &Client, out: Out, list: List) -> Result {
 async fn create(global: &Global, client: &Client, ask: Create) -> Result {
     let mut run = None;
     if ask.bind || ask.terms != Terms::default() {
-        run = Some(ask.terms.request(&ask.tool)?.0);
+        let request = ask.terms.request(&ask.tool)?.0;
         require_binding(client, "binding a grant to a run").await?;
+        crate::nouns::run::placement::check(client, &request).await?;
+        run = Some(request);
     }
     let binds = run.is_some();
     let request = CreateGrantRequest {

@@ -2,8 +2,10 @@
 //!
 //! Every output file is checked against the digest in its manifest.
 
+pub(crate) mod connect;
 pub(crate) mod files;
 mod grants;
+pub(crate) mod placement;
 pub(crate) mod start;
 pub(crate) mod terms;
 pub(crate) mod view;
@@ -94,6 +96,15 @@ pub(crate) enum Verb {
         #[arg(short, long)]
         follow: bool,
     },
+    /// Forward a local port to the port of a run's tool, until the run has finished
+    #[command(
+        alias = "port-forward",
+        after_help = "Example:\n  palyra run connect 01J9ZM --listen 127.0.0.1:8000\n  \
+             palyra run connect 01J9ZM --stdio\n\n\
+             The tool must declare `port` in the worker's configuration, and the run must be your own.\n\
+             --timeout limits the wait for the run to start and for its tool to listen. Default: 10m30s."
+    )]
+    Connect(connect::Connect),
     /// Cancel one run, or all runs that match the filter options. A running tool is killed
     #[command(after_help = "Example:\n  palyra run cancel 01J9ZM --reason \"wrong input\" --wait")]
     Cancel(Cancel),
@@ -167,6 +178,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let ask = async |request| logs(client, request).await;
             show(global, ask, "run", &id, follow).await?;
         }
+        Verb::Connect(ask) => connect::run(global, client, ask).await?,
         Verb::Cancel(ask) => match ask.selection.single(ask.id.as_ref()) {
             Some(id) => cancel(global, client, id, ask.reason, ask.wait).await?,
             None => {

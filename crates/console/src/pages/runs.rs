@@ -126,6 +126,11 @@ fn facts(run: &RunInfo) -> Section {
                 quiet(format!("· {}, fencing token {}", run.effect, run.fence)),
             ],
         ),
+        ("Minimum isolation", vec![text(&run.min_isolation)]),
+        (
+            "Prefers",
+            vec![text("a worker on a replica's machine").when(run.prefer_local)],
+        ),
         ("Sandbox", vec![text(run.sandbox.join(", "))]),
     ];
     Section::facts("Run", facts)

@@ -2,6 +2,7 @@
 
 use palyra_proto::run::v1::{LeaseInfo, ListLeasesResponse};
 use palyra_proto::worker::v1::{GetWorkerResponse, HoldInfo, ListWorkersResponse, WorkerInfo};
+use palyra_state::workers::Isolation;
 
 use super::{journal, runs};
 use crate::actions::table as action;
@@ -95,6 +96,19 @@ fn tools(worker: &WorkerInfo) -> Line {
         .collect()
 }
 
+/// Lists the tools for which the worker claims an isolation, such as `csv.sum: process`.
+fn isolation(worker: &WorkerInfo) -> String {
+    let claimed = worker
+        .attestation
+        .iter()
+        .flat_map(|attested| &attested.capabilities);
+    let claims = claimed.filter(|tool| tool.isolation != 0).map(|tool| {
+        let level = Isolation::of_claim(tool.isolation).map_or("unknown", Isolation::as_str);
+        format!("{}: {level}", tool.name)
+    });
+    claims.collect::<Vec<_>>().join(", ")
+}
+
 fn lease_rows(visit: &Visit<'_>, leases: &[LeaseInfo]) -> Vec<Row> {
     let lease_row = |lease: &LeaseInfo| {
         let is_held = ["granted", "active"].contains(&lease.state.as_str());
@@ -145,6 +159,8 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str) -> Result<Page> {
     let statement = vec![
         ("Refused", vec![mono(&refused.code), text(&refused.message)]),
         ("Evidence", vec![text(&attested.evidence)]),
+        ("Isolation", vec![text(isolation(&worker))]),
+        ("Local", vec![text("on a replica's machine").when(attested.local)]),
         ("Expires", vec![time(attested.expires_at_ms)]),
         (
             "Policy",

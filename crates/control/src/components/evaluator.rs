@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use palyra_policy::{Action, Decision, Policy, Request};
 use palyra_state::policy::{self, Principal, Resource};
-use palyra_state::workers::{self, Evidence, Worker};
-use palyra_state::{Digest, Read, limits};
+use palyra_state::runs::StartRun;
+use palyra_state::workers::{self, Worker};
+use palyra_state::{Digest, Id, Read, limits};
 use tokio::sync::Semaphore;
 
 use crate::base::sync::Mutex;
@@ -148,11 +149,11 @@ impl Evaluator {
         &self,
         view: &dyn Read,
         usage: &Usage,
-        labels: &BTreeMap<String, String>,
-        evidence: Evidence,
+        run: &StartRun,
     ) -> Option<(Resource, Decision)> {
         let free = workers::candidates(view, &usage.name, limits::SELECTION);
-        let free = free.into_iter().filter_map(|id| workers::worker(view, id));
+        let free = local_first(view, free, run.prefer_local).filter_map(|id| workers::worker(view, id));
+        let isolation = workers::min_isolation(view, &usage.name).max(run.min_isolation());
         let mut after = None;
         let pages = std::iter::from_fn(|| {
             let page = workers::workers(view, after, limits::SELECTION);
@@ -162,13 +163,15 @@ impl Evaluator {
         let offers = |worker: &Worker| {
             let attested = worker.attested.as_ref().filter(|_| !worker.barred);
             attested.is_some_and(|attested| {
-                attested.tools.contains(&usage.name) && attested.evidence() >= evidence
+                attested.tools.contains(&usage.name)
+                    && attested.evidence() >= run.min_evidence()
+                    && attested.isolation_of(&usage.name) >= isolation
             })
         };
         let nodes = free
             .chain(pages.flatten())
             .filter(offers)
-            .filter(|worker| palyra_state::nodes::has_labels(view, worker.id, labels))
+            .filter(|worker| palyra_state::nodes::has_labels(view, worker.id, &run.labels))
             .filter_map(|worker| Resource::of(view, worker.id));
         let mut denied = None;
         for node in nodes {
@@ -180,4 +183,20 @@ impl Evaluator {
         }
         denied
     }
+}
+
+/// Moves the workers on a replica's machine to the front, if the run prefers them. The order decides which workers get
+/// a permit first.
+pub(crate) fn local_first(
+    view: &dyn Read,
+    ids: Vec<Id>,
+    prefer_local: bool,
+) -> impl Iterator<Item = Id> + use<> {
+    let is_local = |id: &Id| {
+        workers::worker(view, *id)
+            .and_then(|it| it.attested)
+            .is_some_and(|it| it.local)
+    };
+    let (local, others): (Vec<Id>, Vec<Id>) = ids.into_iter().partition(|id| prefer_local && is_local(id));
+    local.into_iter().chain(others)
 }

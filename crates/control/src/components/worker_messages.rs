@@ -207,6 +207,8 @@ pub struct Challenge {
     pub cluster_id: Id,
     /// The maximum lifetime of an attestation statement.
     pub max_life_ms: u64,
+    /// Whether the statement may claim isolation and locality, which needs feature level 5.
+    pub isolation: bool,
 }
 
 /// The response to a worker's attestation.
@@ -259,6 +261,8 @@ pub struct Offer {
     pub limits: Option<Limits>,
     /// `once` or `idempotent`.
     pub effect: &'static str,
+    /// The isolation that the run or the worker policy requires, whichever is higher.
+    pub min_isolation: palyra_state::workers::Isolation,
 }
 
 /// The outcome of one lease renewal.

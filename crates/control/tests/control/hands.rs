@@ -269,6 +269,7 @@ impl Hand {
             capabilities: vec![workers::ClaimedCapability {
                 name: TOOL.to_owned(),
                 authority: AUTHORITY.to_owned(),
+                ..Default::default()
             }],
             sdk_protocol: 1,
             wit_abi: "0.2.0".to_owned(),

@@ -145,7 +145,7 @@ pub(super) fn order(message: ToWorker) -> wire::WorkerOrder {
             now_ms: challenge.now_ms,
             cluster_id: challenge.cluster_id.to_bytes().to_vec().into(),
             max_life_ms: challenge.max_life_ms,
-            ..Default::default()
+            isolation: challenge.isolation,
         }),
         ToWorker::Attested(answer) => Order::Attested(wire::AttestAnswer {
             request_id: answer.request_id,
@@ -219,7 +219,7 @@ fn lease_offer(offer: Offer) -> wire::LeaseOffer {
         scope: offer.scope.map(scope),
         limits: offer.limits.map(limits),
         effect: offer.effect.to_owned(),
-        ..Default::default()
+        min_isolation: offer.min_isolation as u32,
     }
 }
 

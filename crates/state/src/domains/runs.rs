@@ -41,7 +41,7 @@ use std::collections::BTreeMap;
 pub use crate::commands::runs::{Action, Command};
 use crate::dispatch::{Effect, Failure};
 use crate::ids::{Digest, Id};
-use crate::workers::Evidence;
+use crate::workers::{Evidence, Isolation};
 use bytes::Bytes;
 
 /// The state of a lease.
@@ -262,6 +262,13 @@ pub struct StartRun {
     /// The access policy's decision, if a policy is in force.
     #[prost(message, optional, boxed, tag = "13")]
     pub policy_decision: Option<Box<crate::policy::PolicyDecision>>,
+    /// The minimum isolation that the worker must claim for the tool. The policy's minimum also applies. From feature
+    /// level 5.
+    #[prost(enumeration = "Isolation", tag = "14")]
+    pub min_isolation: i32,
+    /// Whether to prefer a worker on a replica's machine. From feature level 5.
+    #[prost(bool, tag = "15")]
+    pub prefer_local: bool,
 }
 
 impl StartRun {
@@ -269,6 +276,7 @@ impl StartRun {
     pub(crate) fn is_known(&self) -> bool {
         crate::dispatch::Effect::is_valid(self.effect)
             && crate::workers::Evidence::is_valid(self.min_evidence)
+            && Isolation::is_valid(self.min_isolation)
     }
 }
 

@@ -6,6 +6,7 @@
 //! accepted once, for the open nonce; only an attestation that an operator requested can lift a quarantine.
 
 mod events;
+mod isolation;
 pub mod lifecycle;
 mod policy;
 mod rules;
@@ -18,6 +19,7 @@ pub(crate) use events::{
     fail, forget, free_slot, note_clean, note_stopping, note_unclean, on_attach, on_cordon, on_detach,
     on_paired_again, on_revoked, reconciled, take_slot,
 };
+pub(crate) use isolation::{ask_for_claims, needs_level_5};
 pub(crate) use rules::{apply, hold_back};
 pub(crate) use store::{due_at, ready_place, slots_of};
 pub(crate) use verify::verifies;
@@ -27,6 +29,7 @@ use bytes::Bytes;
 pub use crate::commands::workers::{Action, Command};
 use crate::ids::{Digest, Id};
 
+pub use isolation::{Isolation, min_isolation, tolerates_refusals};
 pub use lifecycle::Lifecycle;
 pub use policy::{Change, Policy, TrustedCapability, TrustedKey, diff, normal};
 pub use statement::{ClaimedCapability, EgressBinding, HardwareQuote, Statement};
@@ -174,6 +177,12 @@ pub struct Attested {
     /// The sorted names of the tools that the worker may run.
     #[prost(string, repeated, tag = "10")]
     pub tools: Vec<String>,
+    /// The isolation claimed for each of `tools`; empty if none is claimed. From feature level 5.
+    #[prost(enumeration = "Isolation", repeated, tag = "11")]
+    pub isolation: Vec<i32>,
+    /// Whether the worker states that it runs on a replica's machine. From feature level 5.
+    #[prost(bool, tag = "12")]
+    pub local: bool,
 }
 
 /// An attestation challenge.

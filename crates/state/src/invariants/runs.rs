@@ -288,6 +288,17 @@ fn no_slot_is_kept_back(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
     }
 }
 
+/// Whether the statement that a lease's worker signed claims the isolation that the run and the policy require.
+fn is_isolated(r: &dyn Read, lease: &Lease) -> bool {
+    let asked = runs::run(r, lease.run_id).map_or(0, |run| run.min_isolation);
+    let required = asked.max(workers::min_isolation(r, &lease.tool) as i32);
+    let attested = workers::worker(r, lease.worker_id).and_then(|worker| worker.attested);
+    let signed: workers::Statement =
+        prost::Message::decode(attested.unwrap_or_default().statement).unwrap_or_default();
+    let claim = signed.capabilities.iter().find(|it| it.name == lease.tool);
+    i64::from(claim.map_or(0, |it| it.isolation)) >= i64::from(required)
+}
+
 /// Checks the changes that one entry made to leases: a lease is closed before its deadline only by a cleanup report or
 /// reconciliation; an ending lease never becomes live again; fencing tokens increase.
 pub(super) fn check_step(
@@ -308,6 +319,11 @@ pub(super) fn check_step(
         let Some(was) = runs::lease(before, is.id) else {
             let rises = is.fence > fence && is.fence >= applied.rows.first().map_or(0, |row| row.index);
             findings.expect("fences rise", rises, name);
+            findings.expect(
+                "a lease has the required isolation",
+                is_isolated(after, &is),
+                name,
+            );
             continue;
         };
         let kept = (was.fence, was.worker_id, was.slot, was.run_id, was.granted_at);

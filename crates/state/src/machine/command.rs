@@ -123,6 +123,7 @@ impl Command {
             || models::has_settings(self)
             || self.binds_or_limits_approvals()
             || crate::dispatch::needs_level_5(self)
+            || crate::workers::needs_level_5(self)
         {
             return 5;
         }

@@ -263,7 +263,7 @@ commands! {
     }
     18 Workers workers {
         1 SetPolicy(command) "fleet.set_policy" 3 Always, Need::Role(Role::Admin),
-            command.policy.capabilities.iter().all(|it| crate::workers::Evidence::is_valid(it.min_evidence));
+            command.policy.capabilities.iter().all(crate::workers::TrustedCapability::is_known);
         2 OpenChallenge(command) "fleet.open_challenge" 3 Always, Need::Node(command.worker_id), NO_ENUMS;
         3 Attest(command) "fleet.attest" 3 Always, Need::Node(command.worker_id), NO_ENUMS;
         4 Quarantine(_) "fleet.quarantine" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
@@ -360,6 +360,9 @@ commands! {
         1 SetRetention(_) "journal.set_retention" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
         2 Trim(_) "journal.trim" 5 Never, Need::Replica, NO_ENUMS;
         3 RecordDenials(_) "journal.record_denials" 5 Never, Need::Replica, NO_ENUMS;
+        // Not deduplicated, because the stream's id identifies a repeated row.
+        4 OpenStream(_) "journal.open_stream" 5 Never, Need::Role(Role::Operator), NO_ENUMS;
+        5 CloseStream(_) "journal.close_stream" 5 Never, Need::Replica, NO_ENUMS;
     }
     28 Rollouts rollouts {
         1 Start(_) "rollouts.start" 5 Always, Need::Role(Role::Operator), NO_ENUMS;

@@ -71,6 +71,8 @@ fn start() -> runs::StartRun {
         ttl_ms: 3,
         timeout_ms: 4,
         min_evidence: Evidence::Hardware as i32,
+        min_isolation: 0,
+        prefer_local: false,
         labels: BTreeMap::from([(text("site"), text("lab"))]),
         policy_decision: None,
     }
@@ -188,6 +190,8 @@ fn run() -> Run {
             why: text("expired"),
         }],
         min_evidence: Evidence::Supervisor as i32,
+        min_isolation: 0,
+        prefer_local: false,
         labels: BTreeMap::from([(text("site"), text("lab"))]),
         usage: BTreeMap::from([(text("cpu_ms"), 7)]),
         sandbox: vec![text("landlock:7")],

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use palyra_state::runs::{Run, StartRun};
 use palyra_state::workers::{
     Attest, Attested, Challenge, ClaimedCapability, Cleanup, Drain, EgressBinding, Evidence, HardwareQuote,
-    Hold, Lapse, Lifecycle, OpenChallenge, Policy, Quarantine, Reap, Recheck, Refusal, Release, Reverify,
-    SetPolicy, Severity, Statement, Totals, TrustedCapability, TrustedKey, Violate, Worker,
+    Hold, Isolation, Lapse, Lifecycle, OpenChallenge, Policy, Quarantine, Reap, Recheck, Refusal, Release,
+    Reverify, SetPolicy, Severity, Statement, Totals, TrustedCapability, TrustedKey, Violate, Worker,
 };
 use palyra_state::{
     Accepted, Actor, Answer, Code, Command, Digest, Envelope, Reject, Reply, Seen, decode, reply, tables,
@@ -57,6 +58,8 @@ fn policy() -> Policy {
             name: text("echo"),
             authorities: vec![text("ops")],
             min_evidence: Evidence::Supervisor as i32,
+            min_isolation: 0,
+            tolerate_refusals: false,
         }],
         max_lease_ttl: 5,
         heartbeat_timeout: 6,
@@ -67,6 +70,8 @@ fn policy() -> Policy {
             public_key: bytes(91),
         }],
         max_attestation_life: 9,
+        wit_abi_min: String::new(),
+        wit_abi_max: String::new(),
     }
 }
 
@@ -91,6 +96,7 @@ pub(super) fn statement() -> Statement {
         capabilities: vec![ClaimedCapability {
             name: text("echo"),
             authority: text("ops"),
+            isolation: 0,
         }],
         sdk_protocol: 2,
         wit_abi: text("0.2.0"),
@@ -103,7 +109,27 @@ pub(super) fn statement() -> Statement {
             digests: bytes(96),
             signature: bytes(3),
         }),
+        local: false,
     }
+}
+
+/// Adds samples of the fields that feature level 5 introduced.
+fn isolation(all: &mut BTreeMap<String, Vec<u8>>) {
+    let (mut statement, mut policy) = (statement(), policy());
+    statement.local = true;
+    statement.capabilities[0].isolation = Isolation::Wasm as u32;
+    add(all, "record.worker_statement.isolation", &statement);
+    (policy.wit_abi_min, policy.wit_abi_max) = (text("0.2.0"), text("0.2.10"));
+    policy.capabilities[0].set_min_isolation(Isolation::Process);
+    policy.capabilities[0].tolerate_refusals = true;
+    add(all, "record.fleet_policy.isolation", &policy);
+    let (mut attested, mut start, mut run) = (Attested::default(), StartRun::default(), Run::default());
+    (attested.isolation, attested.local) = (vec![0, 2], true);
+    add(all, "record.worker_attested.isolation", &attested);
+    (start.min_isolation, start.prefer_local) = (2, true);
+    add(all, "record.approval_run.isolation", &start);
+    (run.min_isolation, run.prefer_local) = (2, true);
+    add(all, "record.run.isolation", &run);
 }
 
 pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
@@ -127,6 +153,8 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
             expires_at: 7,
             slots: 8,
             tools: vec![text("echo")],
+            isolation: Vec::new(),
+            local: false,
         }),
         challenge: Some(Challenge {
             nonce: digest("nonce"),
@@ -173,6 +201,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     };
     add(all, "record.fleet_totals", &totals);
     replies(all);
+    isolation(all);
 }
 
 /// Adds samples of the replies that are stored for deduplication.
@@ -292,6 +321,7 @@ pub(super) fn shapes(samples: &mut BTreeMap<String, Vec<u8>>) {
     let enums = [
         ("worker_lifecycle", numbers::<Lifecycle>()),
         ("worker_evidence", numbers::<Evidence>()),
+        ("worker_isolation", numbers::<Isolation>()),
         ("worker_severity", numbers::<Severity>()),
     ];
     samples.extend(enums.map(|(name, numbers)| (format!("enum.{name}"), numbers)));

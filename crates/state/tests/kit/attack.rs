@@ -138,6 +138,7 @@ fn capability(name: &str, min_evidence: Evidence) -> TrustedCapability {
         name: name.to_owned(),
         authorities: vec!["ops".to_owned()],
         min_evidence: min_evidence as i32,
+        ..Default::default()
     }
 }
 
@@ -169,6 +170,7 @@ fn claimed(name: &str, authority: &str) -> ClaimedCapability {
     ClaimedCapability {
         name: name.to_owned(),
         authority: authority.to_owned(),
+        ..Default::default()
     }
 }
 
@@ -199,6 +201,7 @@ pub fn honest(at: &Situation) -> Statement {
         expires_at: at.now + 6 * 3_600_000,
         slots: 2,
         quote: None,
+        ..Default::default()
     }
 }
 
@@ -250,6 +253,11 @@ fn change(at: &Situation, made: &mut Statement, step: &str) {
         "slots" => made.slots = number(),
         "sdk" => made.sdk_protocol = number(),
         "wit" => made.wit_abi = value.to_owned(),
+        "local" => made.local = true,
+        "isolation" => {
+            let tool = made.capabilities.iter_mut().find(|tool| tool.name == value);
+            tool.unwrap().isolation = other.parse().unwrap();
+        }
         "issued" => made.issued_at = moved(at.now, value),
         "expires" => made.expires_at = moved(at.now, value),
         "tools" => tools(made, value, other),
@@ -340,6 +348,8 @@ fn encode(made: &Statement, encoded: &mut Vec<u8>, step: &str) {
     match step.split(' ').nth(1).unwrap_or_default() {
         // Append the unknown field 40.
         "unknown-field" => encoded.extend_from_slice(&[0xc0, 0x02, 0x01]),
+        // Append field 17 with another wire type than `local` has.
+        "local-as-text" => encoded.extend_from_slice(&[0x8a, 0x01, 0x01, b'x']),
         // Repeat `slots`. A lenient decoder would use the last value.
         "field-twice" => encoded.extend_from_slice(&[0x78, 0x40]),
         "default" => encoded.extend_from_slice(&[0x78, 0x00]),

@@ -1,7 +1,8 @@
 //! Builds the worker's attestation statement. The caller signs it with the node's key.
 //!
 //! Invariants: the statement has the same digests that tool files are checked against before a run (see the `tools`
-//! module); it never claims an egress binding or a hardware quote that it does not include.
+//! module); it never claims an egress binding or a hardware quote that it does not include; it has the fields
+//! `isolation` and `local` only if the challenge allows them, because older replicas reject unknown fields.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use palyra_proto::worker::v1 as wire;
 use prost::Message;
 
 use crate::config::Config;
-use crate::tools::{Digests, Measured};
+use crate::lease::Shared;
+use crate::tools::Digests;
 use crate::{Error, Result};
 
 /// A signer that certifies the worker's digests, in the role of a TPM.
@@ -40,20 +42,19 @@ pub(crate) fn provider(config: &Config) -> Result<Option<Arc<Provider>>> {
 ///
 /// Errors: the quote provider fails.
 pub(crate) fn statement(
-    config: &Config,
-    measured: &Measured,
+    shared: &Shared,
     provider: Option<&Provider>,
-    worker_id: &str,
     challenge: &wire::Challenge,
     egress: Option<wire::EgressBinding>,
 ) -> Result<Vec<u8>> {
+    let (config, measured) = (&shared.config, shared.measured());
     let digests = &measured.digests;
     let quote = provider
         .map(|provider| quote(provider, digests, challenge))
         .transpose()?;
     let statement = wire::Statement {
         cluster_id: challenge.cluster_id.clone(),
-        worker_id: ulid_bytes(worker_id)?.to_vec().into(),
+        worker_id: ulid_bytes(&shared.device_id)?.to_vec().into(),
         nonce: challenge.nonce.clone(),
         image: digests.image.to_vec().into(),
         build: digests.build.to_vec().into(),
@@ -71,16 +72,20 @@ pub(crate) fn statement(
             .map(|tool| wire::ClaimedCapability {
                 name: tool.name.clone(),
                 authority: tool.authority.clone(),
-                ..Default::default()
+                isolation: if challenge.isolation {
+                    shared.claims.isolation(tool)
+                } else {
+                    0
+                },
             })
             .collect(),
         sdk_protocol: config.sdk_protocol,
-        wit_abi: config.wit_abi.clone(),
+        wit_abi: measured.wit_abi.clone(),
         issued_at_ms: challenge.now_ms,
         expires_at_ms: challenge.now_ms + challenge.max_life_ms,
         slots: config.slots,
         quote,
-        ..Default::default()
+        local: challenge.isolation && shared.claims.is_local(),
     };
     Ok(statement.encode_to_vec())
 }

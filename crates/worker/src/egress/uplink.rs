@@ -36,6 +36,11 @@ impl Uplink {
         }
     }
 
+    /// The replicas' addresses in the node's current credential. May block.
+    pub(crate) fn endpoints(&self) -> io::Result<Vec<String>> {
+        Ok((self.load)()?.endpoints.clone())
+    }
+
     /// Reloads the credential, to pick up a renewed certificate, new root CAs or new replicas.
     pub async fn reload(&self) -> io::Result<(Credential, Client)> {
         let load = Arc::clone(&self.load);

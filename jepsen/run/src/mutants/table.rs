@@ -466,6 +466,12 @@ const OWN: &[Mutant] = &[
         "A target whose job ended without a result counts as succeeded",
         &["rollout.true-state"],
     ),
+    sim(
+        ("P29", "isolation-ignored"),
+        "A run is leased to a worker with less isolation than it requires",
+        ("lease", "kill"),
+        &["lease.isolation"],
+    ),
 ];
 
 const REAL: &[Mutant] = &[

@@ -12,6 +12,7 @@ use palyra_state::labels::Selector;
 
 use crate::nouns::approval::require_binding;
 use crate::nouns::rollout::start::selector;
+use crate::nouns::run::placement::{self, Placement};
 use crate::nouns::run::terms::{labels, limits, params, scope};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -86,6 +87,8 @@ pub(crate) struct Create {
     /// worker that has all of these labels. Can be repeated
     #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
     labels: Vec<Selector>,
+    #[command(flatten)]
+    placement: Placement,
     /// Overwrite an existing schedule with this name
     #[arg(long)]
     replace: bool,
@@ -96,11 +99,17 @@ pub(crate) struct Create {
 impl Create {
     /// Creates the schedule, unless the cluster is too old to know one of its options.
     pub(super) async fn run(self, global: &Global, client: &Client) -> Result<ScheduleChange> {
+        if self.tool.is_none() {
+            self.placement.forbid()?;
+        }
         let request = self.request(global.request_id())?;
         if request.rollout.is_some() {
             require_binding(client, "a schedule with -l or --all").await?;
         } else if request.job.as_ref().is_some_and(|job| job.deliver_within_ms != 0) {
             require_binding(client, "--until").await?;
+        }
+        if let Some(run) = &request.run {
+            placement::check(client, run).await?;
         }
         Ok(client.create_schedule(request).await?)
     }
@@ -137,7 +146,7 @@ impl Create {
                 limits,
                 timeout_ms,
                 labels: labels(&self.labels)?,
-                ..Default::default()
+                ..self.placement.request()
             });
         } else if let Some(device_id) = self.node {
             if !self.labels.is_empty() {

@@ -54,6 +54,8 @@ pub(super) struct ScheduleView {
     effect: String,
     ttl_ms: u64,
     min_evidence: String,
+    min_isolation: String,
+    prefer_local: bool,
     labels: BTreeMap<String, String>,
     deliver_within_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "wire::nested")]
@@ -121,6 +123,8 @@ impl From<ScheduleInfo> for ScheduleView {
             effect: it.effect,
             ttl_ms: it.ttl_ms,
             min_evidence: it.min_evidence,
+            min_isolation: it.min_isolation,
+            prefer_local: it.prefer_local,
             labels: it.labels,
             deliver_within_ms: it.deliver_within_ms,
             rollout: it.rollout,
@@ -167,7 +171,7 @@ impl ScheduleView {
     }
 
     /// The settings of the schedule's job or run, as labelled lines. A setting with its default value is empty.
-    fn settings(&self) -> [(&'static str, String); 10] {
+    fn settings(&self) -> [(&'static str, String); 12] {
         let unless = |default: &str, text: String| if text == default { String::new() } else { text };
         let duration = |ms: u64| if ms == 0 { String::new() } else { span(ms) };
         let labels = self.labels.iter().map(|(name, value)| format!("{name}={value}"));
@@ -179,6 +183,16 @@ impl ScheduleView {
             ("effect", unless("once", self.effect.clone())),
             ("lease ttl", duration(self.ttl_ms)),
             ("evidence", self.min_evidence.clone()),
+            ("isolation", self.min_isolation.clone()),
+            (
+                "prefers",
+                if self.prefer_local {
+                    "a worker on a replica's machine"
+                } else {
+                    ""
+                }
+                .to_owned(),
+            ),
             ("labels", labels.collect::<Vec<_>>().join(",")),
             (
                 "scope",

@@ -9,6 +9,7 @@ use palyra_proto::run::v1::StartRequest;
 use palyra_proto::task::v1::{StartTaskRequest, TaskTool};
 
 use crate::extras::model::read_prompt;
+use crate::nouns::run::placement::{self, Placement};
 use crate::nouns::run::terms::{limits, params, scope};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -39,6 +40,8 @@ pub(crate) struct Start {
     /// A resource limit for the task's runs, as for `palyra run start`. Can be repeated
     #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, requires = "tools")]
     limits: Vec<(String, String)>,
+    #[command(flatten)]
+    placement: Placement,
     /// The project to charge the usage to. Needed only if you belong to several projects
     #[arg(long)]
     project: Option<String>,
@@ -78,6 +81,9 @@ fn with_schema(typed: &str) -> Result<(&str, TaskTool)> {
 impl Start {
     fn tools(&self) -> Result<Vec<TaskTool>> {
         let (mut all, timeout_ms) = (Vec::new(), self.step_timeout.map_or(0, millis));
+        if self.tools.is_empty() {
+            self.placement.forbid()?;
+        }
         for typed in &self.capabilities {
             let (name, tool) = with_schema(typed)?;
             let (node, capability) = name.rsplit_once([':', '/']).ok_or_else(|| {
@@ -104,7 +110,7 @@ impl Start {
                 tool: name.to_owned(),
                 scope: scope(&self.scope)?,
                 limits: limits(&self.limits)?,
-                ..Default::default()
+                ..self.placement.request()
             };
             all.push(TaskTool {
                 run: Some(run),
@@ -126,6 +132,9 @@ pub(super) async fn run(global: &Global, client: &Client, it: Start) -> Result {
         max_turns: it.max_turns,
         timeout_ms: millis(it.deadline),
     };
+    for run in request.tools.iter().filter_map(|tool| tool.run.as_ref()) {
+        placement::check(client, run).await?;
+    }
     let change = client.start_task(request).await?;
     if it.no_wait {
         return super::show(global, change.task, change.write.into());

@@ -10,6 +10,7 @@ use clap::Args;
 use palyra_client::{Client, new_ulid};
 use palyra_proto::approval::v1::CreateGrantRequest;
 use palyra_proto::run::v1::{RunInfo, StartRequest};
+use palyra_worker::config::Builtin;
 use tokio::time::Instant;
 
 use super::terms::Terms;
@@ -79,6 +80,10 @@ pub(crate) struct Start {
 /// Runs `palyra run start`.
 pub(crate) async fn run(global: &Global, client: &Client, ask: Start) -> Result {
     let (mut request, inputs) = ask.terms.request(&ask.tool)?;
+    // Only warn, because a worker may give this name to a tool of its own.
+    if ask.tool == Builtin::Fetch.name() && !request.limits.is_some_and(|limits| limits.network) {
+        note("warning: http.fetch cannot work without the network; add --limit network=true");
+    }
     let deadline = Duration::from_millis(request.timeout_ms);
     if deadline.is_zero() {
         request.timeout_ms = global.timeout.map_or(0, millis);
@@ -95,6 +100,7 @@ pub(crate) async fn run(global: &Global, client: &Client, ask: Start) -> Result 
             "name a directory; it is created if it is missing",
         ));
     }
+    super::placement::check(client, &request).await?;
     let until = Instant::now() + global.timeout.unwrap_or(WAIT.max(deadline));
     let run_id = grant(client, &ask, &request, until).await?;
     (request.request_id, request.run_id) = (global.request_id(), run_id.clone());

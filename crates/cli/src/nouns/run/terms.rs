@@ -9,6 +9,7 @@ use palyra_proto::run::v1::{Limits, StartRequest, WorkspaceScope};
 use palyra_state::labels::Selector;
 
 use super::files;
+use super::placement::Placement;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::input::read_input;
 use crate::shared::output::time::{millis, parse_limit};
@@ -55,6 +56,8 @@ pub(crate) struct Terms {
     /// Run only on a worker that has all of these labels, such as role=web,site=brno. Can be repeated
     #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
     labels: Vec<Selector>,
+    #[command(flatten)]
+    placement: Placement,
 }
 
 impl Terms {
@@ -70,7 +73,7 @@ impl Terms {
             max_attempts: self.attempts.unwrap_or(0),
             timeout_ms: self.deadline.map_or(0, millis),
             min_evidence: self.evidence.clone().unwrap_or_default(),
-            ..StartRequest::default()
+            ..self.placement.request()
         };
         let inputs = files::inputs(&self.inputs)?;
         request.inputs = files::manifest(&inputs);

@@ -55,6 +55,8 @@ view! {
         missing: Vec<String>,
         waits_for: String,
         min_evidence: String,
+        min_isolation: String,
+        prefer_local: bool,
         labels: BTreeMap<String, String> = info.labels.into_iter().collect(),
         usage: BTreeMap<String, u64> = info.usage.into_iter().collect(),
         sandbox: Vec<String>,
@@ -301,6 +303,16 @@ impl RunView {
                 self.limits.as_ref().map(LimitsView::to_text).unwrap_or_default(),
             ),
             ("evidence", self.min_evidence.clone()),
+            ("isolation", self.min_isolation.clone()),
+            (
+                "prefers",
+                if self.prefer_local {
+                    "a worker on a replica's machine"
+                } else {
+                    ""
+                }
+                .to_owned(),
+            ),
             ("labels", pairs(&self.labels)),
             ("usage", usage.join(", ")),
             ("held by", self.sandbox.join(" ")),

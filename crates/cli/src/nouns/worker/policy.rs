@@ -14,12 +14,13 @@ use palyra_proto::worker::v1::{
 };
 use serde::Serialize;
 
+use crate::nouns::run::placement;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, span};
 use crate::shared::output::{Format, Source, confirm, note, view};
-use file::{File, TEMPLATE, read, to_toml};
-pub(super) use file::{Measured, that_admits};
+use file::{File, read, to_toml};
+pub(super) use file::{Measured, TEMPLATE, parse, that_admits};
 
 /// The subcommands of `palyra worker policy`.
 #[derive(Debug, Subcommand)]
@@ -142,10 +143,17 @@ async fn show(global: &Global, client: &Client) -> Result {
 fn tools(policy: &FleetPolicy) -> Vec<String> {
     let rendered = |tool: &TrustedCapability| {
         let by = tool.authorities.join(" or ");
-        format!(
+        let mut line = format!(
             "{}: vouched for by {by}, minimum evidence {}",
             tool.name, tool.min_evidence
-        )
+        );
+        if !tool.min_isolation.is_empty() {
+            line.extend([", minimum isolation ", tool.min_isolation.as_str()]);
+        }
+        if tool.tolerate_refusals {
+            line.push_str(", tolerates egress refusals");
+        }
+        line
     };
     policy.capabilities.iter().map(rendered).collect()
 }
@@ -166,6 +174,10 @@ fn facts(policy: &FleetPolicy) -> Vec<(&'static str, String)> {
             .collect::<Vec<_>>()
             .join(", ")
     };
+    let mut wit_abis = policy.wit_abis.clone();
+    if !policy.wit_abi_min.is_empty() {
+        wit_abis.push(format!("{} to {}", policy.wit_abi_min, policy.wit_abi_max));
+    }
     let mut facts = vec![
         (
             "policy",
@@ -182,7 +194,7 @@ fn facts(policy: &FleetPolicy) -> Vec<(&'static str, String)> {
                 "SDK protocol {} to {}, WIT ABI {}",
                 policy.sdk_protocol_min,
                 policy.sdk_protocol_max,
-                policy.wit_abis.join(", ")
+                wit_abis.join(", ")
             ),
         ),
         (
@@ -225,8 +237,35 @@ fn bounds(policy: &FleetPolicy) -> [(&'static str, String); 3] {
     ]
 }
 
+/// Fails if the cluster is too old for a setting of the policy, which an older replica would drop. Warns if the policy
+/// requires more isolation for a tool than its workers claim.
+pub(super) async fn check_settings(client: &Client, policy: &FleetPolicy) -> Result {
+    let isolated = || {
+        policy
+            .capabilities
+            .iter()
+            .filter(|tool| !tool.min_isolation.is_empty())
+    };
+    let setting = if isolated().next().is_some() {
+        "min_isolation"
+    } else if policy.capabilities.iter().any(|tool| tool.tolerate_refusals) {
+        "tolerate_refusals"
+    } else if !policy.wit_abi_min.is_empty() || !policy.wit_abi_max.is_empty() {
+        "a range of WIT ABI versions"
+    } else {
+        return Ok(());
+    };
+    placement::require_level_5(client, &format!("{setting} in the worker policy")).await?;
+    let offered = placement::offers(client).await.unwrap_or_default();
+    for tool in isolated().filter(|tool| offered.iter().any(|it| it.name == tool.name)) {
+        placement::warn_unless_offered(&offered, &tool.name, &tool.min_isolation);
+    }
+    Ok(())
+}
+
 async fn set(global: &Global, client: &Client, ask: Set) -> Result {
     let policy = read(&ask.file)?;
+    check_settings(client, &policy).await?;
     let expected_version = match ask.expect_version {
         Some(version) => version,
         None => present(client).await?.0.version,

@@ -31,16 +31,19 @@ pub(crate) struct Run {
 }
 
 /// The options of `palyra worker warden`.
-#[derive(Debug, Clone, Copy, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct Warden {
     /// Run as the init process (PID 1) of the sandbox
     #[arg(long)]
     pub(crate) init: bool,
+    /// Run as this built-in tool, inside the sandbox
+    #[arg(long, value_name = "NAME", conflicts_with = "init")]
+    pub(crate) builtin: Option<String>,
 }
 
 /// The digests that a worker on this machine would attest.
 #[derive(Debug, Serialize)]
-struct DigestsView {
+pub(super) struct DigestsView {
     evidence: String,
     image: String,
     build: String,
@@ -63,7 +66,25 @@ fn digests(global: &Global, run: &Run) -> Result {
         Some(file) => palyra_worker::config::Config::read(file)?,
         None => palyra_node::worker::configuration(&DataDir::open(&run.node.dir())?, None)?,
     };
-    let digests = palyra_worker::tools::measure(&config)?.digests;
+    let (view, policy) = measure(&config)?;
+    if global.out().format == Format::Toml {
+        return global.out().write(&policy);
+    }
+    let facts = [
+        ("evidence", view.evidence.clone()),
+        ("image", view.image.clone()),
+        ("build", view.build.clone()),
+        ("artifact", view.artifact.clone()),
+        ("supervisor", view.supervisor.clone()),
+        ("tools", view.tools.join(" ")),
+    ];
+    global.out().plain(&view, &table::facts(&facts))
+}
+
+/// Measures the worker. Returns its digests, and the text of a policy that admits it.
+pub(super) fn measure(config: &palyra_worker::config::Config) -> Result<(DigestsView, String)> {
+    let measured = palyra_worker::tools::measure(config)?;
+    let digests = measured.digests;
     let level = match config.evidence {
         palyra_worker::config::Level::SelfReported => "self-reported",
         palyra_worker::config::Level::Supervisor => "supervisor",
@@ -81,31 +102,16 @@ fn digests(global: &Global, run: &Run) -> Result {
             .map(|tool| format!("{}@{}", tool.name, tool.authority))
             .collect(),
     };
-    if global.out().format == Format::Toml {
-        let names = |tool: &'_ palyra_worker::config::Tool| (tool.name.clone(), tool.authority.clone());
-        let tools: Vec<(String, String)> = config.tools.iter().map(names).collect();
-        return global.out().write(&policy::that_admits(&policy::Measured {
-            image: &view.image,
-            build: &view.build,
-            artifact: &view.artifact,
-            supervisor: &view.supervisor,
-            evidence: &view.evidence,
-            tools: tools
-                .iter()
-                .map(|(name, by)| (name.as_str(), by.as_str()))
-                .collect(),
-            sdk_protocol: config.sdk_protocol,
-            wit_abi: &config.wit_abi,
-            slots: config.slots,
-        })?);
-    }
-    let facts = [
-        ("evidence", view.evidence.clone()),
-        ("image", view.image.clone()),
-        ("build", view.build.clone()),
-        ("artifact", view.artifact.clone()),
-        ("supervisor", view.supervisor.clone()),
-        ("tools", view.tools.join(" ")),
-    ];
-    global.out().plain(&view, &table::facts(&facts))
+    let policy = policy::that_admits(&policy::Measured {
+        image: &view.image,
+        build: &view.build,
+        artifact: &view.artifact,
+        supervisor: &view.supervisor,
+        evidence: &view.evidence,
+        tools: &config.tools,
+        sdk_protocol: config.sdk_protocol,
+        wit_abi: &measured.wit_abi,
+        slots: config.slots,
+    })?;
+    Ok((view, policy))
 }

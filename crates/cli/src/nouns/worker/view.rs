@@ -68,12 +68,14 @@ view! {
         pub(crate) policy_version: u64,
         hardware_provider: String,
         index: u64,
+        local: bool,
     }
 }
 
 view! {
     #[derive(Debug, Clone, Serialize)]
     struct CapabilityView from claimed: ClaimedCapability {
+        isolation: &'static str = crate::nouns::run::placement::claimed(&claimed),
         name: String,
         authority: String,
     }
@@ -128,7 +130,13 @@ impl AttestationView {
         let tools: Vec<String> = self
             .capabilities
             .iter()
-            .map(|tool| format!("{} (vouched for by {})", tool.name, tool.authority))
+            .map(|tool| match tool.isolation {
+                "" => format!("{} (vouched for by {})", tool.name, tool.authority),
+                level => format!(
+                    "{} (vouched for by {}), isolation {level}",
+                    tool.name, tool.authority
+                ),
+            })
             .collect();
         vec![
             ("evidence", worth(&self.evidence, &self.hardware_provider)),
@@ -138,6 +146,15 @@ impl AttestationView {
             ("supervisor", self.supervisor.clone()),
             ("egress", self.egress_proxy.clone()),
             ("tools", tools.join("\n")),
+            (
+                "local",
+                if self.local {
+                    "yes, on a replica's machine"
+                } else {
+                    ""
+                }
+                .to_owned(),
+            ),
             (
                 "versions",
                 format!("SDK protocol {}, WIT ABI {}", self.sdk_protocol, self.wit_abi),
@@ -209,6 +226,9 @@ impl WorkerView {
         let id = self.called();
         match self.lifecycle.as_str() {
             "failed" => format!("inspect the machine, then: palyra worker cleanup {id}"),
+            "quarantined" if self.lifecycle_reason == "digest_drift" => {
+                format!("if you expected its software to change: palyra worker upgrade {id}")
+            }
             "quarantined" => format!("after fixing the cause: palyra worker reverify {id} --reason ..."),
             "draining" if self.drain.is_none() => format!("palyra node uncordon {id}"),
             "draining" => format!("palyra worker release {id}"),
@@ -308,6 +328,11 @@ impl Record for WorkerView {
         }),
         column("ID").cell(|row, _| row.id.clone()),
         wide("EVIDENCE").cell(|row, _| row.evidence.clone()),
+        wide("ISOLATION").cell(|row, _| {
+            let tools = row.attestation.iter().flat_map(|it| &it.capabilities);
+            let claims = tools.filter(|tool| !tool.isolation.is_empty());
+            Vec::from_iter(claims.map(|tool| format!("{}={}", tool.name, tool.isolation))).join(",")
+        }),
         wide("GOOD UNTIL").cell(|row, now| {
             row.attestation
                 .as_ref()

@@ -45,8 +45,8 @@ pub(crate) struct Health {
 /// A cause and its remedy.
 type Problem = (String, String);
 
-/// What a run requires of a worker: the tool, labels and minimum attestation evidence.
-type Needs = (String, BTreeMap<String, String>, i32);
+/// What a run requires of a worker: the tool, labels, and minimum evidence and isolation.
+type Needs = (String, BTreeMap<String, String>, [i32; 2]);
 
 /// Checks schedules against one view.
 pub(crate) struct Checker<'a> {
@@ -211,7 +211,14 @@ impl Checker<'_> {
             " with its labels"
         };
         self.usable_workers(run).is_empty().then(|| {
-            let problem = format!("no usable worker{fits} offers the tool {tool}");
+            let mut problem = format!("no usable worker{fits} offers the tool {tool}");
+            match workers::min_isolation(self.view, tool)
+                .max(run.min_isolation())
+                .as_str()
+            {
+                "" => {}
+                level => problem.extend([" with the isolation ", level]),
+            }
             (problem, "palyra worker ls".to_owned())
         })
     }
@@ -219,11 +226,19 @@ impl Checker<'_> {
     /// Returns up to two workers that could execute the run, including ones that are busy or reconnecting.
     fn usable_workers(&mut self, run: &StartRun) -> &[Id] {
         let view = self.view;
-        let needs = (run.tool.clone(), run.labels.clone(), run.min_evidence);
+        let needs = (
+            run.tool.clone(),
+            run.labels.clone(),
+            [run.min_evidence, run.min_isolation],
+        );
         self.workers.entry(needs).or_insert_with(|| {
             let least = workers::min_evidence(view, &run.tool).max(Some(run.min_evidence()));
-            let offers =
-                |it: &workers::Attested| it.tools.contains(&run.tool) && Some(it.evidence()) >= least;
+            let isolation = workers::min_isolation(view, &run.tool).max(run.min_isolation());
+            let offers = |it: &workers::Attested| {
+                it.tools.contains(&run.tool)
+                    && Some(it.evidence()) >= least
+                    && it.isolation_of(&run.tool) >= isolation
+            };
             let has_labels = |id: &Id| nodes::has_labels(view, *id, &run.labels);
             [Lifecycle::Available, Lifecycle::Busy, Lifecycle::Degraded]
                 .into_iter()

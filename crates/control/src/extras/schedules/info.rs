@@ -149,6 +149,8 @@ fn target_info(view: &dyn Read, target: &Target) -> wire::ScheduleInfo {
             effect: run.effect().as_str().to_owned(),
             ttl_ms: run.ttl_ms,
             min_evidence: run.min_evidence().as_str().to_owned(),
+            min_isolation: run.min_isolation().as_str().to_owned(),
+            prefer_local: run.prefer_local,
             labels: run.labels.clone(),
             ..wire::ScheduleInfo::default()
         },

@@ -32,7 +32,7 @@ pub struct GrantScope {
     /// Digest of the resource limits.
     #[prost(message, required, tag = "5")]
     pub limits: Digest,
-    /// Digest of the worker selection: the required labels and minimum attestation level.
+    /// Digest of the worker selection: labels, minimum evidence and isolation, and the preference for a local worker.
     #[prost(message, required, tag = "6")]
     pub worker: Digest,
     /// Digest of the run's effect (`once` or idempotent) and maximum number of attempts.
@@ -60,6 +60,8 @@ impl GrantScope {
         let worker = StartRun {
             labels: run.labels.clone(),
             min_evidence: run.min_evidence,
+            min_isolation: run.min_isolation,
+            prefer_local: run.prefer_local,
             ..StartRun::default()
         };
         let attempts = StartRun {
@@ -99,7 +101,7 @@ impl GrantScope {
             ("network", self.network != asked.network),
             ("scope", self.scope != asked.scope),
             ("limits", self.limits != asked.limits),
-            ("labels or evidence", self.worker != asked.worker),
+            ("worker requirements", self.worker != asked.worker),
             ("effect or attempts", self.attempts != asked.attempts),
             ("deadline", self.timeout_ms < asked.timeout_ms),
         ];

@@ -23,9 +23,15 @@ pub fn terms(run: &StartRun) -> Vec<(&'static str, String)> {
             format!("{} ({})", run.attempts(), run.effect().as_str()),
         ),
         ("evidence", evidence.to_owned()),
-        ("workspace", scope_text(&run.scope.clone().unwrap_or_default())),
-        ("labels", quoted_list(labels)),
     ];
+    if run.min_isolation != 0 {
+        terms.push(("isolation", run.min_isolation().as_str().to_owned()));
+    }
+    if run.prefer_local {
+        terms.push(("prefers", "a worker on a replica's machine".to_owned()));
+    }
+    terms.push(("workspace", scope_text(&run.scope.clone().unwrap_or_default())));
+    terms.push(("labels", quoted_list(labels)));
     let files = run.inputs.as_ref().map_or(&[][..], |inputs| &inputs.entries);
     if files.is_empty() {
         terms.push(("input", "none".to_owned()));

@@ -133,6 +133,7 @@ pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -
     crate::shares::count_existing(txn);
     if before < 5 {
         rights::adopt(txn);
+        crate::workers::ask_for_claims(txn);
     }
     let new = Replica {
         id,
@@ -528,6 +529,7 @@ fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, 
     if before < 5 && after >= 5 {
         crate::shares::count_existing(txn);
         rights::adopt(txn);
+        crate::workers::ask_for_claims(txn);
     }
     Ok(Reply::done())
 }

@@ -202,7 +202,9 @@ fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
     let is_free = workers::worker(txn, before.worker_id).is_some_and(|worker| worker.quarantine.is_none());
     // If a quarantine ended this lease, a late report must not quarantine the worker again after its release.
     let is_late = is_free && before.end_reason() != runs::EndReason::Quarantined;
-    let quarantines = command.counts && (before.is_live() || is_late);
+    // The proxy may be older than the policy's setting, so its `counts` is not final.
+    let counts = command.counts && !workers::tolerates_refusals(txn, &run.tool);
+    let quarantines = counts && (before.is_live() || is_late);
     if !quarantines && before.refusals >= REFUSALS {
         return Ok(());
     }
@@ -226,7 +228,7 @@ fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
             ("code", code),
             ("rule", rule),
             ("cause", cause),
-            ("quarantined", command.counts.to_string()),
+            ("quarantined", counts.to_string()),
         ],
     );
     if quarantines && lease.is_live() {

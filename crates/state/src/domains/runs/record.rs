@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::dispatch::{Effect, Failure};
 use crate::ids::{Digest, Id};
-use crate::workers::Evidence;
+use crate::workers::{Evidence, Isolation};
 
 /// The state of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
@@ -278,6 +278,13 @@ pub struct Run {
     /// The principal, if the run was accepted under an access policy. Each worker then needs a permit for the run.
     #[prost(message, optional, boxed, tag = "35")]
     pub principal: Option<Box<crate::policy::Principal>>,
+    /// The minimum isolation that the worker must claim for the tool. The policy's minimum also applies. From feature
+    /// level 5.
+    #[prost(enumeration = "Isolation", tag = "36")]
+    pub min_isolation: i32,
+    /// Whether to prefer a worker on a replica's machine. From feature level 5.
+    #[prost(bool, tag = "37")]
+    pub prefer_local: bool,
     /// The secrets that the run's grant allows.
     #[prost(message, repeated, tag = "50")]
     pub secrets: Vec<crate::vault::Usage>,

@@ -13,7 +13,7 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::tables::{self, Key as _, Text};
 use crate::txn::Txn;
-use crate::workers::{self, Evidence, Worker};
+use crate::workers::{self, Evidence, Isolation, Worker};
 use crate::{limits, nodes, policy};
 
 /// The length of a queue key without the tool name: the requirements hash, the log index and the run id.
@@ -28,27 +28,40 @@ pub(super) fn order_of(key: &[u8]) -> (u64, Id) {
     (order, key.get(16..).and_then(Id::from_slice).unwrap_or(Id::ZERO))
 }
 
-/// Leases a queued run to the first worker that fits, if there is one.
+/// Leases a queued run to the first worker that fits, if there is one. With `prefer_local`, local workers come first.
 pub(super) fn place(txn: &mut Txn<'_>, run_id: Id) {
     let Some(found) = run(txn, run_id).filter(|run| run.state() == RunState::Queued) else {
         return;
     };
-    let is_fit =
-        |id: &Id| workers::worker(txn, *id).is_some_and(|worker| fits(txn, txn.now, &worker, &found));
-    let candidates = candidates(txn, &found);
-    if let Some(worker_id) = candidates.into_iter().find(is_fit) {
+    if let Some(worker_id) = choose(txn, txn.now, &found) {
         give(txn, &found, worker_id);
     }
 }
 
-/// The candidate workers for a run, best first. A run with labels gets more candidates, as most may not match.
-fn candidates(r: &dyn Read, found: &Run) -> Vec<Id> {
-    let limit = if found.labels.is_empty() {
-        limits::SELECTION
-    } else {
-        limits::SELECTION_LABELS
+/// The best worker that fits a run. More workers are examined if the run or the policy is selective, as most may not
+/// match.
+fn choose(r: &dyn Read, now: u64, found: &Run) -> Option<Id> {
+    let best_of = |limit| {
+        let mut best = None;
+        let candidates = workers::candidates(r, &found.tool, limit);
+        for worker in candidates.into_iter().filter_map(|id| workers::worker(r, id)) {
+            let is_preferred = !found.prefer_local || worker.attested.as_ref().is_some_and(|it| it.local);
+            if (is_preferred || best.is_none()) && fits(r, now, &worker, found) {
+                best = Some(worker.id);
+                if is_preferred {
+                    break;
+                }
+            }
+        }
+        best
     };
-    workers::candidates(r, &found.tool, limit)
+    if !found.labels.is_empty() || found.min_isolation != 0 || found.prefer_local {
+        return best_of(limits::SELECTION_LABELS);
+    }
+    best_of(limits::SELECTION).or_else(|| {
+        let is_selective = workers::min_isolation(r, &found.tool) != Isolation::None;
+        is_selective.then(|| best_of(limits::SELECTION_LABELS)).flatten()
+    })
 }
 
 /// Leases queued runs to a worker, oldest first, until it has no free slot.
@@ -64,9 +77,9 @@ pub(crate) fn fill(txn: &mut Txn<'_>, worker_id: Id) {
 
 /// The oldest queued run that this worker may be given at `now`.
 ///
-/// Runs with the same requirements (tool, evidence, labels, principal) form one queue, and only its head is examined.
-/// At most [`limits::SELECTION`] queues are examined per tool. If there are more, the starting point changes with each
-/// entry, so that no queue starves.
+/// Runs with the same requirements (tool, evidence, isolation, labels, principal) form one queue, and only its head is
+/// examined. At most [`limits::SELECTION`] queues are examined per tool. If there are more, the starting point changes
+/// with each entry, so that no queue starves.
 pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
     let tools = &worker.attested.as_ref()?.tools;
     let mut best: Option<Run> = None;
@@ -144,7 +157,10 @@ pub(crate) fn fits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool
 /// Whether a worker could be given this run at `now`, ignoring the access policy.
 #[must_use]
 pub fn suits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool {
-    workers::may_take(r, now, worker, &found.tool, found.min_evidence())
+    let is_isolated = |it: &workers::Attested| it.isolation_of(&found.tool) >= found.min_isolation();
+    // Deliberate bug for the fault harness: a run falls back to a worker with less isolation.
+    (worker.attested.as_ref().is_some_and(is_isolated) || palyra_fault::planted("isolation-ignored"))
+        && workers::may_take(r, now, worker, &found.tool, found.min_evidence())
         && nodes::has_labels(r, worker.id, &found.labels)
 }
 

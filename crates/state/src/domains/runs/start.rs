@@ -171,6 +171,8 @@ fn opened(txn: &Txn<'_>, command: &StartRun) -> Result<Run, Reject> {
         scope: command.scope.clone(),
         limits: command.limits,
         min_evidence: command.min_evidence,
+        min_isolation: command.min_isolation,
+        prefer_local: command.prefer_local,
         labels: command.labels.clone(),
         order: txn.index,
         params_size: command.params.len() as u32,

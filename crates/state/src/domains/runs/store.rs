@@ -35,11 +35,16 @@ impl Run {
 /// An 8-byte hash of the run's worker requirements other than the tool; 0 if it has none. Runs with the same tool and
 /// hash share a queue.
 fn demand(run: &Run) -> u64 {
-    if run.labels.is_empty() && run.min_evidence == 0 && run.principal.is_none() {
+    let has_placement = run.min_isolation != 0 || run.prefer_local;
+    if run.labels.is_empty() && run.min_evidence == 0 && run.principal.is_none() && !has_placement {
         return 0;
     }
     let mut text = Vec::new();
     text.extend_from_slice(&run.min_evidence.to_be_bytes());
+    if has_placement {
+        // No label starts with 0xFF, which is not UTF-8.
+        text.extend([0xFF, run.min_isolation as u8, u8::from(run.prefer_local)]);
+    }
     for (name, value) in &run.labels {
         text.extend_from_slice(name.as_bytes());
         text.push(0);

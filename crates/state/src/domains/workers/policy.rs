@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::{Evidence, verify};
+use super::{Evidence, Isolation, verify};
 use crate::ids::Digest;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
@@ -71,6 +71,12 @@ pub struct Policy {
     /// The maximum lifetime of a statement, in milliseconds.
     #[prost(uint64, tag = "19")]
     pub max_attestation_life: u64,
+    /// The lowest version of a range of WIT ABIs that are allowed in addition to `wit_abis`. From feature level 5.
+    #[prost(string, tag = "20")]
+    pub wit_abi_min: String,
+    /// The highest version of that range, inclusive. Both ends are set, or neither.
+    #[prost(string, tag = "21")]
+    pub wit_abi_max: String,
 }
 
 /// A named public key whose signatures are trusted.
@@ -96,9 +102,40 @@ pub struct TrustedCapability {
     /// The minimum evidence level that a worker needs to run the tool.
     #[prost(enumeration = "Evidence", tag = "3")]
     pub min_evidence: i32,
+    /// The minimum isolation that a worker must claim to get runs of the tool. From feature level 5.
+    #[prost(enumeration = "Isolation", tag = "4")]
+    pub min_isolation: i32,
+    /// Whether a refused egress request neither fails the run nor quarantines the worker. From feature level 5.
+    #[prost(bool, tag = "5")]
+    pub tolerate_refusals: bool,
+}
+
+impl TrustedCapability {
+    /// Whether this version knows every enum value in the entry.
+    pub(crate) fn is_known(&self) -> bool {
+        Evidence::is_valid(self.min_evidence) && Isolation::is_valid(self.min_isolation)
+    }
+}
+
+/// Parses a version of exactly three numbers. A pre-release, such as `0.3.0-rc`, is in no range.
+fn version(text: &str) -> Option<[u32; 3]> {
+    let is_plain = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+    let mut parts = text
+        .split('.')
+        .map(|part| part.parse().ok().filter(|_| is_plain(part)));
+    let numbers = [parts.next()??, parts.next()??, parts.next()??];
+    (parts.next().is_none() && text.len() <= limits::SHORT_NAME_MAX).then_some(numbers)
 }
 
 impl Policy {
+    /// Whether this version of the WIT ABI is listed, or lies in the policy's range.
+    #[must_use]
+    pub fn allows_wit_abi(&self, abi: &str) -> bool {
+        let in_range =
+            || Some((version(&self.wit_abi_min)?..=version(&self.wit_abi_max)?).contains(&version(abi)?));
+        self.wit_abis.iter().any(|listed| listed == abi) || in_range() == Some(true)
+    }
+
     /// The policy's entry for this tool, if the tool is trusted.
     #[must_use]
     pub fn capability(&self, name: &str) -> Option<&TrustedCapability> {
@@ -188,7 +225,13 @@ fn entries(policy: &Policy) -> Vec<(String, String, String)> {
     all.extend(keys("hardware_providers", &policy.hardware_providers));
     for trusted in &policy.capabilities {
         let evidence = trusted.min_evidence().as_str();
-        let value = format!("{} by {}", evidence, trusted.authorities.join(" "));
+        let mut value = format!("{} by {}", evidence, trusted.authorities.join(" "));
+        if trusted.min_isolation() != Isolation::None {
+            value.extend([", isolation ", trusted.min_isolation().as_str()]);
+        }
+        if trusted.tolerate_refusals {
+            value.push_str(", tolerates refusals");
+        }
         all.push(named("capabilities", &trusted.name, value));
     }
     for (field, value) in [
@@ -200,6 +243,8 @@ fn entries(policy: &Policy) -> Vec<(String, String, String)> {
         ("max_workers", policy.max_workers.to_string()),
         ("leases_per_worker", policy.leases_per_worker.to_string()),
         ("max_attestation_life_ms", policy.max_attestation_life.to_string()),
+        ("wit_abi_min", policy.wit_abi_min.clone()),
+        ("wit_abi_max", policy.wit_abi_max.clone()),
     ] {
         if !value.is_empty() {
             all.push((field.to_owned(), field.to_owned(), value));
@@ -252,6 +297,7 @@ pub fn normal(r: &dyn Read, asked: &Policy) -> Result<Policy, Reject> {
     check_required(r, &policy)?;
     check_capabilities(&policy)?;
     check_ranges(&policy)?;
+    check_wit_range(&policy)?;
     Ok(policy)
 }
 
@@ -365,6 +411,27 @@ fn check_capabilities(policy: &Policy) -> Result<(), Reject> {
         if trusted.min_evidence() == Evidence::None {
             return Err(bad(&format!("tool {name} has no least evidence")));
         }
+    }
+    Ok(())
+}
+
+fn check_wit_range(policy: &Policy) -> Result<(), Reject> {
+    let (min, max) = (&policy.wit_abi_min, &policy.wit_abi_max);
+    match (min.is_empty(), max.is_empty()) {
+        (true, true) => return Ok(()),
+        (false, false) => {}
+        _ => return Err(bad("wit_abi_min and wit_abi_max must be set together")),
+    }
+    let end = |field: &str, text: &str| {
+        version(text).ok_or_else(|| {
+            let text = check::quoted(text);
+            bad(&format!(
+                "{field} is {text}; it must be three numbers, such as 0.2.0"
+            ))
+        })
+    };
+    if end("wit_abi_min", min)? > end("wit_abi_max", max)? {
+        return Err(bad(&format!("wit_abi_min {min} is above wit_abi_max {max}")));
     }
     Ok(())
 }

@@ -8,8 +8,8 @@ use super::events::{change, ensure};
 use super::policy::{self, Change};
 use super::store::{policy as present, policy_version, worker};
 use super::{
-    Action, Attest, Attested, Challenge, Cleanup, Drain, Hold, OpenChallenge, Policy, Quarantine, Refusal,
-    Release, Reverify, SetPolicy, Severity, Statement, Violate, Worker, sweeps, verify,
+    Action, Attest, Attested, Challenge, Cleanup, Drain, Hold, Isolation, OpenChallenge, Policy, Quarantine,
+    Refusal, Release, Reverify, SetPolicy, Severity, Statement, Violate, Worker, sweeps, verify,
 };
 use crate::ids::Id;
 use crate::read::Read;
@@ -166,7 +166,7 @@ fn attest(txn: &mut Txn<'_>, command: &Attest) -> Result<Reply, Reject> {
     check_heard(&known)?;
     let Some(challenge) = known.challenge else {
         // Record a replayed statement in the journal. Any other statement without a challenge is just rejected.
-        let replayed = |nonce: &_| verify::is_over(&command.statement, *nonce);
+        let replayed = |nonce: &_| verify::is_over(txn, &command.statement, *nonce);
         if known.last_nonce.as_ref().is_some_and(replayed) {
             return Ok(refuse(txn, &known, Reject::new(Code::StatementReplayed, [&id])));
         }
@@ -191,6 +191,8 @@ fn admit(txn: &mut Txn<'_>, known: &Worker, command: &Attest, passed: verify::Pa
         expires_at: passed.expires_at,
         slots: passed.slots,
         tools: passed.tools,
+        isolation: passed.isolation,
+        local: passed.local,
     };
     say_attested(txn, id, &attested);
     if let Some(hold) = &known.quarantine {
@@ -228,6 +230,11 @@ fn say_attested(txn: &mut Txn<'_>, id: Id, attested: &Attested) {
     let statement = Statement::decode(attested.statement.clone()).unwrap_or_default();
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let egress = statement.egress.as_ref().map(|egress| egress.proxy.clone());
+    let claim = |tool: &String| match attested.isolation_of(tool) {
+        Isolation::None => None,
+        level => Some(format!("{tool}={}", level.as_str())),
+    };
+    let claims: Vec<String> = attested.tools.iter().filter_map(claim).collect();
     txn.emit(
         "worker.attested",
         id,
@@ -242,6 +249,8 @@ fn say_attested(txn: &mut Txn<'_>, id: Id, attested: &Attested) {
             ("artifact", hex(&statement.artifact)),
             ("supervisor", hex(&statement.supervisor)),
             ("egress", egress.unwrap_or_default()),
+            ("isolation", claims.join(" ")),
+            ("local", if attested.local { "true" } else { "" }.to_owned()),
         ],
     );
 }

@@ -61,6 +61,66 @@ pub struct Statement {
     /// A hardware provider's signed confirmation of the digests.
     #[prost(message, optional, tag = "16")]
     pub quote: Option<HardwareQuote>,
+    /// Whether the worker runs on a replica's machine. From feature level 5.
+    #[prost(bool, tag = "17")]
+    pub local: bool,
+}
+
+impl Statement {
+    /// Decodes a statement as the cluster's feature level defines it. Below level 5 the newer fields are skipped,
+    /// whatever their wire type, exactly as an older replica skips them.
+    pub(super) fn decode_at(has_level_5: bool, encoded: &Bytes) -> Option<Statement> {
+        if has_level_5 {
+            return Statement::decode(encoded.clone()).ok();
+        }
+        let known = Level4::decode(encoded.clone()).ok()?.encode_to_vec();
+        Statement::decode(Bytes::from(known)).ok()
+    }
+}
+
+/// The fields of a [`Statement`] up to feature level 4. This definition must not change.
+#[derive(prost::Message)]
+struct Level4 {
+    #[prost(bytes = "bytes", tag = "1")]
+    cluster_id: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    worker_id: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    nonce: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    image: Bytes,
+    #[prost(bytes = "bytes", tag = "5")]
+    build: Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    artifact: Bytes,
+    #[prost(bytes = "bytes", tag = "7")]
+    supervisor: Bytes,
+    #[prost(uint32, tag = "8")]
+    evidence: u32,
+    #[prost(message, optional, tag = "9")]
+    egress: Option<EgressBinding>,
+    #[prost(message, repeated, tag = "10")]
+    capabilities: Vec<Level4Capability>,
+    #[prost(uint32, tag = "11")]
+    sdk_protocol: u32,
+    #[prost(string, tag = "12")]
+    wit_abi: String,
+    #[prost(uint64, tag = "13")]
+    issued_at: u64,
+    #[prost(uint64, tag = "14")]
+    expires_at: u64,
+    #[prost(uint32, tag = "15")]
+    slots: u32,
+    #[prost(message, optional, tag = "16")]
+    quote: Option<HardwareQuote>,
+}
+
+#[derive(prost::Message)]
+struct Level4Capability {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    authority: String,
 }
 
 /// A tool that the worker offers.
@@ -72,6 +132,9 @@ pub struct ClaimedCapability {
     /// The name of the authority that endorses the tool.
     #[prost(string, tag = "2")]
     pub authority: String,
+    /// The number of the [`super::Isolation`] that the worker guarantees for the tool. From feature level 5.
+    #[prost(uint32, tag = "3")]
+    pub isolation: u32,
 }
 
 /// An egress proxy's signed statement that one worker's traffic goes through it.

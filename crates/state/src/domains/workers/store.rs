@@ -119,8 +119,8 @@ pub fn candidates(r: &dyn Read, tool: &str, limit: usize) -> Vec<Id> {
 }
 
 /// Whether a worker may be given this tool at `now`. It must be available, and its statement must be valid under the
-/// current policy, list the tool, and meet both the policy's evidence level and `min_evidence`. Pass `Txn::now` as
-/// `now` inside an entry, and `crate::clock` outside.
+/// current policy, list the tool, meet the policy's minimums for the tool, and prove `min_evidence`. Pass `Txn::now`
+/// as `now` inside an entry, and `crate::clock` outside.
 #[must_use]
 pub fn may_take(r: &dyn Read, now: u64, worker: &Worker, tool: &str, min_evidence: Evidence) -> bool {
     let Some(policy) = policy(r) else { return false };
@@ -135,6 +135,7 @@ pub fn may_take(r: &dyn Read, now: u64, worker: &Worker, tool: &str, min_evidenc
         && session
             .is_some_and(|session| session.epoch == worker.reconciled_epoch && session.transport != "poll")
         && attested.tools.iter().any(|offered| offered == tool)
+        && attested.isolation_of(tool) >= trusted.min_isolation()
         && attested.evidence()
             >= trusted
                 .min_evidence()

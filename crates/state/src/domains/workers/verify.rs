@@ -6,6 +6,7 @@
 //! somebody used the worker's session. Invariants: an unproven evidence level is rejected, never downgraded; an empty
 //! allowlist allows nothing.
 
+use bytes::Bytes;
 use p256::ecdsa::signature::Verifier as _;
 use p256::ecdsa::{Signature, VerifyingKey};
 use p256::pkcs8::DecodePublicKey as _;
@@ -13,7 +14,9 @@ use prost::Message as _;
 
 use super::statement::{EGRESS_LABEL, QUOTE_LABEL, STATEMENT_LABEL};
 use super::store::{policy, totals};
-use super::{Attest, Challenge, EgressBinding, Evidence, HardwareQuote, Policy, Severity, Statement, Worker};
+use super::{
+    Attest, Challenge, EgressBinding, Evidence, HardwareQuote, Isolation, Policy, Severity, Statement, Worker,
+};
 use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
@@ -26,6 +29,8 @@ pub(super) struct Passed {
     pub(super) expires_at: u64,
     pub(super) slots: u32,
     pub(super) tools: Vec<String>,
+    pub(super) isolation: Vec<i32>,
+    pub(super) local: bool,
 }
 
 /// The severity of a statement rejected with this code.
@@ -87,9 +92,11 @@ pub(super) fn is_key(bytes: &[u8]) -> bool {
 }
 
 /// Whether the encoded statement decodes and contains this nonce.
-pub(super) fn is_over(encoded: &[u8], nonce: Digest) -> bool {
+pub(super) fn is_over(r: &dyn Read, encoded: &Bytes, nonce: Digest) -> bool {
     let small = encoded.len() <= limits::STATEMENT_MAX;
-    small && Statement::decode(encoded).is_ok_and(|statement| statement.nonce[..] == nonce.to_bytes())
+    small
+        && Statement::decode_at(cluster::has_level_5(r), encoded)
+            .is_some_and(|statement| statement.nonce[..] == nonce.to_bytes())
 }
 
 /// Verifies a statement against the open challenge and the current policy.
@@ -104,7 +111,7 @@ pub(super) fn judge(
         return Err(Reject::new(Code::NoPolicy, [&id]));
     };
     let policy = crate::egress::with_proxy_keys(txn, policy);
-    let statement = read(id, command)?;
+    let statement = read(txn, id, command)?;
     names_us(txn, id, &statement)?;
     is_over_the_challenge(txn.now, worker, challenge, command.epoch, &statement)?;
     is_signed(txn, id, command)?;
@@ -125,7 +132,7 @@ pub(super) fn judge(
 }
 
 /// Decodes the statement, and checks that its encoding is canonical.
-fn read(id: Id, command: &Attest) -> Result<Statement, Reject> {
+fn read(r: &dyn Read, id: Id, command: &Attest) -> Result<Statement, Reject> {
     let bad = |cause: &str| Reject::new(Code::StatementMalformed, [&id, &cause]);
     let size = command.statement.len();
     if size > limits::STATEMENT_MAX {
@@ -137,7 +144,7 @@ fn read(id: Id, command: &Attest) -> Result<Statement, Reject> {
     if command.public_key.len() > limits::KEY_MAX || command.signature.len() > limits::KEY_MAX {
         return Err(bad("its key or its signature is too large"));
     }
-    let Ok(statement) = Statement::decode(command.statement.clone()) else {
+    let Some(statement) = Statement::decode_at(cluster::has_level_5(r), &command.statement) else {
         return Err(bad("it is no statement"));
     };
     if statement.encode_to_vec() != command.statement[..] {
@@ -252,7 +259,27 @@ pub(super) fn hold(now: u64, id: Id, policy: &Policy, statement: &Statement) -> 
         expires_at: statement.expires_at.min(longest).min(bound_until),
         slots: statement.slots.min(policy.leases_per_worker),
         tools,
+        isolation: isolation(id, statement)?,
+        local: statement.local,
     })
+}
+
+/// Returns the isolation claimed for each tool, or an empty list if none is claimed. A claim below the policy's minimum
+/// is no fault: the worker just gets no runs of that tool.
+fn isolation(id: Id, statement: &Statement) -> Result<Vec<i32>, Reject> {
+    let list = &statement.capabilities;
+    if list.iter().all(|claimed| claimed.isolation == 0) {
+        return Ok(Vec::new());
+    }
+    let mut levels = Vec::with_capacity(list.len());
+    for claimed in list {
+        let Some(level) = Isolation::of_claim(claimed.isolation) else {
+            let cause = format!("{} has the unknown isolation {}", claimed.name, claimed.isolation);
+            return Err(Reject::new(Code::CapabilityList, [&id, &cause]));
+        };
+        levels.push(level as i32);
+    }
+    Ok(levels)
 }
 
 fn versions(id: Id, policy: &Policy, statement: &Statement) -> Result<(), Reject> {
@@ -263,7 +290,7 @@ fn versions(id: Id, policy: &Policy, statement: &Statement) -> Result<(), Reject
             [&id, &spoken, &policy.sdk_protocol_min, &policy.sdk_protocol_max],
         ));
     }
-    if !policy.wit_abis.contains(&statement.wit_abi) {
+    if !policy.allows_wit_abi(&statement.wit_abi) {
         return Err(Reject::new(
             Code::WitAbi,
             [&id, &check::quoted(&statement.wit_abi)],

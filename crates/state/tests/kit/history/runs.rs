@@ -225,7 +225,10 @@ fn begin(world: &mut World, step: &Step) -> (Actor, Command) {
     let mine = |grant: &&approvals::Grant| grant.tool == TOOL && grant.requested_by == "root";
     let active = |grant: &&approvals::Grant| grant.state() == approvals::GrantState::Active && mine(grant);
     if let Some(grant) = grants.iter().rfind(active) {
+        let has_level_5 = palyra_state::cluster::has_level_5(&world.state);
         let start = runs::StartRun {
+            min_isolation: i32::from(step.one.saturating_sub(3).min(2)) * i32::from(has_level_5),
+            prefer_local: has_level_5 && step.one == 0,
             run_id: grant.run_id,
             tool: TOOL.to_owned(),
             params: Bytes::from_static(b"{}"),

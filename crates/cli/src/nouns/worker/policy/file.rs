@@ -7,14 +7,16 @@ use std::path::Path;
 use palyra_client::Class;
 use palyra_host::text;
 use palyra_proto::worker::v1::{FleetPolicy, TrustedCapability, TrustedKey};
+use palyra_worker::config::Tool;
 use serde::{Deserialize, Serialize};
 
+use crate::nouns::run::placement::parse_isolation;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::output::escape;
 use crate::shared::output::time::{millis, parse_limit};
 
 /// The policy template that `show --template` prints.
-pub(super) const TEMPLATE: &str = "\
+pub(crate) const TEMPLATE: &str = "\
 # The worker policy. A worker is admitted only if this file lists everything that it attests.
 # On a worker's machine, `palyra worker run --config worker.toml --digests` prints the digests.
 images = []       # SHA-256 of images, hex
@@ -25,6 +27,9 @@ supervisors = []  # SHA-256 of supervisors whose measurements are trusted
 sdk_protocol_min = 1
 sdk_protocol_max = 1
 wit_abis = [\"0.2.0\"]
+# An inclusive range of WIT ABI versions, allowed in addition to that list.
+# wit_abi_min = \"0.2.0\"
+# wit_abi_max = \"0.2.99\"
 
 max_lease_ttl = \"1m\"          # longest time between two renewals
 heartbeat_timeout = \"30s\"     # how long a worker may be offline before it is orphaned
@@ -41,6 +46,8 @@ required_egress = \"\"
 # name = \"csv.sum\"
 # authorities = [\"ops\"]
 # min_evidence = \"supervisor\"
+# min_isolation = \"process\"  # or wasm; a worker that claims less gets no runs of the tool
+# tolerate_refusals = true   # a refused egress request neither fails the run nor quarantines the worker
 
 # A proxy: `palyra worker egress keygen NAME --out FILE` prints this.
 # [[egress_proxies]]
@@ -65,7 +72,12 @@ pub(super) struct File {
     required_egress: String,
     sdk_protocol_min: u32,
     sdk_protocol_max: u32,
+    #[serde(default)]
     wit_abis: Vec<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    wit_abi_min: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    wit_abi_max: String,
     max_lease_ttl: Time,
     heartbeat_timeout: Time,
     max_attestation_life: Time,
@@ -85,6 +97,14 @@ struct Capability {
     name: String,
     authorities: Vec<String>,
     min_evidence: String,
+    #[serde(
+        default,
+        deserialize_with = "isolation",
+        skip_serializing_if = "String::is_empty"
+    )]
+    min_isolation: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    tolerate_refusals: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -137,6 +157,8 @@ impl From<&FleetPolicy> for File {
             sdk_protocol_min: policy.sdk_protocol_min,
             sdk_protocol_max: policy.sdk_protocol_max,
             wit_abis: policy.wit_abis.clone(),
+            wit_abi_min: policy.wit_abi_min.clone(),
+            wit_abi_max: policy.wit_abi_max.clone(),
             max_lease_ttl: Time(policy.max_lease_ttl_ms),
             heartbeat_timeout: Time(policy.heartbeat_timeout_ms),
             max_attestation_life: Time(policy.max_attestation_life_ms),
@@ -149,6 +171,8 @@ impl From<&FleetPolicy> for File {
                     name: tool.name.clone(),
                     authorities: tool.authorities.clone(),
                     min_evidence: tool.min_evidence.clone(),
+                    min_isolation: tool.min_isolation.clone(),
+                    tolerate_refusals: tool.tolerate_refusals,
                 })
                 .collect(),
             egress_proxies: keys(&policy.egress_proxies),
@@ -189,6 +213,8 @@ impl File {
             sdk_protocol_min: self.sdk_protocol_min,
             sdk_protocol_max: self.sdk_protocol_max,
             wit_abis: self.wit_abis,
+            wit_abi_min: self.wit_abi_min.trim().to_owned(),
+            wit_abi_max: self.wit_abi_max.trim().to_owned(),
             capabilities: self
                 .capabilities
                 .into_iter()
@@ -196,7 +222,8 @@ impl File {
                     name: tool.name,
                     authorities: tool.authorities,
                     min_evidence: tool.min_evidence,
-                    ..Default::default()
+                    min_isolation: tool.min_isolation,
+                    tolerate_refusals: tool.tolerate_refusals,
                 })
                 .collect(),
             max_lease_ttl_ms: self.max_lease_ttl.0,
@@ -218,8 +245,7 @@ pub(crate) struct Measured<'a> {
     /// The supervisor's digest, or empty if no supervisor measured the tools.
     pub(crate) supervisor: &'a str,
     pub(crate) evidence: &'a str,
-    /// Each tool's name and the authority that vouches for it.
-    pub(crate) tools: Vec<(&'a str, &'a str)>,
+    pub(crate) tools: &'a [Tool],
     pub(crate) sdk_protocol: u32,
     pub(crate) wit_abi: &'a str,
     pub(crate) slots: u32,
@@ -243,10 +269,13 @@ pub(crate) fn that_admits(measured: &Measured<'_>) -> Result<String> {
     file.sdk_protocol_max = measured.sdk_protocol;
     file.wit_abis = one(measured.wit_abi);
     file.leases_per_worker = file.leases_per_worker.max(measured.slots);
-    let capability = |(name, authority): &(&str, &str)| Capability {
-        name: (*name).to_owned(),
-        authorities: one(authority),
+    let capability = |tool: &Tool| Capability {
+        name: tool.name.clone(),
+        authorities: one(&tool.authority),
         min_evidence: measured.evidence.to_owned(),
+        min_isolation: if tool.wasm.is_some() { "wasm" } else { "" }.to_owned(),
+        // The built-in tools follow links and redirects, so they reach unlisted hosts in normal use.
+        tolerate_refusals: tool.builtin.is_some(),
     };
     file.capabilities = measured.tools.iter().map(capability).collect();
     file.capabilities.sort_by(|one, other| one.name.cmp(&other.name));
@@ -265,6 +294,13 @@ pub(super) fn to_toml(file: &File) -> Result<String> {
     Ok(text)
 }
 
+/// Parses a policy that this program wrote: [`TEMPLATE`], or the result of [`that_admits`].
+pub(crate) fn parse(text: &str) -> Result<FleetPolicy> {
+    let file = toml::from_str::<File>(text).map_err(|error| error.to_string());
+    let policy = file.and_then(File::policy);
+    policy.map_err(|error| Failure::local(Class::Internal, error, "palyra version"))
+}
+
 /// Reads a worker policy from a TOML file, or from standard input if `path` is `-`.
 pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
     let text = text::read_argument(path, text::MAX);
@@ -276,6 +312,17 @@ pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
     let file: File = toml::from_str(&text)
         .map_err(|error| wrong(text::explain(&error.to_string(), &text, error.span())))?;
     file.policy().map_err(wrong)
+}
+
+/// Accepts any spelling of an isolation level, and returns its name on the wire.
+fn isolation<'de, D: serde::Deserializer<'de>>(from: D) -> std::result::Result<String, D::Error> {
+    match String::deserialize(from)?.as_str() {
+        "" => Ok(String::new()),
+        text => Ok(parse_isolation(text)
+            .map_err(serde::de::Error::custom)?
+            .as_str()
+            .to_owned()),
+    }
 }
 
 /// Accepts a string or a list of names, and returns them separated by commas, as the wire format requires.
@@ -335,11 +382,14 @@ mod tests {
                 name: "sum".to_owned(),
                 authorities: vec!["ops".to_owned()],
                 min_evidence: "hardware".to_owned(),
-                ..Default::default()
+                min_isolation: "wasm".to_owned(),
+                tolerate_refusals: true,
             }],
             sdk_protocol_min: 1,
             sdk_protocol_max: 2,
             wit_abis: vec!["0.2.0".to_owned()],
+            wit_abi_min: "0.2.1".to_owned(),
+            wit_abi_max: "0.2.10".to_owned(),
             max_lease_ttl_ms: 61_001,
             heartbeat_timeout_ms: 90_000,
             max_attestation_life_ms: 86_400_000,
@@ -351,7 +401,7 @@ mod tests {
         for time in ["\"61001ms\"", "\"90s\"", "\"1d\""] {
             assert!(text.contains(time), "{text}");
         }
-        let again: File = toml::from_str(&text).unwrap();
+        let again: File = toml::from_str(&text.replace("wasm", "WebAssembly")).unwrap();
         assert_eq!(again.policy().unwrap(), policy);
     }
 

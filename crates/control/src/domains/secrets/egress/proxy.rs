@@ -123,15 +123,27 @@ impl Control {
         loop {
             let (lease, run) = claim.check(&view, self.now_ms(&view))?;
             self.check_holder(&lease, &request.worker_certificate)?;
-            let policy = egress::policy(&view);
+            let mut policy = egress::policy(&view);
+            let tolerates = palyra_state::workers::tolerates_refusals(&view, &run.tool);
+            if tolerates {
+                policy
+                    .allowlist
+                    .tolerated
+                    .push(palyra_state::allowlist::EVERY_HOST.to_owned());
+            }
             let secrets = vault::secrets_of_run(&view, &run);
             let versions: Vec<_> = secrets
                 .iter()
                 .map(|secret| (&secret.name, secret.current))
                 .collect();
-            let digest =
-                Digest::of(format!("{} {} {versions:?}", policy.version, lease.deadline_at).as_bytes())
-                    .to_bytes();
+            let digest = Digest::of(
+                format!(
+                    "{} {} {versions:?} {tolerates}",
+                    policy.version, lease.deadline_at
+                )
+                .as_bytes(),
+            )
+            .to_bytes();
             if request.known != digest[..] || platform::now() >= until {
                 let mut terms = wire::GetTermsResponse {
                     allowlist: Some(transcode(&policy.allowlist)),
@@ -218,7 +230,11 @@ impl Control {
         let claim = claim_of(caller, request.lease)?;
         // Check before proposing, so that a node that is not a proxy cannot cause a log entry.
         let (view, _) = self.read(None).await?;
-        claim.check_report(&view, self.now_ms(&view))?;
+        let (lease, run) = claim.check_report(&view, self.now_ms(&view))?;
+        // An older proxy reports every tolerated refusal. Those that would not be journalled need no log entry.
+        if lease.refusals >= egress::REFUSALS && palyra_state::workers::tolerates_refusals(&view, &run.tool) {
+            return Ok(wire::ReportRefusalResponse {});
+        }
         let command = egress::Refuse {
             claim,
             scheme: request.scheme,

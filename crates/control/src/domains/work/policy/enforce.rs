@@ -14,7 +14,7 @@ use palyra_state::{Actor, Code, Command, Id, Read, approvals, cluster, limits, s
 
 use crate::base::error::Error;
 use crate::base::refusals::with_names;
-use crate::components::evaluator::{Evaluator, Usage};
+use crate::components::evaluator::{Evaluator, Usage, local_first};
 use crate::control::{Control, Written};
 
 /// The maximum number of policy evaluations per request. One is repeated only if the policy, role or node changed.
@@ -49,7 +49,7 @@ impl Governed for StartRun {
             action: Action::Run,
             name: self.tool.clone(),
         };
-        let found = evaluator.find_worker(view, &usage, &self.labels, self.min_evidence());
+        let found = evaluator.find_worker(view, &usage, self);
         self.policy_decision = Some(policy_decision(evaluator, usage, found));
     }
 }
@@ -222,8 +222,8 @@ fn missing_permits(view: &dyn Read, evaluator: &Evaluator) -> Vec<Permit> {
             action: Action::Run,
             name: run.tool.clone(),
         };
-        let workers: Vec<_> = workers::candidates(view, &run.tool, limits::WORKERS as usize)
-            .into_iter()
+        let free = workers::candidates(view, &run.tool, limits::WORKERS as usize);
+        let workers: Vec<_> = local_first(view, free, run.prefer_local)
             .filter(|id| {
                 workers::worker(view, *id).is_some_and(|worker| runs::suits(view, now, &worker, &run))
             })

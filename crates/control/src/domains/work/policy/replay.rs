@@ -13,7 +13,6 @@ use palyra_proto::policy::v1 as wire;
 use palyra_state::access::{self, Role};
 use palyra_state::policy::{Principal, Resource};
 use palyra_state::tables::JOURNAL;
-use palyra_state::workers::Evidence;
 use palyra_state::{Cursor, Id, Read, Row, journal, limits};
 
 use crate::components::evaluator::{Evaluator, Usage};
@@ -120,7 +119,7 @@ pub(super) fn decide_on(
     node: Option<Id>,
 ) -> Option<(Resource, Decision)> {
     let Some(id) = node else {
-        return evaluator.find_worker(view, usage, &BTreeMap::new(), Evidence::None);
+        return evaluator.find_worker(view, usage, &palyra_state::runs::StartRun::default());
     };
     let node = Resource::of(view, id)?;
     let decision = evaluator.decide(usage, &node);

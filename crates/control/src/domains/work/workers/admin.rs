@@ -257,7 +257,7 @@ fn attestation_info(attested: Attested, whole: bool) -> wire::AttestationInfo {
     let capability = |claimed: palyra_state::workers::ClaimedCapability| wire::ClaimedCapability {
         name: claimed.name,
         authority: claimed.authority,
-        ..Default::default()
+        isolation: claimed.isolation,
     };
     wire::AttestationInfo {
         image: hex(&statement.image),
@@ -278,7 +278,7 @@ fn attestation_info(attested: Attested, whole: bool) -> wire::AttestationInfo {
         statement: kept(attested.statement),
         public_key: kept(attested.public_key),
         signature: kept(attested.signature),
-        ..Default::default()
+        local: attested.local,
     }
 }
 

@@ -104,6 +104,7 @@ impl Control {
             remaining_ms,
             run_remaining_ms: run.deadline_at.saturating_sub(now),
             effect: run.effect().as_str(),
+            min_isolation: palyra_state::workers::min_isolation(&view, &run.tool).max(run.min_isolation()),
             tool: run.tool,
             params: runs::params(&view, run.id).unwrap_or_default(),
             inputs: run.inputs,

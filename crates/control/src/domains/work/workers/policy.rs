@@ -4,6 +4,7 @@ use palyra_proto::worker::v1 as wire;
 use palyra_state::workers::{self as records, Change, Evidence, Policy, TrustedCapability, TrustedKey};
 use palyra_state::{Code, Digest, Reject, Reply};
 
+use super::runs::isolation_of;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::control::Control;
@@ -46,7 +47,13 @@ impl Control {
                 version,
             )
         };
+        let command = records::SetPolicy {
+            policy: wanted.clone(),
+            expected_version: request.expected_version,
+            reason: request.reason,
+        };
         if request.dry_run {
+            self.await_level(&command.into()).await?;
             if before != request.expected_version {
                 return Err(Reject::new(Code::PolicyConflict, [&request.expected_version, &before]).into());
             }
@@ -61,11 +68,6 @@ impl Control {
                 write: None,
             });
         }
-        let command = records::SetPolicy {
-            policy: wanted.clone(),
-            expected_version: request.expected_version,
-            reason: request.reason,
-        };
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::PolicySet(done) = written.reply else {
             return Err(self.unexpected_reply("fleet.set_policy"));
@@ -100,9 +102,10 @@ fn policy_info(policy: Policy) -> wire::FleetPolicy {
     };
     let capability = |trusted: TrustedCapability| wire::TrustedCapability {
         min_evidence: trusted.min_evidence().as_str().to_owned(),
+        min_isolation: trusted.min_isolation().as_str().to_owned(),
+        tolerate_refusals: trusted.tolerate_refusals,
         name: trusted.name,
         authorities: trusted.authorities,
-        ..Default::default()
     };
     wire::FleetPolicy {
         version: policy.version,
@@ -124,7 +127,8 @@ fn policy_info(policy: Policy) -> wire::FleetPolicy {
         leases_per_worker: policy.leases_per_worker,
         hardware_providers: keys(policy.hardware_providers),
         max_attestation_life_ms: policy.max_attestation_life,
-        ..Default::default()
+        wit_abi_min: policy.wit_abi_min,
+        wit_abi_max: policy.wit_abi_max,
     }
 }
 
@@ -159,6 +163,8 @@ fn policy_of(policy: wire::FleetPolicy) -> Result<Policy, Error> {
             name: trusted.name,
             authorities: trusted.authorities,
             min_evidence: evidence as i32,
+            min_isolation: isolation_of("capabilities.min_isolation", &trusted.min_isolation)? as i32,
+            tolerate_refusals: trusted.tolerate_refusals,
         })
     };
     let capabilities: Result<Vec<TrustedCapability>, Error> =
@@ -180,6 +186,8 @@ fn policy_of(policy: wire::FleetPolicy) -> Result<Policy, Error> {
         leases_per_worker: policy.leases_per_worker,
         hardware_providers: keys(policy.hardware_providers),
         max_attestation_life: policy.max_attestation_life_ms,
+        wit_abi_min: policy.wit_abi_min,
+        wit_abi_max: policy.wit_abi_max,
         ..Policy::default()
     })
 }

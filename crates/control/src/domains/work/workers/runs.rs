@@ -8,7 +8,7 @@ use std::time::Duration;
 use palyra_proto::run::v1 as wire;
 use palyra_state::dispatch::Effect;
 use palyra_state::runs::{self, Attempt, CancelRun, PutArtifact, Run, RunState, StartRun, Waits};
-use palyra_state::workers::Evidence;
+use palyra_state::workers::{self, Evidence, Isolation};
 use palyra_state::{Code, Id, Read, Reject, Reply, limits, tables};
 
 use super::delivery::piece;
@@ -56,6 +56,8 @@ pub(crate) fn start_of(request: wire::StartRequest, run_id: Id) -> Result<StartR
         ttl_ms: request.ttl_ms,
         timeout_ms: request.timeout_ms,
         min_evidence: min_evidence as i32,
+        min_isolation: isolation_of("min_isolation", &request.min_isolation)? as i32,
+        prefer_local: request.prefer_local,
         labels: request.labels,
         policy_decision: None,
     })
@@ -256,6 +258,37 @@ fn bad_word(field: &'static str, text: &str, next: String) -> Error {
     Error::bad_value(field, text, "a valid value", next)
 }
 
+pub(super) fn isolation_of(field: &'static str, text: &str) -> Result<Isolation, Error> {
+    Isolation::parse(text).ok_or_else(|| bad_word(field, text, "use process or wasm".to_owned()))
+}
+
+/// Describes what a queued run waits for, if it requires an isolation that no free worker claims for its tool.
+fn missing_isolation(view: &dyn Read, run: &Run) -> Option<String> {
+    let (tool, by_policy) = (&run.tool, workers::min_isolation(view, &run.tool));
+    let required = run.min_isolation().max(by_policy);
+    if required == Isolation::None {
+        return None;
+    }
+    let free = workers::candidates(view, tool, limits::SELECTION);
+    let mut attested = free.iter().filter_map(|id| workers::worker(view, *id)?.attested);
+    if attested.any(|attested| attested.isolation_of(tool) >= required) {
+        return None;
+    }
+    let source = if by_policy == required {
+        "the worker policy"
+    } else {
+        "the run"
+    };
+    let others = match free.len() {
+        0 => "none is free".to_owned(),
+        free => format!("{free} free ones offer less"),
+    };
+    Some(format!(
+        "a worker that offers {tool} with the isolation {}, which {source} requires: {others}",
+        required.as_str()
+    ))
+}
+
 fn bad_state(text: &str) -> Error {
     let names: Vec<&str> = RunState::ALL.iter().map(|state| state.as_str()).collect();
     bad_word("state", text, format!("use one of {}", names.join(", ")))
@@ -279,6 +312,10 @@ pub(super) fn whole_run(view: &dyn Read, id: Id) -> Result<wire::RunInfo, Error>
 fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
     let waits = runs::waits_for(view, record);
     let (mut missing, mut fence_past_at) = (Vec::new(), 0);
+    let isolation = match waits {
+        Waits::Worker { .. } => missing_isolation(view, record).unwrap_or_default(),
+        _ => String::new(),
+    };
     let waits_for = match waits {
         Waits::Nothing => String::new(),
         Waits::Input(digests) => {
@@ -290,6 +327,9 @@ fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
             "a policy that trusts the tool {}: palyra worker policy show",
             record.tool
         ),
+        Waits::Worker { ahead, .. } if !isolation.is_empty() => {
+            format!("{isolation}; {ahead} runs are before it")
+        }
         Waits::Worker { ahead, free: 0, .. } => {
             format!(
                 "a worker that offers {}: none is free; {ahead} runs are before it",
@@ -323,6 +363,7 @@ pub(crate) fn run_info(view: &dyn Read, run: Run) -> wire::RunInfo {
     let waits = wait_info(view, &run);
     let (state, effect) = (run.state().as_str().to_owned(), run.effect().as_str().to_owned());
     let min_evidence = run.min_evidence().as_str().to_owned();
+    let min_isolation = run.min_isolation().as_str().to_owned();
     let failure = run.error.clone().unwrap_or_default();
     let id = |id: Option<Id>| id.map(|id| id.to_string()).unwrap_or_default();
     wire::RunInfo {
@@ -352,6 +393,8 @@ pub(crate) fn run_info(view: &dyn Read, run: Run) -> wire::RunInfo {
         error_message: failure.message,
         attempts: run.attempts.into_iter().map(attempt_info).collect(),
         min_evidence,
+        min_isolation,
+        prefer_local: run.prefer_local,
         labels: run.labels.into_iter().collect(),
         usage: run.usage.into_iter().collect(),
         sandbox: run.sandbox,
