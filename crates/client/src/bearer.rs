@@ -56,6 +56,11 @@ impl Token {
         Ok(Token(header))
     }
 
+    /// Returns the value of the `Authorization` header.
+    pub(crate) fn header(&self) -> &[u8] {
+        self.0.as_bytes()
+    }
+
     /// Wraps a channel so that every request carries this token.
     ///
     /// The pool returns a plain `Channel`, which cannot have an interceptor. The returned channel therefore leads to an

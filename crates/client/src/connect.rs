@@ -254,7 +254,7 @@ pub(crate) async fn over_stream(
     endpoint.connect_with_connector(once).await
 }
 
-fn unreachable(address: &str, cause: String) -> ConnectError {
+pub(crate) fn unreachable(address: &str, cause: String) -> ConnectError {
     ConnectError {
         address: address.to_owned(),
         kind: ConnectErrorKind::Unreachable,
@@ -263,43 +263,62 @@ fn unreachable(address: &str, cause: String) -> ConnectError {
     }
 }
 
-async fn open(
+/// A TLS connection to a replica.
+pub(crate) type Tls = TlsStream<BufReader<RecordingStream>>;
+
+/// Performs the TLS handshake, and also returns whether the server requested a certificate. `api` is set if the HTTP
+/// listener is expected. The socket is read through a buffer of `read_ahead` bytes, which may be 0.
+pub(crate) async fn handshake(
     address: &Address,
-    tls: &Arc<ClientConfig>,
+    tls: &ClientConfig,
     api: bool,
-) -> Result<BufReader<TlsStream<RecordingStream>>, Missed> {
-    let presents = tls.client_auth_cert_resolver.has_certs();
-    let elsewhere = |found| {
-        let wrong_port = if api {
-            WrongPort::for_api(address, found)
-        } else {
-            WrongPort::new(address, found, presents)
-        };
-        let error = unreachable(&address.to_string(), wrong_port.cause.clone());
-        let wrong_port = Some(Box::new(wrong_port));
-        Missed { error, wrong_port }
-    };
-    let refused = |error: &std::io::Error| {
-        if api && let Some(rustls::Error::InvalidCertificate(cause)) = tls_error(error) {
-            return untrusted(address, cause).into();
-        }
-        let alert = tls_error(error).and_then(|error| OtherListener::by_alert(error, presents));
-        alert.map_or_else(|| handshake_error(address, error).into(), elsewhere)
-    };
+    read_ahead: usize,
+) -> Result<(Tls, bool), Missed> {
     let tcp = dial::tcp(address).await;
     let tcp = tcp.map_err(|error| unreachable(&address.to_string(), plain_io(&error)))?;
-    let (tls, asked) = CertRequestProbe::over(tls);
-    let connecting = TlsConnector::from(tls).connect(dial::server_name(address), RecordingStream::new(tcp));
+    let tcp = BufReader::with_capacity(read_ahead.max(1), RecordingStream::new(tcp));
+    let (probing, asked) = CertRequestProbe::over(tls);
+    let connecting = TlsConnector::from(probing).connect(dial::server_name(address), tcp);
     let stream = connecting.into_fallible().await.map_err(|(error, stream)| {
-        let words = OtherListener::by_first_bytes(&stream);
-        words.map_or_else(|| refused(&error), elsewhere)
+        match OtherListener::by_first_bytes(stream.get_ref()) {
+            Some(found) => elsewhere(address, tls, api, found),
+            None => refusal(address, tls, api, &error),
+        }
     })?;
     if asked.certificate_unused() {
-        return Err(elsewhere(OtherListener::Enrolment));
+        return Err(elsewhere(address, tls, api, OtherListener::Enrolment));
     }
+    Ok((stream, asked.happened()))
+}
+
+fn elsewhere(address: &Address, tls: &ClientConfig, api: bool, found: OtherListener) -> Missed {
+    let wrong_port = if api {
+        WrongPort::for_api(address, found)
+    } else {
+        WrongPort::new(address, found, tls.client_auth_cert_resolver.has_certs())
+    };
+    let error = unreachable(&address.to_string(), wrong_port.cause.clone());
+    let wrong_port = Some(Box::new(wrong_port));
+    Missed { error, wrong_port }
+}
+
+/// Explains an error of the handshake, or of the first read after it.
+pub(crate) fn refusal(address: &Address, tls: &ClientConfig, api: bool, error: &std::io::Error) -> Missed {
+    if api && let Some(rustls::Error::InvalidCertificate(cause)) = tls_error(error) {
+        return untrusted(address, cause).into();
+    }
+    let presents = tls.client_auth_cert_resolver.has_certs();
+    match tls_error(error).and_then(|error| OtherListener::by_alert(error, presents)) {
+        Some(found) => elsewhere(address, tls, api, found),
+        None => handshake_error(address, error).into(),
+    }
+}
+
+async fn open(address: &Address, tls: &Arc<ClientConfig>, api: bool) -> Result<BufReader<Tls>, Missed> {
+    let (stream, asked) = handshake(address, tls, api, 0).await?;
     let mut stream = BufReader::new(stream);
     // The HTTP listener sends nothing until the client's first bytes have identified the protocol.
-    if api && !asked.happened() {
+    if api && !asked {
         return Ok(stream);
     }
     // In TLS 1.3 the server checks the client certificate only after the client's handshake is done. A rejection would
@@ -307,7 +326,7 @@ async fn open(
     // settings or a TLS alert.
     match tokio::time::timeout(FIRST_BYTES_TIMEOUT, stream.fill_buf()).await {
         Ok(Ok([])) => Err(unreachable(&address.to_string(), "the connection ended early".to_owned()).into()),
-        Ok(Err(error)) => Err(refused(&error)),
+        Ok(Err(error)) => Err(refusal(address, tls, api, &error)),
         Ok(Ok(_)) | Err(_) => Ok(stream),
     }
 }
@@ -325,7 +344,7 @@ fn untrusted(address: &Address, cause: &rustls::CertificateError) -> ConnectErro
     }
 }
 
-fn tls_error(error: &std::io::Error) -> Option<&rustls::Error> {
+pub(crate) fn tls_error(error: &std::io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 

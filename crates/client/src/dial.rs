@@ -107,6 +107,10 @@ impl RecordingStream {
         let begun = Vec::new();
         RecordingStream { tcp, begun }
     }
+
+    pub(crate) fn tcp(&self) -> &TcpStream {
+        &self.tcp
+    }
 }
 
 impl AsyncRead for RecordingStream {

@@ -20,6 +20,7 @@ pub mod plane;
 pub mod pool;
 pub mod quic;
 mod retry_outcome;
+pub mod stream;
 
 pub use bearer::{ApiTrust, Token};
 pub use calls::{BulkAction, MAX_ANSWER, MAX_WAIT_MS, ModelResponse};
@@ -32,3 +33,4 @@ pub use ids::{fill_random, new_ulid, wall_ms};
 pub use plane::{Connection, Incoming};
 pub use pool::{Endpoints, Limits, Pool, Reached, Repeat};
 pub use quic::{QuicConnection, QuicOptions};
+pub use stream::ByteStream;

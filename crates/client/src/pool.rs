@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use palyra_pki::Address;
 use palyra_pki::layout::{BASE_PORT, NODE_PORT};
+use palyra_proto::stream::v1::hello;
 use rustls::ClientConfig;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -22,6 +23,7 @@ use crate::connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, rea
 use crate::error::{Class, Error, Failure, classify, never_sent};
 use crate::ids::below;
 use crate::retry_outcome::{RetryOutcome, record_connect_failure, unreachable};
+use crate::stream::Caller;
 
 /// The maximum backoff between two rounds over all replicas.
 const BACKOFF_MAX_MS: u64 = 1_000;
@@ -248,6 +250,30 @@ impl Pool {
             }
         }
         Err(unreachable(refusal, transient, attempts))
+    }
+
+    /// Returns a caller that sends `body` on a connection of its own, with the pool's credential.
+    pub(crate) fn stream_caller(&self, body: hello::Body) -> Caller {
+        Caller::new(
+            &self.inner.tls,
+            self.inner.token.clone(),
+            self.inner.options,
+            body,
+        )
+    }
+
+    /// Returns the addresses in the order to try, each with its index for [`Pool::prefer`].
+    pub(crate) fn ordered_addresses(&self) -> Vec<(usize, String)> {
+        let order = self.order().into_iter();
+        order.map(|(index, it)| (index, it.address.clone())).collect()
+    }
+
+    pub(crate) fn prefer(&self, index: usize) {
+        self.inner.preferred.store(index, Ordering::Relaxed);
+    }
+
+    pub(crate) fn patience(&self) -> Duration {
+        self.patience
     }
 
     /// Drops the cached connection to `address`, so that the next call reconnects.

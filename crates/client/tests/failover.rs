@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod replica;
+mod streams;
 
 use std::time::Duration;
 

@@ -26,6 +26,7 @@ pub(crate) mod readers;
 pub(crate) mod registry;
 pub(crate) mod renewals;
 pub(crate) mod rollouts;
+pub(crate) mod streams;
 pub(crate) mod token_uses;
 pub(crate) mod waiters;
 pub(crate) mod work;

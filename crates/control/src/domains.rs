@@ -4,6 +4,7 @@
 
 pub(crate) mod events;
 pub(crate) mod journal;
+pub(crate) mod streams;
 
 /// The replicas themselves: bootstrap, membership, status, backups and diagnostics.
 pub(crate) mod cluster {

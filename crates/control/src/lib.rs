@@ -30,8 +30,10 @@ mod extras;
 mod loops;
 
 pub use base::caller::{Answers, Caller, EnrolSource, Origin, network_of};
+pub use base::error::browser::BrowserRefusal;
 pub use base::error::feed::FeedRefusal;
 pub use base::error::limit::LimitRefusal;
+pub use base::error::stream::StreamRefusal;
 pub use base::error::worker::WorkerRefusal;
 pub use base::error::{Class, Error, Refusal};
 pub use base::limits::{Limits, Timings};
@@ -48,6 +50,7 @@ pub use components::pools::Permit;
 pub use components::process::Process;
 pub use components::registry::Transport;
 pub use components::renewals::RenewalCounts;
+pub use components::streams::Pipe;
 pub use components::work::{Finished as FinishedWork, Outcomes, WorkReport};
 pub use components::worker_messages::{
     Answer as WorkerAnswer, AttestAnswer, Challenge, Chunk, CleanedUp, Finished, FromWorker, HeldLease,
@@ -69,5 +72,6 @@ pub use domains::nodes::poll::PollAnswer;
 pub use domains::nodes::registration::{Registered, Registration};
 pub use domains::nodes::sessions::{AttachRequest, Attached, Inbound, Outgoing, Session};
 pub use domains::work::dispatch::Completion;
+pub use domains::work::workers::browsers::{Screenshotter, port_of as browser_port};
 pub use extras::models::in_flight::{ProviderClient, ProviderRequest, Upstream};
 pub use extras::search::{Search, Searcher};

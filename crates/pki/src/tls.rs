@@ -31,6 +31,8 @@ use crate::{KeyPair, PeerIdentity, Role, SpiffeId, TrustBundle, sha256};
 pub const ALPN_H2: &[u8] = b"h2";
 /// The ALPN name of version 1 of the node protocol over QUIC.
 pub const ALPN_NODE: &[u8] = b"palyra-node/1";
+/// The ALPN name of version 1 of the protocol for byte streams, on the listener for nodes and operators.
+pub const ALPN_STREAM: &[u8] = b"palyra-stream/1";
 
 /// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {

@@ -15,11 +15,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use palyra_control::Control;
-use palyra_control::network_of;
+use palyra_control::{Control, Pipe, network_of};
 use palyra_pki::PeerIdentity;
+use palyra_pki::tls::ALPN_STREAM;
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -110,7 +110,7 @@ pub(crate) struct Listener {
     handshake: Handshake,
     admit: Admit,
     limits: Limits,
-    readmits: Option<Control>,
+    control: Option<Control>,
     limiter: Arc<ConnectionLimiter>,
     stop: Stop,
 }
@@ -148,16 +148,16 @@ impl Listener {
             admit,
             limits,
             limiter,
-            readmits: None,
+            control: None,
             stop,
         }
     }
 
     /// Before admitting a connection, lets `control` register its certificate again if a backup restore lost the
-    /// record.
-    pub(crate) fn readmitting(self, control: Control) -> Listener {
+    /// record. Also passes the connections of byte streams to `control`, instead of admitting and yielding them.
+    pub(crate) fn with_control(self, control: Control) -> Listener {
         Listener {
-            readmits: Some(control),
+            control: Some(control),
             ..self
         }
     }
@@ -220,16 +220,22 @@ impl Listener {
                 limit: self.limits.handshake,
                 tls: (self.handshake)(),
                 admit: Arc::clone(&self.admit),
-                readmits: self.readmits.clone(),
+                control: self.control.clone(),
                 cancel: self.stop.now.child_token(),
             };
-            let deliver = deliver.clone();
+            let (deliver, control) = (deliver.clone(), self.control.clone());
             tokio::spawn(async move {
                 let finished = pending.finish().await;
                 drop(handshake_permit);
-                if let Some(connection) = finished {
+                match (finished, control) {
+                    (Some(connection), Some(control)) if is_stream(&connection.tls) => {
+                        // The server waits for every sender to be dropped before it stops.
+                        drop(deliver);
+                        Box::pin(crate::streams::serve(control, connection)).await;
+                    }
                     // The send fails only if the server has stopped, in which case the connection is dropped.
-                    let _ = deliver.send(Ok(connection)).await;
+                    (Some(connection), _) => drop(deliver.send(Ok(connection)).await),
+                    (None, _) => {}
                 }
             });
         }
@@ -244,7 +250,7 @@ struct Pending {
     permit: ConnectionPermit,
     limit: Duration,
     tls: (Arc<ServerConfig>, Option<[u8; 32]>),
-    readmits: Option<Control>,
+    control: Option<Control>,
     admit: Admit,
     cancel: CancellationToken,
 }
@@ -258,7 +264,7 @@ impl Pending {
             mut permit,
             limit,
             tls: (config, end_point),
-            readmits,
+            control,
             admit,
             cancel,
         } = self;
@@ -279,7 +285,7 @@ impl Pending {
                 return None;
             }
         };
-        if let (Some(control), Some(identity), Some(leaf)) = (readmits, &identity, shown) {
+        if let (Some(control), Some(identity), Some(leaf)) = (control, &identity, shown) {
             Box::pin(control.readmit(identity, leaf)).await.ok()?;
         }
         let peer = Arc::new(Peer {
@@ -291,7 +297,8 @@ impl Pending {
             cancel: cancel.clone(),
             large: Arc::new(Semaphore::new(inbound_limit::LARGE)),
         });
-        match admit(&peer) {
+        let never = || Ok(Box::pin(std::future::pending()) as Closed);
+        match if is_stream(&tls) { never() } else { admit(&peer) } {
             Ok(closed) => Some(Connection {
                 tls,
                 cancelled: Box::pin(cancel.cancelled_owned()),
@@ -321,7 +328,8 @@ async fn run_handshake(
     config: Arc<ServerConfig>,
     limit: Duration,
     gives_way: &CancellationToken,
-) -> Option<TlsStream<TcpStream>> {
+) -> Option<TlsStream<Box<dyn Pipe>>> {
+    let tcp: Box<dyn Pipe> = Box::new(tcp);
     let accepting = gives_way.run_until_cancelled(TlsAcceptor::from(config).accept(tcp));
     match tokio::time::timeout(limit, accepting).await {
         Ok(Some(Ok(tls))) => return Some(tls),
@@ -334,6 +342,10 @@ async fn run_handshake(
         Err(_) => tracing::debug!(listener = name, %source, "TLS handshake timed out"),
     }
     None
+}
+
+fn is_stream(tls: &TlsStream<Box<dyn Pipe>>) -> bool {
+    tls.get_ref().1.alpn_protocol() == Some(ALPN_STREAM)
 }
 
 fn set_options(tcp: &TcpStream) -> std::io::Result<()> {
@@ -351,7 +363,7 @@ fn next_id() -> u64 {
 
 /// An established and admitted TLS connection.
 pub(crate) struct Connection {
-    tls: TlsStream<TcpStream>,
+    tls: TlsStream<Box<dyn Pipe>>,
     cancelled: Pin<Box<WaitForCancellationFutureOwned>>,
     peer: Arc<Peer>,
     closed: Closed,
@@ -360,6 +372,13 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// Reads the socket through a buffer of `size` bytes from now on. On its own, rustls reads 4 KiB at a time.
+    pub(crate) fn read_ahead(&mut self, size: usize) {
+        let socket = self.tls.get_mut().0;
+        let unbuffered = std::mem::replace(socket, Box::new(tokio::io::empty()));
+        *socket = Box::new(BufReader::with_capacity(size, unbuffered));
+    }
+
     /// Fails if the connection is cancelled. Otherwise registers the task to be woken on cancellation.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let aborted = || {

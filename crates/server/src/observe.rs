@@ -9,6 +9,7 @@ mod otlp;
 mod pools;
 mod process;
 mod settings;
+mod streams;
 mod traces;
 mod work;
 
@@ -217,6 +218,7 @@ impl Process for Observer {
         work::write(&mut page, &self.control, &self.replica);
         calls::write(&mut page);
         pools::write(&mut page, &self.control);
+        streams::write(&mut page, &self.control);
         traces::write(&mut page);
         page.0
     }

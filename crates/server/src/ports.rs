@@ -177,7 +177,7 @@ pub(crate) fn serve_node(
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_caller(control.clone());
     let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone())
-        .readmitting(control.clone());
+        .with_control(control.clone());
     listener.follow(config, limits);
     let http2 = Http2 {
         gated: true,

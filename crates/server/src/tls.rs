@@ -10,8 +10,8 @@ use std::time::Duration;
 use palyra_pki::ca::HostNames;
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::tls::{
-    ALPN_H2, ALPN_NODE, Clock, EnrolTls, SharedIdentity, SharedTrust, client_verified, server_enrol,
-    server_mutual,
+    ALPN_H2, ALPN_NODE, ALPN_STREAM, Clock, EnrolTls, SharedIdentity, SharedTrust, client_verified,
+    server_enrol, server_mutual,
 };
 use palyra_pki::{Authority, IssuedCert, KeyPair, Role, SpiffeId, TrustBundle};
 use rustls::{ClientConfig, ServerConfig};
@@ -109,14 +109,14 @@ impl Tls {
         check(&issuer.chain(&fresh.leaf), &trust)?;
         let identity = SharedIdentity::new(issuer.chain(&fresh.leaf), &fresh.key)?;
         let trust = SharedTrust::new(trust);
-        let mutual = |roles: &[Role], alpn| {
+        let mutual = |roles: &[Role], alpn: &[&[u8]]| {
             let (identity, trust) = (Arc::clone(&identity), Arc::clone(&trust));
-            server_mutual(identity, trust, roles, &clock, &[alpn])
+            server_mutual(identity, trust, roles, &clock, alpn)
         };
         let callers = [Role::Node, Role::Worker, Role::Operator];
-        let node = mutual(&callers, ALPN_H2)?;
-        let quic = mutual(&callers, ALPN_NODE)?;
-        let peers = mutual(&[Role::Replica], ALPN_H2)?;
+        let node = mutual(&callers, &[ALPN_STREAM, ALPN_H2])?;
+        let quic = mutual(&callers, &[ALPN_NODE])?;
+        let peers = mutual(&[Role::Replica], &[ALPN_H2])?;
         let enrol = issuer.enrol(&fresh, &clock)?;
         Ok(Tls {
             issuer: RwLock::new(issuer),

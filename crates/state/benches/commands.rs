@@ -184,6 +184,8 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::journal_set_retention("journal.set_retention")]
 #[bench::journal_trim("journal.trim")]
 #[bench::journal_record_denials("journal.record_denials")]
+#[bench::journal_open_stream("journal.open_stream")]
+#[bench::journal_close_stream("journal.close_stream")]
 #[bench::rollouts_start("rollouts.start")]
 #[bench::rollouts_enlist("rollouts.enlist")]
 #[bench::rollouts_release("rollouts.release")]

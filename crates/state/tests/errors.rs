@@ -32,6 +32,7 @@ const SECTIONS: &[(&str, &str)] = &[
     ("E14", "Backups"),
     ("E15", "Replica replacement and health"),
     ("E215", "Labels and facts"),
+    ("E22", "Byte streams, required isolation and browser sessions"),
     ("E90", "`palyra` and other clients"),
     ("E91", "The `palyrad` process"),
     ("N", "The agent of a node or worker"),

@@ -124,6 +124,17 @@ impl Cluster {
         Credential::new(&self.trust, vec!["127.0.0.1:1".to_owned()], &chain, &key).unwrap()
     }
 
+    /// Returns a replica's TLS configuration for operators, with one ALPN protocol.
+    pub(crate) fn mutual_tls(&self, alpn: &[u8]) -> Arc<rustls::ServerConfig> {
+        let (chain, key) = self.leaf(Role::Replica, "1");
+        let (identity, trust) = (
+            SharedIdentity::new(chain, &key).unwrap(),
+            SharedTrust::new(self.trust.clone()),
+        );
+        let clock = palyra_client::connect::wall_clock();
+        server_mutual(identity, trust, &[Role::Operator], &clock, &[alpn]).unwrap()
+    }
+
     /// Starts a TLS listener that accepts only `roles`, or requests no certificate if `None`. Returns its port.
     pub(crate) async fn listen(&self, roles: Option<&[Role]>) -> u16 {
         let (chain, key) = self.leaf(Role::Replica, "1");

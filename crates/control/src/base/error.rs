@@ -4,9 +4,11 @@
 //! Each variant says whether a retry is safe. Messages contain no secrets, and the cause of an internal error is only
 //! logged.
 
+pub(crate) mod browser;
 mod class;
 pub(crate) mod feed;
 pub(crate) mod limit;
+pub(crate) mod stream;
 pub(crate) mod worker;
 
 use std::fmt;
@@ -16,8 +18,10 @@ use palyra_state::Reject;
 
 pub use class::Class;
 
+use crate::base::error::browser::BrowserRefusal;
 use crate::base::error::feed::FeedRefusal;
 use crate::base::error::limit::LimitRefusal;
+use crate::base::error::stream::StreamRefusal;
 use crate::base::error::worker::WorkerRefusal;
 use crate::base::pace::SessionRefusal;
 
@@ -166,6 +170,10 @@ pub enum Refusal {
     Worker(WorkerRefusal),
     /// The caller has reached a limit of this replica.
     Limit(LimitRefusal),
+    /// A browser session cannot be created or used.
+    Browser(BrowserRefusal),
+    /// A byte stream is not opened.
+    Stream(StreamRefusal),
 }
 
 impl Refusal {
@@ -197,6 +205,8 @@ impl Refusal {
             Refusal::Feed(refusal) => refusal.code(),
             Refusal::Session(refusal) => refusal.code(),
             Refusal::Worker(refusal) => refusal.code(),
+            Refusal::Browser(refusal) => refusal.code(),
+            Refusal::Stream(refusal) => refusal.code(),
             Refusal::Limit(refusal) => refusal.code(),
         }
     }
@@ -224,6 +234,8 @@ impl Refusal {
             }
             Refusal::Session(refusal) => refusal.class(),
             Refusal::Worker(refusal) => refusal.class(),
+            Refusal::Browser(refusal) => refusal.class(),
+            Refusal::Stream(refusal) => refusal.class(),
             Refusal::Feed(refusal) => refusal.class(),
         }
     }
@@ -233,6 +245,7 @@ impl Refusal {
     pub fn is_retryable(&self) -> bool {
         match self {
             Refusal::Feed(refusal) => refusal.is_retryable(),
+            Refusal::Stream(refusal) => refusal.is_retryable(),
             Refusal::Session(refusal) => refusal.pace().is_some(),
             other => matches!(
                 other,
@@ -294,6 +307,8 @@ impl Refusal {
             Refusal::Feed(refusal) => refusal.next(),
             Refusal::Session(refusal) => refusal.next(),
             Refusal::Worker(refusal) => refusal.next(),
+            Refusal::Browser(refusal) => refusal.next(),
+            Refusal::Stream(refusal) => refusal.next(),
             Refusal::Limit(refusal) => refusal.next(),
         }
     }
@@ -389,6 +404,8 @@ impl fmt::Display for Refusal {
             Refusal::Feed(refusal) => refusal.fmt(f),
             Refusal::Session(refusal) => refusal.fmt(f),
             Refusal::Worker(refusal) => refusal.fmt(f),
+            Refusal::Browser(refusal) => refusal.fmt(f),
+            Refusal::Stream(refusal) => refusal.fmt(f),
             Refusal::Limit(refusal) => refusal.fmt(f),
         }
     }

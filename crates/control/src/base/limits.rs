@@ -145,6 +145,14 @@ pub const DOWNLOADS: (u64, u64) = (1_024, 256);
 pub const UPLOADS: (u64, u64) = (1_024, 512);
 /// The limit on live console pages: (total, per caller). Each is rendered at least every five seconds.
 pub const LIVE_PAGES: (u64, u64) = (256, 64);
+/// The limit on byte streams: (total, per caller). Each holds two connections and about 0.5 MiB of buffers.
+pub const STREAMS: (u64, u64) = (512, 128);
+/// The limit on byte streams to one target, such as a run's port. A browser opens six connections to one host.
+pub const STREAMS_PER_TARGET: u64 = 64;
+/// The size of the buffer for each direction of a byte stream, in bytes. TLS accepts this much in one write.
+pub const STREAM_BUFFER: usize = 64 * 1024;
+/// The maximum size of the first message on a stream connection, in bytes.
+pub const STREAM_HELLO: usize = 4096;
 /// The limit on model calls that this replica relays: (total, per caller).
 pub const MODEL_CALLS: (u64, u64) = (1_024, 768);
 /// The limit on the bytes of model requests and responses in memory: (total, per caller).

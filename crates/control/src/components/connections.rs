@@ -81,6 +81,8 @@ struct Connection {
     close: watch::Sender<Option<End>>,
     /// The certificate was refused, so the connection carries no session or stream.
     refused: bool,
+    /// The connection carries a byte stream. These have their own limits, and must not evict a node's session.
+    is_stream: bool,
 }
 
 impl Connection {
@@ -155,6 +157,7 @@ impl Connections {
             source,
             close,
             refused: false,
+            is_stream: false,
         };
         live.by_id.insert(id, connection);
         Ok(ConnectionGuard {
@@ -165,6 +168,19 @@ impl Connections {
         })
     }
 
+    /// Registers one end of a byte stream.
+    pub(crate) fn enter_stream(
+        self: &Arc<Self>,
+        peer: PeerIdentity,
+        source: String,
+    ) -> Result<ConnectionGuard, Error> {
+        let guard = self.enter(peer, source)?;
+        if let Some(connection) = self.live.lock().by_id.get_mut(&guard.id) {
+            connection.is_stream = true;
+        }
+        Ok(guard)
+    }
+
     /// Closes a node's oldest connection if it has more than [`PER_NODE`]. Refused connections do not count, so that a
     /// revoked certificate cannot evict the valid one.
     pub(crate) fn limit_node_connections(&self, peer: &PeerIdentity) {
@@ -173,7 +189,7 @@ impl Connections {
         }
         let live = self.live.lock();
         let same = live.by_identity.get(&peer.id.to_string());
-        let stays = |connection: &&Connection| !connection.refused && connection.close.borrow().is_none();
+        let stays = |it: &&Connection| !it.refused && !it.is_stream && it.close.borrow().is_none();
         let all: Vec<&Connection> = same
             .into_iter()
             .flatten()

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use palyra_platform::{self as platform, Instant};
 use palyra_proto::common::v1::WriteInfo;
+use palyra_proto::stream::v1::Dial;
 use palyra_state::Id;
 use tokio::sync::Notify;
 
@@ -201,6 +202,8 @@ pub enum Outbound {
     },
     /// A message for the node in its role as a worker.
     Worker(Box<ToWorker>),
+    /// Asks the node to connect to a replica for a byte stream.
+    Dial(Box<Dial>),
     /// The last message of a session that is closed.
     Goodbye {
         /// Why the session is closed.
@@ -241,6 +244,7 @@ pub(crate) enum Waiting {
     /// A lease offer, which is read from the state when it is sent.
     Offer(Id),
     Chunk(Box<ChunkAsk>),
+    Dial(Box<Dial>),
 }
 
 /// The result of reading from an [`Outbox`].

@@ -36,6 +36,19 @@ pub(crate) enum Call {
     /// Asks the leader to test this backup schedule's target by writing to it.
     #[prost(message, tag = "80")]
     ProbeTarget(Box<palyra_state::backup::Schedule>),
+    #[prost(message, tag = "85")]
+    Dial(Box<AskDial>),
+}
+
+/// Asks a replica to send `dial` in the session that it holds for a node.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AskDial {
+    #[prost(message, required, tag = "1")]
+    pub(crate) device_id: Id,
+    #[prost(uint64, tag = "2")]
+    pub(crate) epoch: u64,
+    #[prost(message, required, tag = "3")]
+    pub(crate) dial: palyra_proto::stream::v1::Dial,
 }
 
 /// Asks a replica to wait until it has enforced all entries up to `index` and has no connection of `subject`.
@@ -133,6 +146,9 @@ pub(crate) enum Answer {
     /// Why the test write failed; empty if it succeeded.
     #[prost(string, tag = "80")]
     TargetProbed(String),
+    /// Whether the `Dial` was queued in the session.
+    #[prost(bool, tag = "85")]
+    Dialled(bool),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]

@@ -216,6 +216,9 @@ pub(crate) struct Pools {
     pub(crate) downloads: Arc<Pool>,
     pub(crate) uploads: Arc<Pool>,
     pub(crate) live_pages: Arc<Pool>,
+    pub(crate) streams: Arc<Pool>,
+    /// Its holders are the targets of streams. It has no total of its own, so [`Pools::all`] leaves it out.
+    pub(crate) target_streams: Arc<Pool>,
     pub(crate) model_calls: Arc<Pool>,
     pub(crate) model_bytes: Arc<Pool>,
     paces: Mutex<BTreeMap<Holder, Paces>>,
@@ -233,6 +236,8 @@ impl Pools {
             downloads: Pool::new("file_downloads", limits::DOWNLOADS),
             uploads: Pool::new("request_bodies", limits::UPLOADS),
             live_pages: Pool::new("live_pages", limits::LIVE_PAGES),
+            streams: Pool::new("streams", limits::STREAMS),
+            target_streams: Pool::new("streams", (u32::MAX.into(), limits::STREAMS_PER_TARGET)),
             model_calls: Pool::new("model_calls", limits::MODEL_CALLS),
             model_bytes: Pool::new("model_call_bytes", limits::MODEL_BYTES),
             paces: Mutex::default(),
@@ -240,7 +245,7 @@ impl Pools {
         }
     }
 
-    pub(crate) fn all(&self) -> [&Pool; 8] {
+    pub(crate) fn all(&self) -> [&Pool; 9] {
         [
             &self.waits,
             &self.lists,
@@ -250,6 +255,7 @@ impl Pools {
             &self.live_pages,
             &self.model_calls,
             &self.model_bytes,
+            &self.streams,
         ]
     }
 
@@ -259,7 +265,8 @@ impl Pools {
             // Not limited, because a caller that has hit the limit on list calls must still be able to see its limits.
             "list_limits" => None,
             "tail" => Some(&self.followers),
-            "get_artifact" => Some(&self.downloads),
+            "get_artifact" | "get_screenshot" => Some(&self.downloads),
+            "create_browser" | "start_browser" | "get_browser" => Some(&self.waits),
             "logs" | "run_logs" | "watch_revocation" | "get_nodes" | "call_model" => Some(&self.waits),
             "search_record" | "verify_journal" | "explain_policy" => Some(&self.lists),
             "preview_rollout" | "group_rollout_results" => Some(&self.lists),

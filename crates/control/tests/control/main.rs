@@ -32,6 +32,8 @@ mod rollouts_support;
 mod schedules;
 mod sessions;
 mod shares;
+mod streams;
+mod streams_support;
 mod support;
 mod tasks;
 mod tokens;

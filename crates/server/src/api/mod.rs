@@ -7,6 +7,7 @@ mod answer;
 mod auth;
 mod browser;
 mod calls;
+mod cdp;
 mod certificate;
 mod console;
 mod guesses;
@@ -19,6 +20,7 @@ mod problem;
 mod request;
 mod rpc;
 mod serve;
+mod stream;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -72,11 +74,13 @@ fn router(
     let (routes, _) = Gateway::new(control.clone()).node_routes(largest)?;
     let mut router = console::routes()
         .merge(models::routes())
+        .merge(cdp::routes())
         .route(
             "/openapi.json",
             get(async move |asked: HeaderMap| document.answer(&asked)),
         )
         .route_service(login::POLL, login::service(control.clone()))
+        .route(stream::PATH, get(stream::upgrade))
         .route(browser::SIGN_IN, post(browser::sign_in))
         .route(browser::SIGN_OUT, post(browser::sign_out));
     let mut by_rpc = HashMap::new();

@@ -257,6 +257,7 @@ impl NodePlane {
                 reason,
                 deadline_at_ms,
             }),
+            Outbound::Dial(dial) => Body::Dial(*dial),
             Outbound::Worker(message) => Body::Worker(worker::order(*message)),
             Outbound::Goodbye { end, pace } => Body::Goodbye(wire::Goodbye {
                 retry_after_ms: convert::millis(pace.after),

@@ -11,6 +11,7 @@ mod class;
 mod downtime;
 mod retention;
 mod rules;
+mod streams;
 
 pub use chain::{Broken, Summary, row_hash, verify, verify_all};
 pub use class::Class;
@@ -18,6 +19,7 @@ pub(crate) use downtime::off_between;
 pub use retention::{Ledger, Retention, complete_after_for, is_trim_due, ledger, retention};
 pub(crate) use rules::apply;
 pub use rules::{Denial, RecordDenials, SetRetention, Trim};
+pub use streams::{CloseStream, OpenStream, Stream};
 
 pub use crate::commands::journal::{Action, Command};
 

@@ -28,7 +28,11 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     );
     all.insert(
         "enum.journal_class.rollout".to_owned(),
-        classes[6..].concat().into_bytes(),
+        classes[6].clone().into_bytes(),
+    );
+    all.insert(
+        "enum.journal_class.stream".to_owned(),
+        classes[7..].concat().into_bytes(),
     );
     for name in NAMES {
         all.insert(

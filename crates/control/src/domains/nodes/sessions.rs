@@ -539,6 +539,7 @@ impl Control {
                 deadline_at_ms,
             }),
             Taken::Message(Waiting::Worker(message)) => Unpacked::Message(Outbound::Worker(message)),
+            Taken::Message(Waiting::Dial(dial)) => Unpacked::Message(Outbound::Dial(dial)),
             Taken::Message(Waiting::Chunk(ask)) => {
                 Unpacked::Message(Outbound::Worker(Box::new(self.chunk(entry, *ask))))
             }

@@ -349,6 +349,8 @@ const CORE: &[Audience] = &[
     operators("secret.set", &[]),
     operators("secret.switched", &[]),
     operators("secret.used", &[]),
+    operators("stream.closed", &[]),
+    operators("stream.opened", &["source"]),
     operators("vault.kek_exported", &[]),
     operators("vault.kek_stored", &[]),
     operators("vault.kek_switched", &[]),

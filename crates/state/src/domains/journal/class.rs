@@ -26,6 +26,8 @@ pub enum Class {
     Denial = 5,
     /// The batches and jobs of rollouts.
     Rollout = 6,
+    /// The starts and ends of byte streams.
+    Stream = 7,
 }
 
 named!(Class);
@@ -52,6 +54,7 @@ impl Class {
                 "rollout",
                 "advanced" | "job" | "pruned" | "released" | "reported" | "result_late" | "selected",
             ) => Class::Rollout,
+            ("stream", _) => Class::Stream,
             ("secret", "used") => Class::SecretUse,
             ("grant", "created" | "activated" | "used" | "expired") => Class::Grant,
             ("lease", "revoked") | ("node", "cordoned" | "uncordoned" | "labelled") => Class::Audit,

@@ -56,6 +56,8 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
     match action {
         Action::SetRetention(command) => set_retention(txn, &command.retention)?,
         Action::Trim(_) => txn.emit("journal.trimmed", "journal", []),
+        Action::OpenStream(command) => super::streams::open(txn, command)?,
+        Action::CloseStream(command) => super::streams::close(txn, command)?,
         Action::RecordDenials(command) => {
             check::count("denials", command.denials.len(), limits::DENIAL_ROWS)?;
             for denial in &command.denials {

@@ -25,7 +25,7 @@ fn addresses() -> Addresses {
     }
 }
 
-fn calls() -> [(&'static str, Call); 13] {
+fn calls() -> [(&'static str, Call); 14] {
     let id = Id::from_bytes([7; 16]);
     let output = AskOutput {
         dispatch_id: id,
@@ -72,6 +72,14 @@ fn calls() -> [(&'static str, Call); 13] {
                 actor: "a".to_owned(),
             }),
         ),
+        (
+            "call.dial",
+            Call::Dial(Box::new(AskDial {
+                device_id: id,
+                epoch: 9,
+                dial: palyra_proto::stream::v1::Dial::default(),
+            })),
+        ),
         ("call.seen", Call::Seen(seen)),
         ("call.output", Call::Output(output.clone())),
         ("call.run_output", Call::RunOutput(output)),
@@ -79,7 +87,7 @@ fn calls() -> [(&'static str, Call); 13] {
     ]
 }
 
-fn answers() -> [(&'static str, Answer); 11] {
+fn answers() -> [(&'static str, Answer); 12] {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -119,6 +127,7 @@ fn answers() -> [(&'static str, Answer); 11] {
         ),
         ("answer.kek", Answer::Kek(KekText { text: "a".to_owned() })),
         ("answer.report", Answer::Report(Box::default())),
+        ("answer.dialled", Answer::Dialled(true)),
         ("answer.seen", Answer::Seen(SeenAges { ages: vec![0, 5] })),
         ("answer.output", Answer::Output(piece)),
         ("answer.addresses", Answer::Addresses(addresses())),

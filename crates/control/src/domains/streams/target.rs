@@ -1,0 +1,53 @@
+//! [`Route`]: an authorised target, in the terms that the rest of the stream code needs.
+//!
+//! To add a kind of target, write a module like `run_port`, and call it in [`Route::resolve`] and [`Route::is_live`].
+
+use palyra_policy::Action;
+use palyra_proto::stream::v1::{Target, target::Kind};
+use palyra_state::{Id, Read};
+
+use super::run_port;
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+
+/// A target that a caller may reach, subject to the access policy.
+#[derive(Debug)]
+pub(super) struct Route {
+    /// The node that opens the target.
+    pub(super) device_id: Id,
+    /// The target with all its ids resolved, as the node receives it.
+    pub(super) target: Target,
+    /// The target's name in errors. Streams with the same name share one limit.
+    pub(super) name: String,
+    /// The run under which the journal lists the stream, if any.
+    pub(super) run_id: Option<Id>,
+    /// The action, and the tool or capability, that the access policy must allow on the node.
+    pub(super) needs: (Action, String),
+}
+
+impl Route {
+    /// Finds a target in the state, and checks that it is live and that the caller may reach it.
+    pub(super) fn resolve(
+        state: &dyn Read,
+        now_ms: u64,
+        caller: &Caller,
+        target: &Target,
+    ) -> Result<Route, Error> {
+        match &target.kind {
+            Some(Kind::Run(port)) => run_port::resolve(state, now_ms, caller, port),
+            None => Err(Error::invalid(
+                "target",
+                "it is empty, or of a kind that this replica does not know",
+                "compare `palyra version` with the versions in `palyra cluster status`",
+            )),
+        }
+    }
+
+    /// Whether the target still exists. Called several times a second for each stream.
+    pub(super) fn is_live(&self, state: &dyn Read, now_ms: u64) -> bool {
+        match &self.target.kind {
+            Some(Kind::Run(port)) => run_port::is_live(state, now_ms, port),
+            None => false,
+        }
+    }
+}
