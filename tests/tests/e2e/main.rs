@@ -79,7 +79,7 @@ const TESTS: &[Test] = tests! {
     own enrolment::key_survives_root_rotation_rekey_and_restore;
     slow enrolment::ephemeral_node_is_removed_once_it_is_offline;
     slow enrolment::exactly_900_of_1000_machines_enrol_when_the_leader_is_killed;
-    own browsers::session_is_approved_used_through_any_replica_and_closed;
+    own_async browsers::session_is_approved_used_through_any_replica_and_closed;
     own rollouts::guide_commands_work_as_written;
     own rollouts::results_are_grouped_and_decide_the_exit_code;
     own rollouts::threshold_pauses_and_retry_never_repeats_once;
@@ -89,6 +89,7 @@ const TESTS: &[Test] = tests! {
     own_async streams::bytes_arrive_whole_through_any_replica_and_stay_out_of_the_log;
     own_async streams::stalled_reader_delays_neither_other_streams_nor_the_lease;
     own_async streams::stream_is_refused_with_the_cause;
+    own_async streams::token_opens_a_stream_until_it_is_revoked;
     own_async streams::end_of_the_run_or_of_the_callers_rights_cuts_the_stream;
     slow streams::stream_to_a_released_worker_fails_with_the_cause;
     own search::each_replica_finds_output_and_journal_rows;

@@ -16,6 +16,7 @@ pub(crate) const TESTS: &[crate::Test] = tests![
     tool_cannot_regain_privileges,
     workspace_access_is_limited_to_scope,
     missing_required_part_prevents_start,
+    tool_with_a_port_does_not_start_without_its_own_network,
     workspace_symlinks_are_not_followed,
 ];
 
@@ -219,6 +220,16 @@ fn missing_required_part_prevents_start() {
         "{message}"
     );
     assert!(ended.gone && !lease.out("ran").exists());
+}
+
+fn tool_with_a_port_does_not_start_without_its_own_network() {
+    let mut lease = Lease::new("echo ran > out/ran").without(&["netns"]);
+    lease.spec.require.clear();
+    lease.spec.port_dir = Some(lease.spec.work_dir.clone());
+    let ended = lease.run();
+    let is_refused =
+        matches!(&ended.how, Exit::Refused { message, .. } if message.contains("needs a network namespace"));
+    assert!(is_refused && !lease.out("ran").exists(), "{ended:?}");
 }
 
 fn workspace_symlinks_are_not_followed() {
