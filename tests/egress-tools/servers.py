@@ -1,4 +1,5 @@
 """The servers that the tools of tests/egress call: DNS, HTTPS, and gRPC where its library is installed."""
+import contextlib
 import http.server
 import pathlib
 import socket
@@ -37,8 +38,23 @@ class Files(http.server.SimpleHTTPRequestHandler):
         elif self.path == "/hang":
             self.rfile.read(1)
             print("hung up", flush=True)
+        elif self.path.startswith("/to/"):
+            self.reply(302, {"Location": self.path.removeprefix("/to/")})
+        elif self.path == "/imitate":
+            self.reply(403, {"Palyra-Egress-Code": "E1302", "Palyra-Egress-Rule": "hosts"})
+        elif self.path == "/endless":
+            self.reply(200, {})
+            with contextlib.suppress(OSError):
+                while True:
+                    self.wfile.write(b"more " * 4096)
         else:
             super().do_GET()
+
+    def reply(self, status, headers):
+        self.send_response(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
 
     def end_headers(self):
         self.send_header("X-Echo", self.headers["Authorization"] or "none")

@@ -28,8 +28,11 @@ pub(crate) fn main() -> ExitCode {
         .try_get_matches_from(&words)
         .unwrap_or_else(|error| exit_with(&error));
     let mut cli = read(&matches);
-    if let Command::Core(nouns::Command::Worker(nouns::worker::Verb::Warden(warden))) = cli.command {
-        return palyra_worker::warden::main(warden.init);
+    if let Command::Core(nouns::Command::Worker(nouns::worker::Verb::Warden(warden))) = &cli.command {
+        return match &warden.builtin {
+            Some(name) => palyra_worker::builtin::main(name),
+            None => palyra_worker::warden::main(warden.init),
+        };
     }
     settings::apply(&mut cli.global, &matches);
     let format = cli.global.output;

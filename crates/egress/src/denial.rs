@@ -6,7 +6,7 @@ use std::error::Error;
 use std::io;
 
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::ext::ReasonPhrase;
 use palyra_types::allowlist::{Denial, Target};
 use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
@@ -26,6 +26,16 @@ const ENDED: &str = "E1316";
 pub(crate) const UPSTREAM: &str = "E1317";
 const TIMEOUT: &str = "E1318";
 const NO_SECRET: &str = "E1319";
+
+/// The headers that mark a response as the proxy's own.
+const CODE_HEADER: &str = "palyra-egress-code";
+const RULE_HEADER: &str = "palyra-egress-rule";
+
+/// Removes those headers from a server's response, so that a server cannot imitate a denial.
+pub(crate) fn strip_marks(headers: &mut HeaderMap) {
+    headers.remove(CODE_HEADER);
+    headers.remove(RULE_HEADER);
+}
 
 pub(crate) fn ended() -> Denial {
     Denial::new(ENDED, "lease", "the lease has ended")
@@ -125,8 +135,8 @@ pub(crate) fn response(denial: &Denial, target: Option<&Target>, as_json: bool) 
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert("palyra-egress-code", HeaderValue::from_static(code));
-    headers.insert("palyra-egress-rule", HeaderValue::from_static(rule));
+    headers.insert(CODE_HEADER, HeaderValue::from_static(code));
+    headers.insert(RULE_HEADER, HeaderValue::from_static(rule));
     // Put the error in the status line, because most clients show nothing else when a CONNECT is refused.
     let reason = response.status().canonical_reason().unwrap_or_default();
     if let Ok(reason) = ReasonPhrase::try_from(format!("{reason} ({code}: {message})")) {

@@ -216,6 +216,7 @@ impl Exchange<'_> {
         // Always respond with HTTP/1.1, because forwarding an HTTP/1.0 response would close the tool's connection.
         head.version = Version::HTTP_11;
         headers::strip_hop_by_hop(&mut head.headers);
+        denial::strip_marks(&mut head.headers);
         if !injected.is_empty() {
             injected.wash(&mut head.headers);
             head.extensions.remove::<ReasonPhrase>();

@@ -5,7 +5,8 @@
 //!   digest or the link's target. For the host, over `palyra host v1` and `/etc/os-release`. That names the release but
 //!   proves nothing about the files, so important tools should bring their own.
 //! - *artifact*: over `palyra tools v1` and each tool's name, authority, command, environment, limits and file digests.
-//!   A program given by absolute path is included.
+//!   A program given by absolute path is included, and so are the runner and the component of a Wasm tool.
+//!   A built-in tool is only named, because *build* covers its code.
 //! - *build* and *supervisor*: over the running executable.
 //!
 //! Invariant: a tool runs from a copy that is hashed while it is made and checked against the attested digest. If the
@@ -21,6 +22,7 @@ use palyra_pki::sha256;
 use crate::config::{Config, Level, Tool};
 use crate::sandbox::directory;
 use crate::warden::spec::Arg;
+use crate::wasm::{self, Wasm};
 use crate::{Error, Kind, Result};
 
 /// The maximum number of entries in an image.
@@ -44,6 +46,10 @@ pub struct Digests {
 pub struct Measured {
     /// The digests for the attestation statement.
     pub digests: Digests,
+    /// The version of the WIT ABI for the statement: the runner's if there are Wasm tools, or else the configured one.
+    pub wit_abi: String,
+    /// The runner and the components, if there are Wasm tools.
+    pub(crate) wasm: Option<Wasm>,
     /// For each tool, the digests of its files and of a program given by absolute path.
     tools: Vec<Files>,
     /// A hash of the image's file metadata, for detecting changes cheaply.
@@ -62,7 +68,13 @@ struct Files {
 /// Errors: a file is missing or is not a regular file.
 pub fn measure(config: &Config) -> Result<Measured> {
     let tools = config.tools.iter().map(files_of).collect::<Result<Vec<_>>>()?;
-    let artifact = sha256(canonical(config, &tools).as_bytes());
+    let wasm = wasm::measure(config)?;
+    let wit_abi = wasm
+        .as_ref()
+        .map(|wasm| &wasm.wit_abi)
+        .or(config.wit_abi.as_ref());
+    let wit_abi = wit_abi.map_or("0.2.0", String::as_str).to_owned();
+    let artifact = sha256(canonical(config, &tools, wasm.as_ref()).as_bytes());
     let image_mark = mark(config)?;
     let digests = match (&config.digests, config.evidence) {
         (Some(said), Level::SelfReported) => Digests {
@@ -83,6 +95,8 @@ pub fn measure(config: &Config) -> Result<Measured> {
     };
     Ok(Measured {
         digests,
+        wit_abi,
+        wasm,
         tools,
         image_mark,
     })
@@ -95,7 +109,7 @@ fn parse(name: &str, text: &str) -> Result<[u8; 32]> {
     bytes.ok_or_else(|| crate::config::bad(format!("digests.{name} is not a SHA-256 in hex: {text:?}")))
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> Error {
+pub(crate) fn unreadable(path: &Path, error: &io::Error) -> Error {
     let message = format!("{} cannot be hashed: {error}", path.display());
     Error::new(
         Kind::Precondition,
@@ -146,7 +160,7 @@ fn files_of(tool: &Tool) -> Result<Files> {
 }
 
 /// Builds the text that the artifact digest covers.
-fn canonical(config: &Config, files: &[Files]) -> String {
+fn canonical(config: &Config, files: &[Files], wasm: Option<&Wasm>) -> String {
     let mut text = String::from("palyra tools v1\n");
     let mut line = |parts: &[&str]| {
         // Quote each value as JSON, so that one value cannot be mistaken for two.
@@ -162,6 +176,15 @@ fn canonical(config: &Config, files: &[Files]) -> String {
         line(&["tool", &tool.name, &tool.authority, &timeout, &grace]);
         for word in &tool.command {
             line(&["command", word]);
+        }
+        if let Some(builtin) = tool.builtin {
+            line(&["builtin", builtin.name()]);
+        }
+        if !tool.seccomp {
+            line(&["seccomp", "off"]);
+        }
+        if let Some([runner, component]) = wasm.and_then(|wasm| wasm.digests(&tool.name)) {
+            line(&["wasm", &runner, &component]);
         }
         if let Some(port) = tool.port {
             line(&["port", &port.to_string()]);
@@ -306,6 +329,9 @@ impl Measured {
         if mark(config).map_err(|error| error.to_string())? != self.image_mark {
             return Err("the image has changed since it was attested".to_owned());
         }
+        if let Some(builtin) = tool.builtin {
+            return Ok(crate::builtin::command(builtin));
+        }
         let word = |word: &String| match word.strip_prefix("./") {
             Some(path) => Arg::Tool(path.to_owned()),
             None => Arg::Plain(word.clone()),
@@ -385,6 +411,20 @@ mod tests {
             "N1003",
             "a link is no file of a tool"
         );
+    }
+
+    #[test]
+    fn artifact_digest_covers_builtin_and_seccomp_opt_out() {
+        let covered = |entry: &str| {
+            let config: Config = toml::from_str(&format!("egress = true\n[[tools]]\n{entry}")).unwrap();
+            let config = config.checked(Path::new("/")).unwrap();
+            canonical(&config, &[files_of(&config.tools[0]).unwrap()], None)
+        };
+        let head =
+            "palyra tools v1\n\"tool\" \"http.fetch\" \"palyra\" \"600\" \"2\"\n\"builtin\" \"http.fetch\"\n";
+        assert_eq!(covered("builtin = 'http.fetch'"), head);
+        let unfiltered = covered("builtin = 'http.fetch'\nseccomp = false");
+        assert_eq!(unfiltered, format!("{head}\"seccomp\" \"off\"\n"));
     }
 
     #[test]

@@ -95,6 +95,15 @@ pub(super) fn outcome(ended: &Execution, out_of_memory: bool) -> Failure {
         }
         Exit::Exited(75) => failed("temporary_failure", "exit code 75: try again later".to_owned()),
         Exit::Exited(code) if *code < 0 => failed("program_failed", format!("ended by signal {}", -code)),
-        Exit::Exited(code) => failed("program_failed", format!("exit code {code}")),
+        Exit::Exited(code) => failed(
+            "program_failed",
+            stated_error(&ended.stdout).unwrap_or_else(|| format!("exit code {code}")),
+        ),
     }
+}
+
+/// Returns the message of a failed tool that printed `{"palyra_error": "MESSAGE"}` as its result.
+fn stated_error(stdout: &[u8]) -> Option<String> {
+    let result: serde_json::Value = serde_json::from_slice(stdout).ok()?;
+    Some(result.get("palyra_error")?.as_str()?.to_owned())
 }

@@ -13,6 +13,7 @@ use super::{MESSAGE_MAX, Reply, Task, blocking};
 use crate::output::text::{plain, to_json};
 use crate::sandbox::resources::Resources;
 use crate::warden::execute::{Execution, Exit};
+use crate::wasm;
 
 /// The maximum number of sandbox features in a run's report, and the maximum length of each in bytes.
 const SANDBOX_MAX: usize = palyra_types::limits::RUN_USAGE;
@@ -26,7 +27,9 @@ impl Task {
         ended: Execution,
     ) -> Result<wire::LeaseFinish, Failure> {
         let mut finish = self.finish(Ok(()));
-        let held = ended.sandbox.iter().take(SANDBOX_MAX);
+        // A worker that is not root has one feature more than a report holds, so omit the one that is never missing.
+        let fits = |part: &&String| ended.sandbox.len() <= SANDBOX_MAX || *part != "no_new_privs";
+        let held = ended.sandbox.iter().filter(fits).take(SANDBOX_MAX);
         finish.sandbox = held.map(|part| plain(part, PART_MAX)).collect();
         finish.usage = [
             ("cpu_ms", ended.cpu_ms),
@@ -35,7 +38,22 @@ impl Task {
         ]
         .map(|(name, value)| (name.to_owned(), value))
         .into();
-        let outcome = outcome(&ended, resources.out_of_memory());
+        let mut outcome = outcome(&ended, resources.out_of_memory());
+        let tool = self.shared.config.tool(&self.offer.tool);
+        if outcome.code == "program_failed"
+            && tool.is_some_and(|tool| tool.wasm.is_some())
+            && let Some(why) = wasm::explanation(&self.output.tail())
+        {
+            let out_of_memory = matches!(ended.how, Exit::Exited(wasm::OUT_OF_MEMORY));
+            outcome = Failure::failed(
+                if out_of_memory {
+                    "memory_exceeded"
+                } else {
+                    "program_failed"
+                },
+                why,
+            );
+        }
         if outcome.code == "lost" {
             return Err(outcome);
         }

@@ -4,15 +4,15 @@
 
 use std::fs;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::{DEVICES, ETC, ETC_NETWORK, SYSTEM, View, directory, touch};
+use super::{DEVICES, ETC, ETC_NETWORK, OWN_EXE, SYSTEM, View, directory, touch};
 use crate::egress::bundle;
-use crate::warden::spec::Spec;
+use crate::warden::spec::{Arg, Spec};
 
 /// The tool's files, inside the sandbox.
 const TOOL: &str = "/palyra/tool";
@@ -20,8 +20,8 @@ const TOOL: &str = "/palyra/tool";
 const WORK: &str = "/work";
 /// The named workspace, inside the sandbox.
 const WORKSPACE: &str = "/workspace";
-/// The maximum size of `/tmp`. It counts towards the memory limit.
-const TMP_MAX: u64 = 64 << 20;
+/// The size of `/tmp`, unless an eighth of the memory limit is more. It counts towards that limit.
+const TMP: u64 = 64 << 20;
 /// The size of `/dev/shm`.
 const SHM: u64 = 16 << 20;
 /// The largest `/etc/passwd` or `/etc/group` that is copied into the root.
@@ -83,14 +83,34 @@ pub(crate) fn build(spec: &Spec, held: &mut Vec<String>) -> Result<View, Broken>
     accounts(spec, root)?;
     // A missing workspace path is fatal. It must not cause a fallback to a sandbox without a private root.
     work(spec, root).map_err(|(_, why)| (true, why))?;
+    let palyra = if spec.argv.contains(&Arg::Palyra) && !held.iter().any(|part| part == "proc") {
+        own_program(root).map_err(|(_, why)| (true, why))?
+    } else {
+        OWN_EXE
+    };
     pivot(root).map_err(|why| (true, why))?;
     Ok(View {
         tool: PathBuf::from(TOOL),
         work: PathBuf::from(WORK),
         workspace: PathBuf::from(if spec.workspace.is_some() { WORKSPACE } else { WORK }),
         tmp: PathBuf::from("/tmp"),
+        palyra: PathBuf::from(palyra),
         own_root: true,
     })
+}
+
+/// Mounts the running executable into a root that has no `/proc`, as in many containers. Returns its path there.
+fn own_program(root: &Path) -> Result<&'static str, Broken> {
+    const INSIDE: &str = "/palyra/palyra";
+    let (own, to) = (Path::new(OWN_EXE), below(root, Path::new(INSIDE)));
+    // The link itself leads into another mount namespace, from which the kernel does not bind.
+    show(&fs::read_link(own).map_err(io(own))?, &to, false)?;
+    let identity = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
+    if identity(&to) != identity(own) {
+        let why = "the palyra program was replaced on disk, and the sandbox has no /proc: restart the worker";
+        return Err((true, why.to_owned()));
+    }
+    Ok(INSIDE)
 }
 
 fn io(path: &Path) -> impl Fn(std::io::Error) -> Broken + '_ {
@@ -239,7 +259,8 @@ fn private(spec: &Spec, root: &Path, held: &mut Vec<String>) -> Result<(), Broke
         mount(Some("tmpfs"), path, Some("tmpfs"), flags, Some(options.as_str()))
             .map_err(|error| (false, format!("{}: {error}", path.display())))
     };
-    tmpfs(&root.join("tmp"), spec.bounds.disk_bytes.min(TMP_MAX))?;
+    let size = TMP.max(spec.bounds.memory_bytes / 8);
+    tmpfs(&root.join("tmp"), size.min(spec.bounds.disk_bytes))?;
     let proc = root.join("proc");
     fs::create_dir_all(&proc).map_err(io(&proc))?;
     match mount(Some("proc"), &proc, Some("proc"), flags, none) {

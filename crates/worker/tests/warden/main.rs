@@ -9,11 +9,13 @@ macro_rules! tests {
     ($($test:ident),* $(,)?) => { &[$((stringify!($test), $test)),*] };
 }
 
+mod builtin;
 mod escape;
 mod kit;
 mod lifetime;
 mod limits;
 mod machines;
+mod seccomp;
 
 use std::process::ExitCode;
 
@@ -25,11 +27,21 @@ fn main() -> ExitCode {
     match words.as_slice() {
         ["worker", "warden"] => return palyra_worker::warden::main(false),
         ["worker", "warden", "--init"] => return palyra_worker::warden::main(true),
+        ["worker", "warden", "--builtin", name] => return palyra_worker::builtin::main(name),
+        ["replaced"] => return builtin::replaced(),
         ["supervise", spec] => return lifetime::supervise(spec),
         _ => {}
     }
     let filter = words.iter().find(|word| !word.starts_with('-'));
-    let all: Vec<Test> = [escape::TESTS, limits::TESTS, lifetime::TESTS, machines::TESTS].concat();
+    let all: Vec<Test> = [
+        escape::TESTS,
+        limits::TESTS,
+        lifetime::TESTS,
+        machines::TESTS,
+        seccomp::TESTS,
+        builtin::TESTS,
+    ]
+    .concat();
     let chosen: Vec<Test> = all
         .into_iter()
         .filter(|(name, _)| filter.is_none_or(|part| name.contains(part)))
