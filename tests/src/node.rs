@@ -123,6 +123,18 @@ impl Cluster {
         self.start_agent("node", dir, capabilities.map(|file| ("--capabilities", file)))
     }
 
+    /// Starts a node's agent with additional environment variables.
+    pub fn start_node_with(&self, dir: &Path, capabilities: &Path, env: &[(&str, &str)]) -> Agent {
+        let mut command = Command::new(binary("palyra"));
+        command.args(["node", "run", "--data-dir"]).arg(dir);
+        command
+            .arg("--capabilities")
+            .arg(capabilities)
+            .envs(env.iter().copied());
+        let name = dir.file_name().unwrap().to_string_lossy();
+        Agent::of(block(async { self.0.spawn(&name, &mut command) }).unwrap())
+    }
+
     /// Starts `palyra KIND run` on a paired data directory, with an optional flag that names a file.
     pub(crate) fn start_agent(&self, kind: &str, dir: &Path, flag: Option<(&str, &Path)>) -> Agent {
         let mut command = Command::new(binary("palyra"));

@@ -3,6 +3,7 @@
 //! Invariants: a loaded capability has a valid name, an executable program, and numbers within the limits below;
 //! unknown keys are rejected, so a typo never widens what is allowed.
 
+pub(crate) mod measure;
 mod program;
 mod review;
 
@@ -19,8 +20,12 @@ use toml::Spanned;
 use crate::{Error, Kind, Result};
 use program::{find_folder, find_program};
 
+pub use measure::MEASURE;
+pub(crate) use program::look_up;
 pub use review::{Reviewed, review};
 
+/// The name of the capability that ships with the agent and that the owner switches on; see [`Action::OpenUrl`].
+pub const OPEN_URL: &str = "desktop.open_url";
 /// The maximum number of capabilities on one node, including built-in ones.
 pub const MAX_CAPABILITIES: usize = limits::CAPABILITIES;
 /// The longest name, in characters.
@@ -33,6 +38,8 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default timeout of a capability that reboots the machine.
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The default timeout of [`OPEN_URL`], which is the time that the person has to answer.
+const CONSENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of concurrent jobs of one capability.
 pub const MAX_CONCURRENCY: u32 = 64;
 /// The maximum number of jobs queued for one capability.
@@ -79,6 +86,8 @@ pub enum Action {
     Builtin(Builtin),
     /// An external program.
     Program(Program),
+    /// Opens a web page in the local user's browser, always with their consent.
+    OpenUrl,
 }
 
 /// The capabilities that every node has.
@@ -152,23 +161,23 @@ struct File {
     capability: Vec<Spanned<Entry>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
-    name: String,
-    program: PathBuf,
+    builtin: Option<String>,
+    name: Option<String>,
+    program: Option<PathBuf>,
     #[serde(default)]
     args: Vec<String>,
     #[serde(default)]
     description: String,
-    effect: Effect,
+    effect: Option<Effect>,
     timeout: Option<String>,
     concurrency: Option<u32>,
     working_dir: Option<PathBuf>,
     #[serde(default)]
     env: Vec<String>,
-    #[serde(default)]
-    local_mediation: bool,
+    local_mediation: Option<bool>,
     #[serde(default)]
     reboots: bool,
     max_output: Option<usize>,
@@ -303,10 +312,61 @@ fn invalid(path: &Path, line: usize, why: &str) -> Error {
     )
 }
 
-fn check(entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
-    check_name(&entry.name)?;
+/// Builds the capability for an entry with `builtin`. Only its `timeout` can be changed.
+fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capability, String> {
+    if builtin != OPEN_URL {
+        return Err(format!("`builtin` must be {OPEN_URL:?}, not {builtin:?}"));
+    }
+    if entry.local_mediation.take() == Some(false) {
+        return Err(format!(
+            "{OPEN_URL} always asks the person at the machine: remove `local_mediation`"
+        ));
+    }
+    let timeout = check_timeout(entry.timeout.take().as_deref(), CONSENT_TIMEOUT)?;
+    entry.name.take_if(|name| name == OPEN_URL);
+    entry.effect.take_if(|effect| *effect == Effect::Once);
+    if entry != Entry::default() {
+        return Err("an entry with `builtin` can set only `timeout`: remove the other keys".to_owned());
+    }
+    Ok(Capability {
+        name: OPEN_URL.to_owned(),
+        description: "opens a web page in the browser".to_owned(),
+        effect: Effect::Once,
+        timeout,
+        concurrency: 1,
+        queue_limit: 0,
+        retry: Retry::default(),
+        grace: DEFAULT_GRACE,
+        local_mediation: true,
+        reboots: false,
+        max_output: MAX_OUTPUT,
+        action: Action::OpenUrl,
+    })
+}
+
+fn check_timeout(text: Option<&str>, default: Duration) -> std::result::Result<Duration, String> {
+    let timeout = text.map_or(Ok(default), parse_duration)?;
+    if timeout.is_zero() || timeout > MAX_TIMEOUT {
+        return Err("`timeout` must be between 1ms and 24h".to_owned());
+    }
+    Ok(timeout)
+}
+
+fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
+    if let Some(builtin) = entry.builtin.take() {
+        return check_builtin(entry, &builtin);
+    }
+    let name = entry.name.take().ok_or("missing field `name`")?;
+    let program = entry.program.take().ok_or_else(|| match name.as_str() {
+        OPEN_URL => {
+            format!("missing field `program`; for the shipped capability, write builtin = {OPEN_URL:?}")
+        }
+        _ => "missing field `program`".to_owned(),
+    })?;
+    let effect = entry.effect.ok_or("missing field `effect`")?;
+    check_name(&name)?;
     check_texts(&entry)?;
-    if entry.reboots && entry.effect != Effect::Once {
+    if entry.reboots && effect != Effect::Once {
         return Err("a capability with `reboots = true` must have `effect = \"once\"`".to_owned());
     }
     let default = if entry.reboots {
@@ -314,10 +374,7 @@ fn check(entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
     } else {
         DEFAULT_TIMEOUT
     };
-    let timeout = entry.timeout.as_deref().map_or(Ok(default), parse_duration)?;
-    if timeout.is_zero() || timeout > MAX_TIMEOUT {
-        return Err("`timeout` must be between 1ms and 24h".to_owned());
-    }
+    let timeout = check_timeout(entry.timeout.as_deref(), default)?;
     let concurrency = entry.concurrency.unwrap_or(1);
     if !(1..=MAX_CONCURRENCY).contains(&concurrency) {
         return Err(format!("`concurrency` must be between 1 and {MAX_CONCURRENCY}"));
@@ -339,21 +396,21 @@ fn check(entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
-    let path = find_program(&entry.program, folder)?;
+    let path = find_program(&program, folder)?;
     let working_dir = entry
         .working_dir
         .map(|dir| find_folder(&dir, folder))
         .transpose()?;
     Ok(Capability {
-        name: entry.name,
+        name,
         description: entry.description,
-        effect: entry.effect,
+        effect,
         timeout,
         concurrency,
         queue_limit,
         retry,
         grace,
-        local_mediation: entry.local_mediation,
+        local_mediation: entry.local_mediation.unwrap_or_default(),
         reboots: entry.reboots,
         max_output,
         action: Action::Program(Program {
@@ -401,7 +458,7 @@ fn check_retry(entry: &Entry) -> std::result::Result<Retry, String> {
     if !(1..=MAX_ATTEMPTS).contains(&attempts) {
         return Err(format!("`attempts` must be between 1 and {MAX_ATTEMPTS}"));
     }
-    if attempts > 1 && entry.effect == Effect::Once {
+    if attempts > 1 && entry.effect == Some(Effect::Once) {
         return Err("a capability with the effect `once` is never retried: remove `attempts`".to_owned());
     }
     let backoff = entry

@@ -9,6 +9,7 @@ pub(crate) mod builtin;
 mod exec;
 pub(crate) mod ledger;
 pub mod mediation;
+pub(crate) mod open_url;
 mod reboot;
 pub(crate) mod runner;
 

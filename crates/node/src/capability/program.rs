@@ -46,7 +46,7 @@ pub(super) fn find_program(program: &Path, folder: &Path) -> std::result::Result
     Ok(found)
 }
 
-fn look_up(name: &Path, path: &OsStr) -> Option<PathBuf> {
+pub(crate) fn look_up(name: &Path, path: &OsStr) -> Option<PathBuf> {
     std::env::split_paths(path)
         .map(|dir| dir.join(name))
         .find(|candidate| is_executable(candidate))

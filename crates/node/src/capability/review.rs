@@ -38,7 +38,7 @@ pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
             }
         };
         for (line, entry) in found {
-            let name = entry.name.clone();
+            let name = entry.name.clone().or(entry.builtin.clone()).unwrap_or_default();
             let taken = names.take(entry, file);
             let problem = match &taken {
                 Err(why) => Some(why.clone()),

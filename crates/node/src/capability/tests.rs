@@ -111,3 +111,21 @@ fn too_many_capabilities_are_rejected() {
     }
     assert!(refusal(&text).contains("more than 64"));
 }
+
+#[test]
+fn open_url_is_off_by_default_and_its_consent_cannot_be_switched_off() {
+    assert!(builtins().iter().all(|one| one.name != OPEN_URL));
+    let entry = "[[capability]]\nbuiltin = \"desktop.open_url\"\n";
+    let one = load_text(entry).unwrap().pop().unwrap();
+    assert_eq!((one.effect, one.local_mediation), (Effect::Once, true));
+    for (text, cause) in [
+        (format!("{entry}local_mediation = false"), "always asks"),
+        (format!("{entry}effect = \"idempotent\""), "only `timeout`"),
+        (format!("{entry}program = \"/bin/sh\""), "only `timeout`"),
+        (entry.replace("open_url", "open"), "must be \"desktop.open_url\""),
+        (entry.replace("builtin", "name"), "write builtin = "),
+        (entry.repeat(2), "exists already"),
+    ] {
+        assert!(refusal(&text).contains(cause), "{text}");
+    }
+}

@@ -61,6 +61,12 @@ impl Setup {
         })
     }
 
+    /// Offers one more capability.
+    pub(crate) fn add(&mut self, capability: Capability) {
+        self.registration.capabilities.push(announce(&capability));
+        self.capabilities.push(capability);
+    }
+
     /// Lists the capabilities whose program cannot be started, each with the reason.
     pub(crate) fn obstacles(&self) -> Vec<String> {
         let programs = self
@@ -68,6 +74,7 @@ impl Setup {
             .iter()
             .filter_map(|capability| match &capability.action {
                 Action::Program(program) => Some((&capability.name, program.obstacle()?)),
+                Action::OpenUrl => Some((&capability.name, crate::jobs::open_url::opener().err()?)),
                 Action::Builtin(_) => None,
             });
         programs.map(|(name, why)| format!("{name}: {why}")).collect()

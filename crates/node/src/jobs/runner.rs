@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::capability::{Action, Capability, Effect, Program};
 use crate::jobs::ledger::{Ledger, Refused, StoredResult};
 use crate::jobs::mediation::{Pending, Prompts};
+use crate::jobs::open_url::Opening;
 use crate::jobs::{builtin, exec};
 use crate::process::lock;
 use crate::process::service::AgentStatus;
@@ -259,6 +260,13 @@ impl Runner {
                 format!("this node has no capability {}", task.capability),
             );
         };
+        let shown = match slot.capability.action {
+            Action::OpenUrl => match Opening::prepare(&task.payload) {
+                Ok(opening) => opening.shown(),
+                Err(outcome) => return outcome,
+            },
+            _ => excerpt(&task.payload),
+        };
         let acquired = tokio::select! {
             biased;
             reason = stopped(stop) => return not_begun(reason),
@@ -271,7 +279,7 @@ impl Runner {
             return Outcome::NotBegun;
         };
         if slot.capability.local_mediation
-            && let Some(outcome) = self.mediate(task, &slot.capability, stop).await
+            && let Some(outcome) = self.mediate(task, &slot.capability, shown, stop).await
         {
             return outcome;
         }
@@ -302,18 +310,19 @@ impl Runner {
         self.execute(task, &slot.capability, stop).await
     }
 
-    /// Asks the local user. Returns `None` if they allow the job.
+    /// Asks the local user, and shows them `payload` as the job's input. Returns `None` if they allow the job.
     async fn mediate(
         &self,
         task: &Task,
         capability: &Capability,
+        payload: String,
         stop: &mut watch::Receiver<Option<Stop>>,
     ) -> Option<Outcome> {
         let asked = self.prompts.ask(Pending {
             id: task.id.clone(),
             capability: capability.name.clone(),
             description: capability.description.clone(),
-            payload: excerpt(&task.payload),
+            payload,
             since_ms: wall_ms(),
             deadline_at_ms: task.deadline_at_ms,
         });
@@ -357,6 +366,10 @@ impl Runner {
                 builtin::run(*builtin, &task.payload, &self.data, &status)
             }
             Action::Program(program) => self.run_program(task, capability, program, stop).await,
+            Action::OpenUrl => match Opening::prepare(&task.payload) {
+                Ok(opening) => opening.open().await,
+                Err(outcome) => outcome,
+            },
         };
         match outcome {
             // The job is idempotent, so the next agent can run it again.

@@ -1,14 +1,15 @@
 //! `palyra node mediation`: allows or denies the jobs that wait for consent on this machine.
 
 use clap::Subcommand;
+use palyra_node::capability::OPEN_URL;
 use palyra_node::mediation::{Pending, decide, list};
 use serde::Serialize;
 
 use super::agent::DataDir;
 use crate::shared::failure::Result;
-use crate::shared::output::table::{Field, column, text, wide};
+use crate::shared::output::table::{Field, column, harmless, text, wide};
 use crate::shared::output::time::Moment;
-use crate::shared::output::{Out, Record, Source, view};
+use crate::shared::output::{Out, Record, Source, note, view};
 
 /// The subcommands of `palyra node mediation`.
 #[derive(Debug, Subcommand)]
@@ -68,7 +69,15 @@ pub(crate) async fn run(out: Out, verb: Verb) -> Result {
         Verb::Ls(folder) => {
             let pending = list(&folder.dir()).await?;
             let items: Vec<QuestionView> = pending.into_iter().map(QuestionView::from).collect();
-            return out.list(&items, Source::default());
+            out.list(&items, Source::default())?;
+            // A table shortens its cells, which could hide the end of a host name.
+            for row in items
+                .iter()
+                .filter(|row| row.capability == OPEN_URL && out.format.is_table())
+            {
+                note(&harmless(&format!("{} opens {}", row.id, row.input)));
+            }
+            return Ok(());
         }
         Verb::Allow { id, folder } => (id, folder, true),
         Verb::Deny { id, folder } => (id, folder, false),
