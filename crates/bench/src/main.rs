@@ -27,6 +27,7 @@ mod sim;
 mod snapshot;
 mod soak;
 mod spread;
+mod stream;
 mod takeover;
 mod targets;
 mod usage;
@@ -124,6 +125,8 @@ enum Command {
     Lease(lease::Args),
     /// Measure requests and tunnels through the egress proxy, compared with tinyproxy
     Egress(egress::Args),
+    /// Measure the throughput and latency of a stream to a tool, compared with a direct TLS connection
+    Stream(stream::Args),
 }
 
 fn main() -> ExitCode {
@@ -187,6 +190,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Soak(args) => Box::pin(soak::run(args, keep)).await,
         Command::Targets(args) => Box::pin(targets::run(args, keep)).await,
         Command::Egress(args) => Box::pin(egress::run(args)).await,
+        Command::Stream(args) => Box::pin(stream::run(args, keep)).await,
         Command::Lease(args) => Box::pin(lease::run(args, keep)).await,
     }
 }

@@ -50,6 +50,15 @@ fn write_benchmark_completes_without_failures() {
     assert_eq!(report["peer"], Value::Null);
 }
 
+#[test]
+#[ignore = "starts a worker: ./tests/run --full"]
+fn stream_benchmark_measures_both_paths() {
+    let report = measured("stream --millis 100 --rounds 1");
+    let figures = report["figures"].as_array().unwrap();
+    let is_measured = |row: &Value| row["ratio"].as_f64().is_some_and(|ratio| ratio > 0.0);
+    assert!(figures.len() == 3 && figures.iter().all(is_measured), "{report}");
+}
+
 /// Runs a workload and returns its report. A missed target is allowed, because the machine may be busy.
 fn measured(arguments: &str) -> Value {
     bench(arguments, &[0, 14])
