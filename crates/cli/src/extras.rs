@@ -1,7 +1,8 @@
-//! The commands of the extra features, which are built on the core: schedules, models and tasks.
+//! The commands of the extra features, which are built on the core: schedules, browsers, models and tasks.
 //!
 //! To add a top-level command, add its module and its entry to this file. Extras may import `shared` and `nouns`.
 
+mod browser;
 mod model;
 mod schedule;
 mod task;
@@ -11,6 +12,9 @@ crate::shared::registry::commands! {
         /// Manage schedules, which start jobs and runs at cron times or at fixed intervals
         #[command(subcommand, alias = "schedules")]
         Schedule(schedule::Verb) => schedule::run,
+        /// Open Chromium on a worker, for Playwright, Puppeteer and screenshots
+        #[command(subcommand, alias = "browsers")]
+        Browser(browser::Verb) => browser::run,
     }
     "Models" {
         /// Call language models, or serve them to local programs

@@ -6,6 +6,7 @@
 
 mod artifacts;
 mod backup;
+mod browsers;
 mod bulk;
 mod cluster;
 mod long_poll;

@@ -1,6 +1,7 @@
 //! Routes a console URL to the function that builds its page.
 
 mod approvals;
+pub(crate) mod browsers;
 mod cluster;
 mod jobs;
 mod journal;
@@ -41,6 +42,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("workers", id) => workers::one(visit, id).await,
         ("runs", "") => runs::list(visit, view).await,
         ("runs", id) => runs::one(visit, id).await,
+        ("browsers", "") => browsers::page(visit).await,
         ("leases", "") => workers::leases(visit, view).await,
         ("cluster", "") => cluster::page(visit).await,
         ("security", "") => security::page(visit).await,

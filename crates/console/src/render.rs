@@ -9,7 +9,7 @@ use crate::visit::Visit;
 use crate::words;
 
 /// The navigation entries, as (path, label, shortcut key pressed after `g`).
-const AREAS: [(&str, &str, char); 15] = [
+const AREAS: [(&str, &str, char); 16] = [
     ("", "Overview", 'o'),
     ("nodes", "Nodes", 'n'),
     ("rollouts", "Rollouts", 'u'),
@@ -17,6 +17,7 @@ const AREAS: [(&str, &str, char); 15] = [
     ("approvals", "Approvals", 'a'),
     ("workers", "Workers", 'w'),
     ("runs", "Runs", 'r'),
+    ("browsers", "Browsers", 'e'),
     ("leases", "Leases", 'l'),
     ("cluster", "Cluster", 'c'),
     ("devices", "Devices", 'd'),

@@ -3,6 +3,7 @@
 use crate::actions::rollout::Plan;
 use crate::charts::{Bar, Diagram, Qr};
 use crate::list::Filters;
+use crate::pages::browsers::Screen;
 use crate::params::Params;
 use crate::progress::{Grid, Group, Progress};
 use crate::words::{self, visible};
@@ -131,6 +132,7 @@ pub(crate) enum Body {
     Grid(Grid),
     Groups(Vec<Group>),
     Diagram(Diagram),
+    Screens(Vec<Screen>),
     Secret(String, Option<Qr>),
 }
 
@@ -341,7 +343,7 @@ pub(crate) fn state(word: &str) -> Span {
 pub(crate) fn tone(state: &str) -> &'static str {
     match state {
         "online" | "succeeded" | "trusted" | "active" | "available" | "allowed" | "approved"
-        | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" => "good",
+        | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" | "ready" => "good",
         "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" | "selecting" => "busy",
         "suspect"
         | "pending"

@@ -6,6 +6,7 @@ use palyra_client::context::Contexts;
 use palyra_client::{Client, ConnectOptions, Endpoints};
 use palyra_proto::access::v1::{ListOperatorsRequest, ListTokensRequest};
 use palyra_proto::approval::v1::{ListApprovalsRequest, ListGrantsRequest};
+use palyra_proto::browser::v1::ListBrowsersRequest;
 use palyra_proto::common::v1::Query;
 use palyra_proto::dispatch::v1::ListRequest;
 use palyra_proto::node::v1::{ListDevicesRequest, ListNodesRequest};
@@ -23,6 +24,7 @@ use crate::shared::pages::ALL;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Approval,
+    Browser,
     Capability,
     Code,
     Context,
@@ -67,6 +69,7 @@ impl Kind {
             (_, "worker") => Kind::Worker,
             ("cluster", "to") | (_, "replica") => Kind::Replica,
             ("session", "id") => Kind::Session,
+            ("browser", "id") => Kind::Browser,
             ("job", "id") => Kind::Job,
             ("run", "id") => Kind::Run,
             ("task", "id") => Kind::Task,
@@ -177,6 +180,13 @@ async fn tasks(client: &Client) -> Result<Vec<Resource>> {
     )))
 }
 
+async fn browsers(client: &Client) -> Result<Vec<Resource>> {
+    Ok(all!(
+        client.list_browsers(ListBrowsersRequest { all: true }).browsers,
+        |it| known(it.id, String::new(), format!("{} {}", it.state, it.url))
+    ))
+}
+
 async fn rollouts(client: &Client) -> Result<Vec<Resource>> {
     let mut found: Vec<Resource> = all!(client.list_rollouts(ListRolloutsRequest {}).rollouts, |it| known(
         it.id, it.name, it.state
@@ -215,6 +225,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
             format!("{} {}", run.tool, run.state)
         )),
         Kind::Rollout => rollouts(client).await?,
+        Kind::Browser => browsers(client).await?,
         Kind::Task => tasks(client).await?,
         Kind::Lease => all!(
             client.list_leases(ListLeasesRequest { state: every() }).leases,

@@ -248,6 +248,10 @@ actions! {
         Target::Selection("run"), Some, [REASON],
         "A queued run is cancelled immediately. A running tool is stopped."
         "palyra run cancel {ids} --reason {reason}" => Results "runs";
+    CLOSE_BROWSER "close-browser" "Close" "BrowserService/CloseBrowser",
+        Target::Named("id"), Some, [REASON],
+        "Connected scripts are disconnected, and the session's pages, cookies and files are deleted."
+        "palyra browser close {id} --reason {reason}" => Back "browsers";
     REVOKE_LEASE "revoke-lease" "Revoke lease" "LeaseService/RevokeLease",
         Target::Named("id"), Some, [WHY],
         "The worker stops the tool. An idempotent run may be retried."

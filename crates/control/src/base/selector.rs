@@ -302,7 +302,8 @@ fn not_empty(field: &'static str, selector: &str, next: &'static str) -> Result<
     Ok(())
 }
 
-fn by_prefix(
+/// Resolves an id, or a prefix of one of the ids that `between` finds in a range.
+pub(crate) fn by_prefix(
     kind: &'static str,
     selector: &str,
     between: impl FnOnce(Id, Id) -> Vec<Id>,

@@ -142,7 +142,7 @@ impl Api {
             ended,
         };
         let headers = [
-            (header::CONTENT_TYPE, form.content_type()),
+            (header::CONTENT_TYPE, form.content_type(call)),
             (header::CACHE_CONTROL, "no-store"),
             // Turn off proxy buffering, which would delay events.
             (header::HeaderName::from_static("x-accel-buffering"), "no"),
@@ -188,11 +188,11 @@ enum Form {
 }
 
 impl Form {
-    fn content_type(self) -> &'static str {
+    fn content_type(self, call: &Call) -> &'static str {
         match self {
             Form::Lines => "application/x-ndjson",
             Form::Events => "text/event-stream",
-            Form::Bytes => "application/octet-stream",
+            Form::Bytes => call.media_type(),
         }
     }
 }

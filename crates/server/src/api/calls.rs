@@ -30,6 +30,14 @@ impl Call {
         self.path.split(['{', '}']).skip(1).step_by(2)
     }
 
+    /// Returns the media type of a response that is raw bytes. Only a field named `png` holds a checked image.
+    pub(super) fn media_type(&self) -> &'static str {
+        match self.answers_with.as_ref().map(FieldDescriptor::name) {
+            Some("png") => "image/png",
+            _ => "application/octet-stream",
+        }
+    }
+
     /// Returns the request field that holds a stream's resume cursor.
     pub(super) fn cursor(&self) -> Option<FieldDescriptor> {
         self.input.get_field_by_name("after").filter(|_| self.streams)

@@ -131,8 +131,8 @@ fn responses(status: &str, done: Json) -> Json {
     responses
 }
 
-fn file() -> Json {
-    json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
+fn file(media_type: &str) -> Json {
+    json!({ media_type: { "schema": { "type": "string", "format": "binary" } } })
 }
 
 /// Returns the given messages and all messages nested in them, keyed by full name.
@@ -263,7 +263,7 @@ fn operation(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Json {
                 "schema": { "$ref": format!("#/components/schemas/{}", short(&call.input)) },
             },
         }),
-        BodyKind::Bytes(_) => file(),
+        BodyKind::Bytes(_) => file("application/octet-stream"),
     };
     operation["requestBody"] = json!({ "content": body });
     operation
@@ -272,7 +272,7 @@ fn operation(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Json {
 fn content(call: &Call) -> Json {
     let schema = json!({ "$ref": format!("#/components/schemas/{}", short(&call.output)) });
     if call.answers_with.is_some() {
-        file()
+        file(call.media_type())
     } else if call.streams {
         // OpenAPI 3.1 has no keyword for the schema of a stream item, so use an extension.
         let items = json!({ "schema": { "type": "string" }, "x-item-schema": schema });

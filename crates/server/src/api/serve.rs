@@ -115,7 +115,9 @@ async fn converse(connection: Connection, router: Router, stop: CancellationToke
         .keep_alive_interval(KEEPALIVE)
         .max_header_list_size(crate::serve::HEADERS)
         .max_concurrent_streams(STREAMS);
-    let mut conversation = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
+    // After an upgrade this future completes, and the handler owns the connection, without hyper's timeouts.
+    let conversation = builder.serve_connection_with_upgrades(TokioIo::new(connection), service);
+    let mut conversation = std::pin::pin!(conversation);
     let ended = tokio::select! {
         ended = conversation.as_mut() => ended,
         // Close a connection that sends no request. hyper's timeouts start only after the first bytes arrive.

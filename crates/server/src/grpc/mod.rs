@@ -43,6 +43,7 @@ pub(crate) struct Gateway {
 impl Gateway {
     /// Creates the gRPC gateway for a control plane.
     pub(crate) fn new(control: Control) -> Gateway {
+        control.take_screenshots_with(crate::devtools::screenshot);
         let nodes = NodePlane::new(control.clone());
         Gateway { control, nodes }
     }

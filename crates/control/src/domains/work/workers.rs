@@ -5,6 +5,7 @@
 //! replica.
 
 pub(crate) mod admin;
+pub(crate) mod browsers;
 pub(crate) mod delivery;
 pub(crate) mod leases;
 pub(crate) mod logs;

@@ -100,7 +100,7 @@ impl Control {
     }
 
     /// Returns the id of the replica through which the run's latest lease was granted.
-    fn holder(&self, run: &Run) -> Option<u64> {
+    pub(super) fn holder(&self, run: &Run) -> Option<u64> {
         let lease = runs::lease(&self.replica().view(), run.lease_id?)?;
         (lease.replica_id != 0).then_some(lease.replica_id)
     }
@@ -135,7 +135,13 @@ impl Control {
         self.waiters().until(id, wait, look).await
     }
 
-    async fn run_output_there(&self, replica: u64, id: Id, after: Position, wait: Duration) -> Piece {
+    pub(super) async fn run_output_there(
+        &self,
+        replica: u64,
+        id: Id,
+        after: Position,
+        wait: Duration,
+    ) -> Piece {
         let ask = AskOutput {
             dispatch_id: id,
             attempt: after.0,
