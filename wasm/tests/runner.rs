@@ -186,6 +186,15 @@ fn component_reaches_only_its_work_directory_and_is_never_loaded_from_there() {
 }
 
 #[test]
-fn version_names_the_wit_abi() {
-    Dir::new().expect("palyra-wasm version", 0, "\nwit-abi 0.2.12\nwasmtime 48.");
+fn version_names_the_wit_abi_that_wasmtime_implements() {
+    let dir = Dir::new();
+    let said = dir.expect("palyra-wasm version", 0, "\nwasmtime 48.");
+    let abi = said.lines().find_map(|line| line.strip_prefix("wit-abi "));
+    // This error comes from wasmtime, and names the version of its own bindings.
+    dir.write("t.wat", "(component)");
+    dir.expect(
+        "palyra-wasm compile t.wat",
+        1,
+        &format!("`wasi:cli/run@{}`", abi.unwrap()),
+    );
 }

@@ -82,6 +82,7 @@ pub(crate) fn environment(spec: &Spec, tool_dir: &Path) -> Vec<(String, String)>
     };
     let url = format!("http://{HOST}:{PORT}");
     let mut all = vec![("NODE_USE_ENV_PROXY".to_owned(), "1".to_owned())];
+    all.push(("PALYRA_EGRESS_PROXY".to_owned(), format!("{HOST}:{PORT}")));
     let proxies = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"].map(|name| (name, url.as_str()));
     // Bypass the proxy for loopback, where a tool's own servers run. A denial there would quarantine the worker.
     for (name, value) in proxies
