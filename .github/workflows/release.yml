@@ -20,11 +20,13 @@ jobs:
         with:
           persist-credentials: false
       - name: The tag is the version
-        run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+        run: for file in Cargo.toml wasm/Cargo.toml; do grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" $file; done
       - run: ./cluster/package
       - name: It installs, and a replica runs
         run: |
           sudo apt-get install -y ./dist/palyra_*.deb
+          palyra-wasm compile wasm/guests/echo.wat -o echo.cwasm
+          echo hello | palyra-wasm run echo.cwasm | grep hello
           sudo palyra cluster init --data-dir /var/lib/palyra/r1
           sudo systemctl enable --now palyrad@r1
           sudo palyra cluster status || { sudo journalctl --unit palyrad@r1; exit 1; }

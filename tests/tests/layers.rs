@@ -373,7 +373,9 @@ fn dependency_licences_are_compatible() {
     assert!(licence_allowed("MIT OR GPL-3.0") && licence_allowed("MIT or GPL-3.0"));
     assert!(licence_allowed("ISC AND (Apache-2.0 OR ISC)"));
     assert!(!licence_allowed("MIT AND GPL-3.0"));
-    for package in metadata().packages {
+    let runner = concat!(env!("CARGO_MANIFEST_DIR"), "/../wasm/Cargo.toml");
+    let runner = MetadataCommand::new().manifest_path(runner).exec().unwrap();
+    for package in metadata().packages.into_iter().chain(runner.packages) {
         let licence = package.license.clone().unwrap_or_default();
         assert!(
             licence_allowed(&licence),
