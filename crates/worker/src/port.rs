@@ -196,3 +196,38 @@ impl Sockets {
         Ok(Sockets { _fetching: fetching })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn port_limits_its_streams_and_closes_them_when_the_lease_stops() {
+        crate::egress::raise_file_limit().unwrap();
+        let tool = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (stop, stopped) = watch::channel(None);
+        let (port, mut requests) = Port::new(tool.local_addr().unwrap().port(), stopped);
+        tokio::spawn(async move {
+            while let Some(respond) = requests.recv().await {
+                let socket = TcpSocket::new_v4().unwrap();
+                let _ = respond.send(std::os::fd::AsFd::as_fd(&socket).try_clone_to_owned());
+            }
+        });
+        let mut open = Vec::new();
+        for _ in 0..STREAMS {
+            open.push((port.connect().await.unwrap(), tool.accept().await.unwrap().0));
+        }
+        assert_eq!(port.connect().await.unwrap_err().code, "N1103");
+
+        let (cut, mut accepted) = open.pop().unwrap();
+        drop(cut);
+        let read = tokio::io::AsyncReadExt::read_u8(&mut accepted).await;
+        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        port.connect().await.unwrap();
+
+        assert!(futures::FutureExt::now_or_never(port.closed()).is_none());
+        stop.send(Some("revoked".to_owned())).unwrap();
+        port.closed().await;
+        assert_eq!(port.connect().await.unwrap_err().code, "N1104");
+    }
+}
