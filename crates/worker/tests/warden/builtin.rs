@@ -22,19 +22,27 @@ fn builtin_runs_from_a_deleted_program_in_a_private_directory() {
 
 /// Acts as a worker whose program is replaced on disk while it runs.
 pub(crate) fn replaced() -> ExitCode {
+    fetch_starts(&[]);
+    if !Lease::new("true").run().sandbox.iter().any(|part| part == "proc") {
+        println!("skipped: a built-in tool after an upgrade: this machine's sandbox has no /proc");
+        return ExitCode::SUCCESS;
+    }
     let own = std::env::current_exe().unwrap();
     std::fs::remove_file(&own).unwrap();
     std::fs::write(&own, "#!/bin/sh\necho another build\n").unwrap();
-    for without in [&[][..], &["mountns"][..]] {
-        let mut lease = Lease::new("").without(without);
-        lease.spec.argv = builtin::command(Builtin::Fetch);
-        // The test lease's parameters are not those of `http.fetch`, so this message comes from the tool.
-        let said = lease.said();
-        assert!(
-            said.contains("unknown field `answer`"),
-            "{said} {}",
-            lease.words()
-        );
-    }
+    fetch_starts(&[]);
+    fetch_starts(&["mountns"]);
     ExitCode::SUCCESS
+}
+
+fn fetch_starts(without: &[&str]) {
+    let mut lease = Lease::new("").without(without);
+    lease.spec.argv = builtin::command(Builtin::Fetch);
+    // The test lease's parameters are not those of `http.fetch`, so this message comes from the tool.
+    let said = lease.said();
+    assert!(
+        said.contains("unknown field `answer`"),
+        "{said} {}",
+        lease.words()
+    );
 }

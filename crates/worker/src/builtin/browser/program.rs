@@ -59,6 +59,12 @@ pub(crate) fn check(config: &Config) -> Result<()> {
     Ok(())
 }
 
+/// Whether this machine has Chromium in one of the usual places.
+#[must_use]
+pub fn has_chromium() -> bool {
+    find(None, &|path| Some(path.to_owned())).is_ok()
+}
+
 /// Returns the `chosen` program, or else the first usual one. `locate` translates a path in the sandbox to a path for
 /// this process, or to `None` if the sandbox hides it.
 pub(super) fn find<'a>(
@@ -103,7 +109,8 @@ mod tests {
         let checked = |top: &str, tool: &str| {
             let text = format!("{top}\n[[tools]]\nbuiltin = \"browser\"\n{tool}");
             let config: Config = toml::from_str(&text).unwrap();
-            check(&config.checked(dir.path()).unwrap()).map_err(|error| error.to_string())
+            let checked = config.checked(dir.path()).and_then(|config| check(&config));
+            checked.map_err(|error| error.to_string())
         };
         let image = "egress = true\nimage = { root = \".\" }";
         assert!(
