@@ -24,13 +24,13 @@ const TOPIC: &str = "control";
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct CallFrame {
-    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65, 75, 85")]
+    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65, 75, 80, 85")]
     call: Option<Call>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnswerFrame {
-    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 85")]
+    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 80, 85")]
     answer: Option<Answer>,
 }
 

@@ -87,7 +87,7 @@ fn calls() -> [(&'static str, Call); 14] {
     ]
 }
 
-fn answers() -> [(&'static str, Answer); 12] {
+fn answers() -> [(&'static str, Answer); 13] {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -127,6 +127,7 @@ fn answers() -> [(&'static str, Answer); 12] {
         ),
         ("answer.kek", Answer::Kek(KekText { text: "a".to_owned() })),
         ("answer.report", Answer::Report(Box::default())),
+        ("answer.target_probed", Answer::TargetProbed("no".to_owned())),
         ("answer.dialled", Answer::Dialled(true)),
         ("answer.seen", Answer::Seen(SeenAges { ages: vec![0, 5] })),
         ("answer.output", Answer::Output(piece)),
@@ -154,6 +155,20 @@ fn status() -> OwnStatus {
         disk_inodes: 0,
         renewals_refused: 11,
         ..OwnStatus::default()
+    }
+}
+
+/// A frame encodes any variant, but decodes only those whose tags it lists.
+#[test]
+fn every_peer_message_can_be_decoded() {
+    for (name, call) in calls() {
+        let frame = CallFrame { call: Some(call) };
+        assert!(CallFrame::decode(&*frame.encode_to_vec()) == Ok(frame), "{name}");
+    }
+    for (name, answer) in answers() {
+        let frame = AnswerFrame { answer: Some(answer) };
+        let decoded = AnswerFrame::decode(&*frame.encode_to_vec());
+        assert!(decoded == Ok(frame), "{name}");
     }
 }
 
