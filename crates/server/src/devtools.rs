@@ -36,6 +36,9 @@ const SCREENSHOT_MAX: usize = 16 << 20;
 const PNG: &[u8] = b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR";
 /// The only command of a screenshot. It neither activates nor resizes the page, so a script does not notice it.
 const CAPTURE: &str = r#"{"id":1,"method":"Page.captureScreenshot","params":{"format":"png"}}"#;
+/// Chromium refuses a screenshot while a page is changing to a new document, so the command is retried.
+const CAPTURE_ATTEMPTS: usize = 20;
+const CAPTURE_BACKOFF: Duration = Duration::from_millis(200);
 const NOT_CHROMIUM: &str = "sent a response that is not valid or too large";
 
 /// An HTTP/1.1 connection to a session's DevTools server. Dropping it closes the stream.
@@ -171,27 +174,11 @@ impl DevTools {
         let targets: Vec<Target> = self.json("/json/list").await?;
         let page = targets.iter().find(|target| target.r#type == "page");
         let page = page.ok_or("has no open page")?;
-        let mut random = [0; 20];
-        palyra_platform::fill_random(&mut random);
-        let [a, b, c, d, key @ ..] = random;
-        let key = HeaderValue::try_from(BASE64_STANDARD.encode(key)).map_err(|_| NOT_CHROMIUM)?;
+        let key = HeaderValue::try_from(BASE64_STANDARD.encode(random::<16>())).map_err(|_| NOT_CHROMIUM)?;
         let handshake = HeaderMap::from_iter([(header::SEC_WEBSOCKET_KEY, key)]);
         let (_, mut socket) = self.upgrade("page", &page.id, handshake).await?;
-        let failed = |error: std::io::Error| match error.kind() {
-            std::io::ErrorKind::InvalidData | std::io::ErrorKind::FileTooLarge => NOT_CHROMIUM,
-            _ => "closed the connection",
-        };
-        let command = websocket::short_text(CAPTURE, [a, b, c, d]);
-        socket.write_all(&command).await.map_err(failed)?;
-        socket.flush().await.map_err(failed)?;
-        loop {
-            let message = websocket::read_text(&mut socket, SCREENSHOT_MAX)
-                .await
-                .map_err(failed)?;
-            let captured: Captured = serde_json::from_slice(&message).map_err(|_| NOT_CHROMIUM)?;
-            // A message without an id is an event.
-            if captured.id.is_some() {
-                let image = captured.result.ok_or("could not take a screenshot of its page")?;
+        for _ in 0..CAPTURE_ATTEMPTS {
+            if let Some(image) = capture_once(&mut socket).await? {
                 let png = BASE64_STANDARD
                     .decode(image.data)
                     .ok()
@@ -200,8 +187,37 @@ impl DevTools {
                     .map(Bytes::from)
                     .ok_or("sent a screenshot that is not a PNG image");
             }
+            tokio::time::sleep(CAPTURE_BACKOFF).await;
+        }
+        Err("could not take a screenshot of its page")
+    }
+}
+
+/// Sends the screenshot command to a page. Returns `None` if the browser responds with an error.
+async fn capture_once(socket: &mut TokioIo<Upgraded>) -> Result<Option<Image>, &'static str> {
+    let failed = |error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::InvalidData | std::io::ErrorKind::FileTooLarge => NOT_CHROMIUM,
+        _ => "closed the connection",
+    };
+    let command = websocket::short_text(CAPTURE, random());
+    socket.write_all(&command).await.map_err(failed)?;
+    socket.flush().await.map_err(failed)?;
+    loop {
+        let message = websocket::read_text(socket, SCREENSHOT_MAX)
+            .await
+            .map_err(failed)?;
+        let captured: Captured = serde_json::from_slice(&message).map_err(|_| NOT_CHROMIUM)?;
+        // A message without an id is an event.
+        if captured.id.is_some() {
+            return Ok(captured.result);
         }
     }
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    palyra_platform::fill_random(&mut bytes);
+    bytes
 }
 
 /// Applies the timeout to an exchange, and turns the cause of its failure into an error.

@@ -83,6 +83,10 @@ fn screen(visit: &Visit<'_>, it: &BrowserInfo) -> Screen {
     Screen {
         id: id.clone(),
         image: if it.may_connect { image } else { String::new() },
-        caption: vec![item("runs", id, ""), text(&it.owner), because(&it.url)],
+        caption: vec![
+            item("runs", id, ""),
+            text(&it.owner),
+            quiet(format!("· opened at {}", it.url)).when(!it.url.is_empty()),
+        ],
     }
 }

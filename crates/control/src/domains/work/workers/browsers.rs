@@ -105,7 +105,8 @@ impl Control {
             ..CreateGrantRequest::default()
         };
         let created = self.create_grant(caller, grant).await?;
-        let run_id = selector::parse_id("run_id", &created.grant.unwrap_or_default().run_id)?;
+        let grant = created.grant.unwrap_or_default();
+        let run_id = selector::parse_id("run_id", &grant.run_id)?;
         let advanced = self.start_when_approved(caller, run_id, Some(StartRun { run_id, ..run }), until);
         match advanced.await {
             Ok(change) => Ok(wire::BrowserChange {
@@ -114,7 +115,19 @@ impl Control {
             }),
             // The grant is committed, so only the same request id may be retried.
             Err(error) if error.is_retryable() => Err(Error::Unknown { request_id }),
-            Err(error) => Err(error),
+            Err(error) if created.write.is_some_and(|write| write.duplicate) => Err(error),
+            Err(error) => {
+                // The error does not name the session, so its caller could not close it.
+                let close = wire::CloseBrowserRequest {
+                    id: grant.run_id,
+                    reason: format!("it could not start: {}", error.code()),
+                    ..wire::CloseBrowserRequest::default()
+                };
+                if let Err(error) = self.close_browser(caller, close).await {
+                    tracing::debug!(%error, "the grant of a browser session is left to expire");
+                }
+                Err(error)
+            }
         }
     }
 
