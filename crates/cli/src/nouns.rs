@@ -25,6 +25,7 @@ pub(crate) mod policy;
 pub(crate) mod rollout;
 pub(crate) mod run;
 pub(crate) mod secret;
+pub(crate) mod setup;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod vault;

@@ -28,6 +28,20 @@ fn no_worker(data: &DataDir) -> Error {
     Error::new(Kind::Usage, "N1001", message, next)
 }
 
+/// Tests the sandbox as a starting worker does, but in a scratch directory, so that a running agent keeps its leases.
+///
+/// Errors: those that would stop the worker at start-up, such as N1006.
+pub fn test_sandbox(data: &DataDir, config: Config) -> Result<()> {
+    let id = palyra_client::new_ulid();
+    let scratch = data.dir().join(format!("trial-{id}"));
+    palyra_worker::files::make_dir(&scratch)?;
+    let wardens = Box::new(Wardens(Program::this()));
+    let tested = palyra_worker::open(&scratch, config, &id, wardens, egress::uplink(data)).map(drop);
+    // A leftover directory is harmless, and must not hide the result of the test.
+    let _ = std::fs::remove_dir_all(&scratch);
+    tested
+}
+
 /// Opens the lease manager if this node is a worker. Leases left by an earlier process are cleaned up first.
 pub(crate) fn open(
     data: &DataDir,

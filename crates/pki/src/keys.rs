@@ -16,6 +16,7 @@ use aws_lc_rs::signature::{
 use ecdsa::hazmat::SignPrimitive as _;
 use rcgen::{CertificateParams, DistinguishedName, PublicKeyData, SigningKey, SubjectPublicKeyInfo};
 use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::cri_attributes::ParsedCriAttribute;
 use x509_parser::prelude::FromDer;
 use zeroize::Zeroizing;
 
@@ -24,6 +25,10 @@ use crate::codec::sha256;
 
 /// The maximum size of a DER certificate signing request in bytes.
 pub const MAX_CSR: usize = 4 * 1024;
+/// The maximum size of the description in a signing request. The rest of [`MAX_CSR`] holds the key and the signature.
+pub const MAX_DESCRIPTION: usize = MAX_CSR - 320;
+/// The private extension that holds the description.
+const DESCRIPTION_OID: [u64; 3] = [2, 25, 0x7061_6c79_7261];
 /// The maximum size of a PKCS#8 private key in bytes.
 pub const MAX_KEY: usize = 1024;
 
@@ -181,8 +186,18 @@ impl KeyPair {
 
     /// Creates a signing request (PKCS#10, DER) that holds only the public key. The issuer chooses the names.
     pub fn make_csr(&self) -> Result<Vec<u8>, KeyError> {
+        self.make_described_csr(&[])
+    }
+
+    /// Like [`KeyPair::make_csr`], with a description of at most [`MAX_DESCRIPTION`] bytes for the operator who
+    /// approves the request. [`csr_description`] reads it. It never enters a certificate.
+    pub fn make_described_csr(&self, description: &[u8]) -> Result<Vec<u8>, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
+        if !description.is_empty() {
+            let extension = rcgen::CustomExtension::from_oid_content(&DESCRIPTION_OID, description.to_vec());
+            params.custom_extensions.push(extension);
+        }
         let request = params.serialize_request(self).map_err(|_| KeyError::Generation)?;
         Ok(request.der().to_vec())
     }
@@ -255,10 +270,40 @@ pub fn check_csr(der: &[u8]) -> Result<CsrKey, KeyError> {
     })
 }
 
+/// The description in a signing request that [`check_csr`] has accepted; empty if it has none.
+#[must_use]
+pub fn csr_description(der: &[u8]) -> Vec<u8> {
+    let Ok((_, csr)) = X509CertificationRequest::from_der(der) else {
+        return Vec::new();
+    };
+    for attribute in csr.certification_request_info.iter_attributes() {
+        if let ParsedCriAttribute::ExtensionRequest(request) = attribute.parsed_attribute() {
+            for extension in &request.extensions {
+                if extension.oid.iter().is_some_and(|arcs| arcs.eq(DESCRIPTION_OID)) {
+                    return extension.value.to_vec();
+                }
+            }
+        }
+    }
+    Vec::new()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::Seeded;
+
+    #[test]
+    fn description_in_a_signing_request_is_read_back_and_covered_by_the_signature() {
+        let key = KeyPair::generate(&mut Seeded::new(7)).unwrap();
+        assert!(csr_description(&key.make_csr().unwrap()).is_empty());
+        let description = [0xab; MAX_DESCRIPTION];
+        let mut csr = key.make_described_csr(&description).unwrap();
+        check_csr(&csr).unwrap();
+        assert_eq!(csr_description(&csr), description);
+        csr[1000] ^= 1;
+        assert_eq!(check_csr(&csr).unwrap_err(), KeyError::CsrSignature);
+    }
 
     #[test]
     fn same_entropy_generates_same_key() {

@@ -2,6 +2,7 @@
 //!
 //! The egress decision itself is made in `palyra_state::allowlist`.
 
+mod add;
 mod file;
 mod log;
 mod policy;
@@ -10,6 +11,7 @@ mod test;
 
 use clap::Subcommand;
 
+use crate::nouns::setup;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 
@@ -23,6 +25,12 @@ pub(crate) enum Verb {
     /// Run this machine as an egress proxy. It pairs with the cluster like any node
     #[command(after_help = "Example:\n  palyra egress run --ticket-file ticket --advertise proxy-1.example")]
     Run(Box<proxies::Run>),
+    /// Make this machine an egress proxy, and run it in the foreground. `palyra egress add` prints the whole command
+    #[command(after_help = "Example:\n  palyra egress join --ticket-file ticket --advertise proxy-1.example")]
+    Join(Box<add::Join>),
+    /// Print a description of this program, for `palyra egress upgrade NAME --from FILE`
+    #[command(after_help = "Example:\n  palyra egress measure > proxy-1.txt")]
+    Measure,
     #[command(flatten)]
     Cluster(ClusterVerb),
 }
@@ -30,6 +38,12 @@ pub(crate) enum Verb {
 /// The subcommands that need a connection to the cluster.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterVerb {
+    /// Add a proxy: print the command to run on the machine, show what will be trusted, and ask once
+    #[command(after_help = "Example:\n  palyra egress add proxy-1 --allow https://api.example.com")]
+    Add(add::Add),
+    /// Trust the new program on a proxy's disk, wait for its restart, and stop trusting the old one
+    #[command(after_help = "Example:\n  palyra egress upgrade proxy-1")]
+    Upgrade(setup::Upgrade),
     /// Show or replace the egress policy that all proxies enforce
     #[command(subcommand)]
     Policy(policy::Verb),
@@ -84,11 +98,15 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let verb = match verb {
         Verb::Test(args) => return test::run(global, &args).await,
         Verb::Run(args) => return proxies::run(global, *args).await,
+        Verb::Join(args) => return Box::pin(add::join(global, *args)).await,
+        Verb::Measure => return add::measure(global),
         Verb::Cluster(verb) => verb,
     };
     let session = global.open()?;
     let client = &session.client;
     match verb {
+        ClusterVerb::Add(args) => Box::pin(add::add(global, client, args)).await?,
+        ClusterVerb::Upgrade(args) => Box::pin(add::upgrade(global, client, args)).await?,
         ClusterVerb::Policy(verb) => policy::run(global, client, verb).await?,
         ClusterVerb::Allow { url, private, change } => {
             policy::allow(global, client, &url, private, change).await?

@@ -3,7 +3,7 @@
 mod key;
 pub(crate) mod name_clash;
 mod selection;
-mod ticket;
+pub(crate) mod ticket;
 mod view;
 mod wait;
 

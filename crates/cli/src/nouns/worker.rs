@@ -3,15 +3,19 @@
 //! An action that terminates leases lists them first and asks for confirmation.
 
 mod actions;
+mod add;
+mod join;
 mod policy;
 mod proof;
 pub(crate) mod run;
+mod trust;
 mod view;
 
 use clap::{Args, Subcommand};
 use palyra_client::Client;
 use palyra_proto::worker::v1::{GetWorkerRequest, ListWorkersRequest, WorkerInfo};
 
+use crate::nouns::setup;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::{Out, Source, note};
@@ -36,6 +40,27 @@ const LIFECYCLES: &[&str] = &[
 /// The subcommands of `palyra worker`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
+    /// Add a worker: print the command to run on the machine, show what will be trusted, and ask once
+    #[command(after_help = "Example:\n  palyra worker add web-1\n  \
+        palyra worker add web-1 --ticket-file web-1.ticket --yes")]
+    Add(setup::Add),
+    /// Make this machine a worker, and run it in the foreground. `palyra worker add` prints the whole command
+    #[command(after_help = "Example:\n  palyra worker join --ticket-file web-1.ticket --config worker.toml")]
+    Join(Box<join::Join>),
+    /// Allow a worker's new program, tools or operating system, and guide its restart without a quarantine
+    #[command(after_help = "Example:\n  palyra worker upgrade web-1\n\n\
+        Install the new software on the machine first. This also lifts a quarantine for digest_drift.")]
+    Upgrade(setup::Upgrade),
+    /// Print a description of this machine's worker software, for `palyra worker upgrade NAME --from FILE`
+    #[command(after_help = "Example:\n  palyra worker measure --config worker.toml > web-1.txt")]
+    Measure(join::Measure),
+    /// Remove the digests that no worker uses from the worker policy
+    #[command(after_help = "Example:\n  palyra worker prune")]
+    Prune {
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// List workers
     #[command(
         visible_alias = "list",
@@ -123,6 +148,8 @@ pub(crate) struct List {
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let verb = match verb {
         Verb::Run(run) => return run::run(global, *run).await,
+        Verb::Join(ask) => return Box::pin(join::join(global, *ask)).await,
+        Verb::Measure(ask) => return join::measure(global, ask),
         Verb::Policy(policy::Verb::Show { template: true }) => return policy::template(global),
         Verb::Egress(proof::Egress::Keygen { name, out }) => return proof::keygen(global, &name, &out),
         Verb::Egress(proof::Egress::Bind(bind)) => return proof::bind(global, bind).await,
@@ -131,6 +158,9 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let (client, out) = (&session.client, global.out());
     match verb {
+        Verb::Add(ask) => Box::pin(add::add(global, client, ask)).await?,
+        Verb::Upgrade(ask) => Box::pin(add::upgrade(global, client, ask)).await?,
+        Verb::Prune { yes } => add::prune(global, client, yes).await?,
         Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { worker } => {
             let (info, source) = find(client, worker).await?;
@@ -150,7 +180,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Cleanup(ask) => actions::cleanup(global, client, ask).await?,
         Verb::Reap(ask) => actions::reap(global, client, ask).await?,
         // These subcommands were already handled above or in `app::main`.
-        Verb::Egress(_) | Verb::Run(_) | Verb::Warden(_) => {}
+        Verb::Egress(_) | Verb::Run(_) | Verb::Join(_) | Verb::Measure(_) | Verb::Warden(_) => {}
     }
     session.close().await;
     Ok(())
@@ -174,7 +204,7 @@ async fn ls(client: &Client, out: Out, list: &List) -> Result {
         .await?;
     if listed.is_some_and(|items| items.is_empty()) && out.format.is_table() {
         note(if list.lifecycle.is_empty() && !list.search.is_filtered() {
-            "there are no workers yet; on a paired machine: palyra worker run"
+            "there are no workers yet; to add one: palyra worker add NAME"
         } else {
             "no worker matches the filters: palyra worker ls"
         });

@@ -105,7 +105,9 @@ struct Me<'a> {
 pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> Result<Pending> {
     let secret = Secret::parse(method)?;
     let key = KeyPair::generate(&mut fill_random).map_err(Error::internal)?;
-    let csr = key.make_csr().map_err(Error::internal)?;
+    let csr = key
+        .make_described_csr(ui.description())
+        .map_err(Error::internal)?;
     let me = Me {
         device_id: new_ulid(),
         name,

@@ -158,10 +158,16 @@ pub enum PairEvent {
     Approved,
 }
 
-/// Shows the progress of a pairing.
+/// Shows the progress of a pairing, and supplies what the operator is shown.
 pub trait PairUi: Sync {
     /// Called once for each step, in order.
     fn event(&self, event: PairEvent);
+
+    /// A description of the machine for the operator. It is sent in the signing request, so the proof of a PIN or
+    /// ticket and the check digits cover it.
+    fn description(&self) -> &[u8] {
+        &[]
+    }
 }
 
 /// The identity that a completed pairing produced.
@@ -239,10 +245,7 @@ pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
     if let Some(file) = file {
         return key::enrol(&data, &file, &device_name(&config, &data)?, config.wait, ui).await;
     }
-    // If a new secret was given, discard a pending pairing that has expired by the local clock.
-    let resumes = config.method.resumes();
-    let kept = data.read_json::<Pending>(PENDING)?;
-    let pending = match kept.filter(|pending| resumes || pending.expires_at_ms > wall_ms()) {
+    let pending = match kept(&data, &config.method)? {
         Some(pending) => {
             ui.event(PairEvent::Resumed);
             pending
@@ -266,6 +269,20 @@ pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
     let paired = store(&data, &pending, &key, &answer)?;
     ui.event(PairEvent::Approved);
     Ok(paired)
+}
+
+/// The saved pairing to resume. If a new secret was given, one that has expired by the local clock is ignored.
+fn kept(data: &DataDir, method: &PairMethod) -> Result<Option<Pending>> {
+    let kept = data.read_json::<Pending>(PENDING)?;
+    Ok(kept.filter(|pending| method.resumes() || pending.expires_at_ms > wall_ms()))
+}
+
+/// The id of the cluster whose unfinished pairing [`pair()`] would resume, instead of using `method`.
+///
+/// Errors: the saved pairing cannot be read.
+pub fn unfinished(data: &DataDir, method: &PairMethod) -> Result<Option<String>> {
+    let kept = kept(data, method)?.filter(|_| method.key_file().is_none());
+    Ok(kept.map(|pending| pending.cluster_id.clone()))
 }
 
 /// The directory's identity, if it belongs to this cluster.

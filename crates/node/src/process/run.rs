@@ -15,6 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 
 use crate::agent::{Agent, Shutdown};
+use crate::capability::measure::{self, Role};
 use crate::config::options::{self, Options};
 use crate::config::setup::Setup;
 use crate::connection::route::Route;
@@ -199,7 +200,7 @@ fn assemble(
             "pair this machine first: palyra node pair",
         ));
     };
-    let setup = Setup::read(data.config()?, &config.options)?;
+    let setup = read_setup(data, config)?;
     seeds::add(data, &mut record, &config.replicas)?;
     let credentials = TlsCredentials::open(data)?;
     if credentials.device_id() != record.device_id {
@@ -253,6 +254,22 @@ fn assemble(
         manager: crate::worker::open(data, &setup.owners, config.worker.as_ref(), &device_id)?,
     };
     Ok((agent, status_receiver))
+}
+
+/// Reads the configuration, and adds the capability with which a worker or proxy reports its software.
+fn read_setup(data: &DataDir, config: &RunConfig) -> Result<Setup> {
+    let mut setup = Setup::read(data.config()?, &config.options)?;
+    let file = config.worker.as_ref().map(|worker| worker.file.as_deref());
+    let role = match file {
+        _ if config.proxy.is_some() => Role::Proxy,
+        Some(Some(file)) => Role::Worker("--config", file),
+        _ if setup.owners.worker.is_some() => Role::Worker("--data-dir", data.dir()),
+        _ => return Ok(setup),
+    };
+    if let Some(capability) = measure::capability(role, &setup.capabilities) {
+        setup.add(capability);
+    }
+    Ok(setup)
 }
 
 fn first_status(record: &NodeRecord, setup: &Setup, credentials: &TlsCredentials) -> AgentStatus {

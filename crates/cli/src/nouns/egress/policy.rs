@@ -118,7 +118,7 @@ pub(super) async fn allow(
 }
 
 /// Adds a URL to a policy, and fails if the result would still refuse it.
-fn add_url(list: &mut Allowlist, url: &str, private: Option<&str>) -> Result {
+pub(super) fn add_url(list: &mut Allowlist, url: &str, private: Option<&str>) -> Result {
     const FORM: &str = "write it as https://api.example.com";
     let invalid = |cause: String, next: &str| Failure::local(Class::Invalid, cause, next);
     let target = super::test::target(url).map_err(|denial| invalid(denial.message, FORM))?;

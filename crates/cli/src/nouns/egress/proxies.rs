@@ -64,6 +64,12 @@ fn parse_listen(text: &str) -> std::result::Result<SocketAddr, String> {
 }
 
 pub(super) async fn run(global: &Global, args: Run) -> Result {
+    let (node, config) = configure(args)?;
+    agent::run(global, node, None, Some(config)).await
+}
+
+/// Splits the options into the agent's and the proxy's.
+pub(super) fn configure(args: Run) -> Result<(agent::Run, ProxyConfig)> {
     let advertise = match args.advertise {
         Some(named) => named,
         None if args.listen.ip().is_unspecified() => {
@@ -88,7 +94,7 @@ pub(super) async fn run(global: &Global, args: Run) -> Result {
         advertise: advertise.to_string(),
         roots: roots.unwrap_or_default(),
     };
-    agent::run(global, args.node, None, Some(config)).await
+    Ok((args.node, config))
 }
 
 pub(super) async fn trust(global: &Global, client: &Client, args: Trust) -> Result {

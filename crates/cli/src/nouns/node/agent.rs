@@ -2,6 +2,8 @@
 //!
 //! The agent itself is in `palyra_node`.
 
+pub(crate) mod join;
+
 use std::path::PathBuf;
 use std::time::Duration;
 

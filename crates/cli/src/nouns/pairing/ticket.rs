@@ -93,19 +93,19 @@ pub(super) async fn run(global: &Global, session: &Session, ticket: Ticket) -> R
 }
 
 /// The ticket's output file, which has been checked to be writable.
-struct Destination<'a> {
+pub(crate) struct Destination<'a> {
     path: &'a Path,
 }
 
 impl Destination<'_> {
-    fn reserve(path: &Path) -> Result<Destination<'_>> {
+    pub(crate) fn reserve(path: &Path) -> Result<Destination<'_>> {
         check_replaceable(path)?;
         Replacement::begin(path, Mode::Secret, Folder::Any)
             .map_err(|error| Failure::file("write", path, &error))?;
         Ok(Destination { path })
     }
 
-    fn fill(self, ticket: &str) -> Result {
+    pub(crate) fn fill(self, ticket: &str) -> Result {
         Ok(write_private(self.path, format!("{ticket}\n").as_bytes())?)
     }
 }

@@ -207,7 +207,10 @@ impl Control {
         let found = records::request(&view, id).ok_or_else(|| Reject::new(Code::NoSuchPairing, [&id]))?;
         let now = self.now_ms(&view);
         Ok(wire::GetRequestResponse {
-            request: Some(request_info(&view, found, now)),
+            request: Some(wire::RequestInfo {
+                description: palyra_pki::keys::csr_description(&found.csr_der).into(),
+                ..request_info(&view, found, now)
+            }),
             read: Some(info),
         })
     }
@@ -287,6 +290,7 @@ fn request_info(view: &dyn Read, record: Request, now: u64) -> wire::RequestInfo
         decided_by: record.decided_by,
         reason: record.reason,
         replaces_device,
+        description: bytes::Bytes::new(),
     }
 }
 

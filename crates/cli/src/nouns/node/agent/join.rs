@@ -1,0 +1,168 @@
+//! The machine's side of guided setup, which `palyra worker join` and `palyra egress join` share.
+//!
+//! Invariant: before the owner's answer, no secret is spent, no cluster is contacted and no agent is stopped.
+
+use palyra_client::Class;
+use palyra_node::egress::ProxyConfig;
+use palyra_node::pair::{PairMethod, unfinished};
+use palyra_node::run::WorkerConfig;
+use palyra_node::service::{self, STOP_WAIT};
+use palyra_node::{DataDir, Options, PairConfig, PairEvent, PairUi, RunConfig};
+use palyra_pki::Ticket;
+use palyra_pki::keys::MAX_DESCRIPTION;
+
+use super::{PAIR_WAIT, Run, endpoints, log_to_stderr, patiently};
+use crate::nouns::node::proof::PairingProgress;
+use crate::nouns::pairing::grouped;
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::output::{agreed, interactive, note, table};
+
+/// The role in which the machine joins.
+pub(crate) struct Role {
+    /// `worker` or `egress`.
+    pub(crate) noun: &'static str,
+    /// The encoded description of the machine's software, for the admin.
+    pub(crate) description: Vec<u8>,
+    /// The lines that show the owner what the machine will offer.
+    pub(crate) facts: Vec<(&'static str, String)>,
+    /// How to run the role as a service.
+    pub(crate) service: &'static str,
+    pub(crate) worker: Option<WorkerConfig>,
+    pub(crate) proxy: Option<ProxyConfig>,
+}
+
+impl PairUi for Role {
+    fn event(&self, event: PairEvent) {
+        match event {
+            PairEvent::Proved { sas, .. } => note(&format!(
+                "\ncheck digits  {}\nwaiting for the admin, who must see the same digits",
+                grouped(&sas.replace(' ', ""))
+            )),
+            event => PairingProgress.event(event),
+        }
+    }
+
+    fn description(&self) -> &[u8] {
+        &self.description
+    }
+}
+
+/// Fails if the owner can neither be asked nor passed `--yes`.
+pub(crate) fn require_answer(yes: bool) -> Result {
+    if yes || interactive() {
+        return Ok(());
+    }
+    let message = "this command asks before it trusts a cluster, and there is no terminal; nothing was done";
+    Err(Failure::usage(message, "to join without a question, add --yes"))
+}
+
+/// Shows the cluster and the role, asks, pairs if necessary, and runs the agent until it is stopped.
+pub(crate) async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
+    let data_dir = run.folder.dir();
+    let data = DataDir::create(&data_dir)?;
+    let (method, file) = run.proof.method()?;
+    // A paired node keeps the capabilities and labels of its last start.
+    let options = Options {
+        worker: role.worker.as_ref().and_then(|worker| worker.file.clone()),
+        ..run.offer.options().over(palyra_node::remembered(&data_dir)?)
+    };
+    palyra_node::check(&data_dir, &options)?;
+    let is_paired = data.record()?.is_some();
+    let mut facts = vec![("cluster", cluster(&data, &method, &role)?)];
+    facts.extend(role.facts.clone());
+    facts.push(("directory", data_dir.display().to_string()));
+    let agent = service::status(&data_dir).await?.agent;
+    if let Some(agent) = &agent {
+        service::check_outside_job(&data_dir)?;
+        facts.push((
+            "agent",
+            format!("process {} is stopped, and this command replaces it", agent.pid),
+        ));
+    }
+    note(&table::facts(&facts));
+    if !yes && !agreed("Do you trust this cluster, and offer it all this?")? {
+        return Err(Failure::usage(
+            "not confirmed; this machine did not join",
+            "run the same command again",
+        ));
+    }
+    if agent.is_some() {
+        patiently(service::stop(&data_dir, STOP_WAIT)).await?;
+    }
+    let mut replicas = palyra_node::replicas_at(&method.endpoints(), &endpoints(global))?;
+    if !is_paired {
+        let config = PairConfig {
+            data_dir: data_dir.clone(),
+            name: run.name,
+            method,
+            wait: global.timeout.unwrap_or(PAIR_WAIT),
+            replace: false,
+        };
+        palyra_node::pair(config, &role)
+            .await
+            .map_err(|error| file.explain(error))?;
+        // The pairing has just stored the current replica addresses.
+        replicas.clear();
+    }
+    note(&run.folder.hint(role.service));
+    log_to_stderr();
+    let config = RunConfig {
+        data_dir,
+        options,
+        replicas,
+        worker: role.worker,
+        proxy: role.proxy,
+        detached: false,
+    };
+    palyra_node::run(config)
+        .await
+        .map_err(|error| file.explain(error))?;
+    Ok(())
+}
+
+/// Describes the cluster that the machine will trust. Fails if there is none, or if the machine belongs to another.
+fn cluster(data: &DataDir, method: &PairMethod, role: &Role) -> Result<String> {
+    let noun = role.noun;
+    let invited = match method {
+        PairMethod::Ticket(text) => Ticket::parse(text).ok().map(|ticket| ticket.cluster_id),
+        _ => None,
+    };
+    let invited = invited.or(method.key_file().map(|key| key.cluster_id));
+    if let Some(record) = data.record()? {
+        let (id, device) = (record.cluster_id, record.device_id);
+        if let Some(other) = invited.filter(|other| *other != id) {
+            let message =
+                format!("this machine belongs to cluster {id}, but the ticket is for cluster {other}");
+            return Err(Failure::local(
+                Class::Conflict,
+                message,
+                "choose another directory: --data-dir DIR",
+            ));
+        }
+        return Ok(format!(
+            "{id}, already paired\nthe admin's command: palyra {noun} add {device}"
+        ));
+    }
+    if let Some(id) = unfinished(data, method)? {
+        return Ok(format!("{id}; an interrupted pairing continues"));
+    }
+    if role.description.len() > MAX_DESCRIPTION {
+        let message = "the list of tools is too long for a pairing request";
+        let next = "pair with the same ticket first: palyra node pair; then repeat this command";
+        return Err(Failure::usage(message, next));
+    }
+    let at = method.endpoints().join(", ");
+    match (method, invited) {
+        (_, Some(id)) => Ok(format!("{id} at {at}")),
+        (PairMethod::Pin { .. }, _) => Ok(format!("the cluster at {at}, if it proves that it knows the PIN")),
+        (PairMethod::Ticket(_), _) => Err(Failure::usage(
+            "the ticket cannot be read: characters are missing or changed",
+            "copy the whole command again, in one piece",
+        )),
+        _ => Err(Failure::usage(
+            "this machine is not paired, and no ticket was given",
+            format!("an admin prints the whole command with: palyra {noun} add NAME"),
+        )),
+    }
+}

@@ -1,0 +1,124 @@
+//! [`Description`]: what a worker or proxy reports about its software, so that an admin can decide to trust it.
+//!
+//! A description proves nothing. The cluster later checks the machine's attestation against whatever the admin trusted.
+
+use std::collections::BTreeMap;
+
+use palyra_proto::worker::v1::FleetPolicy;
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use crate::shared::failure::Result;
+use crate::shared::global::Global;
+
+/// A machine's software. It is Protobuf, because it must fit into a signing request and cross releases.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Description {
+    /// The SHA-256 of the `palyra` program, in hex.
+    #[prost(string, tag = "1")]
+    pub(crate) build: String,
+    /// A policy that admits this worker alone. `None` for a proxy.
+    #[prost(message, optional, tag = "2")]
+    pub(crate) policy: Option<FleetPolicy>,
+    /// The port of each tool that has one.
+    #[prost(btree_map = "string, uint32", tag = "3")]
+    pub(crate) ports: BTreeMap<String, u32>,
+    /// The tools that run without the seccomp filter.
+    #[prost(string, repeated, tag = "4")]
+    pub(crate) unfiltered: Vec<String>,
+    /// Whether tools reach the network through egress proxies.
+    #[prost(bool, tag = "5")]
+    pub(crate) egress: bool,
+    /// Whether a run may ask for the machine's own network.
+    #[prost(bool, tag = "6")]
+    pub(crate) direct_network: bool,
+}
+
+impl Description {
+    /// Decodes a description. `None` unless it has exactly one digest of each kind, so that a machine cannot get more
+    /// trusted than the one set of software that the admin is shown.
+    pub(super) fn read(bytes: &[u8]) -> Option<Description> {
+        let description = Description::decode(bytes).ok()?;
+        let is_digest = |text: &String| {
+            text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        };
+        let is_one = |list: &[String]| matches!(list, [digest] if is_digest(digest));
+        let is_worker = |policy: &FleetPolicy| {
+            policy.builds == [description.build.as_str()]
+                && is_one(&policy.images)
+                && is_one(&policy.artifacts)
+                && (policy.supervisors.is_empty() || policy.supervisors == policy.builds)
+                && policy.wit_abis.len() == 1
+                && policy.sdk_protocol_min == policy.sdk_protocol_max
+                && policy.capabilities.iter().all(|tool| tool.authorities.len() == 1)
+        };
+        let is_valid = is_digest(&description.build) && description.policy.as_ref().is_none_or(is_worker);
+        is_valid.then_some(description)
+    }
+
+    /// Reads the output of [`Description::print`], as plain text or JSON.
+    pub(super) fn parse(text: &str) -> Option<Description> {
+        let object = serde_json::from_str::<Value>(text).unwrap_or_default();
+        let text = object["description"].as_str().unwrap_or(text);
+        Description::read(&hex::decode(text.split_whitespace().collect::<String>()).ok()?)
+    }
+
+    /// Prints the description as one line of hex, for `upgrade --from`.
+    pub(crate) fn print(&self, global: &Global) -> Result {
+        let text = hex::encode(self.encode_to_vec());
+        global
+            .out()
+            .plain(&json!({"description": text}), &format!("{text}\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_proto::worker::v1::TrustedCapability;
+
+    use super::*;
+
+    fn worker() -> Description {
+        let policy = FleetPolicy {
+            builds: vec!["b".repeat(64)],
+            images: vec!["1".repeat(64)],
+            artifacts: vec!["a".repeat(64)],
+            wit_abis: vec!["0.2.0".to_owned()],
+            ..FleetPolicy::default()
+        };
+        Description {
+            build: "b".repeat(64),
+            policy: Some(policy),
+            ..Description::default()
+        }
+    }
+
+    #[test]
+    fn description_is_read_as_json_and_as_wrapped_upper_case_text() {
+        let text = hex::encode(worker().encode_to_vec());
+        let wrapped = format!("{}\r\n{}\r\n", &text[..71], &text[71..]).to_uppercase();
+        for saved in [json!({"description": text}).to_string(), wrapped] {
+            assert_eq!(Description::parse(&saved), Some(worker()));
+        }
+        for saved in ["", "{}", "[1]", "zz", &text[..text.len() - 2]] {
+            assert_eq!(Description::parse(saved), None, "{saved}");
+        }
+    }
+
+    #[test]
+    fn description_with_more_than_one_set_of_software_is_refused() {
+        let changes: [fn(&mut FleetPolicy); 6] = [
+            |policy| policy.builds = vec!["c".repeat(64)],
+            |policy| policy.images.push("2".repeat(64)),
+            |policy| policy.artifacts[0].replace_range(..1, "\n"),
+            |policy| policy.supervisors.push("c".repeat(64)),
+            |policy| policy.sdk_protocol_max = 9,
+            |policy| policy.capabilities.push(TrustedCapability::default()),
+        ];
+        for change in changes {
+            let mut description = worker();
+            description.policy.iter_mut().for_each(change);
+            assert_eq!(Description::read(&description.encode_to_vec()), None);
+        }
+    }
+}

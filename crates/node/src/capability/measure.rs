@@ -1,0 +1,55 @@
+//! The capability with which a worker or proxy reports its software to `palyra worker upgrade` and its relatives.
+//!
+//! It runs the `palyra` program on disk, not the running one, so its result describes the agent after a restart.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::{Action, Capability, DEFAULT_GRACE, Effect, MAX_CAPABILITIES, MAX_OUTPUT, Program, Retry};
+
+/// The capability's name.
+pub const MEASURE: &str = "system.measure";
+
+/// What the agent is besides a node.
+#[derive(Clone, Copy)]
+pub(crate) enum Role<'a> {
+    /// A worker, with the option and path that lead to its configuration.
+    Worker(&'static str, &'a Path),
+    /// An egress proxy.
+    Proxy,
+}
+
+/// The capability for this role. `None` if the owner's capabilities leave no room for it.
+pub(crate) fn capability(role: Role<'_>, owners: &[Capability]) -> Option<Capability> {
+    if owners.len() >= MAX_CAPABILITIES || owners.iter().any(|known| known.name == MEASURE) {
+        return None;
+    }
+    let mut args = match role {
+        Role::Proxy => vec!["egress".to_owned(), "measure".to_owned()],
+        Role::Worker(option, path) => {
+            let source = format!("{option}={}", std::path::absolute(path).ok()?.to_str()?);
+            vec!["worker".to_owned(), "measure".to_owned(), source]
+        }
+    };
+    args.push("--output=json".to_owned());
+    Some(Capability {
+        name: MEASURE.to_owned(),
+        description: "the digests of the software that this agent would run after a restart".to_owned(),
+        effect: Effect::Idempotent,
+        timeout: Duration::from_secs(290),
+        concurrency: 1,
+        queue_limit: 0,
+        retry: Retry::default(),
+        grace: DEFAULT_GRACE,
+        local_mediation: false,
+        reboots: false,
+        max_output: MAX_OUTPUT,
+        action: Action::Program(Program {
+            path: std::env::current_exe().ok()?,
+            args,
+            working_dir: None,
+            // The worker looks for the Wasm runner in `PATH`.
+            env: vec!["PATH".to_owned()],
+        }),
+    })
+}
