@@ -62,7 +62,6 @@ pub fn open(
     runner: Box<dyn Runner>,
     uplink: Uplink,
 ) -> Result<LeaseManager> {
-    builtin::browser::program::check(&config)?;
     let measured = tools::measure(&config)?;
     let provider = statement::provider(&config)?;
     let digests = &measured.digests;

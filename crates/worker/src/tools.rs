@@ -65,8 +65,9 @@ struct Files {
 
 /// Hashes every file that `config` names.
 ///
-/// Errors: a file is missing or is not a regular file.
+/// Errors: a file is missing or is not a regular file; a browser tool could not start.
 pub fn measure(config: &Config) -> Result<Measured> {
+    crate::builtin::browser::program::check(config)?;
     let tools = config.tools.iter().map(files_of).collect::<Result<Vec<_>>>()?;
     let wasm = wasm::measure(config)?;
     let wit_abi = wasm
