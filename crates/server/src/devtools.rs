@@ -5,6 +5,7 @@
 
 mod websocket;
 
+use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -21,7 +22,8 @@ use palyra_pki::PeerIdentity;
 use palyra_state::Id;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The timeout of each exchange with the browser.
@@ -35,10 +37,11 @@ const SCREENSHOT_MAX: usize = 16 << 20;
 /// The first bytes of every PNG file: its signature and the start of its header chunk.
 const PNG: &[u8] = b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR";
 /// The only command of a screenshot. It neither activates nor resizes the page, so a script does not notice it.
-const CAPTURE: &str = r#"{"id":1,"method":"Page.captureScreenshot","params":{"format":"png"}}"#;
-/// Chromium refuses a screenshot while a page is changing to a new document, so the command is retried.
-const CAPTURE_ATTEMPTS: usize = 20;
+const CAPTURE: &str = "Page.captureScreenshot";
+/// While a navigation replaces a page's document, Chromium may refuse that command or never respond to it. The command
+/// is sent again this long after a refusal, and after this long without a response.
 const CAPTURE_BACKOFF: Duration = Duration::from_millis(200);
+const CAPTURE_SILENCE: Duration = Duration::from_secs(2);
 const NOT_CHROMIUM: &str = "sent a response that is not valid or too large";
 
 /// An HTTP/1.1 connection to a session's DevTools server. Dropping it closes the stream.
@@ -176,40 +179,55 @@ impl DevTools {
         let page = page.ok_or("has no open page")?;
         let key = HeaderValue::try_from(BASE64_STANDARD.encode(random::<16>())).map_err(|_| NOT_CHROMIUM)?;
         let handshake = HeaderMap::from_iter([(header::SEC_WEBSOCKET_KEY, key)]);
-        let (_, mut socket) = self.upgrade("page", &page.id, handshake).await?;
-        for _ in 0..CAPTURE_ATTEMPTS {
-            if let Some(image) = capture_once(&mut socket).await? {
-                let png = BASE64_STANDARD
-                    .decode(image.data)
-                    .ok()
-                    .filter(|png| png.starts_with(PNG));
-                return png
-                    .map(Bytes::from)
-                    .ok_or("sent a screenshot that is not a PNG image");
-            }
-            tokio::time::sleep(CAPTURE_BACKOFF).await;
-        }
-        Err("could not take a screenshot of its page")
+        let (_, socket) = self.upgrade("page", &page.id, handshake).await?;
+        let ((from, to), refused) = (tokio::io::split(socket), Notify::new());
+        let image = tokio::select! {
+            biased;
+            image = read_image(from, &refused) => image,
+            error = request_images(to, &refused) => Err(error),
+        };
+        let image = image.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge => NOT_CHROMIUM,
+            _ => "closed the connection",
+        })?;
+        let png = BASE64_STANDARD
+            .decode(image.data)
+            .ok()
+            .filter(|png| png.starts_with(PNG));
+        png.map(Bytes::from)
+            .ok_or("sent a screenshot that is not a PNG image")
     }
 }
 
-/// Sends the screenshot command to a page. Returns `None` if the browser responds with an error.
-async fn capture_once(socket: &mut TokioIo<Upgraded>) -> Result<Option<Image>, &'static str> {
-    let failed = |error: std::io::Error| match error.kind() {
-        std::io::ErrorKind::InvalidData | std::io::ErrorKind::FileTooLarge => NOT_CHROMIUM,
-        _ => "closed the connection",
-    };
-    let command = websocket::short_text(CAPTURE, random());
-    socket.write_all(&command).await.map_err(failed)?;
-    socket.flush().await.map_err(failed)?;
+/// Repeats the screenshot command until it is cancelled or a write fails.
+async fn request_images(mut to: WriteHalf<TokioIo<Upgraded>>, refused: &Notify) -> io::Error {
+    let mut id = 0;
     loop {
-        let message = websocket::read_text(socket, SCREENSHOT_MAX)
+        id += 1;
+        let command = serde_json::json!({ "id": id, "method": CAPTURE, "params": { "format": "png" } });
+        let frame = websocket::short_text(&command.to_string(), random());
+        if let Err(error) = to.write_all(&frame).await.and(to.flush().await) {
+            return error;
+        }
+        if tokio::time::timeout(CAPTURE_SILENCE, refused.notified())
             .await
-            .map_err(failed)?;
-        let captured: Captured = serde_json::from_slice(&message).map_err(|_| NOT_CHROMIUM)?;
-        // A message without an id is an event.
-        if captured.id.is_some() {
-            return Ok(captured.result);
+            .is_ok()
+        {
+            tokio::time::sleep(CAPTURE_BACKOFF).await;
+        }
+    }
+}
+
+/// Returns the first image that the page sends, and reports each error response to `refused`.
+async fn read_image(mut from: ReadHalf<TokioIo<Upgraded>>, refused: &Notify) -> io::Result<Image> {
+    loop {
+        let message = websocket::read_text(&mut from, SCREENSHOT_MAX).await?;
+        let captured: Captured = serde_json::from_slice(&message).map_err(|_| io::ErrorKind::InvalidData)?;
+        match (captured.id, captured.result) {
+            (Some(_), Some(image)) => return Ok(image),
+            (Some(_), None) => refused.notify_one(),
+            // A message without an id is an event.
+            (None, _) => {}
         }
     }
 }

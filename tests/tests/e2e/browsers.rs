@@ -408,10 +408,11 @@ async fn misbehaving_browser_gives_an_error(site: &Site) {
         "{crashed}"
     );
     let id = create("hostile.test").await.unwrap().id;
-    for call in ["screenshot", "cdp/json/version"] {
-        assert_eq!(
-            site.json(1, &site.owner, &format!("/v1/browsers/{id}/{call}"), &[])["code"],
-            "E2242"
+    for (call, cause) in [("screenshot", "not a PNG"), ("cdp/json/version", "too large")] {
+        let problem = site.json(1, &site.owner, &format!("/v1/browsers/{id}/{call}"), &[]);
+        assert!(
+            problem["code"] == "E2242" && problem.to_string().contains(cause),
+            "{problem}"
         );
     }
     let form = ["-H", "sec-fetch-site: same-origin", "-d", &format!("id={id}")];

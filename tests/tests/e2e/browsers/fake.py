@@ -39,6 +39,8 @@ class DevTools(BaseHTTPRequestHandler):
             # Chromium refuses a screenshot during some navigations.
             self.wfile.write(b'\x81\x13{"id":1,"error":{}}')
             self.rfile.read(4 + (self.rfile.read(2)[1] & 127))
+            if "hostile" in URL:  # During others, it never responds.
+                self.rfile.read(4 + (self.rfile.read(2)[1] & 127))
             png = b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR" + bytes([next(SHOTS)]) + bytes(600_000)
             image = base64.b64encode(b"<script>" if "hostile" in URL else png).decode()
             for message in ({"method": "Page.loadEventFired"}, {"id": 1, "result": {"data": image}}):
