@@ -7,7 +7,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use palyra_client::new_ulid;
 use palyra_proto::worker::v1 as wire;
@@ -38,6 +38,8 @@ use outcome::{Failure, paths, stopped};
 
 /// The maximum length of an error message, in bytes.
 const MESSAGE_MAX: usize = 1_000;
+/// How far message delays may shift the worker's estimate of a run's deadline.
+const DEADLINE_SLACK: Duration = Duration::from_secs(2);
 
 /// Error codes that point to a problem with this machine, so the next run would probably fail too.
 const NOT_BEGUN: [&str; 4] = ["disk", "warden", "sandbox_unavailable", "program_not_started"];
@@ -157,6 +159,7 @@ impl Task {
     /// Runs the lease until its cleanup is acknowledged, or until the worker stops.
     pub(crate) async fn run(mut self) {
         let lease_id = self.offer.lease_id.clone();
+        let offered = Instant::now();
         let finish = match self.accept().await {
             Ok(()) => self.perform().await,
             Err(end) => end,
@@ -165,12 +168,25 @@ impl Task {
         if let Ok(finish) = finish {
             doubt = NOT_BEGUN.contains(&finish.error_code.as_str());
             self.report(finish).await;
+        } else {
+            self.await_timeout(offered).await;
         }
         if let Some((kind, message)) = self.violation.take() {
             self.violate(kind, &message).await;
         }
         clean(&self.shared, self.record, doubt, &mut self.signals.clean).await;
         let _ = self.shared.said.send(TaskEvent::Gone(lease_id));
+    }
+
+    /// Waits for the control plane to time out a run whose deadline is about to pass. The warden kills a tool shortly
+    /// before that deadline, and an earlier cleanup report would make the run count as lost, or start it again.
+    async fn await_timeout(&mut self, offered: Instant) {
+        let left = Duration::from_millis(self.offer.run_remaining_ms).saturating_sub(offered.elapsed());
+        let margin = Duration::from_millis(timing::margin(self.offer.ttl_ms));
+        if self.offer.run_remaining_ms != 0 && left <= margin + DEADLINE_SLACK {
+            let ended = self.signals.stop.wait_for(Option::is_some);
+            let _ = tokio::time::timeout(left + DEADLINE_SLACK, ended).await;
+        }
     }
 
     fn say(&self, state: &'static str, message: &str) {

@@ -161,6 +161,7 @@ const TESTS: &[Test] = tests! {
     shared workers::worker_policy_round_trips_through_file;
     shared workers::run_logs_can_be_followed;
     shared isolation::run_gets_its_isolation_or_waits;
+    shared workers::run_past_its_deadline_is_timed_out;
     shared workers::worker_is_drained_quarantined_and_released;
     shared selections::bulk_action_applies_to_selected_workers;
     shared workers::modified_tool_is_never_run;

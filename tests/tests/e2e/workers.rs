@@ -295,6 +295,24 @@ pub(crate) async fn run_logs_can_be_followed(cluster: &mut Cluster) {
     retire(cluster, &worker.id).await;
 }
 
+/// The warden kills the tool before the run's deadline, which must not make the run count as lost.
+pub(crate) async fn run_past_its_deadline_is_timed_out(cluster: &mut Cluster) {
+    let worker = working(cluster, "slow", 1).await;
+    let request = StartRequest {
+        run_id: cluster.granted("csv.sum").await.run_id,
+        tool: "csv.sum".to_owned(),
+        params: r#"{"steps": 1000}"#.into(),
+        timeout_ms: 4_000,
+        ..StartRequest::default()
+    };
+    let run = cluster.client().start_run(request).await.unwrap().run.unwrap();
+    let ended = cluster
+        .run_is(&run.id, "to end", |run| run.ended_at_ms != 0)
+        .await;
+    assert_eq!(ended.state, "timed_out");
+    retire(cluster, &worker.id).await;
+}
+
 /// Tests drain, quarantine, release and reverify, and their effects on running work.
 pub(crate) async fn worker_is_drained_quarantined_and_released(cluster: &mut Cluster) {
     let worker = working(cluster, "held", 2).await;

@@ -16,9 +16,6 @@ pub(super) const APPROVED: &str = "approved";
 pub(super) const STARTING: &str = "starting";
 pub(super) const READY: &str = "ready";
 pub(super) const CLOSING: &str = "closing";
-/// A worker kills a tool up to 2 s before its run's deadline, and the run then counts as lost. A session that was lost
-/// within this many milliseconds of its deadline has expired.
-const KILLED_EARLY: u64 = 3_000;
 
 /// Whether runs of this tool are browser sessions.
 pub(super) fn is_browser(tool: &str) -> bool {
@@ -127,9 +124,6 @@ fn of_run(view: &dyn Read, run: Run) -> BrowserInfo {
         format!("its lease ended: {}", why.replace('_', " "))
     };
     let (state, cause) = match state {
-        RunState::Lost if run.ended_at_ms + KILLED_EARLY >= run.deadline_at_ms => {
-            ("expired", "its lifetime has passed".to_owned())
-        }
         RunState::Fenced if was_started => (CLOSING, lease_ended()),
         RunState::AwaitingInput | RunState::Queued | RunState::Fenced => {
             (STARTING, format!("it waits for {}", run.waits_for))
