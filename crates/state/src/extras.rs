@@ -18,6 +18,11 @@ use crate::txn::Txn;
 /// The hooks of every feature that is built on the core domains.
 pub(crate) const EXTRAS: &[Extra] = &[schedules::hooks::EXTRA, models::hooks::EXTRA, tasks::hooks::EXTRA];
 
+/// Whether a command of one of these features sets a field that a replica below feature level 5 would ignore.
+pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+    schedules::needs_level_5(command) || tasks::needs_level_5(command) || models::has_settings(command)
+}
+
 /// The data and hooks that a feature registers, so that the core can use the feature without depending on it.
 pub(crate) struct Extra {
     /// The error codes that the domain declares with `refusals!`.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use palyra_control::{CleanedUp, Finished, HeldLease, LeaseName, Offer};
 use palyra_jepsen_check::history::Answer;
 use palyra_state::Id;
+use palyra_state::workers::Isolation;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
@@ -95,6 +96,9 @@ impl Lease {
 
 /// Reports an offer that requires more isolation than its worker has.
 pub(crate) fn check_isolation(cluster: &Cluster, worker: Id, offer: &Offer) {
+    if offer.min_isolation != Isolation::None {
+        cluster.world.reach("lease-isolated");
+    }
     if offer.min_isolation > commands::isolation_of(worker) {
         let run = offer.run_id;
         cluster.problem(format!(

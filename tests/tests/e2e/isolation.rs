@@ -73,10 +73,7 @@ pub(crate) async fn run_gets_its_isolation_or_waits(cluster: &mut Cluster) {
         let described = cluster.palyra(&["worker", "describe", &id]).ok().out;
         assert!(described.contains("isolation process"), "{described}");
     } else {
-        println!(
-            "skipped: a run with the isolation process: the sandbox has only {:?}",
-            plain.sandbox
-        );
+        palyra_tests::runner::skip(&format!("the sandbox has only {:?}", plain.sandbox));
     }
 
     let says = "with the isolation wasm, which the run requires";

@@ -43,8 +43,6 @@ const CORE_USES_EXTRAS: &[&str] = &[
     "state/src/domains/runs/ends.rs: schedules",
     "state/src/domains/shares.rs: schedules",
     "state/src/domains/shares.rs: tasks",
-    "state/src/machine/command.rs: models",
-    "state/src/machine/command.rs: schedules",
 ];
 
 /// Files in `control/src/extras` that use `Control`.

@@ -39,6 +39,49 @@ async fn attestation_statement_contains_the_digests_that_the_worker_measured() {
     assert_eq!(statement.capabilities[0].authority, "acme");
 }
 
+#[tokio::test]
+async fn worker_claims_isolation_only_if_asked_and_checks_it_for_each_lease() {
+    let (machine, mut replica) = (Machine::new(), Replica::start().await);
+    let mut node = machine.start(&[replica.known(1)]);
+    let mut session = replica.session().await;
+    reconcile(&mut session, 7, &[], &[]).await;
+    let unasked = attested(&mut session, true).await;
+    assert_eq!((unasked.capabilities[0].isolation, unasked.local), (0, false));
+    let mut asking = challenge();
+    asking.isolation = true;
+    say(&session, Order::Challenge(asking)).await;
+    let Body::Attest(attest) = hear(&mut session).await else {
+        panic!("nothing was attested")
+    };
+    let asked = wire::Statement::decode(attest.statement).unwrap();
+    assert_eq!(asked.capabilities[0].isolation, 1);
+    admit(&session, attest.request_id, true).await;
+
+    let requiring = |id, min_isolation| wire::LeaseOffer {
+        min_isolation,
+        ..offer(id, 11, vec![])
+    };
+    say(&session, Order::Offer(requiring(OTHER, 2))).await;
+    let finish = finished(&mut session).await;
+    assert_eq!(
+        (&*finish.outcome, &*finish.error_code),
+        ("refused", "sandbox_unavailable")
+    );
+    answer(&session, &finish.request_id, true, false).await;
+    over(&mut session).await;
+    forgotten(&machine).await;
+
+    say(&session, Order::Offer(requiring(LEASE, 1))).await;
+    accepted(&mut session, LEASE).await;
+    let Body::Renew(renew) = hear(&mut session).await else {
+        panic!("it was not renewed")
+    };
+    renewed(&session, &renew, true, 0).await;
+    let mut require = node.plays().await.spec.require;
+    require.sort();
+    assert_eq!(require, ["landlock", "mountns", "netns", "pidns", "seccomp"]);
+}
+
 /// Accepts the worker's first session and admits its statement.
 async fn admitted(replica: &mut Replica) -> Session {
     let mut session = replica.session().await;

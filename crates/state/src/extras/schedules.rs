@@ -379,6 +379,7 @@ pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
         Action::Set(Set { spec, .. }) => {
             spec.rollout.is_some()
                 || matches!(&spec.target, Some(Target::Job(job)) if job.deliver_within_ms != 0)
+                || matches!(&spec.target, Some(Target::Run(run)) if run.needs_level_5())
         }
         _ => false,
     }

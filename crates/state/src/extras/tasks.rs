@@ -161,6 +161,18 @@ pub struct Start {
     pub driver: u64,
 }
 
+/// Whether a command sets a field that a replica below feature level 5 would ignore.
+pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+    let crate::Command::Tasks(Command {
+        action: Some(Action::Start(start)),
+    }) = command
+    else {
+        return false;
+    };
+    let mut tools = start.spec.tools.iter();
+    tools.any(|tool| matches!(&tool.target, Some(Target::Run(run)) if run.needs_level_5()))
+}
+
 /// Makes a replica the task's driver in a new epoch, or finishes a task that cannot continue. Actor: replica. Reply:
 /// `Done`.
 #[derive(Clone, PartialEq, prost::Message)]

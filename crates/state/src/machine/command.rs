@@ -10,7 +10,7 @@ use crate::actor::{Actor, WireActor};
 pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
-use crate::{access, approvals, backup, limits, models, policy};
+use crate::{access, approvals, backup, limits, policy};
 
 /// A command together with its actor and request id: the payload of a log entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -118,9 +118,8 @@ impl Command {
     /// command or any field that it sets.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if crate::schedules::needs_level_5(self)
+        if crate::extras::needs_level_5(self)
             || backup::needs_level_5(self)
-            || models::has_settings(self)
             || self.binds_or_limits_approvals()
             || crate::dispatch::needs_level_5(self)
             || crate::workers::needs_level_5(self)

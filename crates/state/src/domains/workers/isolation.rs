@@ -8,9 +8,8 @@ use super::store::{policy, workers};
 use super::{Action, Attested, Policy};
 use crate::read::Read;
 use crate::runs::{self, StartRun};
-use crate::schedules::{self, Target};
 use crate::txn::Txn;
-use crate::{Command, limits, tasks};
+use crate::{Command, limits};
 
 /// How a tool is confined. Each level includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
@@ -72,23 +71,21 @@ impl Policy {
     }
 }
 
+impl StartRun {
+    /// Whether the run sets an option that a replica below feature level 5 would ignore.
+    pub(crate) fn needs_level_5(&self) -> bool {
+        self.min_isolation != 0 || self.prefer_local
+    }
+}
+
 /// Whether a command sets a field of a run or of the worker policy that a replica below feature level 5 would ignore.
 /// A grant that contains a run needs that level anyway.
 pub(crate) fn needs_level_5(command: &Command) -> bool {
-    let in_run = |run: &StartRun| run.min_isolation != 0 || run.prefer_local;
-    let in_target = |target: &Option<Target>| matches!(target, Some(Target::Run(run)) if in_run(run));
     match command {
         Command::Workers(it) => {
             matches!(&it.action, Some(Action::SetPolicy(set)) if set.policy.needs_level_5())
         }
-        Command::Runs(it) => matches!(&it.action, Some(runs::Action::StartRun(run)) if in_run(run)),
-        Command::Schedules(it) => {
-            matches!(&it.action, Some(schedules::Action::Set(set)) if in_target(&set.spec.target))
-        }
-        Command::Tasks(it) => matches!(
-            &it.action,
-            Some(tasks::Action::Start(start)) if start.spec.tools.iter().any(|tool| in_target(&tool.target))
-        ),
+        Command::Runs(it) => matches!(&it.action, Some(runs::Action::StartRun(run)) if run.needs_level_5()),
         _ => false,
     }
 }
