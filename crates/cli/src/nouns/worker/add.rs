@@ -33,7 +33,7 @@ pub(super) async fn add(global: &Global, client: &Client, ask: Add) -> Result {
         " --egress"
     };
     let machine = guide.invite(&ask, options).await?;
-    admit(global, &guide, &machine, false, true).await
+    Box::pin(admit(global, &guide, &machine, false, true)).await
 }
 
 /// Moves a worker to the software on its disk.
@@ -43,7 +43,7 @@ pub(super) async fn upgrade(global: &Global, client: &Client, ask: Upgrade) -> R
     let machine = guide
         .measured(worker.id, worker.name, ask.from.as_deref())
         .await?;
-    admit(global, &guide, &machine, ask.no_wait, ask.keep).await
+    Box::pin(admit(global, &guide, &machine, ask.no_wait, ask.keep)).await
 }
 
 async fn admit(global: &Global, guide: &Guide<'_>, machine: &Machine, no_wait: bool, keep: bool) -> Result {
