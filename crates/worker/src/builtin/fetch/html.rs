@@ -25,7 +25,10 @@ const LATIN: &str = "nbsp iexcl cent pound curren yen brvbar sect uml copy ordf 
 /// Other common entities, each followed by its character. An unknown entity stays as it is.
 const COMMON: &str = "amp& lt< gt> quot\" apos' ndash– mdash— lsquo‘ rsquo’ sbquo‚ ldquo“ rdquo” bdquo„ lsaquo‹ \
     rsaquo› hellip… bull• dagger† euro€ trade™ minus− larr← uarr↑ rarr→ darr↓ harr↔ le≤ ge≥ ne≠ infin∞ check✓ OEligŒ \
-    oeligœ ensp\u{2002} emsp\u{2003} thinsp\u{2009} zwnj\u{200c} zwj\u{200d}";
+    oeligœ alphaα betaβ gammaγ deltaδ epsilonε zetaζ etaη thetaθ iotaι kappaκ lambdaλ muμ nuν xiξ piπ rhoρ sigmaσ tauτ \
+    upsilonυ phiφ chiχ psiψ omegaω GammaΓ DeltaΔ ThetaΘ LambdaΛ PiΠ SigmaΣ PhiΦ PsiΨ OmegaΩ sum∑ radic√ asymp≈ equiv≡ \
+    prime′ Prime″ permil‰ rArr⇒ hearts♥ ScaronŠ scaronš ensp\u{2002} emsp\u{2003} \
+    thinsp\u{2009} zwnj\u{200c} zwj\u{200d}";
 
 /// Whether a response is HTML. `content_type` is in lower case; if it is empty, the start of `text` decides.
 pub(super) fn is_html(content_type: &str, text: &str) -> bool {
@@ -44,6 +47,7 @@ pub(super) fn to_text(html: &str, base: &Url, most: usize) -> String {
         marker: String::new(),
         lists: Vec::new(),
         link: None,
+        cell: None,
         is_preformatted: false,
     };
     let mut rest = html;
@@ -76,10 +80,12 @@ struct Page {
     space: bool,
     /// The marker of a heading, list item or table cell.
     marker: String,
-    /// For each open list, the number of its last item, or `None` if it is not numbered.
+    /// For each open list, the number of its next item, or `None` if it is not numbered.
     lists: Vec<Option<usize>>,
     /// The open link's target, and where its text starts.
     link: Option<(String, usize)>,
+    /// Where the text of the current row's last cell starts.
+    cell: Option<usize>,
     is_preformatted: bool,
 }
 
@@ -91,6 +97,10 @@ impl Page {
             } else if symbol.is_whitespace() && !self.is_preformatted {
                 self.space = true;
             } else if (!symbol.is_control() && symbol != '\u{ad}') || symbol == '\t' {
+                // Generators wrap a cell's text in `<p>` or `<div>`, which must not break the row.
+                if self.cell == Some(self.text.len()) {
+                    self.newlines = 0;
+                }
                 if !self.text.is_empty() {
                     let is_spaced = self.space && self.newlines == 0;
                     self.text
@@ -115,6 +125,9 @@ impl Page {
                 .find(|(at, _)| starts_with(&rest[at + 2..], name));
             return end.map_or("", |(at, _)| after(&rest[at..], ">"));
         }
+        if is_in("tr table") && self.cell.take().is_some() {
+            self.newlines = 1;
+        }
         let is_list = is_in("ul ol menu");
         if is_list && tag.is_end {
             self.lists.pop();
@@ -126,16 +139,20 @@ impl Page {
         match (name, tag.is_end) {
             ("br", _) => self.newlines += usize::from(self.newlines < 2),
             ("pre", _) => self.is_preformatted = !tag.is_end,
-            ("ul" | "ol" | "menu", false) => self.lists.push((name == "ol").then_some(0)),
+            ("ul" | "menu", false) => self.lists.push(None),
+            ("ol", false) => {
+                let start = tag.attribute("start").and_then(|start| start.parse::<u16>().ok());
+                self.lists.push(Some(start.map_or(1, usize::from)));
+            }
             ("li", false) => self.begin_item(),
             ("h1" | "h2" | "h3" | "h4" | "h5" | "h6", false) => {
                 self.marker = "#".repeat(usize::from(name.as_bytes()[1] - b'0')) + " ";
             }
             ("li" | "tr" | "h1" | "h2" | "h3" | "h4" | "h5" | "h6", _) => self.marker.clear(),
-            ("td" | "th", false) => {
-                self.space = true;
-                self.write("| ");
-            }
+            ("td" | "th", false) => self.begin_cell(),
+            ("button" | "select" | "textarea", _) => self.space = true,
+            // Without a mark, 10<sup>6</sup> would read as 106.
+            ("sup", false) => self.write("^"),
             ("img", false) => self.write(&format!(" {} ", tag.attribute("alt").unwrap_or_default())),
             ("a", _) => {
                 self.end_link();
@@ -151,12 +168,21 @@ impl Page {
         rest
     }
 
+    fn begin_cell(&mut self) {
+        if self.cell.is_some() {
+            self.newlines = 0;
+        }
+        self.space = true;
+        self.write("| ");
+        self.cell = Some(self.text.len());
+    }
+
     fn begin_item(&mut self) {
         let indent = "  ".repeat(self.lists.len().clamp(1, DEPTH_MAX) - 1);
         self.marker = match self.lists.last_mut() {
             Some(Some(number)) => {
                 *number += 1;
-                format!("{indent}{number}. ")
+                format!("{indent}{}. ", *number - 1)
             }
             _ => format!("{indent}- "),
         };
@@ -293,6 +319,19 @@ mod tests {
         let expected = "Tea\n\n## Green tea\n\n1 < 2 && Köln ÿ – R&D &nope;\n\
             See this (https://a.test/x?a=1&b=2), that.\n\n1. one\n  - inner\n2. two\n\n| a | b\n| | 2\n\nx\n  y\n\nend";
         assert_eq!(text(html), expected);
+    }
+
+    #[test]
+    fn paragraphs_in_cells_do_not_break_table_rows() {
+        let html = "<table><tr><th><p>a</p></th>\n<th><div>b</div></th></tr>\n<tr><td><p>1</p><td></tr>\
+            <tr><td><td><p>2</p></table>end";
+        assert_eq!(text(html), "| a | b\n| 1 |\n| | 2\n\nend");
+    }
+
+    #[test]
+    fn html_keeps_numbers_and_words_apart() {
+        let html = "<ol start=3><li>10<sup>6</sup> &mu;s<li><button>Go</button><button>Stop</button></ol>";
+        assert_eq!(text(html), "3. 10^6 μs\n4. Go Stop");
     }
 
     #[test]
