@@ -187,6 +187,10 @@ impl RunView {
         } else {
             code
         };
+        // A tool's own message can end with a command to paste, so nothing may follow it.
+        if self.exit_code > Some(0) && !code.is_empty() && !self.error_message.is_empty() {
+            return format!("{} ({code}) {}", self.error_code, self.error_message);
+        }
         let words = [&self.error_code, &self.error_message, &code];
         let words: Vec<&str> = words
             .into_iter()
@@ -213,7 +217,11 @@ impl RunView {
         if log.len() > LINES {
             hints.push(format!("more of its log: palyra run logs {}", self.id));
         }
-        if self.error_code == "program_failed" && !self.limits.as_ref().is_some_and(|limits| limits.network) {
+        let has_network = self.limits.as_ref().is_some_and(|limits| limits.network);
+        let is_explained = ["--limit network=true", "the component trapped"]
+            .iter()
+            .any(|cause| self.error_message.contains(cause));
+        if self.error_code == "program_failed" && !has_network && !is_explained {
             hints.push("the run had no network; if the tool needs one, add --limit network=true".to_owned());
         }
         hints
@@ -395,6 +403,28 @@ mod tests {
             attempt,
             ..RunInfo::default()
         })
+    }
+
+    #[test]
+    fn message_of_a_tool_comes_last_and_gets_no_needless_network_hint() {
+        for message in [
+            "the component trapped: call stack exhausted",
+            "add --limit network=true",
+        ] {
+            let view = RunView::from(RunInfo {
+                state: "failed".to_owned(),
+                error_code: "program_failed".to_owned(),
+                error_message: message.to_owned(),
+                has_exit_code: true,
+                exit_code: 1,
+                ..RunInfo::default()
+            });
+            assert_eq!(
+                view.error_text(),
+                format!("program_failed (exit code 1) {message}")
+            );
+            assert!(view.hints(true).is_empty());
+        }
     }
 
     #[test]
