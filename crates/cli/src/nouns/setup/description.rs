@@ -105,6 +105,104 @@ mod tests {
         }
     }
 
+    /// A seeded generator of numbers.
+    struct Random(u64);
+
+    impl Random {
+        fn below(&mut self, limit: usize) -> usize {
+            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            usize::try_from(self.0 >> 33).unwrap() % limit
+        }
+
+        fn digest(&mut self) -> String {
+            (0..64)
+                .map(|_| char::from(b"0123456789abcdef"[self.below(16)]))
+                .collect()
+        }
+
+        fn description(&mut self) -> Description {
+            let build = self.digest();
+            let tools: Vec<String> = (0..self.below(4)).map(|n| format!("tool-{n}")).collect();
+            let trusted = |name: &String| TrustedCapability {
+                name: name.clone(),
+                authorities: vec!["acme".to_owned()],
+                ..TrustedCapability::default()
+            };
+            let policy = FleetPolicy {
+                builds: vec![build.clone()],
+                supervisors: vec![build.clone(); self.below(2)],
+                images: vec![self.digest()],
+                artifacts: vec![self.digest()],
+                wit_abis: vec!["0.2.0".to_owned()],
+                capabilities: tools.iter().map(trusted).collect(),
+                ..FleetPolicy::default()
+            };
+            Description {
+                build,
+                policy: (self.below(4) > 0).then_some(policy),
+                ports: tools
+                    .iter()
+                    .take(self.below(3))
+                    .map(|name| (name.clone(), 8000))
+                    .collect(),
+                unfiltered: tools.into_iter().take(self.below(3)).collect(),
+                egress: self.below(2) == 0,
+                direct_network: self.below(2) == 0,
+            }
+        }
+    }
+
+    #[test]
+    fn any_description_survives_wrapping_letter_case_and_json() {
+        let mut random = Random(1);
+        for _ in 0..200 {
+            let description = random.description();
+            let mut saved = String::new();
+            for digit in hex::encode(description.encode_to_vec()).chars() {
+                saved.push([digit, digit.to_ascii_uppercase()][random.below(2)]);
+                saved += ["\n", "\r\n", " ", "\t"].get(random.below(60)).unwrap_or(&"");
+            }
+            for saved in [format!("{:#}", json!({"description": saved})), saved] {
+                assert_eq!(Description::parse(&saved).as_ref(), Some(&description), "{saved}");
+            }
+        }
+    }
+
+    #[test]
+    fn damaged_description_is_refused_or_names_one_set_of_software() {
+        let mut random = Random(2);
+        let mut accepted = 0;
+        for _ in 0..2000 {
+            let mut bytes = random.description().encode_to_vec();
+            let at = random.below(bytes.len());
+            match random.below(4) {
+                0 => bytes.truncate(at),
+                1 => bytes[at] ^= 1 << random.below(8),
+                2 => bytes.insert(at, bytes[random.below(at + 1)]),
+                // Protobuf merges concatenated messages, as when `measure` is appended to an old file.
+                _ => bytes.extend(random.description().encode_to_vec()),
+            }
+            assert_eq!(Description::parse(&String::from_utf8_lossy(&bytes)), None);
+            let text = hex::encode(bytes);
+            let Some(Description { build, policy, .. }) = Description::parse(&text) else {
+                continue;
+            };
+            accepted += 1;
+            let mut digests = vec![build.clone()];
+            if let Some(policy) = policy {
+                assert_eq!(policy.builds, [build.as_str()], "{text}");
+                assert!(policy.supervisors.iter().all(|it| *it == build), "{text}");
+                assert_eq!((policy.images.len(), policy.artifacts.len()), (1, 1), "{text}");
+                digests.extend([policy.images, policy.artifacts].concat());
+            }
+            for digest in digests {
+                let bytes: [u8; 32] = hex::FromHex::from_hex(&digest).unwrap();
+                assert_eq!(hex::encode(bytes), digest, "{text}");
+            }
+        }
+        assert!((100..1900).contains(&accepted), "{accepted} were accepted");
+    }
+
     #[test]
     fn description_with_more_than_one_set_of_software_is_refused() {
         let changes: [fn(&mut FleetPolicy); 6] = [
