@@ -54,6 +54,13 @@ pub(crate) struct Add {
     pub(crate) yes: bool,
 }
 
+impl Add {
+    /// The options that a repetition of the command needs.
+    pub(crate) fn options(&self) -> String {
+        file_option("--ticket-file", self.ticket_file.as_deref())
+    }
+}
+
 /// The options of `upgrade`.
 #[derive(Debug, Args)]
 pub(crate) struct Upgrade {
@@ -71,6 +78,20 @@ pub(crate) struct Upgrade {
     /// Do not ask. The software that the machine reports is trusted
     #[arg(short, long)]
     pub(crate) yes: bool,
+}
+
+impl Upgrade {
+    /// The options that a repetition of the command needs.
+    pub(crate) fn options(&self) -> String {
+        let no_wait = if self.no_wait { " --no-wait" } else { "" };
+        let keep = if self.keep { " --keep" } else { "" };
+        file_option("--from", self.from.as_deref()) + no_wait + keep
+    }
+}
+
+fn file_option(option: &str, file: Option<&Path>) -> String {
+    file.map(|file| format!(" {option} {}", quoted(file)))
+        .unwrap_or_default()
 }
 
 /// A machine and the software that it asks the cluster to trust.
@@ -118,6 +139,8 @@ pub(crate) struct Guide<'a> {
     name: String,
     /// This command, as the admin repeats it to continue.
     pub(crate) again: String,
+    /// This command without its options, as the reason of its changes in the journal.
+    pub(crate) reason: String,
     /// The admin, as the cluster names the creator of a ticket.
     actor: String,
     yes: bool,
@@ -126,16 +149,18 @@ pub(crate) struct Guide<'a> {
 }
 
 impl<'a> Guide<'a> {
-    /// Starts the command `noun verb name`. Fails unless the caller is an admin who can be asked, or passed `--yes`.
+    /// Starts `noun verb name options`. Fails unless the caller is an admin who can be asked, or passed `--yes`.
     pub(crate) async fn open(
         global: &Global,
         client: &'a Client,
         [noun, verb]: [&'static str; 2],
         name: &str,
+        options: &str,
         yes: bool,
     ) -> Result<Guide<'a>> {
         let name = name.trim().to_owned();
-        let again = format!("palyra {noun} {verb} {}", quoted(Path::new(&name)));
+        let reason = format!("palyra {noun} {verb} {}", quoted(Path::new(&name)));
+        let again = format!("{reason}{options}");
         if global.request_id.is_some() {
             let message = "--request-id names one change, and this command makes several";
             return Err(Failure::usage(message, format!("repeating it is safe: {again}")));
@@ -165,6 +190,7 @@ impl<'a> Guide<'a> {
             noun,
             name,
             again,
+            reason,
             actor: format!("operator/{}", me.name),
             yes,
             limit: global.timeout.unwrap_or(WAIT),
@@ -250,7 +276,7 @@ impl<'a> Guide<'a> {
             } else {
                 request.sas.clone()
             },
-            reason: self.again.clone(),
+            reason: self.reason.clone(),
         };
         self.client.approve(approval).await?;
         for code in self.tickets(self.client).await.unwrap_or_default() {
@@ -288,6 +314,7 @@ impl<'a> Guide<'a> {
         let request = match self.pending(self.client).await? {
             Some(request) => request,
             None => {
+                self.mention_namesake().await?;
                 show(&self.mint(add.ticket_file.as_deref()).await?);
                 let asked = async |client: Client| self.pending(&client).await;
                 self.wait("the machine", until(self.client, asked)).await?
@@ -321,11 +348,18 @@ impl<'a> Guide<'a> {
                 .map_err(|error| Failure::file("read", path, &error))?,
             None => self.measure(&device_id).await?,
         };
+        let read = Description::parse(&text);
+        if let Some(path) = from.filter(|_| !read.as_ref().is_some_and(|it| self.is_of_this_role(it))) {
+            let command = format!("palyra {} measure", self.noun);
+            let cause = format!("{} is not the whole output of `{command}`", path.display());
+            let next = format!("on the machine: {command} > FILE; then copy the whole file here");
+            return Err(undescribed(&self.name, &cause, &next));
+        }
         Ok(Machine {
             device_id,
             name,
             request: None,
-            description: self.of_this_role(Description::parse(&text))?,
+            description: self.of_this_role(read)?,
         })
     }
 
@@ -356,15 +390,23 @@ impl<'a> Guide<'a> {
             .dispatch
             .unwrap_or_default();
         if job.state != "succeeded" {
+            if let Some(cause) = reported_error(&job.error_message) {
+                let next = format!("correct that on the machine, then: {}", self.again);
+                return Err(undescribed(&self.name, &cause, &next));
+            }
             let cause = format!("job {} is {}: {}", job.id, job.state, job.error_message);
             return Err(undescribed(&self.name, &cause, &next));
         }
         Ok(String::from_utf8_lossy(&job.result).into_owned())
     }
 
+    fn is_of_this_role(&self, description: &Description) -> bool {
+        description.policy.is_some() == (self.noun == "worker")
+    }
+
     fn of_this_role(&self, read: Option<Description>) -> Result<Description> {
         let (cause, next) = match read {
-            Some(description) if description.policy.is_some() == (self.noun == "worker") => {
+            Some(description) if self.is_of_this_role(&description) => {
                 return Ok(description);
             }
             Some(Description { policy: Some(_), .. }) => {
@@ -406,17 +448,7 @@ impl<'a> Guide<'a> {
     /// The newest pending request that used one of [`Guide::tickets`]. The name alone would not do, because any machine
     /// with a code can claim it.
     async fn pending(&self, client: &Client) -> Result<Option<wire::RequestInfo>> {
-        let (requests, _) = ALL
-            .all(async |page| {
-                let request = wire::ListRequestsRequest {
-                    status: "pending_approval".to_owned(),
-                    page: Some(page),
-                    read: None,
-                };
-                let answer = client.list_requests(request).await?;
-                Ok((answer.requests, answer.page, answer.read.into()))
-            })
-            .await?;
+        let requests = waiting(client).await?;
         let tickets = self.tickets(client).await?;
         let is_ours = |request: &wire::RequestInfo| tickets.iter().any(|code| code.id == request.code_id);
         let Some(found) = requests.into_iter().rfind(is_ours) else {
@@ -427,6 +459,23 @@ impl<'a> Guide<'a> {
             read: None,
         };
         Ok(client.get_request(request).await?.request)
+    }
+
+    /// Tells the admin about a request that claims this name with another code, which `add` would never pick up.
+    async fn mention_namesake(&self) -> Result {
+        let requests = waiting(self.client).await?;
+        if let Some(request) = requests
+            .iter()
+            .rfind(|it| it.device_name.eq_ignore_ascii_case(&self.name))
+        {
+            note(&format!(
+                "A machine named {} already waits, with a code that you did not create for this name. If it is \
+                 yours, press Ctrl-C and enter the digits that it shows:\n\n  palyra pairing approve {} --sas \
+                 DIGITS\n  {}\n",
+                self.name, request.id, self.again
+            ));
+        }
+        Ok(())
     }
 
     /// Creates a ticket, and returns the option that passes it to the machine's command.
@@ -452,6 +501,33 @@ impl<'a> Guide<'a> {
             None => Ok(format!(" --ticket {ticket}")),
         }
     }
+}
+
+/// The pairing requests that wait for an approval.
+async fn waiting(client: &Client) -> Result<Vec<wire::RequestInfo>> {
+    let (requests, _) = ALL
+        .all(async |page| {
+            let request = wire::ListRequestsRequest {
+                status: "pending_approval".to_owned(),
+                page: Some(page),
+                read: None,
+            };
+            let answer = client.list_requests(request).await?;
+            Ok((answer.requests, answer.page, answer.read.into()))
+        })
+        .await?;
+    Ok(requests)
+}
+
+/// The message of the JSON error that a failed `measure` command printed, from the error message of its job.
+fn reported_error(job_error: &str) -> Option<String> {
+    let (_, stderr) = job_error.split_once("stderr ends with: ")?;
+    let printed: serde_json::Value = serde_json::from_str(stderr).ok()?;
+    Some(
+        printed["error"]["message"]
+            .as_str()?
+            .replace(char::is_control, " "),
+    )
 }
 
 /// Whether the node is online as a worker or proxy that can report its software.

@@ -76,17 +76,19 @@ pub(super) async fn join(global: &Global, ask: Join) -> Result {
 
 /// Invites a machine, and trusts it as a proxy.
 pub(super) async fn add(global: &Global, client: &Client, ask: Add) -> Result {
-    let mut guide = Guide::open(
+    let mut options = ask.machine.options();
+    for url in &ask.allow {
+        options += &format!(" --allow {}", crate::shared::hint::quoted(url.as_ref()));
+    }
+    let guide = Guide::open(
         global,
         client,
         ["egress", "add"],
         &ask.machine.name,
+        &options,
         ask.machine.yes,
     )
     .await?;
-    for url in &ask.allow {
-        guide.again += &format!(" --allow {}", crate::shared::hint::quoted(url.as_ref()));
-    }
     // Refuse a bad name or URL before anyone walks to the machine.
     check_name(&ask.machine.name.trim().to_ascii_lowercase())?;
     allowing(client, &ask.allow).await?;
@@ -96,7 +98,15 @@ pub(super) async fn add(global: &Global, client: &Client, ask: Add) -> Result {
 
 /// Moves a proxy to the program on its disk.
 pub(super) async fn upgrade(global: &Global, client: &Client, ask: Upgrade) -> Result {
-    let guide = Guide::open(global, client, ["egress", "upgrade"], &ask.name, ask.yes).await?;
+    let guide = Guide::open(
+        global,
+        client,
+        ["egress", "upgrade"],
+        &ask.name,
+        &ask.options(),
+        ask.yes,
+    )
+    .await?;
     let is_named = |text: &str| text.eq_ignore_ascii_case(ask.name.trim());
     let mut proxies = client.list_proxies(Default::default()).await?.proxies.into_iter();
     let Some(proxy) = proxies.find(|proxy| is_named(&proxy.name) || is_named(&proxy.device_id)) else {

@@ -26,7 +26,15 @@ const TRIES: usize = 20;
 
 /// Invites a machine, and admits it as a worker.
 pub(super) async fn add(global: &Global, client: &Client, ask: Add) -> Result {
-    let guide = Guide::open(global, client, ["worker", "add"], &ask.name, ask.yes).await?;
+    let guide = Guide::open(
+        global,
+        client,
+        ["worker", "add"],
+        &ask.name,
+        &ask.options(),
+        ask.yes,
+    )
+    .await?;
     let options = if proxies(client).await?.is_empty() {
         ""
     } else {
@@ -38,7 +46,15 @@ pub(super) async fn add(global: &Global, client: &Client, ask: Add) -> Result {
 
 /// Moves a worker to the software on its disk.
 pub(super) async fn upgrade(global: &Global, client: &Client, ask: Upgrade) -> Result {
-    let guide = Guide::open(global, client, ["worker", "upgrade"], &ask.name, ask.yes).await?;
+    let guide = Guide::open(
+        global,
+        client,
+        ["worker", "upgrade"],
+        &ask.name,
+        &ask.options(),
+        ask.yes,
+    )
+    .await?;
     let (worker, _) = find(client, ask.name.trim().to_owned()).await?;
     let machine = guide
         .measured(worker.id, worker.name, ask.from.as_deref())
@@ -86,7 +102,7 @@ async fn admit(global: &Global, guide: &Guide<'_>, machine: &Machine, no_wait: b
         return Err(Failure::local(Class::Precondition, message, next));
     }
     if is_drifted(&now) || now.refusal.is_some() {
-        client.reverify_worker(request(machine, &guide.again)).await?;
+        client.reverify_worker(request(machine, &guide.reason)).await?;
     }
     if !no_wait {
         let refused_at = now.refusal.as_ref().map_or(0, |refusal| refusal.at_ms);
@@ -99,7 +115,7 @@ async fn admit(global: &Global, guide: &Guide<'_>, machine: &Machine, no_wait: b
             remove_unused(client, Some(&old), true).await?;
         }
         if now.drain.is_some_and(|drain| drain.reason == DRAIN) {
-            client.release_worker(request(machine, &guide.again)).await?;
+            client.release_worker(request(machine, &guide.reason)).await?;
         }
         settled(guide, machine, refused_at).await?;
     }
@@ -111,14 +127,19 @@ async fn report(global: &Global, client: &Client, machine: &Machine, no_wait: bo
     let tools = info.attestation.iter().flat_map(|it| &it.capabilities);
     let tools: Vec<&str> = tools.map(|tool| tool.name.as_str()).collect();
     let next = if no_wait {
-        "restart the worker; when no worker needs the old digests: palyra worker prune"
+        "restart the worker; when no worker needs the old digests: palyra worker prune".to_owned()
+    } else if info.drain.is_some() {
+        format!(
+            "it was drained for another reason; to give it runs again: palyra worker release {}",
+            info.id
+        )
     } else {
-        "palyra run start --tool NAME"
+        "palyra run start --tool NAME".to_owned()
     };
     let facts = [
         ("worker", format!("{} is {}", info.name, info.lifecycle)),
         ("tools", tools.join(" ")),
-        ("next", next.to_owned()),
+        ("next", next),
     ];
     global.out().one(&WorkerView::from(info), source, &facts)
 }
@@ -137,7 +158,7 @@ async fn allow(guide: &Guide<'_>, machine: &Machine, steps: String) -> Result {
             unfit(machine, &cause, next)
         })?;
         policy::check_settings(client, &after).await?;
-        let Some(would) = set(client, &after, &guide.again, true).await? else {
+        let Some(would) = set(client, &after, &guide.reason, true).await? else {
             continue;
         };
         if would.changes.is_empty() && steps.is_empty() && machine.request.is_none() {
@@ -150,7 +171,7 @@ async fn allow(guide: &Guide<'_>, machine: &Machine, steps: String) -> Result {
             ("then", steps.clone()),
         ]);
         guide.confirm(machine, &facts, &mut accepted).await?;
-        let Some(done) = set(client, &after, &guide.again, false).await? else {
+        let Some(done) = set(client, &after, &guide.reason, false).await? else {
             continue;
         };
         let approved = guide.approve(machine).await;

@@ -102,6 +102,15 @@ fn locate(data: &DataDir, given: Option<PathBuf>) -> Result<Option<PathBuf>> {
     })
 }
 
+/// The existing file that `join` would use in the data directory `dir`, unless `node.toml` has a `[worker]` table.
+pub(super) fn joined_with(dir: &Path) -> Option<PathBuf> {
+    let data = DataDir::open(dir).ok()?;
+    let has_table = data.config().ok()?.worker.is_some();
+    locate(&data, None)
+        .ok()?
+        .filter(|file| !has_table && file.exists())
+}
+
 fn write_starter(file: &Path, egress: bool) -> Result {
     let (name, script) = ECHO;
     let tool = file.with_file_name(name);

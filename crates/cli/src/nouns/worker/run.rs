@@ -22,7 +22,7 @@ use crate::shared::output::{Format, table};
 pub(crate) struct Run {
     #[command(flatten)]
     node: agent::Run,
-    /// The worker's configuration file. Default: the [worker] table in node.toml
+    /// The worker's configuration file. Default: the [worker] table in node.toml, or else as for `palyra worker join`
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Print the digests of this worker's software, and exit. With -o toml, print a worker policy that admits it
@@ -53,7 +53,8 @@ pub(super) struct DigestsView {
 }
 
 /// Runs the worker until it is stopped.
-pub(crate) async fn run(global: &Global, run: Run) -> Result {
+pub(crate) async fn run(global: &Global, mut run: Run) -> Result {
+    run.config = run.config.or_else(|| super::join::joined_with(&run.node.dir()));
     if run.digests {
         return digests(global, &run);
     }
