@@ -71,6 +71,8 @@ impl Site {
         hands
             .say(&["egress", "trust", "proxy", "--build", &build[..64]])
             .ok();
+        // A worker that finds no attested proxy retries only after 30 s.
+        hands.until(&["egress", "ls"], |all| all["items"][0]["status"] == "attested");
         let worker = start("worker", "mill", &["--config", &config]).await;
         hands.until(&["worker", "ls"], |all| {
             item(all, "name", "mill")["lifecycle"] == "available"
@@ -226,9 +228,9 @@ fn interrupted_or_denied_request_leaves_nothing(site: &Site) {
     let hands = &site.hands;
     for (code, state) in [(130, "closed"), (3, "denied")] {
         let mut open = Command::new(&hands.program);
-        open.args(["browser", "open", "--tool", TOOL])
+        open.args(["browser", "open", "--tool", TOOL, "https://unlisted.test/a?b"])
             .env("PALYRA_HOME", &hands.home);
-        let mut open = open.stderr(Stdio::null()).spawn().unwrap();
+        let open = open.stderr(Stdio::piped()).spawn().unwrap();
         let waiting = hands.until(&["browser", "ls"], |all| {
             all["items"][0]["state"] == "awaiting_approval"
         });
@@ -244,7 +246,14 @@ fn interrupted_or_denied_request_leaves_nothing(site: &Site) {
                 "no",
             ])),
         }
-        assert_eq!(open.wait().unwrap().code(), Some(code));
+        let ended = open.wait_with_output().unwrap();
+        assert_eq!(ended.status.code(), Some(code));
+        // An interrupt may arrive before the warning.
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert!(
+            state == "closed" || said.contains("palyra egress allow https://unlisted.test\n"),
+            "{said}"
+        );
         assert_eq!(
             item(&hands.ask(&["browser", "ls", "--all"]), "id", field("id"))["state"],
             state

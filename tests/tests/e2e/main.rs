@@ -91,6 +91,7 @@ const TESTS: &[Test] = tests! {
     own_async streams::stream_is_refused_with_the_cause;
     own_async streams::token_opens_a_stream_until_it_is_revoked;
     own_async streams::end_of_the_run_or_of_the_callers_rights_cuts_the_stream;
+    own_async streams::local_port_follows_a_renewal_of_its_own_context_only;
     slow streams::stream_to_a_released_worker_fails_with_the_cause;
     own search::each_replica_finds_output_and_journal_rows;
     own tasks::task_survives_loss_of_its_driver_and_its_tape_verifies;

@@ -305,6 +305,21 @@ pub(crate) async fn end_of_the_run_or_of_the_callers_rights_cuts_the_stream() {
     }
 }
 
+pub(crate) async fn local_port_follows_a_renewal_of_its_own_context_only() {
+    let mut lab = cluster(1);
+    add_worker(&mut lab, "grpc");
+    add_operator(&lab, "bob");
+    lab.ok("context add copy --credential bob.json");
+    let run = start(&lab, "--context bob", "--tool server", "");
+    let address = listen(&mut lab, "own", &format!("{run} --context bob"));
+    listen(&mut lab, "copy", &format!("{run} --context copy"));
+    lab.ok("--context bob operator renew");
+    wait_for("the renewal", || lab.output_of("own").contains("was renewed"));
+    echo(open_local(&address).await, 1024).await;
+    wait_for("the copy to exit", || lab.exit_code("copy").is_some());
+    assert!(lab.output_of("copy").contains("E0312"));
+}
+
 pub(crate) fn stream_to_a_released_worker_fails_with_the_cause() {
     let old = match RELEASES.last().unwrap().programs() {
         Ok(dir) => dir.join("palyra").display().to_string(),

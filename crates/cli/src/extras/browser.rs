@@ -13,6 +13,7 @@ use palyra_proto::browser::v1::{
 };
 use palyra_state::labels::Selector;
 
+use crate::nouns::egress::test::warn_if_refused;
 use crate::nouns::run::placement::Placement;
 use crate::nouns::run::terms;
 use crate::shared::failure::{Failure, Result};
@@ -194,6 +195,7 @@ async fn open(global: &Global, client: &Client, ask: Open) -> Result {
     let opening = async {
         let created = creating.clone().await?;
         let browser = created.browser.unwrap_or_default();
+        warn_if_refused(client, &browser.url).await;
         if browser.state == "awaiting_approval" {
             let approval = &browser.approval_id;
             note(&format!(
@@ -260,7 +262,7 @@ fn show(global: &Global, it: &BrowserInfo, source: Source) -> Result {
     if it.may_connect && global.out().format.is_table() {
         note(&format!(
             "A CDP client sends the header `Authorization: Bearer TOKEN`, and must trust the cluster's CA.\n  \
-             a token:          palyra token create browser --role operator\n  \
+             a token:          palyra token create browser --role operator --no-approve\n  \
              the CA file:      palyra ca export > ca.pem\n  \
              or a local port:  palyra run connect {id} --listen 127.0.0.1:9222\n  \
              a screenshot:     palyra browser screenshot {id}\n  \

@@ -7,7 +7,7 @@ mod file;
 mod log;
 mod policy;
 mod proxies;
-mod test;
+pub(crate) mod test;
 
 use clap::Subcommand;
 

@@ -178,7 +178,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let ask = async |request| logs(client, request).await;
             show(global, ask, "run", &id, follow).await?;
         }
-        Verb::Connect(ask) => connect::run(global, client, ask).await?,
+        Verb::Connect(ask) => connect::run(global, &session, ask).await?,
         Verb::Cancel(ask) => match ask.selection.single(ask.id.as_ref()) {
             Some(id) => cancel(global, client, id, ask.reason, ask.wait).await?,
             None => {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use palyra_client::Client;
 use palyra_state::allowlist::{Allowlist, Denial, Host, Target, split_url};
 use serde::Serialize;
 
@@ -98,6 +99,23 @@ pub(super) async fn run(global: &Global, args: &Test) -> Result {
             Err(Failure::Silent(REFUSED))
         }
         printed => printed,
+    }
+}
+
+/// Warns if the current egress policy refuses `url`. Prints nothing if the URL or the policy cannot be read.
+pub(crate) async fn warn_if_refused(client: &Client, url: &str) {
+    let Ok(target) = target(url) else { return };
+    let Ok(answer) = client.get_egress_policy(Default::default()).await else {
+        return;
+    };
+    let list: Allowlist = palyra_proto::transcode(&answer.allowlist.unwrap_or_default());
+    if let Err(denial) = list.judge_target(&target) {
+        let site: Vec<&str> = url.split(['/', '?', '#']).take(3).collect();
+        let site = site.join("/");
+        note(&format!(
+            "warning: the egress policy refuses {site}: {}\n  an admin can run: palyra egress allow {site}",
+            denial.message
+        ));
     }
 }
 

@@ -24,10 +24,13 @@ use crate::nouns::job::is_finished;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::note;
+use crate::shared::session::Session;
 use crate::shared::wait::{ANSWER_GRACE, next_poll_ms};
 
 /// The worker's error code for a tool that does not listen yet. The replica's error quotes it.
 const NOT_LISTENING: &str = "N1102";
+/// The error code for a certificate that a renewal has replaced.
+const SUPERSEDED: &str = "E0312";
 /// The delay before a failed step is retried.
 const BACKOFF: Duration = Duration::from_millis(500);
 /// How long open connections may still deliver bytes after the run has ended.
@@ -104,7 +107,8 @@ impl Listen {
 }
 
 /// Runs `palyra run connect`.
-pub(super) async fn run(global: &Global, client: &Client, ask: Connect) -> Result {
+pub(super) async fn run(global: &Global, session: &Session, ask: Connect) -> Result {
+    let client = &session.client;
     let until = Instant::now() + global.timeout.unwrap_or(super::WAIT);
     let (run, _) = super::find(client, ask.id).await?;
     if ask.stdio {
@@ -125,7 +129,10 @@ pub(super) async fn run(global: &Global, client: &Client, ask: Connect) -> Resul
         run.id, run.tool
     );
     global.out().plain(&listening, &text)?;
-    serve(client, &run.id, listener).await
+    // The user may select another context while this command runs.
+    let mut same_context = global.clone();
+    same_context.context = Some(session.name.clone());
+    serve(&same_context, client.clone(), &run.id, listener).await
 }
 
 /// Opens a stream to a run. Waits, at most until `until`, for the run to start and for its tool to listen.
@@ -167,13 +174,19 @@ pub(crate) async fn ready(client: &Client, run: &RunInfo, until: Instant) -> Res
 
 /// Opens a stream to the run `id` for each connection to `listener`, until the run has finished.
 ///
-/// Fails if the caller may no longer read the run.
-pub(crate) async fn serve(client: &Client, id: &str, listener: TcpListener) -> Result {
+/// Follows a renewal of the context's certificate. Fails if the caller may no longer read the run.
+pub(crate) async fn serve(global: &Global, mut client: Client, id: &str, listener: TcpListener) -> Result {
     let mut connections = JoinSet::new();
-    let mut ended = Box::pin(end_of(client, id));
+    let mut ended = Box::pin(end_of(client.clone(), id));
     let state = loop {
         tokio::select! {
-            state = &mut ended => break state?,
+            state = &mut ended => match state {
+                Err(error) if error.code == SUPERSEDED => {
+                    client = renewed(global, id).await?;
+                    ended = Box::pin(end_of(client.clone(), id));
+                }
+                state => break state?,
+            },
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((local, _)) => drop(connections.spawn(forward(client.clone(), id.to_owned(), local))),
@@ -188,8 +201,22 @@ pub(crate) async fn serve(client: &Client, id: &str, listener: TcpListener) -> R
     Ok(())
 }
 
+/// Returns a client with the certificate that another command has saved in the context.
+///
+/// Fails if that certificate is superseded too, because a copy of the credential was renewed elsewhere.
+async fn renewed(global: &Global, id: &str) -> Result<Client> {
+    let client = global.open()?.client;
+    match client.wait_run(id, "running", 1).await {
+        Err(error) if error.code == SUPERSEDED => return Err(error.into()),
+        _ => note(
+            "your certificate was renewed: open connections were cut, and new ones use the new certificate",
+        ),
+    }
+    Ok(client)
+}
+
 /// Waits until the run has finished, also through an outage of the cluster. Returns its final state.
-async fn end_of(client: &Client, id: &str) -> Result<String> {
+async fn end_of(client: Client, id: &str) -> std::result::Result<String, palyra_client::Error> {
     let mut state = "running".to_owned();
     while !is_finished(&state) {
         match client.wait_run(id, &state, MAX_WAIT_MS).await {
@@ -199,7 +226,7 @@ async fn end_of(client: &Client, id: &str) -> Result<String> {
             {
                 sleep(BACKOFF).await;
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         }
     }
     Ok(state)
