@@ -281,7 +281,7 @@ fn missing_isolation(view: &dyn Read, run: &Run) -> Option<String> {
     };
     let others = match free.len() {
         0 => "none is free".to_owned(),
-        free => format!("{free} free ones offer less"),
+        _ => "the free workers offer less isolation".to_owned(),
     };
     Some(format!(
         "a worker that offers {tool} with the isolation {}, which {source} requires: {others}",
@@ -328,21 +328,21 @@ fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
             record.tool
         ),
         Waits::Worker { ahead, .. } if !isolation.is_empty() => {
-            format!("{isolation}; {ahead} runs are before it")
+            format!("{isolation}; runs ahead of it: {ahead}")
         }
         Waits::Worker { ahead, free: 0, .. } => {
             format!(
-                "a worker that offers {}: none is free; {ahead} runs are before it",
+                "a worker that offers {}: none is free; runs ahead of it: {ahead}",
                 record.tool
             )
         }
         Waits::Worker { ahead, free, .. } if record.principal.is_some() => format!(
-            "a worker that fits and that the access policy permits: {free} free ones offer {}; \
-             {ahead} runs are before it",
+            "a worker that fits and that the access policy permits; free workers with {}: {free}; \
+             runs ahead of it: {ahead}",
             record.tool
         ),
         Waits::Worker { ahead, free, .. } => format!(
-            "a worker that fits: {free} free ones offer {}, without its labels or evidence; {ahead} runs are before it",
+            "a worker with its labels and evidence; free workers with {}: {free}; runs ahead of it: {ahead}",
             record.tool
         ),
         Waits::Fence { until } => {
