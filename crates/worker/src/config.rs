@@ -453,7 +453,7 @@ mod tests {
         };
         assert_eq!(
             summary("browser"),
-            ("palyra", Some(9222), 21_600, (2048, 2000, 7))
+            ("palyra", Some(9222), 604_800, (2048, 2000, 7))
         );
         assert_eq!(summary("get"), ("palyra", None, 9, (64, 2000, 7)));
         for (text, named) in [

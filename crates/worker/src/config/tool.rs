@@ -79,7 +79,8 @@ pub struct Tool {
     /// Whether the seccomp filter applies. Switching it off is attested, and the tool then claims no isolation.
     #[serde(default = "yes")]
     pub seccomp: bool,
-    /// The tool's time limit, in seconds. Default: 10 minutes, or 6 hours for the browser.
+    /// The tool's time limit, in seconds. Default: 10 minutes. The browser's default is the longest timeout of a run,
+    /// so that a session lasts as long as was approved.
     #[serde(default = "unset")]
     pub timeout_s: u64,
     /// The time between SIGTERM and SIGKILL, in seconds.
@@ -128,7 +129,7 @@ impl Tool {
         }
         if self.timeout_s == UNSET {
             let is_browser = self.builtin == Some(Builtin::Browser);
-            self.timeout_s = if is_browser { 6 * 3600 } else { 600 };
+            self.timeout_s = if is_browser { 7 * 86_400 } else { 600 };
         }
         let name = &self.name;
         let word = |text: &str| {
