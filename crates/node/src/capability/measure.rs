@@ -10,7 +10,7 @@ use super::{Action, Capability, DEFAULT_GRACE, Effect, MAX_CAPABILITIES, MAX_OUT
 /// The capability's name.
 pub const MEASURE: &str = "system.measure";
 
-/// What the agent is besides a node.
+/// The agent's role besides being a node.
 #[derive(Clone, Copy)]
 pub(crate) enum Role<'a> {
     /// A worker, with the option and path that lead to its configuration.

@@ -27,7 +27,7 @@ pub enum BrowserRefusal {
     BadResponse {
         /// The session.
         id: Id,
-        /// What went wrong. It contains no text from the browser.
+        /// The cause. It contains no text from the browser.
         cause: &'static str,
     },
     /// A web page tried to connect to a session.

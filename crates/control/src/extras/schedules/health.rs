@@ -45,7 +45,7 @@ pub(crate) struct Health {
 /// A cause and its remedy.
 type Problem = (String, String);
 
-/// What a run requires of a worker: the tool, labels, and minimum evidence and isolation.
+/// A run's requirements for a worker: the tool, labels, and minimum evidence and isolation.
 type Needs = (String, BTreeMap<String, String>, [i32; 2]);
 
 /// Checks schedules against one view.

@@ -20,7 +20,7 @@ const USUAL: [&str; 4] = [
     "/usr/lib64/chromium/chrome",
     "/opt/google/chrome/chrome",
 ];
-/// What the browser needs of the machine, beyond what every tool sees.
+/// The parts of the machine that the browser needs, in addition to those that every tool sees.
 const READ: [&str; 3] = ["/etc/fonts", "/var/cache/fontconfig", "/opt/google/chrome"];
 
 /// The paths of the machine that `tool` may read and execute, beyond the system's directories.
