@@ -132,6 +132,8 @@ pub struct Capability {
     pub name: String,
     /// A human-readable description.
     pub description: String,
+    /// The JSON Schema of a job's input, as compact JSON text. Empty: none.
+    pub input_schema: String,
     /// Whether a job is safe to run more than once.
     pub effect: Effect,
     /// The time limit for one run.
@@ -193,6 +195,7 @@ pub fn builtins() -> Vec<Capability> {
     let make = |name: &str, description: &str, builtin| Capability {
         name: name.to_owned(),
         description: description.to_owned(),
+        input_schema: String::new(),
         effect: Effect::Idempotent,
         timeout: Duration::from_secs(10),
         concurrency: 16,
@@ -331,6 +334,7 @@ fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capabil
     Ok(Capability {
         name: OPEN_URL.to_owned(),
         description: "opens a web page in the browser".to_owned(),
+        input_schema: String::new(),
         effect: Effect::Once,
         timeout,
         concurrency: 1,
@@ -404,6 +408,7 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
     Ok(Capability {
         name,
         description: entry.description,
+        input_schema: String::new(),
         effect,
         timeout,
         concurrency,

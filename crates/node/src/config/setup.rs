@@ -172,6 +172,7 @@ fn announce(capability: &Capability) -> wire::Capability {
         max_attempts: capability.retry.attempts,
         backoff_ms: u64::try_from(capability.retry.backoff.as_millis()).unwrap_or(u64::MAX),
         retry_on: capability.retry.on.clone(),
+        input_schema: capability.input_schema.clone(),
     }
 }
 

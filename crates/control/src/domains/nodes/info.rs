@@ -78,6 +78,7 @@ fn capability_info(capability: Capability) -> wire::Capability {
         max_attempts: capability.max_attempts,
         backoff_ms: capability.backoff_ms,
         retry_on: capability.retry_on,
+        input_schema: String::new(),
     }
 }
 

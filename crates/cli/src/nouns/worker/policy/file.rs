@@ -223,6 +223,7 @@ impl File {
                     authorities: tool.authorities,
                     min_evidence: tool.min_evidence,
                     min_isolation: tool.min_isolation,
+                    input_schema: String::new(),
                     tolerate_refusals: tool.tolerate_refusals,
                 })
                 .collect(),
@@ -384,6 +385,7 @@ mod tests {
                 min_evidence: "hardware".to_owned(),
                 min_isolation: "wasm".to_owned(),
                 tolerate_refusals: true,
+                input_schema: String::new(),
             }],
             sdk_protocol_min: 1,
             sdk_protocol_max: 2,

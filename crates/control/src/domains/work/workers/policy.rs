@@ -106,6 +106,7 @@ fn policy_info(policy: Policy) -> wire::FleetPolicy {
         tolerate_refusals: trusted.tolerate_refusals,
         name: trusted.name,
         authorities: trusted.authorities,
+        input_schema: String::new(),
     };
     wire::FleetPolicy {
         version: policy.version,
