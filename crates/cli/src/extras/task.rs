@@ -180,6 +180,7 @@ async fn list(global: &Global, client: &Client, state: String, limit: Limit) -> 
                 read: None,
                 page: Some(page),
                 state: state.clone(),
+                newest_first: false,
             })
             .await?;
         Ok((

@@ -131,6 +131,7 @@ pub(super) async fn run(global: &Global, client: &Client, it: Start) -> Result {
         project: it.project.unwrap_or_default(),
         max_turns: it.max_turns,
         timeout_ms: millis(it.deadline),
+        after: String::new(),
     };
     for run in request.tools.iter().filter_map(|tool| tool.run.as_ref()) {
         placement::check(client, run).await?;
