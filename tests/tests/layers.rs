@@ -119,6 +119,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "palyra-discord",
+        &["palyra-client", "palyra-host", "palyra-pki", "palyra-proto"],
+    ),
+    (
         "palyra-testkit",
         &["palyra-client", "palyra-types", "palyra-pki", "palyra-proto"],
     ),
