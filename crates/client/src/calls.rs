@@ -10,6 +10,7 @@ mod browsers;
 mod bulk;
 mod cluster;
 mod long_poll;
+mod mcp;
 mod models;
 mod trust;
 mod unary;

@@ -67,6 +67,13 @@ impl Problem {
         }
     }
 
+    pub(super) fn foreign_origin(served_by: u64) -> Problem {
+        let mut problem = Problem::cross_site(served_by);
+        "E2282".clone_into(&mut problem.detail.code);
+        "a web page may not use the MCP endpoint".clone_into(&mut problem.detail.message);
+        problem
+    }
+
     /// Changes a `stale` error to HTTP 412. This replica is up to date, so the cause is a `min_index` that is too high.
     pub(super) fn on_fresh_replica(mut self, min_index: u64) -> Problem {
         if self.detail.class == "stale" && min_index > 0 {

@@ -24,6 +24,7 @@ use tonic::{Request, Status};
 use tonic_health::server::HealthReporter;
 
 pub(crate) use encoded::Encoded;
+pub(crate) use operators::call;
 
 use crate::convert;
 use crate::listener::Peer;
@@ -44,6 +45,7 @@ impl Gateway {
     /// Creates the gRPC gateway for a control plane.
     pub(crate) fn new(control: Control) -> Gateway {
         control.take_screenshots_with(crate::devtools::screenshot);
+        control.serve_mcp_with(crate::mcp::serve);
         let nodes = NodePlane::new(control.clone());
         Gateway { control, nodes }
     }

@@ -1,7 +1,7 @@
 //! Serves operator and proxy calls over gRPC. The routes are generated from the table in [`palyra_control::calls`].
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -52,6 +52,24 @@ pub(super) fn routes(control: Control, largest: usize) -> Routes {
         router = router.route_service(path, service);
     }
     router.into()
+}
+
+/// Makes a unary operator call in this process, with an encoded request and response.
+pub(crate) async fn call(
+    path: &str,
+    control: Control,
+    origin: Origin,
+    request: Bytes,
+) -> Result<Bytes, Error> {
+    static ALL: LazyLock<Calls> = LazyLock::new(|| {
+        let mut all = Calls::default();
+        calls::route(&mut all);
+        all
+    });
+    match ALL.0.iter().find(|(known, _)| *known == path) {
+        Some((_, Call::Unary(handler))) => handler(control, origin, request).await,
+        _ => Err(Error::Internal(format!("there is no unary call {path}"))),
+    }
 }
 
 impl Router for Calls {

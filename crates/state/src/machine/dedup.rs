@@ -107,6 +107,19 @@ pub(crate) fn requester(envelope: &Envelope) -> Id {
     }
 }
 
+/// The stored idempotency keys from `first` to `last` with which the actor made an accepted request. Examines at most
+/// `limit` keys.
+#[must_use]
+pub fn accepted_keys(r: &dyn Read, actor: &Actor, (first, last): (Id, Id), limit: usize) -> Vec<Id> {
+    let requester = Id::from_key(&actor.dedup_key().to_bytes());
+    let is_accepted = |id: &Id| {
+        let seen = REQUESTS_SEEN.get(r, (requester, *id));
+        *id <= last && seen.is_some_and(|seen| seen.into_answer().is_ok())
+    };
+    let later = REQUESTS_SEEN.ids(r, requester, Some(first), limit);
+    std::iter::once(first).chain(later).filter(is_accepted).collect()
+}
+
 /// Looks up a request among the stored replies of its [`requester`].
 pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Lookup {
     let (id, command) = (envelope.request_id, envelope.command.name());

@@ -1,0 +1,118 @@
+//! Builds the results of tools: compact JSON of bounded size, with text from machines under `untrusted_data`.
+
+use palyra_control::Error;
+use serde_json::{Value, json};
+
+/// The most bytes of a job's result, or of a list, that one tool call returns. It is about 4,000 tokens.
+pub(super) const RESULT_MAX: usize = 16 * 1024;
+/// The most bytes of a program's log that a result shows.
+const LOG_MAX: usize = 2 * 1024;
+const MAY_HAVE_RUN: &str =
+    "the call may have taken effect; repeat it if it had a key, and otherwise check with search";
+
+/// Why a tool call did not succeed. The client gets it as a tool error, so that the model can read it.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// An operator call failed.
+    Call(Error),
+    /// The tool refused its arguments, or its work ended without success. The value is the whole result.
+    Report(Value),
+}
+
+pub(super) type Outcome = Result<Value, Failure>;
+
+impl Failure {
+    pub(super) fn new(code: &str, cause: &str, next: &str) -> Failure {
+        Failure::Report(json!({"code": code, "error": cause, "next": next}))
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Call(error)
+    }
+}
+
+/// Converts an outcome to the result of `tools/call`.
+pub(super) fn result_of(outcome: Outcome) -> Value {
+    let (value, is_error) = match outcome {
+        Ok(value) => (value, false),
+        Err(Failure::Report(value)) => (value, true),
+        Err(Failure::Call(error)) => {
+            if let Error::Internal(source) = &error {
+                tracing::error!(source, "internal error");
+            }
+            let next = match error.is_unknown() {
+                true => MAY_HAVE_RUN.to_owned(),
+                false => error.next(),
+            };
+            (
+                json!({"code": error.code(), "error": error.to_string(), "next": next}),
+                true,
+            )
+        }
+    };
+    let mut result = json!({"content": [{"type": "text", "text": value.to_string()}], "isError": is_error});
+    result["structuredContent"] = value;
+    result
+}
+
+/// Drops the empty fields of an object, which would only fill a model's context. `result` stays, even if it is empty.
+pub(super) fn compact(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|name, value| match value {
+            Value::Null => false,
+            _ if name == "result" => true,
+            Value::String(text) => !text.is_empty(),
+            Value::Array(items) => !items.is_empty(),
+            Value::Object(fields) => !fields.is_empty(),
+            _ => true,
+        });
+    }
+    object
+}
+
+/// The start of a text, of at most `bytes` bytes.
+pub(super) fn start(text: &str, bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(bytes)]
+}
+
+/// Formats a time in UTC, to the second. 0 is no time.
+pub(super) fn time(ms: u64) -> Option<String> {
+    let seconds = i64::try_from(ms / 1_000).ok().filter(|seconds| *seconds > 0)?;
+    Some(jiff::Timestamp::from_second(seconds).ok()?.to_string())
+}
+
+/// What a job or a run reported.
+pub(super) struct Reported<'a> {
+    pub(super) result: &'a [u8],
+    pub(super) error_code: &'a str,
+    pub(super) error_message: &'a str,
+    pub(super) log: &'a [u8],
+}
+
+impl Reported<'_> {
+    /// Adds the result to `report`: whole if it fits into `bytes`, and otherwise as a part of its JSON text that starts
+    /// at `offset`. Returns the offset of the next part, if there is one.
+    pub(super) fn add_to(&self, report: &mut Value, offset: usize, bytes: usize) -> Option<usize> {
+        let (text, log) = (
+            String::from_utf8_lossy(self.result),
+            String::from_utf8_lossy(self.log),
+        );
+        let from = text.floor_char_boundary(offset);
+        let part = start(&text[from..], bytes);
+        let whole = (part.len() == text.len()).then(|| serde_json::from_str::<Value>(part).ok());
+        let whole = whole.flatten();
+        report["untrusted_data"] = compact(json!({
+            "error_code": self.error_code,
+            "error": start(self.error_message, LOG_MAX.min(bytes)),
+            "result": whole,
+            "result_part": whole.is_none().then_some(part),
+            "log_end": (from == 0).then(|| &log[log.ceil_char_boundary(log.len().saturating_sub(LOG_MAX))..]),
+        }));
+        if part.len() < text.len() {
+            report["result_bytes"] = text.len().into();
+        }
+        Some(from + part.len()).filter(|next| *next < text.len())
+    }
+}
