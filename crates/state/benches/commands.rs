@@ -94,6 +94,7 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::nodes_uncordon("nodes.uncordon")]
 #[bench::nodes_label("nodes.label")]
 #[bench::nodes_report_facts("nodes.report_facts")]
+#[bench::nodes_report_schemas("nodes.report_schemas")]
 #[bench::dispatch_submit("dispatch.submit")]
 #[bench::dispatch_complete("dispatch.complete")]
 #[bench::dispatch_await_mediation("dispatch.await_mediation")]
@@ -196,6 +197,11 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::rollouts_resume("rollouts.resume")]
 #[bench::rollouts_cancel("rollouts.cancel")]
 #[bench::rollouts_retry("rollouts.retry")]
+#[bench::memory_remember("memory.remember")]
+#[bench::memory_forget("memory.forget")]
+#[bench::memory_set_model("memory.set_model")]
+#[bench::memory_store_vectors("memory.store_vectors")]
+#[bench::memory_sweep("memory.sweep")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

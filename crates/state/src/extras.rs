@@ -1,9 +1,10 @@
-//! Features built on the core domains: language models, schedules and tasks. The crate root re-exports them.
+//! Features built on the core domains: language models, memory, schedules and tasks. The crate root re-exports them.
 //!
 //! To add one, declare its module here and add its [`Extra`] to [`EXTRAS`]. Its commands go into `machine/commands.rs`
 //! and its tables into `machine/tables.rs`, which keep the tags unique. Its limits, error codes, journal actions and
 //! invariants stay in its own files.
 
+pub mod memory;
 pub mod models;
 pub mod schedules;
 pub mod tasks;
@@ -16,11 +17,24 @@ use crate::reject::Refusal;
 use crate::txn::Txn;
 
 /// The hooks of every feature that is built on the core domains.
-pub(crate) const EXTRAS: &[Extra] = &[schedules::hooks::EXTRA, models::hooks::EXTRA, tasks::hooks::EXTRA];
+pub(crate) const EXTRAS: &[Extra] = &[
+    schedules::hooks::EXTRA,
+    models::hooks::EXTRA,
+    tasks::hooks::EXTRA,
+    memory::hooks::EXTRA,
+];
 
 /// Whether a command of one of these features sets a field that a replica below feature level 5 would ignore.
 pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
-    schedules::needs_level_5(command) || tasks::needs_level_5(command) || models::has_settings(command)
+    schedules::needs_level_5(command) || tasks::needs_level_5(command) || models::needs_level_5(command)
+}
+
+/// The warnings of these features for the cluster status, each as `CODE: problem; next step`.
+pub fn feature_warnings(r: &dyn Read) -> impl Iterator<Item = String> + use<> {
+    let problem = memory::totals(r).problem;
+    (!problem.is_empty())
+        .then(|| format!("E2320: memory {problem}"))
+        .into_iter()
 }
 
 /// The data and hooks that a feature registers, so that the core can use the feature without depending on it.
@@ -39,4 +53,6 @@ pub(crate) struct Extra {
     pub(crate) on_restore: fn(&mut Txn<'_>, &str),
     /// Called in the entry in which a rollout finishes, before the rollout is stored.
     pub(crate) on_rollout_end: fn(&mut Txn<'_>, &crate::rollouts::Rollout),
+    /// Called in the entry that removes the operator with this name, from feature level 5.
+    pub(crate) on_operator_removed: fn(&mut Txn<'_>, &str),
 }

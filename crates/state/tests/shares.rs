@@ -112,6 +112,11 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
         }
         .into(),
         Pool::Tasks => kit::tasks::start(world).into(),
+        Pool::MemoryBytes => palyra_state::memory::Remember {
+            text: "x".repeat(palyra_state::memory::TEXT_MAX),
+            ..Default::default()
+        }
+        .into(),
         Pool::EnrolmentKeys => kit::keys::create(world, &format!("key-{}", world.index)).into(),
         Pool::PairingCodes => commands::mint(world, &format!("code-{}", world.index), "ticket").into(),
     }
@@ -135,7 +140,12 @@ fn operator_and_its_tokens_share_one_quota_for_each_resource() {
         world.accept(operator("root"), share("ann", 1));
         world.accept(operator("ann"), commands::create_token("ci", limits::DAY));
         let (accepted, code) = fill(&mut world, &operator("ann"), pool);
-        assert_eq!((accepted > 0, code.as_str()), (true, SHARE_FULL), "{pool:?}");
+        let full = if pool == Pool::MemoryBytes {
+            "E2303"
+        } else {
+            SHARE_FULL
+        };
+        assert_eq!((accepted > 0, code.as_str()), (true, full), "{pool:?}");
         let held = pool.held(&world.state, "ann", world.at);
         assert!(
             (1..=pool.bound().div_ceil(100)).contains(&held),

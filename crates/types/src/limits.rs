@@ -97,12 +97,16 @@ pub const PROVIDER_MODELS: usize = 64;
 pub const PROVIDER_SETTINGS: usize = 16;
 /// The maximum length of a model's name.
 pub const MODEL_NAME: usize = 128;
+/// The total size of all memory items. Replicas hold an index of them in memory.
+pub const MEMORY_BYTES: u64 = 256 * 1024 * 1024;
 /// The maximum number of projects.
 pub const PROJECTS: usize = 128;
 /// The maximum number of members per project.
 pub const PROJECT_MEMBERS: usize = 128;
 /// The maximum number of budgets.
 pub const BUDGETS: usize = 256;
+/// The number of windows in a budget's history: an hour of minutes, or two months of days.
+pub const BUDGET_WINDOWS: usize = 60;
 /// How long a model call may go without an update before it is charged its full reservation.
 pub const RESERVATION_TTL: u64 = MINUTE;
 /// The maximum number of stored tasks.
@@ -237,6 +241,15 @@ pub const FACTS_BURST: u64 = 4;
 pub const FACTS_INTERVAL: u64 = 15 * MINUTE;
 /// Longest description of a capability.
 pub const DESCRIPTION_MAX: usize = 256;
+/// The maximum size of one input schema, as compact JSON.
+pub const SCHEMA_MAX: usize = 8 * 1024;
+/// The maximum size of the input schemas of one node, or of the worker policy: 4 KiB for each of [`CAPABILITIES`]. It
+/// fits in one QUIC frame and one log entry.
+pub const SCHEMAS_SHARE: usize = 256 * 1024;
+/// The total size of distinct input schemas, plus [`SCHEMA_COST`] each, above which nodes can store no new ones.
+pub const SCHEMAS_BYTES: u64 = 64 * 1024 * 1024;
+/// The overhead of a stored input schema. It limits the number of very small ones.
+pub const SCHEMA_COST: u64 = 64;
 /// The maximum number of sessions that one entry detaches.
 pub const DETACH_BATCH: usize = 256;
 /// The maximum number of nodes that one entry moves to their next status.
@@ -393,8 +406,10 @@ pub const INPUT_BYTES: u64 = ARTIFACT_BYTES / 2;
 pub const SELECTION: usize = 64;
 /// The maximum number of workers examined for a run that requires labels. It is high because most may not match.
 pub const SELECTION_LABELS: usize = 1_024;
-/// The maximum number of usage figures, and of sandbox mechanisms, that a worker reports for a run.
+/// The maximum number of usage figures that a worker reports for a run, and below feature level 5 of sandbox features.
 pub const RUN_USAGE: usize = 16;
+/// The maximum number of sandbox features that a worker reports for a run, from feature level 5.
+pub const RUN_SANDBOX: usize = 32;
 
 /// The maximum number of pending approvals, not counting pairings.
 pub const APPROVALS_PENDING: u64 = 4_096;
@@ -481,6 +496,7 @@ const _: () = {
     assert!(SUSPECT_FOR < LOST_AFTER);
     assert!(LOST_AFTER_MIN < LOST_AFTER && LOST_AFTER < LOST_AFTER_MAX && LOST_AFTER_MAX < NEVER);
     assert!(PAGE < PAGE_MAX);
+    assert!(SCHEMA_MAX <= SCHEMAS_SHARE && SCHEMAS_SHARE <= PAYLOAD);
     assert!(LEASE_TTL_MIN < LEASE_TTL && LEASE_TTL < LEASE_TTL_MAX && LEASE_TTL_MAX <= RUN_TIMEOUT_MAX);
     assert!(HEARTBEAT_TIMEOUT_MIN < HEARTBEAT_TIMEOUT && HEARTBEAT_TIMEOUT < HEARTBEAT_TIMEOUT_MAX);
     assert!(ATTESTATION_LIFE < ATTESTATION_LIFE_MAX);

@@ -53,6 +53,9 @@ pub enum Pool {
     /// Enrolment keys that can be used, or have trusted devices or pending requests.
     #[strum(serialize = "enrolment_keys")]
     EnrolmentKeys = 11,
+    /// Bytes of memory items, with a minimum for each item.
+    #[strum(serialize = "memory_bytes")]
+    MemoryBytes = 12,
 }
 
 named!(Pool);
@@ -77,6 +80,7 @@ impl Pool {
             Pool::Tasks => limits::TASKS_OPEN as u64,
             Pool::PairingCodes => limits::CODES_OPEN as u64,
             Pool::EnrolmentKeys => pairing::KEYS_HELD,
+            Pool::MemoryBytes => limits::MEMORY_BYTES,
         }
     }
 
@@ -96,6 +100,7 @@ impl Pool {
             Pool::Tasks => tables::TASKS_OPEN.ids(r, (), None, limits::TASKS_OPEN).len() as u64,
             Pool::PairingCodes => pairing::open_codes(r, now).len() as u64,
             Pool::EnrolmentKeys => pairing::keys(r).iter().filter(|it| it.is_held(now)).count() as u64,
+            Pool::MemoryBytes => tables::MEMORY_TOTALS.get(r, ()).unwrap_or_default().weight,
         }
     }
 
@@ -279,6 +284,7 @@ pub(crate) fn tally(r: &dyn Read) -> BTreeMap<(Pool, String), u64> {
     add(r, &tables::RUNS, &mut sums);
     add(r, &tables::APPROVALS, &mut sums);
     add(r, &tables::SCHEDULES, &mut sums);
+    add(r, &tables::MEMORY_ITEMS, &mut sums);
     sums
 }
 

@@ -225,6 +225,7 @@ commands! {
         8 Uncordon(_) "nodes.uncordon" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
         20 Label(_) "nodes.label" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
         21 ReportFacts(command) "nodes.report_facts" 5 Never, Need::Node(command.device_id), NO_ENUMS;
+        22 ReportSchemas(command) "nodes.report_schemas" 5 Never, Need::Node(command.device_id), NO_ENUMS;
     }
     15 Dispatch dispatch {
         1 Submit(command) "dispatch.submit" 3 Always, Need::Role(Role::Operator),
@@ -345,7 +346,8 @@ commands! {
             crate::models::Kind::is_valid(command.kind);
         // A viewer must also be a member of a project; the command's handler checks that.
         5 Reserve(command) "models.reserve" 4 Never,
-            if command.task_id.is_none() { Need::Role(Role::Viewer) } else { Need::Replica }, NO_ENUMS;
+            if command.task_id.is_none() && command.payer.is_empty() { Need::Role(Role::Viewer) }
+            else { Need::Replica }, NO_ENUMS;
         6 Extend(_) "models.extend" 4 Never, Need::Replica, NO_ENUMS;
         7 Settle(_) "models.settle" 4 Never, Need::Replica, NO_ENUMS;
         8 Expire(_) "models.expire" 4 Never, Need::Replica, NO_ENUMS;
@@ -377,5 +379,13 @@ commands! {
         8 Resume(_) "rollouts.resume" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
         9 Cancel(_) "rollouts.cancel" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
         10 Retry(_) "rollouts.retry" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+    }
+    29 Memory memory {
+        1 Remember(_) "memory.remember" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        // A viewer can delete only from their own scope; the command's handler checks that.
+        2 Forget(_) "memory.forget" 5 Always, Need::Role(Role::Viewer), NO_ENUMS;
+        3 SetModel(_) "memory.set_model" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        4 StoreVectors(_) "memory.store_vectors" 5 Never, Need::Replica, NO_ENUMS;
+        5 Sweep(_) "memory.sweep" 5 Never, Need::Replica, NO_ENUMS;
     }
 }

@@ -80,6 +80,8 @@ replies! {
     Stopped(crate::rights::Stopped) = 45,
     /// The answers to a batch of rollouts' results.
     Reported(crate::rollouts::Reported) = 50,
+    /// A memory item was stored.
+    MemoryStored(MemoryStored) = 63,
 }
 
 impl Reply {
@@ -453,4 +455,15 @@ pub struct TaskStarted {
     /// The task's id, from the original request if this is a retry.
     #[prost(message, required, tag = "1")]
     pub task_id: Id,
+}
+
+/// The reply to storing a memory item.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct MemoryStored {
+    /// The item's id, from the original request if this is a retry.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// Whether the item replaced one with the same key.
+    #[prost(bool, tag = "2")]
+    pub replaced: bool,
 }

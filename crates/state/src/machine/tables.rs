@@ -321,6 +321,34 @@ tables! {
     0xE3 EPHEMERAL_DUE "ephemeral_due": Present;
     /// The facts that nodes reported, by device id.
     0xE8 FACTS "facts": nodes::Facts;
+    /// Input schemas by their SHA-256.
+    0xE9 SCHEMAS "schemas": crate::schemas::Schema;
+    /// The input schemas of each node, by device id. Those of the worker policy have the id zero.
+    0xEA SCHEMA_SETS "schema_sets": crate::schemas::SchemaSet;
+    /// The size of [`SCHEMAS`].
+    0xEB SCHEMA_BYTES "schema_bytes": u64;
+    /// The conversation that a task continues, by task id. From feature level 5.
+    0xEC TASK_HISTORIES "task_histories": tasks::History;
+    /// The usage of budgets in past windows, by (budget, end of the window).
+    0xEE BUDGET_HISTORY "budget_history": models::WindowUsage;
+    /// The embedding model of memory, and counters of items.
+    0xF0 MEMORY_TOTALS "memory_totals": crate::memory::Totals;
+    /// Memory scopes by name.
+    0xF1 MEMORY_SCOPES "memory_scopes": crate::memory::Scope;
+    /// Memory items by id.
+    0xF2 MEMORY_ITEMS "memory_items": crate::memory::Item;
+    /// Memory items by (the scope's serial, id).
+    0xF3 MEMORY_OF "memory_of": Present;
+    /// Ids of memory items by (the scope's serial, key).
+    0xF4 MEMORY_KEYS "memory_keys": Id;
+    /// Vectors by item id.
+    0xF5 MEMORY_VECTORS "memory_vectors": crate::memory::Vector;
+    /// Ids of the most recently changed memory items, by (the scope's serial, its version after the change).
+    0xF6 MEMORY_CHANGES "memory_changes": Id;
+    /// Memory items that expire, by (expiry, id).
+    0xF7 MEMORY_DUE "memory_due": Present;
+    /// Memory items by (generation of their vector or 0, id).
+    0xF8 MEMORY_BY_GENERATION "memory_by_generation": Present;
 }
 
 /// The tags of small, bounded tables that the apply cache may keep entirely in memory: deduplicated requests, pairing

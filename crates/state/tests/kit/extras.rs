@@ -1,6 +1,7 @@
 //! The test kits of the extra domains. A new domain adds its module here and its [`Extra`] to [`EXTRAS`].
 
 pub mod keys;
+pub mod memory;
 pub mod models;
 pub mod rollouts;
 pub mod schedules;
@@ -18,6 +19,7 @@ pub const EXTRAS: &[Extra] = &[
     tasks::EXTRA,
     rollouts::EXTRA,
     keys::EXTRA,
+    memory::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

@@ -157,6 +157,9 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
     );
     if crate::cluster::has_level_5(txn) {
         crate::shares::drop_limits(txn, name);
+        for extra in crate::extras::EXTRAS {
+            (extra.on_operator_removed)(txn, name);
+        }
         let reason = format!("operator {name} was removed");
         return Ok(rights::end(txn, name, Loss::Removal, &reason));
     }

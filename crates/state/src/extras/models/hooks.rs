@@ -26,6 +26,7 @@ pub(crate) const EXTRA: Extra = Extra {
     invariants: super::invariants::check,
     on_restore: |_, _| {},
     on_rollout_end: |_, _| {},
+    on_operator_removed: |_, _| {},
 };
 
 refusals! {

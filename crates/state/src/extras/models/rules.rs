@@ -1,5 +1,6 @@
 //! Applies the commands that manage providers, projects and budgets.
 
+use super::history::{self, WindowUsage};
 use super::{
     Action, Budget, EACH, Kind, Project, Provider, Remove, SetBudget, Settings, Usage, budgets, calls,
     providers, usages,
@@ -129,6 +130,7 @@ fn set_project(txn: &mut Txn<'_>, project: &Project) -> Result<(), Reject> {
         .iter()
         .try_for_each(|member| check_principal(txn, member))?;
     store(txn, &PROJECTS, &project.name, project, limits::PROJECTS)?;
+    crate::memory::on_project_set(txn, &project.name);
     txn.emit(
         "project.set",
         &project.name,
@@ -190,6 +192,9 @@ fn set_budget(txn: &mut Txn<'_>, command: &SetBudget) -> Result<(), Reject> {
         forget_usages(txn, name);
     } else if command.reset {
         for usage in usages(txn, name) {
+            if let Some(counts) = WindowUsage::of(&usage) {
+                history::record(txn, name, counts);
+            }
             let usage = Usage { until: 0, ..usage };
             txn.put(&BUDGET_USAGE, (Text(name), usage.holder.as_str()), &usage);
         }
@@ -209,6 +214,7 @@ fn set_budget(txn: &mut Txn<'_>, command: &SetBudget) -> Result<(), Reject> {
 }
 
 fn forget_usages(txn: &mut Txn<'_>, budget: &str) {
+    history::forget(txn, budget);
     for usage in usages(txn, budget) {
         txn.delete(&BUDGET_USAGE, (Text(budget), usage.holder.as_str()));
     }
@@ -224,6 +230,9 @@ fn remove(txn: &mut Txn<'_>, command: &Remove) -> Result<(), Reject> {
         Kind::Project if PROJECTS.has(txn, name) => {
             if let Some(budget) = budgets(txn).iter().find(|budget| budget.project == name) {
                 return Err(Reject::new(Code::ProjectHasBudget, [&name, &budget.name]));
+            }
+            if let Some(scope) = crate::memory::scope(txn, &format!("project:{name}")) {
+                return Err(Reject::new(Code::ProjectHasMemory, [&name, &scope.items]));
             }
             txn.delete(&PROJECTS, name);
             "project.removed"

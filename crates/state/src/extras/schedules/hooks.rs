@@ -35,6 +35,7 @@ pub(crate) const EXTRA: Extra = Extra {
     // Nothing to do here: a restore calls `schedules::on_restore` directly, before it cancels dispatches.
     on_restore: |_, _| {},
     on_rollout_end: super::rollouts::on_end,
+    on_operator_removed: |_, _| {},
 };
 
 refusals! {

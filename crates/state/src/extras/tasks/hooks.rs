@@ -17,6 +17,7 @@ pub(crate) const EXTRA: Extra = Extra {
     invariants: super::invariants::check,
     on_restore: super::rules::on_restore,
     on_rollout_end: |_, _| {},
+    on_operator_removed: |_, _| {},
 };
 
 refusals! {
@@ -30,4 +31,7 @@ refusals! {
     1902 TooManyTasks Exhausted:
         "{0} tasks are open, which is the limit",
         "wait, or cancel some: `palyra task ls --state running`";
+    2330 TaskNotFinished Precondition:
+        "task {0} cannot be continued, because it has not finished",
+        "wait for it with `palyra task tape {0} --follow`, or stop it with `palyra task cancel {0}`";
 }
