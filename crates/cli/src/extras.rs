@@ -3,6 +3,8 @@
 //! To add a top-level command, add its module and its entry to this file. Extras may import `shared` and `nouns`.
 
 mod browser;
+mod mcp;
+mod memory;
 mod model;
 mod schedule;
 mod task;
@@ -23,6 +25,12 @@ crate::shared::registry::commands! {
         /// Manage tasks, in which a language model works on a prompt by starting jobs and runs
         #[command(subcommand, alias = "tasks")]
         Task(task::Verb) => task::run,
+        /// Let an assistant use the fleet: serve the Model Context Protocol on standard input and output
+        #[command(after_help = "Example:\n  palyra mcp config\n  palyra mcp --capability web-1:system.health")]
+        Mcp(mcp::Options) => mcp::run,
+        /// Store notes, and recall them by their words and meaning
+        #[command(subcommand, alias = "memories")]
+        Memory(memory::Verb) => memory::run,
         /// Manage providers (the servers that host language models)
         #[command(subcommand, alias = "providers")]
         Provider(model::provider::Verb) => model::provider::run,

@@ -3,11 +3,15 @@
 //! Only a `POST` changes anything. The target's name comes from the cluster, never from the URL. A bulk action affects
 //! only the targets that its preview showed.
 
+pub(crate) mod editor;
+pub(crate) mod input;
 mod results;
 pub(crate) mod rollout;
 pub(crate) mod table;
 mod targets;
 
+use palyra_state::Id;
+use palyra_state::access::Role;
 use palyra_state::labels::Changes;
 
 use crate::pages;
@@ -16,6 +20,7 @@ use crate::view::{Body, Button, Field, Form, Page, Section, Span};
 use crate::visit::{Failure, Result, Visit, refusal};
 use crate::words::{quoted, visible};
 use results::Then;
+pub(crate) use targets::request_sections;
 use targets::{Found, Target};
 
 /// How destructive an action is. This decides how the user confirms it.
@@ -33,6 +38,8 @@ enum Input {
     Optional(&'static str, &'static str),
     Required(&'static str, &'static str),
     Json(&'static str, &'static str),
+    /// Required text of several lines.
+    Lines(&'static str, &'static str),
     /// Optional `KEY=VALUE` pairs for a map field, separated by commas.
     Pairs(&'static str, &'static str),
     /// A drop-down list of (value, label) pairs. The first pair is the default.
@@ -87,6 +94,9 @@ pub async fn submit(visit: &Visit<'_>, name: &str, given: &Params) -> Result<Out
     if action.name == table::START_ROLLOUT.name {
         return Ok(rollout::submit(visit, given).await);
     }
+    if editor::named(name).is_some() {
+        return editor::submit(visit, action, given).await;
+    }
     match action.carry_out(visit, given).await {
         Err(failure) => Ok(Outcome::Page(action.again(visit, given, failure).await)),
         done => done,
@@ -97,6 +107,11 @@ impl Action {
     /// Returns a button that opens this action's form for one target.
     pub(crate) fn button(&self, visit: &Visit<'_>, target: impl std::fmt::Display) -> Span {
         Span::Button(self.control(visit, &Params::of(self.target.field(), target)))
+    }
+
+    /// Like [`Action::button`], but viewers get no button instead of a disabled one.
+    pub(crate) fn offer(&self, visit: &Visit<'_>, target: impl std::fmt::Display) -> Span {
+        self.button(visit, target).when(visit.role > Role::Viewer)
     }
 
     /// Returns a button that opens this action's form with the given values.
@@ -157,6 +172,11 @@ impl Action {
                 "nothing was changed",
             ));
         }
+        if matches!(self.target, Target::Capability) && !input::is_raw(given, given.get("payload")) {
+            let parameters =
+                targets::parameters(visit, given.get("device_id"), given.get("capability")).await?;
+            request = request.with("payload", input::json(&parameters, given, given.get("payload"))?);
+        }
         if self.changes_labels() {
             request = with_label_changes(&request)?;
         }
@@ -194,18 +214,20 @@ impl Action {
             | Input::Required(name, _)
             | Input::Pairs(name, _)
             | Input::Json(name, _)
+            | Input::Lines(name, _)
             | Input::Choice(name, ..)
             | Input::Given(name) => request.and(name, given.get(name)),
         })
     }
 
     fn form(&self, visit: &Visit<'_>, found: Found, request_id: &str) -> Page {
-        let request = self.request(&found.given);
+        let request = self.request(&found.given).and("task", self.task(&found.given));
         let mut fields: Vec<Field> = self
             .inputs
             .iter()
             .filter_map(|input| input.field(&request))
             .collect();
+        let shown = found.add_inputs(&mut fields, &request);
         let typed: Vec<&str> = fields.iter().map(|field| field.name).collect();
         if self.damage == Damage::Lasting {
             let label = format!("This cannot be undone. Type {} to confirm", found.to_type);
@@ -217,7 +239,7 @@ impl Action {
             });
         }
         let pattern = self.pattern(&request);
-        let command = fill(&pattern, &request);
+        let command = fill(&pattern, &shown);
         let mut submit = self.control(visit, &Params::default());
         if submit.off.is_empty() {
             submit.off = visible(&found.obstacle);
@@ -225,7 +247,7 @@ impl Action {
         let form = Form {
             to: submit.to.clone(),
             lead: self.consequence.to_owned(),
-            hidden: request.without(&typed).and("request_id", request_id),
+            hidden: input::carry(&found.kept, request.without(&typed)).and("request_id", request_id),
             fields,
             submit,
             back: self.back(&request),
@@ -264,10 +286,20 @@ impl Action {
         self.back.split('/').next().unwrap_or_default()
     }
 
+    /// The id of the task on whose page an approval is decided, or an empty string.
+    fn task<'a>(&self, given: &'a Params) -> &'a str {
+        let is_task = matches!(self.target, Target::Approval) && Id::parse(given.get("task")).is_some();
+        if is_task { given.get("task") } else { "" }
+    }
+
     fn back(&self, given: &Params) -> String {
+        if !self.task(given).is_empty() {
+            return format!("tasks/{}", self.task(given));
+        }
         let target: String =
             form_urlencoded::byte_serialize(given.get(self.target.field()).as_bytes()).collect();
-        self.back.replace("{}", &target)
+        // A redirect's path must not contain escapes, and the colon of a memory scope needs none.
+        self.back.replace("{}", &target.replace("%3A", ":"))
     }
 }
 
@@ -277,7 +309,9 @@ impl Input {
             Input::Optional(name, label) | Input::Pairs(name, label) => {
                 (name, format!("{label} (optional)"), &[][..])
             }
-            Input::Required(name, label) | Input::Json(name, label) => (name, label.to_owned(), &[][..]),
+            Input::Required(name, label) | Input::Json(name, label) | Input::Lines(name, label) => {
+                (name, label.to_owned(), &[][..])
+            }
             Input::Choice(name, label, options) => (name, label.to_owned(), options),
             Input::Labels => ("labels", "Labels".to_owned(), &[][..]),
             Input::Given(_) | Input::Fixed(..) => return None,
@@ -287,11 +321,12 @@ impl Input {
             label,
             value: values.get(name).to_owned(),
             required: matches!(self, Input::Required(..) | Input::Labels),
-            multiline: matches!(self, Input::Json(..)),
+            multiline: matches!(self, Input::Json(..) | Input::Lines(..)),
             options: options
                 .iter()
                 .map(|(value, label)| ((*value).to_owned(), (*label).to_owned()))
                 .collect(),
+            inputs: Vec::new(),
         })
     }
 }

@@ -7,6 +7,8 @@ mod jobs;
 mod journal;
 mod keys;
 mod labels;
+pub(crate) mod models;
+mod memory;
 mod node;
 mod nodes;
 mod overview;
@@ -15,6 +17,7 @@ mod runs;
 mod search;
 mod security;
 mod settings;
+pub(crate) mod tasks;
 mod workers;
 
 use crate::actions;
@@ -43,7 +46,14 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("runs", "") => runs::list(visit, view).await,
         ("runs", id) => runs::one(visit, id).await,
         ("browsers", "") => browsers::page(visit).await,
+        ("memory", "") => memory::list(visit, view).await,
+        ("memory", name) => memory::one(visit, name, view).await,
         ("leases", "") => workers::leases(visit, view).await,
+        ("tasks", "") => tasks::list(visit, view).await,
+        ("tasks", id) => tasks::one(visit, id, view).await,
+        ("providers", "") => models::providers(visit).await,
+        ("budgets", "") => models::budgets(visit).await,
+        ("budgets", name) => models::budget(visit, name).await,
         ("cluster", "") => cluster::page(visit).await,
         ("security", "") => security::page(visit).await,
         ("journal", "") => journal::list(visit, view).await,
@@ -52,7 +62,10 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("search", "") => search::page(visit, view).await,
         ("settings", "") => Ok(settings::page(visit)),
         ("do", "start-rollout") => actions::rollout::page(visit, view).await,
-        ("do", name) => actions::named(name)?.page(visit, view).await,
+        ("do", name) => match actions::editor::named(name) {
+            Some(action) => actions::editor::page(visit, action, view).await,
+            None => actions::named(name)?.page(visit, view).await,
+        },
         _ => Err(missing()),
     }?;
     if let Ok(action) = actions::named(view.get("done")) {

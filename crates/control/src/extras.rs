@@ -4,13 +4,16 @@
 //! functions that take a [`Handle`](crate::control::handle::Handle), as `search` and `models::upkeep` do. Then
 //! register it in this file: its module, its calls in `handlers!`, and its loop in [`Control::run_extras`].
 
+pub(crate) mod mcp;
+pub(crate) mod memory;
 pub(crate) mod models;
 pub(crate) mod schedules;
 pub(crate) mod search;
 mod tasks;
 
-use palyra_proto::{journal::v1 as journal, model::v1 as model};
+use palyra_proto::{journal::v1 as journal, memory::v1 as items, model::v1 as model};
 
+use self::memory::recall;
 use self::models::budgets;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -20,7 +23,8 @@ use crate::control::Control;
 macro_rules! handlers {
     ($($module:ident::$name:ident($request:ty) -> $response:ty;)*) => {
         impl Control {$(
-            pub(crate) async fn $name(&self, caller: &Caller, request: $request) -> Result<$response, Error> {
+            #[doc = concat!("Serves the call `", stringify!($name), "` for an admitted caller.")]
+            pub async fn $name(&self, caller: &Caller, request: $request) -> Result<$response, Error> {
                 $module::$name(&self.handle(), caller, request).await
             }
         )*}
@@ -34,6 +38,13 @@ handlers! {
     budgets::remove_project(model::RemoveSettingRequest) -> model::SettingChange;
     budgets::set_budget(model::SetBudgetRequest) -> model::SettingChange;
     budgets::set_project(model::SetProjectRequest) -> model::SettingChange;
+    memory::forget(items::ForgetRequest) -> items::MemoryChange;
+    memory::get_memory(items::GetMemoryRequest) -> items::GetMemoryResponse;
+    memory::list_memory(items::ListMemoryRequest) -> items::ListMemoryResponse;
+    memory::memory_status(items::GetMemoryStatusRequest) -> items::MemoryStatus;
+    memory::remember(items::RememberRequest) -> items::MemoryChange;
+    memory::set_memory_model(items::SetMemoryModelRequest) -> items::MemoryChange;
+    recall::recall(items::RecallRequest) -> items::RecallResponse;
     search::search_record(journal::SearchRequest) -> journal::SearchResponse;
 }
 
@@ -44,12 +55,26 @@ impl Control {
             Box::pin(self.clone().run_schedules()),
             Box::pin(models::upkeep::run(self.handle())),
             Box::pin(self.clone().run_tasks()),
+            Box::pin(memory::sweep(self.handle())),
+            Box::pin(memory::index::cache::run(self.handle())),
+            Box::pin(memory::embedding::backfill::run(self.handle())),
         );
     }
 
     /// Runs only the background loop for model calls. The simulator uses this instead of [`Control::run_extras`].
     pub async fn keep_model_calls(self) {
         models::upkeep::run(self.handle()).await;
+    }
+
+    /// Returns the number of memory items in this replica's indexes for recall. It may be a second old.
+    #[must_use]
+    pub fn indexed_memory_items(&self) -> u64 {
+        memory::index::cache::indexed_items(&self.handle())
+    }
+
+    /// Runs only the background loop that deletes memory items, for the simulator.
+    pub async fn sweep_memory(self) {
+        memory::sweep(self.handle()).await;
     }
 
     /// Installs the full-text index. Later calls have no effect.

@@ -60,7 +60,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra operator revoke-certificate 0f3a9c1e77 --reason \"laptop stolen\""
     )]
     RevokeCertificate(certificates::Revoke),
-    /// Remove an operator, revoke their credentials and cancel their remaining work
+    /// Remove an operator, revoke their credentials, cancel their remaining work and delete their memory items
     #[command(after_help = "Example:\n  palyra operator remove anna --reason \"left the team\"")]
     Remove {
         /// The operator's name

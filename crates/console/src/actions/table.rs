@@ -54,6 +54,15 @@ const TOKEN_LIFE: Input = Input::Choice(
     "Valid for",
     &[("3600000", "an hour"), ("43200000", "12 hours")],
 );
+const MEMORY_TTL: Input = Input::Choice(
+    "ttl_ms",
+    "Keep",
+    &[
+        ("", "until it is deleted"),
+        ("86400000", "for a day"),
+        ("2592000000", "for 30 days"),
+    ],
+);
 const ROLE: Input = Input::Choice(
     "role",
     "Role",
@@ -252,10 +261,70 @@ actions! {
         Target::Named("id"), Some, [REASON],
         "Connected scripts are disconnected, and the session's pages, cookies and files are deleted."
         "palyra browser close {id} --reason {reason}" => Back "browsers";
+    REMEMBER "remember" "Add an item" "MemoryService/Remember",
+        Target::Named("scope"), None, [Input::Lines("text", "Text"), Input::Optional("key", "Key"), MEMORY_TTL],
+        "Stores up to 16 KiB of text in this scope. An item with the same key is replaced."
+        "palyra memory add {text} --scope {scope} --key {key} --ttl {ttl_ms}ms" => Back "memory/{}";
+    FORGET "forget" "Forget" "MemoryService/Forget",
+        Target::Named("id"), Some, [],
+        "Deletes the item. Copies stay in earlier backups, and on the tapes of tasks that stored or recalled it."
+        "palyra memory rm {id}" => Back "memory";
+    FORGET_ALL "forget-all" "Forget all" "MemoryService/Forget",
+        Target::Named("scope"), Lasting, [Input::Fixed("all", "true")],
+        "Deletes all items of this scope. Copies stay in earlier backups, and on the tapes of tasks."
+        "palyra memory rm --all --scope {scope} --yes" => Back "memory";
     REVOKE_LEASE "revoke-lease" "Revoke lease" "LeaseService/RevokeLease",
         Target::Named("id"), Some, [WHY],
         "The worker stops the tool. An idempotent run may be retried."
         "palyra lease revoke {id} --reason {reason}" => Back "leases";
+    START_TASK "start-task" "Start a task" "TaskService/StartTask",
+        Target::None, None, [],
+        "The model works on your prompt with the tools that you choose. The task acts as you."
+        "palyra task start --help" => Admitted "tasks";
+    CONTINUE_TASK "continue-task" "Continue" "TaskService/StartTask",
+        Target::Named("after"), None, [],
+        "Starts a new task with this conversation, and with the same model and tools. It acts as you."
+        "palyra task start --help" => Admitted "tasks/{}";
+    CANCEL_TASK "cancel-task" "Cancel task" "TaskService/CancelTask",
+        Target::Named("id"), Some, [Input::Optional("reason", "Reason (recorded on the tape)")],
+        "The task stops, and its current job, run or approval is cancelled. Finished steps are not undone."
+        "palyra task cancel {id} --reason {reason}" => Back "tasks/{}";
+    ADD_PROVIDER "add-provider" "Add a provider" "ModelService/SetProvider",
+        Target::None, None, [],
+        "A provider is a server that speaks the OpenAI API. The egress policy must allow its host."
+        "palyra provider set --help" => Admitted "providers";
+    EDIT_PROVIDER "edit-provider" "Edit provider" "ModelService/SetProvider",
+        Target::Named("name"), None, [],
+        "New calls use the changed settings. Calls in progress continue."
+        "palyra provider set --help" => Back "providers";
+    REMOVE_PROVIDER "remove-provider" "Remove provider" "ModelService/RemoveProvider",
+        Target::Named("name"), Lasting, [],
+        "Calls in progress continue. New calls to a model that no other provider serves fail. Its secret is kept."
+        "palyra provider rm {name}" => Back "providers";
+    ADD_BUDGET "add-budget" "Add a budget" "ModelService/SetBudget",
+        Target::None, None, [],
+        "Limit tokens, requests or both. A call must fit every budget that matches it."
+        "palyra budget set --help" => Admitted "budgets";
+    EDIT_BUDGET "edit-budget" "Edit budget" "ModelService/SetBudget",
+        Target::Named("name"), None, [],
+        "Changing a limit keeps the counts. Another window, caller, project or model deletes the counts and history."
+        "palyra budget set --help" => Back "budgets";
+    REMOVE_BUDGET "remove-budget" "Remove budget" "ModelService/RemoveBudget",
+        Target::Named("name"), Lasting, [],
+        "The budget no longer limits any call, and its counts and history are deleted."
+        "palyra budget rm {name}" => Back "budgets";
+    ADD_PROJECT "add-project" "Add a project" "ModelService/SetProject",
+        Target::None, None, [],
+        "The model calls of a project's members count towards its budgets. Members can call models, even viewers."
+        "palyra project set --help" => Back "budgets";
+    EDIT_PROJECT "edit-project" "Edit project" "ModelService/SetProject",
+        Target::Named("name"), None, [],
+        "The list replaces the project's members."
+        "palyra project set --help" => Back "budgets";
+    REMOVE_PROJECT "remove-project" "Remove project" "ModelService/RemoveProject",
+        Target::Named("name"), Lasting, [],
+        "Its members' calls no longer count towards it. Remove the project's budgets first."
+        "palyra project rm {name}" => Back "budgets";
     TRANSFER "transfer" "Make leader" "ClusterService/TransferLeader",
         Target::Replica("to"), None, [],
         "Writes pause briefly. Nodes stay connected."
@@ -270,7 +339,8 @@ actions! {
         "palyra cluster snapshot" => Back "cluster";
     REMOVE_OPERATOR "remove-operator" "Remove" "AccessService/RemoveOperator",
         Target::Named("name"), Lasting, [REASON],
-        "Revokes the operator's certificates, tokens and sessions on every replica, and stops their work."
+        "Revokes the operator's certificates, tokens and sessions on every replica, stops their work, and deletes \
+         their memory items."
         "palyra operator remove {name} --reason {reason}" => Stopped "security";
     RESTORE_OPERATOR "restore-operator" "Restore" "AccessService/RestoreOperator",
         Target::Named("name"), None, [REASON],

@@ -316,7 +316,8 @@ pub(crate) fn by_prefix(
     one(kind, selector, found.unwrap_or_default())
 }
 
-fn one(kind: &'static str, selector: &str, found: Vec<Id>) -> Result<Id, Error> {
+/// Returns the only id that was found, or the error for none or several.
+pub(crate) fn one(kind: &'static str, selector: &str, found: Vec<Id>) -> Result<Id, Error> {
     one_of(kind, selector, found, ToString::to_string)
 }
 

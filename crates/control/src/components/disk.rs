@@ -9,10 +9,11 @@ const MIB: u64 = 1 << 20;
 const SLOW_SYNC_US: u64 = 250_000;
 /// The commands that are refused when the disk is full. All others still work, so that running work can finish and
 /// access can be revoked.
-const NEW_WORK: [&str; 9] = [
+const NEW_WORK: [&str; 10] = [
     "approvals.create_grant",
     "dispatch.submit",
     "leases.start_run",
+    "memory.remember",
     "pairing.mint_code",
     "pairing.create_key",
     "rollouts.retry",

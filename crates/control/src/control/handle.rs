@@ -43,6 +43,18 @@ impl Handle {
         self.0.propose(request_id, caller.actor(), command).await
     }
 
+    /// Like [`Handle::propose`], but also waits until the command is applied here, so that [`Handle::view`] shows it.
+    pub(crate) async fn write(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        command: impl Into<Command>,
+    ) -> Result<Written, Error> {
+        let written = self.propose(caller, request_id, command).await?;
+        self.0.applied(written.receipt).await?;
+        Ok(written)
+    }
+
     /// Proposes a command as the system, waits until it is applied here, and returns how many records it changed.
     pub(crate) async fn as_system(&self, command: impl Into<Command>) -> Result<usize, Error> {
         self.0.as_system(command).await

@@ -19,8 +19,9 @@ const UNCHECKED_BYTES: usize = 16 * 1024;
 /// The maximum size of a command that is written to the Raft log even though it will be rejected.
 const REFUSED_BYTES: usize = 1024;
 /// The commands that skip the dry run because they are large and frequent, and a replica has checked their parts.
-const BATCHES: [&str; 4] = [
+const BATCHES: [&str; 5] = [
     "leases.renew",
+    "memory.store_vectors",
     "rollouts.enlist",
     "rollouts.release",
     "rollouts.report",
@@ -188,7 +189,7 @@ impl Control {
 fn limit_of(reject: &Reject) -> Option<&'static str> {
     match reject.kind() {
         Code::JobRateExceeded => Some("job_rate"),
-        Code::ShareFull | Code::TooManyChildTokens => Some("share"),
+        Code::ShareFull | Code::MemoryFull | Code::TooManyChildTokens => Some("share"),
         _ => None,
     }
 }
@@ -203,6 +204,8 @@ fn kind_of_write(command: &str, rows: &[Row]) -> Option<Write> {
         _ if verb.starts_with("revoke") || verb.starts_with("remove") => None,
         // A grant counts as an audited change only if it opens a new approval request. Otherwise it is ordinary work.
         "create_grant" if rows.iter().any(|row| row.action == "approval.opened") => Some(Write::Change),
+        // Single memory items are ordinary work, and have a quota. Deleting a scope is an audited change.
+        "remember" | "forget" if rows.iter().all(|row| row.action != "memory.cleared") => None,
         _ if WORK.contains(&domain) => None,
         _ => Some(Write::Change),
     }

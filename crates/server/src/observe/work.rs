@@ -9,6 +9,13 @@ use super::Page;
 pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
     let work = control.work_report().status;
     let pending = palyra_state::approvals::totals(&replica.view()).pending;
+    let memory = palyra_state::memory::totals(&replica.view());
+    let unembedded = if memory.model.is_empty() {
+        0
+    } else {
+        memory.items - memory.embedded
+    };
+    let memory = palyra_state::memory::totals(&replica.view());
     #[rustfmt::skip]
     let gauges = [
         ("schedules", "Schedules, including paused ones.", work.schedules),
@@ -24,6 +31,12 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("approvals_pending", "Pending approvals of pairings, grants and schedules.", pending),
         ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),
         ("jobs_awaiting_mediation", "Jobs that wait for consent at their node.", work.jobs_awaiting_mediation),
+        ("memory_items", "Stored memory items.", memory.items),
+        ("memory_text_bytes", "Size of the texts of all memory items.", memory.bytes),
+        ("memory_items", "Items in the memory of all scopes.", memory.items),
+        ("memory_items_unembedded", "Memory items that wait for a vector.", unembedded),
+        ("memory_items_indexed", "Memory items in this replica's indexes for recall.", control.indexed_memory_items()),
+        ("memory_embedding_failing", "1 if embedding memory items keeps failing.", (!memory.problem.is_empty()).into()),
     ];
     for (name, help, value) in gauges {
         page.gauge(&format!("palyra_{name}"), help, value);

@@ -31,7 +31,7 @@ pub(crate) enum Verb {
     /// List projects
     #[command(visible_alias = "list", after_help = "Example:\n  palyra project ls")]
     Ls,
-    /// Delete a project. Fails if a budget refers to it
+    /// Delete a project. Fails if a budget refers to it, or if it has memory items
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra project rm support")]
     Rm {
         /// The project's name

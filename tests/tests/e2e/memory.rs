@@ -1,0 +1,137 @@
+//! Memory on real processes: the guide, other replicas, scopes, text from files, the console, and a restore.
+
+use palyra_tests::lab::Lab;
+
+fn lab(replicas: u64) -> Lab {
+    let lab = Lab::new(replicas);
+    lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(5));
+    lab
+}
+
+fn add_operator(lab: &Lab, name: &str, context: &str) {
+    lab.ok(format!(
+        "operator add {name} --role operator --out {context}.json"
+    ));
+    lab.ok(format!("context add {context} --credential {context}.json"));
+}
+
+/// The texts of a list or of a recall's hits.
+fn texts(lab: &Lab, arguments: &str) -> Vec<String> {
+    let found = lab.json(format!("memory {arguments}"));
+    let text = |it: &serde_json::Value| it.get("item").unwrap_or(it)["text"].as_str().unwrap().to_owned();
+    found["items"].as_array().unwrap().iter().map(text).collect()
+}
+
+pub(crate) fn item_is_recalled_at_every_replica_until_it_is_forgotten() {
+    let lab = lab(3);
+    let at = |id| format!("--endpoint {}", lab.node_addr(id));
+    for (writer, reader) in [(1, 2), (2, 3), (3, 1)] {
+        let text = format!("marmalade from r{writer}");
+        lab.ok(format!("memory add {text} --key jar {}", at(writer)));
+        assert_eq!(texts(&lab, &format!("recall marmalade {}", at(reader))), [text]);
+    }
+    lab.run("memory recall marmalade").exits(0, "from admin*key jar");
+    let id = lab.ok("memory ls -o name");
+    lab.ok(format!("memory rm {} {}", &id[20..], at(2)));
+    assert!(texts(&lab, &format!("recall marmalade {}", at(3))).is_empty());
+    lab.run(format!("memory show {id}")).exits(8, "E2300");
+
+    lab.ok("memory add marmalade for a moment --ttl 1s");
+    lab.until("memory status", |status| status["items"] == 0);
+    let journal = lab.run("journal ls --action memory -o json");
+    journal.exits(0, "memory.swept");
+    assert!(!journal.has("marmalade") && !journal.has("jar"), "{journal}");
+    assert!((1..=3).all(|id| !lab.log(id).contains("marmalade")));
+}
+
+pub(crate) fn guide_works_and_scopes_are_isolated() {
+    let lab = lab(1);
+    add_operator(&lab, "ann", "ann");
+    add_operator(&lab, "bob", "bob");
+    lab.ok("provider set trial --url test --model embed");
+    lab.sh("echo 'Restart the tills after 22:00.' >runbook.md").ok();
+    let guide = std::fs::read_to_string("../docs/guides/memory.md").unwrap();
+    let guide = guide.split("\n## Where").next().unwrap();
+    for block in guide.split("```sh\n").skip(1).take(3) {
+        lab.sh(block.split("```").next().unwrap()).ok();
+    }
+    let own = lab.ok("memory add private quince --context ann -o name");
+    lab.ok("project set lab --member ann");
+    lab.ok("memory add shared quince --scope Project/Lab --context ann");
+    assert_eq!(texts(&lab, "recall quince --context ann"), ["private quince"]);
+    assert!(texts(&lab, "recall quince --context bob").is_empty());
+    for (command, code, message) in [
+        ("ls --scope operator:ann", 3, "E2302"),
+        ("recall quince --project lab --context bob", 3, "E2302"),
+        (&format!("show {own}"), 8, "E2300"),
+        (&format!("show {} --context bob", &own[20..]), 8, "memory item"),
+        (&format!("rm {own} --context bob"), 8, "E2300"),
+        ("ls --scope team:x", 2, "E2301"),
+        ("rm --all --scope '' --yes", 2, "the scope is empty"),
+        ("rm --all --project lab", 2, "--yes"),
+        ("add $(printf %16385s | tr ' ' x)", 2, "E2304"),
+        ("add </dev/null", 2, "empty"),
+    ] {
+        lab.run(format!("memory {command}")).exits(code, message);
+    }
+    lab.run("memory status").exits(0, "operator:ann  *1 (14B)");
+    assert!(!lab.run("memory status --context bob").has("operator:ann"));
+    lab.run("project rm lab").exits(7, "E2305");
+
+    lab.ok("operator remove ann --reason left");
+    add_operator(&lab, "ann", "namesake");
+    assert!(texts(&lab, "recall quince --context namesake").is_empty());
+    lab.run("memory ls --project lab --context namesake")
+        .exits(3, "E2302");
+    lab.run("memory rm --all --project lab --yes").exits(0, "1 item");
+    lab.ok("project rm lab");
+}
+
+fn console_shows_text_as_text(lab: &Lab) {
+    let console = format!("https://127.0.0.1:{}/console", lab.port(1, 0));
+    let curl = |page: &str, options: &str| {
+        let session = "-L -b jar -c jar -H 'Sec-Fetch-Site: same-origin'";
+        lab.sh(format!("curl -sSk {session} {options} '{console}/{page}'"))
+            .ok()
+    };
+    let secret = lab.field("session create --role operator", "secret");
+    curl("sign-in", &format!("-d secret={secret}"));
+    let added = curl(
+        "do/remember",
+        "-d scope=operator:admin --data-urlencode 'text=<i>plum'",
+    );
+    let id = lab.ok("memory recall plum --words-only -o name");
+    let pages = ["memory?query=plum", &format!("memory/{id}")].map(|page| curl(page, ""));
+    for html in pages.iter().chain([&added]) {
+        assert!(html.contains("i&#62;plum") && !html.contains("<i>plum"), "{html}");
+    }
+    assert!(!curl("do/forget", &format!("-d id={id}")).contains("plum"));
+}
+
+pub(crate) fn text_stays_text_and_survives_a_restore_with_its_vector() {
+    let mut lab = lab(1);
+    lab.sh(r"printf 'grün\r\n\033[2Jtwo\r\n' | iconv -f utf-8 -t utf-16 >note.txt")
+        .ok();
+    let id = lab.ok("memory add --file note.txt -o name");
+    let text = "grün\n\u{1b}[2Jtwo";
+    for command in ["ls", "recall grün", &format!("show {id}")] {
+        let shown = lab.ok(format!("memory {command}"));
+        assert!(shown.contains("two") && !shown.contains('\u{1b}'), "{shown:?}");
+    }
+    console_shows_text_as_text(&lab);
+    lab.ok("provider set trial --url test --model embed");
+    lab.ok("memory model embed");
+    lab.until("memory status", |status| status["embedded"] == 1);
+    // Without a provider, a vector after the restore can only have come from the backup.
+    lab.ok("provider rm trial");
+
+    lab.ok("backup save one.backup");
+    lab.ok("vault kek export --out kek.key");
+    lab.lose(&[1]);
+    let place = format!("--data-dir new --name r1 --base-port {}", lab.port(1, 0));
+    lab.ok(format!("backup restore one.backup --kek kek.key {place}"));
+    lab.sh("rm -rf r1; mv new r1").ok();
+    lab.start_replica(1);
+    lab.until(format!("memory show {id}"), |it| it["embedded"] == true);
+    assert_eq!(texts(&lab, "recall grün --words-only"), [text]);
+}
