@@ -1,5 +1,5 @@
 //! The `key` workload: more machines than an enrolment key allows race for it under the seed's faults, and repeat their
-//! proofs. Then an operator revokes the key with its devices.
+//! proofs. Then an operator revokes the key with its devices. The memory client of [`notes`] runs meanwhile.
 //!
 //! - `key.exact-uses`: a key admits exactly its number of uses, and exactly the machines that were told so.
 //! - `key.revokes-all`: once the faults are over, no device of a revoked key is trusted.
@@ -16,9 +16,14 @@ use palyra_state::{Actor, Envelope, Id, MemRead, Reject, Reply, limits};
 use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
-use crate::{chance, commands, nemesis, oracle, run};
+use crate::{chance, commands, nemesis, notes, oracle, run};
 
-pub(crate) const CHECKS: [&str; 2] = ["key.exact-uses", "key.revokes-all"];
+pub(crate) const CHECKS: [&str; 4] = [
+    "key.exact-uses",
+    "key.revokes-all",
+    "memory.own-write",
+    "memory.forgotten",
+];
 
 /// The time allowed after the faults for the revocations to finish.
 const SETTLE: Duration = Duration::from_secs(60);
@@ -40,16 +45,20 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     };
     let _ = cluster.insist(commands::envelope(Actor::System, raise)).await;
     let operator = spawn_local(rounds(cluster.clone()));
+    let writer = spawn_local(notes::client(cluster.clone()));
     nemesis::strike(cluster).await;
 
     cluster.phase.set(Phase::Drain);
     cluster.relieve(true);
     let keeper = spawn_local(run::keep_up(cluster.clone()));
     let rounds = operator.await.unwrap_or_default();
+    let kept = writer.await.ok().flatten();
     run::finish_change(cluster).await;
     let end = platform::now() + SETTLE;
     while platform::now() < end {
-        let is_busy = cluster.read(cluster.any_member(), |view| pairing::keys_need_sweep(view, 0));
+        let is_busy = cluster.read(cluster.any_member(), |view| {
+            pairing::keys_need_sweep(view, 0) || palyra_state::memory::needs_sweep(view, 0)
+        });
         if matches!(is_busy.await, Some((_, false))) {
             break;
         }
@@ -69,7 +78,11 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     );
     if let Some((_, state)) = states.first().filter(|_| !rounds.is_empty()) {
         problems.extend(rounds.iter().flat_map(|round| check(state, round)));
-        CHECKS.iter().for_each(|check| cluster.world.reach(check));
+        problems.extend(kept.as_ref().and_then(|kept| notes::check(state, kept)));
+        let made = CHECKS
+            .iter()
+            .filter(|check| kept.is_some() || check.starts_with("key."));
+        made.for_each(|check| cluster.world.reach(check));
     }
     for problem in problems {
         cluster.problem(problem);
@@ -77,7 +90,10 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
 }
 
 /// Sends a command until a replica reports its outcome; `None` if none ever does.
-async fn decided(cluster: &Cluster, envelope: impl Fn() -> Envelope) -> Option<Result<Reply, Reject>> {
+pub(crate) async fn decided(
+    cluster: &Cluster,
+    envelope: impl Fn() -> Envelope,
+) -> Option<Result<Reply, Reject>> {
     for _ in 0..100 {
         if let Some(reply) = cluster.ask(cluster.any_member(), envelope()).await.reply {
             return Some(reply);

@@ -79,8 +79,11 @@ pub(crate) struct Load {
 impl Load {
     /// Starts the background loops of a replica that only some workloads need.
     pub(crate) fn start_loops(self, control: &Control) {
-        if self.schedules {
+        if self.schedules || self.tasks {
             drop(platform::spawn(control.clone().run_schedules()));
+        }
+        if self.keys {
+            drop(platform::spawn(control.clone().sweep_memory()));
         }
         if self.tasks {
             control.call_providers_with(provider::client());

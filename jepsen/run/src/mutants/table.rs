@@ -472,6 +472,25 @@ const OWN: &[Mutant] = &[
         ("lease", "kill"),
         &["lease.isolation"],
     ),
+    Mutant {
+        options: &["--workload", "key"],
+        ..sim(
+            ("P30", "memory-not-swept"),
+            "The leader does not delete the remaining items of a deleted memory scope",
+            ("key", "kill"),
+            &["memory.forgotten"],
+        )
+    },
+    task(
+        ("P31", "memory-write-not-fenced"),
+        "A task's write to memory takes effect again when its step is repeated",
+        &["task.memory-once"],
+    ),
+    rollout(
+        ("P32", "schema-released-early"),
+        "An input schema is deleted while another node still refers to it",
+        &["replica.invariants"],
+    ),
 ];
 
 const REAL: &[Mutant] = &[
