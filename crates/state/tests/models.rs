@@ -156,6 +156,18 @@ fn budget_applies_only_to_its_principal_or_project() {
 }
 
 #[test]
+fn only_a_replica_at_feature_level_5_can_charge_a_call_to_a_payer() {
+    let mut world = limited(|it| (it.principal, it.project) = (models::EACH.to_owned(), "p".to_owned()));
+    let call = crate::kit::models::reserve_for_payer();
+    world.refuse("E0115", Actor::System, call.clone());
+    world.raise_level(5);
+    world.refuse("E0904", operator("root"), call.clone());
+    world.accept(Actor::System, call);
+    let usage = &models::usages(&world.state, "b")[0];
+    assert_eq!((usage.holder.as_str(), usage.reserved), ("ann", 600));
+}
+
+#[test]
 fn caller_can_charge_model_calls_only_to_its_own_projects() {
     let (mut world, within) = (limited(|it| it.tokens = Some(9_000)), |name: &str| Reserve {
         project: name.to_owned(),
@@ -169,4 +181,63 @@ fn caller_can_charge_model_calls_only_to_its_own_projects() {
     world.accept(operator("ann"), within("q"));
     world.accept(operator("root"), project("q", "vera"));
     world.accept(operator("vera"), reserve(2, 1));
+}
+
+/// Makes one call that uses `tokens` on `day`.
+fn spend(world: &mut World, who: &str, day: u64, tokens: u32) {
+    world.accept(operator(who), reserve(1, day * DAY));
+    world.accept(Actor::System, settle(1, tokens, day * DAY));
+}
+
+/// The tokens and requests of each window up to `day`.
+fn history(world: &World, day: u64) -> Vec<(u64, u64)> {
+    let all = models::history(&world.state, &models::budgets(&world.state)[0], day * DAY);
+    all.iter().map(|one| (one.spent, one.requests)).collect()
+}
+
+fn stored_windows(world: &World) -> usize {
+    let table = &palyra_state::tables::BUDGET_HISTORY;
+    table.list(&world.state, (), usize::MAX).len()
+}
+
+#[test]
+fn budget_history_sums_all_holders_and_counts_usage_before_a_reset_once() {
+    let each = |it: &mut Budget| models::EACH.clone_into(&mut it.principal);
+    let mut world = limited(each);
+    world.raise_level(5);
+    spend(&mut world, "ann", 1, 10);
+    spend(&mut world, "root", 1, 5);
+    spend(&mut world, "ann", 3, 20);
+    assert_eq!(history(&world, 4), [(15, 2), (0, 0), (20, 1), (0, 0)]);
+    let reset = SetBudget {
+        reset: true,
+        ..budget(each)
+    };
+    for _ in 0..2 {
+        world.accept(operator("root"), reset.clone());
+    }
+    spend(&mut world, "ann", 3, 1);
+    assert_eq!(used(&world), (1, 0));
+    assert_eq!(history(&world, 3), [(15, 2), (0, 0), (21, 2)]);
+    world.accept(operator("root"), budget(|_| {}));
+    assert_eq!((history(&world, 3), stored_windows(&world)), (vec![(0, 0)], 0));
+}
+
+#[test]
+fn budget_history_starts_at_feature_level_5_and_is_bounded() {
+    let mut world = limited(|_| {});
+    spend(&mut world, "ann", 1, 1);
+    spend(&mut world, "ann", 2, 2);
+    assert_eq!((history(&world, 2), stored_windows(&world)), (vec![], 0));
+    world.raise_level(5);
+    for day in 3..=70 {
+        spend(&mut world, "ann", day.into(), day);
+    }
+    assert_eq!(history(&world, 70), Vec::from_iter((11..=70).map(|day| (day, 1))));
+    assert_eq!(stored_windows(&world), palyra_state::limits::BUDGET_WINDOWS);
+    world.accept(operator("root"), command("remove", 0));
+    assert_eq!(stored_windows(&world), 0);
+    // Day 789 is 29 February 1972.
+    let starts = [761, 789, 790].map(|day| Window::Month.start_of(day * DAY) / DAY);
+    assert_eq!(starts, [761, 761, 790]);
 }

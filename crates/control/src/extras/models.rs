@@ -13,9 +13,10 @@ pub(super) mod upkeep;
 mod upstream;
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt as _};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use palyra_openai::{ApiError, Request, front};
 use palyra_platform as platform;
 use palyra_proto::model::v1::{CallModelRequest, CallModelResponse};
@@ -26,11 +27,15 @@ use tokio::sync::watch;
 
 use crate::base::caller::{Answers, Origin};
 use crate::base::error::Error;
-use crate::control::Control;
+use crate::control::handle::Handle;
+use crate::control::{Control, WeakControl};
 use crate::extras::models::in_flight::{Progress, ProviderClient};
 
 /// How often the caller of a running model call is authorised again, so that a revoked token stops using the budget.
 const RECHECK: Duration = Duration::from_secs(1);
+
+/// The control plane that relays the calls of [`call`]. It is set together with the client for providers.
+type Gateway = OnceLock<WeakControl>;
 
 /// A model request, with the caller and project that it is charged to.
 pub(crate) struct CallSpec {
@@ -38,8 +43,27 @@ pub(crate) struct CallSpec {
     pub(crate) actor: Actor,
     pub(crate) project: String,
     pub(crate) task_id: Option<Id>,
+    /// The principal who is charged for a call that the cluster itself makes. Empty for any other call.
+    pub(crate) payer: String,
     /// The client's headers, by lower-case name.
     pub(crate) headers: BTreeMap<String, String>,
+}
+
+/// Makes a call that does not stream, for a domain that has a [`Handle`]. The response is not cached for retries.
+///
+/// Returns the first chunk, which has the status and headers, and the whole body.
+pub(crate) async fn call(handle: &Handle, order: CallSpec) -> Result<(CallModelResponse, Vec<u8>), Error> {
+    let control = handle.local::<Gateway>().get().and_then(WeakControl::upgrade);
+    let control = control.ok_or(Error::Unavailable { leader_hint: None })?;
+    let key = Digest::of(control.fresh_id().to_string().as_bytes());
+    let pieces: Vec<_> = control.join_call(key, false, order)?.try_collect().await?;
+    control.model_calls().forget(key);
+    let body = pieces
+        .iter()
+        .map(|piece| &piece.body[..])
+        .collect::<Vec<_>>()
+        .concat();
+    Ok((pieces.into_iter().next().unwrap_or_default(), body))
 }
 
 impl Control {
@@ -50,6 +74,7 @@ impl Control {
     /// Installs the HTTP client for providers. Later calls have no effect.
     pub fn call_providers_with(&self, client: ProviderClient) {
         let _ = self.model_calls().client.set(client);
+        let _ = self.handle().local::<Gateway>().set(self.downgrade());
     }
 
     /// Returns the number of model calls that this replica is currently relaying.
@@ -85,6 +110,7 @@ impl Control {
             actor,
             project: providers::name_of(&call.project),
             task_id: None,
+            payer: String::new(),
             headers: call.headers,
         };
         let pieces = self.join_call(

@@ -24,6 +24,7 @@ mod names;
 mod operators;
 mod pairing;
 mod policy;
+mod recall;
 mod requests;
 mod revocation;
 mod rights;

@@ -15,7 +15,6 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
     } else {
         memory.items - memory.embedded
     };
-    let memory = palyra_state::memory::totals(&replica.view());
     #[rustfmt::skip]
     let gauges = [
         ("schedules", "Schedules, including paused ones.", work.schedules),
@@ -33,7 +32,6 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("jobs_awaiting_mediation", "Jobs that wait for consent at their node.", work.jobs_awaiting_mediation),
         ("memory_items", "Stored memory items.", memory.items),
         ("memory_text_bytes", "Size of the texts of all memory items.", memory.bytes),
-        ("memory_items", "Items in the memory of all scopes.", memory.items),
         ("memory_items_unembedded", "Memory items that wait for a vector.", unembedded),
         ("memory_items_indexed", "Memory items in this replica's indexes for recall.", control.indexed_memory_items()),
         ("memory_embedding_failing", "1 if embedding memory items keeps failing.", (!memory.problem.is_empty()).into()),

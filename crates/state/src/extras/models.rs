@@ -4,6 +4,7 @@
 //! limit; a budget's reserved tokens equal the sum over its open calls; a budget window never moves backwards.
 
 mod calls;
+mod history;
 pub(super) mod hooks;
 mod invariants;
 mod rules;
@@ -12,7 +13,8 @@ mod window;
 pub use crate::commands::models::{Action, Command};
 
 pub(crate) use calls::project_of;
-pub use calls::shortage;
+pub use calls::{projects_of, shortage};
+pub use history::{WindowUsage, history};
 pub(crate) use rules::{apply, check_model};
 pub use window::Window;
 
@@ -103,13 +105,16 @@ impl Provider {
     }
 }
 
-/// Whether the command sets a provider with [`Settings`].
-pub(crate) fn has_settings(command: &crate::Command) -> bool {
-    matches!(
-        command,
-        crate::Command::Models(Command { action: Some(Action::SetProvider(set)) })
-            if set.provider.settings.is_some()
-    )
+/// Whether the command sets a provider with [`Settings`], or names a [`Reserve::payer`].
+pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+    let crate::Command::Models(command) = command else {
+        return false;
+    };
+    match &command.action {
+        Some(Action::SetProvider(set)) => set.provider.settings.is_some(),
+        Some(Action::Reserve(reserve)) => !reserve.payer.is_empty(),
+        _ => false,
+    }
 }
 
 /// A group of operators and tokens whose model calls are counted together.
@@ -290,6 +295,10 @@ pub struct Reserve {
     /// The task that makes the call for its owner, if any. The actor is then a replica.
     #[prost(message, optional, tag = "7")]
     pub task_id: Option<Id>,
+    /// The operator (`ann`) or token (`ann/ci`) for whom the cluster makes the call, if any. The actor is then a
+    /// replica, and `project` is charged as given. Needs feature level 5.
+    #[prost(string, tag = "8")]
+    pub payer: String,
 }
 
 /// Raises a reservation as far as the budgets allow, and extends its deadline. Actor: replica. Reply: `Counted`.

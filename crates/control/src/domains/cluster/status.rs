@@ -78,6 +78,7 @@ impl Control {
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
                 .chain(work.warnings)
+                .chain(palyra_state::feature_warnings(&view))
                 .chain(crate::domains::identity::pairing::keys::warnings(
                     &view,
                     self.now_ms(&view),

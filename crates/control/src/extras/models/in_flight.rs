@@ -124,6 +124,11 @@ impl ModelCalls {
         }
     }
 
+    /// Drops the cached response of a call.
+    pub(super) fn forget(&self, key: Digest) {
+        self.known.lock().finished.retain(|(kept, ..)| *kept != key);
+    }
+
     pub(crate) fn forget_old(&self) {
         self.known
             .lock()

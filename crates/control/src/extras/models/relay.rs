@@ -206,6 +206,7 @@ impl Relay<'_> {
             actor,
             project,
             task_id,
+            payer,
             ..
         } = self.order;
         let _place = control.pools().model_calls.take(control.holder_of_actor(actor))?;
@@ -220,6 +221,7 @@ impl Relay<'_> {
             model: request.model.clone(),
             project: project.clone(),
             task_id: *task_id,
+            payer: payer.clone(),
             least: with_answer(1),
             wanted: with_answer(self.step),
             wall_ms: control.wall_time().await?,

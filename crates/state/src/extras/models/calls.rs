@@ -1,5 +1,6 @@
 //! Token accounting for a model call: reserve before it starts, extend while it streams, settle when it finishes.
 
+use super::history::{self, WindowUsage};
 use super::rules::check_model;
 use super::{Budget, Call, Charge, EACH, Expire, Extend, Reserve, Settle, Usage, Window, budgets, projects};
 use crate::access::{self, Role};
@@ -19,17 +20,23 @@ const ADMINS_NAMED: usize = 3;
 struct Account {
     budget: Budget,
     usage: Usage,
+    /// The stored counts, if they belong to an earlier window.
+    ended: Option<WindowUsage>,
 }
 
 impl Account {
     fn open(r: &dyn Read, budget: Budget, holder: &str, wall_ms: u64) -> Account {
         let stored = BUDGET_USAGE.get(r, (Text(&budget.name), holder));
+        let ended = stored
+            .as_ref()
+            .filter(|stored| stored.until <= wall_ms)
+            .and_then(WindowUsage::of);
         let usage = Usage {
             holder: holder.to_owned(),
             ..stored.unwrap_or_default()
         }
         .at(budget.window(), wall_ms);
-        Account { budget, usage }
+        Account { budget, usage, ended }
     }
 
     /// The accounts that a call is charged to, except budgets that have since been removed or redefined.
@@ -50,6 +57,9 @@ impl Account {
     }
 
     fn store(&self, txn: &mut Txn<'_>) {
+        if let Some(ended) = self.ended {
+            history::record(txn, &self.budget.name, ended);
+        }
         txn.put(
             &BUDGET_USAGE,
             (Text(&self.budget.name), self.usage.holder.as_str()),
@@ -60,7 +70,7 @@ impl Account {
     /// The reason why this budget cannot cover the call, if any. If other calls' reservations leave too few tokens, the
     /// call is told to wait instead of getting a shorter response.
     fn refusal(&self, r: &dyn Read, least: u64, wanted: u64) -> Option<Reject> {
-        let Account { budget, usage } = self;
+        let Account { budget, usage, .. } = self;
         let (unit, limit, used, held, needed) = match (budget.requests, budget.tokens) {
             (Some(limit), _) if usage.requests >= limit => ("requests", limit, usage.requests, 0, 1),
             (_, Some(limit)) if self.room() < least => ("tokens", limit, usage.spent, usage.reserved, least),
@@ -124,25 +134,37 @@ fn name_of(who: &Principal) -> String {
         .to_owned()
 }
 
-/// The project that a call is charged to. A project member can only make calls within their own projects.
-pub(crate) fn project_of(r: &dyn Read, who: &Principal, named: &str) -> Result<String, Reject> {
-    let (name, all) = (name_of(who), projects(r));
-    let listing = |member: &String| -> Vec<&str> {
+/// Returns the operator's name in `ann` or `ann/ci`.
+fn operator_of(principal: &str) -> &str {
+    principal.split('/').next().unwrap_or(principal)
+}
+
+/// The projects to which an operator (`ann`) or a token (`ann/ci`) may charge calls, by name.
+#[must_use]
+pub fn projects_of(r: &dyn Read, principal: &str) -> Vec<String> {
+    let all = projects(r);
+    let listing = |member: &str| -> Vec<String> {
         all.iter()
-            .filter(|one| one.members.contains(member))
-            .map(|one| one.name.as_str())
+            .filter(|one| one.members.iter().any(|listed| listed == member))
+            .map(|one| one.name.clone())
             .collect()
     };
     // A token that is itself a project member cannot use its operator's other projects.
-    let own = Some(listing(&name))
+    Some(listing(principal))
         .filter(|own| !own.is_empty())
-        .unwrap_or_else(|| listing(&who.operator));
+        .unwrap_or_else(|| listing(operator_of(principal)))
+}
+
+/// The project that a call is charged to. A project member can only make calls within their own projects.
+pub(crate) fn project_of(r: &dyn Read, who: &Principal, named: &str) -> Result<String, Reject> {
+    let name = name_of(who);
+    let own = projects_of(r, &name);
     let cause = match (named, own.as_slice()) {
         ("", []) if who.role() > Role::Viewer => return Ok(String::new()),
-        ("", [only]) => return Ok((*only).to_owned()),
+        ("", [only]) => return Ok(only.clone()),
         ("", []) => "is a viewer, and in no project".to_owned(),
         ("", _) => format!("is in several projects and names none: {}", own.join(", ")),
-        _ if own.contains(&named) => return Ok(named.to_owned()),
+        _ if own.iter().any(|one| one == named) => return Ok(named.to_owned()),
         _ => format!("is not in the project {}", check::quoted(named)),
     };
     Err(Reject::new(Code::NotInProject, [&name, &cause]))
@@ -154,27 +176,29 @@ pub(super) fn reserve(txn: &mut Txn<'_>, command: &Reserve) -> Result<Reply, Rej
             count: known.reserved,
         }));
     }
-    let who = Principal::of(txn, txn.actor)
-        .ok_or_else(|| Reject::new(Code::NotAllowed, [txn.actor, &"models.reserve"]))?;
+    let (principal, project) = if command.payer.is_empty() {
+        let who = Principal::of(txn, txn.actor)
+            .ok_or_else(|| Reject::new(Code::NotAllowed, [txn.actor, &"models.reserve"]))?;
+        (name_of(&who), project_of(txn, &who, &command.project))
+    } else {
+        (command.payer.clone(), Ok(command.project.clone()))
+    };
     check_model(txn, &command.model)?;
+    let operator = operator_of(&principal);
     let mut call = Call {
         id: command.call_id,
-        principal: name_of(&who),
-        project: project_of(txn, &who, &command.project)?,
+        principal: principal.clone(),
+        project: project?,
         model: command.model.clone(),
         ..Call::default()
     };
     let applies = |budget: &Budget| {
-        ["", EACH, &who.operator, &call.principal].contains(&budget.principal.as_str())
+        ["", EACH, operator, &principal].contains(&budget.principal.as_str())
             && ["", &call.project].contains(&budget.project.as_str())
             && ["", &call.model].contains(&budget.model.as_str())
     };
     let open = |budget: Budget| {
-        let holder = if budget.principal == EACH {
-            &who.operator
-        } else {
-            ""
-        };
+        let holder = if budget.principal == EACH { operator } else { "" };
         Account::open(txn, budget, holder, command.wall_ms)
     };
     let mut accounts: Vec<_> = budgets(txn).into_iter().filter(applies).map(open).collect();
@@ -185,7 +209,7 @@ pub(super) fn reserve(txn: &mut Txn<'_>, command: &Reserve) -> Result<Reply, Rej
     if let Some(refusal) = refusals.min_by_key(|refusal| refusal.kind() == Code::RateLimited) {
         return Err(refusal);
     }
-    for Account { budget, usage } in &mut accounts {
+    for Account { budget, usage, .. } in &mut accounts {
         usage.requests += 1;
         call.charges.push(Charge {
             budget: budget.name.clone(),

@@ -21,7 +21,7 @@ pub const EXTRA: Extra = Extra {
     rights: &[
         "call: model_calls models.reserve",
         "setting: providers projects budgets models.set_provider models.set_project models.set_budget",
-        "data: budget_usage",
+        "data: budget_usage budget_history",
         "immediate: models.remove",
         "system: models.extend models.settle models.expire",
     ],
@@ -70,6 +70,14 @@ pub fn reserve(number: u64, wall_ms: u64) -> Reserve {
         wanted: 600,
         wall_ms,
         ..Reserve::default()
+    }
+}
+
+pub fn reserve_for_payer() -> Reserve {
+    Reserve {
+        payer: "ann/ci".to_owned(),
+        project: "p".to_owned(),
+        ..reserve(1, 1)
     }
 }
 
@@ -153,7 +161,13 @@ pub fn provider_with_settings() -> SetProvider {
 pub fn step(world: &mut World, chance: u8) {
     let at = usize::from(chance) % VERBS.len();
     let actor = if at < 5 { operator("root") } else { Actor::System };
-    world.run(actor, command(VERBS[at], u64::from(chance / 8 % 3)));
+    let number = u64::from(chance / 8 % 3);
+    // Some calls finish on a later day, which moves the budget's counts to its history.
+    let day = u64::from(chance / 64);
+    match VERBS[at] {
+        "settle" if day > 0 => world.run(actor, settle(number, 50, day * palyra_state::limits::DAY)),
+        verb => world.run(actor, command(verb, number)),
+    };
 }
 
 fn samples(all: &mut Samples) {
@@ -172,6 +186,13 @@ fn samples(all: &mut Samples) {
         "model_call",
         &tables::MODEL_CALLS.get(state, call(0)).unwrap(),
     );
+    let past = models::WindowUsage {
+        until: 86_400_000,
+        spent: 50,
+        requests: 2,
+    };
+    add(all, "budget_history", &past);
+    add(all, "reserve.payer", &reserve_for_payer());
     add(all, "provider.settings", &provider_with_settings().provider);
     for verb in VERBS {
         add_command(all, command(verb, 1));
