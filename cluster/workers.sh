@@ -17,6 +17,8 @@ name = "csv-sum"
 authority = "example"
 dir = "example"
 command = ["./csv-sum"]
+input_schema.type = "object"
+input_schema.properties.column = { type = "integer", description = "The column to add up. Default: the last one" }
 
 [[tools]]
 name = "web-server"
@@ -30,6 +32,9 @@ name = "api-call"
 authority = "example"
 dir = "example"
 command = ["./api-call"]
+input_schema.type = "object"
+input_schema.required = ["url"]
+input_schema.properties.url = { type = "string", description = "The https URL to request" }
 
 [[tools]]
 builtin = "http.fetch"

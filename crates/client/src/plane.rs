@@ -144,6 +144,20 @@ impl Connection {
         }
     }
 
+    /// Replaces the input schemas of the node's capabilities.
+    ///
+    /// # Errors
+    /// Fails if the replica rejects the request or the connection breaks.
+    pub async fn report_schemas(
+        &self,
+        request: wire::ReportSchemasRequest,
+    ) -> Answer<wire::ReportSchemasResponse> {
+        match self {
+            Connection::Grpc(channel) => answer(grpc(channel).report_schemas(request).await),
+            Connection::Quic(quic) => quic.unary(method::REPORT_SCHEMAS, &request).await,
+        }
+    }
+
     /// Opens the node's event feed: events about this node, and the cluster events that every node needs.
     ///
     /// # Errors

@@ -59,6 +59,9 @@ function arrange(parent, children) {
 
 function show() {
   if (live.paused || !waiting.order) return;
+  // A reader who has scrolled to the end of a task's tape stays at its end.
+  const page = document.scrollingElement;
+  const follows = byId("s-tape") && page.scrollTop > 0 && page.scrollHeight - page.scrollTop - page.clientHeight < 8;
   const elements = waiting.order.map((id) => {
     if (!waiting.html.has(id)) return byId(id);
     const template = document.createElement("template");
@@ -68,6 +71,7 @@ function show() {
     return byId(id) ?? next;
   });
   arrange(byId("sections"), elements.filter((element) => element?.nodeName === "SECTION"));
+  if (follows) page.scrollTop = page.scrollHeight;
   waiting.html.clear();
   waiting.order = null;
 }
@@ -229,6 +233,11 @@ function retype({ currentTarget: form }) {
   // In one argument of a command, commas separate labels.
   const labels = values.get("labels")?.trim().split(/,?\s+/);
   if (labels?.every((word) => /^[^=]+(=|-$)/.test(word))) values.set("labels", labels.join(","));
+  // The fields of an input schema replace properties of the JSON input. Text that is not valid yet is left out.
+  const parsed = (text) => { try { return JSON.parse(text); } catch { return undefined; } };
+  const properties = [...form.querySelectorAll("[data-property]")].filter((field) => field.value.trim()).map((field) =>
+    [parsed(field.dataset.property), field.dataset.kind === "text" ? field.value.trim() : parsed(field.value)]);
+  if (properties.length) values.set("payload", JSON.stringify({ ...parsed(values.get("payload")), ...Object.fromEntries(properties) }));
   const fill = (_, option = "", name) => {
     const words = values.getAll(name).map((value) => value.trim()).filter(Boolean);
     return words.length ? `${option} ${words.map(quoted).join(" ")}` : "";

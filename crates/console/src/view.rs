@@ -1,9 +1,13 @@
 //! The view model: a [`Page`] consists of [`Section`]s and [`Span`]s. The templates decide how these look.
 
+use crate::actions::editor::Editor;
 use crate::actions::rollout::Plan;
 use crate::charts::{Bar, Diagram, Qr};
+use crate::history::History;
 use crate::list::Filters;
 use crate::pages::browsers::Screen;
+use crate::pages::tasks::Decision;
+use crate::pages::tasks::tape::Turn;
 use crate::params::Params;
 use crate::progress::{Grid, Group, Progress};
 use crate::words::{self, visible};
@@ -128,6 +132,10 @@ pub(crate) enum Body {
     Text(String),
     Form(Form),
     Plan(Box<Plan>),
+    Editor(Box<Editor>),
+    Tape(Vec<Turn>),
+    Decision(Box<Decision>),
+    Histories(Vec<History>),
     Progress(Box<Progress>),
     Grid(Grid),
     Groups(Vec<Group>),
@@ -235,6 +243,8 @@ pub(crate) struct Field {
     pub(crate) multiline: bool,
     /// The choices, as (value, label). Empty for a free-text field.
     pub(crate) options: Vec<(String, String)>,
+    /// The fields that an input schema adds before this JSON field.
+    pub(crate) inputs: Vec<crate::actions::input::InputField>,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -42,6 +42,7 @@ pub(crate) mod nodes {
     pub(crate) mod liveness;
     pub(crate) mod poll;
     pub(crate) mod registration;
+    pub(crate) mod schemas;
     pub(crate) mod sessions;
 }
 

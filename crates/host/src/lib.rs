@@ -1,8 +1,10 @@
-//! File, text encoding and duration helpers shared by `palyra`, the agent and `palyrad`, so that all three treat the
-//! same input alike. This crate knows nothing about clusters or the layout of a data directory.
+//! Helpers for files, text encodings, durations and input schemas, shared by `palyra`, the agent and `palyrad`, so that
+//! all three treat the same input alike. This crate knows nothing about clusters or a data directory's layout.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod count;
 pub mod duration;
 pub mod files;
+pub mod schema;
 pub mod text;

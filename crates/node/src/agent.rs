@@ -102,7 +102,10 @@ pub(crate) struct Agent {
     pub(crate) fallback: String,
     /// The lease manager, if this node is a worker.
     pub(crate) manager: Option<LeaseManager>,
+    pub(crate) registrar: crate::connection::registrar::Registrar,
+    pub(crate) supervisors: crate::mcp::Supervisors,
     pub(crate) facts: crate::facts::Reporter,
+    pub(crate) schemas: crate::schemas::Reporter,
 }
 
 impl Agent {
@@ -120,7 +123,11 @@ impl Agent {
                 manager.abort().await;
             }
         };
-        tokio::join!(self.jobs.abort(), leases);
+        let jobs = async {
+            self.jobs.abort().await;
+            self.supervisors.stop().await;
+        };
+        tokio::join!(jobs, leases);
         ended
     }
 
@@ -312,6 +319,15 @@ impl Agent {
         Ok(connection)
     }
 
+    /// Starts to report facts and input schemas, given the digests of the cluster's copies.
+    pub(crate) fn start_reports(&mut self, connection: &Connection, facts: &[u8], schemas: &[u8]) {
+        self.facts.start(connection, &self.device_id, facts);
+        let (registration, status) = (&self.registration, &self.status);
+        if !self.registrar.start(connection, registration, schemas, status) {
+            self.schemas.start(connection, registration, schemas, status);
+        }
+    }
+
     /// Records that a session has started.
     pub(crate) fn attached(&mut self, attached: &wire::Attached, transport: &str) {
         self.route.served(Instant::now());
@@ -352,6 +368,8 @@ impl Agent {
     fn disconnected(&mut self, replica: &KnownReplica, end: &End) {
         let address = &replica.node_addr;
         self.facts.stop();
+        self.registrar.stop();
+        self.schemas.stop();
         let words = match end {
             End::Stopped | End::Again => String::new(),
             End::Unregistered => "not registered yet".to_owned(),

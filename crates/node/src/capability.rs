@@ -3,6 +3,7 @@
 //! Invariants: a loaded capability has a valid name, an executable program, and numbers within the limits below;
 //! unknown keys are rejected, so a typo never widens what is allowed.
 
+mod mcp;
 pub(crate) mod measure;
 mod program;
 mod review;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use palyra_client::context::read_text;
 pub use palyra_host::duration::parse as parse_duration;
+use palyra_host::schema::InputSchema;
 use palyra_types::limits;
 use serde::Deserialize;
 use toml::Spanned;
@@ -20,6 +22,7 @@ use toml::Spanned;
 use crate::{Error, Kind, Result};
 use program::{find_folder, find_program};
 
+pub use mcp::McpServer;
 pub use measure::MEASURE;
 pub(crate) use program::look_up;
 pub use review::{Reviewed, review};
@@ -60,6 +63,13 @@ pub const MAX_OUTPUT: usize = limits::PAYLOAD;
 const MAX_FILE: u64 = 256 * 1024;
 const MAX_ARGS: usize = 64;
 const MAX_ENV: usize = 64;
+/// The input schemas of the built-in capabilities, as compact JSON.
+const NO_INPUT: &str = r#"{"type":"object","properties":{},"additionalProperties":false}"#;
+const ANY_INPUT: &str = r#"{"type":"object","properties":{},"additionalProperties":true}"#;
+const URL_INPUT: &str = concat!(
+    r#"{"type":"object","properties":{"url":{"type":"string","description":"An http or https URL"}},"#,
+    r#""required":["url"],"additionalProperties":false}"#
+);
 
 /// Whether a job is safe to run more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, strum::IntoStaticStr)]
@@ -88,6 +98,15 @@ pub enum Action {
     Program(Program),
     /// Opens a web page in the local user's browser, always with their consent.
     OpenUrl,
+    /// An `[[mcp]]` entry. It is not offered itself: the capabilities of its tools take their options from it.
+    McpServer(McpServer),
+    /// A call of one tool of an MCP server.
+    McpTool {
+        /// The server's name in the capability file.
+        server: String,
+        /// The server's name for the tool.
+        tool: String,
+    },
 }
 
 /// The capabilities that every node has.
@@ -161,6 +180,8 @@ pub struct Capability {
 struct File {
     #[serde(default)]
     capability: Vec<Spanned<Entry>>,
+    #[serde(default)]
+    mcp: Vec<Spanned<mcp::ServerEntry>>,
 }
 
 #[derive(Default, PartialEq, Deserialize)]
@@ -173,6 +194,8 @@ struct Entry {
     args: Vec<String>,
     #[serde(default)]
     description: String,
+    #[serde(default)]
+    input_schema: InputSchema,
     effect: Option<Effect>,
     timeout: Option<String>,
     concurrency: Option<u32>,
@@ -188,6 +211,8 @@ struct Entry {
     backoff: Option<String>,
     retry_on: Option<Vec<String>>,
     grace: Option<String>,
+    #[serde(skip)]
+    mcp: Option<mcp::Keys>,
 }
 
 /// The capabilities that every node offers.
@@ -195,7 +220,11 @@ pub fn builtins() -> Vec<Capability> {
     let make = |name: &str, description: &str, builtin| Capability {
         name: name.to_owned(),
         description: description.to_owned(),
-        input_schema: String::new(),
+        input_schema: match builtin {
+            Builtin::Echo => ANY_INPUT,
+            Builtin::SystemHealth | Builtin::SystemIdentity => NO_INPUT,
+        }
+        .to_owned(),
         effect: Effect::Idempotent,
         timeout: Duration::from_secs(10),
         concurrency: 16,
@@ -247,9 +276,10 @@ fn entries(path: &Path) -> Result<Vec<(usize, Entry)>> {
         invalid(path, line, &cause)
     })?;
     let entries = parsed.capability.into_iter();
-    Ok(entries
-        .map(|entry| (line_of(&text, entry.span().start), entry.into_inner()))
-        .collect())
+    let entries = entries.map(|entry| (line_of(&text, entry.span().start), entry.into_inner()));
+    let servers = parsed.mcp.into_iter();
+    let servers = servers.map(|entry| (line_of(&text, entry.span().start), entry.into_inner().into()));
+    Ok(entries.chain(servers).collect())
 }
 
 /// The capability names already in use on this node.
@@ -334,7 +364,7 @@ fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capabil
     Ok(Capability {
         name: OPEN_URL.to_owned(),
         description: "opens a web page in the browser".to_owned(),
-        input_schema: String::new(),
+        input_schema: URL_INPUT.to_owned(),
         effect: Effect::Once,
         timeout,
         concurrency: 1,
@@ -400,15 +430,11 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
-    let path = find_program(&program, folder)?;
-    let working_dir = entry
-        .working_dir
-        .map(|dir| find_folder(&dir, folder))
-        .transpose()?;
+    let action = action(&mut entry, &name, program, folder)?;
     Ok(Capability {
         name,
         description: entry.description,
-        input_schema: String::new(),
+        input_schema: entry.input_schema.load(folder)?,
         effect,
         timeout,
         concurrency,
@@ -418,13 +444,32 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
         local_mediation: entry.local_mediation.unwrap_or_default(),
         reboots: entry.reboots,
         max_output,
-        action: Action::Program(Program {
-            path,
-            args: entry.args,
-            working_dir,
-            env: entry.env,
-        }),
+        action,
     })
+}
+
+/// Takes the command out of an entry. Relative paths start at `folder`.
+fn action(
+    entry: &mut Entry,
+    name: &str,
+    path: PathBuf,
+    folder: &Path,
+) -> std::result::Result<Action, String> {
+    let mut program = Program {
+        path,
+        args: std::mem::take(&mut entry.args),
+        working_dir: entry.working_dir.take(),
+        env: std::mem::take(&mut entry.env),
+    };
+    if let Some(keys) = entry.mcp.take() {
+        return keys.action(name, program, folder);
+    }
+    program.path = find_program(&program.path, folder)?;
+    program.working_dir = program
+        .working_dir
+        .map(|dir| find_folder(&dir, folder))
+        .transpose()?;
+    Ok(Action::Program(program))
 }
 
 /// Validates the description, arguments and environment names.

@@ -13,6 +13,7 @@
 pub mod capability;
 pub mod data_dir;
 pub mod egress;
+pub mod mcp;
 pub mod worker;
 
 mod agent;
@@ -22,6 +23,7 @@ mod facts;
 mod identity;
 mod jobs;
 mod process;
+mod schemas;
 mod streams;
 #[cfg(test)]
 mod testing;
@@ -35,5 +37,6 @@ pub use data_dir::DataDir;
 pub use identity::pair::{self, PairConfig, PairEvent, PairMethod, PairUi, Paired, pair};
 pub use jobs::mediation;
 pub use palyra_worker::{Error, Kind, Result};
+pub use process::reaper;
 pub use process::run::{self, RunConfig, RunEnd, run};
 pub use process::service;

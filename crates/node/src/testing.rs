@@ -112,7 +112,8 @@ pub(crate) fn agent(
     let (status, watched) = watch::channel(AgentStatus::default());
     let (sender, events) = mpsc::unbounded_channel();
     let (kept, dir) = (Arc::clone(&ledger), data.dir().to_path_buf());
-    let runner = Runner::new(capabilities, kept, Arc::default(), dir, watched.clone(), sender);
+    let (servers, prompts) = (Arc::default(), Arc::default());
+    let runner = Runner::new(capabilities, servers, kept, prompts, dir, watched.clone(), sender);
     let (stop, stopped) = watch::channel(false);
     let agent = Agent {
         device_id: "DEVICE".to_owned(),
@@ -122,6 +123,9 @@ pub(crate) fn agent(
         },
         registered: false,
         facts: crate::facts::Reporter::default(),
+        schemas: crate::schemas::Reporter::default(),
+        registrar: Default::default(),
+        supervisors: Default::default(),
         jobs: Jobs::new(runner, ledger),
         events,
         credentials: Box::new(fake::Plain),

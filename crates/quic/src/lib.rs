@@ -37,6 +37,8 @@ pub mod method {
     pub const REPORT: &str = "node.report";
     /// Replaces the node's facts.
     pub const REPORT_FACTS: &str = "node.report_facts";
+    /// Replaces the input schemas of the node's capabilities.
+    pub const REPORT_SCHEMAS: &str = "node.report_schemas";
     /// Streams the journal events that concern the node.
     pub const STREAM_EVENTS: &str = "node.stream_events";
 }

@@ -16,6 +16,7 @@ pub mod policy;
 pub mod rights;
 pub mod rollouts;
 pub mod runs;
+pub mod schemas;
 pub mod shares;
 pub mod vault;
 pub mod workers;

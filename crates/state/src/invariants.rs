@@ -12,6 +12,7 @@ mod nodes;
 mod rights;
 mod rollouts;
 mod runs;
+mod schemas;
 mod shares;
 mod steps;
 mod trust;
@@ -91,6 +92,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     trust::check(r, &mut findings);
     keys::check(r, &mut findings);
     nodes::check(r, &mut findings);
+    schemas::check(r, &mut findings);
     authorities::check(r, &mut findings);
     dispatches::check(r, &mut findings);
     rollouts::check(r, &mut findings);

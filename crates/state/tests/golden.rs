@@ -87,6 +87,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     policy::samples(&mut all);
     shares::samples(&mut all);
     kit::labels::samples(&mut all);
+    kit::schemas::samples(&mut all);
     vault::samples(&mut all);
     for extra in kit::EXTRAS {
         (extra.samples)(&mut all);

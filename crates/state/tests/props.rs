@@ -68,6 +68,7 @@ fn play(steps: &[Step]) -> World {
             world.run(actor, command);
         }
         crate::kit::labels::step(&mut world, step.actor);
+        crate::kit::schemas::step(&mut world, step.actor);
         for extra in EXTRAS.iter().filter(|extra| steps.len() % 8 == extra.histories) {
             (extra.step)(&mut world, step.kind);
         }

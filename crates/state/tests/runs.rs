@@ -211,6 +211,15 @@ fn run_fields_are_accepted_up_to_their_size_limit_and_no_further() {
 }
 
 #[test]
+fn result_may_list_more_sandbox_features_from_feature_level_5() {
+    let (mut world, node, lease) = stage(1);
+    world.raise_level(5);
+    let listing = |size| finish(&lease, |finish| finish.sandbox = vec!["caps".to_owned(); size]);
+    world.refuse("E0907", node.clone(), listing(limits::RUN_SANDBOX + 1));
+    world.accept(node, listing(limits::RUN_SANDBOX));
+}
+
+#[test]
 fn oversized_batches_of_lease_operations_are_refused() {
     let (mut world, node, lease) = stage(1);
     let wish = LeaseRef {

@@ -8,5 +8,6 @@ pub mod egress;
 pub mod facts;
 mod ids;
 pub mod limits;
+pub mod schemas;
 
 pub use ids::{Checksum, Digest, Fingerprint, Id};

@@ -26,6 +26,8 @@ pub(crate) struct Claims {
     /// For each tested tool, whether its sandbox had all of [`PROCESS`].
     confined: Mutex<BTreeMap<String, bool>>,
     local: Arc<AtomicBool>,
+    /// Whether the last challenge accepted these claims, which a cluster does from feature level 5.
+    pub(crate) has_level_5: AtomicBool,
 }
 
 impl Claims {

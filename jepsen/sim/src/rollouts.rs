@@ -137,6 +137,15 @@ async fn prepare(cluster: &Cluster, devices: &[Id]) -> BTreeMap<String, String> 
         };
         let register = commands::envelope(commands::node(device_id, 0), register);
         let _ = cluster.insist(register).await;
+        // Each node first shares a schema with the earlier nodes, and then releases it for one of its own.
+        for once in ["{}".to_owned(), format!(r#"{{"title":"{device_id}"}}"#)] {
+            let check = if fleet.is_empty() { "{}" } else { "" }.to_owned();
+            let schemas = [(node::ONCE.to_owned(), once), (node::CHECK.to_owned(), check)].into();
+            let report = palyra_state::nodes::ReportSchemas { device_id, schemas };
+            let _ = cluster
+                .insist(commands::envelope(commands::node(device_id, 0), report))
+                .await;
+        }
         fleet.insert(device_id.to_string(), site.to_owned());
     }
     fleet

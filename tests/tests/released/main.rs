@@ -7,6 +7,7 @@ mod folders;
 mod level_4;
 mod programs;
 mod rollouts;
+mod schemas;
 mod upgrade;
 
 use palyra_tests::cluster::Cluster;
@@ -35,6 +36,7 @@ const TESTS: &[Test] = &[
     each!(true, level_4::mixed_builds_keep_same_state),
     each!(true, rollouts::released_agent_takes_part),
     each!(true, rollouts::cluster_below_level_5_refuses_rollouts),
+    each!(true, schemas::agent_stores_its_schemas_after_the_upgrade),
     each!(true, programs::current_cli_works_with_released_cluster),
 ];
 

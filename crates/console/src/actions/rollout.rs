@@ -7,12 +7,14 @@ mod preview;
 
 use std::collections::BTreeSet;
 
-use palyra_proto::node::v1::ListNodesResponse;
+use palyra_host::schema::Parameter;
+use palyra_proto::node::v1::{ListNodesResponse, NodeInfo};
 use palyra_proto::rollout::v1::{PreviewRolloutResponse, RolloutChange};
 use palyra_state::rollouts::limits::NAMED_NODES;
 
-use super::Outcome;
+use super::input::{self, InputField};
 use super::table::START_ROLLOUT;
+use super::{Outcome, targets};
 use crate::pages;
 use crate::params::Params;
 use crate::view::{Body, Button, Page, Section};
@@ -85,6 +87,8 @@ pub(crate) struct Plan {
     /// Describes `picked`; empty if no nodes were selected.
     pub(crate) picked_label: String,
     pub(crate) capabilities: BTreeSet<String>,
+    /// The fields for the parameters of the chosen capability.
+    pub(crate) inputs: Vec<InputField>,
     pub(crate) submit: Button,
 }
 
@@ -118,10 +122,14 @@ pub(crate) async fn page(visit: &Visit<'_>, given: &Params) -> Result<Page> {
 
 /// Previews or starts the rollout, or returns to the form. After an error, the user sees the same step again.
 pub(super) async fn submit(visit: &Visit<'_>, given: &Params) -> Outcome {
-    let values = typed(given);
+    let entered = typed(given);
     if given.has("edit") {
-        return Outcome::Page(form(visit, values).await);
+        return Outcome::Page(form(visit, entered).await);
     }
+    let values = match with_whole_input(visit, given).await {
+        Ok(values) => values,
+        Err(failure) => return Outcome::Page(with_error(form(visit, entered).await, failure)),
+    };
     let (mut refused, mut request_id) = (None, visit.request_id.as_str());
     if given.has("max_targets") {
         match start(visit, given).await {
@@ -142,7 +150,7 @@ pub(super) async fn submit(visit: &Visit<'_>, given: &Params) -> Outcome {
         }
         (Err(failure), false) => {
             refused.get_or_insert(failure);
-            form(visit, values).await
+            form(visit, entered).await
         }
     };
     Outcome::Page(match refused {
@@ -178,8 +186,42 @@ async fn start(visit: &Visit<'_>, given: &Params) -> Result<String> {
     Ok(started.rollout.unwrap_or_default().id)
 }
 
+/// Returns the form's values with the generated fields merged into `input`, which the preview then shows and carries.
+async fn with_whole_input(visit: &Visit<'_>, given: &Params) -> Result<Params> {
+    let values = fixed(given);
+    if given.has("max_targets") || input::is_raw(given, input(given)) {
+        return Ok(values);
+    }
+    let parameters = parameters(visit, &values, &sample(visit, &values).await).await;
+    Ok(values.with("input", input::json(&parameters, given, input(given))?))
+}
+
+/// The parameters of the chosen capability on one node: the first that is named, or else the first that offers it.
+async fn parameters(visit: &Visit<'_>, values: &Params, sample: &[NodeInfo]) -> Vec<Parameter> {
+    let name = values.get("capability");
+    let offers = |node: &&NodeInfo| node.capabilities.iter().any(|it| it.name == name);
+    let sampled = sample.iter().find(offers).map(|node| node.device_id.as_str());
+    let node = nodes(values).first().copied().or(sampled);
+    match node.filter(|_| !name.is_empty()) {
+        Some(node) => targets::parameters(visit, node, name).await.unwrap_or_default(),
+        None => Vec::new(),
+    }
+}
+
+/// Some nodes that match the form's selector. Empty if they cannot be listed; the preview reports an invalid selector.
+async fn sample(visit: &Visit<'_>, values: &Params) -> Vec<NodeInfo> {
+    let request = values.only(&["selector"]).and("limit", SAMPLE);
+    let found: Result<ListNodesResponse> = visit.ask("FleetService/ListNodes", request).await;
+    found.unwrap_or_default().nodes
+}
+
 /// Keeps only the fields of the form.
 fn typed(given: &Params) -> Params {
+    input::carry(given, fixed(given))
+}
+
+/// Keeps only the fields that the form has for every capability.
+fn fixed(given: &Params) -> Params {
     let names: Vec<&str> = SETTINGS
         .iter()
         .map(|setting| setting.name)
@@ -212,13 +254,9 @@ async fn matching(visit: &Visit<'_>, filters: &Params) -> Result<Params> {
 }
 
 async fn form(visit: &Visit<'_>, values: Params) -> Page {
-    let sample = values.only(&["selector"]).and("limit", SAMPLE);
-    // Suggestions are optional, and the preview reports an invalid selector.
-    let sample: ListNodesResponse = visit
-        .ask("FleetService/ListNodes", sample)
-        .await
-        .unwrap_or_default();
-    let offered = sample.nodes.into_iter().flat_map(|node| node.capabilities);
+    let sample = sample(visit, &values).await;
+    let inputs = input::fields(&parameters(visit, &values, &sample).await, &values);
+    let offered = sample.into_iter().flat_map(|node| node.capabilities);
     let picked = values.only(&["ids"]);
     let picked_label = match picked.pairs().count() {
         0 if values.get("scope") != "picked" => String::new(),
@@ -227,6 +265,7 @@ async fn form(visit: &Visit<'_>, values: Params) -> Page {
     let plan = Plan {
         picked,
         picked_label,
+        inputs,
         capabilities: offered.map(|capability| capability.name).collect(),
         submit: START_ROLLOUT.control(visit, &Params::default()),
         values,

@@ -1,6 +1,7 @@
 //! Looks up the [`Target`] of an action, so that the form can show it before the user confirms.
 
-use palyra_proto::approval::v1::GetApprovalResponse;
+use palyra_host::schema::{self, Parameter};
+use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse};
 use palyra_proto::bulk::v1::BulkResponse;
 use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::node::v1::{GetDeviceResponse, GetNodeResponse};
@@ -8,11 +9,11 @@ use palyra_proto::pairing::v1::GetRequestResponse;
 use palyra_proto::policy::v1::ExplainPolicyResponse;
 use palyra_proto::rollout::v1::GetRolloutResponse;
 
-use super::{Action, results};
+use super::{Action, input, results};
 use crate::charts::Bar;
 use crate::params::Params;
 use crate::progress::by_state;
-use crate::view::{Section, Span, actor, mono, quiet, row, state, text, time};
+use crate::view::{Field, Section, Span, actor, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit, refusal};
 use crate::words::{count, duration, short};
 
@@ -44,6 +45,10 @@ pub(super) struct Found {
     pub(super) sections: Vec<Section>,
     /// The reason why the cluster would reject the action, or empty if none is known.
     pub(super) obstacle: String,
+    /// The parameters in the input schema of a capability.
+    pub(super) parameters: Vec<Parameter>,
+    /// Typed values whose fields cannot be shown, because the schema cannot be read at the moment.
+    pub(super) kept: Params,
 }
 
 impl Found {
@@ -52,8 +57,22 @@ impl Found {
         Found {
             to_type: "its name".to_owned(),
             given: given.clone(),
+            kept: given.clone(),
             ..Found::default()
         }
+    }
+
+    /// Adds the capability's parameters to the form's `payload` field. Returns the request that the form would make.
+    pub(super) fn add_inputs(&self, fields: &mut [Field], request: &Params) -> Params {
+        let Some(raw) = fields.iter_mut().find(|field| field.name == "payload") else {
+            return request.clone();
+        };
+        raw.inputs = input::fields(&self.parameters, &self.given);
+        let whole = input::json(&self.parameters, &self.given, &raw.value);
+        if raw.value.is_empty() && raw.inputs.is_empty() {
+            "{}".clone_into(&mut raw.value);
+        }
+        request.with("payload", whole.as_deref().unwrap_or(&raw.value))
     }
 
     fn new(name: &str, id: &str, given: Params, sections: Vec<Section>) -> Found {
@@ -65,7 +84,7 @@ impl Found {
             to_type,
             given,
             sections,
-            obstacle: String::new(),
+            ..Found::default()
         }
     }
 
@@ -173,18 +192,33 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
             vec![text("someone at the machine must allow it").when(offered.local_mediation)],
         ),
     ];
-    let given = given
-        .with("device_id", &node.device_id)
-        .and("payload", example(&offered.description));
-    let found = Found::new(
+    let parameters = schema::parameters(&offered.input_schema);
+    let example = if parameters.is_empty() {
+        example(&offered.description)
+    } else {
+        ""
+    };
+    let given = given.with("device_id", &node.device_id).and("payload", example);
+    let mut found = Found::new(
         &format!("{} on {}", offered.name, node.name),
         "",
         given,
         vec![Section::facts("Capability", facts)],
     );
+    found.parameters = parameters;
     Ok(found
         .unless(node.cordon.is_some(), "the node is cordoned")
         .unless(!verdict.allowed, &verdict.reason))
+}
+
+/// The parameters in the input schema of a node's capability; empty if it has none.
+pub(super) async fn parameters(visit: &Visit<'_>, node: &str, capability: &str) -> Result<Vec<Parameter>> {
+    let found: GetNodeResponse = visit
+        .ask("FleetService/GetNode", Params::of("device_id", node))
+        .await?;
+    let mut offered = found.node.unwrap_or_default().capabilities.into_iter();
+    let offered = offered.find(|one| one.name == capability).unwrap_or_default();
+    Ok(schema::parameters(&offered.input_schema))
 }
 
 /// Extracts the example JSON object from a description. Returns `{}` if there is none.
@@ -242,10 +276,9 @@ async fn pairing(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     ))
 }
 
-async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
-    let found: GetApprovalResponse = visit.ask("ApprovalService/Get", given.only(&["id"])).await?;
-    let approval = found.approval.unwrap_or_default();
-    let prompt = approval.prompt.unwrap_or_default();
+/// Describes everything that an approver must see. `expires` shows the deadline for the decision.
+pub(crate) fn request_sections(approval: &ApprovalInfo, expires: Span) -> Vec<Section> {
+    let prompt = approval.prompt.clone().unwrap_or_default();
     let has_terms = !prompt.terms.is_empty();
     let facts = vec![
         ("Request", vec![text(&prompt.title)]),
@@ -257,7 +290,7 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         ("Secrets", vec![text(prompt.secrets.join("; "))]),
         ("Risk", vec![text(&prompt.risk)]),
         ("Requested by", vec![actor(&approval.requested_by)]),
-        ("Expires", vec![Span::Countdown(approval.expires_at_ms)]),
+        ("Expires", vec![expires]),
     ];
     let mut sections = vec![Section::facts("Request", facts)];
     if has_terms {
@@ -269,6 +302,13 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
             rows.collect(),
         ));
     }
+    sections
+}
+
+async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
+    let found: GetApprovalResponse = visit.ask("ApprovalService/Get", given.only(&["id"])).await?;
+    let approval = found.approval.unwrap_or_default();
+    let sections = request_sections(&approval, Span::Countdown(approval.expires_at_ms));
     let found = Found::new(
         if approval.rollout.is_empty() {
             &approval.tool

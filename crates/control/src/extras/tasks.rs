@@ -4,8 +4,13 @@
 mod agent;
 mod answer;
 mod driver;
+mod history;
+mod memory;
+mod request;
+mod schema;
 mod supervisor;
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use palyra_platform as platform;
@@ -13,19 +18,20 @@ use palyra_proto::common::v1::PageInfo;
 use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::task::v1 as wire;
 use palyra_state::schedules::Target;
-use palyra_state::tasks::{self, Spec, State, Task, Tool};
-use palyra_state::{Code, Id, Read, Reject, Reply, cluster, limits, nodes, tables, workers};
+use palyra_state::tasks::{self, Kind, State, Task, Tool};
+use palyra_state::{Code, Id, Read, Reject, Reply, cluster, nodes, tables, workers};
 use serde_json::Value;
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
+use crate::base::viewer::is_viewer;
 use crate::control::{Control, Written, bounded_wait};
 use crate::domains::work::workers::runs::start_of;
 
-/// The default limit on model calls in one task.
-const TURNS: u32 = 20;
+/// The maximum number of characters in a task's title.
+const TITLE: usize = 80;
 /// The longest wait for a task's next history entry. It is short enough to avoid the timeouts of HTTP proxies.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The minimum delay between two checks of the state, however fast entries are applied.
@@ -35,8 +41,42 @@ fn known(view: &dyn Read, id: Id) -> Result<Task, Error> {
     tasks::task(view, id).ok_or_else(|| Reject::new(Code::NoSuchTask, [&id]).into())
 }
 
-fn info_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
+/// The start of a task's prompt, on one line.
+fn title_of(view: &dyn Read, id: Id) -> String {
+    let mut first = (0..).map_while(|at| tasks::tape(view, id, at, 1).pop());
+    let prompt = first
+        .find(|entry| entry.kind() == Kind::Prompt)
+        .unwrap_or_default()
+        .text;
+    let words = prompt.split(|one: char| one.is_whitespace() || one.is_control());
+    let line = Vec::from_iter(words.filter(|word| !word.is_empty()).take(TITLE)).join(" ");
+    match line.chars().nth(TITLE) {
+        Some(_) => format!("{line:.*}…", TITLE - 1),
+        None => line,
+    }
+}
+
+/// Up to `limit` tasks that are older than `before`, newest first.
+fn newest(view: &dyn Read, before: Option<Id>, limit: usize) -> Vec<Task> {
+    let end = tables::TASKS.key(before.unwrap_or(Id::from_bytes([0xff; 16])));
+    let mut found = Vec::new();
+    view.scan_rev(&tables::TASKS.key(()), &end, &mut |_, value| {
+        found.push(tables::TASKS.decode(value));
+        match found.len() < limit {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    });
+    found
+}
+
+fn info_of(view: &dyn Read, caller: &Caller, it: Task) -> wire::TaskInfo {
     wire::TaskInfo {
+        title: match is_viewer(caller) {
+            true => String::new(),
+            false => title_of(view, it.id),
+        },
+        after: it.after.map(|id| id.to_string()).unwrap_or_default(),
         id: it.id.to_string(),
         state: it.state().as_str().to_owned(),
         step: if it.is_open() {
@@ -52,18 +92,23 @@ fn info_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
         ended_at_ms: it.ended_at,
         entries: it.entries,
         hash: it.head.to_string(),
+        schedule: it.occasion.unwrap_or_default().schedule,
         ..wire::TaskInfo::default()
     }
 }
 
 /// Builds the wire form of a task, including its project, turn limit and tools.
-fn details_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
+fn details_of(view: &dyn Read, caller: &Caller, it: Task) -> wire::TaskInfo {
     let spec = tasks::spec(view, it.id);
     wire::TaskInfo {
+        tools: spec.functions().map(str::to_owned).collect(),
+        memory: spec.memory.map(|memory| wire::MemoryTool {
+            scope: memory.scope,
+            read_only: memory.read_only,
+        }),
         project: spec.project,
         max_turns: spec.max_turns,
-        tools: spec.tools.into_iter().map(|tool| tool.name).collect(),
-        ..info_of(view, it)
+        ..info_of(view, caller, it)
     }
 }
 
@@ -149,10 +194,12 @@ impl Control {
                 ));
             }
         };
+        let (description, schema) =
+            schema::inherit(&self.replica().view(), &target, description, given.schema);
         Ok(Tool {
             name: agent::function_name(&name),
             description,
-            schema: given.schema,
+            schema,
             target: Some(target),
         })
     }
@@ -164,50 +211,23 @@ impl Control {
         request: wire::StartTaskRequest,
     ) -> Result<wire::TaskChange, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        if request.tools.len() > limits::TASK_TOOLS {
-            return Err(Reject::new(
-                Code::TooMany,
-                [&"the list of tools", &request.tools.len(), &limits::TASK_TOOLS],
-            )
-            .into());
-        }
-        let mut spec = Spec {
-            project: request.project.trim().to_lowercase(),
-            tools: Vec::new(),
-            max_turns: if request.max_turns == 0 {
-                TURNS
-            } else {
-                request.max_turns
-            },
-        };
-        for tool in request.tools {
-            spec.tools.push(self.tool_of(tool).await?);
-        }
         let start = tasks::Start {
             task_id: self.fresh_id(),
-            model: request.model.trim().to_owned(),
-            spec,
-            instructions: request.instructions,
-            prompt: request.prompt.trim().to_owned(),
-            timeout_ms: if request.timeout_ms == 0 {
-                limits::HOUR
-            } else {
-                request.timeout_ms
-            },
             driver: self.replica_id(),
+            ..self.task_of(request).await?
         };
         let written = Box::pin(self.propose_governed(request_id, caller.actor(), start)).await?;
         let Reply::TaskStarted(started) = written.reply else {
             return Err(self.unexpected_reply("tasks.start"));
         };
-        self.task_after(started.task_id, written).await
+        self.task_after(caller, started.task_id, written).await
     }
 
-    async fn task_after(&self, id: Id, written: Written) -> Result<wire::TaskChange, Error> {
+    async fn task_after(&self, caller: &Caller, id: Id, written: Written) -> Result<wire::TaskChange, Error> {
         self.applied(written.receipt).await?;
         let view = self.replica().view();
         Ok(wire::TaskChange {
-            task: Some(details_of(&view, known(&view, id)?)),
+            task: Some(details_of(&view, caller, known(&view, id)?)),
             write: Some(written.info),
         })
     }
@@ -225,25 +245,26 @@ impl Control {
         let written = self
             .propose(self.request_id(&request.request_id)?, caller.actor(), command)
             .await?;
-        self.task_after(task_id, written).await
+        self.task_after(caller, task_id, written).await
     }
 
     pub(crate) async fn get_task(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: wire::GetTaskRequest,
     ) -> Result<wire::GetTaskResponse, Error> {
         let (view, read) = self.read(request.read).await?;
         let it = known(&view, selector::task_id(&view, &request.id)?)?;
         Ok(wire::GetTaskResponse {
-            task: Some(details_of(&view, it)),
+            task: Some(details_of(&view, caller, it)),
             read: Some(read),
         })
     }
 
-    pub(crate) async fn list_tasks(
+    /// Lists tasks. The state filter is applied after paging, so a short page is not necessarily the last.
+    pub async fn list_tasks(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: wire::ListTasksRequest,
     ) -> Result<wire::ListTasksResponse, Error> {
         let state = request
@@ -264,11 +285,15 @@ impl Control {
             ));
         }
         let ((view, read), limit) = (self.read(request.read).await?, page_size(request.page.as_ref()));
-        let mut found = tables::TASKS.page(&view, (), page_start(request.page.as_ref())?, limit + 1);
+        let after = page_start(request.page.as_ref())?;
+        let mut found = match request.newest_first {
+            true => newest(&view, after, limit + 1),
+            false => tables::TASKS.page(&view, (), after, limit + 1),
+        };
         let next = next_page(&mut found, limit, |it| it.id.to_string());
         found.retain(|it| state.is_empty() || it.state().as_str() == state);
         Ok(wire::ListTasksResponse {
-            tasks: found.into_iter().map(|it| info_of(&view, it)).collect(),
+            tasks: found.into_iter().map(|it| info_of(&view, caller, it)).collect(),
             page: Some(PageInfo {
                 next,
                 ..PageInfo::default()
@@ -279,7 +304,7 @@ impl Control {
 
     pub(crate) async fn read_tape(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: wire::ReadTapeRequest,
     ) -> Result<wire::ReadTapeResponse, Error> {
         let id = selector::task_id(&self.read(request.read).await?.0, &request.id)?;
@@ -306,7 +331,7 @@ impl Control {
                 hash: entry.hash.to_string(),
             });
         Ok(wire::ReadTapeResponse {
-            task: Some(info_of(&view, known(&view, id)?)),
+            task: Some(info_of(&view, caller, known(&view, id)?)),
             entries: entries.collect(),
             read: Some(self.read_info(view.index())),
         })

@@ -35,7 +35,7 @@ pub(crate) fn capability(role: Role<'_>, owners: &[Capability]) -> Option<Capabi
     Some(Capability {
         name: MEASURE.to_owned(),
         description: "the digests of the software that this agent would run after a restart".to_owned(),
-        input_schema: String::new(),
+        input_schema: super::NO_INPUT.to_owned(),
         effect: Effect::Idempotent,
         timeout: Duration::from_secs(290),
         concurrency: 1,

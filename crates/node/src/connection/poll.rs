@@ -126,9 +126,7 @@ async fn attach(agent: &mut Agent, connection: &Connection) -> Polled {
         ..wire::Attached::default()
     });
     agent.attached(&attached, "poll");
-    agent
-        .facts
-        .start(connection, &agent.device_id, &answer.facts_digest);
+    agent.start_reports(connection, &answer.facts_digest, &answer.schemas_digest);
     Ok(answer)
 }
 

@@ -119,9 +119,10 @@ impl End {
 /// Registers the node's platform, labels and capabilities.
 pub(crate) async fn register(agent: &mut Agent, connection: &Connection) -> std::result::Result<(), End> {
     // No request id: registering is idempotent, and an id would embed this machine's clock, which may be wrong.
-    let request = agent.registration.clone();
+    let request = crate::schemas::light(agent.registrar.first(&agent.registration));
     let answer = unless_stopped(&mut agent.shutdown, timeout(CALL, connection.register(request))).await?;
     let answer = answer.map_err(|_| End::lost("no answer to Register in time"))?;
+    let answer = answer.inspect_err(|failure| agent.registrar.failed(failure));
     let answer = answer.map_err(|failure| match End::of_failure(failure) {
         End::Unregistered => End::lost("it does not know this node, and does not register it"),
         end => end,
@@ -229,9 +230,7 @@ async fn attach(
             body: Some(Heard::Attached(attached)),
         }))) => {
             agent.attached(&attached, connection.transport());
-            agent
-                .facts
-                .start(connection, &agent.device_id, &attached.facts_digest);
+            agent.start_reports(connection, &attached.facts_digest, &attached.schemas_digest);
             Ok((wire, stream, attached))
         }
         Ok(Ok(Some(wire::ServerMessage {

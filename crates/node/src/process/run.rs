@@ -18,6 +18,7 @@ use crate::agent::{Agent, Shutdown};
 use crate::capability::measure::{self, Role};
 use crate::config::options::{self, Options};
 use crate::config::setup::Setup;
+use crate::connection::registrar::Registrar;
 use crate::connection::route::Route;
 use crate::connection::seeds;
 use crate::connection::transport::Transport;
@@ -27,6 +28,7 @@ use crate::jobs::Jobs;
 use crate::jobs::ledger::{Ledger, Started};
 use crate::jobs::mediation::Prompts;
 use crate::jobs::runner::Runner;
+use crate::mcp::Servers;
 use crate::process::lock::{DirLock, is_group_left, owner, record_owner};
 use crate::process::service::{AgentStatus, rotate};
 use crate::process::{restart, socket};
@@ -203,19 +205,7 @@ fn assemble(
     let setup = read_setup(data, config)?;
     seeds::add(data, &mut record, &config.replicas)?;
     let credentials = TlsCredentials::open(data)?;
-    if credentials.device_id() != record.device_id {
-        let message = format!(
-            "the certificate belongs to device {}, but the data directory to {}",
-            credentials.device_id(),
-            record.device_id
-        );
-        return Err(Error::new(
-            Kind::Precondition,
-            "N0104",
-            message,
-            "pair again: palyra node pair --replace",
-        ));
-    }
+    check_owner(&credentials, &record)?;
     let (ledger, left) = Ledger::open(&data.ledger_dir())?;
     end_leftovers(&left);
     let ledger = Arc::new(Mutex::new(ledger));
@@ -226,8 +216,11 @@ fn assemble(
         device_id: device_id.clone(),
         ..setup.registration
     };
+    let manager = crate::worker::open(data, &setup.owners, config.worker.as_ref(), &device_id)?;
+    let servers = Servers::new(setup.servers, &setup.capabilities, data);
     let runner = Runner::new(
         setup.capabilities,
+        Arc::clone(&servers),
         Arc::clone(&ledger),
         prompts,
         dir,
@@ -242,6 +235,8 @@ fn assemble(
         events: event_receiver,
         credentials: Box::new(credentials),
         route: Route::new(record.replicas.clone()),
+        supervisors: servers.start(data, status.clone()),
+        registrar: Registrar::new(servers),
         status,
         shutdown: Shutdown::new(stop),
         data: data.clone(),
@@ -251,9 +246,28 @@ fn assemble(
         transport: Transport::new(setup.choice),
         fallback: String::new(),
         facts: crate::facts::Reporter::default(),
-        manager: crate::worker::open(data, &setup.owners, config.worker.as_ref(), &device_id)?,
+        schemas: crate::schemas::Reporter::default(),
+        manager,
     };
     Ok((agent, status_receiver))
+}
+
+/// Checks that the certificate belongs to the device that the data directory names.
+fn check_owner(credentials: &TlsCredentials, record: &NodeRecord) -> Result<()> {
+    if credentials.device_id() != record.device_id {
+        let message = format!(
+            "the certificate belongs to device {}, but the data directory to {}",
+            credentials.device_id(),
+            record.device_id
+        );
+        return Err(Error::new(
+            Kind::Precondition,
+            "N0104",
+            message,
+            "pair again: palyra node pair --replace",
+        ));
+    }
+    Ok(())
 }
 
 /// Reads the configuration, and adds the capability with which a worker or proxy reports its software.

@@ -93,6 +93,12 @@ pub struct AgentStatus {
     /// Capabilities whose program was not executable when the agent started, each with the reason.
     #[serde(default)]
     pub obstacles: Vec<String>,
+    /// Why the cluster lacks input schemas of this node. Empty if it has them all.
+    #[serde(default)]
+    pub schema_warning: String,
+    /// The node's MCP servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mcp: Vec<crate::mcp::ServerStatus>,
     /// Hex SHA-256 of the certificate in use.
     pub fingerprint: String,
     /// When the certificate expires (Unix ms).

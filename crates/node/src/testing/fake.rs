@@ -360,6 +360,13 @@ impl NodeService for Fake {
         Err(Status::unimplemented("not here"))
     }
 
+    async fn report_schemas(
+        &self,
+        _: Request<wire::ReportSchemasRequest>,
+    ) -> std::result::Result<Response<wire::ReportSchemasResponse>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
+
     async fn renew(
         &self,
         request: Request<wire::RenewRequest>,

@@ -58,6 +58,13 @@ impl NodeService for Gateway {
         self.unary(request, NodePlane::report_facts).await
     }
 
+    async fn report_schemas(
+        &self,
+        request: Request<wire::ReportSchemasRequest>,
+    ) -> Result<Response<wire::ReportSchemasResponse>, Status> {
+        self.unary(request, NodePlane::report_schemas).await
+    }
+
     async fn stream_events(
         &self,
         request: Request<wire::NodeEventsRequest>,

@@ -47,6 +47,7 @@ const NODES: &[&str] = &[
     "palyra.node.v1.NodeService/Poll",
     "palyra.node.v1.NodeService/Report",
     "palyra.node.v1.NodeService/ReportFacts",
+    "palyra.node.v1.NodeService/ReportSchemas",
     "palyra.node.v1.NodeService/Renew",
     "palyra.node.v1.NodeService/StreamEvents",
 ];

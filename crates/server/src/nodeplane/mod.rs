@@ -121,9 +121,11 @@ impl NodePlane {
                 ..wire::PollResponse::default()
             });
         }
-        let facts_digest = attach
-            .as_ref()
-            .map(|_| self.control.facts_digest(&request.device_id));
+        let digests = attach.as_ref().map(|_| {
+            let id = &request.device_id;
+            (self.control.facts_digest(id), self.control.schemas_digest(id))
+        });
+        let (facts_digest, schemas_digest) = digests.unwrap_or_default();
         let answer = self
             .control
             .poll(&from.peer, &request.device_id, epoch, attach, wait_ms)
@@ -134,7 +136,8 @@ impl NodePlane {
         let messages = answer.messages.into_iter();
         Ok(wire::PollResponse {
             epoch: answer.epoch,
-            facts_digest: facts_digest.unwrap_or_default(),
+            facts_digest,
+            schemas_digest,
             messages: messages.map(|message| self.server_message(message)).collect(),
         })
     }
@@ -164,6 +167,17 @@ impl NodePlane {
         let caller = self.admit(&from, &request.device_id)?;
         self.control.report_facts(&caller, request.facts).await?;
         Ok(wire::ReportFactsResponse {})
+    }
+
+    /// Handles `ReportSchemas`: stores the node's input schemas if they have changed.
+    pub(crate) async fn report_schemas(
+        self,
+        from: Origin,
+        request: wire::ReportSchemasRequest,
+    ) -> Result<wire::ReportSchemasResponse, Error> {
+        let caller = self.admit(&from, &request.device_id)?;
+        let omitted = self.control.report_schemas(&caller, request.schemas).await?;
+        Ok(wire::ReportSchemasResponse { omitted })
     }
 
     /// Handles `Renew`: issues a certificate for the node's new key.
@@ -272,7 +286,14 @@ impl NodePlane {
 }
 
 /// Converts a `RegisterRequest` to `control`'s type.
-fn registration(request: wire::RegisterRequest) -> Result<Registration, Error> {
+fn registration(mut request: wire::RegisterRequest) -> Result<Registration, Error> {
+    let described = request
+        .capabilities
+        .iter_mut()
+        .filter(|it| !it.input_schema.is_empty());
+    let schemas = described
+        .map(|it| (it.name.clone(), std::mem::take(&mut it.input_schema)))
+        .collect();
     let capabilities: Result<Vec<Capability>, Error> =
         request.capabilities.into_iter().map(capability).collect();
     Ok(Registration {
@@ -284,6 +305,7 @@ fn registration(request: wire::RegisterRequest) -> Result<Registration, Error> {
         lost_after_ms: request.lost_after_ms,
         max_concurrency: request.max_concurrency,
         queue_limit: request.queue_limit,
+        schemas,
     })
 }
 

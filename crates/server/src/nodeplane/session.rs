@@ -60,6 +60,7 @@ impl NodePlane {
                 certificate: attached.certificate.map(convert::certificate_times),
                 name: self.control.node_name(&device_id),
                 facts_digest: self.control.facts_digest(&device_id),
+                schemas_digest: self.control.schemas_digest(&device_id),
             })),
         };
         let outgoing = session.outgoing();

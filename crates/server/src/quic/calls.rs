@@ -148,6 +148,7 @@ async fn answer(callee: &Callee, name: &str, reader: Reader, writer: &mut Writer
         method::REGISTER => large(callee, reader, writer, NodePlane::register).await,
         method::REPORT => large(callee, reader, writer, NodePlane::report).await,
         method::REPORT_FACTS => unary(callee, SMALL, reader, writer, NodePlane::report_facts).await,
+        method::REPORT_SCHEMAS => large(callee, reader, writer, NodePlane::report_schemas).await,
         method::STREAM_EVENTS => many(callee, reader, writer, NodePlane::stream_events).await,
         method::SESSION => session(callee, reader, writer).await,
         unknown => Err(Fault::UnknownMethod {

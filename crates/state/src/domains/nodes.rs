@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 pub use crate::commands::nodes::{Action, Command};
 use crate::ids::Id;
 use crate::read::Read;
+pub use crate::schemas::ReportSchemas;
 use crate::tables;
 
 /// Whether a capability is safe to run twice.

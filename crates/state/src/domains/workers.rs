@@ -31,7 +31,7 @@ use crate::ids::{Digest, Id};
 
 pub use isolation::{Isolation, min_isolation, tolerates_refusals};
 pub use lifecycle::Lifecycle;
-pub use policy::{Change, Policy, TrustedCapability, TrustedKey, diff, normal};
+pub use policy::{Change, Policy, TrustedCapability, TrustedKey, diff, normal, policy_with_schemas};
 pub use statement::{ClaimedCapability, EgressBinding, HardwareQuote, Statement};
 pub use store::{
     Snapshot, by_lifecycle, candidates, due, max_ttl, may_take, min_evidence, next_due, policy, snapshot,

@@ -60,6 +60,7 @@ fn policy() -> Policy {
             min_evidence: Evidence::Supervisor as i32,
             min_isolation: 0,
             tolerate_refusals: false,
+            input_schema: String::new(),
         }],
         max_lease_ttl: 5,
         heartbeat_timeout: 6,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use palyra_host::schema::InputSchema;
 use serde::Deserialize;
 
 use super::{Overrides, bad};
@@ -43,6 +44,14 @@ impl Builtin {
             Builtin::Browser => "browser",
         }
     }
+
+    /// The JSON Schema of the tool's parameters.
+    fn input_schema(self) -> &'static str {
+        match self {
+            Builtin::Fetch => include_str!("../builtin/fetch/input_schema.json"),
+            Builtin::Browser => include_str!("../builtin/browser/input_schema.json"),
+        }
+    }
 }
 
 /// A tool that the worker offers.
@@ -62,6 +71,10 @@ pub struct Tool {
     pub builtin: Option<Builtin>,
     /// A component that `palyra-wasm compile` made, relative to `dir`. It replaces `command`.
     pub wasm: Option<String>,
+    /// The JSON Schema of the tool's parameters; compact JSON text once the configuration is checked. A path is
+    /// relative to `dir`. It is copied into the worker policy, and is not attested.
+    #[serde(default)]
+    pub input_schema: InputSchema,
     /// The TCP port on which the tool listens inside its sandbox, for `palyra run connect`.
     pub port: Option<u16>,
     /// Additional files of the tool, relative to `dir`.
@@ -115,6 +128,9 @@ impl Tool {
             )));
         }
         self.port = port;
+        if self.input_schema.is_none() {
+            self.input_schema = InputSchema::from_text(builtin.input_schema());
+        }
         for (value, default) in [(&mut self.name, builtin.name()), (&mut self.authority, "palyra")] {
             if value.is_empty() {
                 default.clone_into(value);
@@ -155,6 +171,9 @@ impl Tool {
             }
         }
         self.dir = dir.join(&self.dir);
+        let schema = self.input_schema.load(&self.dir);
+        let schema = schema.map_err(|why| bad(format!("the tool {name}: {why}")))?;
+        self.input_schema = InputSchema::from_text(&schema);
         if self.own_files().len() > FILES_MAX {
             return Err(bad(format!("the tool {name} has more than {FILES_MAX} files")));
         }

@@ -15,8 +15,7 @@ use crate::sandbox::resources::Resources;
 use crate::warden::execute::{Execution, Exit};
 use crate::wasm;
 
-/// The maximum number of sandbox features in a run's report, and the maximum length of each in bytes.
-const SANDBOX_MAX: usize = palyra_types::limits::RUN_USAGE;
+/// The maximum length of a sandbox feature in a run's report, in bytes.
 const PART_MAX: usize = 120;
 
 impl Task {
@@ -27,9 +26,18 @@ impl Task {
         ended: Execution,
     ) -> Result<wire::LeaseFinish, Failure> {
         let mut finish = self.finish(Ok(()));
-        // A worker that is not root has one feature more than a report holds, so omit the one that is never missing.
-        let fits = |part: &&String| ended.sandbox.len() <= SANDBOX_MAX || *part != "no_new_privs";
-        let held = ended.sandbox.iter().filter(fits).take(SANDBOX_MAX);
+        let most = match self
+            .shared
+            .claims
+            .has_level_5
+            .load(std::sync::atomic::Ordering::Relaxed)
+        {
+            true => palyra_types::limits::RUN_SANDBOX,
+            false => palyra_types::limits::RUN_USAGE,
+        };
+        // Below feature level 5, a worker that is not root has one feature too many. Omit one that is never missing.
+        let fits = |part: &&String| ended.sandbox.len() <= most || *part != "no_new_privs";
+        let held = ended.sandbox.iter().filter(fits).take(most);
         finish.sandbox = held.map(|part| plain(part, PART_MAX)).collect();
         finish.usage = [
             ("cpu_ms", ended.cpu_ms),

@@ -442,7 +442,9 @@ fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
             ("unreported", agent.unreported.join(" ")),
             ("worker", agent.worker.clone()),
             ("capabilities", agent.capabilities.join(" ")),
+            ("MCP servers", super::check::servers(&agent.mcp)),
             ("cannot be run", agent.obstacles.join("\n")),
+            ("input schemas", agent.schema_warning.clone()),
             (
                 "certificate",
                 format!("{} expires {}", agent.fingerprint, end_text(agent.not_after_ms)),

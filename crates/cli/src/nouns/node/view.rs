@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use palyra_client::wall_ms;
+use palyra_host::schema::{self, InputSchema};
 use palyra_proto::node::v1::{Capability, Condition, NodeInfo};
 use serde::Serialize;
 
@@ -28,6 +29,9 @@ view! {
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         facts: BTreeMap<String, String>,
         capabilities: Vec<CapabilityView> = info.capabilities.into_iter().map(CapabilityView::from).collect(),
+        /// The capabilities whose input schemas are not stored. Missing from a list.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        omitted_schemas: Vec<String>,
         open_dispatches: u64,
         bound_dispatches: u64,
         waiting_dispatches: u64,
@@ -132,6 +136,11 @@ view! {
         retry_on: Vec<String>,
         local_mediation: bool,
         description: String,
+        /// Missing from a list.
+        #[serde(skip_serializing_if = "InputSchema::is_none")]
+        input_schema: InputSchema = InputSchema::parsed(&capability.input_schema),
+        #[serde(skip)]
+        parameters: String = schema::describe(&capability.input_schema),
     }
 }
 
@@ -161,7 +170,12 @@ impl CapabilityView {
             words.push("needs consent at the machine".to_owned());
         }
         let description = prefixed(": ", &self.description);
-        format!("{} ({}){description}", self.name, words.join(", "))
+        format!(
+            "{} ({}){description}{}",
+            self.name,
+            words.join(", "),
+            self.parameters
+        )
     }
 }
 
@@ -259,6 +273,13 @@ impl NodeView {
                 ),
             ),
             ("capabilities", capabilities.join("\n")),
+            (
+                "input schemas",
+                prefixed(
+                    "too large or invalid, so not stored: ",
+                    &self.omitted_schemas.join(" "),
+                ),
+            ),
         ]
     }
 }

@@ -63,11 +63,16 @@ pub(crate) fn claimed(tool: &ClaimedCapability) -> &'static str {
     Isolation::of_claim(tool.isolation).map_or("unknown", Isolation::as_str)
 }
 
-/// Fails unless every replica understands feature level 5. `what` names the setting that needs it.
-pub(crate) async fn require_level_5(client: &Client, what: &str) -> Result {
+/// Whether every replica understands feature level 5.
+pub(crate) async fn has_level_5(client: &Client) -> Result<bool> {
     let status = client.status().await?;
     // The cluster's level rises shortly after the last replica is upgraded, and the request waits for that.
-    if status.feature_level >= 5 || status.replicas.iter().all(|replica| replica.feature_level >= 5) {
+    Ok(status.feature_level >= 5 || status.replicas.iter().all(|replica| replica.feature_level >= 5))
+}
+
+/// Fails unless every replica understands feature level 5. `what` names the setting that needs it.
+pub(crate) async fn require_level_5(client: &Client, what: &str) -> Result {
+    if has_level_5(client).await? {
         return Ok(());
     }
     Err(too_old(what))

@@ -32,6 +32,9 @@ pub(crate) struct Description {
     /// Whether a run may ask for the machine's own network.
     #[prost(bool, tag = "6")]
     pub(crate) direct_network: bool,
+    /// Whether the tools' input schemas were left out, because a signing request has no room for them.
+    #[prost(bool, tag = "7")]
+    pub(crate) omits_schemas: bool,
 }
 
 impl Description {
@@ -148,6 +151,7 @@ mod tests {
                 unfiltered: tools.into_iter().take(self.below(3)).collect(),
                 egress: self.below(2) == 0,
                 direct_network: self.below(2) == 0,
+                omits_schemas: self.below(2) == 0,
             }
         }
     }

@@ -119,7 +119,41 @@ async fn admit(global: &Global, guide: &Guide<'_>, machine: &Machine, no_wait: b
         }
         settled(guide, machine, refused_at).await?;
     }
+    if machine.description.omits_schemas {
+        add_schemas(guide, machine).await?;
+    }
     report(global, client, machine, no_wait).await
+}
+
+/// Asks an admitted worker for the input schemas that did not fit into its pairing request, and adds them to the
+/// policy. The worker works without them, so a failure is only a warning.
+async fn add_schemas(guide: &Guide<'_>, machine: &Machine) -> Result {
+    note(&format!(
+        "asking {} for the input schemas of its tools",
+        machine.name
+    ));
+    let attested = look(guide.client, machine)
+        .await?
+        .and_then(|worker| worker.attestation);
+    let measured = guide
+        .measured(machine.device_id.clone(), machine.name.clone(), None)
+        .await;
+    let is_same = |full: &Machine| {
+        attested
+            .as_ref()
+            .is_some_and(|it| trust::is_attested(&full.description, it))
+    };
+    let is_added = match measured.ok().filter(is_same) {
+        Some(full) => allow(guide, &full, String::new()).await.is_ok(),
+        None => false,
+    };
+    if !is_added {
+        let id = &machine.device_id;
+        note(&format!(
+            "the policy lacks these schemas; to add them: palyra worker upgrade {id}"
+        ));
+    }
+    Ok(())
 }
 
 async fn report(global: &Global, client: &Client, machine: &Machine, no_wait: bool) -> Result {
@@ -153,10 +187,11 @@ async fn allow(guide: &Guide<'_>, machine: &Machine, steps: String) -> Result {
         if before.version == 0 {
             before = policy::parse(policy::TEMPLATE)?;
         }
-        let after = trust::merge(&before, &machine.description).map_err(|cause| {
+        let mut after = trust::merge(&before, &machine.description).map_err(|cause| {
             let next = "change the worker's configuration, or the policy: palyra worker policy show -o toml";
             unfit(machine, &cause, next)
         })?;
+        policy::fit_schemas(client, &mut after).await?;
         policy::check_settings(client, &after).await?;
         let Some(would) = set(client, &after, &guide.reason, true).await? else {
             continue;

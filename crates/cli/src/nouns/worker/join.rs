@@ -73,12 +73,21 @@ pub(super) async fn join(global: &Global, ask: Join) -> Result {
             ("sandbox", "tested on this machine".to_owned()),
             ("configuration", path.display().to_string()),
         ],
-        description: description.encode_to_vec(),
+        description: for_pairing(description),
         service: "The worker runs until you press Ctrl-C. To run it as a service after that: palyra node install",
         worker: Some(WorkerConfig { file, warden: None }),
         proxy: None,
     };
     join::run(global, ask.node, role, ask.yes).await
+}
+
+/// Encodes a description for the pairing request. If the input schemas do not fit, `worker add` asks for them later.
+fn for_pairing(mut description: Description) -> Vec<u8> {
+    if description.encoded_len() > palyra_pki::keys::MAX_DESCRIPTION {
+        description.policy.iter_mut().for_each(policy::remove_schemas);
+        description.omits_schemas = true;
+    }
+    description.encode_to_vec()
 }
 
 /// Prints the description of the worker that would start from the files on disk.
@@ -153,5 +162,6 @@ fn describe(config: &Config) -> Result<Description> {
             .collect(),
         egress: config.egress.is_on(),
         direct_network: config.allow_network && !config.egress.is_on(),
+        omits_schemas: false,
     })
 }

@@ -134,7 +134,7 @@ async fn show(global: &Global, client: &Client) -> Result {
         version: policy.version,
         set_at: Moment(policy.set_at_ms),
         set_by: policy.set_by.clone(),
-        rules: File::from(&policy),
+        rules: File::from(&policy).with_parsed_schemas(),
     };
     out.one(&view, source, &facts)
 }
@@ -153,7 +153,7 @@ fn tools(policy: &FleetPolicy) -> Vec<String> {
         if tool.tolerate_refusals {
             line.push_str(", tolerates egress refusals");
         }
-        line
+        line + &palyra_host::schema::describe(&tool.input_schema)
     };
     policy.capabilities.iter().map(rendered).collect()
 }
@@ -237,6 +237,31 @@ fn bounds(policy: &FleetPolicy) -> [(&'static str, String); 3] {
     ]
 }
 
+fn has_schemas(policy: &FleetPolicy) -> bool {
+    policy
+        .capabilities
+        .iter()
+        .any(|tool| !tool.input_schema.is_empty())
+}
+
+/// Removes the input schemas of a policy's tools.
+pub(super) fn remove_schemas(policy: &mut FleetPolicy) {
+    for tool in &mut policy.capabilities {
+        tool.input_schema.clear();
+    }
+}
+
+/// Removes the input schemas, with a warning, if the cluster is too old to store them. Tools work without them.
+pub(super) async fn fit_schemas(client: &Client, policy: &mut FleetPolicy) -> Result {
+    if has_schemas(policy) && !placement::has_level_5(client).await? {
+        remove_schemas(policy);
+        note(
+            "the tools' input schemas are left out; after every replica is upgraded: palyra worker upgrade NAME",
+        );
+    }
+    Ok(())
+}
+
 /// Fails if the cluster is too old for a setting of the policy, which an older replica would drop. Warns if the policy
 /// requires more isolation for a tool than its workers claim.
 pub(super) async fn check_settings(client: &Client, policy: &FleetPolicy) -> Result {
@@ -252,6 +277,8 @@ pub(super) async fn check_settings(client: &Client, policy: &FleetPolicy) -> Res
         "tolerate_refusals"
     } else if !policy.wit_abi_min.is_empty() || !policy.wit_abi_max.is_empty() {
         "a range of WIT ABI versions"
+    } else if has_schemas(policy) {
+        "input_schema"
     } else {
         return Ok(());
     };

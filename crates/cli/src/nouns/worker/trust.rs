@@ -1,7 +1,7 @@
 //! Merges a worker's [`Description`] into the worker policy, removes unused digests, and words both for the admin.
 //!
-//! Invariants: a merge only adds; it never changes what the policy requires of a tool that it already lists; it takes
-//! no limit, key or proxy from the machine.
+//! Invariants: a merge only adds, and replaces input schemas; it never changes what the policy requires of a tool that
+//! it already lists; it takes no limit, key or proxy from the machine.
 
 use palyra_proto::worker::v1::{AttestationInfo, FleetPolicy, PolicyChange, TrustedCapability};
 
@@ -77,6 +77,9 @@ pub(super) fn merge(before: &FleetPolicy, description: &Description) -> Result<F
             Some(known) => {
                 check_tool(known, &tool, isolation(description, &tool))?;
                 include(&mut known.authorities, &tool.authorities);
+                if !tool.input_schema.is_empty() {
+                    known.input_schema = tool.input_schema;
+                }
             }
             None => after.capabilities.push(tool),
         }
@@ -150,7 +153,8 @@ pub(super) fn tools(description: &Description, policy: &FleetPolicy) -> String {
             (false, false) => "no proxy",
         };
         let (name, authority) = (&tool.name, tool.authorities.concat());
-        format!("{name} (authority {authority}): {sandbox}, {port}, {refusals}")
+        let parameters = palyra_host::schema::describe(&tool.input_schema);
+        format!("{name} (authority {authority}): {sandbox}, {port}, {refusals}{parameters}")
     };
     let tools = description.policy.iter().flat_map(|own| &own.capabilities);
     tools.map(line).collect::<Vec<_>>().join("\n")

@@ -9,7 +9,7 @@ use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::get_nodes_response::Answer;
 use palyra_state::access::Role;
 use palyra_state::nodes::{self as records, Capability, Register};
-use palyra_state::{Code, Id, Reject, Reply, tables};
+use palyra_state::{Code, Id, Reject, Reply, cluster, tables};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
@@ -19,6 +19,7 @@ use crate::components::lists::{Query, kinds};
 use crate::control::Control;
 use crate::domains::nodes::info::{add_facts, node_info};
 use crate::domains::nodes::liveness::LastSeen;
+use crate::domains::nodes::schemas::add_schemas;
 
 /// How many requests of one `get_nodes` stream are processed concurrently.
 const LOOKS: usize = 4;
@@ -43,6 +44,8 @@ pub struct Registration {
     pub max_concurrency: u32,
     /// How many jobs may be queued for the node. 0 means the cluster's maximum.
     pub queue_limit: u32,
+    /// The input schemas by capability. If there are none, the stored ones stay.
+    pub schemas: BTreeMap<String, String>,
 }
 
 /// The response to a [`Registration`].
@@ -89,6 +92,12 @@ impl Control {
         let Reply::Registered(registered) = written.reply else {
             return Err(self.unexpected_reply("nodes.register"));
         };
+        if !registration.schemas.is_empty() && self.replica().look(cluster::has_level_5) {
+            // The node works without its schemas. Its next session shows that they are missing, and it reports them.
+            if let Err(error) = self.report_schemas(caller, registration.schemas).await {
+                tracing::debug!(%device_id, %error, "the input schemas of a registration were not stored");
+            }
+        }
         self.fresh_after(written.receipt)?;
         Ok((registered.generation, written.info))
     }
@@ -140,6 +149,7 @@ impl Control {
         let seen = seen.first().copied().unwrap_or(LastSeen::Never);
         let mut node = node_info(&view, node, seen);
         add_facts(&view, caller, id, &mut node);
+        add_schemas(&view, id, &mut node);
         Ok(wire::GetNodeResponse {
             node: Some(node),
             read: Some(info),

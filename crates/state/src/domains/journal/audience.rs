@@ -270,6 +270,7 @@ const CORE: &[Audience] = &[
     operators("node.labelled", &[]),
     of("node.offline", Nodes::Subject, &["reason"]),
     of("node.registered", Nodes::Subject, &["generation"]),
+    operators("node.schemas_changed", &[]),
     of(
         "node.session_superseded",
         Nodes::Subject,

@@ -11,7 +11,7 @@ use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::{Attached, Counted, Registered, Reply};
 use crate::txn::Txn;
-use crate::{check, cluster, dispatch, limits, runs, tables, workers};
+use crate::{check, cluster, dispatch, limits, runs, schemas, tables, workers};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -25,6 +25,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Uncordon(command) => uncordon(txn, command),
         Action::Label(command) => super::labelling::label(txn, command),
         Action::ReportFacts(command) => super::machine_facts::report(txn, command),
+        Action::ReportSchemas(command) => schemas::report(txn, command),
     }
 }
 
@@ -49,6 +50,10 @@ fn register(txn: &mut Txn<'_>, command: &Register) -> Result<Reply, Reject> {
             generation: known.generation,
             changed: false,
         }));
+    }
+    let offers = |name: &str| capabilities.iter().any(|it| it.name == name);
+    if (before.iter().flat_map(|known| &known.capabilities)).any(|known| !offers(&known.name)) {
+        schemas::retain(txn, id, &offers);
     }
     let mut changed = before.unwrap_or_else(|| {
         let mut new = Node {

@@ -168,6 +168,7 @@ pub(crate) fn forget(txn: &mut Txn<'_>, id: Id) {
     txn.put(&tables::NODE_TOTALS, (), &sums);
     txn.delete(&tables::NODES, id);
     super::forget_facts(txn, id);
+    crate::schemas::retain(txn, id, &|_| false);
 }
 
 /// Changes a node's status and updates its indexes, counters and conditions. The status changes again at `due_at`,

@@ -174,6 +174,7 @@ fn admit(txn: &mut Txn<'_>, found: &Request, certificate: &NewCertificate) -> Re
         crate::rollouts::on_untrusted(txn, device_id, crate::rollouts::reasons::PAIRED_AGAIN);
         crate::dispatch::on_paired_again(txn, device_id);
         nodes::forget_facts(txn, device_id);
+        crate::schemas::retain(txn, device_id, &|_| false);
     } else {
         nodes::count_device(txn)?;
         ca::device_trusted(txn, device_id);

@@ -157,7 +157,7 @@ fn renew_one(txn: &mut Txn<'_>, wish: &LeaseRef) -> Result<u64, Reject> {
 
 pub(super) fn finish(txn: &mut Txn<'_>, command: &Finish) -> Result<Reply, Reject> {
     let found = own(txn, command.lease_id, command.fence)?;
-    check_result(command)?;
+    check_result(txn, command)?;
     let before = run(txn, found.run_id).ok_or_else(|| Reject::new(Code::NoSuchRun, [&found.run_id]))?;
     let absent = absent(txn, before.id, command.outputs.as_ref());
     if let Some(digest) = absent.first() {
@@ -240,7 +240,7 @@ fn end_with(txn: &mut Txn<'_>, before: &Run, mut run: Run, command: &Finish) {
     end_run(txn, before, run, ended);
 }
 
-fn check_result(command: &Finish) -> Result<(), Reject> {
+fn check_result(r: &dyn crate::Read, command: &Finish) -> Result<(), Reject> {
     let blobs = [
         ("the result", command.result.len(), limits::RUN_RESULT),
         ("the log's last lines", command.log_tail.len(), limits::LOG_TAIL),
@@ -269,7 +269,11 @@ fn check_result(command: &Finish) -> Result<(), Reject> {
     for name in command.usage.keys() {
         check::filled("the usage", name, limits::SHORT_NAME_MAX)?;
     }
-    check::count("the sandbox", command.sandbox.len(), limits::RUN_USAGE)?;
+    let most = match command.sandbox.len() > limits::RUN_USAGE && crate::cluster::has_level_5(r) {
+        true => limits::RUN_SANDBOX,
+        false => limits::RUN_USAGE,
+    };
+    check::count("the sandbox", command.sandbox.len(), most)?;
     for word in &command.sandbox {
         check::filled("the sandbox", word, limits::NAME_MAX)?;
     }

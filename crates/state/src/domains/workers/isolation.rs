@@ -67,7 +67,9 @@ impl Policy {
         let mut tools = self.capabilities.iter();
         !self.wit_abi_min.is_empty()
             || !self.wit_abi_max.is_empty()
-            || tools.any(|tool| tool.min_isolation != 0 || tool.tolerate_refusals)
+            || tools.any(|tool| {
+                tool.min_isolation != 0 || tool.tolerate_refusals || !tool.input_schema.is_empty()
+            })
     }
 }
 

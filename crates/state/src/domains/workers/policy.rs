@@ -8,7 +8,7 @@ use super::{Evidence, Isolation, verify};
 use crate::ids::Digest;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::{check, cluster, egress, limits};
+use crate::{check, cluster, egress, limits, schemas};
 
 /// The cluster-wide requirements for workers. Without a policy, no worker is admitted.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -108,6 +108,10 @@ pub struct TrustedCapability {
     /// Whether a refused egress request neither fails the run nor quarantines the worker. From feature level 5.
     #[prost(bool, tag = "5")]
     pub tolerate_refusals: bool,
+    /// The JSON Schema of the tool's parameters. The stored policy has it in [`schemas`] instead; see
+    /// [`policy_with_schemas`]. From feature level 5.
+    #[prost(string, tag = "6")]
+    pub input_schema: String,
 }
 
 impl TrustedCapability {
@@ -159,6 +163,17 @@ impl Policy {
     pub fn provider(&self, name: &str) -> Option<&TrustedKey> {
         self.hardware_providers.iter().find(|known| known.name == name)
     }
+}
+
+/// The worker policy as it was set, including the input schemas of its tools.
+#[must_use]
+pub fn policy_with_schemas(r: &dyn Read) -> Option<Policy> {
+    let mut policy = super::policy(r)?;
+    let set = schemas::set(r, schemas::WORKER_POLICY);
+    for tool in &mut policy.capabilities {
+        tool.input_schema = schemas::text(r, &set, &tool.name);
+    }
+    Some(policy)
 }
 
 /// One thing that differs between two policies.
@@ -233,6 +248,14 @@ fn entries(policy: &Policy) -> Vec<(String, String, String)> {
             value.push_str(", tolerates refusals");
         }
         all.push(named("capabilities", &trusted.name, value));
+        if !trusted.input_schema.is_empty() {
+            let (size, address) = (
+                trusted.input_schema.len(),
+                schemas::address(&trusted.input_schema),
+            );
+            let value = format!("{size} bytes, {address}");
+            all.push(named("input_schemas", &trusted.name, value));
+        }
     }
     for (field, value) in [
         ("required_egress", policy.required_egress.clone()),
@@ -296,6 +319,7 @@ pub fn normal(r: &dyn Read, asked: &Policy) -> Result<Policy, Reject> {
     check_keys(&policy)?;
     check_required(r, &policy)?;
     check_capabilities(&policy)?;
+    check_schemas(&policy)?;
     check_ranges(&policy)?;
     check_wit_range(&policy)?;
     Ok(policy)
@@ -411,6 +435,24 @@ fn check_capabilities(policy: &Policy) -> Result<(), Reject> {
         if trusted.min_evidence() == Evidence::None {
             return Err(bad(&format!("tool {name} has no least evidence")));
         }
+    }
+    Ok(())
+}
+
+fn check_schemas(policy: &Policy) -> Result<(), Reject> {
+    let mut total = 0;
+    for tool in &policy.capabilities {
+        let (name, size, most) = (&tool.name, tool.input_schema.len(), limits::SCHEMA_MAX);
+        if size > most {
+            let cause = format!("the input schema of {name} has {size} bytes; the limit is {most}");
+            return Err(bad(&cause));
+        }
+        total += size;
+    }
+    let most = limits::SCHEMAS_SHARE;
+    if total > most {
+        let cause = format!("its input schemas have {total} bytes in total; the limit is {most}");
+        return Err(bad(&cause));
     }
     Ok(())
 }

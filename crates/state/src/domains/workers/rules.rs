@@ -6,7 +6,7 @@ use prost::Message as _;
 
 use super::events::{change, ensure};
 use super::policy::{self, Change};
-use super::store::{policy as present, policy_version, worker};
+use super::store::{policy_version, worker};
 use super::{
     Action, Attest, Attested, Challenge, Cleanup, Drain, Hold, Isolation, OpenChallenge, Policy, Quarantine,
     Refusal, Release, Reverify, SetPolicy, Severity, Statement, Violate, Worker, sweeps, verify,
@@ -42,7 +42,7 @@ fn known(r: &dyn Read, id: Id) -> Result<Worker, Reject> {
 
 fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
-    let before = present(txn);
+    let before = policy::policy_with_schemas(txn);
     let version = policy_version(txn);
     if command.expected_version != version {
         return Err(Reject::new(
@@ -58,6 +58,12 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
     after.version = version + 1;
     after.set_at = txn.now;
     after.set_by = txn.actor.to_string();
+    let described = after
+        .capabilities
+        .iter_mut()
+        .filter(|tool| !tool.input_schema.is_empty());
+    let texts = described.map(|tool| (tool.name.clone(), std::mem::take(&mut tool.input_schema)));
+    crate::schemas::store_tools(txn, &texts.collect());
     txn.put(&tables::FLEET_POLICY, (), &after);
     say_policy(txn, &after, &changes, &command.reason);
     Ok(Reply::PolicySet(PolicySet {

@@ -80,6 +80,9 @@ fn policy(world: &World, step: &Step) -> workers::SetPolicy {
     if cluster::has_level_5(&world.state) {
         policy.capabilities[1].min_isolation = i32::from(step.one == 3);
         policy.capabilities[1].tolerate_refusals = step.one == 2;
+        if step.one < 3 {
+            policy.capabilities[0].input_schema = kit::schemas::schema(step.one);
+        }
     }
     kit::workers::set_policy(world, policy)
 }

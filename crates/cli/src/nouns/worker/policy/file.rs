@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use palyra_client::Class;
+use palyra_host::schema::InputSchema;
 use palyra_host::text;
 use palyra_proto::worker::v1::{FleetPolicy, TrustedCapability, TrustedKey};
 use palyra_worker::config::Tool;
@@ -48,6 +49,7 @@ required_egress = \"\"
 # min_evidence = \"supervisor\"
 # min_isolation = \"process\"  # or wasm; a worker that claims less gets no runs of the tool
 # tolerate_refusals = true   # a refused egress request neither fails the run nor quarantines the worker
+# input_schema = { type = \"object\", properties.column.type = \"integer\" }  # or JSON text, or a file's path
 
 # A proxy: `palyra worker egress keygen NAME --out FILE` prints this.
 # [[egress_proxies]]
@@ -105,6 +107,8 @@ struct Capability {
     min_isolation: String,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     tolerate_refusals: bool,
+    #[serde(default, skip_serializing_if = "InputSchema::is_none")]
+    input_schema: InputSchema,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -172,6 +176,7 @@ impl From<&FleetPolicy> for File {
                     authorities: tool.authorities.clone(),
                     min_evidence: tool.min_evidence.clone(),
                     min_isolation: tool.min_isolation.clone(),
+                    input_schema: InputSchema::from_text(&tool.input_schema),
                     tolerate_refusals: tool.tolerate_refusals,
                 })
                 .collect(),
@@ -182,10 +187,30 @@ impl From<&FleetPolicy> for File {
 }
 
 impl File {
-    /// Converts the file to the wire message.
+    /// Turns each schema from text into an object, for JSON and YAML. TOML needs the text, because it has no null.
+    pub(super) fn with_parsed_schemas(mut self) -> File {
+        for tool in &mut self.capabilities {
+            tool.input_schema = InputSchema::parsed(tool.input_schema.text());
+        }
+        self
+    }
+
+    /// Converts the file to the wire message. The path of a schema starts at `dir`.
     ///
-    /// Fails if a key is not hex. The cluster validates everything else.
-    fn policy(self) -> std::result::Result<FleetPolicy, String> {
+    /// Fails if a key is not hex or a schema cannot be loaded. The cluster validates everything else.
+    fn policy(self, dir: &Path) -> std::result::Result<FleetPolicy, String> {
+        let mut capabilities = Vec::new();
+        for tool in self.capabilities {
+            let schema = tool.input_schema.load(dir);
+            capabilities.push(TrustedCapability {
+                input_schema: schema.map_err(|why| format!("the tool {}: {why}", tool.name))?,
+                name: tool.name,
+                authorities: tool.authorities,
+                min_evidence: tool.min_evidence,
+                min_isolation: tool.min_isolation,
+                tolerate_refusals: tool.tolerate_refusals,
+            });
+        }
         let key = |key: Key| {
             let public_key = hex::decode(key.public_key.trim()).map_err(|error| {
                 format!(
@@ -215,18 +240,7 @@ impl File {
             wit_abis: self.wit_abis,
             wit_abi_min: self.wit_abi_min.trim().to_owned(),
             wit_abi_max: self.wit_abi_max.trim().to_owned(),
-            capabilities: self
-                .capabilities
-                .into_iter()
-                .map(|tool| TrustedCapability {
-                    name: tool.name,
-                    authorities: tool.authorities,
-                    min_evidence: tool.min_evidence,
-                    min_isolation: tool.min_isolation,
-                    input_schema: String::new(),
-                    tolerate_refusals: tool.tolerate_refusals,
-                })
-                .collect(),
+            capabilities,
             max_lease_ttl_ms: self.max_lease_ttl.0,
             heartbeat_timeout_ms: self.heartbeat_timeout.0,
             max_workers: self.max_workers,
@@ -277,6 +291,7 @@ pub(crate) fn that_admits(measured: &Measured<'_>) -> Result<String> {
         min_isolation: if tool.wasm.is_some() { "wasm" } else { "" }.to_owned(),
         // The built-in tools follow links and redirects, so they reach unlisted hosts in normal use.
         tolerate_refusals: tool.builtin.is_some(),
+        input_schema: tool.input_schema.clone(),
     };
     file.capabilities = measured.tools.iter().map(capability).collect();
     file.capabilities.sort_by(|one, other| one.name.cmp(&other.name));
@@ -298,7 +313,7 @@ pub(super) fn to_toml(file: &File) -> Result<String> {
 /// Parses a policy that this program wrote: [`TEMPLATE`], or the result of [`that_admits`].
 pub(crate) fn parse(text: &str) -> Result<FleetPolicy> {
     let file = toml::from_str::<File>(text).map_err(|error| error.to_string());
-    let policy = file.and_then(File::policy);
+    let policy = file.and_then(|file| file.policy(Path::new("")));
     policy.map_err(|error| Failure::local(Class::Internal, error, "palyra version"))
 }
 
@@ -312,7 +327,7 @@ pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
     };
     let file: File = toml::from_str(&text)
         .map_err(|error| wrong(text::explain(&error.to_string(), &text, error.span())))?;
-    file.policy().map_err(wrong)
+    file.policy(path.parent().unwrap_or(Path::new(""))).map_err(wrong)
 }
 
 /// Accepts any spelling of an isolation level, and returns its name on the wire.
@@ -348,7 +363,7 @@ mod tests {
     #[test]
     fn worker_policy_template_is_a_valid_policy_file() {
         let file: File = toml::from_str(TEMPLATE).unwrap();
-        let policy = file.policy().unwrap();
+        let policy = file.policy(Path::new("")).unwrap();
         assert_eq!(policy.max_lease_ttl_ms, 60_000);
         assert!(policy.images.is_empty(), "it admits nobody");
         let text = TEMPLATE.replace("# [[", "[[");
@@ -385,7 +400,7 @@ mod tests {
                 min_evidence: "hardware".to_owned(),
                 min_isolation: "wasm".to_owned(),
                 tolerate_refusals: true,
-                input_schema: String::new(),
+                input_schema: r#"{"z":null,"a":"'\"\u001b"}"#.to_owned(),
             }],
             sdk_protocol_min: 1,
             sdk_protocol_max: 2,
@@ -404,7 +419,7 @@ mod tests {
             assert!(text.contains(time), "{text}");
         }
         let again: File = toml::from_str(&text.replace("wasm", "WebAssembly")).unwrap();
-        assert_eq!(again.policy().unwrap(), policy);
+        assert_eq!(again.policy(Path::new("")).unwrap(), policy);
     }
 
     #[test]
@@ -416,6 +431,6 @@ mod tests {
             name: "p".to_owned(),
             public_key: "zz".to_owned(),
         });
-        assert!(file.policy().unwrap_err().contains("\"p\""));
+        assert!(file.policy(Path::new("")).unwrap_err().contains("\"p\""));
     }
 }

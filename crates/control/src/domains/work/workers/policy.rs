@@ -8,6 +8,7 @@ use super::runs::isolation_of;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::control::Control;
+use crate::domains::nodes::schemas;
 
 impl Control {
     /// Returns the worker policy. Its version is 0 if none was set.
@@ -18,7 +19,9 @@ impl Control {
     ) -> Result<wire::GetPolicyResponse, Error> {
         let (view, info) = self.read(request.read).await?;
         Ok(wire::GetPolicyResponse {
-            policy: Some(policy_info(records::policy(&view).unwrap_or_default())),
+            policy: Some(policy_info(
+                records::policy_with_schemas(&view).unwrap_or_default(),
+            )),
             read: Some(info),
         })
     }
@@ -38,7 +41,7 @@ impl Control {
         let wanted = records::normal(&self.replica().view(), &wanted)?;
         let (changes, affected, before) = {
             let view = self.replica().view();
-            let before = records::policy(&view);
+            let before = records::policy_with_schemas(&view);
             let version = before.as_ref().map_or(0, |policy| policy.version);
             let changes = records::diff(before.as_ref(), &wanted);
             (
@@ -73,7 +76,8 @@ impl Control {
             return Err(self.unexpected_reply("fleet.set_policy"));
         };
         self.applied(written.receipt).await?;
-        let stored = records::policy(&self.replica().view()).filter(|policy| policy.version == done.version);
+        let stored = records::policy_with_schemas(&self.replica().view());
+        let stored = stored.filter(|policy| policy.version == done.version);
         let policy = stored.unwrap_or(Policy {
             version: done.version,
             ..wanted
@@ -106,7 +110,7 @@ fn policy_info(policy: Policy) -> wire::FleetPolicy {
         tolerate_refusals: trusted.tolerate_refusals,
         name: trusted.name,
         authorities: trusted.authorities,
-        input_schema: String::new(),
+        input_schema: trusted.input_schema,
     };
     wire::FleetPolicy {
         version: policy.version,
@@ -131,6 +135,17 @@ fn policy_info(policy: Policy) -> wire::FleetPolicy {
         wit_abi_min: policy.wit_abi_min,
         wit_abi_max: policy.wit_abi_max,
     }
+}
+
+fn schema_of(tool: &wire::TrustedCapability) -> Result<String, Error> {
+    if tool.input_schema.trim().is_empty() {
+        return Ok(String::new());
+    }
+    schemas::compact(&tool.input_schema).map_err(|cause| {
+        let name: String = tool.name.chars().take(80).collect();
+        let cause = format!("the schema of {name:?} {cause}");
+        Error::invalid("capabilities.input_schema", cause, "send a JSON Schema as text")
+    })
 }
 
 fn policy_of(policy: wire::FleetPolicy) -> Result<Policy, Error> {
@@ -161,6 +176,7 @@ fn policy_of(policy: wire::FleetPolicy) -> Result<Policy, Error> {
             )
         })?;
         Ok(TrustedCapability {
+            input_schema: schema_of(&trusted)?,
             name: trusted.name,
             authorities: trusted.authorities,
             min_evidence: evidence as i32,
