@@ -12,5 +12,5 @@ mod nouns;
 mod shared;
 
 fn main() -> std::process::ExitCode {
-    app::main()
+    palyra_node::reaper::run_if_asked().unwrap_or_else(app::main)
 }

@@ -2,6 +2,7 @@
 
 mod feed;
 pub(crate) mod poll;
+pub(crate) mod registrar;
 pub(crate) mod route;
 pub(crate) mod seeds;
 pub(crate) mod session;

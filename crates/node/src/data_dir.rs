@@ -10,6 +10,8 @@
 //! identity/pending.json    a pairing that awaits approval (0600)
 //! ledger/ledger.log        started jobs and unreported results
 //! logs/agent.log           output of the background process
+//! mcp/NAME.json            the last known tools of an MCP server
+//! mcp/NAME/                its default working directory
 //! worker/records/          one record for each lease that is not fully cleaned up
 //! worker/leases/           the leases' directories
 //! run/                     lock, process id and socket of the running agent

@@ -6,7 +6,7 @@
 //! entries, so it always fits in an Attach message.
 
 pub(crate) mod builtin;
-mod exec;
+pub(crate) mod exec;
 pub(crate) mod ledger;
 pub mod mediation;
 pub(crate) mod open_url;
@@ -269,7 +269,7 @@ impl Jobs {
     }
 
     fn refuse(&self, capability: &str, input: usize) -> Option<Outcome> {
-        if self.runner.capability(capability).is_none() {
+        if !self.runner.offers(capability) {
             let message = format!("this node has no capability {capability}");
             return Some(Outcome::rejected("unknown_capability", message));
         }

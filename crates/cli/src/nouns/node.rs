@@ -115,7 +115,7 @@ pub(crate) enum Verb {
     /// Show the status of this machine's agent
     #[command(after_help = "Example:\n  palyra node status -o json")]
     Status(agent::DataDir),
-    /// Check capability files for errors, without running any program
+    /// Check capability files for errors, and list the tools of their MCP servers. Runs no job
     #[command(after_help = check::help())]
     Check(check::Check),
     /// Install this machine's agent as a service that starts at boot
@@ -173,7 +173,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Stop(stop) => return agent::stop(global, stop).await,
         Verb::Restart(start) => return agent::restart(global, start).await,
         Verb::Status(folder) => return agent::status(out, folder).await,
-        Verb::Check(check) => return check::run(out, &check),
+        Verb::Check(check) => return check::run(out, &check).await,
         Verb::Install(install) => return agent::install(global, install).await,
         Verb::Uninstall(folder) => return agent::uninstall(out, &folder),
         Verb::Mediation(verb) => return mediation::run(out, verb).await,

@@ -11,6 +11,8 @@ use super::{Action, Capability, Names, entries, invalid};
 pub struct Reviewed {
     /// The capability file.
     pub file: PathBuf,
+    /// The line where the entry starts. 0 if the whole file cannot be read.
+    pub line: usize,
     /// The entry's name. Empty if the whole file cannot be read.
     pub name: String,
     /// The parsed capability. `None` if the agent would reject the file because of this entry.
@@ -30,6 +32,7 @@ pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
             Err(error) => {
                 all.push(Reviewed {
                     file: file.clone(),
+                    line: 0,
                     name: String::new(),
                     capability: None,
                     problem: error.message,
@@ -50,6 +53,7 @@ pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
             };
             all.push(Reviewed {
                 file: file.clone(),
+                line,
                 name,
                 capability: taken.ok(),
                 problem: problem.map_or_else(String::new, |why| invalid(file, line, &why).message),

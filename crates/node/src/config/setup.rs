@@ -24,6 +24,8 @@ const NO_NODE: &str = "N0101";
 pub(crate) struct Setup {
     pub(crate) owners: NodeConfig,
     pub(crate) capabilities: Vec<Capability>,
+    /// The templates of the MCP servers' tools.
+    pub(crate) servers: Vec<Capability>,
     pub(crate) choice: Choice,
     /// The registration request, without the device id.
     pub(crate) registration: wire::RegisterRequest,
@@ -40,7 +42,9 @@ impl Setup {
             .chain(&options.capabilities)
             .cloned()
             .collect();
-        let capabilities = capability::load(&files)?;
+        let entries = capability::load(&files)?.into_iter();
+        let (servers, capabilities): (Vec<_>, Vec<_>) =
+            entries.partition(|entry| entry.mcp_server().is_some());
         let away = options.lost_after.as_deref().or(owners.lost_after.as_deref());
         let registration = wire::RegisterRequest {
             request_id: String::new(),
@@ -57,6 +61,7 @@ impl Setup {
             choice: choice(&owners, options)?,
             owners,
             capabilities,
+            servers,
             registration,
         })
     }
@@ -75,7 +80,7 @@ impl Setup {
             .filter_map(|capability| match &capability.action {
                 Action::Program(program) => Some((&capability.name, program.obstacle()?)),
                 Action::OpenUrl => Some((&capability.name, crate::jobs::open_url::opener().err()?)),
-                Action::Builtin(_) => None,
+                Action::Builtin(_) | Action::McpServer(_) | Action::McpTool { .. } => None,
             });
         programs.map(|(name, why)| format!("{name}: {why}")).collect()
     }
@@ -152,7 +157,7 @@ fn labels(owners: &NodeConfig, options: &Options) -> Result<BTreeMap<String, Str
 }
 
 /// Converts a capability for registration. The program and its arguments are private and are left out.
-fn announce(capability: &Capability) -> wire::Capability {
+pub(crate) fn announce(capability: &Capability) -> wire::Capability {
     // The cluster treats a reboot like any `once` job, so only the description mentions it.
     let mut description = capability.description.clone();
     if capability.reboots {

@@ -17,6 +17,9 @@ pub(crate) fn run(builtin: Builtin, input: &[u8], data: &Path, status: &AgentSta
         Builtin::SystemHealth => health(data),
         Builtin::SystemIdentity => identity(status),
     };
+    if builtin == Builtin::SystemHealth && !status.mcp.is_empty() {
+        answer["mcp"] = json!(status.mcp);
+    }
     answer.sort_all_objects();
     Outcome::Succeeded(answer.to_string().into_bytes())
 }

@@ -79,7 +79,7 @@ pub(crate) async fn run(
     stop: &mut watch::Receiver<Option<Stop>>,
     spawned: impl FnOnce(u32),
 ) -> Outcome {
-    let mut child = match command(&run).spawn() {
+    let mut child = match command(run.program, run.data, run.extra_env).spawn() {
         Ok(child) => child,
         Err(error) => {
             let path = run.program.path.display();
@@ -156,7 +156,7 @@ impl Stopped {
 }
 
 /// Kills the process group on drop, including when the run's future is cancelled.
-struct GroupGuard(u32);
+pub(crate) struct GroupGuard(pub(crate) u32);
 
 impl Drop for GroupGuard {
     fn drop(&mut self) {
@@ -164,18 +164,19 @@ impl Drop for GroupGuard {
     }
 }
 
-fn command(run: &Run<'_>) -> Command {
-    let mut command = Command::new(&run.program.path);
-    command.args(&run.program.args).env_clear();
-    for name in &run.program.env {
+/// Prepares a program with a clean environment, pipes, and its own process group. `dir` is its default directory.
+pub(crate) fn command(program: &Program, dir: &Path, extra_env: &[(&str, &str)]) -> Command {
+    let mut command = Command::new(&program.path);
+    command.args(&program.args).env_clear();
+    for name in &program.env {
         if let Some(value) = std::env::var_os(name) {
             command.env(name, value);
         }
     }
-    for (name, value) in run.extra_env {
+    for (name, value) in extra_env {
         command.env(name, value);
     }
-    command.current_dir(run.program.working_dir.as_deref().unwrap_or(run.data));
+    command.current_dir(program.working_dir.as_deref().unwrap_or(dir));
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

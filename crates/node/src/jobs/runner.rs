@@ -20,6 +20,7 @@ use crate::jobs::ledger::{Ledger, Refused, StoredResult};
 use crate::jobs::mediation::{Pending, Prompts};
 use crate::jobs::open_url::Opening;
 use crate::jobs::{builtin, exec};
+use crate::mcp::{Call, Servers};
 use crate::process::lock;
 use crate::process::service::AgentStatus;
 
@@ -154,14 +155,16 @@ pub(crate) enum Event {
     Rebooting(String),
 }
 
+#[derive(Clone)]
 struct CapabilitySlots {
-    capability: Capability,
+    capability: Arc<Capability>,
     permits: Arc<Semaphore>,
 }
 
 /// Executes jobs. One instance is shared by all of the agent's jobs.
 pub(crate) struct Runner {
     slots: BTreeMap<String, CapabilitySlots>,
+    servers: Arc<Servers>,
     ledger: Arc<Mutex<Ledger>>,
     prompts: Arc<Prompts>,
     data: PathBuf,
@@ -173,6 +176,7 @@ impl Runner {
     /// Creates a runner for these capabilities. `events` is unbounded but holds at most four events per job.
     pub(crate) fn new(
         capabilities: Vec<Capability>,
+        servers: Arc<Servers>,
         ledger: Arc<Mutex<Ledger>>,
         prompts: Arc<Prompts>,
         data: PathBuf,
@@ -181,11 +185,13 @@ impl Runner {
     ) -> Arc<Self> {
         let slot = |capability: Capability| {
             let permits = Arc::new(Semaphore::new(capability.concurrency as usize));
+            let capability = Arc::new(capability);
             (capability.name.clone(), CapabilitySlots { capability, permits })
         };
         let slots = capabilities.into_iter().map(slot).collect();
         Arc::new(Self {
             slots,
+            servers,
             ledger,
             prompts,
             data,
@@ -200,9 +206,16 @@ impl Runner {
         Arc::new(Output::new(id, move |id| drop(events.send(Event::Output(id)))))
     }
 
-    /// Looks up a capability by name.
-    pub(crate) fn capability(&self, name: &str) -> Option<&Capability> {
-        self.slots.get(name).map(|slot| &slot.capability)
+    /// Whether the node has this capability.
+    pub(crate) fn offers(&self, name: &str) -> bool {
+        self.slot(name).is_some()
+    }
+
+    fn slot(&self, name: &str) -> Option<CapabilitySlots> {
+        self.slots.get(name).cloned().or_else(|| {
+            let (capability, permits) = self.servers.find(name)?;
+            Some(CapabilitySlots { capability, permits })
+        })
     }
 
     /// Executes the job. The last event is [`Event::Finished`], [`Event::Gone`] or [`Event::Rebooting`].
@@ -254,7 +267,7 @@ impl Runner {
     }
 
     async fn attempt(self: &Arc<Self>, task: &Task, stop: &mut watch::Receiver<Option<Stop>>) -> Outcome {
-        let Some(slot) = self.slots.get(&task.capability) else {
+        let Some(slot) = self.slot(&task.capability) else {
             return Outcome::rejected(
                 "unknown_capability",
                 format!("this node has no capability {}", task.capability),
@@ -283,6 +296,10 @@ impl Runner {
         {
             return outcome;
         }
+        let call = match self.servers.prepare(task, &slot.capability, stop).await {
+            Ok(call) => call,
+            Err(outcome) => return outcome,
+        };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
         let reboots = slot.capability.reboots;
         let begin = move |ledger: &mut Ledger| match reboots {
@@ -307,7 +324,7 @@ impl Runner {
                 );
             }
         }
-        self.execute(task, &slot.capability, stop).await
+        self.execute(task, &slot.capability, call, stop).await
     }
 
     /// Asks the local user, and shows them `payload` as the job's input. Returns `None` if they allow the job.
@@ -358,9 +375,14 @@ impl Runner {
         self: &Arc<Self>,
         task: &Task,
         capability: &Capability,
+        call: Option<Call>,
         stop: &mut watch::Receiver<Option<Stop>>,
     ) -> Outcome {
         let outcome = match &capability.action {
+            Action::McpServer(_) | Action::McpTool { .. } => match call {
+                Some(call) => call.run(task, capability, stop).await,
+                None => Outcome::rejected("unknown_capability", "an MCP server is called through its tools"),
+            },
             Action::Builtin(builtin) => {
                 let status = self.status.borrow().clone();
                 builtin::run(*builtin, &task.payload, &self.data, &status)
@@ -434,7 +456,7 @@ fn effect_of(task: &Task, capability: &Capability) -> Effect {
     }
 }
 
-fn not_begun(reason: Stop) -> Outcome {
+pub(crate) fn not_begun(reason: Stop) -> Outcome {
     match reason {
         Stop::Cancelled => Outcome::cancelled(
             "not_begun",

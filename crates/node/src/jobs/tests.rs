@@ -33,6 +33,7 @@ fn bench_in(dir: tempfile::TempDir, file: &str) -> Bench {
     let data = dir.path().to_path_buf();
     let runner = Runner::new(
         capabilities,
+        Arc::default(),
         Arc::clone(&ledger),
         Arc::clone(&prompts),
         data,

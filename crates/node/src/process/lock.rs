@@ -113,6 +113,17 @@ pub(crate) fn runs_under(ancestor: u32) -> bool {
     starts.any(|start| std::iter::successors(parent(&start), parent).any(|pid| pid == ancestor))
 }
 
+/// Returns the ids of a process's children.
+pub(crate) fn children(parent: u32) -> Vec<u32> {
+    let child = |entry: std::fs::DirEntry| {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let stat = std::fs::read(entry.path().join("stat")).ok()?;
+        (field(&String::from_utf8_lossy(&stat), 4)?.parse() == Ok(parent)).then_some(pid)
+    };
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.filter_map(child).collect()
+}
+
 /// Parses the process group, field 5 of `/proc/<pid>/stat`. Field 2, the name, may contain spaces and parentheses.
 fn parse_group(stat: &str) -> Option<u32> {
     field(stat, 5)?.parse().ok()

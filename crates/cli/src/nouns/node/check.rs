@@ -1,4 +1,5 @@
-//! `palyra node check`: validates capability files without starting an agent or running any program.
+//! `palyra node check`: validates capability files without starting an agent. The only programs that it starts are
+//! MCP servers, to list their tools.
 //!
 //! The rules are in `palyra_node`.
 
@@ -6,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use palyra_node::capability::{Action, Reviewed, review};
+use palyra_node::mcp::{Inspected, ServerStatus, inspect};
 use serde::Serialize;
 
 use crate::shared::failure::{Failure, PROBLEMS, Result};
@@ -32,6 +34,14 @@ effect = "idempotent"
 const PROGRAM: &str = "#!/bin/sh
 df --output=pcent / | tail -n 1 | tr -dc 0-9
 ";
+/// The example of an MCP server shown in `--help`.
+const SERVER: &str = r#"[[mcp]]
+name = "files"
+command = "mcp-server-filesystem"
+args = ["/srv/docs"]
+env = ["PATH"]
+tools = ["read_text_file", "list_*"]
+"#;
 
 /// The text that `--help` prints after the options.
 pub(super) fn help() -> String {
@@ -40,9 +50,11 @@ pub(super) fn help() -> String {
         "Example:\n  palyra node check capabilities.toml\n  palyra node restart --capabilities capabilities.toml\n  \
          palyra node invoke web-1 disk.used\n\nA capability file:\n{}\n\
          Programs get JSON on standard input and print JSON or text. This one, `disk-used`, prints a number:\n{}\n\
-         Exit code 14: a capability cannot be run, or an agent would refuse the file.",
+         An [[mcp]] entry offers tools of an MCP server. This command starts the server to list them:\n{}\n\
+         Exit code 14: a capability cannot be run, a selected tool is missing, or an agent would refuse the file.",
         shown(EXAMPLE),
-        shown(PROGRAM)
+        shown(PROGRAM),
+        shown(SERVER)
     )
 }
 
@@ -67,6 +79,14 @@ struct CheckedView {
     timeout_ms: u64,
     program: PathBuf,
     args: Vec<String>,
+    /// For a tool of an MCP server, the server's name for it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    tool: String,
+    /// For an MCP server, its tools that are not offered.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    not_offered: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 impl From<Reviewed> for CheckedView {
@@ -81,13 +101,22 @@ impl From<Reviewed> for CheckedView {
             timeout_ms: 0,
             program: PathBuf::new(),
             args: Vec::new(),
+            tool: String::new(),
+            not_offered: Vec::new(),
+            warnings: Vec::new(),
         };
         if let Some(capability) = reviewed.capability {
             view.description = capability.description;
             view.effect = capability.effect.as_str().to_owned();
             view.timeout_ms = u64::try_from(capability.timeout.as_millis()).unwrap_or(u64::MAX);
-            if let Action::Program(program) = capability.action {
-                (view.program, view.args) = (program.path, program.args);
+            match capability.action {
+                Action::Program(program) => (view.program, view.args) = (program.path, program.args),
+                Action::McpServer(server) => {
+                    view.description = "MCP server".to_owned();
+                    (view.program, view.args) = (server.command.path, server.command.args);
+                }
+                Action::McpTool { tool, .. } => view.tool = tool,
+                Action::Builtin(_) | Action::OpenUrl => {}
             }
         }
         view
@@ -101,6 +130,9 @@ impl Record for CheckedView {
         column("EFFECT").cell(|row, _| row.effect.clone()),
         column("TIMEOUT").cell(|row, _| or_dash((row.timeout_ms > 0).then(|| span(row.timeout_ms)))),
         text("PROGRAM").cell(|row, _| {
+            if !row.tool.is_empty() {
+                return format!("tool {}", row.tool);
+            }
             [&[row.program.display().to_string()], &row.args[..]]
                 .concat()
                 .join(" ")
@@ -117,10 +149,64 @@ impl Record for CheckedView {
     }
 }
 
+/// The row of an entry. An MCP server is followed by the rows of its offered tools.
+fn rows(entry: Reviewed, server: Inspected) -> Vec<CheckedView> {
+    let mut first = CheckedView::from(entry.clone());
+    if !server.problems.is_empty() {
+        first.ok = false;
+        first.problem = format!(
+            "{}:{}: {}",
+            entry.file.display(),
+            entry.line,
+            server.problems.join("; ")
+        );
+    }
+    (first.not_offered, first.warnings) = (server.not_offered, server.warnings);
+    let tools = server.offered.into_iter().map(|tool| Reviewed {
+        name: tool.name.clone(),
+        capability: Some(tool),
+        ..entry.clone()
+    });
+    std::iter::once(first)
+        .chain(tools.map(CheckedView::from))
+        .collect()
+}
+
+/// Describes a running agent's MCP servers for `palyra node status`.
+pub(super) fn servers(servers: &[ServerStatus]) -> String {
+    let mut lines = Vec::new();
+    for server in servers {
+        let (name, state) = (&server.name, &server.state);
+        lines.push(format!(
+            "{name}: {state}, tools: {}, failures: {}",
+            server.tools, server.failures
+        ));
+        lines.extend((server.failures > 0).then(|| format!("  last failure: {}", server.last_failure)));
+        lines.extend(server.warnings.iter().map(|warning| format!("  {warning}")));
+    }
+    lines.join("\n")
+}
+
 /// Prints how an agent would read the files. Exits with code 14 if they have a problem.
-pub(super) fn run(out: Out, check: &Check) -> Result {
-    let items: Vec<CheckedView> = review(&check.files).into_iter().map(CheckedView::from).collect();
+pub(super) async fn run(out: Out, check: &Check) -> Result {
+    let entries = review(&check.files);
+    let capabilities: Vec<_> = entries.iter().map(|entry| entry.capability.as_ref()).collect();
+    let servers = inspect(&capabilities).await;
+    let pairs = entries.into_iter().zip(servers);
+    let items: Vec<CheckedView> = pairs.flat_map(|(entry, server)| rows(entry, server)).collect();
     out.list(&items, Source::default())?;
+    for item in items.iter().filter(|_| out.format.is_table()) {
+        if !item.not_offered.is_empty() {
+            note(&format!(
+                "{}: not offered: {}",
+                item.name,
+                item.not_offered.join(", ")
+            ));
+        }
+        for warning in &item.warnings {
+            note(&format!("warning: {warning}"));
+        }
+    }
     if items.is_empty() && out.format.is_table() {
         note("the files declare no capability; for an example: palyra node check --help");
     }
