@@ -36,6 +36,19 @@ impl Bar {
         bar
     }
 
+    /// Builds a meter of `used` against `limit`. It turns amber at 80 %, and red at the limit.
+    pub(crate) fn filled(used: u64, limit: u64, legend: &str) -> Bar {
+        let (tone, length) = match (u128::from(used) * 1_000).checked_div(limit.into()) {
+            Some(length @ ..800) => ("busy", length as u64),
+            Some(length @ ..1_000) => ("warn", length as u64),
+            _ => ("bad", 1_000),
+        };
+        Bar {
+            shares: vec![(tone, 0, length)],
+            legend: legend.to_owned(),
+        }
+    }
+
     /// Builds a progress bar. It keeps the order of the states, and uses their names as classes.
     pub(crate) fn in_order(counts: &[(&'static str, u64)]) -> Bar {
         const SHORTEST: u64 = 4;

@@ -8,6 +8,7 @@
 
 mod actions;
 mod charts;
+mod history;
 mod list;
 mod pages;
 mod params;

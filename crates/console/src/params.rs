@@ -7,6 +7,9 @@ use std::fmt;
 pub struct Params(Vec<(String, String)>);
 
 impl Params {
+    /// In an API request, the name of a value that holds more fields as a JSON object, such as a list of messages.
+    pub const JSON: &str = "{}";
+
     /// Parses a URL query or a form body.
     pub fn parse(encoded: &[u8]) -> Params {
         let pairs = form_urlencoded::parse(encoded);

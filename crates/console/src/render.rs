@@ -3,29 +3,32 @@
 use askama::Template;
 use askama::filters::HtmlSafe;
 
+use crate::actions::editor::Widget;
 use crate::settings::Settings;
 use crate::view::{Body, Page, Section, Span};
 use crate::visit::Visit;
 use crate::words;
 
-/// The navigation entries, as (path, label, shortcut key pressed after `g`).
-const AREAS: [(&str, &str, char); 16] = [
-    ("", "Overview", 'o'),
-    ("nodes", "Nodes", 'n'),
-    ("rollouts", "Rollouts", 'u'),
-    ("jobs", "Jobs", 'j'),
-    ("approvals", "Approvals", 'a'),
-    ("workers", "Workers", 'w'),
-    ("runs", "Runs", 'r'),
-    ("browsers", "Browsers", 'e'),
-    ("leases", "Leases", 'l'),
-    ("cluster", "Cluster", 'c'),
-    ("devices", "Devices", 'd'),
-    ("labels", "Labels", 'b'),
-    ("keys", "Keys", 'k'),
-    ("security", "Security", 's'),
-    ("journal", "Journal", 'h'),
-    ("search", "Search", 'f'),
+/// A navigation entry, as (path, label, shortcut key pressed after `g`).
+type Area = (&'static str, &'static str, char);
+
+/// The navigation entries under their headings.
+#[rustfmt::skip]
+const AREAS: [(&str, &[Area]); 5] = [
+    ("", &[("", "Overview", 'o'), ("approvals", "Approvals", 'a'), ("search", "Search", 'f')]),
+    ("Fleet", &[
+        ("nodes", "Nodes", 'n'), ("workers", "Workers", 'w'), ("devices", "Devices", 'd'),
+        ("labels", "Labels", 'b'), ("keys", "Keys", 'k'),
+    ]),
+    ("Work", &[
+        ("rollouts", "Rollouts", 'u'), ("jobs", "Jobs", 'j'), ("runs", "Runs", 'r'),
+        ("browsers", "Browsers", 'e'), ("leases", "Leases", 'l'),
+    ]),
+    ("Models", &[
+        ("tasks", "Tasks", 't'), ("memory", "Memory", 'm'), ("providers", "Providers", 'p'),
+        ("budgets", "Budgets", 'g'),
+    ]),
+    ("System", &[("cluster", "Cluster", 'c'), ("security", "Security", 's'), ("journal", "Journal", 'h')]),
 ];
 
 /// The id of an element, and its HTML.
@@ -105,6 +108,11 @@ impl Visit<'_> {
 
     fn sheet<'a>(&'a self, section: &'a Section) -> Sheet<'a> {
         Sheet { visit: self, section }
+    }
+
+    /// Renders a section inside another one. A template cannot contain itself, so this returns the escaped HTML.
+    fn nested(&self, section: &Section) -> String {
+        self.sheet(section).to_string()
     }
 
     fn line<'a>(&'a self, spans: &'a [Span]) -> Spans<'a> {

@@ -76,6 +76,16 @@ pub(crate) fn short(id: &str) -> &str {
     id.get(id.len().saturating_sub(8)..).unwrap_or(id)
 }
 
+/// Returns the start of a text on one line, with at most `most` characters and an ellipsis.
+pub(crate) fn excerpt(text: &str, most: usize) -> String {
+    let mut rest = text
+        .split_whitespace()
+        .flat_map(|word| [" ", word])
+        .flat_map(str::chars);
+    let start: String = rest.by_ref().skip(1).take(most).collect();
+    start + rest.next().map_or("", |_| "…")
+}
+
 /// Turns an API identifier such as `timed_out` into words.
 pub(crate) fn spaced(word: &str) -> String {
     word.replace('_', " ")

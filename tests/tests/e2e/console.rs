@@ -2,6 +2,7 @@
 
 pub(crate) mod faults;
 pub(crate) mod fronts;
+pub(crate) mod models;
 pub(crate) mod pages;
 pub(crate) mod rollouts;
 pub(crate) mod sign_in;

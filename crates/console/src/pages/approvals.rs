@@ -3,13 +3,17 @@
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalPolicyResponse, ListApprovalsResponse};
 use palyra_proto::pairing::v1::ListCodesResponse;
 
+use super::tasks;
 use crate::actions::table as action;
 use crate::list::List;
 use crate::params::Params;
 use crate::view::{
-    Body, Note, Page, Row, Section, actor, link, number, quiet, row, state, strong, text, time,
+    Body, Note, Page, Row, Section, Span, actor, link, number, quiet, row, state, strong, text, time,
 };
 use crate::visit::{Result, Visit};
+
+/// Why a request cannot be allowed by the operator who made it.
+pub(super) const OWN: &str = "you requested this, so another operator must decide";
 
 static APPROVALS: List = List {
     path: "approvals",
@@ -34,10 +38,12 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let found = visit
         .ask::<ListApprovalsResponse>(APPROVALS.call, APPROVALS.request(view))
         .await;
+    let mut links = tasks::of_approvals(visit, found.as_ref().map_or(&[], |found| &found.approvals)).await;
+    let listed = |one: &ApprovalInfo| approval_row(one, links.remove(&one.id).unwrap_or(Span::Nothing));
     let mut page = APPROVALS.page(
         visit,
         view,
-        found.map(|found| (found.approvals.iter().map(approval_row).collect(), found.page)),
+        found.map(|found| (found.approvals.iter().map(listed).collect(), found.page)),
     )?;
     let open: ListCodesResponse = visit.get("PairingService/ListCodes").await?;
     let codes = open.codes.iter().map(|code| {
@@ -75,10 +81,10 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     })
 }
 
-fn approval_row(approval: &ApprovalInfo) -> Row {
+fn approval_row(approval: &ApprovalInfo, task: Span) -> Row {
     row![approval.id;
         [strong(approval.prompt.as_ref().map_or("", |prompt| &prompt.title))],
-        [state(&approval.state), quiet(&approval.scope)],
+        [state(&approval.state), quiet(&approval.scope), task],
         [time(approval.requested_at_ms)],
         [actor(&approval.requested_by)],
         [actor(&approval.decided_by)],
@@ -86,23 +92,32 @@ fn approval_row(approval: &ApprovalInfo) -> Row {
     ]
 }
 
+pub(super) async fn four_eyes(visit: &Visit<'_>) -> Result<bool> {
+    let rules: GetApprovalPolicyResponse = visit.get("ApprovalService/GetPolicy").await?;
+    Ok(rules.policy.is_some_and(|policy| policy.four_eyes))
+}
+
+/// Whether the request needs a second operator, and the visitor is the one who made it.
+pub(super) fn is_own(visit: &Visit<'_>, approval: &ApprovalInfo, four_eyes: bool) -> bool {
+    (four_eyes || approval.subject == "rollout")
+        && approval.requested_by.trim_start_matches("operator/") == visit.operator
+}
+
 /// Returns the oldest pending requests, each with buttons to approve and reject it.
 pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
     let found: ListApprovalsResponse = visit.ask(APPROVALS.call, Params::of("limit", most)).await?;
-    let rules: GetApprovalPolicyResponse = visit.get("ApprovalService/GetPolicy").await?;
-    let four_eyes = rules.policy.is_some_and(|policy| policy.four_eyes);
+    let four_eyes = four_eyes(visit).await?;
+    let mut links = tasks::of_approvals(visit, &found.approvals).await;
     let note = |approval: ApprovalInfo| {
         let (no, yes) = if approval.subject == "pairing" {
             (&action::REJECT, &action::APPROVE)
         } else {
             (&action::DENY, &action::ALLOW)
         };
-        let needs_two = four_eyes || approval.subject == "rollout";
-        let is_own = needs_two && approval.requested_by.trim_start_matches("operator/") == visit.operator;
         let answers = vec![
             no.button(visit, &approval.id),
             yes.button(visit, &approval.id)
-                .off_if(is_own, "you requested this, so another operator must decide"),
+                .off_if(is_own(visit, &approval, four_eyes), OWN),
         ];
         let is_unbound = approval.subject == "grant" && approval.digest.is_empty();
         let line = vec![
@@ -110,6 +125,7 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
             quiet("· any parameters, any network").when(is_unbound),
             link(format!("rollouts/{}", approval.subject_id), "Show targets")
                 .when(approval.subject == "rollout"),
+            links.remove(&approval.id).unwrap_or(Span::Nothing),
             quiet("· expires"),
             time(approval.expires_at_ms),
         ];

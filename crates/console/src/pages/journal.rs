@@ -3,7 +3,7 @@
 use palyra_proto::journal::v1::{Cursor, ListRowsResponse, Row as Entry, VerifyResponse};
 use palyra_state::{Digest, Id};
 
-use super::rollouts;
+use super::{rollouts, tasks};
 use crate::list::{List, newest};
 use crate::params::Params;
 use crate::view::{
@@ -88,7 +88,9 @@ pub(super) async fn matching(
         let words = spaced(&entry.action.replace("finished", detail("state")))
             .replace("dispatch.", "job ")
             .replace('.', " ");
-        let (tone, words) = rollouts::event(entry).unwrap_or((tone(detail("state")), words));
+        let (tone, words) = rollouts::event(entry)
+            .or_else(|| tasks::event(entry))
+            .unwrap_or((tone(detail("state")), words));
         let by_person = entry.actor.starts_with("operator/");
         let line = vec![
             link(format!("journal/{}", place(entry.cursor)), &words),
@@ -139,6 +141,7 @@ pub(super) fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
         (Some(name), _) => item("nodes", id, name),
         (None, Some("dispatch")) => item("jobs", id, name),
         (None, Some("rollout")) => rollouts::of_event(&found.rows, entry),
+        (None, Some("task")) => item("tasks", id, ""),
         (None, Some("run")) => item("runs", id, name),
         (None, _) if !name.is_empty() => strong(name),
         (None, _) => Span::Link(

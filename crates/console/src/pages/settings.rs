@@ -52,7 +52,8 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         ("p", "pause and resume live updates"),
         (
             "g, then a letter",
-            "go to the page that starts with that letter; e for browsers, h for the journal, u for rollouts",
+            "go to the page that starts with that letter; b for labels, e for browsers, f for search, g for budgets, \
+             h for the journal, u for rollouts",
         ),
         ("?", "this page"),
     ];

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{Console, example};
 
-const MARKUP: &str = "\"'><i id=injected>&amp;\u{202e}שלום";
+pub(super) const MARKUP: &str = "\"'><i id=injected>&amp;\u{202e}שלום";
 /// The minimum number of kinds of page and form that [`walk`] must visit.
 const KINDS: usize = 30;
 
@@ -136,6 +136,25 @@ pub(crate) fn markup_in_user_text_is_escaped() {
     walk(&desk, |kind| fits(&desk.browser, kind));
 }
 
+/// Checks the open page in both themes and two widths, with the source of axe-core in `axe`.
+pub(super) fn look(desk: &Console, axe: &str, kind: &str) {
+    desk.browser.run(axe);
+    for (width, theme) in [(390, "light"), (390, "dark"), (1440, "dark"), (1440, "light")] {
+        desk.browser.emulate(width, theme);
+        fits(&desk.browser, kind);
+        if let Some(folder) = std::env::var_os("PALYRA_SCREENSHOTS").map(PathBuf::from) {
+            desk.browser
+                .screenshot(&folder.join(format!("{kind}-{width}-{theme}.png")));
+        }
+        if width == 1440 {
+            let found = desk
+                .browser
+                .run("return (await axe.run()).violations.map((one) => [one.id, one.nodes[0].html])");
+            assert_eq!(found, json!([]), "{kind}, {theme}");
+        }
+    }
+}
+
 /// `PALYRA_AXE` is the path of `axe.min.js`. If `PALYRA_SCREENSHOTS` names a directory, screenshots are saved there.
 pub(crate) fn axe_finds_no_violations_in_either_theme() {
     let Some(axe) = std::env::var_os("PALYRA_AXE").and_then(|file| std::fs::read_to_string(file).ok()) else {
@@ -177,23 +196,7 @@ pub(crate) fn axe_finds_no_violations_in_either_theme() {
         .ask(&["node", "cordon", "till-brno-2", "--reason", "disk swap"]);
     desk.hands
         .ask(&["grant", "create", "--run", "new", "--tool", "csv-sum"]);
-    let look = |kind: &str| {
-        desk.browser.run(&axe);
-        for (width, theme) in [(390, "light"), (390, "dark"), (1440, "dark"), (1440, "light")] {
-            desk.browser.emulate(width, theme);
-            fits(&desk.browser, kind);
-            if let Some(folder) = std::env::var_os("PALYRA_SCREENSHOTS").map(PathBuf::from) {
-                desk.browser
-                    .screenshot(&folder.join(format!("{kind}-{width}-{theme}.png")));
-            }
-            if width == 1440 {
-                let found = desk
-                    .browser
-                    .run("return (await axe.run()).violations.map((one) => [one.id, one.nodes[0].html])");
-                assert_eq!(found, json!([]), "{kind}, {theme}");
-            }
-        }
-    };
+    let look = |kind: &str| look(&desk, &axe, kind);
     walk(&desk, look);
     desk.open(1, "do/mint-ticket");
     desk.send(&[]);

@@ -1,11 +1,13 @@
 //! `palyra budget`: limits on the tokens and requests of model calls.
 
 use clap::{Args, Subcommand};
-use palyra_proto::model::v1::{BudgetInfo, SetBudgetRequest};
+use palyra_client::Class;
+use palyra_host::count::parse as parse_count;
+use palyra_proto::model::v1::{BudgetInfo, SetBudgetRequest, WindowUsage};
 use serde::Serialize;
 
 use super::{removal, show_change};
-use crate::shared::failure::Result;
+use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::Record;
 use crate::shared::output::table::{Field, column, text};
@@ -22,6 +24,12 @@ pub(crate) enum Verb {
     /// List the budgets and their current usage
     #[command(visible_alias = "list", after_help = "Example:\n  palyra budget ls")]
     Ls,
+    /// Show a budget's usage in its last 60 windows, oldest first
+    #[command(after_help = "Example:\n  palyra budget history all")]
+    History {
+        /// The budget's name
+        name: String,
+    },
     /// Delete a budget
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra budget rm fair")]
     Rm {
@@ -77,26 +85,6 @@ impl Set {
             reset: self.reset,
         }
     }
-}
-
-/// Parses a count such as `200k`. Commas may only separate thousands, because `1,5M` means 1.5M in many countries.
-fn parse_count(typed: &str) -> std::result::Result<u64, &'static str> {
-    let plain = typed.trim().to_lowercase().replace(['_', ' '], "");
-    let units = [("k", 3), ("m", 6), ("b", 9), ("g", 9)];
-    let (number, zeros) = units
-        .iter()
-        .find_map(|(unit, zeros)| Some((plain.strip_suffix(unit)?, *zeros)))
-        .unwrap_or((&plain, 0));
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let is_clear = !whole.is_empty()
-        && fraction.len() <= zeros
-        && whole.split(',').skip(1).all(|group| group.len() == 3);
-    let digits = format!("{}{fraction:0<zeros$}", whole.replace(',', ""));
-    digits
-        .parse()
-        .ok()
-        .filter(|_| is_clear)
-        .ok_or("write a whole number, such as 5000, 200k or 1.5M")
 }
 
 /// The usage of one budget, either in total or by one operator.
@@ -176,6 +164,48 @@ fn used_of(used: u64, limit: Option<u64>) -> String {
     limit.map_or(used.to_string(), |limit| format!("{used} of {limit}"))
 }
 
+/// The usage of one budget in one window, by all operators together.
+#[derive(Serialize)]
+struct WindowView {
+    start: Moment,
+    end: Moment,
+    spent_tokens: u64,
+    requests: u64,
+}
+
+impl Record for WindowView {
+    const COLUMNS: &'static [Field<Self>] = &[
+        column("FROM").cell(|row, _| row.key()),
+        column("TOKENS").cell(|row, _| row.spent_tokens.to_string()),
+        column("REQUESTS").cell(|row, _| row.requests.to_string()),
+    ];
+
+    fn key(&self) -> String {
+        self.start.rfc3339().unwrap_or_default()
+    }
+}
+
+fn history_of(all: &[BudgetInfo], name: &str) -> Result<Vec<WindowView>> {
+    let Some(budget) = all.iter().find(|one| one.name.eq_ignore_ascii_case(name.trim())) else {
+        let cause = format!("there is no budget {name:?}");
+        return Err(Failure::local(Class::NotFound, cause, "run `palyra budget ls`"));
+    };
+    if budget.history.is_empty() {
+        return Err(Failure::local(
+            Class::Precondition,
+            "the history of budgets needs feature level 5",
+            "upgrade every replica, and check the level with `palyra cluster status`",
+        ));
+    }
+    let view = |it: &WindowUsage| WindowView {
+        start: Moment(it.start_ms),
+        end: Moment(it.end_ms),
+        spent_tokens: it.spent_tokens,
+        requests: it.requests,
+    };
+    Ok(budget.history.iter().map(view).collect())
+}
+
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let client = &session.client;
@@ -196,6 +226,12 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             &name,
             client.remove_budget(removal(global, &name)).await?,
         )?,
+        Verb::History { name } => {
+            let answer = client.list_budgets().await?;
+            global
+                .out()
+                .list(&history_of(&answer.budgets, &name)?, answer.read.into())?;
+        }
         Verb::Ls => {
             let answer = client.list_budgets().await?;
             global.out().list(
@@ -206,19 +242,4 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     }
     session.close().await;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_count;
-
-    #[test]
-    fn counts_accept_separators_and_unit_suffixes() {
-        for typed in ["1500000", "1,500,000", "1_500_000", "1 500 000", " 1.5M", "1500K"] {
-            assert_eq!(parse_count(typed), Ok(1_500_000), "{typed}");
-        }
-        for typed in ["", "k", "1,5M", "1.500", "-1", "1e6", "99999999999999999999"] {
-            assert!(parse_count(typed).is_err(), "{typed}");
-        }
-    }
 }

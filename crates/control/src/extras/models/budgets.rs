@@ -49,7 +49,16 @@ fn info_of(view: &dyn Read, budget: Budget, wall_ms: u64) -> wire::BudgetInfo {
             requests: usage.requests,
             resets_at_ms: usage.until,
         });
+    let history = models::history(view, &budget, wall_ms)
+        .into_iter()
+        .map(|past| wire::WindowUsage {
+            start_ms: budget.window().start_of(past.until - 1),
+            end_ms: past.until,
+            spent_tokens: past.spent,
+            requests: past.requests,
+        });
     wire::BudgetInfo {
+        history: history.collect(),
         per: budget.window().as_str().to_owned(),
         name: budget.name,
         principal: budget.principal,

@@ -94,7 +94,11 @@ impl Visitor {
                     "correct it",
                 ))
             };
-            reader.read_parameter(&mut request, field, value).map_err(wrong)?;
+            match field {
+                Params::JSON => reader.read_body(&mut request, value.as_bytes()),
+                _ => reader.read_parameter(&mut request, field, value),
+            }
+            .map_err(wrong)?;
         }
         let refused = |status| Problem::from_status(&status, api.control.replica_id());
         let mut answers = api

@@ -3,7 +3,8 @@
 use crate::invariants::{Findings, all, keys};
 use crate::models::{self, Call};
 use crate::read::Read;
-use crate::tables;
+use crate::tables::{self, Text};
+use crate::{cluster, limits};
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let calls = all(r, &tables::MODEL_CALLS);
@@ -13,7 +14,15 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
         keys(r, &tables::MODEL_CALLS_DUE).len(),
         calls.len(),
     );
+    let mut windows = 0;
     for budget in models::budgets(r) {
+        let past = tables::BUDGET_HISTORY.list(r, Text(&budget.name), usize::MAX);
+        windows += past.len();
+        findings.expect(
+            "a budget's history is bounded, and exists only from feature level 5",
+            past.is_empty() || (past.len() <= limits::BUDGET_WINDOWS && cluster::has_level_5(r)),
+            || format!("{} has {} windows", budget.name, past.len()),
+        );
         for usage in models::usages(r, &budget.name) {
             let holds = |call: &&Call| {
                 call.charges
@@ -32,4 +41,10 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             );
         }
     }
+    findings.equal(
+        "each past window belongs to a budget",
+        "rows",
+        keys(r, &tables::BUDGET_HISTORY).len(),
+        windows,
+    );
 }

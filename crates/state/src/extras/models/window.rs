@@ -23,6 +23,21 @@ pub enum Window {
 named!(Window);
 
 impl Window {
+    /// The start of the window that contains `at`.
+    #[must_use]
+    pub fn start_of(self, at: u64) -> u64 {
+        let (unit, passed) = match self {
+            Window::Minute => (MINUTE, 0),
+            Window::Hour => (HOUR, 0),
+            Window::Day => (DAY, 0),
+            Window::Month => {
+                let today = OffsetDateTime::from_unix_timestamp((at / 1_000) as i64);
+                (DAY, today.map_or(0, |today| today.day() - 1))
+            }
+        };
+        (at / unit - u64::from(passed)) * unit
+    }
+
     /// The start of the window after the one that contains `at`.
     #[must_use]
     pub fn end_after(self, at: u64) -> u64 {
