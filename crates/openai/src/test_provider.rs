@@ -1,6 +1,7 @@
 //! A deterministic built-in provider for tests. It echoes the user's last message and counts each word as a token.
 //!
-//! Lines in that message control it: `/call NAME JSON`, `/count N`, `/slow MS`, `/break N`.
+//! Lines in that message control it: `/call NAME JSON`, `/count N`, `/slow MS`, `/break N`. In a call's JSON, `{{N}}`
+//! stands for the result of the Nth call. `/history` makes it answer with all of the user's earlier messages.
 
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use crate::{items, text};
 const WORDS_MAX: u64 = 10_000;
 /// Maximum number of inputs in an embeddings request.
 const INPUTS_MAX: usize = 2_048;
+/// The size in bytes above which no more results are inserted into a call.
+const CALL_MAX: usize = 64 * 1024;
 const DIMENSIONS: usize = 16;
 
 /// Returns the response objects for a request to `path`, and the delay before each.
@@ -39,7 +42,7 @@ pub fn answer(path: &str, body: &Value) -> (Vec<Value>, Duration) {
         .map(content)
         .collect();
     let (mut deltas, mut reason) = match (lines("/call ").nth(results.len()), number("/count ")) {
-        (Some(call), _) => (tool_call(call), "tool_calls"),
+        (Some(call), _) => (tool_call(&with_results(call, &results)), "tool_calls"),
         (None, Some(last)) => (
             words(
                 &(1..=last.min(WORDS_MAX))
@@ -48,6 +51,11 @@ pub fn answer(path: &str, body: &Value) -> (Vec<Value>, Duration) {
             ),
             "stop",
         ),
+        (None, None) if lines("/history").next().is_some() => {
+            let earlier = messages[..messages.len() - turn.len()].iter();
+            let prompts: Vec<_> = earlier.filter(|one| one["role"] == "user").map(content).collect();
+            (words(&format!("You said: {}", prompts.join("\n"))), "stop")
+        }
         (None, None) if results.is_empty() => (words(&prompt), "stop"),
         (None, None) => (words(&results.join("\n")), "stop"),
     };
@@ -87,6 +95,23 @@ fn words(all: &str) -> Vec<Value> {
         .take(WORDS_MAX as usize + 1)
         .map(|word| json!({"content": word}))
         .collect()
+}
+
+/// Replaces each `{{N}}` with the Nth result, escaped for a JSON string. Stops once the line exceeds [`CALL_MAX`].
+fn with_results(line: &str, results: &[String]) -> String {
+    let mut parts = line.split("{{");
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let found = part.split_once("}}").and_then(|(number, rest)| {
+            let result = results.get(number.parse::<usize>().ok()?.checked_sub(1)?)?;
+            (filled.len() <= CALL_MAX).then(|| (json!(result.trim()).to_string(), rest))
+        });
+        match found {
+            Some((quoted, rest)) => filled.extend([&quoted[1..quoted.len() - 1], rest]),
+            None => filled.extend(["{{", part]),
+        }
+    }
+    filled
 }
 
 fn tool_call(line: &str) -> Vec<Value> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use palyra_control::{ProviderClient, Upstream};
 use palyra_platform as platform;
+use palyra_state::tasks::REMEMBER;
 use serde_json::{Value, json};
 
 use crate::chance;
@@ -39,10 +40,13 @@ pub(crate) fn client() -> ProviderClient {
 fn respond(chat: &Value) -> Upstream {
     let number = REQUESTS.fetch_add(1, Ordering::Relaxed);
     let messages = chat["messages"].as_array().into_iter().flatten();
-    let (mut deltas, mut reason): (Vec<_>, _) = if messages.filter(|one| one["role"] == "tool").count() < JOBS
-    {
+    let results = messages.filter(|one| one["role"] == "tool").count();
+    // A task with memory has more than one function, and first stores an item.
+    let writes = usize::from(chat["tools"][1].is_object());
+    let (mut deltas, mut reason): (Vec<_>, _) = if results < writes + JOBS {
         // Each call has unique arguments, so two jobs with the same input show that a call was started twice.
-        let function = json!({"name": TOOL, "arguments": json!({ "call": number }).to_string()});
+        let name = if results < writes { REMEMBER } else { TOOL };
+        let function = json!({"name": name, "arguments": json!({"text": number.to_string()}).to_string()});
         (
             vec![json!({"tool_calls": [{"index": 0, "function": function}]})],
             "tool_calls",

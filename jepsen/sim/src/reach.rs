@@ -77,6 +77,8 @@ const TASKS: &[&str] = &[
     "task-answer-incomplete",
     "task-taken-over-in-job",
     "task-over-budget",
+    "routine-remembered",
+    "memory-write-repeated",
     "model-call-lost",
 ];
 const ROLLOUTS: &[&str] = &[

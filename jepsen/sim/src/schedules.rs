@@ -134,6 +134,7 @@ async fn create(cluster: &Cluster, number: u64, device_id: Id, wall_ms: u64) -> 
         pause_after: 0,
         target: Some(Target::Job(job)),
         rollout: None,
+        task: None,
     };
     let set = Set {
         name: name.clone(),

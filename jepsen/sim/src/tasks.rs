@@ -1,5 +1,5 @@
 //! The `task` workload: tasks run through the real driver and model relay, against the simulated [`provider`] and one
-//! node, under the seed's faults.
+//! node, under the seed's faults. A schedule starts some of them, which [`routines`] checks.
 //!
 //! - `task.whole-answer`: a task succeeds only with the provider's complete answer, after both of its jobs.
 //! - `task.job-once`: a tool call starts at most one job, and every job is on a tape.
@@ -20,12 +20,14 @@ use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
 use crate::world::EPOCH_MS;
-use crate::{agents, chance, commands, history, nemesis, oracle, provider, run};
+use crate::{agents, chance, commands, history, nemesis, oracle, provider, routines, run};
 
-pub(crate) const CHECKS: [&str; 5] = [
+pub(crate) const CHECKS: [&str; 7] = [
     "task.whole-answer",
     "task.job-once",
     "task.ends",
+    "task.routine-once",
+    "task.memory-once",
     "model.within-budget",
     "model.all-charged",
 ];
@@ -46,12 +48,13 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
     configure(cluster, limit).await;
     let agent = spawn_local(agents::agent(cluster.clone(), node));
     let operator = spawn_local(start_tasks(cluster.clone(), node));
+    let routine = spawn_local(routines::run(cluster.clone(), template(node)));
     nemesis::strike(cluster).await;
 
     cluster.phase.set(Phase::Drain);
     cluster.relieve(true);
     let keeper = spawn_local(run::keep_up(cluster.clone()));
-    let _ = operator.await;
+    let _ = (operator.await, routine.await);
     run::finish_change(cluster).await;
     let end = platform::now() + SETTLE;
     while platform::now() < end {
@@ -78,6 +81,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
     );
     if let Some((_, state)) = states.first() {
         problems.extend(check_tasks(cluster, state));
+        problems.extend(routines::check(cluster, state));
         problems.extend(check_budget(cluster, state, limit));
         CHECKS.iter().for_each(|check| cluster.world.reach(check));
     }
@@ -143,7 +147,8 @@ async fn configure(cluster: &Cluster, limit: u64) {
         .await;
 }
 
-async fn start_tasks(cluster: Rc<Cluster>, device_id: Id) {
+/// The settings of every task.
+fn template(device_id: Id) -> Start {
     let job = dispatch::Submit {
         device_id,
         capability: commands::ONCE.to_owned(),
@@ -155,20 +160,26 @@ async fn start_tasks(cluster: Rc<Cluster>, device_id: Id) {
         target: Some(Target::Job(job)),
         ..Tool::default()
     };
+    Start {
+        model: NAME.to_owned(),
+        spec: Spec {
+            tools: vec![tool],
+            max_turns: 6,
+            ..Spec::default()
+        },
+        prompt: "Do the work.".to_owned(),
+        timeout_ms: limits::HOUR,
+        ..Start::default()
+    }
+}
+
+async fn start_tasks(cluster: Rc<Cluster>, device_id: Id) {
     while cluster.phase.get() == Phase::Faults {
         let at = cluster.any_member();
         let start = Start {
             task_id: commands::fresh(),
-            model: NAME.to_owned(),
-            spec: Spec {
-                tools: vec![tool.clone()],
-                max_turns: 6,
-                ..Spec::default()
-            },
-            prompt: "Do the work.".to_owned(),
-            timeout_ms: limits::HOUR,
             driver: at,
-            ..Start::default()
+            ..template(device_id)
         };
         cluster
             .ask(at, commands::envelope(commands::operator(), start))
@@ -195,7 +206,7 @@ fn check_tasks(cluster: &Cluster, state: &MemRead) -> Vec<String> {
         }
         let results = tape
             .iter()
-            .filter(|entry| entry.kind() == Kind::ToolResult)
+            .filter(|entry| entry.kind() == Kind::ToolResult && entry.tool != tasks::REMEMBER)
             .count();
         let last = tape.last().cloned().unwrap_or_default();
         match last.kind() {

@@ -1,6 +1,6 @@
 //! `palyra task`: manages tasks, in which a model uses jobs and runs as its tools.
 
-mod start;
+pub(super) mod start;
 mod tape;
 
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
-use crate::shared::output::table::{Field, column, text, wide};
+use crate::shared::output::table::{Field, column, or_dash, text, wide};
 use crate::shared::output::time::Moment;
 use crate::shared::output::{Record, Source, view};
 use crate::shared::pages::Limit;
@@ -23,7 +23,8 @@ pub(crate) enum Verb {
     /// Start a task and print its tape (event history) until it finishes
     #[command(visible_aliases = ["run", "create"])]
     #[command(
-        after_help = "Example:\n  palyra task start 'Is a disk full?' --model chat --capability web-1:disk"
+        after_help = "Example:\n  palyra task start 'Is a disk full?' --model chat --capability web-1:disk\n  \
+        palyra task start 'Which files are the largest?' --after 7H189K"
     )]
     Start(Box<start::Start>),
     /// List the newest tasks
@@ -87,11 +88,15 @@ view! {
         ended_at: Moment = Moment(it.ended_at_ms),
         entries: u32,
         hash: String,
+        title: String,
+        after: String,
+        schedule: String,
         #[serde(skip_serializing_if = "Option::is_none", flatten)]
         settings: Option<SettingsView> = (it.max_turns > 0).then_some(SettingsView {
             project: it.project,
             max_turns: it.max_turns,
             tools: it.tools,
+            memory: it.memory,
         }),
     }
 }
@@ -102,6 +107,11 @@ struct SettingsView {
     project: String,
     max_turns: u32,
     tools: Vec<String>,
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "crate::shared::output::wire::nested"
+    )]
+    memory: Option<wire::MemoryTool>,
 }
 
 impl Record for TaskView {
@@ -113,6 +123,8 @@ impl Record for TaskView {
         column("OWNER").cell(|row, _| row.owner.clone()),
         column("CREATED").cell(|row, now| row.created_at.to_text(now)),
         wide("DRIVER").cell(|row, _| row.driver.clone()),
+        wide("SCHEDULE").cell(|row, _| or_dash(Some(&row.schedule).filter(|name| !name.is_empty()))),
+        wide("PROMPT").cell(|row, _| row.title.clone()),
     ];
 
     fn key(&self) -> String {
@@ -130,11 +142,18 @@ fn show(global: &Global, task: Option<wire::TaskInfo>, source: Source) -> Result
     let setting = |text: fn(&SettingsView) -> String| it.settings.as_ref().map(text).unwrap_or_default();
     let facts = [
         ("task", it.id.clone()),
+        ("prompt", it.title.clone()),
+        ("after", it.after.clone()),
+        ("schedule", it.schedule.clone()),
         ("state", it.state.clone()),
         ("step", it.step.clone()),
         ("model", format!("{}, as {}", it.model, it.owner)),
         ("project", setting(|it| it.project.clone())),
         ("tools", setting(|it| it.tools.join(", "))),
+        (
+            "memory",
+            setting(|it| it.memory.as_ref().map(start::memory_text).unwrap_or_default()),
+        ),
         ("max turns", setting(|it| it.max_turns.to_string())),
         ("driver", it.driver.clone()),
         (end, at.to_text(wall_ms())),

@@ -1,9 +1,10 @@
-//! Handlers for schedules, which start a job, run or rollout at set times. `scheduler` fires the due occurrences.
+//! Handlers for schedules, which start a job, run, rollout or task at set times. `scheduler` fires the occurrences.
 
 pub(crate) mod health;
 mod info;
 mod rollouts;
 mod scheduler;
+mod tasks;
 
 use std::collections::BTreeSet;
 
@@ -74,24 +75,7 @@ impl Control {
         let request_id = self.request_id(&request.request_id)?;
         let rhythm = parse_expression(request.rhythm, request.zone).await?;
         let overlap = parse_overlap(&request.overlap)?;
-        let (target, rollout) = match (request.job, request.run, request.rollout) {
-            (Some(job), None, None) => (Some(Target::Job(self.submit_of(&job).await?)), None),
-            (None, Some(run), None) => (Some(Target::Run(start_of(run, Id::ZERO)?)), None),
-            (None, None, Some(asked)) => {
-                self.barrier().await?;
-                let (rhythm, wall_ms) = (rhythm.clone(), self.wall_time_estimate());
-                let start = self.evaluate(move |view, _| rollouts::template(view, &asked, &rhythm, wall_ms));
-                (None, Some(Box::new(start.await?)))
-            }
-            _ => {
-                return Err(Error::invalid(
-                    "job",
-                    "a schedule has a job, a run or a rollout",
-                    "give one of them",
-                ));
-            }
-        };
-        let spec = Spec {
+        let mut spec = Spec {
             rhythm: rhythm.text().to_owned(),
             zone: rhythm.zone_name().to_owned(),
             overlap: overlap.into(),
@@ -101,9 +85,33 @@ impl Control {
                 request.start_within_ms
             },
             pause_after: request.pause_after,
-            target,
-            rollout,
+            ..Spec::default()
         };
+        match (request.job, request.run, request.rollout, request.task) {
+            (Some(job), None, None, None) => spec.target = Some(Target::Job(self.submit_of(&job).await?)),
+            (None, Some(run), None, None) => spec.target = Some(Target::Run(start_of(run, Id::ZERO)?)),
+            (None, None, Some(asked), None) => {
+                self.barrier().await?;
+                let (rhythm, wall_ms) = (rhythm.clone(), self.wall_time_estimate());
+                let start = self.evaluate(move |view, _| rollouts::template(view, &asked, &rhythm, wall_ms));
+                spec.rollout = Some(Box::new(start.await?));
+            }
+            (None, None, None, Some(task)) if task.after.is_empty() => {
+                spec.task = Some(Box::new(Box::pin(self.task_of(task)).await?));
+            }
+            (None, None, None, Some(_)) => {
+                let next = "give the task memory, so that it can recall earlier occurrences";
+                return Err(Error::invalid(
+                    "after",
+                    "a schedule's task cannot continue a task",
+                    next,
+                ));
+            }
+            _ => {
+                let cause = "a schedule has a job, a run, a rollout or a task";
+                return Err(Error::invalid("job", cause, "give one of them"));
+            }
+        }
         let (name, wall_ms) = (name_of(&request.name), self.measure_wall_time().await?);
         let (old_next_at, old_missed) = if request.replace {
             self.due_occurrences(&name, wall_ms).await?
@@ -260,13 +268,14 @@ impl Control {
     /// Returns one schedule with its state and its last occurrences.
     pub async fn get_schedule(
         &self,
-        _: &Caller,
+        caller: &Caller,
         request: wire::GetScheduleRequest,
     ) -> Result<wire::GetScheduleResponse, Error> {
         let (view, read) = self.read(request.read).await?;
         let found = vec![known(&view, &request.name)?];
+        let info = self.schedule_infos(view, found).await.pop();
         Ok(wire::GetScheduleResponse {
-            schedule: self.schedule_infos(view, found).await.pop(),
+            schedule: info.map(|it| tasks::shown_to(caller, it)),
             read: Some(read),
         })
     }
@@ -295,7 +304,7 @@ impl Control {
             .map(|mut it| wire::ScheduleInfo {
                 input: String::new(),
                 slots: it.slots.pop().into_iter().collect(),
-                ..it
+                ..tasks::without_texts(it)
             });
         Ok(wire::ListSchedulesResponse {
             schedules: brief.filter(|it| state.is_empty() || it.state == state).collect(),

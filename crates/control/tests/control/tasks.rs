@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use palyra_control::{Caller, Control, Error, Inbound, Outbound, Timings, Upstream};
 use palyra_platform as platform;
-use palyra_proto::task::v1::{StartTaskRequest, TaskTool};
+use palyra_proto::task::v1::{ListTasksRequest, StartTaskRequest, TaskTool};
 use palyra_state::cluster::{self, UpdateReplicaAddresses};
 use palyra_state::models::{Offer, Provider, SetProvider};
 use palyra_state::tasks::{self, Entry, Kind};
@@ -416,4 +416,48 @@ async fn task_failover_repeats_a_lost_model_call_but_not_a_job() {
         [Kind::ModelCall, Kind::Succeeded].map(|kind| count(&tape, kind)),
         [2, 1]
     );
+}
+
+#[tokio::test]
+async fn follow_ups_send_the_whole_conversation_and_are_listed_newest_first() {
+    let it = Fixture::new().await;
+    let (control, root) = (&it.cluster.control, it.cluster.operator());
+    // The first task fails at its turn limit, so its tool call has no result.
+    let first = it
+        .start_at(control, vec![calls("pay", "{}"), done()], 1, "")
+        .await;
+    let mut ids = vec![first.unwrap().to_string()];
+    for prompt in ["two", "three"] {
+        let after = ids[0].clone();
+        it.tape_at_end(id_of(&after)).await;
+        // Ids are ordered by the millisecond.
+        platform::sleep(Duration::from_millis(2)).await;
+        let start = request!(StartTaskRequest, prompt = prompt, after = after);
+        ids.insert(
+            0,
+            control.start_task(&root, start).await.unwrap().task.unwrap().id,
+        );
+    }
+    it.tape_at_end(id_of(&ids[0])).await;
+    let chat = it.chats().pop().unwrap();
+    let roles = chat["messages"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|one| one["role"].as_str().unwrap());
+    assert_eq!(
+        Vec::from_iter(roles).join(" "),
+        "user assistant tool assistant user assistant user"
+    );
+    assert_eq!(chat["tools"], it.chats()[0]["tools"]);
+
+    let (mut listed, mut after) = (Vec::new(), String::new());
+    for _ in 0..2 {
+        let page = palyra_proto::common::v1::Page { after, limit: 2 };
+        let list = request!(ListTasksRequest, page = page, newest_first = true);
+        let answer = control.list_tasks(&root, list).await.unwrap();
+        listed.extend(answer.tasks.into_iter().map(|task| task.id));
+        after = answer.page.unwrap().next;
+    }
+    assert_eq!((listed, after), (ids, String::new()));
 }

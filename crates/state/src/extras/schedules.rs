@@ -1,10 +1,10 @@
-//! Schedules: a [`Schedule`] starts a job, run or rollout at each occurrence (due time). Time is the cluster wall time,
-//! the median of the voters' clocks.
+//! Schedules: a [`Schedule`] starts a job, run, rollout or task at each occurrence (due time). Time is the cluster wall
+//! time, the median of the voters' clocks.
 //!
 //! Replicas evaluate cron expressions and time zones; apply only compares integers. Invariants: an occurrence is
 //! handled only if the schedule has not changed since it was computed; occurrences only move forward unless an operator
 //! rewinds them; every due occurrence has started, is waiting, or was skipped with a reason; a schedule has at most one
-//! job, run or rollout in progress.
+//! job, run, rollout or task in progress.
 
 mod fire;
 mod health;
@@ -101,6 +101,9 @@ pub struct Spec {
     /// The rollout to start instead of `target`, without its id, name and schedule. Needs feature level 5.
     #[prost(message, optional, boxed, tag = "8")]
     pub rollout: Option<Box<crate::rollouts::Start>>,
+    /// The task to start instead of `target`, without its id, driver and history. Needs feature level 5.
+    #[prost(message, optional, boxed, tag = "9")]
+    pub task: Option<Box<crate::tasks::Start>>,
 }
 
 impl Spec {
@@ -378,6 +381,7 @@ pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
         | Action::Backfill(Backfill { policy_decision, .. }) => policy_decision.is_some(),
         Action::Set(Set { spec, .. }) => {
             spec.rollout.is_some()
+                || spec.task.is_some()
                 || matches!(&spec.target, Some(Target::Job(job)) if job.deliver_within_ms != 0)
                 || matches!(&spec.target, Some(Target::Run(run)) if run.needs_level_5())
         }

@@ -1,16 +1,20 @@
 //! Tasks: in a [`Task`], a language model works on a prompt with the given tools. Its steps are logged on a *tape*.
 //!
-//! One replica, the *driver*, reads the tape and chooses the next step. Invariants: a step's job, grant or run starts
-//! in the log entry that records the step; only the current driver's epoch may append, and only once per position.
+//! One replica, the *driver*, reads the tape and chooses the next step. Invariants: a step's job, grant, run or change
+//! to memory takes effect in the log entry that records the step; only the current driver's epoch may append, and only
+//! once per position.
 
 pub(super) mod hooks;
 mod invariants;
+mod memory;
 mod rules;
 mod steps;
 mod tape;
 
 pub use crate::commands::tasks::{Action, Command};
-pub(crate) use rules::{apply, as_owner, fail};
+pub(crate) use memory::checked as checked_memory;
+pub use memory::{FORGET, Memory, MemoryWrite, RECALL, REMEMBER};
+pub(crate) use rules::{apply, as_owner, fail, start_for, stop_for};
 pub use tape::{Entry, Kind, link, tape};
 
 use crate::actor::Actor;
@@ -18,8 +22,11 @@ use crate::ids::{Digest, Fingerprint, Id};
 use crate::policy::PolicyDecision;
 use crate::read::Read;
 use crate::schedules::Target;
-use crate::tables::{TASK_SPECS, TASKS, TASKS_OPEN};
+use crate::tables::{TASK_HISTORIES, TASK_SPECS, TASKS, TASKS_OPEN};
 use crate::{access, limits};
+
+/// The maximum size of the conversation that a task takes over. It is about 32,000 tokens, which most models can read.
+pub const HISTORY_BYTES: usize = 128 * 1024;
 
 /// The state of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -72,6 +79,53 @@ pub struct Spec {
     /// The maximum number of model calls.
     #[prost(uint32, tag = "3")]
     pub max_turns: u32,
+    /// The memory that the model may use. Needs feature level 5.
+    #[prost(message, optional, tag = "4")]
+    pub memory: Option<Memory>,
+}
+
+impl Spec {
+    /// The jobs and runs that the model may start.
+    pub fn targets(&mut self) -> impl Iterator<Item = &mut Target> {
+        self.tools.iter_mut().filter_map(|tool| tool.target.as_mut())
+    }
+
+    /// The names of all functions that the model may call.
+    pub fn functions(&self) -> impl Iterator<Item = &str> {
+        let memory = self.memory.iter().flat_map(Memory::functions).map(|name| &**name);
+        self.tools.iter().map(|tool| tool.name.as_str()).chain(memory)
+    }
+}
+
+/// The conversation that a task continues. It is a copy, so it outlives the tasks that it comes from.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct History {
+    /// The newest task of the conversation.
+    #[prost(message, required, tag = "1")]
+    pub task_id: Id,
+    /// For each task of the conversation, oldest first, its chat messages as a JSON array.
+    #[prost(string, repeated, tag = "2")]
+    pub chats: Vec<String>,
+    /// The number of older tasks that were dropped to stay within [`HISTORY_BYTES`].
+    #[prost(uint64, tag = "3")]
+    pub dropped: u64,
+    /// Whether the newest task's messages had to be shortened.
+    #[prost(bool, tag = "4")]
+    pub is_shortened: bool,
+}
+
+/// The occurrence of a schedule that started a task.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Occasion {
+    /// The schedule's name.
+    #[prost(string, tag = "1")]
+    pub schedule: String,
+    /// When the occurrence was due, in cluster wall time.
+    #[prost(uint64, tag = "2")]
+    pub at: u64,
+    /// The schedule's time zone.
+    #[prost(string, tag = "3")]
+    pub zone: String,
 }
 
 /// A task's status record. Its spec and step history (tape) are stored separately.
@@ -101,7 +155,7 @@ pub struct Task {
     /// When the task finished; 0 while it is open.
     #[prost(uint64, tag = "8")]
     pub ended_at: u64,
-    /// The replica that executes the task.
+    /// The replica that executes the task; 0 until the leader claims a task that a schedule started.
     #[prost(uint64, tag = "9")]
     pub driver: u64,
     /// The log index at which the driver claimed the task.
@@ -110,7 +164,7 @@ pub struct Task {
     /// The number of entries on the task's tape.
     #[prost(uint32, tag = "11")]
     pub entries: u32,
-    /// The size of the task's spec and tape in bytes.
+    /// The size of the task's spec, history and tape in bytes.
     #[prost(uint64, tag = "12")]
     pub bytes: u64,
     /// Hash of the tape's last entry.
@@ -122,6 +176,12 @@ pub struct Task {
     /// The job or run of the current step, which may be waiting for approval.
     #[prost(message, optional, tag = "15")]
     pub work: Option<Id>,
+    /// The task that this one continues.
+    #[prost(message, optional, tag = "16")]
+    pub after: Option<Id>,
+    /// The occurrence that started the task.
+    #[prost(message, optional, tag = "17")]
+    pub occasion: Option<Occasion>,
 }
 
 /// Cluster-wide counters of tasks.
@@ -159,18 +219,26 @@ pub struct Start {
     /// The replica that should claim the task.
     #[prost(uint64, tag = "7")]
     pub driver: u64,
+    /// The conversation to continue. Needs feature level 5.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub history: Option<Box<History>>,
 }
 
 /// Whether a command sets a field that a replica below feature level 5 would ignore.
 pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
-    let crate::Command::Tasks(Command {
-        action: Some(Action::Start(start)),
-    }) = command
-    else {
+    let crate::Command::Tasks(Command { action: Some(action) }) = command else {
         return false;
     };
-    let mut tools = start.spec.tools.iter();
-    tools.any(|tool| matches!(&tool.target, Some(Target::Run(run)) if run.needs_level_5()))
+    match action {
+        Action::Start(Start { spec, history, .. }) => {
+            let mut tools = spec.tools.iter();
+            history.is_some()
+                || spec.memory.is_some()
+                || tools.any(|tool| matches!(&tool.target, Some(Target::Run(run)) if run.needs_level_5()))
+        }
+        Action::Append(step) => step.memory.is_some() || step.kind > Kind::TimedOut as i32,
+        _ => false,
+    }
 }
 
 /// Makes a replica the task's driver in a new epoch, or finishes a task that cannot continue. Actor: replica. Reply:
@@ -212,6 +280,9 @@ pub struct Append {
     /// The access policy's decision about the step's job or run.
     #[prost(message, optional, tag = "7")]
     pub policy_decision: Option<Box<PolicyDecision>>,
+    /// The change to memory that `tool` makes. Its outcome replaces `text`. Needs feature level 5.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub memory: Option<Box<MemoryWrite>>,
 }
 
 /// Cancels a task and its current step. Actor: operator. Reply: `Done`.
@@ -276,6 +347,12 @@ pub fn task(r: &dyn Read, id: Id) -> Option<Task> {
 #[must_use]
 pub fn spec(r: &dyn Read, id: Id) -> Spec {
     TASK_SPECS.get(r, id).unwrap_or_default()
+}
+
+/// The conversation that a task continues; empty if it continues none.
+#[must_use]
+pub fn history(r: &dyn Read, id: Id) -> History {
+    TASK_HISTORIES.get(r, id).unwrap_or_default()
 }
 
 /// The tasks that have not ended.

@@ -8,8 +8,10 @@ use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::run::v1::StartRequest;
 use palyra_proto::schedule::v1::{CreateScheduleRequest, ScheduleChange};
+use palyra_proto::task::v1::StartTaskRequest;
 use palyra_state::labels::Selector;
 
+use crate::extras::task::start::{Settings, Work};
 use crate::nouns::approval::require_binding;
 use crate::nouns::rollout::start::selector;
 use crate::nouns::run::placement::{self, Placement};
@@ -22,7 +24,7 @@ use crate::shared::values::parse_label;
 
 /// The options of `palyra schedule create`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("place").multiple(true).args(["node", "labels", "all"]))]
+#[command(group = ArgGroup::new("place").multiple(true).args(["node", "labels", "all", "task"]))]
 pub(crate) struct Create {
     /// The schedule's name
     name: String,
@@ -46,17 +48,18 @@ pub(crate) struct Create {
     /// Start a rollout on all nodes
     #[arg(long, conflicts_with_all = ["tool", "node", "labels"])]
     all: bool,
-    /// The capability to invoke on --node, or on the nodes that -l or --all selects
-    #[arg(
-        long,
-        requires = "place",
-        required_unless_present = "tool",
-        conflicts_with = "tool"
-    )]
-    capability: Option<String>,
-    /// Run this tool on a worker instead of starting a job. The schedule then needs an approval
+    /// Start a task with this prompt, or - to read it from standard input. Takes the options of `palyra task start`
+    #[arg(long, visible_alias = "prompt", value_name = "PROMPT", requires = "model")]
+    #[arg(conflicts_with_all = ["node", "all", "labels", "params"])]
+    task: Option<String>,
+    /// The capability to invoke on --node, or on the nodes that -l or --all selects. With --task: NODE:NAME[=SCHEMA],
+    /// which can be repeated
+    #[arg(long, requires = "place", required_unless_present_any = ["tool", "task"])]
+    capability: Vec<String>,
+    /// Run this tool on a worker instead of starting a job. The schedule then needs an approval. With --task:
+    /// NAME[=SCHEMA], which can be repeated, and each run needs an approval
     #[arg(long)]
-    tool: Option<String>,
+    tool: Vec<String>,
     /// The program's parameters: JSON, @FILE, or - for standard input. Default: {}
     #[arg(
         long,
@@ -74,14 +77,14 @@ pub(crate) struct Create {
     /// Pause the schedule after this many consecutive failures. Default: never
     #[arg(long, value_name = "N")]
     pause_after: Option<u32>,
-    /// The time limit for each job or run. Default: the same as for a job or run started by hand
+    /// The time limit for each job, run or task. Default: the same as for one started by hand
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     deadline: Option<Duration>,
     /// The paths that each run may access, as for `palyra run start`. Can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "capability")]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     scope: Vec<(String, String)>,
     /// A resource limit for each run, as for `palyra run start`. Can be repeated
-    #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "capability")]
+    #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label)]
     limits: Vec<(String, String)>,
     /// Start a rollout on the nodes with these labels or facts, such as role=web,site=brno. With --tool: run only on a
     /// worker that has all of these labels. Can be repeated
@@ -94,15 +97,34 @@ pub(crate) struct Create {
     replace: bool,
     #[command(flatten)]
     pace: PaceArgs,
+    #[command(flatten)]
+    settings: Settings,
 }
 
 impl Create {
     /// Creates the schedule, unless the cluster is too old to know one of its options.
-    pub(super) async fn run(self, global: &Global, client: &Client) -> Result<ScheduleChange> {
-        if self.tool.is_none() {
-            self.placement.forbid()?;
-        }
-        let request = self.request(global.request_id())?;
+    pub(super) async fn run(mut self, global: &Global, client: &Client) -> Result<ScheduleChange> {
+        self.check()?;
+        let task = match self.task.take() {
+            None => None,
+            Some(prompt) => {
+                placement::require_level_5(client, "a schedule with --task").await?;
+                let work = Work {
+                    capabilities: &self.capability,
+                    tools: &self.tool,
+                    scope: &self.scope,
+                    limits: &self.limits,
+                    placement: &self.placement,
+                    deadline: self.deadline,
+                };
+                Some(
+                    std::mem::take(&mut self.settings)
+                        .request(client, prompt, work)
+                        .await?,
+                )
+            }
+        };
+        let request = self.request(global.request_id(), task)?;
         if request.rollout.is_some() {
             require_binding(client, "a schedule with -l or --all").await?;
         } else if request.job.as_ref().is_some_and(|job| job.deliver_within_ms != 0) {
@@ -114,7 +136,41 @@ impl Create {
         Ok(client.create_schedule(request).await?)
     }
 
-    fn request(self, request_id: String) -> Result<CreateScheduleRequest> {
+    /// Refuses options that have no effect on the kind of work that was chosen.
+    fn check(&self) -> Result {
+        if self.tool.is_empty() {
+            self.placement.forbid()?;
+        }
+        let (cause, next) = if self.tool.is_empty() && !(self.scope.is_empty() && self.limits.is_empty()) {
+            (
+                "--scope and --limit apply to the runs of a tool",
+                "omit them, or name a tool with --tool",
+            )
+        } else if self.task.is_some() && self.pace.only_until() != Some(0) {
+            return Err(only_for_rollouts("--task"));
+        } else if self.task.is_some() {
+            return Ok(());
+        } else if self.settings != Settings::default() {
+            (
+                "options such as --model and --memory apply to a task",
+                "omit them, or give a prompt with --task",
+            )
+        } else if self.capability.len() + self.tool.len() > 1 {
+            (
+                "a schedule without --task has one --capability or one --tool",
+                "create one schedule for each",
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(cause, next))
+    }
+
+    fn request(
+        mut self,
+        request_id: String,
+        task: Option<StartTaskRequest>,
+    ) -> Result<CreateScheduleRequest> {
         let (input, timeout_ms) = (
             params(self.params.as_deref())?.into(),
             self.deadline.map_or(0, millis),
@@ -134,7 +190,9 @@ impl Create {
             ..Default::default()
         };
         let until_ms = self.pace.only_until();
-        if let Some(tool) = self.tool {
+        if task.is_some() {
+            request.task = task;
+        } else if let Some(tool) = self.tool.pop() {
             if until_ms != Some(0) {
                 return Err(only_for_rollouts("--tool"));
             }
@@ -157,7 +215,7 @@ impl Create {
             }
             request.job = Some(InvokeRequest {
                 device_id,
-                capability: self.capability.unwrap_or_default(),
+                capability: self.capability.concat(),
                 payload: input,
                 timeout_ms,
                 deliver_within_ms: until_ms.ok_or_else(|| only_for_rollouts("--node"))?,
@@ -165,7 +223,7 @@ impl Create {
             });
         } else {
             let mut spec = RolloutSpec {
-                capability: self.capability.unwrap_or_default(),
+                capability: self.capability.concat(),
                 input,
                 selector: selector(&self.labels),
                 all: self.all,

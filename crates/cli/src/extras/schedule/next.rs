@@ -80,7 +80,8 @@ pub(super) fn show(global: &Global, options: &Next, schedule: Option<ScheduleInf
         rhythm: options.name.clone(),
         ..Default::default()
     });
-    if ["paused", "unapproved", "blocked"].contains(&it.state.as_str()) {
+    // A task may start even though one of its tools is unusable, or an earlier task waits for an approval.
+    if it.state == "paused" || (it.task.is_none() && ["unapproved", "blocked"].contains(&it.state.as_str())) {
         note(&format!(
             "{} is {}; these occurrences will not start while it is in that state",
             it.name, it.state

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use palyra_client::wall_ms;
 use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::schedule::v1::ScheduleInfo;
+use palyra_proto::task::v1::{StartTaskRequest, TaskTool};
 use serde::Serialize;
 
+use crate::extras::task::start::memory_text;
 use crate::nouns::lease::view::ScopeView;
 use crate::nouns::run::view::LimitsView;
 use crate::shared::failure::Result;
@@ -60,6 +62,8 @@ pub(super) struct ScheduleView {
     deliver_within_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "wire::nested")]
     rollout: Option<RolloutSpec>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "wire::nested")]
+    task: Option<StartTaskRequest>,
 }
 
 #[derive(Serialize)]
@@ -128,6 +132,7 @@ impl From<ScheduleInfo> for ScheduleView {
             labels: it.labels,
             deliver_within_ms: it.deliver_within_ms,
             rollout: it.rollout,
+            task: it.task,
         }
     }
 }
@@ -160,6 +165,29 @@ impl Record for OccurrenceView {
     fn key(&self) -> String {
         self.at.0.to_string()
     }
+}
+
+/// The settings of a schedule's task, as labelled lines.
+fn task_settings(task: &StartTaskRequest) -> [(&'static str, String); 7] {
+    let name = |tool: &TaskTool| match (&tool.job, &tool.run) {
+        (Some(job), _) => Some((format!("{}:{}", job.device_id, job.capability), job.timeout_ms)),
+        (_, run) => run.as_ref().map(|run| (run.tool.clone(), run.timeout_ms)),
+    };
+    let (names, timeouts): (Vec<_>, Vec<_>) = task.tools.iter().filter_map(name).unzip();
+    let shared = timeouts
+        .first()
+        .filter(|first| **first != 0 && timeouts.iter().all(|ms| ms == *first));
+    let memory = task.tools.iter().find_map(|tool| tool.memory.as_ref());
+    let one_line = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
+    [
+        ("prompt", one_line(&task.prompt)),
+        ("instructions", one_line(&task.instructions)),
+        ("tools", names.join(", ")),
+        ("memory", memory.map(memory_text).unwrap_or_default()),
+        ("project", task.project.clone()),
+        ("max turns", task.max_turns.to_string()),
+        ("step timeout", shared.map(|ms| span(*ms)).unwrap_or_default()),
+    ]
 }
 
 impl ScheduleView {
@@ -245,6 +273,9 @@ impl ScheduleView {
             (&self.kind, format!("{}, as {}", self.target, self.owner)),
             ("input", self.input.clone()),
         ];
+        if let Some(task) = &self.task {
+            facts.extend(task_settings(task));
+        }
         facts.extend(self.settings());
         if let Some(spec) = &self.rollout {
             let mut pace = crate::nouns::rollout::view::settings(spec);

@@ -1,15 +1,16 @@
-//! `palyra task start`: builds the request for a new task from its options.
+//! `palyra task start`, and the options of a task that `palyra schedule create` shares with it.
 
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use palyra_client::Client;
 use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::run::v1::StartRequest;
-use palyra_proto::task::v1::{StartTaskRequest, TaskTool};
+use palyra_proto::task::v1::{MemoryTool, StartTaskRequest, TaskTool};
 
 use crate::extras::model::read_prompt;
-use crate::nouns::run::placement::{self, Placement};
+use crate::nouns::run::placement::{self, Placement, require_level_5};
 use crate::nouns::run::terms::{limits, params, scope};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -19,15 +20,15 @@ use crate::shared::values::parse_label;
 
 /// The options of `palyra task start`.
 #[derive(Debug, Args)]
+#[command(mut_arg("model", |model| model.required_unless_present("after")))]
 pub(crate) struct Start {
     /// The prompt, or - to read it from standard input
     prompt: String,
-    /// The language model that works on the task
-    #[arg(long)]
-    model: String,
-    /// The system message for the model
-    #[arg(long, visible_alias = "system", value_name = "TEXT")]
-    instructions: Option<String>,
+    /// Continue the conversation of this finished task. Options that you omit keep that task's values
+    #[arg(long, visible_alias = "continue", value_name = "ID", value_parser = NonEmpty::new())]
+    after: Option<String>,
+    #[command(flatten)]
+    settings: Settings,
     /// A capability that the model may invoke without approval. SCHEMA is JSON or @FILE. Can be repeated
     #[arg(long = "capability", value_name = "NODE:NAME[=SCHEMA]")]
     capabilities: Vec<String>,
@@ -42,21 +43,50 @@ pub(crate) struct Start {
     limits: Vec<(String, String)>,
     #[command(flatten)]
     placement: Placement,
-    /// The project to charge the usage to. Needed only if you belong to several projects
-    #[arg(long)]
-    project: Option<String>,
-    /// The maximum number of model calls
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
-    max_turns: u32,
-    /// The time limit for the whole task, including waits for approval. At most 7d
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_limit)]
-    deadline: Duration,
-    /// The time limit for each job or run. Default: the same as for a job or run started by hand
+    /// The time limit for the whole task, including waits for approval. At most 7d. Default: 1h
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
-    step_timeout: Option<Duration>,
+    deadline: Option<Duration>,
     /// Exit as soon as the task is accepted, without printing its progress
     #[arg(long)]
     no_wait: bool,
+}
+
+/// The options that only a task has.
+#[derive(Debug, Default, PartialEq, Args)]
+#[group(id = "task_settings")]
+pub(crate) struct Settings {
+    /// The language model that works on the task
+    #[arg(long)]
+    model: Option<String>,
+    /// The system message for the model
+    #[arg(long, visible_alias = "system", value_name = "TEXT")]
+    instructions: Option<String>,
+    /// Let the model recall, remember and forget items of memory. SCOPE is project:NAME. Default: your own scope
+    #[arg(long, value_name = "SCOPE", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    memory: Option<String>,
+    /// Like --memory, but the model can only recall
+    #[arg(long, value_name = "SCOPE", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    #[arg(conflicts_with = "memory")]
+    memory_read_only: Option<String>,
+    /// The project to charge the task's usage to. Needed only if you belong to several projects
+    #[arg(long)]
+    project: Option<String>,
+    /// The maximum number of model calls in the task. Default: 20
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    max_turns: Option<u32>,
+    /// The time limit for each job or run of the task. Default: the same as for a job or run started by hand
+    #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
+    step_timeout: Option<Duration>,
+}
+
+/// The options of a task that a schedule also has for its other kinds of work.
+pub(crate) struct Work<'a> {
+    pub(crate) capabilities: &'a [String],
+    pub(crate) tools: &'a [String],
+    pub(crate) scope: &'a [(String, String)],
+    pub(crate) limits: &'a [(String, String)],
+    pub(crate) placement: &'a Placement,
+    pub(crate) deadline: Option<Duration>,
 }
 
 /// Splits `NAME[=SCHEMA]` into the name and a tool with that schema.
@@ -78,13 +108,13 @@ fn with_schema(typed: &str) -> Result<(&str, TaskTool)> {
     ))
 }
 
-impl Start {
-    fn tools(&self) -> Result<Vec<TaskTool>> {
-        let (mut all, timeout_ms) = (Vec::new(), self.step_timeout.map_or(0, millis));
+impl Work<'_> {
+    fn tools(&self, timeout_ms: u64) -> Result<Vec<TaskTool>> {
+        let mut all = Vec::new();
         if self.tools.is_empty() {
             self.placement.forbid()?;
         }
-        for typed in &self.capabilities {
+        for typed in self.capabilities {
             let (name, tool) = with_schema(typed)?;
             let (node, capability) = name.rsplit_once([':', '/']).ok_or_else(|| {
                 Failure::usage(
@@ -103,13 +133,13 @@ impl Start {
                 ..tool
             });
         }
-        for typed in &self.tools {
+        for typed in self.tools {
             let (name, tool) = with_schema(typed)?;
             let run = StartRequest {
                 timeout_ms,
                 tool: name.to_owned(),
-                scope: scope(&self.scope)?,
-                limits: limits(&self.limits)?,
+                scope: scope(self.scope)?,
+                limits: limits(self.limits)?,
                 ..self.placement.request()
             };
             all.push(TaskTool {
@@ -121,21 +151,67 @@ impl Start {
     }
 }
 
+impl Settings {
+    /// Builds the request for a task, after checking that the cluster can honour its options.
+    pub(crate) async fn request(
+        self,
+        client: &Client,
+        prompt: String,
+        work: Work<'_>,
+    ) -> Result<StartTaskRequest> {
+        let mut tools = work.tools(self.step_timeout.map_or(0, millis))?;
+        for run in tools.iter().filter_map(|tool| tool.run.as_ref()) {
+            placement::check(client, run).await?;
+        }
+        let read_only = self.memory_read_only.is_some();
+        if let Some(scope) = self.memory.or(self.memory_read_only) {
+            require_level_5(client, "--memory").await?;
+            tools.push(TaskTool {
+                memory: Some(MemoryTool { scope, read_only }),
+                ..TaskTool::default()
+            });
+        }
+        Ok(StartTaskRequest {
+            tools,
+            model: self.model.unwrap_or_default(),
+            prompt: read_prompt(prompt)?,
+            instructions: self.instructions.unwrap_or_default(),
+            project: self.project.unwrap_or_default(),
+            max_turns: self.max_turns.unwrap_or(0),
+            timeout_ms: work.deadline.map_or(0, millis),
+            ..StartTaskRequest::default()
+        })
+    }
+}
+
+/// Describes the memory that a task may use.
+pub(crate) fn memory_text(it: &MemoryTool) -> String {
+    format!("{}{}", it.scope, if it.read_only { ", read-only" } else { "" })
+}
+
 pub(super) async fn run(global: &Global, client: &Client, it: Start) -> Result {
+    if it.after.is_some() {
+        if it.settings.step_timeout.is_some() && it.capabilities.is_empty() && it.tools.is_empty() {
+            return Err(Failure::usage(
+                "--step-timeout has no effect on the tools that --after takes over",
+                "omit it, or name the tools again with --capability or --tool",
+            ));
+        }
+        require_level_5(client, "--after").await?;
+    }
+    let work = Work {
+        capabilities: &it.capabilities,
+        tools: &it.tools,
+        scope: &it.scope,
+        limits: &it.limits,
+        placement: &it.placement,
+        deadline: it.deadline,
+    };
     let request = StartTaskRequest {
         request_id: global.request_id(),
-        tools: it.tools()?,
-        model: it.model,
-        prompt: read_prompt(it.prompt)?,
-        instructions: it.instructions.unwrap_or_default(),
-        project: it.project.unwrap_or_default(),
-        max_turns: it.max_turns,
-        timeout_ms: millis(it.deadline),
-        after: String::new(),
+        after: it.after.unwrap_or_default(),
+        ..it.settings.request(client, it.prompt, work).await?
     };
-    for run in request.tools.iter().filter_map(|tool| tool.run.as_ref()) {
-        placement::check(client, run).await?;
-    }
     let change = client.start_task(request).await?;
     if it.no_wait {
         return super::show(global, change.task, change.write.into());

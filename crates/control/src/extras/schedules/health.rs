@@ -82,6 +82,12 @@ pub(crate) fn all(view: &dyn Read) -> impl Iterator<Item = Schedule> {
     pages.flatten()
 }
 
+/// The job or run that a schedule starts, or those that its task may start.
+fn targets(it: &Schedule) -> impl Iterator<Item = &Target> {
+    let tools = it.spec.task.iter().flat_map(|task| &task.spec.tools);
+    (it.spec.target.iter()).chain(tools.filter_map(|tool| tool.target.as_ref()))
+}
+
 fn recreate(it: &Schedule, how: &str) -> String {
     format!("create {} again with --replace and {how}", it.name)
 }
@@ -109,7 +115,10 @@ impl Checker<'_> {
         } else if it.next_at + limits::OCCURRENCE_OVERDUE <= self.wall_ms {
             let problem = "an occurrence is more than a minute late";
             ("overdue", (problem.to_owned(), "palyra doctor".to_owned()))
-        } else if let Some(problem) = self.approval_problem(it) {
+        } else if let Some(problem) = self
+            .approval_problem(it)
+            .or_else(|| super::tasks::approval(self.view, it))
+        {
             ("unapproved", problem)
         } else if let Some(found) = super::rollouts::problem(self.view, it) {
             found
@@ -153,12 +162,23 @@ impl Checker<'_> {
     }
 
     fn target_problem(&mut self, it: &Schedule) -> Option<Problem> {
-        let target = it.spec.target.as_ref()?;
-        let problem = match target {
-            Target::Job(job) => self.node_problem(it, job),
-            Target::Run(run) => self.worker_problem(run),
-        };
-        problem.or_else(|| self.policy_problem(it, target))
+        if let Some(problem) = super::tasks::problem(self.view, it, self.now, self.wall_ms) {
+            return Some(problem);
+        }
+        let (problem, fix) = targets(it).find_map(|target| {
+            let problem = match target {
+                Target::Job(job) => self.node_problem(it, job),
+                Target::Run(run) => self.worker_problem(run),
+            };
+            problem.or_else(|| self.policy_problem(it, target))
+        })?;
+        Some(match it.spec.task {
+            None => (problem, fix),
+            Some(_) => (
+                format!("its task starts, but cannot use one of its tools: {problem}"),
+                fix.replace("--node", "node"),
+            ),
+        })
     }
 
     fn node_problem(&self, it: &Schedule, job: &Submit) -> Option<Problem> {
@@ -281,10 +301,9 @@ impl Checker<'_> {
 
     /// Whether the schedule cannot start without this device: the device is its node, or the only worker for its tool.
     pub(super) fn depends_on(&mut self, it: &Schedule, device_id: Id) -> bool {
-        match &it.spec.target {
-            Some(Target::Job(job)) => job.device_id == device_id,
-            Some(Target::Run(run)) => self.usable_workers(run) == [device_id],
-            None => false,
-        }
+        targets(it).any(|target| match target {
+            Target::Job(job) => job.device_id == device_id,
+            Target::Run(run) => self.usable_workers(run) == [device_id],
+        })
     }
 }

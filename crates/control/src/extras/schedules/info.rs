@@ -80,7 +80,10 @@ fn info(checker: &mut Checker<'_>, it: Schedule) -> wire::ScheduleInfo {
             ..target_info(checker.view, target)
         },
         (None, Some(start)) => super::rollouts::info(checker.view, start),
-        (None, None) => wire::ScheduleInfo::default(),
+        (None, None) => match &it.spec.task {
+            Some(start) => super::tasks::info(checker.view, start),
+            None => wire::ScheduleInfo::default(),
+        },
     };
     work.notes
         .extend(palyra_calendar::notes(&it.spec.rhythm, &it.spec.zone));

@@ -82,7 +82,11 @@ impl Control {
                 };
                 if let Some(principal) = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force()) {
                     let mut set = schedules::Set {
-                        spec: it.spec,
+                        // A task's jobs and runs are judged when its model calls them.
+                        spec: schedules::Spec {
+                            task: None,
+                            ..it.spec
+                        },
                         ..Default::default()
                     };
                     set.judge(view, evaluator, principal);

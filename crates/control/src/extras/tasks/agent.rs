@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use palyra_openai::{items, text, text_of};
 use palyra_state::Digest;
 use palyra_state::schedules::Target;
-use palyra_state::tasks::{Entry, Kind, Spec, Tool};
+use palyra_state::tasks::{Entry, Kind, MemoryWrite, Spec, Tool};
 use serde_json::{Value, json};
 
+use super::memory;
 use crate::base::json;
 
 /// The maximum length of a function name in the OpenAI API, in bytes.
@@ -19,6 +20,8 @@ pub(super) struct Step {
     pub(super) kind: Kind,
     pub(super) tool: String,
     pub(super) text: String,
+    /// A change to memory that takes effect with the entry.
+    pub(super) write: Option<Box<MemoryWrite>>,
 }
 
 impl Step {
@@ -27,6 +30,7 @@ impl Step {
             kind,
             tool: tool.to_owned(),
             text: text.into(),
+            write: None,
         }
     }
 }
@@ -41,6 +45,8 @@ pub(super) enum Next {
     AwaitApproval(Step),
     /// Waits for the job or run of this tool.
     AwaitResult(String),
+    /// Searches the task's memory for this query, and records at most this many items.
+    Recall(String, u32),
 }
 
 /// A form of `name` that every provider accepts for a function: at most 64 letters, digits, `-` and `_`, beginning with
@@ -86,11 +92,20 @@ fn for_history(mut message: Value) -> Value {
     message
 }
 
-/// Rebuilds the chat messages from a task's history, and returns them with the tool calls that have no result yet.
-fn conversation(tape: &[Entry]) -> (Vec<Value>, VecDeque<Value>) {
-    let (mut messages, mut pending) = (Vec::new(), VecDeque::<Value>::new());
+/// Rebuilds the chat messages from a task's tape, and returns them with the tool calls that have no result yet.
+/// `earlier` holds the messages of the conversation that the task continues.
+pub(super) fn conversation(earlier: &[Value], tape: &[Entry]) -> (Vec<Value>, VecDeque<Value>) {
+    let (mut messages, mut pending) = (Vec::<Value>::new(), VecDeque::<Value>::new());
     for entry in tape {
-        messages.push(match entry.kind() {
+        let message = match entry.kind() {
+            Kind::Continued => {
+                messages.extend_from_slice(earlier);
+                continue;
+            }
+            Kind::Scheduled => {
+                let prompt = messages.pop().unwrap_or_default();
+                json!({"role": "user", "content": format!("{}\n\n{}", text(&prompt["content"]), entry.text)})
+            }
             Kind::Instructions => json!({"role": "system", "content": entry.text}),
             Kind::Prompt => json!({"role": "user", "content": entry.text}),
             Kind::ModelAnswer => {
@@ -109,13 +124,14 @@ fn conversation(tape: &[Entry]) -> (Vec<Value>, VecDeque<Value>) {
                 json!({"role": "tool", "tool_call_id": call["id"], "content": content})
             }
             _ => continue,
-        });
+        };
+        messages.push(message);
     }
     (messages, pending)
 }
 
-pub(super) fn next(model: &str, spec: &Spec, tape: &[Entry]) -> Next {
-    let (messages, pending) = conversation(tape);
+pub(super) fn next(model: &str, spec: &Spec, earlier: &[Value], tape: &[Entry]) -> Next {
+    let (messages, pending) = conversation(earlier, tape);
     let last = tape
         .iter()
         .rfind(|entry| entry.kind() != Kind::Claimed)
@@ -153,7 +169,7 @@ pub(super) fn next(model: &str, spec: &Spec, tape: &[Entry]) -> Next {
                 format!("the model has no answer after {turns} turns: {cause}"),
             )
         }
-        (_, Some(call)) => begin(spec, &call["function"]),
+        (_, Some(call)) => return begin(spec, &call["function"]),
         (_, None) => Step::new(Kind::ModelCall, "", model),
     })
 }
@@ -166,38 +182,39 @@ fn chat(model: &str, spec: &Spec, messages: &[Value]) -> Value {
         json!({"type": "function", "function": {"name": tool.name, "description": description, "parameters": schema}})
     };
     let mut body = json!({"model": model, "messages": messages});
-    if !spec.tools.is_empty() {
-        body["tools"] = spec.tools.iter().map(declared).collect();
+    if spec.functions().next().is_some() {
+        let functions = spec.memory.iter().flat_map(|it| it.functions());
+        let built_in: Vec<_> = functions.map(|name| memory::tool(name)).collect();
+        body["tools"] = spec.tools.iter().chain(&built_in).map(declared).collect();
     }
     body
 }
 
-fn begin(spec: &Spec, function: &Value) -> Step {
+fn begin(spec: &Spec, function: &Value) -> Next {
     // The model may omit the leading `_` that `function_name` adds to names that start with a digit.
     let called = text(&function["name"]);
-    let named = |name: &str| spec.tools.iter().find(|tool| tool.name == name);
-    let Some(tool) = named(called).or_else(|| named(&format!("_{called}"))) else {
-        let names: Vec<_> = spec.tools.iter().map(|tool| tool.name.as_str()).collect();
+    let named = |wanted: &str| spec.functions().find(|name| *name == wanted);
+    let Some(name) = named(called).or_else(|| named(&format!("_{called}"))) else {
+        let names: Vec<_> = spec.functions().collect();
         let offered = match names.as_slice() {
             [] => "this task has no tools".to_owned(),
             _ => format!("the tools are: {}", names.join(", ")),
         };
         let refusal = format!("refused: there is no such tool: \"{called:.100}\"; {offered}");
-        return Step::new(Kind::ToolResult, "", refusal);
+        return Next::Record(Step::new(Kind::ToolResult, "", refusal));
     };
-    match (arguments_of(function), &tool.target) {
-        (Err(cause), _) => {
-            // Quote the invalid arguments in the error, because they are removed from the chat history.
-            let given = text(&function["arguments"]);
-            Step::new(
-                Kind::ToolResult,
-                &tool.name,
-                format!("refused: {cause}; they began with: {given:.200}"),
-            )
-        }
-        (Ok(arguments), Some(Target::Job(_))) => Step::new(Kind::Job, &tool.name, arguments),
-        (Ok(arguments), _) => Step::new(Kind::Approval, &tool.name, arguments),
-    }
+    let tool = spec.tools.iter().find(|tool| tool.name == name);
+    let begun = arguments_of(function).and_then(|arguments| match tool.map(|tool| &tool.target) {
+        None => memory::begin(name, arguments),
+        Some(Some(Target::Job(_))) => Ok(Next::Record(Step::new(Kind::Job, name, arguments))),
+        Some(_) => Ok(Next::Record(Step::new(Kind::Approval, name, arguments))),
+    });
+    begun.unwrap_or_else(|cause| {
+        // Quote the invalid arguments in the error, because they are removed from the chat history.
+        let given = text(&function["arguments"]);
+        let refusal = format!("refused: {cause}; they began with: {given:.200}");
+        Next::Record(Step::new(Kind::ToolResult, name, refusal))
+    })
 }
 
 #[cfg(test)]
@@ -222,6 +239,7 @@ mod tests {
                 max_turns,
                 ..Spec::default()
             },
+            &[],
             &entries.iter().map(entry).collect::<Vec<_>>(),
         )
     }

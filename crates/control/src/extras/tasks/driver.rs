@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
+use palyra_calendar::Expression;
 use palyra_openai::{Request, text};
 use palyra_platform as platform;
 use palyra_state::approvals::{self, GrantState};
@@ -12,7 +13,7 @@ use palyra_state::{Digest, Id, Read, dispatch, runs};
 use serde_json::Value;
 
 use super::agent::{self, Next, Step};
-use super::answer;
+use super::{answer, history};
 use crate::base::error::Error;
 use crate::control::Control;
 use crate::domains::work::policy::enforce::judge_target;
@@ -25,7 +26,7 @@ const BACKOFF: Duration = Duration::from_secs(5);
 /// The backoff after an incomplete answer. It is short, because the provider is up.
 const INCOMPLETE_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum number of bytes of a program's output that are sent to the model.
-const RESULT_MAX: usize = 16 * 1024;
+pub(super) const RESULT_MAX: usize = 16 * 1024;
 
 /// Returns the tool result for the model, or `None` while the job or run is still open.
 fn result_of(state: &dyn Read, id: Id) -> Option<String> {
@@ -63,6 +64,22 @@ fn result_of(state: &dyn Read, id: Id) -> Option<String> {
     Some(told)
 }
 
+/// The step that tells the model which occurrence of a schedule it works on, unless the tape has that entry already.
+fn announcement(it: &Task, tape: &[Entry]) -> Option<Step> {
+    let is_new = tape.iter().all(|entry| entry.kind() != Kind::Scheduled);
+    let occasion = it.occasion.as_ref().filter(|_| is_new)?;
+    let local = Expression::parse("@every 1d", &occasion.zone)
+        .ok()?
+        .local(occasion.at)?;
+    let text = format!(
+        "The schedule {} started this task for {} ({}).",
+        occasion.schedule,
+        local.strftime("%A, %Y-%m-%d %H:%M:%S %:z"),
+        occasion.zone
+    );
+    Some(Step::new(Kind::Scheduled, "", text))
+}
+
 impl Control {
     /// Drives a task until it finishes or another driver claims it.
     pub(crate) async fn drive_task(self, id: Id, epoch: u64) {
@@ -70,10 +87,12 @@ impl Control {
             let it = tasks::task(state, id).filter(|it| it.is_open() && it.epoch == epoch)?;
             Some((it, tasks::spec(state, id), tasks::tape(state, id, 0, usize::MAX)))
         };
+        let earlier = history::messages(&self.replica().look(|state| tasks::history(state, id)));
         let mut pause = Duration::ZERO;
         while let Some((it, spec, tape)) = self.replica().look(read) {
             let work = it.work.unwrap_or_default();
-            let step = match agent::next(&it.model, &spec, &tape) {
+            let next = || agent::next(&it.model, &spec, &earlier, &tape);
+            let step = match announcement(&it, &tape).map_or_else(next, Next::Record) {
                 // Back off only before another model call, so that a task that has reached its turn limit fails at
                 // once.
                 Next::Record(step) if step.kind == Kind::ModelCall => {
@@ -86,6 +105,13 @@ impl Control {
                     &tool,
                     self.until(|state| result_of(state, work)).await,
                 ),
+                Next::Recall(query, limit) => {
+                    let Some(step) = Box::pin(self.recall_step(&it, &spec, query, limit)).await else {
+                        platform::sleep(RETRY).await;
+                        continue;
+                    };
+                    step
+                }
                 Next::AwaitApproval(start) => {
                     // If the approval is denied, the start is rejected, and that rejection is reported to the model.
                     let is_decided = |grant: approvals::Grant| grant.state() != GrantState::Pending;
@@ -133,6 +159,7 @@ impl Control {
             actor: self.as_replica(),
             project: spec.project.clone(),
             task_id: Some(it.id),
+            payer: String::new(),
             headers: Default::default(),
         };
         let pieces: Vec<_> = self
@@ -177,6 +204,7 @@ impl Control {
             tool: step.tool.clone(),
             text: step.text.clone(),
             policy_decision: None,
+            memory: step.write.clone(),
         };
         let is_governed =
             matches!(step.kind, Kind::Job | Kind::Run) && self.replica().look(policy::head).in_force;

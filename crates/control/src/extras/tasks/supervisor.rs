@@ -1,4 +1,5 @@
-//! Keeps a driver running for each task of this replica. The leader takes over the tasks of replicas that are lost.
+//! Keeps a driver running for each task of this replica. The leader takes the tasks that schedules start, and
+//! those of replicas that are lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +50,7 @@ impl Control {
                 if it.driver == self.replica_id() {
                     !drivers.contains_key(&it.id) || has_lapsed(it)
                 } else {
-                    leading.is_some_and(|since| self.is_silent(it.driver, since))
+                    leading.is_some_and(|since| it.driver == 0 || self.is_silent(it.driver, since))
                 }
             });
             let claims: Vec<_> = open.iter().map(|it| self.claim(it)).collect();

@@ -253,6 +253,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
                 let job = cancel_job(txn, *id, reason);
                 let work = job.or_else(|| cancel_run(txn, *id, reason));
                 work.or_else(|| crate::rollouts::stop_for(txn, *id, reason))
+                    .or_else(|| tasks::stop_for(txn, *id, reason))
                     .is_some()
             });
             cancelled

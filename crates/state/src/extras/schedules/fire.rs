@@ -10,7 +10,7 @@ use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
 use crate::runs::{self, Run, StartRun};
 use crate::txn::Txn;
-use crate::{Command, approvals, check, limits, rollouts, tables};
+use crate::{Command, approvals, check, limits, rollouts, tables, tasks};
 
 pub(super) const REPLACED: &str = "a later slot has replaced it";
 pub(super) const TOO_LATE: &str = "it was too late";
@@ -91,6 +91,7 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) 
     }
     if let Some(id) = it.current.filter(|_| replaces) {
         rollouts::stop_for(txn, id, "a later occurrence has replaced it");
+        tasks::stop_for(txn, id, "a later occurrence has replaced it");
         runs::cancel_by_grant(txn, id, REPLACED);
         if dispatch::dispatch(txn, id).is_some_and(|job| !job.state().is_terminal()) {
             Command::from(dispatch::Cancel {
@@ -169,7 +170,7 @@ fn start(
     let allowed =
         check_owner(txn, it).and_then(|()| approved.ok_or_else(|| stopped(it, "its approval has ended")));
     let id = new_id(txn, it, "work");
-    let begin = |txn: &mut Txn<'_>| begin(txn, it, id, firing, wall_ms);
+    let begin = |txn: &mut Txn<'_>| begin(txn, it, (id, occurrence.at), firing, wall_ms);
     match allowed.map(|allowed| allowed.then(|| txn.nested(&it.actor(), begin))) {
         Ok(Some(Ok(()))) => {
             (it.current, it.started) = (Some(id), it.started + 1);
@@ -224,8 +225,27 @@ pub(super) fn work(target: Target, id: Id) -> Command {
     }
 }
 
-fn begin(txn: &mut Txn<'_>, it: &Schedule, id: Id, firing: &Firing, wall_ms: u64) -> Result<(), Reject> {
+fn begin(
+    txn: &mut Txn<'_>,
+    it: &Schedule,
+    (id, at): (Id, u64),
+    firing: &Firing,
+    wall_ms: u64,
+) -> Result<(), Reject> {
     rights::act_for(txn, Kind::Schedule, &it.name);
+    if let Some(template) = &it.spec.task {
+        let start = tasks::Start {
+            task_id: id,
+            driver: 0,
+            ..(**template).clone()
+        };
+        let occasion = tasks::Occasion {
+            schedule: it.name.clone(),
+            at,
+            zone: it.spec.zone.clone(),
+        };
+        return tasks::start_for(txn, &start, occasion);
+    }
     if let Some(template) = &it.spec.rollout {
         let start = super::rollouts::start_of(it, template, id, wall_ms);
         return Command::from(start).apply(txn).map(drop);
@@ -344,7 +364,7 @@ fn count_failure(txn: &mut Txn<'_>, it: &mut Schedule) {
     }
 }
 
-/// Called when a job, run or rollout of the schedule `name` finishes in this state.
+/// Called when a job, run, rollout or task of the schedule `name` finishes in this state.
 pub(crate) fn on_end(txn: &mut Txn<'_>, name: &str, work: Id, state: &str) {
     let Some(mut it) = schedule(txn, name).filter(|it| it.current == Some(work)) else {
         return;

@@ -3,8 +3,12 @@
 use super::Schedule;
 use super::fire::{BUSY, QUEUE_TAKEN, REPLACED, TOO_LATE};
 use crate::access::{self, owner::loss_of_rights};
+use crate::ids::Id;
 use crate::read::Read;
+use crate::reject::{Code, Reject};
 use crate::tables::SCHEDULE_TOTALS;
+use crate::txn::Txn;
+use crate::{Command, models, tasks};
 
 /// The number of schedules, including paused ones.
 #[must_use]
@@ -23,6 +27,27 @@ impl Schedule {
     #[must_use]
     pub fn owner_problem(&self, r: &dyn Read, at: u64) -> Option<&'static str> {
         loss_of_rights(r, &self.owner, self.token, self.set_at, at)
+    }
+
+    /// Why the task of an occurrence at this wall time could not use its model, its project or its memory.
+    #[must_use]
+    pub fn task_problem(&self, r: &dyn Read, now: u64, wall_ms: u64) -> Option<Reject> {
+        let (task, actor) = (self.spec.task.as_ref()?, self.actor());
+        // A token is about four bytes of text.
+        let least = ((task.prompt.len() + task.instructions.len()) / 4 + 1) as u32;
+        let call = Command::from(models::Reserve {
+            model: task.model.clone(),
+            project: task.spec.project.clone(),
+            least,
+            wall_ms,
+            ..models::Reserve::default()
+        });
+        let trial = &mut Txn::new(r, 0, now, &actor, Id::ZERO);
+        let refusal = call
+            .apply(trial)
+            .err()
+            .filter(|it| it.kind() != Code::RateLimited);
+        refusal.or_else(|| tasks::checked_memory(trial, &task.spec).err())
     }
 
     /// The token whose expiry will stop the schedule, if any.

@@ -17,6 +17,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             dispatch::dispatch(r, id).is_some_and(|job| !job.state().is_terminal())
                 || runs::run(r, id).is_some_and(|run| !run.state().is_terminal())
                 || crate::rollouts::rollout(r, id).is_some_and(|it| it.state().is_open())
+                || crate::tasks::task(r, id).is_some_and(|it| it.is_open())
         };
         findings.expect(
             "a schedule waits for no work that has ended",

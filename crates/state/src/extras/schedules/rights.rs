@@ -105,13 +105,17 @@ pub(super) fn check_caller(
     }
 }
 
-/// Under an access policy, lets only the owner request an extra rollout. The policy judges its targets for the owner,
-/// and might deny them to the caller.
-pub(super) fn check_rollout_caller(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
-    let is_judged = it.spec.rollout.is_some() && policy::head(txn).in_force;
-    if is_judged && caller(txn)?.0.operator != it.owner {
-        let cause = "an access policy is in force, so only its owner can start an extra rollout";
-        return Err(fire::stopped(it, cause));
+/// Under an access policy, lets only the owner request an extra rollout or task. The policy judges their jobs and runs
+/// for the owner, and might deny them to the caller.
+pub(super) fn check_extra_caller(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
+    let work = match (&it.spec.rollout, &it.spec.task) {
+        (None, None) => return Ok(()),
+        (Some(_), _) => "rollout",
+        (_, Some(_)) => "task",
+    };
+    if policy::head(txn).in_force && caller(txn)?.0.operator != it.owner {
+        let cause = format!("an access policy is in force, so only its owner can start an extra {work}");
+        return Err(fire::stopped(it, &cause));
     }
     Ok(())
 }

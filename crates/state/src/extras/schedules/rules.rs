@@ -15,7 +15,7 @@ use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};
 use crate::tables::SCHEDULE_TOTALS;
 use crate::txn::Txn;
-use crate::{Command, approvals, check, limits, rollouts};
+use crate::{Command, approvals, check, limits, rollouts, tasks};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     let changed = match action {
@@ -59,19 +59,27 @@ fn check_spec(spec: &Spec, id: Id) -> Result<Command, Reject> {
             &"it is less than 10 s",
         ));
     }
-    let work = match (&spec.target, &spec.rollout) {
-        (Some(target), None) => fire::work(target.clone(), id),
-        (None, Some(start)) if start.selection.nodes.is_empty() && start.name.is_empty() => {
+    let work = match (&spec.target, &spec.rollout, &spec.task) {
+        (None, None, Some(start)) if start.history.is_none() => Command::from(tasks::Start {
+            task_id: id,
+            ..(**start).clone()
+        }),
+        (_, _, Some(_)) => {
+            let cause = "a schedule's task continues no other task, and has no other work beside it";
+            return Err(check::invalid("the task", &cause));
+        }
+        (Some(target), None, None) => fire::work(target.clone(), id),
+        (None, Some(start), None) if start.selection.nodes.is_empty() && start.name.is_empty() => {
             Command::from(rollouts::Start {
                 rollout_id: id,
                 ..(**start).clone()
             })
         }
-        (_, Some(_)) => {
+        (_, Some(_), None) => {
             let cause = "a schedule's rollout has no name, no list of nodes, and no job or run beside it";
             return Err(check::invalid("the rollout", &cause));
         }
-        (None, None) => return Err(check::invalid("the work", &"it is missing")),
+        (None, None, None) => return Err(check::invalid("the work", &"it is missing")),
     };
     let (size, limit) = (prost::Message::encoded_len(spec), limits::SCHEDULE_SPEC);
     if size > limit {
@@ -118,16 +126,20 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     let is_temporary = |code| {
         matches!(
             code,
-            Code::NoGrant | Code::JobRateExceeded | Code::TooManyRollouts
-        )
+            Code::NoGrant | Code::JobRateExceeded | Code::TooManyRollouts | Code::TooManyTasks
+        ) || (code == Code::ShareFull && command.spec.task.is_some())
     };
     match work.apply(&mut Txn::new(txn, txn.index, txn.now, txn.actor, txn.request_id)) {
         Err(reject) if !is_temporary(reject.kind()) => return Err(reject),
         _ => {}
     }
     let ((who, token), mut spec) = (caller(txn)?, command.spec.clone());
-    if let Some(target) = &mut spec.target {
+    let tools = spec.task.iter_mut().flat_map(|task| task.spec.targets());
+    for target in spec.target.iter_mut().chain(tools) {
         *target.policy_decision() = None;
+    }
+    if let Some(task) = &mut spec.task {
+        task.spec.memory = tasks::checked_memory(txn, &task.spec)?;
     }
     if (&spec, &who.operator, token) == (&it.spec, &it.owner, it.token) && fire::check_owner(txn, &it).is_ok()
     {
@@ -152,7 +164,9 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     const CHANGED: &str = "the schedule was changed";
     fire::drop_waiting(txn, it, CHANGED);
     let keeps_rhythm = (&new.rhythm, &new.zone) == (&it.spec.rhythm, &it.spec.zone);
-    if keeps_rhythm && (&new.target, &new.rollout) == (&it.spec.target, &it.spec.rollout) {
+    if keeps_rhythm
+        && (&new.target, &new.rollout, &new.task) == (&it.spec.target, &it.spec.rollout, &it.spec.task)
+    {
         return;
     }
     it.gaps.clear();
@@ -256,7 +270,7 @@ fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
 
 fn enqueue(txn: &mut Txn<'_>, it: &mut Schedule, occurrences: &[Waiting]) -> Result<(), Reject> {
     fire::check_owner(txn, it)?;
-    super::rights::check_rollout_caller(txn, it)?;
+    super::rights::check_extra_caller(txn, it)?;
     if let Some(id) = it
         .approval_id
         .filter(|id| approvals::allows_schedule(txn, *id, txn.now) != Some(true))

@@ -26,7 +26,19 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             matches!(&last[..], [last] if last.hash == it.head),
             shown,
         );
+        let history = tables::TASK_HISTORIES.get(r, it.id);
+        findings.expect(
+            "a task has the history of the task that it continues",
+            history.map(|history| history.task_id) == it.after,
+            shown,
+        );
     }
+    findings.equal(
+        "each history has its task",
+        "rows",
+        keys(r, &tables::TASK_HISTORIES).len(),
+        known.iter().filter(|it| it.after.is_some()).count(),
+    );
     let entries: usize = known.iter().map(|it| it.entries as usize).sum();
     findings.equal(
         "each entry has its task",

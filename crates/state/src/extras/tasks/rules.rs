@@ -3,12 +3,15 @@
 use prost::Message as _;
 
 use super::tape::{count, forget, record};
-use super::{Action, Cancel, Claim, Kind, Spec, Start, State, Task, open_tasks, steps, task};
-use crate::ids::Id;
+use super::{
+    Action, Cancel, Claim, HISTORY_BYTES, History, Kind, Occasion, Spec, Start, State, Task, memory,
+    open_tasks, steps, task,
+};
+use crate::ids::{Digest, Id};
 use crate::reject::{Code, Reject};
 use crate::reply::{Reply, TaskStarted};
 use crate::shares::{self, Pool};
-use crate::tables::{TASK_SPECS, TASKS_OPEN};
+use crate::tables::{TASK_HISTORIES, TASK_SPECS, TASKS_OPEN};
 use crate::txn::Txn;
 use crate::{access, check, cluster, limits, models, rights};
 
@@ -18,6 +21,9 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Cancel(command) => cancel(txn, command)?,
         Action::Claim(command) => claim(txn, command),
         Action::Append(command) => {
+            if palyra_fault::planted("memory-write-not-fenced") {
+                memory::write_unfenced(txn, command);
+            }
             let is_next = |it: &Task| it.entries + 1 == command.number;
             if let Some(it) = going_on(txn, command.task_id, command.epoch).filter(is_next) {
                 steps::append(txn, it, command)?;
@@ -72,7 +78,19 @@ fn check_start(txn: &Txn<'_>, command: &Start) -> Result<(), Reject> {
         return Err(check::invalid("the task id", &"it exists already"));
     }
     models::check_model(txn, &command.model)?;
-    steps::check_tools(txn, &command.spec.tools)?;
+    if let Some(history) = &command.history {
+        let size: usize = history.chats.iter().map(String::len).sum();
+        if size > HISTORY_BYTES {
+            return Err(Reject::new(Code::PayloadTooLarge, [&size, &HISTORY_BYTES]));
+        }
+        if task(txn, history.task_id).is_some_and(|earlier| earlier.is_open()) {
+            return Err(Reject::new(Code::TaskNotFinished, [&history.task_id]));
+        }
+    }
+    steps::check_tools(txn, &command.spec.tools)
+}
+
+fn check_room(txn: &Txn<'_>) -> Result<(), Reject> {
     let open = TASKS_OPEN.ids(txn, (), None, limits::TASKS_OPEN).len();
     if open < limits::TASKS_OPEN {
         shares::check(txn, Pool::Tasks, 1)
@@ -83,14 +101,47 @@ fn check_start(txn: &Txn<'_>, command: &Start) -> Result<(), Reject> {
 
 fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
     check_start(txn, command)?;
+    accept(txn, command, None)
+}
+
+/// Starts the task of a schedule's occurrence. Its tools were checked when the schedule was set. A tool that has become
+/// unusable since is refused when the model calls it, so that one lost node does not stop the checks of the others.
+pub(crate) fn start_for(txn: &mut Txn<'_>, command: &Start, occasion: Occasion) -> Result<(), Reject> {
+    models::check_model(txn, &command.model)?;
+    accept(txn, command, Some(occasion)).map(drop)
+}
+
+/// The text of a [`Kind::Continued`] entry. Its digest makes the tape's hash cover the history.
+fn describe(history: &History) -> String {
+    let mut text = format!(
+        "after task {}; earlier tasks in the conversation: {}",
+        history.task_id,
+        history.chats.len()
+    );
+    if history.dropped > 0 {
+        text += &format!("; older tasks dropped for lack of room: {}", history.dropped);
+    }
+    if history.is_shortened {
+        text += "; its messages were shortened for lack of room";
+    }
+    format!(
+        "{text}\nSHA-256 of the messages: {}",
+        Digest::of(history.chats.concat().as_bytes())
+    )
+}
+
+fn accept(txn: &mut Txn<'_>, command: &Start, occasion: Option<Occasion>) -> Result<Reply, Reject> {
+    check_room(txn)?;
     let (who, token) = access::owner::caller(txn)?;
     let mut spec = Spec {
         project: models::project_of(txn, &who, &command.spec.project)?,
+        memory: memory::checked(txn, &command.spec)?,
         ..command.spec.clone()
     };
-    for target in spec.tools.iter_mut().filter_map(|tool| tool.target.as_mut()) {
+    for target in spec.targets() {
         *target.policy_decision() = None;
     }
+    let history = command.history.as_deref();
     let mut it = Task {
         id: command.task_id,
         model: command.model.clone(),
@@ -99,7 +150,9 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         created_at: txn.now,
         deadline_at: txn.now + command.timeout_ms,
         driver: command.driver,
-        bytes: spec.encoded_len() as u64,
+        bytes: (spec.encoded_len() + history.map_or(0, History::encoded_len)) as u64,
+        after: history.map(|history| history.task_id),
+        occasion,
         ..Task::default()
     };
     let totals = count(txn, 1, it.bytes as i64);
@@ -107,14 +160,19 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
     txn.put(&TASK_SPECS, it.id, &spec);
     txn.mark(&TASKS_OPEN, it.id);
     rights::record(txn, rights::Kind::Task, it.id);
-    let tools: Vec<_> = spec.tools.iter().map(|tool| tool.name.as_str()).collect();
-    txn.emit(
-        "task.accepted",
-        it.id,
-        [("model", it.model.clone()), ("tools", tools.join(","))],
-    );
+    let detail = [
+        ("model", it.model.clone()),
+        ("tools", Vec::from_iter(spec.functions()).join(",")),
+        ("after", it.after.map(|id| id.to_string()).unwrap_or_default()),
+        ("schedule", it.occasion.clone().unwrap_or_default().schedule),
+    ];
+    txn.emit("task.accepted", it.id, detail);
     if !command.instructions.is_empty() {
         record(txn, &mut it, Kind::Instructions, &command.instructions);
+    }
+    if let Some(history) = history {
+        txn.put(&TASK_HISTORIES, it.id, history);
+        record(txn, &mut it, Kind::Continued, &describe(history));
     }
     record(txn, &mut it, Kind::Prompt, &command.prompt);
     Ok(Reply::TaskStarted(TaskStarted { task_id: it.id }))
@@ -150,6 +208,14 @@ pub(crate) fn fail(txn: &mut Txn<'_>, id: Id, cause: &str) -> Option<String> {
     let it = open(txn, id).ok()?;
     let model = it.model.clone();
     end(txn, it, Kind::Failed, cause);
+    Some(model)
+}
+
+/// Cancels a task of a schedule, and returns its model's name; `None` if `id` is not an open task.
+pub(crate) fn stop_for(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
+    let it = task(txn, id).filter(Task::is_open)?;
+    let model = it.model.clone();
+    end(txn, it, Kind::Cancelled, reason);
     Some(model)
 }
 

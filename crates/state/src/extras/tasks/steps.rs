@@ -63,14 +63,16 @@ pub(super) fn check_tools(txn: &Txn<'_>, tools: &[Tool]) -> Result<(), Reject> {
 /// Records a step. Rejected work becomes a tool result for the model; only a stale policy decision is an error.
 pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Result<(), Reject> {
     let (kind, earlier) = (command.kind(), it.work.take());
+    let spec = spec(txn, it.id);
+    if let Some(told) = super::memory::step(txn, &it, &spec, command) {
+        record_step(txn, &mut it, Kind::ToolResult, (&command.tool, None), &told);
+        return Ok(());
+    }
     let Some(Tool {
         name,
         target: Some(target),
         ..
-    }) = spec(txn, it.id)
-        .tools
-        .into_iter()
-        .find(|tool| tool.name == command.tool)
+    }) = spec.tools.into_iter().find(|tool| tool.name == command.tool)
     else {
         record(txn, &mut it, kind, &command.text);
         return Ok(());

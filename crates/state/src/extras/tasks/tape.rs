@@ -3,7 +3,7 @@
 use super::{State, Task, Totals, task};
 use crate::ids::{Digest, Id};
 use crate::read::Read;
-use crate::tables::{TAPES, TASK_SPECS, TASK_TOTALS, TASKS, TASKS_ENDED, TASKS_OPEN};
+use crate::tables::{TAPES, TASK_HISTORIES, TASK_SPECS, TASK_TOTALS, TASKS, TASKS_ENDED, TASKS_OPEN};
 use crate::txn::Txn;
 use crate::{approvals, check, limits};
 
@@ -41,6 +41,10 @@ pub enum Kind {
     Cancelled = 12,
     /// The task timed out. The text is the cause.
     TimedOut = 13,
+    /// The task continues a conversation. The text names the earlier task, and says what was left out.
+    Continued = 14,
+    /// A schedule started the task. The text names the occurrence, and is added to the prompt.
+    Scheduled = 15,
 }
 
 named!(Kind);
@@ -118,10 +122,9 @@ pub(super) fn record_step(
     (tool, work): (&str, Option<Id>),
     text: &str,
 ) {
-    let previous = if it.entries == 0 {
-        it.id.to_string()
-    } else {
-        it.head.to_string()
+    let previous = match it.entries {
+        0 => it.id.to_string(),
+        _ => it.head.to_string(),
     };
     let (work_id, text) = (
         work.map(|id| id.to_string()).unwrap_or_default(),
@@ -167,6 +170,9 @@ pub(super) fn record_step(
                 ("hash", it.head.to_string()),
             ],
         );
+        if let Some(occasion) = &it.occasion {
+            crate::schedules::on_end(txn, &occasion.schedule, it.id, state.as_str());
+        }
     } else {
         txn.emit(
             "task.recorded",
@@ -198,6 +204,9 @@ pub(super) fn forget(txn: &mut Txn<'_>, mut totals: Totals) {
         }
         txn.delete(&TASKS_ENDED, (old.ended_at, old.id));
         txn.delete(&TASK_SPECS, old.id);
+        if old.after.is_some() {
+            txn.delete(&TASK_HISTORIES, old.id);
+        }
         txn.delete(&TASKS, old.id);
         totals = count(txn, -1, -(old.bytes as i64));
         deleted += old.entries;

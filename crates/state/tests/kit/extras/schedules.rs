@@ -43,6 +43,7 @@ pub fn set(world: &mut World, device: &str) -> Set {
         start_within: 30_000,
         pause_after: 2,
         rollout: None,
+        task: None,
         target: Some(Target::Job(commands::submit(
             world,
             "template",

@@ -66,6 +66,8 @@ impl Governed for schedules::Set {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
         if let Some(target) = &mut self.spec.target {
             judge_target(target, view, evaluator, principal);
+        } else if let Some(task) = &mut self.spec.task {
+            task.judge(view, evaluator, principal);
         }
     }
 }
@@ -88,7 +90,7 @@ governed_by_schedule!(schedules::Trigger, schedules::Backfill, schedules::Resume
 
 impl Governed for tasks::Start {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
-        for target in self.spec.tools.iter_mut().filter_map(|tool| tool.target.as_mut()) {
+        for target in self.spec.targets() {
             judge_target(target, view, evaluator, principal.clone());
         }
     }
