@@ -1,8 +1,8 @@
 // Two proxies on loopback: proxies.mjs BALANCER_PORT PLAIN_PORT REPLICA_PORT...
 //
 // The balancer passes each TCP connection to the first replica that accepts it. The plain proxy serves the conformance
-// suite, which takes only a URL: it adds TLS and the token in $TOKEN, and renames the two test tools that Palyra can
-// stand in for.
+// suite, which takes only a URL: it adds TLS and the token in $TOKEN, and replaces the suite's fixed tools with
+// calls of Palyra's.
 import http from "node:http";
 import https from "node:https";
 import net from "node:net";
@@ -10,6 +10,12 @@ import { text } from "node:stream/consumers";
 
 const host = "127.0.0.1";
 const [balancer, plain, ...replicas] = process.argv.slice(2).map(Number);
+const content = [{ type: "image", mimeType: "image/gif", data: btoa("GIF89a") }];
+const standIns = {
+  test_simple_text: { name: "list_nodes" },
+  test_error_handling: { name: "describe_node" },
+  test_image_content: { name: "invoke", arguments: { node: "example-node", capability: "echo", input: { content } } },
+};
 
 function pass(client, [port, ...others]) {
   if (!port) return client.destroy();
@@ -22,9 +28,9 @@ function pass(client, [port, ...others]) {
 }
 
 async function forward(request, response) {
-  const body = (await text(request))
-    .replace('"test_simple_text"', '"list_nodes"')
-    .replace('"test_error_handling"', '"describe_node"');
+  let body = await text(request);
+  const message = JSON.parse(body || "{}");
+  if (message.method === "tools/call") body = JSON.stringify({ ...message, params: standIns[message.params.name] });
   const headers = { ...request.headers, authorization: `Bearer ${process.env.TOKEN}` };
   delete headers["content-length"];
   delete headers.host;

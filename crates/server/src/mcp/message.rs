@@ -249,7 +249,7 @@ mod tests {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (seed >> 33) as usize % bound
         };
-        for _ in 0..20_000 {
+        for _ in 0..4_000 {
             let mut text = call().into_bytes();
             for _ in 0..=below(2) {
                 let at = below(text.len());

@@ -1,5 +1,7 @@
 //! Builds the results of tools: compact JSON of bounded size, with text from machines under `untrusted_data`.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use palyra_control::Error;
 use serde_json::{Value, json};
 
@@ -7,6 +9,11 @@ use serde_json::{Value, json};
 pub(super) const RESULT_MAX: usize = 16 * 1024;
 /// The most bytes of a program's log that a result shows.
 const LOG_MAX: usize = 2 * 1024;
+/// The field of a report whose images become content of their own.
+pub(super) const IMAGES: &str = "images";
+/// The most images of one result, and their types. Model APIs refuse a request that has an image of another type.
+const IMAGES_MAX: usize = 4;
+const IMAGE_TYPES: [&str; 4] = ["image/png", "image/jpeg", "image/gif", "image/webp"];
 const MAY_HAVE_RUN: &str =
     "the call may have taken effect; repeat it if it had a key, and otherwise check with search";
 
@@ -35,7 +42,7 @@ impl From<Error> for Failure {
 
 /// Converts an outcome to the result of `tools/call`.
 pub(super) fn result_of(outcome: Outcome) -> Value {
-    let (value, is_error) = match outcome {
+    let (mut value, is_error) = match outcome {
         Ok(value) => (value, false),
         Err(Failure::Report(value)) => (value, true),
         Err(Failure::Call(error)) => {
@@ -52,9 +59,32 @@ pub(super) fn result_of(outcome: Outcome) -> Value {
             )
         }
     };
-    let mut result = json!({"content": [{"type": "text", "text": value.to_string()}], "isError": is_error});
-    result["structuredContent"] = value;
-    result
+    let images = value.as_object_mut().and_then(|fields| fields.remove(IMAGES));
+    let mut content = vec![json!({"type": "text", "text": value.to_string()})];
+    if let Some(Value::Array(images)) = images {
+        content.extend(images);
+    }
+    json!({"content": content, "isError": is_error, "structuredContent": value})
+}
+
+/// Takes the images out of a result in which a node's MCP server put them, because a model cannot read base64.
+/// Returns the images and the rest of the result, or `None` if it has no image.
+pub(super) fn split_images(result: &[u8]) -> Option<(Vec<Value>, String)> {
+    let mut result: Value = serde_json::from_slice(result).ok()?;
+    let items = result.get_mut("content")?.as_array_mut()?.iter_mut();
+    let found = items.filter(|item| {
+        item["type"] == "image"
+            && IMAGE_TYPES.iter().any(|kind| item["mimeType"] == *kind)
+            && item["data"]
+                .as_str()
+                .is_some_and(|data| STANDARD.decode(data).is_ok())
+    });
+    let images = found.take(IMAGES_MAX).map(|item| {
+        let data = std::mem::replace(&mut item["data"], "(attached)".into());
+        json!({"type": "image", "mimeType": item["mimeType"], "data": data})
+    });
+    let images: Vec<Value> = images.collect();
+    (!images.is_empty()).then(|| (images, result.to_string()))
 }
 
 /// Drops the empty fields of an object, which would only fill a model's context. `result` stays, even if it is empty.

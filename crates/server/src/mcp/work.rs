@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::catalog::Arguments;
-use super::output::{Failure, Outcome, RESULT_MAX, Reported, compact};
+use super::output::{Failure, IMAGES, Outcome, RESULT_MAX, Reported, compact, split_images};
 use super::{Exchange, left_ms, runs};
 
 pub(super) const CALL_WAIT: &str = "it has not finished; call wait with this id";
@@ -42,8 +42,10 @@ async fn job_report(exchange: &Exchange, job: DispatchInfo, offset: usize) -> Ou
     if job.state == "session_lost" {
         report["next"] = "the job may have run; check the node before you repeat it".into();
     }
+    let (images, rest) = split_images(&job.result).unzip();
+    report[IMAGES] = json!(images.filter(|_| offset == 0));
     let reported = Reported {
-        result: &job.result,
+        result: rest.as_ref().map_or(&job.result[..], String::as_bytes),
         error_code: &job.error_code,
         error_message: &job.error_message,
         log: &job.log_tail,
