@@ -26,6 +26,7 @@ mod kek;
 mod key_store;
 mod listener;
 mod logging;
+mod mcp;
 mod metered;
 mod nodeplane;
 mod observe;

@@ -20,7 +20,7 @@ pub use extras::*;
 pub use machine::actor::Actor;
 pub use machine::apply::{Applied, Position, apply};
 pub use machine::command::{Command, Envelope, Undecodable, decode};
-pub use machine::dedup::{Answer, Requester, Seen};
+pub use machine::dedup::{Answer, Requester, Seen, accepted_keys};
 pub use machine::meta::{Meta, clock, meta, state_hash};
 pub use machine::read::{MemRead, Read, Visit, Writes};
 pub use machine::reject::{Class, Code, Reject, duration};

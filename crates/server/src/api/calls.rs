@@ -138,6 +138,7 @@ mod tests {
             "says what a credential's file holds",
         ),
         ("palyra.node.v1.FleetService.GetNodes", "a stream both ways"),
+        ("palyra.mcp.v1.McpService.CallMcp", "has the path /mcp"),
         (
             "palyra.model.v1.ModelService.CallModel",
             "has the paths of the OpenAI API",

@@ -13,6 +13,7 @@ mod console;
 mod guesses;
 mod json;
 mod login;
+mod mcp;
 mod models;
 mod oidc;
 mod openapi;
@@ -80,6 +81,7 @@ fn router(
             get(async move |asked: HeaderMap| document.answer(&asked)),
         )
         .route_service(login::POLL, login::service(control.clone()))
+        .route(mcp::PATH, post(mcp::answer))
         .route(stream::PATH, get(stream::upgrade))
         .route(browser::SIGN_IN, post(browser::sign_in))
         .route(browser::SIGN_OUT, post(browser::sign_out));
