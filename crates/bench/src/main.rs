@@ -19,6 +19,7 @@ mod netns;
 mod pairing;
 mod presence;
 mod read;
+mod recall;
 mod report;
 mod revoke;
 mod rollout;
@@ -115,6 +116,8 @@ enum Command {
     Growth(growth::Args),
     /// Measure latency and memory for the first page of a filtered, sorted list in a large fleet
     Lists(lists::Args),
+    /// Measure latency and memory of a recall among many memory items, by words and with vectors
+    Recall(recall::Args),
     /// Measure snapshot transfer to a lagging replica, and its effect on concurrent writes
     Snapshot(snapshot::Args),
     /// Run full write load for a long time, with frequent snapshots, a slow follower and a crashing follower
@@ -186,6 +189,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Pair(args) => Box::pin(pairing::run(args, keep)).await,
         Command::Growth(args) => Box::pin(growth::run(args, keep)).await,
         Command::Lists(args) => Box::pin(lists::run(args, keep)).await,
+        Command::Recall(args) => Box::pin(recall::run(args, keep)).await,
         Command::Snapshot(args) => Box::pin(snapshot::run(args, keep)).await,
         Command::Soak(args) => Box::pin(soak::run(args, keep)).await,
         Command::Targets(args) => Box::pin(targets::run(args, keep)).await,

@@ -59,6 +59,13 @@ fn stream_benchmark_measures_both_paths() {
     assert!(figures.len() == 3 && figures.iter().all(is_measured), "{report}");
 }
 
+#[test]
+#[ignore = "restarts a cluster: ./tests/run --full"]
+fn recall_benchmark_measures_both_methods() {
+    let report = measured("recall --items 100 --rounds 5");
+    assert_eq!(report["recall"][1]["method"], "hybrid", "{report}");
+}
+
 /// Runs a workload and returns its report. A missed target is allowed, because the machine may be busy.
 fn measured(arguments: &str) -> Value {
     bench(arguments, &[0, 14])
