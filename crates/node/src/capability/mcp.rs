@@ -6,7 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 
 use super::{Action, Capability, Effect, Entry, Program, find_folder, find_program, parse_duration};
 
@@ -19,19 +20,20 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_START_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The default of `grace`. It is longer than a program's, because restarting a server discards its state.
 const GRACE: &str = "5s";
+const ONE_PROGRAM: &str = "`command` is one program, and its arguments belong in `args`";
 
 /// An `[[mcp]]` entry as written.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ServerEntry {
     name: String,
-    #[serde(alias = "program")]
+    #[serde(alias = "program", deserialize_with = "one_program")]
     command: PathBuf,
     #[serde(default)]
     args: Vec<String>,
     #[serde(default)]
     tools: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "variable_names")]
     env: Vec<String>,
     working_dir: Option<PathBuf>,
     effect: Option<Effect>,
@@ -45,6 +47,17 @@ pub(super) struct ServerEntry {
     attempts: Option<u32>,
     backoff: Option<String>,
     retry_on: Option<Vec<String>>,
+}
+
+/// Other MCP clients take a list here, so the error explains the difference.
+fn one_program<'de, D: Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
+    PathBuf::deserialize(from).map_err(|_| D::Error::custom(ONE_PROGRAM))
+}
+
+/// Other MCP clients take a table of values here, so the error explains the difference.
+fn variable_names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    let hint = "`env` lists names, such as [\"PATH\"]; set their values in the agent's environment";
+    Vec::deserialize(from).map_err(|_| D::Error::custom(hint))
 }
 
 /// The keys that only an `[[mcp]]` entry has.
@@ -98,8 +111,16 @@ impl McpServer {
     /// Looks up the command and the working directory. The error says why the server cannot be started.
     pub(crate) fn program(&self) -> Result<Program, String> {
         let working_dir = self.command.working_dir.as_ref();
+        let has_spaces = self.command.path.to_string_lossy().contains(' ');
+        let path = find_program(&self.command.path, &self.directory);
         let program = Program {
-            path: find_program(&self.command.path, &self.directory)?,
+            path: path.map_err(|why| {
+                if has_spaces {
+                    format!("{why}; {ONE_PROGRAM}")
+                } else {
+                    why
+                }
+            })?,
             working_dir: working_dir
                 .map(|dir| find_folder(dir, &self.directory))
                 .transpose()?,

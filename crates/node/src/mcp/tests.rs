@@ -64,6 +64,11 @@ fn entry_defaults_to_once_and_no_tools_and_may_name_a_missing_command() {
     for (keys, cause) in [
         ("name = \"a.b\"", "no dot"),
         ("name = \"Files\"", "a-z"),
+        ("name = \"s\"\nenv = { KEY = \"value\" }", "lists names"),
+        (
+            "name = \"s\"\n[[mcp]]\ncommand = [\"npx\", \"x\"]",
+            "belong in `args`",
+        ),
         ("name = \"s\"\ntools = [\"\"]", "empty"),
         ("name = \"s\"\nreboots = true", "reboots"),
         ("name = \"s\"\nattempts = 2", "never retried"),
