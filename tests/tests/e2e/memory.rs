@@ -64,7 +64,7 @@ pub(crate) fn guide_works_and_scopes_are_isolated() {
         ("ls --scope operator:ann", 3, "E2302"),
         ("recall quince --project lab --context bob", 3, "E2302"),
         (&format!("show {own}"), 8, "E2300"),
-        (&format!("show {} --context bob", &own[20..]), 8, "memory item"),
+        (&format!("show {} --context bob", &own[20..]), 8, "E2300"),
         (&format!("rm {own} --context bob"), 8, "E2300"),
         ("ls --scope team:x", 2, "E2301"),
         ("rm --all --scope '' --yes", 2, "the scope is empty"),

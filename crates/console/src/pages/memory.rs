@@ -28,8 +28,8 @@ static MEMORY: List = List {
         ("Actions", ""),
     ],
     boxes: &[
-        ("query", "Recall: a question or some words"),
-        ("scope", "Scope: project:NAME, or empty for yours"),
+        ("query", "Recall by a question"),
+        ("scope", "Scope: project:NAME"),
     ],
     sort: "",
     has_states: false,

@@ -76,7 +76,11 @@ fn item_id(view: &dyn Read, caller: &Caller, typed: &str) -> Result<Id, Error> {
         .into_iter()
         .filter(|scope| !typed.is_empty() && memory::allows(view, &actor, &scope.name, Access::Read))
         .flat_map(|scope| memory::ids(view, &scope, None, usize::MAX));
-    selector::one("memory item", typed, found.filter(matches).collect())
+    let found: Vec<Id> = found.filter(matches).collect();
+    if found.is_empty() {
+        return Err(Reject::new(Code::NoSuchMemory, [&typed]).into());
+    }
+    selector::one("memory item", typed, found)
 }
 
 pub(crate) async fn remember(
