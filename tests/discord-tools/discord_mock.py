@@ -294,7 +294,7 @@ class Discord:
         self.transport.abort()
         await asyncio.sleep(0)
 
-    async def interact(self, user, channel, data, is_expired=False, **changes):
+    async def interact(self, user, channel, data, /, is_expired=False, **changes):
         """Sends a command or a click, and returns a record that fills with the bot's response."""
         id = self.new_id()
         it = {"id": id, "channel": channel, "response": None, "content": "", "is_expired": is_expired}

@@ -79,7 +79,7 @@ class Test:
         config = re.sub(r"endpoints = .*", f"endpoints = {json.dumps(sys.argv[1].split(','))}", guide("toml", 0))
         self.guide = f'api = "https://{discord.address}/api/v10"\n{config}'
         users = f'[users]\n{BEN} = "ben.token"\n{CARL} = "carl.token"\n{VERA} = "vera.token"'
-        self.config = self.guide.replace("[users]", users) + (
+        self.config = self.guide.replace("[users]", users).replace("[tasks]", "[tasks]\nmemory = true") + (
             f'buttons = true\n[[approvals]]\nchannel = {LINKS}\nread_as = {VERA}\nsubjects = ["Grant"]\n'
         )
 
@@ -189,7 +189,7 @@ class Test:
         numbers = [int(n) for block in re.findall(r"```\n(.*?)```", answer, re.DOTALL) for n in block.split()]
         assert len(numbers) > 1000 and numbers == list(range(1, len(numbers) + 1))
         found = json.loads(await run("palyra", "task", "get", second, "-o", "json"))
-        assert (found["owner"], found["after"]) == ("ben", first), found
+        assert (found["owner"], found["after"]) == ("ben", first) and "recall" in found["tools"], found
 
     async def four_eyes_hold_and_the_answer_outlasts_the_interaction(self):
         discord = self.discord
@@ -231,6 +231,7 @@ class Test:
     async def cancel_stops_the_task(self):
         _, thread, task = await self.begin(ANNA, GENERAL, '/call csv-sum {"column": 3}')
         await self.shown(BUTTONS, '"column":3.*Pending')
+        await self.reply(await self.discord.task(ANNA, thread, "too early"), "did not work")
         status = await self.shown(thread, "^Task")
         await self.reply(await self.discord.click(VERA, status, buttons(status)["Cancel"]), "did not work")
         await self.reply(await self.discord.click(ANNA, status, buttons(status)["Cancel"]), "^Cancelled")
@@ -265,6 +266,13 @@ class Test:
         _, thread, task = await self.begin(ANNA, GENERAL, "limited")
         await self.finish(thread, task)
         assert not self.discord.scripts and len(self.discord.in_channel(thread)) == 2
+
+        async def block(_):
+            return web.json_response({"code": 200000, "message": "blocked"}, status=400)
+
+        self.discord.script("create_message", "**Answer**", block)
+        _, thread, task = await self.begin(ANNA, GENERAL, "blocked")
+        assert "Discord refused this text" in await self.finish(thread, task)
 
     async def gateway_resumes(self):
         discord, before = self.discord, len(await tasks())
@@ -315,7 +323,7 @@ class Test:
         await until("the crash", lambda: self.bridge.returncode is not None)
         missed = await grant({"n": 2})
         for id in (posted, missed):
-            await run("palyra", "approval", "decide", id, "--deny")
+            await run("palyra", "approval", "decide", id, "--deny", "--reason", "no")
         await restart()
         for channel in (BUTTONS, LINKS):
             await self.shown(channel, f"{missed}.*Denied")
@@ -327,6 +335,9 @@ class Test:
         assert discord.logins == 1
 
     async def work_continues_at_another_replica(self):
+        await self.kill()
+        Path("discord.toml").write_text(self.config.replace("[tasks]", "[tasks]\nnetwork = true"))
+        await self.start()
         # The bridge defers before it calls the cluster.
         for name in ("r1", "r2", "r3"):
             signal_replica(name, signal.SIGSTOP)
@@ -335,11 +346,14 @@ class Test:
         for name in ("r1", "r2", "r3"):
             signal_replica(name, signal.SIGCONT)
         thread = (await self.reply(interaction, r"Started in <#(\d+)>"))[1]
-        message = await self.shown(BUTTONS, '"column":4.*Pending')
+        message = await self.shown(BUTTONS, 'network: yes.*"column":4.*Pending')
         # A new bridge uses the first address.
         await self.kill()
         await self.start()
+        moves = len(self.logged("following approvals at"))
+        await self.shown(BUTTONS, await grant({"n": 5}))
         signal_replica("r1", signal.SIGKILL)
+        await until("the move to another replica", lambda: len(self.logged("following approvals at")) > moves)
         await self.reply(await self.discord.click(BEN, message, buttons(message)["Deny"]), "^Denied")
         await self.shown(BUTTONS, r'"column":4.*\*\*Denied')
         await self.shown(thread, r"^\*\*Answer")
@@ -378,12 +392,13 @@ class Test:
         assert await self.bridge.wait() == 0 and discord.logins == logins
 
     async def no_message_mentions_or_leaks(self):
+        assert all(it["flags"] & 4 for it in self.discord.messages.values())
         for body in self.discord.sent:
             # Discord's rule for code blocks: the first three backticks after the opening ones close it.
             outside = re.sub(r"```.+?```", "", body["content"], flags=re.DOTALL)
             assert not re.search("EVIL|evil|@everyone|```", outside), body
             assert not re.search("[\u202e\u200b\x1b]", body["content"]), body
-            assert body["allowed_mentions"] == {"parse": []} and (body["flags"] is None or body["flags"] & 4), body
+            assert body["allowed_mentions"] == {"parse": []}, body
         written = json.dumps(self.discord.sent) + Path("logs/bridge.err").read_text()
         for secret in (TOKEN, *(Path(f"{name}.token").read_text().strip() for name in ("anna", "ben", "carl"))):
             assert secret not in written + Path("state/state.json").read_text()

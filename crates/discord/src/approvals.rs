@@ -303,10 +303,14 @@ impl Board<'_> {
                     .call("PATCH", &format!("/channels/{channel}/messages/{message}"), &body)
                     .await
                 {
-                    // A message that somebody deleted stays deleted.
-                    Err(failure) if failure.status != 404 => return Err(self.refused(&failure)),
-                    _ => message,
+                    // A message that somebody deleted stays deleted, and a blocked text must not stop the channel.
+                    Err(failure) if matches!(failure.status, 400 | 404) => {
+                        crate::log(&format!("cannot update the approval {id}: {failure}"));
+                    }
+                    Err(failure) => return Err(self.refused(&failure)),
+                    Ok(_) => {}
                 }
+                message
             }
             None if !self.settings.subjects.contains(&found.subject) => return Ok(()),
             None => {

@@ -230,7 +230,10 @@ impl Request {
             bridge.application, self.token
         );
         let (mut body, mut backoff) = (message(content, &[]), Backoff::default());
-        body["flags"] = Value::Null;
+        // An edit must leave the reply's flags alone, since one of them makes it private.
+        if let Some(fields) = body.as_object_mut() {
+            fields.remove("flags");
+        }
         while !self.is_expired() {
             match bridge.rest.once("PATCH", &path, &body).await {
                 Err(failure) if failure.is_temporary() => backoff.wait(&failure.to_string()).await,

@@ -74,15 +74,36 @@ impl Bridge {
         self.people.client(&self.config, user)
     }
 
-    /// Posts a message once, and returns its id. The caller must record that id before its next `await`.
-    ///
+    /// Posts a message once, and returns its id. The caller must record that id before its next `await`. The first line
+    /// must identify the message, and contain no untrusted text.
+    async fn post(&self, channel: &str, nonce: &str, mut body: Value) -> Answer<String> {
+        let path = format!("/channels/{channel}/messages");
+        let mut posted = self.post_unless_there(&path, nonce, body.clone()).await;
+        if let Some(failure) = posted.as_ref().err().filter(|it| it.status == 400) {
+            // One text that Discord's filters block must not stop the messages after it.
+            log(&format!("posting without the text in {channel}: {failure}"));
+            let content = format!(
+                "{}\nDiscord refused this text. Use Palyra's console.",
+                heading(&body)
+            );
+            body = rest::message(&content, &[]);
+            posted = self.post_unless_there(&path, nonce, body.clone()).await;
+        }
+        // An earlier attempt may have posted older content.
+        if let Some(old) = posted.as_ref().ok().filter(|it| it["content"] != body["content"]) {
+            let path = format!("{path}/{}", string(&old["id"]));
+            let _ = self.rest.call("PATCH", &path, &body).await;
+        }
+        self.store.state().sending.remove(nonce);
+        posted.map(|message| string(&message["id"]).to_owned())
+    }
+
     /// Discord drops a repeated nonce for only a few minutes. So after an attempt with an unknown outcome, the bridge
     /// first looks in the channel for its own message with the same first line.
-    async fn post(&self, channel: &str, nonce: &str, mut body: Value) -> Answer<String> {
+    async fn post_unless_there(&self, path: &str, nonce: &str, mut body: Value) -> Answer {
         (body["nonce"], body["enforce_nonce"]) = (nonce.into(), true.into());
-        let (path, mut backoff) = (format!("/channels/{channel}/messages"), Backoff::default());
-        let heading = string(&body["content"]).lines().next();
-        let posted = loop {
+        let mut backoff = Backoff::default();
+        loop {
             let first_attempt = self.store.state().sending.get(nonce).copied();
             if let Some(at) = first_attempt {
                 // The margin covers a difference between the clocks.
@@ -93,25 +114,26 @@ impl Bridge {
                     .call("GET", &query, &Value::Null)
                     .await
                     .unwrap_or_default();
-                let is_it = |it: &&Value| {
-                    it["author"]["id"] == self.bot.as_str()
-                        && string(&it["content"]).lines().next() == heading
-                };
-                if let Some(found) = items(&recent).iter().find(is_it) {
-                    break Ok(found.clone());
+                let mut own = items(&recent)
+                    .iter()
+                    .filter(|it| it["author"]["id"] == self.bot.as_str());
+                if let Some(found) = own.find(|it| heading(it) == heading(&body)) {
+                    return Ok(found.clone());
                 }
             } else {
                 self.store.state().sending.insert(nonce.to_owned(), wall_ms());
                 self.store.save().await;
             }
-            match self.rest.once("POST", &path, &body).await {
+            match self.rest.once("POST", path, &body).await {
                 Err(failure) if failure.is_temporary() => backoff.wait(&failure.to_string()).await,
-                answer => break answer,
+                answer => return answer,
             }
-        };
-        self.store.state().sending.remove(nonce);
-        posted.map(|message| string(&message["id"]).to_owned())
+        }
     }
+}
+
+fn heading(message: &Value) -> &str {
+    string(&message["content"]).lines().next().unwrap_or_default()
 }
 
 /// Waits between attempts: a second at first, and at most about a minute.
