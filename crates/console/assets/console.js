@@ -266,6 +266,8 @@ if (byId("sign-in")) {
   // Submitting to a lost replica would show the browser's error page and lose the typed input.
   byId("form")?.addEventListener("submit", (event) => isLost() && event.preventDefault());
   document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+  // After a decision on a task's page, return to the end of its tape.
+  if (/done=(allow|deny)/.test(location.search)) document.querySelector("#s-tape li:last-child")?.scrollIntoView({ block: "center" });
   followVisibility();
   setInterval(watch, 250);
 }

@@ -86,7 +86,11 @@ impl History {
         Some(History {
             budget: budget.name.clone(),
             unit: format!("{noun}s per {}", budget.per),
-            top: grouped(top) + if drawn == Some(top) { " (limit)" } else { "" },
+            top: match limit {
+                Some(limit) if limit == top => format!("{} (limit)", grouped(top)),
+                Some(limit) => format!("{} (the limit is {})", grouped(top), grouped(limit)),
+                None => grouped(top),
+            },
             limit: drawn.map(|limit| HEIGHT - scaled(limit, top)),
             description: format!("{} in {span}, peak {}", count(total, noun), grouped(peak)),
             width: 10 * slots,

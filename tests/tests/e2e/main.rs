@@ -103,6 +103,7 @@ const TESTS: &[Test] = tests! {
     own routines::nightly_routine_recalls_its_findings_after_the_leader_is_killed;
     own routines::follow_up_has_the_conversation_and_acts_as_its_caller;
     own routines::model_uses_memory_within_its_scope;
+    own routines::tape_with_memory_is_only_for_those_who_may_read_the_scope;
     own routines::routine_reads_back_and_reports_what_blocks_it;
     own tasks::task_survives_loss_of_its_driver_and_its_tape_verifies;
     own tasks::lost_model_call_is_repeated_and_task_can_be_cancelled;
@@ -234,6 +235,7 @@ const CONSOLE: &[Test] = tests! {
     own console::pages::axe_finds_no_violations_in_either_theme;
     own console::pages::large_fleet_page_stays_within_size_budget;
     own console::models::task_is_started_followed_approved_and_continued;
+    own console::models::task_form_finds_a_node_among_a_thousand;
     own console::models::providers_budgets_and_projects_are_managed;
     own console::rollouts::rollout_is_started_followed_and_controlled;
     own console::faults::page_survives_replica_loss_and_reports_outage;

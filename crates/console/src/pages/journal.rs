@@ -95,6 +95,7 @@ pub(super) async fn matching(
         let line = vec![
             link(format!("journal/{}", place(entry.cursor)), &words),
             subject(&found, entry).when(entry.subject != about),
+            tasks::of_row(&found.rows, entry),
             quiet("by").when(by_person),
             who(&found, entry).when(by_person),
             because(detail("reason")),
@@ -117,7 +118,7 @@ fn entry_row(found: &ListRowsResponse, entry: &Entry) -> Row {
         [time(entry.at_ms)],
         [who(found, entry)],
         [link(format!("journal/{at}"), &entry.action)],
-        [subject(found, entry)],
+        [subject(found, entry), tasks::of_row(&found.rows, entry)],
         [text(entry.detail.get("reason").map_or("", String::as_str)), quiet(details)],
     ]
 }

@@ -118,8 +118,10 @@ async fn newest(visit: &Visit<'_>, view: &Params) -> Result<(Vec<Row>, Option<Pa
 }
 
 fn task_row(task: &TaskInfo) -> Row {
+    let continues = !task.after.is_empty() && !task.title.is_empty();
+    let title = format!("{}{}", if continues { "↳ " } else { "" }, task.title);
     row![task.id;
-        [quiet("↳").when(!task.after.is_empty()), item("tasks", &task.id, &excerpt(&task.title, 80))],
+        [item("tasks", &task.id, &excerpt(&title, 80))],
         status(task),
         [text(&task.model)],
         [text(&task.owner)],
@@ -141,9 +143,9 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str, view: &Params) -> Result<Pa
     let task = found.task.unwrap_or_default();
     let is_open = task.ended_at_ms == 0;
     let mut sections = Vec::new();
-    if visit.role < visit.calls.role_for("TaskService/ReadTape") {
+    if task.tape_hidden {
         let line = vec![text(
-            "Only operators and admins can read a task's prompt and answers.",
+            "Only operators and admins can read a tape. If the task uses memory, they also need access to its scope.",
         )];
         sections.push(Section::note("Tape", "idle", line));
         sections.push(journal::latest(visit, "Journal", &task.id).await?);
@@ -263,10 +265,28 @@ pub(super) async fn of_approvals(visit: &Visit<'_>, approvals: &[ApprovalInfo]) 
             owners.insert(id, found.ok().and_then(|found| found.task).map(|task| task.owner));
         }
         if owners[id].as_deref() == Some(approval.requested_by.trim_start_matches("operator/")) {
-            links.insert(approval.id.clone(), link(format!("tasks/{id}"), "Show task"));
+            links.insert(
+                approval.id.clone(),
+                link(format!("tasks/{id}#s-approval-needed"), "Show task"),
+            );
         }
     }
     links
+}
+
+/// Links a journal row about another record to its task. The row names the task, or one of `rows` records that the
+/// task started this job, run or approval.
+pub(super) fn of_row(rows: &[Entry], entry: &Entry) -> Span {
+    let started =
+        |row: &&Entry| row.action == "task.recorded" && row.detail.get("work") == Some(&entry.subject);
+    let task = entry
+        .detail
+        .get("task")
+        .or_else(|| rows.iter().find(started).map(|row| &row.subject));
+    task.filter(|id| Id::parse(id).is_some())
+        .map_or(Span::Nothing, |id| {
+            link(format!("tasks/{id}"), &format!("in task {}", short(id)))
+        })
 }
 
 /// Describes a journal row of a task or a model call in words, with its colour class.
@@ -280,6 +300,8 @@ pub(super) fn event(entry: &Entry) -> Option<(&'static str, String)> {
         ("task.recorded", kind) => {
             let words = match kind {
                 "instructions" | "prompt" => format!("task received its {kind}"),
+                "continued" => "task continues a conversation".to_owned(),
+                "scheduled" => "task was started by its schedule".to_owned(),
                 "claimed" => "task was taken up by a replica".to_owned(),
                 "model_call" => "task asked the model".to_owned(),
                 "model_answer" => "task received the model's answer".to_owned(),

@@ -87,7 +87,7 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     desk.inspect("task-waiting");
 
     desk.go("approvals", "Pairing");
-    browser.click(&format!("#s-waiting [href$='tasks/{id}']"));
+    browser.click(&format!("#s-waiting [href*='tasks/{id}']"));
     desk.palyra("approval policy set --four-eyes on");
     browser.sees(".decision form", "another operator must decide");
     browser
@@ -133,6 +133,8 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     browser.sees("#s-recent-changes", "task cancelled");
     browser.click("#s-recent-changes [href*='/tasks/']");
     browser.sees("h1", "/slow");
+    desk.open(1, "journal");
+    browser.until("/approval.opened\\t.*in task/.test(document.body.innerText)");
 
     desk.sign_in(1, "viewer");
     for page in ["tasks".to_owned(), format!("tasks/{id}")] {
@@ -142,6 +144,31 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
         assert_eq!(browser.run(controls), 0);
     }
     desk.inspect("task-viewer");
+}
+
+pub(crate) fn task_form_finds_a_node_among_a_thousand() {
+    let Some(mut desk) = console(false) else { return };
+    desk.pair("node", "zinc-mill", &["--label", "site=zlin"]).stop();
+    desk.palyra("provider set trial --url test --model echo");
+    desk.cluster.terminate(1);
+    let filled = std::process::Command::new(palyra_tests::cluster::binary("palyra-populate"))
+        .args([&desk.cluster.folder(1), "1000"])
+        .output()
+        .unwrap();
+    assert!(filled.status.success(), "{filled:?}");
+    desk.cluster.start_replica(1);
+    desk.hands.until(&["node", "ls", "--count"], |_| true);
+    desk.open(1, "do/start-task");
+    assert!(
+        !desk
+            .browser
+            .sees("#f-capability", "Showing 12 of")
+            .contains("zinc-mill")
+    );
+    desk.browser.fill("search", "site=zlin\n");
+    desk.browser.click("[aria-label^=zinc-mill] [value$=':echo']");
+    desk.send(&[("prompt", "hello")]);
+    desk.browser.sees("#s-task", "zinc-mill_echo");
 }
 
 fn edit_provider(desk: &Console) {
@@ -173,12 +200,7 @@ fn edit_provider(desk: &Console) {
     desk.browser.sees("#s-done", "Edit provider");
     wanted["priority"] = json!(4);
     assert_eq!(far(), wanted);
-    assert!(
-        !desk
-            .browser
-            .sees("#s-models", "<i id")
-            .contains("canary")
-    );
+    assert!(!desk.browser.sees("#s-models", "<i id").contains("canary"));
 }
 
 /// Without JavaScript. A second pass with it lets axe-core check the pages.

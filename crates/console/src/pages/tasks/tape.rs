@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use palyra_proto::task::v1::{TapeEntry, TaskInfo};
 use serde_json::Value;
 
-use crate::view::{Line, Span, item, link, quiet, state, strong, text, time};
+use crate::view::{Line, Span, link, quiet, state, strong, text, time};
 use crate::words::{excerpt, json, spaced, visible};
 
 /// The first words of a result whose job or run did not succeed. A program's own result is JSON, so it cannot imitate
@@ -40,6 +40,14 @@ fn message(key: &str, class: &'static str, heading: Line, text: &str) -> Turn {
         heading,
         text: visible(text.trim()),
         ..Turn::default()
+    }
+}
+
+/// Background to the conversation, of which only the start is shown until the user opens it.
+fn fold(key: &str, title: &str, whole: &str) -> Turn {
+    Turn {
+        folded: vec![("", visible(whole))],
+        ..message(key, "call", vec![text(title), quiet(excerpt(whole, 80))], "")
     }
 }
 
@@ -107,15 +115,9 @@ pub(super) fn turns(task: &TaskInfo, entries: &[TapeEntry]) -> Vec<Turn> {
     for entry in entries {
         let (key, at) = (format!("t{}", entry.number), time(entry.at_ms));
         match entry.kind.as_str() {
-            "instructions" => turns.push(Turn {
-                folded: vec![("System message", visible(&entry.text))],
-                ..message(
-                    &key,
-                    "call",
-                    vec![text("Instructions"), quiet(excerpt(&entry.text, 80))],
-                    "",
-                )
-            }),
+            "instructions" => turns.push(fold(&key, "Instructions", &entry.text)),
+            "continued" => turns.push(fold(&key, "Continues", &entry.text)),
+            "scheduled" => turns.push(fold(&key, "Scheduled", &entry.text)),
             "prompt" => turns.push(message(
                 &key,
                 "prompt",
@@ -168,7 +170,7 @@ pub(super) fn turns(task: &TaskInfo, entries: &[TapeEntry]) -> Vec<Turn> {
 /// Two turns for an earlier task of the conversation: the start of its prompt, and the start of its last entry.
 pub(super) fn summary(task: &TaskInfo, last: Option<&TapeEntry>) -> [Turn; 2] {
     const SHOWN: usize = 600;
-    let page = item("tasks", &task.id, "Show task");
+    let page = link(format!("tasks/{}", task.id), "Show task");
     let asked = vec![strong(&task.owner), time(task.created_at_ms), page];
     let ended = quiet(spaced(&task.state)).when(task.state != "succeeded");
     let whole = last.map_or("", |entry| entry.text.as_str());
