@@ -31,9 +31,9 @@ pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
 
 /// The warnings of these features for the cluster status, each as `CODE: problem; next step`.
 pub fn feature_warnings(r: &dyn Read) -> impl Iterator<Item = String> + use<> {
-    let problem = memory::totals(r).problem;
+    let (code, problem) = ("E2320", memory::totals(r).problem);
     (!problem.is_empty())
-        .then(|| format!("E2320: memory {problem}"))
+        .then(|| format!("{code}: memory {problem}"))
         .into_iter()
 }
 
