@@ -81,9 +81,11 @@ pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
 }
 
 /// Returns the start of the task step (tape entry) that this row refers to. Viewers may not read it.
+/// The tape of a task that uses memory is left out, because its items are only for their scope.
 pub(crate) fn taped(state: &dyn Read, row: &Row) -> String {
     if row.action.starts_with("task.")
         && let (Some(id), Ok(number @ 1..)) = (Id::parse(&row.subject), row.detail("entry").parse::<u32>())
+        && tasks::task(state, id).is_some_and(|task| task.scopes.is_empty())
         && let Some(entry) = tasks::tape(state, id, number - 1, 1).pop()
     {
         return plain(&beginning(entry.text.as_bytes()));

@@ -108,7 +108,7 @@ pub(crate) fn follow_up_has_the_conversation_and_acts_as_its_caller() {
     lab.sh(from_guide("tasks", "## Continue a conversation"))
         .exits(0, "You said: The door code is 4711");
     let start = "task start --model echo --capability web-1:echo --max-turns 7 --no-wait -o name";
-    let first = lab.ok(format!("{start} --instructions terse --memory '/slow 100000'"));
+    let first = lab.ok(format!("{start} --instructions terse '/slow 100000'"));
     lab.run(format!("task start hi --after {first}"))
         .exits(7, "E2330");
     lab.ok(format!("task cancel {first}"));
@@ -116,19 +116,14 @@ pub(crate) fn follow_up_has_the_conversation_and_acts_as_its_caller() {
     lab.ok("operator add bob --role operator --out bob.json");
     lab.ok("context add bob --credential bob.json");
     let short = first[..25].to_lowercase();
-    let calls = "/call web-1_echo {}\n/call remember {\"text\": \"mine\"}";
+    let calls = "/call web-1_echo {}";
     let second = lab.ok(format!(
         "task start '{calls}' --after {short} --context bob --no-wait -o name"
     ));
     assert_eq!(text(&tape(&lab, &second), "kind", "instructions"), "terse");
     let got = lab.json(format!("task get {second}"));
-    let settings = json!([
-        got["owner"],
-        got["after"],
-        got["max_turns"],
-        got["memory"]["scope"]
-    ]);
-    assert_eq!(settings, json!(["bob", first, 7, "operator:bob"]));
+    let settings = json!([got["owner"], got["after"], got["max_turns"]]);
+    assert_eq!(settings, json!(["bob", first, 7]));
     let third = lab.run(format!("task start /history --after {second}"));
     third.exits(0, "You said: /slow 100000");
     third.exits(0, "/call web-1_echo");
@@ -143,6 +138,36 @@ pub(crate) fn follow_up_has_the_conversation_and_acts_as_its_caller() {
     lab.set_access_policy("forbid");
     lab.run(format!("task start hi --after {second}"))
         .exits(3, "E0220");
+}
+
+pub(crate) fn tape_with_memory_is_only_for_those_who_may_read_the_scope() {
+    let lab = lab_with_model(1);
+    lab.ok("operator add bob --role admin --out bob.json");
+    lab.ok("context add bob --credential bob.json");
+    let start = |rest: &str| {
+        let id = lab.ok(format!("task start --model echo --no-wait -o name {rest}"));
+        tape(&lab, &id);
+        id
+    };
+    let private = start(r#"'/call remember {"text": "quokka"}' --memory"#);
+    let plain = start("wombat");
+    lab.ok("project set team --member admin --member bob");
+    let shared = start("numbat --memory=project:team");
+    // This task has another scope, but repeats the conversation of the private one.
+    let continued = start(&format!("/history --after {private} --memory=project:team"));
+    for id in [&private, &continued] {
+        lab.run(format!("task tape {id} --context bob")).exits(3, "E2331");
+        lab.run(format!("task start /history --after {id} --memory --context bob"))
+            .exits(3, "E2331");
+        assert_eq!(lab.field(format!("task get {id} --context bob"), "title"), "");
+    }
+    lab.run(format!("task tape {shared} --context bob"))
+        .exits(0, "numbat");
+    let last = start("bilby");
+    let found = |word: &str| lab.ok(format!("search {word} -o json"));
+    palyra_tests::lab::wait_for("the search index", || found("bilby").contains(&last));
+    assert!(found("wombat").contains(&plain));
+    assert!(!found("quokka").contains(&private));
 }
 
 pub(crate) fn model_uses_memory_within_its_scope() {

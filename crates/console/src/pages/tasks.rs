@@ -4,7 +4,7 @@ pub(crate) mod tape;
 
 use std::collections::BTreeMap;
 
-use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse};
+use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApprovalsResponse};
 use palyra_proto::common::v1::PageInfo;
 use palyra_proto::journal::v1::Row as Entry;
 use palyra_proto::model::v1::ListProvidersResponse;
@@ -148,6 +148,20 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str, view: &Params) -> Result<Pa
             "Only operators and admins can read a tape. If the task uses memory, they also need access to its scope.",
         )];
         sections.push(Section::note("Tape", "idle", line));
+        if task.step == "approval" && visit.role > Role::Viewer {
+            // A second operator must be able to decide, even if the tape is private.
+            let pending: ListApprovalsResponse = visit
+                .ask(
+                    "ApprovalService/List",
+                    Params::of("subject", "grant").and("limit", 1_000),
+                )
+                .await?;
+            let owner = format!("operator/{}", task.owner);
+            let is_step = |one: &&ApprovalInfo| one.session == task.id && one.requested_by == owner;
+            if let Some(approval) = pending.approvals.iter().find(is_step) {
+                sections.extend(decision(visit, &task, &approval.id).await?);
+            }
+        }
         sections.push(journal::latest(visit, "Journal", &task.id).await?);
     } else {
         let read: ReadTapeResponse = visit

@@ -71,8 +71,10 @@ fn newest(view: &dyn Read, before: Option<Id>, limit: usize) -> Vec<Task> {
 }
 
 fn info_of(view: &dyn Read, caller: &Caller, it: Task) -> wire::TaskInfo {
+    let tape_hidden = is_viewer(caller) || tasks::check_reader(view, &caller.actor(), &it).is_err();
     wire::TaskInfo {
-        title: match is_viewer(caller) {
+        tape_hidden,
+        title: match tape_hidden {
             true => String::new(),
             false => title_of(view, it.id),
         },
@@ -319,6 +321,8 @@ impl Control {
         )
         .await;
         let view = self.replica().view();
+        let it = known(&view, id)?;
+        tasks::check_reader(&view, &caller.actor(), &it)?;
         let entries = tasks::tape(&view, id, request.after, usize::MAX)
             .into_iter()
             .map(|entry| wire::TapeEntry {
@@ -331,7 +335,7 @@ impl Control {
                 hash: entry.hash.to_string(),
             });
         Ok(wire::ReadTapeResponse {
-            task: Some(info_of(&view, caller, known(&view, id)?)),
+            task: Some(info_of(&view, caller, it)),
             entries: entries.collect(),
             read: Some(self.read_info(view.index())),
         })

@@ -13,7 +13,7 @@ mod tape;
 
 pub use crate::commands::tasks::{Action, Command};
 pub(crate) use memory::checked as checked_memory;
-pub use memory::{FORGET, Memory, MemoryWrite, RECALL, REMEMBER};
+pub use memory::{FORGET, Memory, MemoryWrite, RECALL, REMEMBER, check_reader};
 pub(crate) use rules::{apply, as_owner, fail, start_for, stop_for};
 pub use tape::{Entry, Kind, link, tape};
 
@@ -182,6 +182,9 @@ pub struct Task {
     /// The occurrence that started the task.
     #[prost(message, optional, tag = "17")]
     pub occasion: Option<Occasion>,
+    /// The scopes of memory whose items may be on the tape: the task's own, and those of the tasks that it continues.
+    #[prost(string, repeated, tag = "18")]
+    pub scopes: Vec<String>,
 }
 
 /// Cluster-wide counters of tasks.

@@ -91,13 +91,7 @@ fn inherit(view: &dyn Read, after: &str, start: &mut Start) -> Result<(), Error>
             }
         }
         start.spec.tools = spec.tools;
-        start.spec.memory = spec.memory.map(|mut memory| {
-            // The earlier owner's own scope becomes the caller's own.
-            if memory.scope.starts_with("operator:") {
-                memory.scope.clear();
-            }
-            memory
-        });
+        start.spec.memory = spec.memory;
     }
     let instructions = tape.iter().find(|entry| entry.kind() == Kind::Instructions);
     fill(

@@ -34,4 +34,7 @@ refusals! {
     2330 TaskNotFinished Precondition:
         "task {0} cannot be continued, because it has not finished",
         "wait for it with `palyra task tape {0} --follow`, or stop it with `palyra task cancel {0}`";
+    2331 TapePrivate Denied:
+        "the tape of task {0} may show items of the memory scope {1}, which you cannot read",
+        "ask the task's owner; `palyra task get {0}` shows who that is";
 }

@@ -1,15 +1,18 @@
 //! Memory as functions of a task: [`RECALL`], [`REMEMBER`] and [`FORGET`].
 //!
 //! Invariants: the scope is fixed when the task starts, and no step names one. A write takes effect in the log entry
-//! that records its result, with the owner's rights at that time, and an item names its task.
+//! that records its result, with the owner's rights at that time, and an item names its task. A tape shows items
+//! only to those who may read their scope.
 
 use super::{Append, Spec, Task, spec, task};
+use crate::actor::Actor;
 use crate::ids::Id;
 use crate::memory::{self, Access};
-use crate::reject::Reject;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{Command, check};
+use crate::{Command, access, check};
 
 /// The function that searches the task's scope.
 pub const RECALL: &str = "recall";
@@ -17,6 +20,8 @@ pub const RECALL: &str = "recall";
 pub const REMEMBER: &str = "remember";
 /// The function that deletes an item.
 pub const FORGET: &str = "forget";
+/// The most scopes that the tasks of one conversation may use.
+const SCOPES_MAX: usize = 8;
 
 /// The memory that a task's model may use.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -76,6 +81,41 @@ pub(crate) fn checked(txn: &Txn<'_>, spec: &Spec) -> Result<Option<Memory>, Reje
         scope: memory::resolve(txn, txn.actor, &given.scope, access)?,
         read_only: given.read_only,
     }))
+}
+
+/// Checks that the actor may read each scope whose items may be on the task's tape.
+///
+/// # Errors
+/// [`Code::TapePrivate`].
+pub fn check_reader(r: &dyn Read, actor: &Actor, it: &Task) -> Result<(), Reject> {
+    let is_namesake = |scope: &str| {
+        let operator = scope
+            .strip_prefix("operator:")
+            .and_then(|name| access::operator(r, name));
+        operator.is_some_and(|operator| operator.created_at > it.created_at)
+    };
+    let is_closed = |scope: &&String| !memory::allows(r, actor, scope, Access::Read) || is_namesake(scope);
+    match it.scopes.iter().find(is_closed) {
+        Some(scope) => Err(Reject::new(Code::TapePrivate, [&it.id, scope])),
+        None => Ok(()),
+    }
+}
+
+/// The scopes of a new task with this checked spec. The actor must be able to read the task that it continues.
+pub(super) fn scopes(txn: &Txn<'_>, spec: &Spec, after: Option<Id>) -> Result<Vec<String>, Reject> {
+    let earlier = after.map(|id| task(txn, id).ok_or_else(|| Reject::new(Code::NoSuchTask, [&id])));
+    let earlier = earlier.transpose()?.unwrap_or_default();
+    check_reader(txn, txn.actor, &earlier)?;
+    let mut scopes = earlier.scopes;
+    if let Some(own) = spec.memory.as_ref().filter(|own| !scopes.contains(&own.scope)) {
+        scopes.push(own.scope.clone());
+    }
+    check::count(
+        "the conversation's list of memory scopes",
+        scopes.len(),
+        SCOPES_MAX,
+    )?;
+    Ok(scopes)
 }
 
 /// Executes a step's write, if it has one, and returns the result for the model. `None` if the step is not the result

@@ -142,6 +142,7 @@ fn accept(txn: &mut Txn<'_>, command: &Start, occasion: Option<Occasion>) -> Res
         *target.policy_decision() = None;
     }
     let history = command.history.as_deref();
+    let after = history.map(|history| history.task_id);
     let mut it = Task {
         id: command.task_id,
         model: command.model.clone(),
@@ -151,7 +152,8 @@ fn accept(txn: &mut Txn<'_>, command: &Start, occasion: Option<Occasion>) -> Res
         deadline_at: txn.now + command.timeout_ms,
         driver: command.driver,
         bytes: (spec.encoded_len() + history.map_or(0, History::encoded_len)) as u64,
-        after: history.map(|history| history.task_id),
+        after,
+        scopes: memory::scopes(txn, &spec, after)?,
         occasion,
         ..Task::default()
     };

@@ -197,6 +197,11 @@ fn later_samples(all: &mut Samples) {
         ..Task::default()
     };
     add(all, "field.task_after_occasion", &task);
+    let task = Task {
+        scopes: vec!["project:p".to_owned()],
+        ..Task::default()
+    };
+    add(all, "field.task_scopes", &task);
     let write = MemoryWrite {
         key: "k".to_owned(),
         text: "t".to_owned(),
