@@ -65,6 +65,39 @@ fn start_task(desk: &Console, prompt: &str) {
     desk.send(&[("deadline", "30 min")]);
 }
 
+/// Under the four-eyes rule, the owner cannot allow the step. Another operator can, without access to the tape.
+fn approve_as_second_operator(desk: &Console, id: &str) {
+    let browser = &desk.browser;
+    desk.palyra("approval policy set --four-eyes on");
+    browser.sees(".decision form", "another operator must decide");
+    browser
+        .run("document.querySelector('#allow').disabled = false; document.querySelector('#allow').click()");
+    browser.sees("#s-refused", "E0");
+    browser.click(&format!("#form [href$='tasks/{id}']"));
+    browser.sees("#head", "awaiting approval");
+
+    let file = palyra_tests::hands::text(&desk.file("bob.json"));
+    desk.hands
+        .ask(&["operator", "add", "bob", "--role", "operator", "--out", &file]);
+    desk.hands
+        .say(&["context", "add", "bob", "--credential", &file])
+        .ok();
+    let link = desk
+        .hands
+        .say(&["console", "--print", "--context", "bob", "--url", &desk.origin(1)]);
+    browser.click(".account button");
+    browser.fill("secret", &format!("{}\n", link.ok().out.trim()));
+    browser.click(&format!("#s-needs-attention [href*='tasks/{id}']"));
+    browser.click("#allow:enabled");
+    browser.sees("#s-done", "Allow");
+    assert_eq!(desk.shown_id(), id);
+    assert!(!browser.sees("main", "access to its scope").contains("fans"));
+    browser.click(".account button");
+    browser.sees("h1", "Sign in");
+    desk.sign_in(1, "admin");
+    desk.open(1, &format!("tasks/{id}"));
+}
+
 pub(crate) fn task_is_started_followed_approved_and_continued() {
     let Some(desk) = console(true) else { return };
     let (browser, offered) = (&desk.browser, example("capabilities.toml"));
@@ -86,18 +119,7 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     browser.sees(".call details[open] pre:last-child", "<i id=injected>");
     desk.inspect("task-waiting");
 
-    desk.go("approvals", "Pairing");
-    browser.click(&format!("#s-waiting [href*='tasks/{id}']"));
-    desk.palyra("approval policy set --four-eyes on");
-    browser.sees(".decision form", "another operator must decide");
-    browser
-        .run("document.querySelector('#allow').disabled = false; document.querySelector('#allow').click()");
-    browser.sees("#s-refused", "E0");
-    browser.click(&format!("#form [href$='tasks/{id}']"));
-    desk.palyra("approval policy set --four-eyes off");
-    browser.click("#allow:enabled");
-    browser.sees("#s-done", "Allow");
-    assert_eq!(desk.shown_id(), id);
+    approve_as_second_operator(&desk, &id);
     browser.until("document.querySelector('.call [href*=runs]') && document.querySelector('#deny')");
 
     // The rest of the tape arrives while a fold is open, a message is half typed, and the page is scrolled.
