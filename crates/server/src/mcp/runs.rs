@@ -248,6 +248,10 @@ pub(super) async fn follow(
             _ => return grant_report(exchange, &grant).await,
         }
     }
+    await_end(exchange, id, until, offset).await
+}
+
+async fn await_end(exchange: &Exchange, id: Id, until: Instant, offset: usize) -> Outcome {
     let request = WaitRunRequest {
         id: id.to_string(),
         wait_ms: left_ms(until).max(1),
