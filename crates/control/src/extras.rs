@@ -4,20 +4,29 @@
 //! functions that take a [`Handle`](crate::control::handle::Handle), as `search` and `models::upkeep` do. Then
 //! register it in this file: its module, its calls in `handlers!`, and its loop in [`Control::run_extras`].
 
-pub(crate) mod mcp;
 pub(crate) mod memory;
 pub(crate) mod models;
 pub(crate) mod schedules;
 pub(crate) mod search;
 mod tasks;
 
+use std::future::{Ready, ready};
+use std::sync::OnceLock;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, stream};
+use palyra_proto::mcp::v1::{CallMcpRequest, CallMcpResponse};
 use palyra_proto::{journal::v1 as journal, memory::v1 as items, model::v1 as model};
 
 use self::memory::recall;
 use self::models::budgets;
-use crate::base::caller::Caller;
+use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
 use crate::control::Control;
+
+/// Handles one message of the Model Context Protocol. The server provides it, because its tools use the table of calls.
+pub type McpServer =
+    fn(Control, Origin, CallMcpRequest) -> BoxFuture<'static, Result<CallMcpResponse, Error>>;
 
 /// Wraps each function `(&Handle, &Caller, request)` in a `Control` method of the same name, for the router to call.
 macro_rules! handlers {
@@ -75,6 +84,22 @@ impl Control {
     /// Runs only the background loop that deletes memory items, for the simulator.
     pub async fn sweep_memory(self) {
         memory::sweep(self.handle()).await;
+    }
+
+    /// Installs the function that handles MCP messages. Later calls have no effect.
+    pub fn serve_mcp_with(&self, server: McpServer) {
+        let _ = self.handle().local::<OnceLock<McpServer>>().set(server);
+    }
+
+    /// Returns the response as a stream, because the transports close a stream when its credential is revoked.
+    pub(crate) fn call_mcp(
+        &self,
+        origin: Origin,
+        request: CallMcpRequest,
+    ) -> Ready<Result<Answers<CallMcpResponse>, Error>> {
+        let server = self.handle().local::<OnceLock<McpServer>>().get().copied();
+        let answers = server.map(|server| stream::once(server(self.clone(), origin, request)).boxed());
+        ready(answers.ok_or(Error::Unavailable { leader_hint: None }))
     }
 
     /// Installs the full-text index. Later calls have no effect.

@@ -73,6 +73,6 @@ pub use domains::nodes::registration::{Registered, Registration};
 pub use domains::nodes::sessions::{AttachRequest, Attached, Inbound, Outgoing, Session};
 pub use domains::work::dispatch::Completion;
 pub use domains::work::workers::browsers::{Screenshotter, port_of as browser_port};
-pub use extras::mcp::McpServer;
+pub use extras::McpServer;
 pub use extras::models::in_flight::{ProviderClient, ProviderRequest, Upstream};
 pub use extras::search::{Search, Searcher};

@@ -206,6 +206,11 @@ impl Control {
         })
     }
 
+    /// Builds the command for a request, without the task's id and driver.
+    pub(crate) async fn task_of(&self, given: wire::StartTaskRequest) -> Result<tasks::Start, Error> {
+        request::task_of(&self.handle(), given, |tool| self.tool_of(tool)).await
+    }
+
     /// Creates a task, to be executed by this replica. Fails if the model or a tool is invalid, or a limit is reached.
     pub async fn start_task(
         &self,

@@ -106,7 +106,15 @@ impl Control {
                     self.until(|state| result_of(state, work)).await,
                 ),
                 Next::Recall(query, limit) => {
-                    let Some(step) = Box::pin(self.recall_step(&it, &spec, query, limit)).await else {
+                    let Some(step) = Box::pin(super::memory::recall_step(
+                        &self.handle(),
+                        &it,
+                        &spec,
+                        query,
+                        limit,
+                    ))
+                    .await
+                    else {
                         platform::sleep(RETRY).await;
                         continue;
                     };

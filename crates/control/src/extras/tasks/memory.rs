@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::agent::{Next, Step};
 use super::driver::RESULT_MAX;
 use crate::base::error::Error;
-use crate::control::Control;
+use crate::control::handle::Handle;
 use crate::extras::memory::{clean, recall};
 
 /// The default and the maximum number of items that one call of `recall` returns.
@@ -118,27 +118,25 @@ fn result_of(found: RecallResponse) -> String {
     told
 }
 
-impl Control {
-    /// Searches the task's scope with its owner's rights, and returns the step that records the result. Returns
-    /// `None` if the cluster cannot answer now, for example during an election.
-    pub(super) async fn recall_step(
-        &self,
-        it: &Task,
-        spec: &Spec,
-        query: String,
-        limit: u32,
-    ) -> Option<Step> {
-        let request = RecallRequest {
-            scope: spec.memory.clone().unwrap_or_default().scope,
-            query,
-            limit,
-            ..RecallRequest::default()
-        };
-        let told = match recall::recall_as(&self.handle(), it.actor(), None, request).await {
-            Ok(found) => result_of(found),
-            Err(error @ (Error::Rejected(_) | Error::Invalid { .. })) => format!("refused: {error}"),
-            Err(_) => return None,
-        };
-        Some(Step::new(Kind::ToolResult, RECALL, told))
-    }
+/// Searches the task's scope with its owner's rights, and returns the step that records the result. Returns
+/// `None` if the cluster cannot answer now, for example during an election.
+pub(super) async fn recall_step(
+    handle: &Handle,
+    it: &Task,
+    spec: &Spec,
+    query: String,
+    limit: u32,
+) -> Option<Step> {
+    let request = RecallRequest {
+        scope: spec.memory.clone().unwrap_or_default().scope,
+        query,
+        limit,
+        ..RecallRequest::default()
+    };
+    let told = match recall::recall_as(handle, it.actor(), None, request).await {
+        Ok(found) => result_of(found),
+        Err(error @ (Error::Rejected(_) | Error::Invalid { .. })) => format!("refused: {error}"),
+        Err(_) => return None,
+    };
+    Some(Step::new(Kind::ToolResult, RECALL, told))
 }

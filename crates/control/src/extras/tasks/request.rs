@@ -2,63 +2,65 @@
 
 use palyra_proto::task::v1 as wire;
 use palyra_state::schedules::Target;
-use palyra_state::tasks::{self, Kind, Memory, Spec, Start};
+use palyra_state::tasks::{self, Kind, Memory, Spec, Start, Tool};
 use palyra_state::{Code, Read, Reject, limits, workers};
 
 use super::{history, known};
 use crate::base::error::Error;
 use crate::base::selector;
-use crate::control::Control;
+use crate::control::handle::Handle;
 
 /// The default limit on model calls in one task.
 const TURNS: u32 = 20;
 
-impl Control {
-    /// Builds the command for a request, without the task's id and driver.
-    pub(crate) async fn task_of(&self, request: wire::StartTaskRequest) -> Result<Start, Error> {
-        if request.tools.len() > limits::TASK_TOOLS {
-            let counts: [&dyn std::fmt::Display; 3] =
-                [&"the list of tools", &request.tools.len(), &limits::TASK_TOOLS];
-            return Err(Reject::new(Code::TooMany, counts).into());
-        }
-        let mut start = Start {
-            model: request.model.trim().to_owned(),
-            spec: Spec {
-                project: request.project.trim().to_lowercase(),
-                max_turns: request.max_turns,
-                ..Spec::default()
-            },
-            instructions: request.instructions,
-            prompt: request.prompt.trim().to_owned(),
-            timeout_ms: request.timeout_ms,
-            ..Start::default()
-        };
-        for tool in request.tools {
-            match (&tool.memory, &tool.job, &tool.run) {
-                (Some(given), None, None) if start.spec.memory.is_none() && tool.schema.is_empty() => {
-                    start.spec.memory = Some(Memory {
-                        scope: given.scope.clone(),
-                        read_only: given.read_only,
-                    });
-                }
-                (Some(_), ..) => {
-                    let cause = "a task has one `memory`, with no job, run or schema beside it";
-                    return Err(Error::invalid(
-                        "tools",
-                        cause,
-                        "give `memory` once, as a tool of its own",
-                    ));
-                }
-                (None, ..) => start.spec.tools.push(self.tool_of(tool).await?),
-            }
-        }
-        if !request.after.is_empty() {
-            inherit(&self.read(None).await?.0, request.after.trim(), &mut start)?;
-        }
-        fill(&mut start.spec.max_turns, TURNS);
-        fill(&mut start.timeout_ms, limits::HOUR);
-        Ok(start)
+/// Builds the command for a request, without the task's id and driver.
+pub(super) async fn task_of<F: Future<Output = Result<Tool, Error>>>(
+    handle: &Handle,
+    request: wire::StartTaskRequest,
+    tool_of: impl Fn(wire::TaskTool) -> F,
+) -> Result<Start, Error> {
+    if request.tools.len() > limits::TASK_TOOLS {
+        let counts: [&dyn std::fmt::Display; 3] =
+            [&"the list of tools", &request.tools.len(), &limits::TASK_TOOLS];
+        return Err(Reject::new(Code::TooMany, counts).into());
     }
+    let mut start = Start {
+        model: request.model.trim().to_owned(),
+        spec: Spec {
+            project: request.project.trim().to_lowercase(),
+            max_turns: request.max_turns,
+            ..Spec::default()
+        },
+        instructions: request.instructions,
+        prompt: request.prompt.trim().to_owned(),
+        timeout_ms: request.timeout_ms,
+        ..Start::default()
+    };
+    for tool in request.tools {
+        match (&tool.memory, &tool.job, &tool.run) {
+            (Some(given), None, None) if start.spec.memory.is_none() && tool.schema.is_empty() => {
+                start.spec.memory = Some(Memory {
+                    scope: given.scope.clone(),
+                    read_only: given.read_only,
+                });
+            }
+            (Some(_), ..) => {
+                let cause = "a task has one `memory`, with no job, run or schema beside it";
+                return Err(Error::invalid(
+                    "tools",
+                    cause,
+                    "give `memory` once, as a tool of its own",
+                ));
+            }
+            (None, ..) => start.spec.tools.push(tool_of(tool).await?),
+        }
+    }
+    if !request.after.is_empty() {
+        inherit(&handle.read(None).await?.0, request.after.trim(), &mut start)?;
+    }
+    fill(&mut start.spec.max_turns, TURNS);
+    fill(&mut start.timeout_ms, limits::HOUR);
+    Ok(start)
 }
 
 fn fill<T: Default + PartialEq>(setting: &mut T, otherwise: T) {

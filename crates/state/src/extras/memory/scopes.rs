@@ -76,9 +76,9 @@ fn denial(
         !who.token.is_empty() || access::operator(r, &who.operator).is_none_or(|it| it.role() > Role::Viewer)
     };
     let is_barred = || scope(r, name).is_some_and(|it| it.barred.contains(&who.operator));
-    let is_member = |project: &str| {
-        let project = PROJECTS.get(r, project);
-        project.is_some_and(|it| it.members.contains(&who.operator))
+    let is_member = |project: &String| match listed {
+        [] => (PROJECTS.get(r, project.as_str())).is_some_and(|it| it.members.contains(&who.operator)),
+        _ => listed.contains(project),
     };
     match owner {
         _ if access == Access::Delete && who.role() == Role::Admin => None,
@@ -86,11 +86,7 @@ fn denial(
         Owner::Operator(_) if !listed.is_empty() => {
             Some("a project's token can use only the project's scope")
         }
-        Owner::Project(project)
-            if !listed.contains(project) && !(listed.is_empty() && is_member(project)) =>
-        {
-            Some("it is for the project's members")
-        }
+        Owner::Project(project) if !is_member(project) => Some("it is for the project's members"),
         _ if is_viewer && listed.is_empty() && is_limited() => {
             Some("a viewer token or session can read only the projects that list it")
         }
