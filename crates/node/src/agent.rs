@@ -321,7 +321,8 @@ impl Agent {
 
     /// Starts to report facts and input schemas, given the digests of the cluster's copies.
     pub(crate) fn start_reports(&mut self, connection: &Connection, facts: &[u8], schemas: &[u8]) {
-        self.facts.start(connection, &self.device_id, facts);
+        self.facts
+            .start(connection, &self.device_id, facts, self.registrar.servers());
         let (registration, status) = (&self.registration, &self.status);
         if !self.registrar.start(connection, registration, schemas, status) {
             self.schemas.start(connection, registration, schemas, status);

@@ -9,6 +9,7 @@ mod machine;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_client::Connection;
@@ -18,11 +19,15 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::session::CALL;
+use crate::mcp::Servers;
 
 /// The time between two readings of the facts.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The first and the longest backoff after a failed report.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10 * 60));
+
+/// The fact that names the MCP servers that keep failing, and the most names in it, so that the other facts still fit.
+const MCP_FAILING: (&str, usize) = ("mcp_failing", 8);
 
 /// The value of each fact, by name.
 type Facts = BTreeMap<String, String>;
@@ -33,7 +38,13 @@ pub(crate) struct Reporter(JoinSet<()>);
 
 impl Reporter {
     /// Starts reporting. `stored` is the digest of the cluster's copy; it is empty if the replica is too old for facts.
-    pub(crate) fn start(&mut self, connection: &Connection, device_id: &str, stored: &[u8]) {
+    pub(crate) fn start(
+        &mut self,
+        connection: &Connection,
+        device_id: &str,
+        stored: &[u8],
+        servers: Arc<Servers>,
+    ) {
         self.stop();
         if stored.is_empty() {
             return;
@@ -48,7 +59,17 @@ impl Reporter {
                 matches!(answer, Ok(Ok(_)))
             }
         };
-        let read = || async { spawn_blocking(machine::read).await.unwrap_or_default() };
+        let read = move || {
+            let mut failing = servers.failing();
+            failing.truncate(MCP_FAILING.1);
+            async move {
+                let mut facts = spawn_blocking(machine::read).await.unwrap_or_default();
+                if !failing.is_empty() {
+                    facts.insert(MCP_FAILING.0.to_owned(), failing.join(" "));
+                }
+                facts
+            }
+        };
         self.0.spawn(keep_current(stored.to_vec(), read, send));
     }
 

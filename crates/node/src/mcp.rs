@@ -22,16 +22,21 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::DataDir;
 use crate::capability::{Capability, McpServer};
 use crate::process::service::AgentStatus;
 use peer::Peer;
-use supervise::{Supervisor, tools_file};
+use supervise::{STABLE, Supervisor, tools_file};
 use tools::Tool;
 
 pub(crate) use call::Call;
 pub use inspect::{Inspected, inspect};
+
+/// A server counts as failing after this many failures without a stable run between them.
+const FAILING: u32 = 3;
+const NO_TOOLS: &str = "no tool is offered, because `tools` is empty; list the tools to offer there";
 
 /// The state of one server, as `palyra node status` and `system.health` show it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,9 +81,34 @@ struct Known {
     /// Describes the entries of `tools` that match nothing.
     unmatched: Vec<String>,
     failures: u64,
+    /// The failures since the server last ran for [`STABLE`].
+    failures_in_a_row: u32,
+    /// When the current process listed its tools for the first time.
+    up_since: Option<Instant>,
     last_failure: String,
     offered: Vec<Arc<Capability>>,
     warnings: Vec<String>,
+}
+
+impl Known {
+    fn is_stable(&self) -> bool {
+        self.up_since.is_some_and(|since| since.elapsed() >= STABLE)
+    }
+
+    fn failed(&mut self, why: String) {
+        let before = if self.is_stable() {
+            0
+        } else {
+            self.failures_in_a_row
+        };
+        (self.failures_in_a_row, self.up_since) = (before.saturating_add(1), None);
+        self.failures += 1;
+        self.last_failure = why;
+    }
+
+    fn is_failing(&self) -> bool {
+        self.failures_in_a_row >= FAILING && !self.is_stable()
+    }
 }
 
 /// The node's MCP servers.
@@ -190,6 +220,17 @@ impl Servers {
         self.all.iter().zip(&*self.known.borrow()).map(status).collect()
     }
 
+    /// The names of the servers that keep failing. A short run between two failures does not change the list.
+    pub(crate) fn failing(&self) -> Vec<String> {
+        let known = self.known.borrow();
+        let failing = self
+            .all
+            .iter()
+            .zip(&*known)
+            .filter(|(_, known)| known.is_failing());
+        failing.map(|(server, _)| server.template.name.clone()).collect()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
@@ -209,7 +250,7 @@ impl Servers {
             let offer = tools::offer(&server.template, &server.config.tools, &known.tools, &mut taken);
             let mut warnings = [known.unmatched.clone(), offer.problems, offer.warnings].concat();
             if server.config.tools.is_empty() {
-                warnings.push("no tool is offered, because `tools` is empty".to_owned());
+                warnings.push(NO_TOOLS.to_owned());
             }
             for warning in warnings.iter().filter(|new| !known.warnings.contains(new)) {
                 tracing::warn!(mcp = server.template.name, "{warning}");

@@ -53,6 +53,10 @@ impl Registrar {
         }
     }
 
+    pub(crate) fn servers(&self) -> Arc<Servers> {
+        Arc::clone(&self.servers)
+    }
+
     /// Builds the registration that precedes a session. The session starts only if the cluster accepts it.
     pub(crate) fn first(&mut self, base: &RegisterRequest) -> RegisterRequest {
         let tools = match self.was_refused {

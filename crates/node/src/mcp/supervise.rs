@@ -19,7 +19,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 /// Jobs wait for the restart of a server that has worked if the delay is at most this. Otherwise they fail at once.
 const WORTH_WAITING: Duration = Duration::from_secs(4);
 /// The backoff starts over after a server has run for this long.
-const STABLE: Duration = Duration::from_secs(60);
+pub(super) const STABLE: Duration = Duration::from_secs(60);
 /// The minimum time between two listings of a server's tools.
 const LIST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -62,8 +62,7 @@ impl Supervisor {
             self.servers.update(self.index, |known| {
                 let is_soon = ran.is_some() && backoff <= WORTH_WAITING;
                 known.link = if is_soon { Link::Starting } else { Link::Down };
-                known.failures += 1;
-                known.last_failure = why;
+                known.failed(why);
             });
             stop_process(process).await;
             tokio::select! {
@@ -113,6 +112,7 @@ impl Supervisor {
         self.servers.update(self.index, |known| {
             has_changed = known.tools != tools;
             known.link = Link::Up(Arc::clone(&process.peer));
+            known.up_since.get_or_insert_with(Instant::now);
             (known.tools, known.unmatched) = (tools.clone(), missing);
         });
         if !has_changed {

@@ -322,3 +322,17 @@ fn result_keeps_what_fits_and_names_the_rest() {
         assert!(convert(result).as_str().unwrap().starts_with(start), "{start}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn server_is_failing_from_its_third_failure_until_it_has_run_for_a_minute() {
+    let mut known = super::Known::default();
+    for expected in [false, false, true] {
+        known.failed(String::new());
+        known.up_since = Some(tokio::time::Instant::now());
+        assert_eq!(known.is_failing(), expected);
+    }
+    tokio::time::advance(super::STABLE).await;
+    assert!(!known.is_failing());
+    known.failed(String::new());
+    assert!(!known.is_failing());
+}
