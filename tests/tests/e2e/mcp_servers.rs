@@ -237,4 +237,8 @@ pub(crate) fn check_lists_tools_and_names_a_misspelt_one(cluster: &mut Cluster) 
     );
     assert_eq!(rows[0]["not_offered"].as_array().unwrap().len(), 9);
     assert!(rows.len() == 2 && rows[1]["name"] == "s.say_hello" && rows[1]["tool"] == "sayHello");
+
+    std::fs::write(&file, entry("s", "[]", "")).unwrap();
+    let answer = cluster.palyra(&["node", "check", file.to_str().unwrap()]);
+    assert!(answer.err.contains("s: no tool is offered"), "{}", answer.err);
 }

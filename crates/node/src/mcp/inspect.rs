@@ -18,7 +18,7 @@ pub struct Inspected {
     pub not_offered: Vec<String>,
     /// Why the server does not start, or which of the selected tools cannot be offered.
     pub problems: Vec<String>,
-    /// The schemas that were shortened.
+    /// The schemas that were shortened, or that no tool is selected.
     pub warnings: Vec<String>,
 }
 
@@ -58,7 +58,12 @@ async fn list(entry: Option<&Capability>, scratch: &Path) -> Option<Result<Vec<T
 
 fn compare(template: &Capability, tools: &[Tool], taken: &mut BTreeSet<String>) -> Inspected {
     let patterns = template.mcp_server().map_or(&[][..], |server| &server.tools);
-    let offer = offer(template, patterns, tools, taken);
+    let mut offer = offer(template, patterns, tools, taken);
+    if patterns.is_empty() {
+        offer
+            .warnings
+            .push(format!("{}: {}", template.name, super::NO_TOOLS));
+    }
     let is_offered = |name: &String| {
         let mut actions = offer.capabilities.iter().map(|capability| &capability.action);
         actions.any(|action| matches!(action, Action::McpTool { tool, .. } if tool == name))

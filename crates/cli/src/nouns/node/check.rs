@@ -9,6 +9,7 @@ use clap::Args;
 use palyra_node::capability::{Action, Reviewed, review};
 use palyra_node::mcp::{Inspected, ServerStatus, inspect};
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::shared::failure::{Failure, PROBLEMS, Result};
 use crate::shared::output::table::{Field, column, or_dash, text, wide, yes_no};
@@ -106,6 +107,10 @@ impl From<Reviewed> for CheckedView {
             warnings: Vec::new(),
         };
         if let Some(capability) = reviewed.capability {
+            let mistakes = schema_mistakes(&capability.input_schema).into_iter();
+            view.warnings = mistakes
+                .map(|it| format!("{}: in its input schema, {it}", view.name))
+                .collect();
             view.description = capability.description;
             view.effect = capability.effect.as_str().to_owned();
             view.timeout_ms = u64::try_from(capability.timeout.as_millis()).unwrap_or(u64::MAX);
@@ -121,6 +126,43 @@ impl From<Reviewed> for CheckedView {
         }
         view
     }
+}
+
+/// Finds the usual mistakes in a handwritten schema, with which forms and models silently lose parameters.
+fn schema_mistakes(text: &str) -> Vec<String> {
+    const KEYWORDS: [&str; 8] = [
+        "type",
+        "properties",
+        "description",
+        "enum",
+        "$ref",
+        "anyOf",
+        "oneOf",
+        "allOf",
+    ];
+    let schema: Value = serde_json::from_str(text).unwrap_or_default();
+    let mut found = Vec::new();
+    let has_keys = schema.as_object().is_some_and(|keys| !keys.is_empty());
+    if has_keys && KEYWORDS.iter().all(|key| schema.get(key).is_none()) {
+        found.push(
+            r#"parameters belong under `properties`, as in properties.NAME.type = "string""#.to_owned(),
+        );
+    }
+    if schema.get("required").is_some_and(|names| !names.is_array()) {
+        found.push(r#"`required` must be a list, as in required = ["NAME"]"#.to_owned());
+    }
+    for (name, property) in schema["properties"].as_object().into_iter().flatten() {
+        if !property.is_object() && !property.is_boolean() {
+            found.push(format!(
+                r#"the property {name:?} must be a table, such as {{ type = "string" }}"#
+            ));
+        } else if property["required"] == true {
+            found.push(format!(
+                "`required = true` has no effect; write required = [{name:?}] beside `properties`"
+            ));
+        }
+    }
+    found
 }
 
 impl Record for CheckedView {
@@ -161,7 +203,8 @@ fn rows(entry: Reviewed, server: Inspected) -> Vec<CheckedView> {
             server.problems.join("; ")
         );
     }
-    (first.not_offered, first.warnings) = (server.not_offered, server.warnings);
+    first.not_offered = server.not_offered;
+    first.warnings.extend(server.warnings);
     let tools = server.offered.into_iter().map(|tool| Reviewed {
         name: tool.name.clone(),
         capability: Some(tool),
@@ -222,6 +265,29 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn usual_mistakes_in_a_schema_are_found() {
+        for (schema, words) in [
+            (r#"{"name": "string"}"#, "under `properties`"),
+            (r#"{"type": "object", "required": "a"}"#, "must be a list"),
+            (r#"{"properties": {"a": "string"}}"#, "must be a table"),
+            (
+                r#"{"properties": {"a": {"required": true}}}"#,
+                r#"required = ["a"]"#,
+            ),
+        ] {
+            let found = schema_mistakes(schema);
+            assert!(found.len() == 1 && found[0].contains(words), "{found:?}");
+        }
+        for schema in [
+            "",
+            "{}",
+            r#"{"required": ["a"], "properties": {"a": {"required": ["b"]}, "c": true}}"#,
+        ] {
+            assert!(schema_mistakes(schema).is_empty(), "{schema}");
+        }
+    }
 
     #[test]
     fn example_capability_file_in_the_help_is_valid_and_runs() {
