@@ -14,7 +14,7 @@ const content = [{ type: "image", mimeType: "image/gif", data: btoa("GIF89a") }]
 const standIns = {
   test_simple_text: { name: "list_nodes" },
   test_error_handling: { name: "describe_node" },
-  test_image_content: { name: "invoke", arguments: { node: "example-node", capability: "echo", input: { content } } },
+  test_image_content: { name: "invoke", arguments: { node: "example", capability: "echo", input: { content } } },
 };
 
 function pass(client, [port, ...others]) {

@@ -65,7 +65,7 @@ const SCOPE: Parameter = (
 const SELECTOR: Parameter = (
     "selector",
     Text,
-    "Labels, such as role=web,site in (a,b),env!=test,fact.os=linux",
+    "Labels, such as role=web,site in (a,b),env!=test,fact.os=debian",
 );
 
 pub(super) const INVOKE: Tool = Tool {

@@ -40,6 +40,20 @@ impl From<Error> for Failure {
     }
 }
 
+/// The advice for a refusal. A model has no CLI, so a tool replaces the command where one does the same.
+fn next_step(error: &Error) -> String {
+    let next = error.next();
+    let replacement = match &*error.code() {
+        _ if error.is_unknown() => MAY_HAVE_RUN,
+        "E1016" if next.ends_with("device ls") => "call list_nodes",
+        "E0602" => "call describe_node",
+        "E0605" | "E1016" if next.contains("job ls") => "use an id from invoke, start_rollout, run or search",
+        "E0612" => "choose a shorter time limit",
+        _ => return next,
+    };
+    replacement.to_owned()
+}
+
 /// Converts an outcome to the result of `tools/call`.
 pub(super) fn result_of(outcome: Outcome) -> Value {
     let (mut value, is_error) = match outcome {
@@ -49,10 +63,7 @@ pub(super) fn result_of(outcome: Outcome) -> Value {
             if let Error::Internal(source) = &error {
                 tracing::error!(source, "internal error");
             }
-            let next = match error.is_unknown() {
-                true => MAY_HAVE_RUN.to_owned(),
-                false => error.next(),
-            };
+            let next = next_step(&error);
             (
                 json!({"code": error.code(), "error": error.to_string(), "next": next}),
                 true,

@@ -141,13 +141,18 @@ impl Typed {
             Ok(Some(found)) => {
                 let schema: Value = serde_json::from_str(&found.input_schema).unwrap_or_default();
                 let text = schema["description"].as_str().unwrap_or(&found.description);
-                let about = json!({"untrusted_data": start(text, DESCRIPTION_MAX)});
-                (found, format!("The node describes it as {about}"))
+                let quoted = json!({"untrusted_data": start(text, DESCRIPTION_MAX)});
+                let about = (!text.is_empty()).then(|| format!("The node describes it as {quoted}"));
+                (found, about.unwrap_or_default())
             }
         };
+        let description = format!(
+            "Run the capability {} on the node {}. {about}",
+            self.capability, self.node
+        );
         Ok(json!({
             "name": self.name,
-            "description": format!("Run the capability {} on the node {}. {about}", self.capability, self.node),
+            "description": description.trim_end(),
             "inputSchema": tool_schema(&capability.input_schema),
             "annotations": {
                 "readOnlyHint": false, "destructiveHint": true, "idempotentHint": capability.effect == "idempotent",

@@ -25,6 +25,7 @@ use crate::shared::session::Session;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Spelling {
     /// `mcpServers` in JSON, as Claude Code, Claude Desktop and Cursor read it
+    #[value(aliases = ["claude", "claude-code", "claude-desktop", "cursor"])]
     Json,
     /// `mcp.json` of Visual Studio Code
     Vscode,
@@ -215,7 +216,7 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
     let (endpoints, file) = find_api(global, &session, options.api.as_deref()).await?;
     let request = CreateTokenRequest {
         request_id: global.request_id(),
-        name: options.name,
+        name: options.name.clone(),
         role,
         ttl_ms: millis(options.ttl),
         issue_credentials: false,
@@ -226,9 +227,10 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
         .create_token(request)
         .await
         .map_err(|error| match error.class {
-            Class::Conflict => {
-                error.with_next("choose another --name, or revoke that token: palyra token revoke NAME")
-            }
+            Class::Conflict => error.with_next(format!(
+                "choose another --name, or revoke that token first: palyra token revoke {}",
+                options.name
+            )),
             _ => error,
         })?;
     let token = created.token.unwrap_or_default();
