@@ -30,7 +30,7 @@ pub(crate) enum Verb {
     /// Store a text
     #[command(visible_aliases = ["remember", "create"])]
     #[command(
-        after_help = "Examples:\n  palyra memory add 'db-1 has a slow disk' --key db-1\n  \
+        after_help = "Example:\n  palyra memory add 'db-1 has a slow disk' --key db-1\n  \
                       palyra memory add --file runbook.md --project support --ttl 30d"
     )]
     Add(Add),
@@ -60,14 +60,14 @@ pub(crate) enum Verb {
     /// Delete an item, or all items of a scope
     #[command(visible_aliases = ["forget", "remove", "delete"])]
     #[command(
-        after_help = "Examples:\n  palyra memory rm --key db-1\n  palyra memory rm --all --project support"
+        after_help = "Example:\n  palyra memory rm --key db-1\n  palyra memory rm --all --project support"
     )]
     Rm(Rm),
     /// Show the embedding model, the progress of embedding, and the size of each scope
     #[command(after_help = "Example:\n  palyra memory status")]
     Status,
     /// Show or set the embedding model. After a change, the cluster embeds all items again
-    #[command(after_help = "Examples:\n  palyra memory model embed\n  palyra memory model --none")]
+    #[command(after_help = "Example:\n  palyra memory model embed\n  palyra memory model --none")]
     Model {
         /// A model from `palyra model ls`
         model: Option<String>,

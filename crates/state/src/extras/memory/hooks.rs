@@ -39,7 +39,7 @@ refusals! {
         "check your role with `palyra whoami`, and the projects' members with `palyra project ls`";
     2303 MemoryFull Exhausted:
         "the memory items of {0} count as {1} bytes, and this one would exceed the share of {2} bytes",
-        "delete items with `palyra memory rm`, or ask an admin for `palyra limit set {0} --share 100`";
+        "delete items with `palyra memory rm ID`, or ask an admin for `palyra limit set {0} --share 100`";
     2304 MemoryTooLong Invalid:
         "the text has {0} bytes, and a memory item holds at most {1}",
         "split the text, and store each part with `palyra memory add`";
