@@ -164,7 +164,13 @@ pub(crate) async fn tools_are_offered_and_faulty_servers_are_survived(cluster: &
     node.fails("stuck.hang", "timeout", "is restarted").await;
     node.output("stuck.say_hello").await;
 
-    let health = &node.output("system.health").await["mcp"];
+    check_health(&node.output("system.health").await["mcp"]);
+    agent.stop();
+    retire(cluster, &node.id).await;
+}
+
+/// Checks the servers' states at the end of the test above.
+fn check_health(health: &Value) {
     assert!(
         health[0]["state"] == "running" && health[0]["failures"] == 1,
         "{health}"
@@ -181,8 +187,6 @@ pub(crate) async fn tools_are_offered_and_faulty_servers_are_survived(cluster: &
         "{health}"
     );
     assert_eq!(health[4]["state"], "starting");
-    agent.stop();
-    retire(cluster, &node.id).await;
 }
 
 pub(crate) async fn server_ends_with_the_agent_and_a_call_is_not_repeated(cluster: &mut Cluster) {
