@@ -143,6 +143,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports rollouts that are paused.
           runbook: docs/alerts/PalyraRolloutsPaused.md
+      - alert: PalyraEmbeddingFailing
+        expr: palyra_memory_embedding_failing == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports that memory items cannot be embedded.
+          runbook: docs/alerts/PalyraEmbeddingFailing.md
       - alert: PalyraSchedulesBlocked
         expr: palyra_schedules_blocked + palyra_schedules_auto_paused + palyra_schedules_unapproved > 0
         for: 15m

@@ -159,6 +159,18 @@ tests:
               runbook: docs/alerts/PalyraBackupFailing.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_memory_embedding_failing{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_memory_embedding_failing{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraEmbeddingFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports that memory items cannot be embedded.
+              runbook: docs/alerts/PalyraEmbeddingFailing.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_backup_kek_unexported{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_backup_kek_unexported{job="palyra",instance="good"}', values: 1+0x90}
       - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="bad"}', values: 5+0x90}
