@@ -4,7 +4,7 @@
 
 mod browser;
 mod mcp;
-mod memory;
+pub(crate) mod memory;
 mod model;
 mod schedule;
 mod task;

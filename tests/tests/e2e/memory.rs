@@ -1,5 +1,7 @@
 //! Memory on real processes: the guide, other replicas, scopes, text from files, the console, and a restore.
 
+use std::io::{Read as _, Write as _};
+
 use palyra_tests::lab::Lab;
 
 fn lab(replicas: u64) -> Lab {
@@ -41,7 +43,31 @@ pub(crate) fn item_is_recalled_at_every_replica_until_it_is_forgotten() {
     let journal = lab.run("journal ls --action memory -o json");
     journal.exits(0, "memory.swept");
     assert!(!journal.has("marmalade") && !journal.has("jar"), "{journal}");
+    recall_from_a_provider_that_quotes_its_input(&lab);
     assert!((1..=3).all(|id| !lab.log(id).contains("marmalade")));
+}
+
+fn recall_from_a_provider_that_quotes_its_input(lab: &Lab) {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/v1", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let body = r#"{"error": {"message": "cannot embed marmalade"}}"#;
+        let head = "HTTP/1.1 500 Failed\r\nconnection: close\r\ncontent-length";
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read(&mut [0; 4096]);
+            let _ = write!(stream, "{head}: {}\r\n\r\n{body}", body.len());
+            let _ = std::io::copy(&mut stream, &mut std::io::sink());
+        }
+    });
+    lab.ok("provider set quoting --url test --model embed");
+    lab.ok("memory add marmalade");
+    lab.ok("memory model embed");
+    lab.until("memory status", |status| status["embedded"] == 1);
+    lab.ok(format!(
+        "provider set quoting --url {url} --loopback --model embed"
+    ));
+    lab.run("memory recall marmalade")
+        .exits(0, "cannot embed marmalade");
 }
 
 pub(crate) fn guide_works_and_scopes_are_isolated() {
@@ -49,7 +75,6 @@ pub(crate) fn guide_works_and_scopes_are_isolated() {
     add_operator(&lab, "ann", "ann");
     add_operator(&lab, "bob", "bob");
     lab.ok("provider set trial --url test --model embed");
-    lab.sh("echo 'Restart the tills after 22:00.' >runbook.md").ok();
     let guide = std::fs::read_to_string("../docs/guides/memory.md").unwrap();
     let guide = guide.split("\n## Where").next().unwrap();
     for block in guide.split("```sh\n").skip(1).take(3) {
@@ -78,7 +103,17 @@ pub(crate) fn guide_works_and_scopes_are_isolated() {
     assert!(!lab.run("memory status --context bob").has("operator:ann"));
     lab.run("project rm lab").exits(7, "E2305");
 
-    lab.ok("operator remove ann --reason left");
+    lab.ok("token create bot --role operator --context ann");
+    lab.ok("project set bots --member ann/bot");
+    lab.ok("project set more --member ann/bot");
+    assert!(!lab.run("project rm more").has("warning"));
+    lab.run("project set bots --member bob")
+        .exits(0, "no project lists the token ann/bot");
+
+    assert!(!lab.run("operator remove bob").has("memory"));
+    let removal = lab.run("operator remove ann --reason left");
+    removal.exits(0, "deletes 1 memory item of ann");
+    removal.exits(0, "deleted 1 memory item of ann");
     add_operator(&lab, "ann", "namesake");
     assert!(texts(&lab, "recall quince --context namesake").is_empty());
     lab.run("memory ls --project lab --context namesake")
@@ -106,6 +141,8 @@ fn console_shows_text_as_text(lab: &Lab) {
         assert!(html.contains("i&#62;plum") && !html.contains("<i>plum"), "{html}");
     }
     assert!(!curl("do/forget", &format!("-d id={id}")).contains("plum"));
+    lab.ok("project set orchard --member admin");
+    assert!(curl("memory?scope=orchard", "").contains("do/remember?scope=project%3Aorchard"));
 }
 
 pub(crate) fn text_stays_text_and_survives_a_restore_with_its_vector() {

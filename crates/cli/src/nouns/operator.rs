@@ -15,11 +15,12 @@ use palyra_proto::access::v1::{
 };
 use serde::Serialize;
 
+use crate::extras::memory;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
-use crate::shared::output::{Out, Record, Source, view};
+use crate::shared::output::{Out, Record, Source, note, view};
 use crate::shared::session::{ClusterNames, Session};
 use crate::shared::watch::watch;
 
@@ -68,6 +69,9 @@ pub(crate) enum Verb {
         /// The reason, recorded in the journal
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
+        /// Do not ask before deleting their memory items. Without a terminal, the command never asks
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Delete the records of single sign-on (SSO) users who were removed, to free capacity. They still cannot sign in
     #[command(
@@ -146,7 +150,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 .out()
                 .one(&view, answer.write.into(), &[("restored", name)])?;
         }
-        Verb::Remove { name, reason } => {
+        Verb::Remove { name, reason, yes } => {
+            let items = memory::announce_deletion(&session.client, &name, yes).await?;
             let request = RemoveOperatorRequest {
                 request_id: global.request_id(),
                 name: name.clone(),
@@ -160,6 +165,9 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 &answer.stopped,
                 answer.stopped_count,
             )?;
+            if let Some(items) = items {
+                note(&format!("deleted {items}"));
+            }
         }
     }
     session.close().await;

@@ -273,11 +273,14 @@ impl Relay<'_> {
             if error.kind == ErrorKind::Request {
                 return Err(Fault::Final(error.to_api_error("invalid_request", cause)));
             }
-            tracing::warn!(
-                provider = provider.name,
-                cause = error.cause,
-                "a provider has failed"
-            );
+            // A provider's message may quote the request, and these requests can hold memory items.
+            let is_private = self.order.task_id.is_some()
+                || matches!(self.order.request.route, palyra_openai::Route::Embeddings);
+            let logged = match error.cause.split_once(':') {
+                Some((status, _)) if is_private && status.starts_with("status ") => status,
+                _ => error.cause.as_str(),
+            };
+            tracing::warn!(provider = provider.name, cause = logged, "a provider has failed");
             causes.push(cause);
             errors.push(error);
             if self.sent > 0 {
