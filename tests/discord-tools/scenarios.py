@@ -79,7 +79,7 @@ class Test:
         config = re.sub(r"endpoints = .*", f"endpoints = {json.dumps(sys.argv[1].split(','))}", guide("toml", 0))
         self.guide = f'api = "https://{discord.address}/api/v10"\n{config}'
         users = f'[users]\n{BEN} = "ben.token"\n{CARL} = "carl.token"\n{VERA} = "vera.token"'
-        self.config = self.guide.replace("[users]", users).replace("[tasks]", "[tasks]\nmemory = true") + (
+        self.config = self.guide.replace("[users]", users) + (
             f'buttons = true\n[[approvals]]\nchannel = {LINKS}\nread_as = {VERA}\nsubjects = ["Grant"]\n'
         )
 
@@ -144,6 +144,10 @@ class Test:
             ("ben.token", "palyra_secret", 2, "save it in a file"),
             ("ben.token", "absent.token", 7, f"failed  user {BEN}: cannot read"),
             ('model = "echo"', 'model = "absent"', 7, "failed  model"),
+            ("web-1:echo", "absent:echo", 7, "failed  capability absent:echo"),
+            ("web-1:echo", "web-1:absent", 7, "failed  capability web-1:absent"),
+            ("csv-sum", "absent", 7, "failed  tool absent"),
+            ('ca_file = "ca.pem"', "", 7, "next: .*cluster.ca_file"),
             ("bot.token", "wrong.token", 3, "refused the bot's token"),
             (f'"{SERVER}"', "5", 7, "add the bot: https"),
             (LINKS, ELSEWHERE, 7, "not a text channel of the server"),
@@ -189,7 +193,7 @@ class Test:
         numbers = [int(n) for block in re.findall(r"```\n(.*?)```", answer, re.DOTALL) for n in block.split()]
         assert len(numbers) > 1000 and numbers == list(range(1, len(numbers) + 1))
         found = json.loads(await run("palyra", "task", "get", second, "-o", "json"))
-        assert (found["owner"], found["after"]) == ("ben", first) and "recall" in found["tools"], found
+        assert (found["owner"], found["after"]) == ("ben", first), found
 
     async def four_eyes_hold_and_the_answer_outlasts_the_interaction(self):
         discord = self.discord
@@ -227,6 +231,29 @@ class Test:
                 await self.reply(await discord.click(BEN, message, f"deny:{id}"), "^Denied")
             await self.shown(BUTTONS, rf"{id}.*\*\*Denied")
         assert not [it for it in discord.in_channel(LINKS) if "web-2" in it["content"]]
+
+    async def schedule_is_allowed_for_every_run(self):
+        create = ["palyra", "schedule", "create", "nightly", "--replace", "--tool", "csv-sum", "--cron"]
+        await run(*create, "0 2 1 1 *")
+        message = await self.shown(BUTTONS, r"0 2 1 1 \*.*Pending")
+        await self.reply(await self.discord.click(BEN, message, buttons(message)["Allow every run"]), "^Allowed")
+        await self.shown(BUTTONS, r"0 2 1 1 \*.*\*\*Allowed.*by operator/ben; every run")
+        assert "nightly" in await run("palyra", "schedule", "ls", "--state", "active")
+        # Anna's change withdraws the approval. Ben did not withdraw it.
+        await run(*create, "0 3 1 1 *")
+        assert "ben" not in (await self.shown(BUTTONS, r"0 2 1 1 \*.*\*\*Withdrawn"))["content"]
+        await run("palyra", "schedule", "rm", "nightly")
+
+    async def rollout_can_only_be_denied(self):
+        await run("palyra", "approval", "policy", "set", "--rollouts-above", "1")
+        await run("palyra", "rollout", "start", "echo", "--all", "--name", "update", "--yes", "--no-wait")
+        message = await self.shown(BUTTONS, r"rollout update\).*Pending")
+        assert list(buttons(message)) == ["Deny"]
+        deny = buttons(message)["Deny"]
+        await self.reply(await self.discord.click(BEN, message, deny.replace("deny", "allow")), "only in the console")
+        await self.reply(await self.discord.click(BEN, message, deny), "^Denied")
+        await self.shown(BUTTONS, r"rollout update\).*\*\*Denied.*by operator/ben")
+        assert "cancelled" in await run("palyra", "rollout", "ls")
 
     async def cancel_stops_the_task(self):
         _, thread, task = await self.begin(ANNA, GENERAL, '/call csv-sum {"column": 3}')
@@ -336,7 +363,7 @@ class Test:
 
     async def work_continues_at_another_replica(self):
         await self.kill()
-        Path("discord.toml").write_text(self.config.replace("[tasks]", "[tasks]\nnetwork = true"))
+        Path("discord.toml").write_text(self.config.replace("[tasks]", "[tasks]\nnetwork = true\nmemory = true"))
         await self.start()
         # The bridge defers before it calls the cluster.
         for name in ("r1", "r2", "r3"):
@@ -357,6 +384,8 @@ class Test:
         await self.reply(await self.discord.click(BEN, message, buttons(message)["Deny"]), "^Denied")
         await self.shown(BUTTONS, r'"column":4.*\*\*Denied')
         await self.shown(thread, r"^\*\*Answer")
+        # This task could read Anna's memory, so nobody else can continue it.
+        await self.reply(await self.discord.task(BEN, thread, "and then?"), "E2331")
 
     async def channel_stops_with_its_readers_token(self):
         await run("palyra", "token", "revoke", "vera")

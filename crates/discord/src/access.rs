@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use palyra_client::{Class, Error, wall_ms};
+use palyra_proto::node::v1::GetNodeRequest;
 use serde_json::Value;
 
 use crate::config::{Config, People};
@@ -98,11 +99,10 @@ async fn check_user(config: &Config, user: &str) -> Result<String> {
         found.operator.unwrap_or_default(),
         found.token.unwrap_or_default(),
     );
-    let hours = token.expires_at_ms.saturating_sub(wall_ms()) / 3_600_000;
-    let left = if hours < 48 {
-        format!("{hours}h")
-    } else {
-        format!("{}d", hours / 24)
+    let left = match token.expires_at_ms.saturating_sub(wall_ms()) / 60_000 {
+        minutes @ ..120 => format!("{minutes}m"),
+        minutes @ 120..2_880 => format!("{}h", minutes / 60),
+        minutes => format!("{}d", minutes / 1_440),
     };
     let is_exposed =
         std::fs::metadata(&config.users[user]).is_ok_and(|it| it.permissions().mode() & 0o004 != 0);
@@ -140,6 +140,34 @@ async fn check_model(config: &Config, user: &str, model: &str) -> Result<String>
         Class::NotFound,
         format!("no provider offers {model}"),
         "palyra provider ls",
+    ))
+}
+
+async fn check_capability(config: &Config, user: &str, node: &str, name: &str) -> Result<String> {
+    let request = GetNodeRequest {
+        read: None,
+        device_id: node.to_owned(),
+    };
+    let found = People::default().client(config, user)?.get_node(request).await?;
+    let offered = found.node.unwrap_or_default().capabilities;
+    if offered.iter().any(|it| it.name.eq_ignore_ascii_case(name)) {
+        return Ok("the node offers it".to_owned());
+    }
+    let next = format!("palyra node describe {node}");
+    Err(Error::local(Class::NotFound, "the node does not offer it", next))
+}
+
+async fn check_tool(config: &Config, user: &str, name: &str) -> Result<String> {
+    let found = People::default().client(config, user)?.worker_policy().await?;
+    let trusted = found.policy.unwrap_or_default().capabilities;
+    if trusted.iter().any(|it| it.name.eq_ignore_ascii_case(name)) {
+        return Ok("the worker policy lists it".to_owned());
+    }
+    let message = "the worker policy does not list it";
+    Err(Error::local(
+        Class::NotFound,
+        message,
+        "palyra worker policy show",
     ))
 }
 
@@ -203,7 +231,11 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
         Err(error) => {
             failures += 1;
             say(&format!("failed  {what}: {}", error.message));
-            say(&format!("        next: {}", error.next));
+            // The client library names the CLI's options, which this program lacks.
+            let next = error
+                .next
+                .replace("--cacert FILE or PALYRA_CACERT", "cluster.ca_file");
+            say(&format!("        next: {next}"));
         }
     };
     let mut valid = None;
@@ -217,6 +249,15 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
             "model",
             Box::pin(check_model(config, user, tasks.model.trim())).await,
         );
+        for tool in tasks.tools() {
+            if let Some(job) = tool.job {
+                let found = Box::pin(check_capability(config, user, &job.device_id, &job.capability)).await;
+                report(&format!("capability {}:{}", job.device_id, job.capability), found);
+            } else if let Some(run) = tool.run {
+                let found = Box::pin(check_tool(config, user, &run.tool)).await;
+                report(&format!("tool {}", run.tool), found);
+            }
+        }
     }
     if let Err(error) = Box::pin(check_discord(config, &mut report)).await {
         report("bot", Err(error));

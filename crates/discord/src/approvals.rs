@@ -77,8 +77,13 @@ fn render(console: &str, buttons: bool, it: &ApprovalInfo) -> Value {
         "withdrawn" => "**Withdrawn**".to_owned(),
         _ => "**Expired**".to_owned(),
     });
-    if !is_pending && !it.decided_by.is_empty() {
-        let parts = [&it.decided_by, &it.scope, &it.reason].map(String::as_str);
+    // A withdrawn approval may still name the person who allowed it, who did not withdraw it.
+    if matches!(it.state.as_str(), "allowed" | "denied") && !it.decided_by.is_empty() {
+        let scope = match (it.subject.as_str(), it.scope.as_str()) {
+            ("schedule", "once") => "every run",
+            (_, scope) => scope,
+        };
+        let parts = [it.decided_by.as_str(), scope, it.reason.as_str()];
         let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         lines.push(text::block(
             &text::line(&format!("by {}", parts.join("; "))),
