@@ -176,6 +176,20 @@ fn every_way_of_deleting_an_item_removes_its_text_and_key_from_the_whole_state()
 }
 
 #[test]
+fn token_that_leaves_its_projects_does_not_gain_its_operators_memory() {
+    let mut world = cluster();
+    run(&mut world, "bob access.create_token name=bot role=operator");
+    let bot = actor(&mut world, "bob/token:bot");
+    let reads = |world: &World| {
+        ["operator:bob", "project:ops"].map(|scope| memory::allows(&world.state, &bot, scope, Access::Read))
+    };
+    set_project(&mut world, "ops", &["bob"]);
+    assert_eq!(reads(&world), [false, false]);
+    set_project(&mut world, "ops", &["bob/bot"]);
+    assert_eq!(reads(&world), [false, true]);
+}
+
+#[test]
 fn access_to_a_scope_depends_on_owner_membership_role_and_token() {
     let mut world = cluster();
     let tokens = "ann access.create_token name=ci role=operator

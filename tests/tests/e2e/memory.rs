@@ -103,13 +103,6 @@ pub(crate) fn guide_works_and_scopes_are_isolated() {
     assert!(!lab.run("memory status --context bob").has("operator:ann"));
     lab.run("project rm lab").exits(7, "E2305");
 
-    lab.ok("token create bot --role operator --context ann");
-    lab.ok("project set bots --member ann/bot");
-    lab.ok("project set more --member ann/bot");
-    assert!(!lab.run("project rm more").has("warning"));
-    lab.run("project set bots --member bob")
-        .exits(0, "no project lists the token ann/bot");
-
     assert!(!lab.run("operator remove bob").has("memory"));
     let removal = lab.run("operator remove ann --reason left");
     removal.exits(0, "deletes 1 memory item of ann");

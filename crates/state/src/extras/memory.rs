@@ -15,6 +15,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 pub(crate) use rules::apply;
 pub use scopes::{Access, allows, resolve};
+pub(crate) use scopes::on_members_change;
 pub(crate) use store::on_project_set;
 
 pub use crate::commands::memory::{Action, Command};

@@ -175,6 +175,11 @@ fn bound_records(all: &mut BTreeMap<String, Vec<u8>>, approval: Approval, grant:
             ..policy()
         },
     );
+    let token = access::Token {
+        left_project: true,
+        ..Default::default()
+    };
+    add(all, "record.token_left_project", &token);
     add(
         all,
         "record.token_no_approve",

@@ -1,13 +1,11 @@
 //! `palyra project`: operators and tokens whose model calls are counted together.
 
 use clap::Subcommand;
-use palyra_client::Client;
 use palyra_proto::model::v1::{ProjectInfo, SetProjectRequest};
 
 use super::{removal, show_change};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
-use crate::shared::output::note;
 use crate::shared::output::table::{Field, column, text};
 
 /// The subcommands of `palyra project`.
@@ -46,37 +44,9 @@ const COLUMNS: &[Field<ProjectInfo>] = &[
     text("MEMBERS").cell(|project, _| project.members.join(",")),
 ];
 
-/// The members of all projects, or `None` if they cannot be read.
-async fn all_members(client: &Client) -> Option<Vec<String>> {
-    let projects = client.list_projects().await.ok()?.projects;
-    Some(projects.into_iter().flat_map(|it| it.members).collect())
-}
-
-/// Warns of each token that has left its last project, because that widens its access to memory.
-async fn warn_of_unlisted_tokens(client: &Client, mut before: Vec<String>) {
-    before.retain(|member| member.contains('/'));
-    if before.is_empty() {
-        return;
-    }
-    let Some(after) = all_members(client).await else {
-        return;
-    };
-    for member in before.iter().filter(|member| !after.contains(member)) {
-        let (operator, _) = member.split_once('/').unwrap_or_default();
-        note(&format!(
-            "warning: no project lists the token {member} now. Unless it is a viewer's, it can use all memory that \
-             {operator} can. To end its access, revoke it: see `palyra token revoke --help`"
-        ));
-    }
-}
-
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let client = &session.client;
-    let before = match verb {
-        Verb::Ls => None,
-        _ => all_members(client).await,
-    };
     match verb {
         Verb::Set { name, members } => {
             let request = SetProjectRequest {
@@ -99,7 +69,6 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 .messages(&answer.projects, COLUMNS, answer.read.into())?;
         }
     }
-    warn_of_unlisted_tokens(client, before.unwrap_or_default()).await;
     session.close().await;
     Ok(())
 }

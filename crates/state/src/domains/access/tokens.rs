@@ -70,6 +70,9 @@ pub struct Token {
     /// If set, neither this token nor its descendants can decide approvals or change the approval policy.
     #[prost(bool, tag = "15")]
     pub no_approve: bool,
+    /// Whether a project has dropped this token from its members. It then never gains its operator's memory.
+    #[prost(bool, tag = "16")]
+    pub left_project: bool,
 }
 
 impl Token {
@@ -279,6 +282,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         issue_credentials: command.issue_credentials,
         source: String::new(),
         no_approve: command.no_approve || parent.is_some_and(|parent| parent.no_approve),
+        left_project: false,
     };
     store(txn, command.key, &made);
     txn.emit(
@@ -402,6 +406,7 @@ pub(super) fn open_company_session(
         issue_credentials: false,
         source: command.source.clone(),
         no_approve: false,
+        left_project: false,
     };
     store(txn, command.key, &session);
     let detail = [

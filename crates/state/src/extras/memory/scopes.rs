@@ -1,17 +1,19 @@
 //! The names of scopes, and the rule for who may use one. Commands and reads share these functions.
 //!
 //! An operator's scope is for that operator, and a project's scope for its members. A token that a project lists can
-//! use only the projects that list it. Any other token or session has its operator's access, unless it is limited to
-//! the viewer role. Admins may delete from any scope, but have no other special access.
+//! use only the projects that list it, even after it has left them all. Any other token or session has its operator's
+//! access, unless it is limited to the viewer role. Admins may delete from any scope, but have no other access.
 
 use super::scope;
 use crate::access::{self, Role};
 use crate::actor::Actor;
+use crate::ids::Fingerprint;
 use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::tables::PROJECTS;
-use crate::{check, models};
+use crate::tables::{PROJECTS, TOKENS, TOKENS_OF, Text};
+use crate::txn::Txn;
+use crate::{check, cluster, models};
 
 /// What a caller wants to do with a scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +40,27 @@ fn projects_of_token(r: &dyn Read, who: &Principal) -> Vec<String> {
     let (member, all) = (who.to_string(), models::projects(r).into_iter());
     let listing = all.filter(|it| it.members.contains(&member));
     listing.map(|it| it.name).collect()
+}
+
+/// The key and record of an operator's token.
+fn token_named(r: &dyn Read, operator: &str, name: &str) -> Option<(Fingerprint, access::Token)> {
+    let key = TOKENS_OF.get(r, (Text(operator), name))?.key;
+    Some((key, TOKENS.get(r, key)?))
+}
+
+/// Marks the tokens that leave a project, so that losing a membership never widens a token's access. Must be called
+/// before the project is replaced or deleted.
+pub(crate) fn on_members_change(txn: &mut Txn<'_>, project: &str, staying: &[String]) {
+    let Some(before) = PROJECTS.get(txn, project).filter(|_| cluster::has_level_5(txn)) else {
+        return;
+    };
+    let leaving = before.members.iter().filter(|member| !staying.contains(member));
+    for (operator, name) in leaving.filter_map(|member| member.split_once('/')) {
+        if let Some((key, mut token)) = token_named(txn, operator, name) {
+            token.left_project = true;
+            txn.put(&TOKENS, key, &token);
+        }
+    }
 }
 
 fn parse(r: &dyn Read, who: &Principal, listed: &[String], typed: &str) -> Result<Owner, Reject> {
@@ -75,6 +98,7 @@ fn denial(
     let is_limited = || {
         !who.token.is_empty() || access::operator(r, &who.operator).is_none_or(|it| it.role() > Role::Viewer)
     };
+    let has_left = || token_named(r, &who.operator, &who.token).is_some_and(|(_, it)| it.left_project);
     let is_barred = || scope(r, name).is_some_and(|it| it.barred.contains(&who.operator));
     let is_member = |project: &String| match listed {
         [] => (PROJECTS.get(r, project.as_str())).is_some_and(|it| it.members.contains(&who.operator)),
@@ -83,6 +107,9 @@ fn denial(
     match owner {
         _ if access == Access::Delete && who.role() == Role::Admin => None,
         Owner::Operator(operator) if *operator != who.operator => Some("it belongs to another operator"),
+        _ if listed.is_empty() && has_left() => {
+            Some("the token has left its projects, and no other lists it")
+        }
         Owner::Operator(_) if !listed.is_empty() => {
             Some("a project's token can use only the project's scope")
         }

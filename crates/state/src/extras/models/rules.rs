@@ -129,6 +129,7 @@ fn set_project(txn: &mut Txn<'_>, project: &Project) -> Result<(), Reject> {
         .members
         .iter()
         .try_for_each(|member| check_principal(txn, member))?;
+    crate::memory::on_members_change(txn, &project.name, &project.members);
     store(txn, &PROJECTS, &project.name, project, limits::PROJECTS)?;
     crate::memory::on_project_set(txn, &project.name);
     txn.emit(
@@ -234,6 +235,7 @@ fn remove(txn: &mut Txn<'_>, command: &Remove) -> Result<(), Reject> {
             if let Some(scope) = crate::memory::scope(txn, &format!("project:{name}")) {
                 return Err(Reject::new(Code::ProjectHasMemory, [&name, &scope.items]));
             }
+            crate::memory::on_members_change(txn, name, &[]);
             txn.delete(&PROJECTS, name);
             "project.removed"
         }
