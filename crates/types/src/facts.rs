@@ -13,7 +13,7 @@ pub const PREFIX: &str = "fact.";
 pub const ADDRESS: &str = "address";
 
 /// The facts that selectors can use, without [`PREFIX`].
-pub const NAMES: [&str; 14] = [
+pub const NAMES: [&str; 15] = [
     ADDRESS,
     "agent_version",
     "arch",
@@ -21,6 +21,7 @@ pub const NAMES: [&str; 14] = [
     "cpus",
     "hostname",
     "kernel",
+    "mcp_failing",
     "memory",
     "os",
     "os_name",
