@@ -153,7 +153,8 @@ async function handOver() {
 function watch() {
   for (const clock of all("[data-left]")) {
     const left = Math.floor((clock.dataset.left - now()) / 1000);
-    write(clock, left < 0 ? "expired" : `in ${Math.floor(left / 60)}:${String(left % 60).padStart(2, "0")}`);
+    const minutes = `${Math.floor(left / 60)}:${String(left % 60).padStart(2, "0")}`;
+    write(clock, left < 0 ? "expired" : `in ${left < 7200 ? minutes : `${Math.floor(left / 3600)} h`}`);
   }
   if (!live.stream) return;
   tell();

@@ -227,6 +227,7 @@ impl Action {
             .iter()
             .filter_map(|input| input.field(&request))
             .collect();
+        found.limit_scope(&mut fields);
         let shown = found.add_inputs(&mut fields, &request);
         let typed: Vec<&str> = fields.iter().map(|field| field.name).collect();
         if self.damage == Damage::Lasting {

@@ -169,11 +169,11 @@ actions! {
         "palyra pairing reject {id} --reason {reason}" => Back "approvals";
     ALLOW "allow" "Allow" "ApprovalService/Decide",
         Target::Approval, None, [Input::Fixed("decision", "allow"), SCOPE, REASON],
-        "The run or rollout may start."
+        "The requested work may start."
         "palyra approval decide {id} --allow --scope {scope} --reason {reason}" => Admitted "approvals";
     DENY "deny" "Deny" "ApprovalService/Decide",
         Target::Approval, Some, [Input::Fixed("decision", "deny"), REASON],
-        "The run or rollout does not start."
+        "The requested work does not start."
         "palyra approval decide {id} --deny --reason {reason}" => Back "approvals";
     INVOKE "invoke" "Run" "DispatchService/Invoke",
         Target::Capability, None, [Input::Given("capability"), Input::Json("payload", "Input, as JSON"), PRIORITY],

@@ -49,6 +49,8 @@ pub(super) struct Found {
     pub(super) parameters: Vec<Parameter>,
     /// Typed values whose fields cannot be shown, because the schema cannot be read at the moment.
     pub(super) kept: Params,
+    /// What an approval covers, if the approver cannot choose that.
+    covers: Option<&'static str>,
 }
 
 impl Found {
@@ -73,6 +75,14 @@ impl Found {
             "{}".clone_into(&mut raw.value);
         }
         request.with("payload", whole.as_deref().unwrap_or(&raw.value))
+    }
+
+    /// Leaves one choice in the form's `scope` field, if the approval has only one.
+    pub(super) fn limit_scope(&self, fields: &mut [Field]) {
+        let field = fields.iter_mut().find(|field| field.name == "scope");
+        if let Some((field, covers)) = field.zip(self.covers) {
+            field.options = vec![("once".to_owned(), covers.to_owned())];
+        }
     }
 
     fn new(name: &str, id: &str, given: Params, sections: Vec<Section>) -> Found {
@@ -309,7 +319,7 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     let found: GetApprovalResponse = visit.ask("ApprovalService/Get", given.only(&["id"])).await?;
     let approval = found.approval.unwrap_or_default();
     let sections = request_sections(&approval, Span::Countdown(approval.expires_at_ms));
-    let found = Found::new(
+    let mut found = Found::new(
         if approval.rollout.is_empty() {
             &approval.tool
         } else {
@@ -319,6 +329,11 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         given.with("id", &approval.id),
         sections,
     );
+    found.covers = match approval.subject.as_str() {
+        "schedule" => Some("every run of the schedule, until the schedule changes"),
+        "rollout" => Some("this rollout"),
+        _ => None,
+    };
     Ok(found
         .unless(
             approval.subject == "pairing",

@@ -82,9 +82,13 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
 }
 
 fn approval_row(approval: &ApprovalInfo, task: Span) -> Row {
+    let scope = match (approval.subject.as_str(), approval.scope.as_str()) {
+        ("schedule", "once") => "every run",
+        (_, scope) => scope,
+    };
     row![approval.id;
         [strong(approval.prompt.as_ref().map_or("", |prompt| &prompt.title))],
-        [state(&approval.state), quiet(&approval.scope), task],
+        [state(&approval.state), quiet(scope), task],
         [time(approval.requested_at_ms)],
         [actor(&approval.requested_by)],
         [actor(&approval.decided_by)],

@@ -25,7 +25,7 @@ static MEMORY: List = List {
         ("From", ""),
         ("Created~", ""),
         ("Expires~", ""),
-        ("Actions", ""),
+        ("Actions~", ""),
     ],
     boxes: &[
         ("query", "Recall by a question"),
@@ -121,6 +121,10 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let mut scope = format!("operator:{}", visit.operator);
     if view.has("scope") {
         view.get("scope").clone_into(&mut scope);
+        // The API takes a bare name as a project. A form needs the prefix to return to this page.
+        if !scope.contains(':') {
+            scope.insert_str(0, "project:");
+        }
         command += &format!(" --scope {}", quoted(&scope));
     }
     let items = MEMORY.page(visit, view, found)?.sections.into_iter();

@@ -65,6 +65,18 @@ fn start_task(desk: &Console, prompt: &str) {
     desk.send(&[("deadline", "30 min")]);
 }
 
+/// The form must not suggest that allowing a schedule covers only one run.
+fn allow_schedule(desk: &Console) {
+    desk.palyra("approval policy set --four-eyes off");
+    desk.palyra("schedule create yearly --every 300d --tool csv-sum");
+    desk.open(1, "approvals");
+    desk.browser.click("#s-waiting [href*='do/allow']");
+    let covers = desk.browser.sees("[name=scope]", "every run of the schedule");
+    assert!(!covers.contains("for an hour"), "{covers}");
+    desk.send(&[]);
+    desk.browser.sees("#s-list", "every run");
+}
+
 /// Under the four-eyes rule, the owner cannot allow the step. Another operator can, without access to the tape.
 fn approve_as_second_operator(desk: &Console, id: &str) {
     let browser = &desk.browser;
@@ -153,10 +165,12 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     browser.sees(&format!("tbody tr:first-child[data-key='{follow_up}']"), "disks");
     desk.go("", "Overview");
     browser.sees("#s-recent-changes", "task cancelled");
-    browser.click("#s-recent-changes [href*='/tasks/']");
+    // A late journal row can move the link between finding it and a click with the pointer.
+    browser.run("document.querySelector('#s-recent-changes [href*=\"/tasks/\"]').click()");
     browser.sees("h1", "/slow");
     desk.open(1, "journal");
     browser.until("/approval.opened\\t.*in task/.test(document.body.innerText)");
+    allow_schedule(&desk);
 
     desk.sign_in(1, "viewer");
     for page in ["tasks".to_owned(), format!("tasks/{id}")] {
