@@ -66,7 +66,7 @@ async fn every_route_enforces_its_required_role() {
                 None => status == 401,
                 Some(role) if role < needed => status == 403 && code == "E0206",
                 // Memory has a further rule: a viewer's token reads only the projects that list it.
-                Some(Role::Viewer) if code == "E2302" => call.rpc.starts_with("/palyra.memory."),
+                Some(Role::Viewer) if code == "E2302" => call.rpc.path().starts_with("/palyra.memory."),
                 Some(_) => !matches!(status, 401 | 403 | 500..) || code == "E0213",
             };
             assert!(as_expected, "{} as {role:?} by {name}: {status} {code}", call.rpc);
