@@ -14,8 +14,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 pub(crate) use rules::apply;
-pub use scopes::{Access, allows, resolve};
 pub(crate) use scopes::on_members_change;
+pub use scopes::{Access, allows, resolve};
 pub(crate) use store::on_project_set;
 
 pub use crate::commands::memory::{Action, Command};
