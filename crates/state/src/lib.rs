@@ -18,7 +18,7 @@ pub use domains::journal::{Cursor, Row};
 pub use domains::*;
 pub use extras::*;
 pub use machine::actor::Actor;
-pub use machine::apply::{Applied, Position, apply};
+pub use machine::apply::{Applied, Position, apply, dry_run};
 pub use machine::command::{Command, Envelope, Undecodable, decode};
 pub use machine::dedup::{Answer, Requester, Seen, accepted_keys};
 pub use machine::meta::{Meta, clock, meta, state_hash};

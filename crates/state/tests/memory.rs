@@ -176,6 +176,26 @@ fn every_way_of_deleting_an_item_removes_its_text_and_key_from_the_whole_state()
 }
 
 #[test]
+fn dry_run_gives_the_reply_and_rows_of_apply_but_stores_no_reply() {
+    let world = cluster();
+    let envelope = palyra_state::Envelope {
+        request_id: palyra_state::Id::from_key(b"once"),
+        actor: operator("ann"),
+        command: note("", "", "text").into(),
+    };
+    let next = palyra_state::Position {
+        term: 1,
+        index: world.index + 1,
+    };
+    let real = palyra_state::apply(&world.state, next, world.at, &envelope, &[]);
+    let tried = palyra_state::dry_run(&world.state, next, world.at, &envelope);
+    assert!(real.reply.is_ok() && real.reply == tried.reply && real.rows == tried.rows);
+    let replies = palyra_state::tables::REQUESTS_SEEN.key(());
+    let stores = |it: &palyra_state::Applied| it.writes.iter().any(|(key, _)| key.starts_with(&replies));
+    assert_eq!([stores(&real), stores(&tried)], [true, false]);
+}
+
+#[test]
 fn token_that_leaves_its_projects_does_not_gain_its_operators_memory() {
     let mut world = cluster();
     run(&mut world, "bob access.create_token name=bot role=operator");

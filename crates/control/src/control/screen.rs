@@ -129,7 +129,7 @@ impl Control {
         };
         (
             view.index(),
-            palyra_state::apply(&view, next, self.now_ms(&view), envelope, &[]),
+            palyra_state::dry_run(&view, next, self.now_ms(&view), envelope),
         )
     }
 

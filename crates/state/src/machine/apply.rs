@@ -47,14 +47,33 @@ pub struct Applied {
 ///
 /// `at_ms` is the leader's clock at proposal time. `encoded` is the envelope's bytes as stored in the log.
 pub fn apply(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope, encoded: &[u8]) -> Applied {
+    execute(base, pos, at_ms, envelope, Some(encoded))
+}
+
+/// Returns the reply and the journal rows that [`apply`] would give. Its writes are incomplete, and must be discarded.
+///
+/// It does not store the reply for retries, because that evicts the actor's oldest one. On a view, the search for it
+/// would step over the storage engine's tombstones of all earlier evictions.
+pub fn dry_run(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope) -> Applied {
+    execute(base, pos, at_ms, envelope, None)
+}
+
+/// Applies a log entry with the bytes `encoded`. Without them, this is a dry run.
+fn execute(
+    base: &dyn Read,
+    pos: Position,
+    at_ms: u64,
+    envelope: &Envelope,
+    encoded: Option<&[u8]>,
+) -> Applied {
     let mut meta = meta(base);
     meta.clock = meta.clock.max(at_ms);
     meta.index = pos.index;
     meta.term = pos.term;
     let mut txn = Txn::new(base, pos.index, meta.clock, &envelope.actor, envelope.request_id);
-    let (reply, duplicate) = decide(&mut txn, &mut meta, envelope);
+    let (reply, duplicate) = decide(&mut txn, &mut meta, envelope, encoded.is_some());
     let rows = journal::append(&mut txn, &mut meta);
-    meta.state_hash = state_hash(&meta, txn.writes(), encoded);
+    meta.state_hash = state_hash(&meta, txn.writes(), encoded.unwrap_or_default());
     txn.put(&tables::META, (), &meta);
     Applied {
         reply,
@@ -65,7 +84,12 @@ pub fn apply(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope, en
 }
 
 /// Decides the command. Returns the result, and whether it is the stored result of an earlier attempt.
-fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Reply, Reject>, bool) {
+fn decide(
+    txn: &mut Txn<'_>,
+    meta: &mut Meta,
+    envelope: &Envelope,
+    stores_reply: bool,
+) -> (Result<Reply, Reject>, bool) {
     let requester = dedup::requester(envelope);
     match dedup::look_up(txn, envelope, requester) {
         Lookup::New => {}
@@ -90,7 +114,9 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
         dispatch::forget_finished(txn);
         runs::forget(txn);
     }
-    dedup::remember(txn, meta, envelope, requester, &answer);
+    if stores_reply {
+        dedup::remember(txn, meta, envelope, requester, &answer);
+    }
     (answer, false)
 }
 
