@@ -16,7 +16,7 @@ use crate::shared::hint::quoted;
 use crate::shared::input::read_input;
 use crate::shared::output::table::{self, Field, column, text, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
-use crate::shared::output::{Source, confirm, interactive, note};
+use crate::shared::output::{Source, confirm, note};
 use crate::shared::pages::Limit;
 
 /// The largest file that is read. The cluster enforces a smaller limit on the decoded text, with its own error.
@@ -365,26 +365,6 @@ async fn remove(global: &Global, client: &Client, options: Rm) -> Result {
     let noun = if change.forgotten == 1 { "item" } else { "items" };
     let facts = [("deleted", format!("{} {noun}", change.forgotten))];
     global.out().message(&change, change.write.into(), &facts)
-}
-
-/// Warns that removing `operator` deletes their items, and asks at a terminal. Returns a phrase that counts the items.
-///
-/// Neither a missing terminal nor a failed count stops the removal, because it revokes access.
-pub(crate) async fn announce_deletion(client: &Client, operator: &str, yes: bool) -> Result<Option<String>> {
-    let scope = format!("operator:{operator}");
-    let scopes = client.memory_status().await.unwrap_or_default().scopes;
-    let Some(found) = scopes.iter().find(|it| it.name == scope && it.items > 0) else {
-        return Ok(None);
-    };
-    let noun = if found.items == 1 { "item" } else { "items" };
-    let items = format!("{} memory {noun} of {operator}", found.items);
-    let what = format!("This permanently deletes {items}");
-    if interactive() && !yes {
-        confirm(&what, &format!("palyra operator remove {operator} --yes"))?;
-    } else {
-        note(&what);
-    }
-    Ok(Some(items))
 }
 
 async fn status(global: &Global, client: &Client) -> Result {

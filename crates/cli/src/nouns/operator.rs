@@ -15,12 +15,11 @@ use palyra_proto::access::v1::{
 };
 use serde::Serialize;
 
-use crate::extras::memory;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
-use crate::shared::output::{Out, Record, Source, note, view};
+use crate::shared::output::{Out, Record, Source, confirm, interactive, note, view};
 use crate::shared::session::{ClusterNames, Session};
 use crate::shared::watch::watch;
 
@@ -151,7 +150,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 .one(&view, answer.write.into(), &[("restored", name)])?;
         }
         Verb::Remove { name, reason, yes } => {
-            let items = memory::announce_deletion(&session.client, &name, yes).await?;
+            let items = announce_deletion(&session.client, &name, yes).await?;
             let request = RemoveOperatorRequest {
                 request_id: global.request_id(),
                 name: name.clone(),
@@ -172,6 +171,26 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     }
     session.close().await;
     Ok(())
+}
+
+/// Warns that removing `operator` deletes their memory items, and asks at a terminal. Returns their count as a phrase.
+///
+/// Neither a missing terminal nor a failed count stops the removal, because it revokes access.
+async fn announce_deletion(client: &Client, operator: &str, yes: bool) -> Result<Option<String>> {
+    let scope = format!("operator:{operator}");
+    let scopes = client.memory_status().await.unwrap_or_default().scopes;
+    let Some(found) = scopes.iter().find(|it| it.name == scope && it.items > 0) else {
+        return Ok(None);
+    };
+    let noun = if found.items == 1 { "item" } else { "items" };
+    let items = format!("{} memory {noun} of {operator}", found.items);
+    let what = format!("This permanently deletes {items}");
+    if interactive() && !yes {
+        confirm(&what, &format!("palyra operator remove {operator} --yes"))?;
+    } else {
+        note(&what);
+    }
+    Ok(Some(items))
 }
 
 async fn operators(client: &Client) -> Result<(Vec<OperatorView>, Source)> {
