@@ -236,6 +236,14 @@ pub(crate) fn rollout_and_its_wait_survive_the_loss_of_the_leader() {
     lab.spawn("start", format!("palyra {start} --endpoint {endpoints}"));
     wait_for("the first job", || runs(&lab).contains(&1));
     lab.kill(leader);
+    // A `once` job that is assigned to a session on the dead replica would end as unknown.
+    for name in TILLS {
+        lab.until(format!("node get {name}"), |node| {
+            node["session_replica"]
+                .as_u64()
+                .is_some_and(|id| id != 0 && id != leader)
+        });
+    }
     assert_eq!(runs(&lab).iter().sum::<usize>(), 1);
     lab.sh("rm till-*/hold").ok();
     await_exit(&mut lab, "start", 0, "3 returned true");
