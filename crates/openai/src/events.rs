@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 const OBJECT_MAX: usize = 64 << 20;
 /// Maximum bytes of a non-JSON body that an error message quotes.
 const QUOTED_MAX: usize = 200;
+/// The start of the only error of [`Decoder`] that quotes the body.
+pub(crate) const NOT_AN_OBJECT: &str = "its answer is not a JSON object";
 
 /// Incrementally decodes a body that arrives in chunks of any size.
 #[derive(Debug, Default)]
@@ -104,7 +106,7 @@ impl Decoder {
                 Ok(list) if list[0]["error"].is_object() => Ok(Some(list[0].clone())),
                 _ if is_error => Ok(Some(json!({"error": String::from_utf8_lossy(data)}))),
                 _ => Err(format!(
-                    "its answer is not a JSON object: {}",
+                    "{NOT_AN_OBJECT}: {}",
                     String::from_utf8_lossy(&data[..data.len().min(QUOTED_MAX)])
                 )),
             },

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use http::HeaderMap;
 use serde_json::Value;
 
-use crate::events::without_mark;
+use crate::events::{NOT_AN_OBJECT, without_mark};
 use crate::{ApiError, Decoder, EVENT_STREAM, is_blank, items, text};
 
 /// Maximum characters forwarded from each string in an error.
@@ -178,6 +178,16 @@ impl ProviderError {
             retry_after: items(&error["details"]).iter().find_map(delay),
             status,
             fields: fields.collect(),
+        }
+    }
+
+    /// The cause without any text from the provider, which may quote the request.
+    #[must_use]
+    pub fn cause_without_quotes(&self) -> String {
+        match self.status {
+            0 if self.cause.starts_with(NOT_AN_OBJECT) => NOT_AN_OBJECT.to_owned(),
+            0 => self.cause.clone(),
+            status => format!("status {status}"),
         }
     }
 

@@ -60,6 +60,8 @@ fn provider_errors_are_classified_by_code_and_keep_their_message() {
             error.kind == kind && error.cause.contains(cause),
             "{body}: {error:?}"
         );
+        let status = error.cause_without_quotes().replace("status ", "");
+        assert!(status.parse::<u16>().is_ok(), "{body}: {status}");
         let told = error.to_api_error("E", String::new());
         assert_eq!(
             told.retry_after.is_some(),

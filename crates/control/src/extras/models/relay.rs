@@ -276,9 +276,10 @@ impl Relay<'_> {
             // A provider's message may quote the request, and these requests can hold memory items.
             let is_private = self.order.task_id.is_some()
                 || matches!(self.order.request.route, palyra_openai::Route::Embeddings);
-            let logged = match error.cause.split_once(':') {
-                Some((status, _)) if is_private && status.starts_with("status ") => status,
-                _ => error.cause.as_str(),
+            let logged = if is_private {
+                error.cause_without_quotes()
+            } else {
+                error.cause.clone()
             };
             tracing::warn!(provider = provider.name, cause = logged, "a provider has failed");
             causes.push(cause);
