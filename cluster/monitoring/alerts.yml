@@ -143,6 +143,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports rollouts that are paused.
           runbook: docs/alerts/PalyraRolloutsPaused.md
+      - alert: PalyraMcpServersFailing
+        expr: palyra_nodes_mcp_failing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports nodes with a failing MCP server.
+          runbook: docs/alerts/PalyraMcpServersFailing.md
       - alert: PalyraEmbeddingFailing
         expr: palyra_memory_embedding_failing == 1
         for: 30m

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use palyra_client::Connection;
 use palyra_proto::node::v1::ReportFactsRequest;
-use palyra_types::facts::digest;
+use palyra_types::facts::{MCP_FAILING, digest};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
@@ -26,8 +26,8 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// The first and the longest backoff after a failed report.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10 * 60));
 
-/// The fact that names the MCP servers that keep failing, and the most names in it, so that the other facts still fit.
-const MCP_FAILING: (&str, usize) = ("mcp_failing", 8);
+/// The maximum number of failing MCP servers that are reported, so that the other facts still fit.
+const MCP_FAILING_MAX: usize = 8;
 
 /// The value of each fact, by name.
 type Facts = BTreeMap<String, String>;
@@ -61,11 +61,11 @@ impl Reporter {
         };
         let read = move || {
             let mut failing = servers.failing();
-            failing.truncate(MCP_FAILING.1);
+            failing.truncate(MCP_FAILING_MAX);
             async move {
                 let mut facts = spawn_blocking(machine::read).await.unwrap_or_default();
                 if !failing.is_empty() {
-                    facts.insert(MCP_FAILING.0.to_owned(), failing.join(" "));
+                    facts.insert(MCP_FAILING.to_owned(), failing.join(" "));
                 }
                 facts
             }

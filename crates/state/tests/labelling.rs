@@ -101,6 +101,17 @@ fn removing_a_device_deletes_its_labels_and_facts() {
 }
 
 #[test]
+fn node_is_listed_only_while_its_facts_name_a_failing_mcp_server() {
+    let (mut world, node, id) = stage();
+    for (facts, listed) in [("mcp_failing=a", 1), ("os=debian", 0), ("mcp_failing=b", 1)] {
+        world.accept(node.clone(), report(id, facts));
+        assert_eq!(nodes::with_failing_mcp(&world.state, 9), vec![id; listed]);
+    }
+    pair(&mut world, "n", "new key");
+    assert_eq!(nodes::with_failing_mcp(&world.state, 9), []);
+}
+
+#[test]
 fn invalid_and_surplus_labels_are_rejected() {
     let (mut world, _, id) = stage();
     for changes in ["fact.os=debian", "Fact.os=debian", "fact.os-"] {

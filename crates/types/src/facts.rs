@@ -12,6 +12,9 @@ pub const PREFIX: &str = "fact.";
 /// The fact that lists the machine's IP addresses, separated by spaces.
 pub const ADDRESS: &str = "address";
 
+/// The fact that lists the node's MCP servers that keep failing. It is absent if there are none.
+pub const MCP_FAILING: &str = "mcp_failing";
+
 /// The facts that selectors can use, without [`PREFIX`].
 pub const NAMES: [&str; 15] = [
     ADDRESS,
@@ -21,7 +24,7 @@ pub const NAMES: [&str; 15] = [
     "cpus",
     "hostname",
     "kernel",
-    "mcp_failing",
+    MCP_FAILING,
     "memory",
     "os",
     "os_name",

@@ -205,6 +205,25 @@ async fn status_warns_about_a_long_offline_node_until_it_is_revoked() {
 }
 
 #[tokio::test]
+async fn status_warns_about_a_failing_mcp_server_while_its_node_is_online() {
+    let (cluster, node) = cluster_with_node(quick()).await;
+    let session = node.attach(&cluster, &[]).await.unwrap();
+    let caller = cluster.control.admit_node(node.peer()).unwrap();
+    let facts = [("mcp_failing".to_owned(), "files".to_owned())].into();
+    cluster.control.report_facts(&caller, facts).await.unwrap();
+    let warning = warnings(&cluster, "E1532").await;
+    assert!(
+        warning.contains("1 node is reporting a failing MCP server: web-1;"),
+        "{warning}"
+    );
+    assert_eq!(status(&cluster).await.work.unwrap().nodes_mcp_failing, 1);
+
+    drop(session);
+    until(&cluster.replica, |view| nodes::totals(view).online == 0).await;
+    assert_eq!(warnings(&cluster, "E1532").await, "");
+}
+
+#[tokio::test]
 async fn unknown_capability_error_lists_what_the_node_offers() {
     let (cluster, node) = cluster_with_node(quick()).await;
     let admin = cluster.operator();

@@ -46,6 +46,10 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let facts = keys(r, &tables::FACTS);
     let strays = facts.iter().filter(|key| !nodes.contains(*key)).count();
     findings.equal("only a node has facts", "facts without a node", strays, 0);
+    let reported = tables::FACTS.ids(r, (), None, usize::MAX).into_iter();
+    let failing = reported.filter(|id| nodes::reported_facts(r, *id).has_failing_mcp());
+    let indexed = nodes::with_failing_mcp(r, usize::MAX);
+    findings.equal(RULE, "failing MCP servers", indexed, failing.collect());
     let counts = all(r, &tables::SESSION_COUNTS).len();
     findings.equal("sessions are counted", "replicas", counts, expected.counts.len());
     for (replica, count) in expected.counts {

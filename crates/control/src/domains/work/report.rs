@@ -1,5 +1,6 @@
 //! The report on work that needs attention, for the cluster status and the metrics: schedules that cannot start or keep
-//! failing, rollouts that have stopped, nodes that are gone, approvals that wait, and recent failures.
+//! failing, rollouts that have stopped, nodes that are gone or have a failing MCP server, approvals that wait, and
+//! recent failures.
 //!
 //! It is made from this replica's own state, so it needs no quorum.
 
@@ -68,12 +69,14 @@ impl Control {
             self.report_schedules(&view, &mut report);
             report_rollouts(&view, now, self.wall_time_estimate(), &mut report);
             report_nodes(&view, &mut report);
+            report_mcp_servers(&view, &mut report);
             report_approvals(&view, now, &mut report);
             report
         };
         let records = schedules::count(&view)
             + rollouts::totals(&view).started
             + nodes::totals(&view).gone
+            + nodes::with_failing_mcp(&view, UNCACHED_RECORDS as usize + 1).len() as u64
             + approvals::totals(&view).pending;
         let mut report = if records > UNCACHED_RECORDS {
             self.work().cached(make)
@@ -180,6 +183,25 @@ fn report_nodes(view: &dyn Read, report: &mut WorkReport) {
     report
         .warnings
         .extend(missing.warning("E1530", "node", "gone", next));
+}
+
+/// Warns about nodes with an MCP server that keeps failing. It skips offline nodes, whose facts may be outdated, and
+/// cordoned ones, which get no jobs.
+fn report_mcp_servers(view: &dyn Read, report: &mut WorkReport) {
+    let mut failing = Group::default();
+    for id in nodes::with_failing_mcp(view, usize::MAX) {
+        if nodes::node(view, id).is_some_and(|it| it.status() == NodeStatus::Online && it.cordon.is_none()) {
+            failing.add(|| identity::device(view, id).unwrap_or_default().name);
+        }
+    }
+    report.status.nodes_mcp_failing = failing.count;
+    let (state, next) = (
+        "reporting a failing MCP server",
+        "palyra node ls -l fact.mcp_failing",
+    );
+    report
+        .warnings
+        .extend(failing.warning("E1532", "node", state, next));
 }
 
 fn report_approvals(view: &dyn Read, now: u64, report: &mut WorkReport) {

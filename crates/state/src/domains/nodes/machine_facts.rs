@@ -28,6 +28,11 @@ pub struct Facts {
 }
 
 impl Facts {
+    /// Whether the node reports an MCP server that keeps failing.
+    pub(crate) fn has_failing_mcp(&self) -> bool {
+        self.values.contains_key(palyra_types::facts::MCP_FAILING)
+    }
+
     /// How many milliseconds after `now` the facts may change again.
     #[must_use]
     pub fn wait(&self, now: u64) -> u64 {
@@ -93,6 +98,11 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
         refilled_at: before.refilled_at.max(now).saturating_add(limits::FACTS_INTERVAL),
     };
     txn.put(&tables::FACTS, id, &after);
+    match (before.has_failing_mcp(), after.has_failing_mcp()) {
+        (false, true) => txn.mark(&tables::NODES_MCP_FAILING, id),
+        (true, false) => txn.delete(&tables::NODES_MCP_FAILING, id),
+        _ => {}
+    }
     let dropped = before
         .values
         .keys()
@@ -108,9 +118,19 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
 
 /// Deletes a node's facts. Writes nothing if it has none, as replicas below feature level 5 do.
 pub(crate) fn forget_facts(txn: &mut Txn<'_>, device_id: Id) {
-    if tables::FACTS.has(txn, device_id) {
-        txn.delete(&tables::FACTS, device_id);
+    let Some(old) = tables::FACTS.get(txn, device_id) else {
+        return;
+    };
+    txn.delete(&tables::FACTS, device_id);
+    if old.has_failing_mcp() {
+        txn.delete(&tables::NODES_MCP_FAILING, device_id);
     }
+}
+
+/// The ids of up to `limit` nodes whose latest facts name a failing MCP server.
+#[must_use]
+pub fn with_failing_mcp(r: &dyn Read, limit: usize) -> Vec<Id> {
+    tables::NODES_MCP_FAILING.ids(r, (), None, limit)
 }
 
 /// The facts that a node reported; empty if it never did.
