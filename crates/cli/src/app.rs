@@ -13,6 +13,7 @@ mod version;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, FromArgMatches};
 
 use crate::shared::failure::{Failure, Result};
@@ -26,7 +27,7 @@ pub(crate) fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let matches = args::tree()
         .try_get_matches_from(&words)
-        .unwrap_or_else(|error| exit_with(&error));
+        .unwrap_or_else(|error| exit_with(&with_equals_tip(error, &words)));
     let mut cli = read(&matches);
     if let Command::Core(nouns::Command::Worker(nouns::worker::Verb::Warden(warden))) = &cli.command {
         return match &warden.builtin {
@@ -63,6 +64,29 @@ pub(crate) fn main() -> ExitCode {
             ExitCode::from(code)
         }
     }
+}
+
+/// Adds a tip to an "unexpected argument" error if an option whose value needs `=` is followed by a separate word.
+fn with_equals_tip(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    fn needs_equals(command: &clap::Command, name: &str) -> bool {
+        let mut options = command.get_arguments().filter(|arg| arg.is_require_equals_set());
+        options.any(|arg| arg.get_long() == Some(name))
+            || command.get_subcommands().any(|sub| needs_equals(sub, name))
+    }
+    if error.kind() != ErrorKind::UnknownArgument {
+        return error;
+    }
+    let tree = args::tree();
+    let tips = words.windows(2).filter_map(|pair| {
+        let (name, value) = (pair[0].to_str()?.strip_prefix("--")?, pair[1].to_str()?);
+        (!value.starts_with('-') && needs_equals(&tree, name))
+            .then(|| format!("to give '--{name}' a value, write '--{name}={value}'").into())
+    });
+    let tips: Vec<_> = tips.collect();
+    if !tips.is_empty() {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+    }
+    error
 }
 
 /// Prints a usage error or the help, and exits. Errors quote user input, so they are shortened and sanitised.

@@ -168,6 +168,20 @@ fn usage_errors_exit_with_code_2() {
 }
 
 #[test]
+fn option_whose_value_needs_an_equals_sign_says_so() {
+    let home = Home::new();
+    for line in ["hi --memory project:lab", "--memory project:lab hi"] {
+        let words: Vec<_> = ["task", "start"].into_iter().chain(line.split(' ')).collect();
+        let ran = home.palyra(&words);
+        assert!(
+            ran.code == 2 && ran.err.contains("'--memory=project:lab'"),
+            "{}",
+            ran.err
+        );
+    }
+}
+
+#[test]
 fn contexts_can_be_added_switched_and_removed() {
     let home = Home::new();
     for (folder, context) in [("a", "first"), ("b", "second")] {
