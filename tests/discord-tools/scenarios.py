@@ -235,7 +235,7 @@ class Test:
     async def schedule_is_allowed_for_every_run(self):
         create = ["palyra", "schedule", "create", "nightly", "--replace", "--tool", "csv-sum", "--cron"]
         await run(*create, "0 2 1 1 *")
-        message = await self.shown(BUTTONS, r"0 2 1 1 \*.*Pending")
+        message = await self.shown(BUTTONS, r"0 2 1 1 \*.*schedule nightly\n.*Pending")
         await self.reply(await self.discord.click(BEN, message, buttons(message)["Allow every run"]), "^Allowed")
         await self.shown(BUTTONS, r"0 2 1 1 \*.*\*\*Allowed.*by operator/ben; every run")
         assert "nightly" in await run("palyra", "schedule", "ls", "--state", "active")

@@ -28,6 +28,10 @@ const DECIDED_KEPT: usize = 500;
 fn terms(it: &ApprovalInfo) -> String {
     let prompt = it.prompt.clone().unwrap_or_default();
     let mut lines = vec![prompt.title, format!("requested by: {}", it.requested_by)];
+    // A schedule's name is only in the first clause of the summary.
+    if it.subject == "schedule" {
+        lines.extend(prompt.summary.split(',').next().map(str::to_owned));
+    }
     lines.extend(prompt.secrets.iter().map(|secret| format!("secret: {secret}")));
     lines.extend(
         prompt
