@@ -150,6 +150,17 @@ async function handOver() {
   }
 }
 
+// A failover passes typed text in the query. This removes it from the address bar and the tab's history.
+function hideDrafts() {
+  const address = new URL(location);
+  for (const area of all("#form textarea").filter(({ name }) => address.searchParams.has(name))) {
+    // An assigned value counts as typed, so live updates keep it.
+    area.value = area.defaultValue;
+    address.searchParams.delete(area.name);
+    history.replaceState(null, "", address);
+  }
+}
+
 function watch() {
   for (const clock of all("[data-left]")) {
     const left = Math.floor((clock.dataset.left - now()) / 1000);
@@ -269,6 +280,7 @@ if (byId("sign-in")) {
   document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
   // After a decision on a task's page, return to the end of its tape.
   if (/done=(allow|deny)/.test(location.search)) document.querySelector("#s-tape li:last-child")?.scrollIntoView({ block: "center" });
+  hideDrafts();
   followVisibility();
   setInterval(watch, 250);
 }

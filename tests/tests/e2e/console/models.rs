@@ -154,6 +154,11 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     desk.inspect("task-continued");
 
     let follow_up = desk.shown_id();
+    // After a failover the draft arrives in the query. It must survive live updates without staying there.
+    desk.open(1, &format!("tasks/{follow_up}?prompt=draft"));
+    browser.sees("#fresh", "live from");
+    let draft = "return [location.search, document.querySelector('[name=prompt]').value]";
+    assert_eq!(browser.run(draft), json!(["", "draft"]));
     desk.send(&[("prompt", "/slow 100000")]);
     browser.sees("#s-tape", "waiting for echo");
     desk.act("cancel-task", &[("reason", "too slow")]);
