@@ -266,7 +266,7 @@ actions! {
         "Stores up to 16 KiB of text in this scope. An item with the same key is replaced."
         "palyra memory add {text} --scope {scope} --key {key} --ttl {ttl_ms}ms" => Back "memory/{}";
     FORGET "forget" "Forget" "MemoryService/Forget",
-        Target::Named("id"), Some, [],
+        Target::MemoryItem, Some, [],
         "Deletes the item. Copies stay in earlier backups, and on the tapes of tasks that stored or recalled it."
         "palyra memory rm {id}" => Back "memory";
     FORGET_ALL "forget-all" "Forget all" "MemoryService/Forget",

@@ -4,6 +4,7 @@ use palyra_host::schema::{self, Parameter};
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse};
 use palyra_proto::bulk::v1::BulkResponse;
 use palyra_proto::cluster::v1::StatusResponse;
+use palyra_proto::memory::v1::GetMemoryResponse;
 use palyra_proto::node::v1::{GetDeviceResponse, GetNodeResponse};
 use palyra_proto::pairing::v1::GetRequestResponse;
 use palyra_proto::policy::v1::ExplainPolicyResponse;
@@ -30,6 +31,7 @@ pub(super) enum Target {
     Pairing,
     Approval,
     Rollout,
+    MemoryItem,
     /// A replica. The string names the request field that holds its id.
     Replica(&'static str),
     /// The selected rows of a list, or all rows that match its filters. The string is the singular noun for a row.
@@ -49,7 +51,7 @@ pub(super) struct Found {
     pub(super) parameters: Vec<Parameter>,
     /// Typed values whose fields cannot be shown, because the schema cannot be read at the moment.
     pub(super) kept: Params,
-    /// What an approval covers, if the approver cannot choose that.
+    /// The scope of an approval, if the approver cannot choose it.
     covers: Option<&'static str>,
 }
 
@@ -113,7 +115,7 @@ impl Target {
             Target::None => "",
             Target::Named(field) | Target::Replica(field) => field,
             Target::Device | Target::Capability => "device_id",
-            Target::Worker | Target::Pairing | Target::Approval => "id",
+            Target::Worker | Target::Pairing | Target::Approval | Target::MemoryItem => "id",
             Target::Rollout => "rollout",
             Target::Selection(_) => "ids",
         }
@@ -155,6 +157,7 @@ impl Target {
             Target::Pairing => pairing(visit, given).await,
             Target::Rollout => rollout(visit, given).await,
             Target::Approval => approval(visit, given).await,
+            Target::MemoryItem => memory_item(visit, given).await,
             Target::Selection(noun) => selection(visit, action, noun, given).await,
         }
     }
@@ -370,6 +373,14 @@ async fn rollout(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         given,
         vec![Section::facts("Rollout", facts)],
     ))
+}
+
+async fn memory_item(visit: &Visit<'_>, given: &Params) -> Result<Found> {
+    let found: GetMemoryResponse = visit.ask("MemoryService/GetMemory", given.only(&["id"])).await?;
+    let item = found.item.unwrap_or_default();
+    let name = format!("item {} of {}", short(&item.id), item.scope);
+    let sections = vec![Section::text("Text", &item.text)];
+    Ok(Found::new(&name, &item.id, given.with("id", &item.id), sections))
 }
 
 async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Params) -> Result<Found> {
