@@ -160,6 +160,17 @@ impl Lab {
         ids.iter().for_each(|id| self.kill(*id));
     }
 
+    /// Saves a backup of a cluster with one replica, loses that replica, and restores the backup in its place.
+    pub fn restore_from_backup(&mut self) {
+        self.ok("backup save one.backup");
+        self.ok("vault kek export --out kek.key");
+        self.lose(&[1]);
+        let place = format!("--data-dir new --name r1 --base-port {}", self.port(1, 0));
+        self.ok(format!("backup restore one.backup --kek kek.key {place}"));
+        self.sh("rm -rf r1; mv new r1").ok();
+        self.start_replica(1);
+    }
+
     /// Starts `palyra AGENT`, such as `palyra node run`, with a new ticket, and approves the pairing.
     pub fn pair(&mut self, name: &str, agent: &str) {
         self.ok(format!("pairing ticket --name {name} --file {name}.ticket"));

@@ -47,27 +47,35 @@ pub(crate) fn item_is_recalled_at_every_replica_until_it_is_forgotten() {
     assert!((1..=3).all(|id| !lab.log(id).contains("marmalade")));
 }
 
-fn recall_from_a_provider_that_quotes_its_input(lab: &Lab) {
+/// Starts a provider that answers every request with this status and body. Returns its URL.
+fn provider_that_answers(status: u16, body: &'static str) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/v1", listener.local_addr().unwrap());
     std::thread::spawn(move || {
-        let body = r#"{"error": {"message": "cannot embed marmalade"}}"#;
-        let head = "HTTP/1.1 500 Failed\r\nconnection: close\r\ncontent-length";
+        let head = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length");
         for mut stream in listener.incoming().flatten() {
             let _ = stream.read(&mut [0; 4096]);
             let _ = write!(stream, "{head}: {}\r\n\r\n{body}", body.len());
             let _ = std::io::copy(&mut stream, &mut std::io::sink());
         }
     });
+    url
+}
+
+fn recall_from_a_provider_that_quotes_its_input(lab: &Lab) {
     lab.ok("provider set quoting --url test --model embed");
     lab.ok("memory add marmalade");
     lab.ok("memory model embed");
     lab.until("memory status", |status| status["embedded"] == 1);
-    lab.ok(format!(
-        "provider set quoting --url {url} --loopback --model embed"
-    ));
-    lab.run("memory recall marmalade")
-        .exits(0, "cannot embed marmalade");
+    let error = r#"{"error": {"message": "cannot embed marmalade"}}"#;
+    for (status, body) in [(500, error), (200, error), (200, "cannot embed marmalade")] {
+        let url = provider_that_answers(status, body);
+        lab.ok(format!(
+            "provider set quoting --url {url} --loopback --model embed"
+        ));
+        lab.run("memory recall marmalade")
+            .exits(0, "cannot embed marmalade");
+    }
 }
 
 pub(crate) fn guide_works_and_scopes_are_isolated() {
@@ -129,7 +137,8 @@ fn console_shows_text_as_text(lab: &Lab) {
         "-d scope=operator:admin --data-urlencode 'text=<i>plum'",
     );
     let id = lab.ok("memory recall plum --words-only -o name");
-    let pages = ["memory?query=plum", &format!("memory/{id}")].map(|page| curl(page, ""));
+    let (item, forget) = (format!("memory/{id}"), format!("do/forget?id={id}"));
+    let pages = ["memory?query=plum", &item, &forget].map(|page| curl(page, ""));
     for html in pages.iter().chain([&added]) {
         assert!(html.contains("i&#62;plum") && !html.contains("<i>plum"), "{html}");
     }
@@ -155,13 +164,7 @@ pub(crate) fn text_stays_text_and_survives_a_restore_with_its_vector() {
     // Without a provider, a vector after the restore can only have come from the backup.
     lab.ok("provider rm trial");
 
-    lab.ok("backup save one.backup");
-    lab.ok("vault kek export --out kek.key");
-    lab.lose(&[1]);
-    let place = format!("--data-dir new --name r1 --base-port {}", lab.port(1, 0));
-    lab.ok(format!("backup restore one.backup --kek kek.key {place}"));
-    lab.sh("rm -rf r1; mv new r1").ok();
-    lab.start_replica(1);
+    lab.restore_from_backup();
     lab.until(format!("memory show {id}"), |it| it["embedded"] == true);
     assert_eq!(texts(&lab, "recall grün --words-only"), [text]);
 }

@@ -69,6 +69,15 @@ pub(crate) fn schemas_of_the_guide_reach_the_cli_the_console_and_a_model() {
     let again = lab.run("worker policy show -o toml | palyra worker policy set -f - --yes");
     again.exits(0, "nothing changes");
     model_sees_the_schemas(&lab);
+
+    // The agent stays stopped, so the schemas can only come from the backup.
+    lab.stop("web-1");
+    lab.restore_from_backup();
+    assert_eq!(
+        schema_of(&lab.until("node describe web-1", |_| true), "greet"),
+        schema_of(&node, "greet")
+    );
+    assert_eq!(lab.json("worker policy show")["capabilities"][0], *tool);
 }
 
 fn console_builds_the_input_from_fields(lab: &Lab) {

@@ -399,3 +399,33 @@ async fn new_leader_finishes_the_embedding_and_any_replica_recalls_a_new_item() 
         "{embedded:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn index_is_current_after_a_snapshot_replaces_the_state() {
+    let (cluster, two, three) = Cluster::of_three(quick()).await;
+    let it = Fixture::on(cluster, &[&two.control, &three.control]).await;
+    let (leader, bus) = (&it.cluster.replica, &it.cluster.bus);
+    let recall = || {
+        three
+            .control
+            .recall(&it.root, request!(RecallRequest, query = "quince"))
+    };
+    let old = it.add("", "old quince").await;
+    assert_eq!(texts(&recall().await.unwrap()), ["old quince"]);
+
+    bus.reject(1, 3);
+    it.forget(request!(ForgetRequest, id = old)).await;
+    it.add("", "new quince").await;
+    let written = *leader.applied().borrow();
+    it.add("", "pear").await;
+    leader.trigger_snapshot().await;
+    soon(async {
+        while leader.status().purged < written {
+            platform::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    bus.heal();
+    until(&three.replica, |view| memory::totals(view).items == 2).await;
+    assert_eq!(texts(&recall().await.unwrap()), ["new quince"]);
+}

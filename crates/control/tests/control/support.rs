@@ -246,7 +246,9 @@ impl Cluster {
         } = Birth::new();
         let bus = Bus::new();
         let engine = Arc::new(MemEngine::open(&Disk::new("r1")).unwrap());
-        let config = ReplicaConfig::new(1, cluster_id);
+        let mut config = ReplicaConfig::new(1, cluster_id);
+        // A test that triggers a snapshot thereby purges the log.
+        (config.compaction.keep, config.compaction.purge_batch) = (1, 1);
         let replica = Replica::open(config, engine, bus.transport(1)).await.unwrap();
         let control = Control::start(
             ControlConfig {
