@@ -1,4 +1,4 @@
-//! What the bot may do in Discord, and `palyra-discord check`, which verifies that and each person's token.
+//! The bot's permissions in Discord, and `palyra-discord check`, which verifies them and each person's token.
 
 use std::os::unix::fs::PermissionsExt as _;
 

@@ -58,7 +58,7 @@ enum Verb {
     Check,
 }
 
-/// What all parts of a running bridge share.
+/// The shared state of a running bridge.
 struct Bridge {
     config: Config,
     rest: Rest,

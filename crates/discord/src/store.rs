@@ -1,4 +1,4 @@
-//! What the bridge must know after a restart ([`State`]), and the file that holds it ([`Store`]).
+//! The bridge's persistent state ([`State`]), and the file that holds it ([`Store`]).
 //!
 //! The file is replaced atomically. The program has one thread for its tasks, so changes that are made without an
 //! `await` between them are saved together or not at all.
@@ -32,7 +32,7 @@ pub(crate) struct State {
     pub(crate) sending: BTreeMap<String, u64>,
 }
 
-/// What the gateway needs to resume a session.
+/// The data needed to resume a gateway session.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Session {
     pub(crate) id: String,
@@ -80,7 +80,7 @@ pub(crate) struct Progress {
     pub(crate) parts: usize,
 }
 
-/// What an approval channel shows.
+/// The approvals posted in one channel.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Feed {

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 /// The longest message that Discord accepts. Its API description says 4,000, but its manual says 2,000.
 pub(crate) const MESSAGE_MAX: usize = 2_000;
-/// What a block adds to its content: two fences and two line breaks.
+/// The length that a code block adds to its content: two fences and two line breaks.
 const FENCES: usize = 8;
 
 /// Returns the length in UTF-16 units, which is never less than the number of characters that Discord counts.

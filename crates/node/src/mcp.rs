@@ -72,7 +72,7 @@ enum Link {
     Down,
 }
 
-/// What the agent knows about a server.
+/// The current state of a server.
 #[derive(Default)]
 struct Known {
     link: Link,

@@ -158,7 +158,7 @@ pub(crate) struct Rm {
     scope: Scope,
 }
 
-/// Who wrote an item, such as `ann`, `ann/ci` or `task 01J... of ann`.
+/// The author of an item, such as `ann`, `ann/ci` or `task 01J... of ann`.
 fn origin(it: &MemoryItem) -> String {
     let principal = format!("{}/{}", it.author, it.token);
     match (it.task_id.as_str(), principal.trim_end_matches('/')) {

@@ -36,7 +36,7 @@ static MEMORY: List = List {
     actions: &[],
 };
 
-/// Who wrote an item, with a link to the task if a model did.
+/// The author of an item, with a link to the task if a model wrote it.
 fn origin(it: &MemoryItem) -> Line {
     vec![
         text(format!("{}/{}", it.author, it.token).trim_end_matches('/')),

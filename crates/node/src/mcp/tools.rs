@@ -24,7 +24,7 @@ pub(super) struct Tool {
     pub(super) name: String,
     pub(super) description: String,
     pub(super) schema: String,
-    /// What was left out of the schema. Empty if nothing was.
+    /// Describes the parts left out of the schema. Empty if there are none.
     pub(super) warning: String,
 }
 
@@ -145,7 +145,7 @@ fn with_hash(name: &str, tool: &str) -> String {
 pub(super) struct Offer {
     /// The capabilities, in the order of the tools' names.
     pub(super) capabilities: Vec<Capability>,
-    /// What the owner asked for and does not get.
+    /// The reasons why configured tools are not offered.
     pub(super) problems: Vec<String>,
     /// The schemas that were shortened.
     pub(super) warnings: Vec<String>,

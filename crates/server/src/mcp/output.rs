@@ -124,7 +124,7 @@ pub(super) fn time(ms: u64) -> Option<String> {
     Some(jiff::Timestamp::from_second(seconds).ok()?.to_string())
 }
 
-/// What a job or a run reported.
+/// The output of a job or a run.
 pub(super) struct Reported<'a> {
     pub(super) result: &'a [u8],
     pub(super) error_code: &'a str,

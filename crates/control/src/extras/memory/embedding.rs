@@ -39,7 +39,7 @@ impl Payer {
     }
 }
 
-/// Who is at fault when texts were not embedded.
+/// The reason why texts were not embedded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// A budget has too few tokens left. Fewer texts may still fit.

@@ -15,7 +15,7 @@ use crate::tables::{PROJECTS, TOKENS, TOKENS_OF, Text};
 use crate::txn::Txn;
 use crate::{check, cluster, models};
 
-/// What a caller wants to do with a scope.
+/// The kind of access that a caller needs to a scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Read or recall its items.

@@ -11,7 +11,7 @@ use crate::tables::{BUDGET_HISTORY, Text};
 use crate::txn::Txn;
 use crate::{cluster, limits};
 
-/// What all holders of a budget used in one window.
+/// The total usage of a budget in one window.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct WindowUsage {
     /// When the window ends, in cluster wall time.
