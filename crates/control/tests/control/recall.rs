@@ -25,6 +25,7 @@ use crate::support::{Cluster, addresses, fresh_id, quick, soon, until};
 #[derive(Default)]
 struct Script {
     is_down: bool,
+    is_throttled: bool,
     has_extra_dimension: bool,
     /// The texts that were embedded, each with the replica that asked.
     embedded: Vec<(u64, String)>,
@@ -33,9 +34,9 @@ struct Script {
 impl Script {
     fn answer(&mut self, replica: u64, request: &Value) -> Upstream {
         let texts: Vec<&str> = items(&request["input"]).iter().map(text).collect();
-        if self.is_down {
+        if self.is_down || self.is_throttled {
             return whole(
-                500,
+                if self.is_down { 500 } else { 429 },
                 &json!({"error": {"message": format!("cannot embed {texts:?}")}}),
             );
         }
@@ -339,6 +340,21 @@ async fn items_that_the_provider_cannot_embed_do_not_block_the_others() {
         it.forget(request!(ForgetRequest, id = id)).await;
     }
     it.all_embedded().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rate_limit_is_reported_without_the_items_that_the_provider_quotes() {
+    let it = Fixture::new().await;
+    it.add("", "password").await;
+    it.set_model("m").await.unwrap();
+    it.all_embedded().await;
+    it.script.lock().unwrap().is_throttled = true;
+    it.add("", "another password").await;
+    let problem = it.until(|it| !it.problem.is_empty()).await.problem;
+    assert!(
+        problem.contains("429") && !problem.contains("password"),
+        "{problem}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -39,6 +39,9 @@ impl Payer {
     }
 }
 
+/// The cause of a failure with status 429 from the provider.
+const THROTTLED: &str = "the model's provider responds with status 429; check its rate limit and quota";
+
 /// The reason why texts were not embedded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -110,11 +113,12 @@ pub(super) async fn embed(
     }
     let cause = text(&answer["error"]["message"]);
     let is_own = |code: Code| cause.starts_with(&code.to_string());
-    let fault = match head.status {
-        429 if is_own(Code::BudgetSpent) || is_own(Code::RateLimited) => Fault::Budget,
-        429 => Fault::Unavailable,
-        _ if is_own(Code::NotConfigured) => Fault::Unavailable,
-        _ => Fault::Provider,
+    // Only a provider's fault may carry the provider's message, because the other causes are shown to every role.
+    let (fault, cause) = match head.status {
+        429 if is_own(Code::BudgetSpent) || is_own(Code::RateLimited) => (Fault::Budget, cause),
+        429 => (Fault::Unavailable, THROTTLED),
+        _ if is_own(Code::NotConfigured) => (Fault::Unavailable, cause),
+        _ => (Fault::Provider, cause),
     };
     let seconds = head.headers.get("retry-after").and_then(|it| it.parse().ok());
     Err(Failure {

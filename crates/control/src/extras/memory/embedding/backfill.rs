@@ -175,7 +175,8 @@ impl Backlog {
                 };
                 let aside = self.queues.entry(aside).or_default();
                 let cause = format!(
-                    "the embedding model refuses the item {id}; delete it with `palyra memory rm {id}`"
+                    "the model fails for the item {id} but not for other text; it is retried, and \
+                     `palyra memory show {id}` shows it"
                 );
                 aside.fail(Failure::new(Fault::Provider, cause));
                 aside.ids.extend(&batch.refused);
