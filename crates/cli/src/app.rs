@@ -79,6 +79,7 @@ fn with_equals_tip(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let tree = args::tree();
     let tips = words.windows(2).filter_map(|pair| {
         let (name, value) = (pair[0].to_str()?.strip_prefix("--")?, pair[1].to_str()?);
+        let name = name.trim_end_matches('=');
         (!value.starts_with('-') && needs_equals(&tree, name))
             .then(|| format!("to give '--{name}' a value, write '--{name}={value}'").into())
     });

@@ -170,7 +170,11 @@ fn usage_errors_exit_with_code_2() {
 #[test]
 fn option_whose_value_needs_an_equals_sign_says_so() {
     let home = Home::new();
-    for line in ["hi --memory project:lab", "--memory project:lab hi"] {
+    for line in [
+        "hi --memory project:lab",
+        "--memory project:lab hi",
+        "--memory= project:lab hi",
+    ] {
         let words: Vec<_> = ["task", "start"].into_iter().chain(line.split(' ')).collect();
         let ran = home.palyra(&words);
         assert!(

@@ -134,6 +134,8 @@ pub(crate) fn follow_up_has_the_conversation_and_acts_as_its_caller() {
     assert_eq!(lab.field(format!("task get {first}"), "title"), "/slow 100000");
     assert_eq!(lab.field(format!("task get {first} --context vera"), "title"), "");
     lab.run("task start hi").exits(2, "--model");
+    lab.run("task start --model echo --memory project:lab")
+        .exits(2, "--memory=project:lab");
     lab.run("task start hi --after ''").exits(2, "--after");
     lab.set_access_policy("forbid");
     lab.run(format!("task start hi --after {second}"))

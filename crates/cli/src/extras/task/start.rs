@@ -165,7 +165,21 @@ impl Settings {
         }
         let read_only = self.memory_read_only.is_some();
         if let Some(scope) = self.memory.or(self.memory_read_only) {
-            require_level_5(client, "--memory").await?;
+            let option = if read_only {
+                "--memory-read-only"
+            } else {
+                "--memory"
+            };
+            let is_scope = ["project:", "operator:"]
+                .iter()
+                .any(|kind| prompt.starts_with(kind));
+            if scope.is_empty() && is_scope && !prompt.contains(char::is_whitespace) {
+                return Err(Failure::usage(
+                    format!("{prompt} was read as the prompt, not as the scope of {option}"),
+                    format!("write {option}={prompt}, and give a prompt"),
+                ));
+            }
+            require_level_5(client, option).await?;
             tools.push(TaskTool {
                 memory: Some(MemoryTool { scope, read_only }),
                 ..TaskTool::default()
