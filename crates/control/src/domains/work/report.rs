@@ -197,7 +197,7 @@ fn report_mcp_servers(view: &dyn Read, report: &mut WorkReport) {
     report.status.nodes_mcp_failing = failing.count;
     let (state, next) = (
         "reporting a failing MCP server",
-        "palyra node ls -l fact.mcp_failing",
+        "palyra node ls --status online -l fact.mcp_failing",
     );
     report
         .warnings
