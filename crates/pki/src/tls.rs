@@ -33,6 +33,11 @@ pub const ALPN_H2: &[u8] = b"h2";
 pub const ALPN_NODE: &[u8] = b"palyra-node/1";
 /// The ALPN name of version 1 of the protocol for byte streams, on the listener for nodes and operators.
 pub const ALPN_STREAM: &[u8] = b"palyra-stream/1";
+/// Offered beside [`ALPN_H2`], so that a replica's public port passes the connection to the listener for nodes and
+/// operators. No listener negotiates it.
+pub const ALPN_GRPC: &[u8] = b"palyra-grpc/1";
+/// Like [`ALPN_GRPC`], for the enrolment listener.
+pub const ALPN_ENROL: &[u8] = b"palyra-enrol/1";
 
 /// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {

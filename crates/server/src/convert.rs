@@ -14,6 +14,7 @@ pub(crate) fn node_endpoints(endpoints: Vec<Endpoint>) -> Vec<node::NodeEndpoint
             node_addr: endpoint.node_addr,
             enrol_addr: endpoint.enrol_addr,
             quic_addr: endpoint.quic_addr,
+            public_addr: endpoint.public_addr,
         })
         .collect()
 }
@@ -30,6 +31,7 @@ pub(crate) fn trust_bundle(trust: &TrustBundle, endpoints: Vec<Endpoint>) -> Opt
                 node_addr: endpoint.node_addr,
                 enrol_addr: endpoint.enrol_addr,
                 quic_addr: endpoint.quic_addr,
+                public_addr: endpoint.public_addr,
             })
             .collect(),
     })

@@ -49,6 +49,7 @@ pub(crate) fn maintain_addresses(
         http: if serves_http { told.http } else { String::new() },
         metrics: told.metrics,
         quic: told.quic,
+        public: String::new(),
     };
     async move {
         let mut applied = replica.applied();

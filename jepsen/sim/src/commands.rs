@@ -71,6 +71,7 @@ fn addresses(replica: u64) -> Addresses {
         http: at(7440),
         metrics: at(7445),
         quic: at(7443),
+        public: String::new(),
     }
 }
 

@@ -19,4 +19,6 @@ pub struct Endpoint {
     pub enrol_addr: String,
     /// QUIC for nodes, `host:port`. Empty if the replica does not serve QUIC.
     pub quic_addr: String,
+    /// The public port or its load balancer, `host:port`. Empty if there is none.
+    pub public_addr: String,
 }

@@ -355,6 +355,7 @@ pub(crate) fn addresses() -> Addresses {
         http: String::new(),
         metrics: "127.0.0.1:7445".to_owned(),
         quic: "127.0.0.1:7443".to_owned(),
+        public: String::new(),
     }
 }
 

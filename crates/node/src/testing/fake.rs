@@ -246,6 +246,7 @@ impl Replica {
             node_addr: self.address.clone(),
             enrol_addr: String::new(),
             quic_addr: String::new(),
+            public_addr: String::new(),
         }
     }
 
@@ -255,6 +256,7 @@ impl Replica {
             node_addr: self.address.clone(),
             enrol_addr: String::new(),
             quic_addr: String::new(),
+            public_addr: String::new(),
         }
     }
 }

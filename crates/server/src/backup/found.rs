@@ -104,6 +104,7 @@ impl Founded {
                 http: String::new(),
                 metrics: told.metrics,
                 quic: told.quic,
+                public: String::new(),
             },
             authority_cert_der: issued.authority.clone().into(),
             replica_certificate: issued.replica,

@@ -64,6 +64,9 @@ pub struct Addresses {
     /// The QUIC (UDP) address for nodes.
     #[prost(string, tag = "6")]
     pub quic: String,
+    /// The public port, or a load balancer in front of it. Only [`UpdateReplicaAddresses`] sets it, from level 5.
+    #[prost(string, tag = "7")]
+    pub public: String,
 }
 
 /// The membership status of a replica.

@@ -54,6 +54,7 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
             http: text("a:4"),
             metrics: text("a:5"),
             quic: String::new(),
+            public: String::new(),
         },
         authority_cert_der: Bytes::from_static(b"authority"),
         certificate: fingerprint("r1"),
@@ -67,6 +68,7 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
     let on_quic = cluster::Replica {
         addresses: cluster::Addresses {
             quic: text("a:6"),
+            public: String::new(),
             ..replica.addresses.clone()
         },
         ..replica.clone()

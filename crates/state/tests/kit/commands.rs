@@ -17,6 +17,7 @@ pub fn addresses(name: &str) -> Addresses {
         http: String::new(),
         metrics: format!("{name}:7445"),
         quic: String::new(),
+        public: String::new(),
     }
 }
 

@@ -255,6 +255,7 @@ fn addresses(init: &Init) -> Addresses {
         // Metrics listen on loopback unless the configuration changes that.
         metrics: layout::address("127.0.0.1", init.base_port, layout::METRICS_PORT),
         quic: at(layout::QUIC_PORT),
+        public: String::new(),
     }
 }
 

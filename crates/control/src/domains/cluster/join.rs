@@ -436,6 +436,7 @@ fn addresses_of(join: &Join) -> Addresses {
         enrol: join.enrol_addr.clone(),
         // The new replica announces its QUIC and HTTP addresses itself, at its first startup.
         quic: String::new(),
+        public: String::new(),
         http: String::new(),
         metrics: join.metrics_addr.clone(),
     }

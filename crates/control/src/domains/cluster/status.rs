@@ -154,6 +154,7 @@ impl Control {
             enrol_addr: record.addresses.enrol,
             metrics_addr: record.addresses.metrics,
             quic_addr: record.addresses.quic,
+            public_addr: record.addresses.public,
             http_addr: record.addresses.http,
             disk_free_bytes: status.disk_free_bytes,
             disk_bytes: status.disk_bytes,

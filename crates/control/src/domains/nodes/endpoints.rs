@@ -59,6 +59,7 @@ impl Control {
                 node_addr: replica.addresses.node,
                 enrol_addr: replica.addresses.enrol,
                 quic_addr: replica.addresses.quic,
+                public_addr: replica.addresses.public,
             })
             .collect();
         endpoints.sort_by_key(|endpoint| (endpoint.replica_id != self.replica_id(), endpoint.replica_id));

@@ -430,7 +430,12 @@ fn set_status(txn: &mut Txn<'_>, command: &SetReplicaStatus) -> Result<Reply, Re
 }
 
 fn update_addresses(txn: &mut Txn<'_>, command: &UpdateReplicaAddresses) -> Result<Reply, Reject> {
-    check_addresses(&command.addresses)?;
+    let mut addresses = command.addresses.clone();
+    if !super::has_level_5(txn) {
+        addresses.public.clear();
+    }
+    check_addresses(&addresses)?;
+    check::text("the public address", &addresses.public, limits::REASON_MAX)?;
     let mut replica = known(txn, command.replica_id)?;
     if let Actor::Replica { id } = txn.actor
         && *id != replica.id
@@ -447,7 +452,7 @@ fn update_addresses(txn: &mut Txn<'_>, command: &UpdateReplicaAddresses) -> Resu
     let levels = (said != 0 && said != replica.understands()).then_some((replica.understands(), said));
     let said = command.max_staleness_ms;
     let stales = (said != 0 && said != replica.max_staleness_ms).then_some((replica.max_staleness_ms, said));
-    let has_moved = replica.addresses != command.addresses;
+    let has_moved = replica.addresses != addresses;
     if !has_moved && levels.is_none() && stales.is_none() {
         return Ok(Reply::done());
     }
@@ -459,7 +464,7 @@ fn update_addresses(txn: &mut Txn<'_>, command: &UpdateReplicaAddresses) -> Resu
             [("from_ms", before.to_string()), ("to_ms", after.to_string())],
         );
     }
-    replica.addresses = command.addresses.clone();
+    replica.addresses = addresses;
     if let Some((before, after)) = levels {
         replica.feature_level = after;
         txn.emit(
