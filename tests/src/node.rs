@@ -374,7 +374,13 @@ async fn beat(device_id: String, say: mpsc::Sender<wire::NodeMessage>, interval_
     for sequence in 1.. {
         ticks.tick().await;
         if say
-            .send(message(&device_id, Body::Heartbeat(wire::Heartbeat { sequence })))
+            .send(message(
+                &device_id,
+                Body::Heartbeat(wire::Heartbeat {
+                    sequence,
+                    usage: None,
+                }),
+            ))
             .await
             .is_err()
         {

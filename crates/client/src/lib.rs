@@ -16,6 +16,7 @@ mod dial;
 pub mod error;
 mod feed;
 pub mod ids;
+pub mod link;
 pub mod plane;
 pub mod pool;
 pub mod quic;

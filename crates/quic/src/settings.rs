@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use quinn::{IdleTimeout, TransportConfig, VarInt};
 
+/// The idle timeout that both sides offer for a node's connection, so that it outlasts a loss of signal. The shorter of
+/// the two offers applies.
+pub const SESSION_IDLE: Duration = Duration::from_secs(75);
 /// The flow-control window of one stream, large enough for a maximum-size frame.
 const STREAM_WINDOW: u32 = 640 * 1024;
 /// The receive window of a connection: unread bytes across all its streams.

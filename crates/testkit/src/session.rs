@@ -331,7 +331,11 @@ impl Session {
     pub async fn heartbeat(&mut self) -> Result<u64, End> {
         self.heartbeats += 1;
         let sequence = self.heartbeats;
-        self.send(Body::Heartbeat(wire::Heartbeat { sequence })).await?;
+        self.send(Body::Heartbeat(wire::Heartbeat {
+            sequence,
+            usage: None,
+        }))
+        .await?;
         Ok(sequence)
     }
 

@@ -113,7 +113,10 @@ pub(crate) async fn message_with_other_device_id_closes_stream(cluster: &mut Clu
     let mut liar = Puppet::attach(&mine, &address, vec![]).await.unwrap();
     liar.say_as(
         &victim.device_id,
-        Body::Heartbeat(wire::Heartbeat { sequence: 1 }),
+        Body::Heartbeat(wire::Heartbeat {
+            sequence: 1,
+            usage: None,
+        }),
     )
     .await;
     let status = loop {
@@ -130,7 +133,10 @@ pub(crate) async fn message_with_other_device_id_closes_stream(cluster: &mut Clu
     }
     let first = wire::NodeMessage {
         device_id: liar.device_id.clone(),
-        body: Some(Body::Heartbeat(wire::Heartbeat { sequence: 1 })),
+        body: Some(Body::Heartbeat(wire::Heartbeat {
+            sequence: 1,
+            usage: None,
+        })),
     };
     let status = liar
         .client

@@ -177,9 +177,12 @@ pub(crate) async fn session_survives_address_change(cluster: &mut Cluster) {
         panic!("{first:?}")
     };
     quic.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
-    say.send(message(Body::Heartbeat(wire::Heartbeat { sequence: 7 })))
-        .await
-        .unwrap();
+    say.send(message(Body::Heartbeat(wire::Heartbeat {
+        sequence: 7,
+        usage: None,
+    })))
+    .await
+    .unwrap();
     let answer = heard.message().await.unwrap().unwrap().body;
     assert_eq!(
         answer,

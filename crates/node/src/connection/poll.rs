@@ -107,6 +107,7 @@ async fn attach(agent: &mut Agent, connection: &Connection) -> Polled {
         trust_generation: agent.credentials.trust_generation(),
         held_attempts: agent.jobs.held_attempts(),
         fallback: agent.fallback.clone(),
+        ..wire::Attach::default()
     };
     let request = wire::PollRequest {
         device_id: agent.device_id.clone(),

@@ -216,6 +216,7 @@ async fn attach(
         trust_generation: agent.credentials.trust_generation(),
         held_attempts: agent.jobs.held_attempts(),
         fallback: agent.fallback.clone(),
+        ..wire::Attach::default()
     })])
     .await?;
     let opened = timeout(CALL, connection.session(receive));
@@ -307,7 +308,7 @@ async fn converse(
                 probe.begin(agent, &line);
                 beat_at = Instant::now() + interval;
                 sequence += 1;
-                wire.send([Body::Heartbeat(wire::Heartbeat { sequence })]).await
+                wire.send([Body::Heartbeat(wire::Heartbeat { sequence, usage: None })]).await
             }
             () = sleep_until(due) => {
                 let bodies = agent.jobs.overdue(Instant::now());
