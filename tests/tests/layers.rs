@@ -103,9 +103,31 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "palyra-output",
+        &[
+            "palyra-client",
+            "palyra-host",
+            "palyra-json",
+            "palyra-node",
+            "palyra-proto",
+        ],
+    ),
+    (
+        "palyra-agent",
+        &[
+            "palyra-client",
+            "palyra-host",
+            "palyra-node",
+            "palyra-output",
+            "palyra-pki",
+            "palyra-proto",
+        ],
+    ),
+    (
         "palyra-cli",
         &[
-            "palyra-json",
+            "palyra-agent",
+            "palyra-output",
             "palyra-openai",
             "palyra-calendar",
             "palyra-backup",
@@ -330,6 +352,22 @@ fn simulator_does_not_depend_on_rocksdb() {
     assert!(tree("--edges normal,build --package palyra-server").contains("librocksdb-sys"));
     let simulation = tree("--edges normal,build --package palyra-jepsen-sim");
     assert!(simulation.contains("openraft") && !simulation.contains("librocksdb-sys"));
+}
+
+/// `palyra-agent` must stay small, and build for targets that the replica's libraries do not support.
+#[test]
+fn agent_does_not_depend_on_replica_or_operator_libraries() {
+    let agent = tree("--edges normal --package palyra-agent");
+    assert!(agent.contains("palyra-node"));
+    for library in [
+        "palyra-state",
+        "palyra-backup",
+        "palyra-json",
+        "jiff",
+        "librocksdb-sys",
+    ] {
+        assert!(!agent.contains(&format!("\n{library} v")), "{library}");
+    }
 }
 
 /// `tests/run` excludes these packages, and would recompile every library whose features changed with that.

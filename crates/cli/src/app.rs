@@ -17,6 +17,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, FromArgMatches};
 
 use crate::shared::failure::{Failure, Result};
+use crate::shared::output::program;
 use crate::shared::{hint, output};
 use crate::{extras, nouns};
 use args::{Cli, Command};
@@ -27,7 +28,7 @@ pub(crate) fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let matches = args::tree()
         .try_get_matches_from(&words)
-        .unwrap_or_else(|error| exit_with(&with_equals_tip(error, &words)));
+        .unwrap_or_else(|error| program::exit_with(&with_equals_tip(error, &words)));
     let mut cli = read(&matches);
     if let Command::Core(nouns::Command::Worker(nouns::worker::Verb::Warden(warden))) = &cli.command {
         return match &warden.builtin {
@@ -37,33 +38,12 @@ pub(crate) fn main() -> ExitCode {
     }
     settings::apply(&mut cli.global, &matches);
     let format = cli.global.output;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build();
-    let done = match runtime {
-        Ok(runtime) => {
-            let done = runtime.block_on(async {
-                if let Some(words) = short_ids::expand(&cli.global, &words, &matches).await? {
-                    cli.command = read(&args::tree().get_matches_from(words)).command;
-                }
-                run(cli).await
-            });
-            // Do not wait for leftover connections before exiting.
-            runtime.shutdown_background();
-            done
+    program::run(format, hint::agent_data_dir(&matches), async {
+        if let Some(words) = short_ids::expand(&cli.global, &words, &matches).await? {
+            cli.command = read(&args::tree().get_matches_from(words)).command;
         }
-        Err(error) => Err(Failure::from(error)),
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            let failure = failure.with_data_dir(hint::agent_data_dir(&matches));
-            let code = failure.exit_code();
-            output::report(failure, format);
-            ExitCode::from(code)
-        }
-    }
+        run(cli).await
+    })
 }
 
 /// Adds a tip to an "unexpected argument" error if an option whose value needs `=` is followed by a separate word.
@@ -88,17 +68,6 @@ fn with_equals_tip(mut error: clap::Error, words: &[OsString]) -> clap::Error {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
     }
     error
-}
-
-/// Prints a usage error or the help, and exits. Errors quote user input, so they are shortened and sanitised.
-fn exit_with(error: &clap::Error) -> ! {
-    let text = error.to_string();
-    let safe = output::table::harmless(&palyra_host::text::shorten(&text));
-    if text.starts_with("error:") && safe != text {
-        output::note(safe.trim_end());
-        std::process::exit(error.exit_code());
-    }
-    error.exit()
 }
 
 /// Converts the matches to [`Cli`]. Exits with a usage error if they are invalid.

@@ -5,9 +5,7 @@
 pub(crate) mod admins;
 pub(crate) mod bearer;
 pub(crate) mod bulk;
-pub(crate) mod failure;
 pub(crate) mod global;
-pub(crate) mod hint;
 pub(crate) mod input;
 pub(crate) mod labels;
 pub(crate) mod lookup;
@@ -21,7 +19,9 @@ pub(crate) mod search;
 pub(crate) mod session;
 pub(crate) mod signals;
 pub(crate) mod stopped;
-pub(crate) mod ticket_text;
 pub(crate) mod values;
 pub(crate) mod wait;
 pub(crate) mod watch;
+
+pub(crate) use palyra_agent::ticket_text;
+pub(crate) use palyra_output::{failure, hint};

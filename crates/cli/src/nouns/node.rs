@@ -1,12 +1,8 @@
-//! `palyra node`: the operators' commands for the fleet, and the commands for the agent on this machine.
+//! `palyra node`: the operators' commands for the fleet, and those of `palyra_agent` for this machine's agent.
 
-pub(crate) mod agent;
-mod check;
 pub(crate) mod invoke;
 mod label;
-mod mediation;
-mod options;
-mod proof;
+mod reload;
 mod rename;
 pub(crate) mod view;
 
@@ -82,53 +78,14 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra node uncordon web-1\n  palyra node uncordon --selector zone=b"
     )]
     Uncordon(Targets),
-    /// Pair this machine with a cluster as a node, using a PIN, a ticket or an enrolment key
-    #[command(
-        after_help = "Example:\n  palyra node pair --pin 48219034 --enrol r1.example:7442,r2.example:7442\n  \
-                            palyra node pair --ticket-file ticket.txt"
-    )]
-    Pair(agent::Pair),
-    /// Run this machine's agent in the foreground. Pairs first if a PIN or ticket is given
-    #[command(
-        after_help = "Example:\n  palyra node run --capabilities capabilities.toml\n  \
-                            palyra node run --pin 48219034 --enrol r1.example:7442"
-    )]
-    Run(agent::Run),
-    /// Start this machine's agent in the background. It reuses its previous options unless you override them
-    #[command(
-        after_help = "Example:\n  palyra node start --capabilities capabilities.toml\n  \
-                            palyra node start --ticket-file shops.key\n\n\
-                            With a PIN, ticket or enrolment key, the machine pairs first if it is not paired yet."
-    )]
-    Start(agent::Start),
-    /// Stop this machine's agent
-    #[command(after_help = "Example:\n  palyra node stop")]
-    Stop(agent::Stop),
-    /// Restart this machine's agent. It reuses its previous options unless you override them
-    #[command(
-        after_help = "Example:\n  palyra node restart\n  palyra node restart -l role=db\n  \
-                            palyra node restart --forget labels\n\n\
-                            The running agent is left alone if the files or options are invalid.\n\
-                            Inside a job, the agent restarts when that job has finished."
-    )]
-    Restart(agent::Start),
-    /// Show the status of this machine's agent
-    #[command(after_help = "Example:\n  palyra node status -o json")]
-    Status(agent::DataDir),
-    /// Check capability files for errors, and list the tools of their MCP servers. Runs no job
-    #[command(after_help = check::help())]
-    Check(check::Check),
-    /// Install this machine's agent as a service that starts at boot
-    #[command(
-        after_help = "Example:\n  palyra node install --system --capabilities /etc/palyra/capabilities.toml"
-    )]
-    Install(agent::Install),
-    /// Remove the service that `install` created. The node's identity and data are kept
-    #[command(after_help = "Example:\n  palyra node uninstall")]
-    Uninstall(agent::DataDir),
-    /// Allow or deny the jobs that wait for consent on this machine
-    #[command(subcommand)]
-    Mediation(mediation::Verb),
+    /// Make this machine's agent, or other nodes, read their capability files again
+    #[command(after_help = "Example:\n  palyra node reload\n  palyra node reload web-1\n  \
+             palyra node reload -l site=brno\n\n\
+             Running jobs continue, and an invalid file changes nothing.\n\
+             For other nodes, this runs the capability system.reload, and has the exit codes of `node invoke`.")]
+    Reload(reload::Reload),
+    #[command(flatten)]
+    Agent(palyra_agent::Verb),
 }
 
 /// The options of `palyra node ls`.
@@ -166,25 +123,11 @@ impl Targets {
 /// Runs a subcommand of `palyra node`.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let out = global.out();
-    match verb {
-        Verb::Pair(pair) => return agent::pair(global, pair).await,
-        Verb::Run(run) => return agent::run(global, run, None, None).await,
-        Verb::Start(start) => return agent::start(global, start).await,
-        Verb::Stop(stop) => return agent::stop(global, stop).await,
-        Verb::Restart(start) => return agent::restart(global, start).await,
-        Verb::Status(folder) => return agent::status(out, folder).await,
-        Verb::Check(check) => return check::run(out, &check).await,
-        Verb::Install(install) => return agent::install(global, install).await,
-        Verb::Uninstall(folder) => return agent::uninstall(out, &folder),
-        Verb::Mediation(verb) => return mediation::run(out, verb).await,
-        Verb::Ls(_)
-        | Verb::Describe { .. }
-        | Verb::Invoke(_)
-        | Verb::Rename(_)
-        | Verb::Label(_)
-        | Verb::Labels(_)
-        | Verb::Cordon(_)
-        | Verb::Uncordon(_) => {}
+    if let Verb::Reload(reload) = verb {
+        return reload::run(global, reload).await;
+    }
+    if let Verb::Agent(verb) = verb {
+        return palyra_agent::run(&global.agent(), verb).await;
     }
     let session = global.open()?;
     let client = &session.client;
@@ -201,7 +144,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             session.close().await;
             return done;
         }
-        _ => {}
+        Verb::Agent(_) | Verb::Reload(_) => {}
     }
     session.close().await;
     Ok(())

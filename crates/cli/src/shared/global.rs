@@ -82,6 +82,15 @@ impl Global {
         Out::new(self.output, if self.no_color { Color::Never } else { self.color })
     }
 
+    /// The options for the commands of this machine's agent.
+    pub(crate) fn agent(&self) -> palyra_agent::Global {
+        palyra_agent::Global {
+            out: self.out(),
+            timeout: self.timeout,
+            endpoint: self.endpoint.clone(),
+        }
+    }
+
     /// The request id for this command's write: `--request-id`, or a new ULID.
     pub(crate) fn request_id(&self) -> String {
         self.request_id.clone().unwrap_or_else(new_ulid)

@@ -10,7 +10,7 @@ use crate::shared::failure::{Failure, Result};
 const INPUT_MAX: u64 = 16 * 1024 * 1024;
 
 /// The options that give a capability's input.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct InputArgs {
     /// The job's input: JSON, @FILE, or - for standard input. Default: {}
     #[arg(

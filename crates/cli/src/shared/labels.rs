@@ -3,6 +3,7 @@
 //! Replicas of earlier releases support only `key=value` selectors, so the result is filtered again here.
 
 use clap::Args;
+pub(crate) use palyra_agent::labels::{GivenLabels, parse_given};
 use palyra_client::Client;
 use palyra_proto::common::v1::Query;
 use palyra_proto::node::v1::{ListNodesRequest, NodeInfo};
@@ -11,7 +12,6 @@ use palyra_state::labels::Selector;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::output::Source;
 use crate::shared::pages::Limit;
-use crate::shared::values::parse_label;
 
 /// Label selectors, in kubectl's syntax.
 #[derive(Debug, Clone, Default, Args)]
@@ -65,21 +65,6 @@ pub(crate) fn is_selected(selector: &Selector, node: &NodeInfo) -> bool {
     )
 }
 
-/// Parses `KEY=VALUE` pairs separated by commas. If any part is not a pair, the commas are part of a single value.
-pub(crate) fn parse_given(text: &str) -> std::result::Result<GivenLabels, String> {
-    let several = text.contains(',') && text.split(',').all(|part| parse_label(part.trim()).is_ok());
-    let parts: Vec<&str> = if several {
-        text.split(',').map(str::trim).collect()
-    } else {
-        vec![text]
-    };
-    parts
-        .into_iter()
-        .map(parse_label)
-        .collect::<std::result::Result<_, _>>()
-        .map(GivenLabels)
-}
-
 /// Refuses a value such as `oslo role=web`, which is two labels in one quoted argument. `option` precedes each label on
 /// the command line.
 pub(crate) fn check_single(name: &str, value: &str, option: &str) -> Result {
@@ -92,10 +77,6 @@ pub(crate) fn check_single(name: &str, value: &str, option: &str) -> Result {
         format!("write {option}site=oslo {option}role=web without quotes, or {option}site=oslo,role=web"),
     ))
 }
-
-/// The labels of one `-l` option.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct GivenLabels(pub(crate) Vec<(String, String)>);
 
 #[cfg(test)]
 mod tests {
@@ -123,23 +104,5 @@ mod tests {
             &node(&[("role", "web"), ("site", "brno")])
         ));
         assert!(is_selected(&Labels::default().selector(), &node(&[])));
-    }
-
-    #[test]
-    fn one_label_option_can_set_several_labels() {
-        let given = |text| {
-            let pairs = parse_given(text).map(|given| given.0);
-            pairs.map(|pairs| {
-                pairs
-                    .into_iter()
-                    .map(|(name, value)| format!("{name}:{value}"))
-                    .collect::<Vec<_>>()
-            })
-        };
-        assert_eq!(given("role=web,site=brno").unwrap(), ["role:web", "site:brno"]);
-        assert_eq!(given("note=a, b=c").unwrap(), ["note:a", "b:c"]);
-        assert_eq!(given("note=first, second").unwrap(), ["note:first, second"]);
-        assert_eq!(given("a=b=c").unwrap(), ["a:b=c"]);
-        assert!(given("role").is_err());
     }
 }

@@ -4,17 +4,10 @@ use std::ffi::OsStr;
 
 use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Arg, Command};
+pub(crate) use palyra_agent::labels::parse_label;
 use palyra_pki::address::read_host;
 
 use crate::shared::failure::{Failure, Result};
-
-/// Parses a `key=value` pair.
-pub(crate) fn parse_label(text: &str) -> std::result::Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not a label: write KEY=VALUE")),
-    }
-}
 
 /// Parses a host name or IP address without a port.
 pub(crate) fn parse_host(text: &str) -> std::result::Result<String, String> {
@@ -87,13 +80,6 @@ impl TypedValueParser for Words {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn label_option_requires_a_non_empty_key() {
-        assert_eq!(parse_label("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
-        assert_eq!(parse_label("a="), Ok(("a".to_owned(), String::new())));
-        assert!(parse_label("=b").is_err() && parse_label("a").is_err());
-    }
 
     #[test]
     fn size_parser_accepts_binary_and_decimal_units() {

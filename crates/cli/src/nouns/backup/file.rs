@@ -40,12 +40,11 @@ fn refused(path: &Path, error: &Error) -> Failure {
         _ => ("E9124", PROBLEMS),
     };
     let message = format!("{} {error}; {}", path.display(), error.next());
-    Refusal {
+    offline::failure(Refusal {
         code: code.to_owned(),
         message,
         exit,
-    }
-    .into()
+    })
 }
 
 /// Whether `path` is a pipe or a file descriptor rather than the place where the backup is stored.

@@ -79,7 +79,18 @@ fn ask_with<T: DeserializeOwned>(request: &Request, path: &Path, backup: impl Re
     }
     let answer: std::result::Result<T, Refusal> =
         serde_json::from_slice(&ended.stdout).map_err(|_| failed(&ended.status))?;
-    Ok(answer?)
+    answer.map_err(failure)
+}
+
+/// Converts a refusal, whose message ends with the next step.
+pub(super) fn failure(refusal: Refusal) -> Failure {
+    let (message, next) = refusal
+        .message
+        .rsplit_once("; ")
+        .unwrap_or((&refusal.message, ""));
+    // Exit code 75 is reserved for service supervisors.
+    let exit = if refusal.exit == 75 { 7 } else { refusal.exit };
+    Failure::coded(refusal.code, message.to_owned(), next.to_owned(), exit)
 }
 
 /// The text of a key file.

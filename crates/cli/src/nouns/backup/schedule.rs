@@ -152,12 +152,11 @@ async fn replace(client: &Client, request: wire::SetBackupScheduleRequest) -> Re
         // Exit with the same code as when the first backup fails.
         Err(error) if error.code == TARGET_FAILED => {
             let message = format!("{}; {}", error.message, error.next);
-            return Err(Refusal {
+            return Err(super::offline::failure(Refusal {
                 code: error.code,
                 message,
                 exit: PROBLEMS,
-            }
-            .into());
+            }));
         }
         set => set?,
     };

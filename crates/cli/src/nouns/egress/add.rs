@@ -4,6 +4,7 @@
 //! that the admin was shown; a proxy's old build stays trusted until it has attested the new one.
 
 use clap::Args;
+use palyra_agent::agent::join::{self, Role};
 use palyra_client::{Class, Client, new_ulid};
 use palyra_proto::egress::v1 as wire;
 use palyra_proto::transcode;
@@ -11,7 +12,6 @@ use palyra_state::allowlist::Allowlist;
 use prost::Message as _;
 
 use super::{policy, proxies};
-use crate::nouns::node::agent::join::{self, Role};
 use crate::nouns::setup::{self, Description, Guide, Machine, Upgrade};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -71,7 +71,7 @@ pub(super) async fn join(global: &Global, ask: Join) -> Result {
         worker: None,
         proxy: Some(config),
     };
-    join::run(global, node, role, ask.yes).await
+    join::run(&global.agent(), node, role, ask.yes).await
 }
 
 /// Invites a machine, and trusts it as a proxy.

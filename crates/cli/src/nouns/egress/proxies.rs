@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
+use palyra_agent::agent;
 use palyra_client::{Class, Client};
 use palyra_node::egress::{PORT, ProxyConfig};
 use palyra_pki::Address;
@@ -11,7 +12,6 @@ use palyra_proto::egress::v1 as wire;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::nouns::node::agent;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, wide};
@@ -65,7 +65,7 @@ fn parse_listen(text: &str) -> std::result::Result<SocketAddr, String> {
 
 pub(super) async fn run(global: &Global, args: Run) -> Result {
     let (node, config) = configure(args)?;
-    agent::run(global, node, None, Some(config)).await
+    agent::run(&global.agent(), node, None, Some(config)).await
 }
 
 /// Splits the options into the agent's and the proxy's.

@@ -25,7 +25,7 @@ use crate::shared::wait::{INTERRUPTED, interrupt};
 const GRACE: Duration = Duration::from_secs(2);
 
 /// The options of `palyra node invoke`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(
     group = ArgGroup::new("many")
         .args(["labels", "all"])
@@ -73,6 +73,19 @@ pub(crate) struct Invoke {
     /// The maximum number of retries. This cannot exceed the capability's own limit
     #[arg(long, value_name = "COUNT")]
     retries: Option<u32>,
+}
+
+impl Invoke {
+    /// A job without input and options, for one node or else for a selection.
+    pub(super) fn of(capability: &str, node: Option<String>, labels: Vec<Selector>, all: bool) -> Invoke {
+        Invoke {
+            capability: node.is_some().then(|| capability.to_owned()),
+            node: node.unwrap_or_else(|| capability.to_owned()),
+            labels,
+            all,
+            ..Invoke::default()
+        }
+    }
 }
 
 /// Submits the job, waits for it unless `--no-wait` is given, and prints the result.

@@ -1,5 +1,6 @@
 //! Formats codes and pairing requests as table rows, labelled lines and JSON.
 
+pub(crate) use palyra_agent::grouped;
 use palyra_client::wall_ms;
 use palyra_proto::pairing::v1::{CodeInfo, RequestInfo};
 use serde::Serialize;
@@ -11,14 +12,6 @@ use crate::shared::output::{Record, view};
 /// Removes everything except digits from `text`.
 pub(crate) fn digits_of(text: &str) -> String {
     text.chars().filter(char::is_ascii_digit).collect()
-}
-
-/// Splits digits into two groups, so that they are easy to read aloud.
-pub(crate) fn grouped(digits: &str) -> String {
-    match digits.split_at_checked(digits.len() / 2) {
-        Some((first, second)) if !first.is_empty() => format!("{first} {second}"),
-        _ => digits.to_owned(),
-    }
 }
 
 view! {

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use palyra_agent::agent;
+use palyra_agent::agent::join::{self, Role};
 use palyra_node::DataDir;
 use palyra_node::run::WorkerConfig;
 use palyra_worker::config::Config;
@@ -10,8 +12,6 @@ use palyra_worker::files::write_atomic;
 use prost::Message as _;
 
 use super::{policy, run, trust};
-use crate::nouns::node::agent;
-use crate::nouns::node::agent::join::{self, Role};
 use crate::nouns::setup::Description;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -78,7 +78,7 @@ pub(super) async fn join(global: &Global, ask: Join) -> Result {
         worker: Some(WorkerConfig { file, warden: None }),
         proxy: None,
     };
-    join::run(global, ask.node, role, ask.yes).await
+    join::run(&global.agent(), ask.node, role, ask.yes).await
 }
 
 /// Encodes a description for the pairing request. If the input schemas do not fit, `worker add` asks for them later.

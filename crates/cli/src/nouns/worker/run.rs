@@ -6,13 +6,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use palyra_agent::agent;
 use palyra_node::DataDir;
 use palyra_node::run::WorkerConfig;
 
 use serde::Serialize;
 
 use super::policy;
-use crate::nouns::node::agent;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::{Format, table};
@@ -59,7 +59,13 @@ pub(crate) async fn run(global: &Global, mut run: Run) -> Result {
         return digests(global, &run);
     }
     let file = run.config.map(|path| std::path::absolute(&path).unwrap_or(path));
-    agent::run(global, run.node, Some(WorkerConfig { file, warden: None }), None).await
+    agent::run(
+        &global.agent(),
+        run.node,
+        Some(WorkerConfig { file, warden: None }),
+        None,
+    )
+    .await
 }
 
 fn digests(global: &Global, run: &Run) -> Result {

@@ -1,25 +1,57 @@
 //! Formats the commands in hints and help so that they work when pasted into a shell.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use clap::ArgMatches;
 
 /// The subcommands of `palyra node` that act on this machine's agent, and so accept `--data-dir`.
-const LOCAL_VERBS: [&str; 8] = [
+const LOCAL_VERBS: [&str; 9] = [
     "pair",
     "run",
     "start",
     "stop",
     "restart",
+    "reload",
     "status",
     "install",
     "uninstall",
 ];
 /// The line width at which help examples are split, so that clap does not wrap them on a narrow terminal.
-pub(crate) const COLUMNS: usize = 80;
+pub const COLUMNS: usize = 80;
+
+/// The subcommands of `palyra-agent`, if this process is that program.
+static AGENT_VERBS: OnceLock<Vec<String>> = OnceLock::new();
+
+/// Declares that this process is `palyra-agent`, which has these subcommands of `palyra node`.
+pub fn set_standalone(verbs: Vec<String>) {
+    // A second call would name the same subcommands.
+    let _ = AGENT_VERBS.set(verbs);
+}
+
+/// Whether this process is `palyra-agent`.
+pub fn is_standalone() -> bool {
+    AGENT_VERBS.get().is_some()
+}
+
+/// In `palyra-agent`, rewrites the commands for this machine's agent, because `palyra` may not be installed. The
+/// operators' commands stay as they are. Notes and failures pass through here.
+pub fn localised(text: &str) -> String {
+    const NOUN: &str = concat!("palyra", " node ");
+    let Some(verbs) = AGENT_VERBS.get() else {
+        return text.to_owned();
+    };
+    let mut parts = text.split(NOUN);
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |text, part| {
+        let word = part.split(|c: char| !c.is_alphanumeric() && c != '-').next();
+        let is_local = verbs.iter().any(|verb| Some(verb.as_str()) == word);
+        text + if is_local { "palyra-agent " } else { NOUN } + part
+    })
+}
 
 /// Quotes a path for a shell where that is needed.
-pub(crate) fn quoted(path: &Path) -> String {
+pub fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy();
     if text
         .chars()
@@ -31,10 +63,15 @@ pub(crate) fn quoted(path: &Path) -> String {
 }
 
 /// The agent's data directory, if the command line specifies one.
-pub(crate) fn agent_data_dir(matches: &ArgMatches) -> Option<&Path> {
-    let ("node" | "worker", mut matches) = matches.subcommand()? else {
+pub fn agent_data_dir(matches: &ArgMatches) -> Option<&Path> {
+    let ("node" | "worker", matches) = matches.subcommand()? else {
         return None;
     };
+    data_dir(matches)
+}
+
+/// The `--data-dir` of the innermost subcommand.
+pub fn data_dir(mut matches: &ArgMatches) -> Option<&Path> {
     while let Some((_, inner)) = matches.subcommand() {
         matches = inner;
     }
@@ -42,7 +79,7 @@ pub(crate) fn agent_data_dir(matches: &ArgMatches) -> Option<&Path> {
 }
 
 /// Adds `--data-dir` to the commands in `text` that would otherwise act on the default directory.
-pub(crate) fn with_data_dir(text: &str, folder: Option<&Path>) -> String {
+pub fn with_data_dir(text: &str, folder: Option<&Path>) -> String {
     let Some(folder) = folder.filter(|_| !text.contains("--data-dir")) else {
         return text.to_owned();
     };
@@ -53,7 +90,7 @@ pub(crate) fn with_data_dir(text: &str, folder: Option<&Path>) -> String {
 }
 
 /// Splits long example commands with a trailing backslash, because clap's own wrapping would make them invalid.
-pub(crate) fn folded(help: &str) -> String {
+pub fn folded(help: &str) -> String {
     let mut text = String::new();
     for line in help.lines() {
         let mut rest = line.to_owned();

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use palyra_node::Options;
+use palyra_output::failure::Result;
 
-use crate::shared::failure::Result;
-use crate::shared::labels::{GivenLabels, parse_given};
+use crate::labels::{GivenLabels, parse_given};
 
 /// The agent's capabilities, labels and connection options.
 #[derive(Debug, Args)]

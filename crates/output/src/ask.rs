@@ -5,19 +5,21 @@
 
 use std::io::{IsTerminal, Write};
 
+#[cfg(unix)]
 use rustix::termios::{LocalModes, OptionalActions, QueueSelector, tcflush, tcgetattr, tcsetattr};
 
 use super::table::harmless;
-use crate::shared::failure::{Failure, Result};
+use crate::failure::{Failure, Result};
 
 /// Whether both standard input and standard error are terminals.
-pub(crate) fn interactive() -> bool {
+pub fn interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
 /// Prints a prompt and returns the line that the user types.
-pub(crate) fn ask(question: &str) -> Result<String> {
+pub fn ask(question: &str) -> Result<String> {
     let stdin = std::io::stdin();
+    #[cfg(unix)]
     if stdin.is_terminal() {
         // If pending input cannot be discarded, prompt anyway.
         let _ = tcflush(&stdin, QueueSelector::IFlush);
@@ -31,7 +33,8 @@ pub(crate) fn ask(question: &str) -> Result<String> {
 }
 
 /// Like [`ask`], but without echoing the input. Needs a terminal.
-pub(crate) fn ask_hidden(question: &str) -> Result<String> {
+#[cfg(unix)]
+pub fn ask_hidden(question: &str) -> Result<String> {
     let stdin = std::io::stdin();
     let before = tcgetattr(&stdin).map_err(std::io::Error::from)?;
     let mut hidden = before.clone();
@@ -45,7 +48,7 @@ pub(crate) fn ask_hidden(question: &str) -> Result<String> {
 }
 
 /// Asks a yes/no question, and returns true for yes.
-pub(crate) fn agreed(question: &str) -> Result<bool> {
+pub fn agreed(question: &str) -> Result<bool> {
     let answer = ask(&format!("{question} [y/N] "))?;
     Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"))
 }
@@ -53,7 +56,7 @@ pub(crate) fn agreed(question: &str) -> Result<bool> {
 /// Prints `what` and asks for confirmation. `again` is the command that skips the prompt.
 ///
 /// Fails if there is no terminal, or if the user does not answer yes.
-pub(crate) fn confirm(what: &str, again: &str) -> Result {
+pub fn confirm(what: &str, again: &str) -> Result {
     let next = format!("repeat with --yes: {again}");
     if !interactive() {
         let message = format!("{what}. This has to be confirmed: add --yes");

@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 
 use super::table::{self, Field, cells, columns};
 use super::{Format, List, Out, Source, json_line, name_line};
-use crate::shared::failure::Result;
+use crate::failure::Result;
 
 /// A protobuf message that serialises as in the HTTP API, without its `read` or `write` metadata.
 struct Wire<'a, M>(&'a M, Format);
@@ -36,10 +36,7 @@ impl<M: Message> Serialize for Wire<'_, M> {
 }
 
 /// Serialises a message that is a field of a view, as the HTTP API does.
-pub(crate) fn nested<S: Serializer>(
-    message: &Option<impl Message>,
-    to: S,
-) -> std::result::Result<S::Ok, S::Error> {
+pub fn nested<S: Serializer>(message: &Option<impl Message>, to: S) -> std::result::Result<S::Ok, S::Error> {
     // The form for YAML suits every serialiser.
     message
         .as_ref()
@@ -49,7 +46,7 @@ pub(crate) fn nested<S: Serializer>(
 
 impl Out {
     /// Prints a page of protobuf messages in any format. `-o name` prints the first column.
-    pub(crate) fn messages<M: Message>(self, items: &[M], fields: &[Field<M>], source: Source) -> Result {
+    pub fn messages<M: Message>(self, items: &[M], fields: &[Field<M>], source: Source) -> Result {
         self.write(&self.render_messages(items, fields, source)?)?;
         if self.format.is_table() {
             self.age_note(source);
@@ -59,7 +56,7 @@ impl Out {
 
     /// Prints one page of a long table. Pass an empty `widths` at first to print the header, and reuse it to keep the
     /// columns aligned.
-    pub(crate) fn table_page<M>(self, items: &[M], fields: &[Field<M>], widths: &mut Vec<usize>) -> Result {
+    pub fn table_page<M>(self, items: &[M], fields: &[Field<M>], widths: &mut Vec<usize>) -> Result {
         let (now_ms, titles) = (wall_ms(), widths.is_empty());
         let rows = Vec::from_iter(items.iter().map(|item| cells(fields, item, now_ms)));
         self.write(&table::draw_on(
@@ -72,7 +69,7 @@ impl Out {
     }
 
     /// Prints one protobuf message in any format. The table formats show `facts`, one `name: value` per line.
-    pub(crate) fn message(self, item: &impl Message, source: Source, facts: &[(&str, String)]) -> Result {
+    pub fn message(self, item: &impl Message, source: Source, facts: &[(&str, String)]) -> Result {
         self.one(&Wire(item, self.format), source, facts)
     }
 
@@ -100,8 +97,8 @@ mod tests {
     use palyra_proto::limit::v1::PoolInfo;
     use palyra_proto::worker::v1::ReapResponse;
 
-    use super::super::check::out;
     use super::*;
+    use crate::tests::out;
 
     #[test]
     fn protobuf_messages_can_be_printed_in_every_output_format() {
@@ -119,7 +116,7 @@ mod tests {
         let yaml = "items:\n- name: jobs\n  scope: ''\n  used: 0\n  bound: 9\n  held: 0\n  share: null\n";
         let toml = "[[items]]\nbound = 9\nheld = 0\nname = \"jobs\"\nscope = \"\"\nused = 0\n";
         let render = |format| {
-            out(format, None)
+            out(format)
                 .render_messages(std::slice::from_ref(&pool), fields, Source::default())
                 .unwrap()
         };
@@ -151,7 +148,7 @@ mod tests {
             payload: r#"{"a":1}"#.into(),
             ..DispatchInfo::default()
         };
-        let yaml = out(Format::Yaml, None).render(&Wire(&job, Format::Yaml)).unwrap();
+        let yaml = out(Format::Yaml).render(&Wire(&job, Format::Yaml)).unwrap();
         assert!(yaml.contains("payload:\n  a: 1\n"), "{yaml}");
     }
 }

@@ -11,18 +11,18 @@ use palyra_host::text::shorten;
 use serde::Serialize;
 
 /// The exit code when some targets failed, or are not yet known to have succeeded.
-pub(crate) const PARTIAL: u8 = 12;
+pub const PARTIAL: u8 = 12;
 /// The exit code when it is unknown whether the action took effect.
-pub(crate) const UNKNOWN: u8 = 13;
+pub const UNKNOWN: u8 = 13;
 /// The exit code when a check found problems.
-pub(crate) const PROBLEMS: u8 = 14;
+pub const PROBLEMS: u8 = 14;
 
 /// The result of a command.
-pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
+pub type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// The reason why a command failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// An error to print on standard error.
     Report(Box<Report>),
     /// Only an exit code: the command has already printed its result.
@@ -31,7 +31,7 @@ pub(crate) enum Failure {
 
 /// The contents of an error message.
 #[derive(Debug)]
-pub(crate) struct Report {
+pub struct Report {
     code: String,
     message: String,
     next: String,
@@ -43,17 +43,30 @@ pub(crate) struct Report {
 
 impl Failure {
     /// An error detected on this machine. `next` suggests what to do.
-    pub(crate) fn local(class: Class, message: impl fmt::Display, next: impl fmt::Display) -> Failure {
+    pub fn local(class: Class, message: impl fmt::Display, next: impl fmt::Display) -> Failure {
         Error::local(class, message.to_string(), next.to_string()).into()
     }
 
+    /// An error from this machine that has a code of its own.
+    pub fn coded(code: String, message: String, next: String, exit: u8) -> Failure {
+        Failure::Report(Box::new(Report {
+            code,
+            message,
+            next,
+            class: class_of(exit),
+            exit,
+            retryable: false,
+            trail: Trail::default(),
+        }))
+    }
+
     /// A usage error, such as invalid or conflicting arguments.
-    pub(crate) fn usage(message: impl fmt::Display, next: impl fmt::Display) -> Failure {
+    pub fn usage(message: impl fmt::Display, next: impl fmt::Display) -> Failure {
         Failure::local(Class::Invalid, message, next)
     }
 
     /// A failed file operation.
-    pub(crate) fn file(what: &str, path: &std::path::Path, error: &std::io::Error) -> Failure {
+    pub fn file(what: &str, path: &std::path::Path, error: &std::io::Error) -> Failure {
         let class = match error.kind() {
             std::io::ErrorKind::NotFound => Class::NotFound,
             std::io::ErrorKind::PermissionDenied => Class::Denied,
@@ -68,7 +81,7 @@ impl Failure {
     }
 
     /// The process's exit code.
-    pub(crate) fn exit_code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self {
             Failure::Report(report) => report.exit,
             Failure::Silent(code) => *code,
@@ -76,12 +89,12 @@ impl Failure {
     }
 
     /// Whether the same request may succeed later.
-    pub(crate) fn is_retryable(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         matches!(self, Failure::Report(report) if report.retryable)
     }
 
     /// The error's one-line message.
-    pub(crate) fn words(&self) -> &str {
+    pub fn words(&self) -> &str {
         match self {
             Failure::Report(report) => &report.message,
             Failure::Silent(_) => "",
@@ -89,7 +102,7 @@ impl Failure {
     }
 
     /// If the outcome is unknown, replaces the suggested next step with the result of `command(request_id)`.
-    pub(crate) fn with_recheck(mut self, command: impl FnOnce(&str) -> String) -> Failure {
+    pub fn with_recheck(mut self, command: impl FnOnce(&str) -> String) -> Failure {
         if let Failure::Report(report) = &mut self
             && report.exit == UNKNOWN
         {
@@ -99,20 +112,21 @@ impl Failure {
     }
 
     /// Adds the agent's `--data-dir` to the commands that the error suggests.
-    pub(crate) fn with_data_dir(mut self, folder: Option<&std::path::Path>) -> Failure {
+    pub fn with_data_dir(mut self, folder: Option<&std::path::Path>) -> Failure {
         if let Failure::Report(report) = &mut self {
-            report.next = crate::shared::hint::with_data_dir(&report.next, folder);
+            report.next = crate::hint::with_data_dir(&report.next, folder);
         }
         self
     }
 
     /// The text for standard error, as JSON or for people. `None` for a silent failure.
-    pub(crate) fn render(self, json: bool) -> Option<String> {
+    pub fn render(self, json: bool) -> Option<String> {
         let Failure::Report(mut report) = self else {
             return None;
         };
         // Shorten the texts, because a parser's error quotes a whole input line, which may be very long.
-        (report.message, report.next) = (shorten(&report.message), shorten(&report.next));
+        let shown = |text| shorten(&crate::hint::localised(text));
+        (report.message, report.next) = (shown(&report.message), shown(&report.next));
         Some(if json { report.to_json() } else { report.to_text() })
     }
 }
@@ -231,40 +245,10 @@ fn class_of(exit: u8) -> &'static str {
     }
 }
 
-impl From<palyra_backup::offline::Refusal> for Failure {
-    fn from(refusal: palyra_backup::offline::Refusal) -> Failure {
-        let (message, next) = refusal
-            .message
-            .rsplit_once("; ")
-            .unwrap_or((&refusal.message, ""));
-        // Exit code 75 is reserved for service supervisors.
-        let exit = if refusal.exit == 75 { 7 } else { refusal.exit };
-        Failure::Report(Box::new(Report {
-            code: refusal.code,
-            message: message.to_owned(),
-            next: next.to_owned(),
-            class: class_of(exit),
-            exit,
-            retryable: false,
-            trail: Trail::default(),
-        }))
-    }
-}
-
 impl From<palyra_node::Error> for Failure {
     fn from(error: palyra_node::Error) -> Failure {
         let exit = error.exit_code();
-        let class = class_of(exit);
-        let (code, message, next) = (error.code, error.message, error.next);
-        Failure::Report(Box::new(Report {
-            code,
-            message,
-            next,
-            class,
-            exit,
-            retryable: false,
-            trail: Trail::default(),
-        }))
+        Failure::coded(error.code, error.message, error.next, exit)
     }
 }
 

@@ -8,14 +8,13 @@ use clap::Args;
 use palyra_host::text;
 use palyra_node::pair::PairMethod;
 use palyra_node::{PairEvent, PairUi};
+use palyra_output::failure::{Failure, Result};
+use palyra_output::hint::quoted;
+use palyra_output::time::span;
+use palyra_output::{note, table};
 use zeroize::Zeroizing;
 
-use crate::nouns::pairing::grouped;
-use crate::shared::failure::{Failure, Result};
-use crate::shared::hint::quoted;
-use crate::shared::output::time::span;
-use crate::shared::output::{note, table};
-use crate::shared::ticket_text;
+use crate::ticket_text;
 
 /// The secret that proves this machine was invited: a PIN or a ticket.
 #[derive(Debug, Args)]
@@ -33,7 +32,7 @@ pub(crate) struct Proof {
     code: u32,
     /// The replicas' enrolment addresses. Overrides those in a ticket, and lets a paired node find moved replicas
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    pub(super) enrol: Vec<String>,
+    pub(crate) enrol: Vec<String>,
     /// The text from `palyra pairing ticket` or `palyra pairing key create`
     #[arg(long, value_name = "TEXT", conflicts_with = "ticket_file")]
     ticket: Option<String>,
@@ -51,7 +50,7 @@ fn parse_code(text: &str) -> std::result::Result<u32, String> {
 
 impl Proof {
     /// The pairing method for these options. Without a secret, it resumes an interrupted pairing.
-    pub(super) fn method(self) -> Result<(PairMethod, TicketFile)> {
+    pub(crate) fn method(self) -> Result<(PairMethod, TicketFile)> {
         let pin = secret(self.pin, self.pin_file.as_deref())?;
         if let Some(pin) = pin {
             let method = PairMethod::Pin {
@@ -86,7 +85,7 @@ const REFUSED: [&str; 2] = ["N0501", "N0503"];
 
 /// The `--ticket-file` option, if it was given, for use in error messages.
 #[derive(Debug, Default)]
-pub(super) struct TicketFile {
+pub(crate) struct TicketFile {
     path: Option<PathBuf>,
     /// Why the file has no usable ticket.
     problem: Option<&'static str>,
@@ -94,7 +93,7 @@ pub(super) struct TicketFile {
 
 impl TicketFile {
     /// Names the file in an error about its contents, and in the advice for an agent that must enrol again.
-    pub(super) fn explain(&self, mut error: palyra_node::Error) -> Failure {
+    pub(crate) fn explain(&self, mut error: palyra_node::Error) -> Failure {
         let Some(file) = self.path.as_deref().map(quoted) else {
             return error.into();
         };
@@ -129,8 +128,16 @@ fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<Zeroizing
     }
 }
 
+/// Splits digits into two groups, so that they are easy to read aloud.
+pub fn grouped(digits: &str) -> String {
+    match digits.split_at_checked(digits.len() / 2) {
+        Some((first, second)) if !first.is_empty() => format!("{first} {second}"),
+        _ => digits.to_owned(),
+    }
+}
+
 /// Prints a pairing's progress to standard error.
-pub(super) struct PairingProgress;
+pub(crate) struct PairingProgress;
 
 impl PairUi for PairingProgress {
     fn event(&self, event: PairEvent) {

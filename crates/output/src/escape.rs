@@ -8,9 +8,9 @@ use serde_json::Value;
 
 use super::encoding;
 use super::table::is_unsafe;
-use crate::shared::failure::Result;
+use crate::failure::Result;
 
-pub(super) fn yaml<T: Serialize>(item: &T) -> Result<String> {
+pub(crate) fn yaml<T: Serialize>(item: &T) -> Result<String> {
     let text = serde_yaml_ng::to_string(item).map_err(|error| encoding(&error))?;
     if !text.contains(needs_escape) {
         return Ok(text);
@@ -20,13 +20,13 @@ pub(super) fn yaml<T: Serialize>(item: &T) -> Result<String> {
 }
 
 /// Serialises `value` as TOML with unsafe characters escaped. Omits null fields, because TOML has no null.
-pub(crate) fn toml(mut value: Value) -> Result<String> {
+pub fn toml(mut value: Value) -> Result<String> {
     super::without_nulls(&mut value);
     escaped(value, r"\u0001", toml::to_string)
 }
 
 /// Whether a character must be escaped because it is unsafe for a terminal.
-pub(crate) fn needs_escape(c: char) -> bool {
+pub fn needs_escape(c: char) -> bool {
     is_unsafe(c) && c != '\n'
 }
 

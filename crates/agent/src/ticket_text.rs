@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 /// Returns the only ticket or key in `text`, ignoring lines that start with `#`. The error continues a sentence that
 /// starts with the name of the file.
-pub(crate) fn find(text: &str) -> Result<Zeroizing<String>, &'static str> {
+pub fn find(text: &str) -> Result<Zeroizing<String>, &'static str> {
     if text.trim().is_empty() {
         return Err("is empty");
     }
@@ -24,13 +24,12 @@ pub(crate) fn find(text: &str) -> Result<Zeroizing<String>, &'static str> {
         }
     }
     let mut starts = joined.match_indices(Ticket::PREFIX).map(|(at, _)| at);
-    let start = match (starts.next(), starts.next()) {
-        (Some(start), None) => start,
-        (Some(_), Some(_)) => return Err("contains more than one ticket or enrolment key"),
-        (None, _) if joined.contains("palyra-join.") => {
+    let start = match starts.next() {
+        Some(start) => start,
+        None if joined.contains("palyra-join.") => {
             return Err("contains a replica's join token, not a ticket or enrolment key");
         }
-        (None, _) => return Err("contains no ticket or enrolment key"),
+        None => return Err("contains no ticket or enrolment key"),
     };
     let ends = start + Ticket::PREFIX.len()..=start + MAX_TEXT;
     // Any other error means that the checksum is correct: the text is a key, or has a newer format.
@@ -42,6 +41,10 @@ pub(crate) fn find(text: &str) -> Result<Zeroizing<String>, &'static str> {
     };
     let candidates = word_ends.into_iter().filter(|end| ends.contains(end));
     let whole = candidates.map(|end| &joined[start..end]).find(is_whole);
+    // The output of `pairing key create` has the same key twice: alone, and in the install line.
+    if starts.any(|other| whole.is_none_or(|whole| !joined[other..].starts_with(whole))) {
+        return Err("contains more than one ticket or enrolment key");
+    }
     whole
         .map(|text| Zeroizing::new(text.to_owned()))
         .ok_or("contains a ticket or enrolment key that is cut short or changed")
@@ -73,7 +76,7 @@ mod tests {
         });
         let others = [
             format!("# replaces palyra-ticket.old\n'{text}'\n"),
-            format!("key   shops\ntext  {text}\nnext  save the text\n"),
+            format!("key   shops\ntext  {text}\ninstall  echo {text} | sh\n"),
             format!("{{\"text\": \"{text}\", \"index\": 7}}"),
         ];
         for saved in wrapped.chain(others) {
@@ -88,7 +91,7 @@ mod tests {
             (" \n", "is empty"),
             ("shops", "no ticket"),
             (&text[..text.len() - 9], "cut short"),
-            (format!("{text}\n{text}").as_str(), "more than one"),
+            (format!("{text}\n{}", &text[..30]).as_str(), "more than one"),
         ] {
             assert!(find(saved).unwrap_err().contains(cause), "{saved}");
         }

@@ -2,7 +2,7 @@
 //!
 //! The agent itself is in `palyra_node`.
 
-pub(crate) mod join;
+pub mod join;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,14 +12,15 @@ use palyra_client::Class;
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, AgentStatus, STOP_WAIT, ServiceStatus, StartConfig};
 use palyra_node::{Options, PairConfig, Paired, RunConfig};
+use palyra_output::failure::{Failure, Result};
+use palyra_output::time::{Moment, parse_duration, span};
+use palyra_output::{Out, hint, note, table};
 use serde::Serialize;
 
 use super::options::{Offer, Relaunch};
 use super::proof::{PairingProgress, Proof, TicketFile};
-use crate::shared::failure::{Failure, Result};
-use crate::shared::global::Global;
-use crate::shared::output::time::{Moment, parse_duration, span};
-use crate::shared::output::{Out, note, table};
+use crate::Global;
+use crate::log::log_to_stderr;
 
 /// The default time that a pairing waits for an operator's approval.
 const PAIR_WAIT: Duration = Duration::from_secs(30 * 60);
@@ -32,7 +33,7 @@ const PAIRED_ALREADY: &str = "N0105";
 
 /// The option that selects an agent by its data directory.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct DataDir {
+pub struct DataDir {
     /// The node's data directory. Default: ~/.local/share/palyra/node
     #[arg(long, value_name = "DIR", env = "PALYRA_NODE_DIR")]
     data_dir: Option<PathBuf>,
@@ -41,11 +42,11 @@ pub(crate) struct DataDir {
 impl DataDir {
     /// Adds this `--data-dir` to the commands in a hint.
     fn hint(&self, text: &str) -> String {
-        crate::shared::hint::with_data_dir(text, self.data_dir.as_deref())
+        hint::localised(&hint::with_data_dir(text, self.data_dir.as_deref()))
     }
 
     /// The directory as an absolute path, so that it is also valid in a background process.
-    pub(crate) fn dir(&self) -> PathBuf {
+    pub fn dir(&self) -> PathBuf {
         let dir = self
             .data_dir
             .clone()
@@ -56,7 +57,7 @@ impl DataDir {
 
 /// The options of `palyra node pair`.
 #[derive(Debug, Args)]
-pub(crate) struct Pair {
+pub struct Pair {
     #[command(flatten)]
     folder: DataDir,
     #[command(flatten)]
@@ -71,7 +72,7 @@ pub(crate) struct Pair {
 
 /// The options of `palyra node run`.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub struct Run {
     #[command(flatten)]
     folder: DataDir,
     #[command(flatten)]
@@ -88,14 +89,14 @@ pub(crate) struct Run {
 
 impl Run {
     /// The node's data directory.
-    pub(crate) fn dir(&self) -> PathBuf {
+    pub fn dir(&self) -> PathBuf {
         self.folder.dir()
     }
 }
 
 /// The options of `palyra node start` and `restart`.
 #[derive(Debug, Args)]
-pub(crate) struct Start {
+pub struct Start {
     #[command(flatten)]
     folder: DataDir,
     #[command(flatten)]
@@ -153,7 +154,7 @@ impl PairFirst {
 
 /// The options of `palyra node stop`.
 #[derive(Debug, Args)]
-pub(crate) struct Stop {
+pub struct Stop {
     #[command(flatten)]
     folder: DataDir,
     /// Allow stopping the agent from one of its own jobs. The node then stays offline until someone starts it locally
@@ -163,7 +164,7 @@ pub(crate) struct Stop {
 
 /// The options of `palyra node install`.
 #[derive(Debug, Args)]
-pub(crate) struct Install {
+pub struct Install {
     #[command(flatten)]
     folder: DataDir,
     #[command(flatten)]
@@ -203,7 +204,7 @@ fn print_paired(out: Out, paired: Paired, next: &str) -> Result {
 }
 
 /// Pairs this machine with a cluster.
-pub(crate) async fn pair(global: &Global, pair: Pair) -> Result {
+pub async fn pair(global: &Global, pair: Pair) -> Result {
     let (method, file) = pair.proof.method()?;
     let wait = global.timeout.unwrap_or(PAIR_WAIT);
     let config = PairConfig {
@@ -220,7 +221,7 @@ pub(crate) async fn pair(global: &Global, pair: Pair) -> Result {
 }
 
 /// Runs the agent until it is stopped. Pairs first if a secret is given and the node is not paired yet.
-pub(crate) async fn run(
+pub async fn run(
     global: &Global,
     run: Run,
     worker: Option<WorkerConfig>,
@@ -281,20 +282,6 @@ fn endpoints(global: &Global) -> Vec<String> {
     named.filter(|address| !address.is_empty()).collect()
 }
 
-/// Sets up the agent's log: one line per event, filtered by `PALYRA_LOG` (default: info).
-fn log_to_stderr() {
-    use tracing_subscriber::EnvFilter;
-    let filter = EnvFilter::try_from_env("PALYRA_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    let logging = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        // Ignore failed log writes (on a full disk, for example), which would otherwise panic the logging thread.
-        .log_internal_errors(false)
-        .with_ansi(false);
-    // Ignore the error if logging is already set up.
-    let _ = logging.try_init();
-}
-
 fn start_config(folder: &DataDir, again: Relaunch, wait: Duration) -> Result<StartConfig> {
     let program = std::env::current_exe().map_err(|error| {
         Failure::local(
@@ -304,8 +291,13 @@ fn start_config(folder: &DataDir, again: Relaunch, wait: Duration) -> Result<Sta
         )
     })?;
     let data_dir = folder.dir();
+    let options = again.options(&data_dir)?;
+    if options.worker.is_some() && hint::is_standalone() {
+        let next = "use palyra for a worker; or, to run as a plain node, add --forget worker";
+        return Err(crate::program::lacks("this node last ran as a worker", next));
+    }
     Ok(StartConfig {
-        options: again.options(&data_dir)?,
+        options,
         data_dir,
         program,
         replicas: Vec::new(),
@@ -325,7 +317,7 @@ fn print_started(out: Out, agent: &AgentStatus, folder: &DataDir) -> Result {
 }
 
 /// Starts the agent in the background.
-pub(crate) async fn start(global: &Global, start: Start) -> Result {
+pub async fn start(global: &Global, start: Start) -> Result {
     let folder = start.folder.clone();
     let (config, file) = start_of(global, start).await?;
     // Provisioning tools repeat their command, so with a secret it is not an error that the agent already runs.
@@ -341,7 +333,7 @@ pub(crate) async fn start(global: &Global, start: Start) -> Result {
 }
 
 /// Stops the agent and starts it again.
-pub(crate) async fn restart(global: &Global, start: Start) -> Result {
+pub async fn restart(global: &Global, start: Start) -> Result {
     let folder = start.folder.clone();
     let (config, file) = start_of(global, start).await?;
     let keeper = service::keeper(&config.data_dir)?;
@@ -383,7 +375,7 @@ struct Stopped {
 }
 
 /// Stops the agent.
-pub(crate) async fn stop(global: &Global, stop: Stop) -> Result {
+pub async fn stop(global: &Global, stop: Stop) -> Result {
     let dir = stop.folder.dir();
     if !stop.force {
         service::check_outside_job(&dir)?;
@@ -403,9 +395,9 @@ pub(crate) async fn stop(global: &Global, stop: Stop) -> Result {
 }
 
 /// Prints the agent's status. Exits with code 7 if it is not running.
-pub(crate) async fn status(out: Out, folder: DataDir) -> Result {
+pub async fn status(out: Out, folder: DataDir) -> Result {
     let status = service::status(&folder.dir()).await?;
-    out.plain(&status, &table::facts(&status_facts(&status)))?;
+    out.plain(&status, &hint::localised(&table::facts(&status_facts(&status))))?;
     if status.running {
         Ok(())
     } else {
@@ -444,6 +436,7 @@ fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
             ("capabilities", agent.capabilities.join(" ")),
             ("MCP servers", super::check::servers(&agent.mcp)),
             ("cannot be run", agent.obstacles.join("\n")),
+            ("reload failed", agent.reload_error.clone()),
             ("input schemas", agent.schema_warning.clone()),
             (
                 "certificate",
@@ -486,7 +479,7 @@ struct InstalledView {
 }
 
 /// Installs the agent as a service that starts at boot.
-pub(crate) async fn install(global: &Global, install: Install) -> Result {
+pub async fn install(global: &Global, install: Install) -> Result {
     let first = install
         .first
         .run(global, &install.folder, install.again, install.start_timeout);
@@ -522,7 +515,7 @@ struct Uninstalled {
 }
 
 /// Removes the service that [`install`] created.
-pub(crate) fn uninstall(out: Out, folder: &DataDir) -> Result {
+pub fn uninstall(out: Out, folder: &DataDir) -> Result {
     let Some(done) = service::uninstall(&folder.dir())? else {
         let nothing = Uninstalled {
             removed: None,

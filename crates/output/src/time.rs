@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-pub(crate) use palyra_host::duration::parse as parse_duration;
+pub use palyra_host::duration::parse as parse_duration;
 use serde::{Serialize, Serializer};
 use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
@@ -16,7 +16,7 @@ const RFC3339: &[BorrowedFormatItem<'static>] =
 
 /// A time in milliseconds since the Unix epoch. 0 means unset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct Moment(pub(crate) u64);
+pub struct Moment(pub u64);
 
 impl Moment {
     fn at(self) -> Option<OffsetDateTime> {
@@ -27,12 +27,12 @@ impl Moment {
     }
 
     /// The time in RFC 3339, or `None` if it is unset.
-    pub(crate) fn rfc3339(self) -> Option<String> {
+    pub fn rfc3339(self) -> Option<String> {
         self.at()?.format(RFC3339).ok()
     }
 
     /// When and by whom something was done, such as "3m ago by anna". Empty if `actor` is empty.
-    pub(crate) fn by(self, actor: &str, now_ms: u64) -> String {
+    pub fn by(self, actor: &str, now_ms: u64) -> String {
         match actor {
             "" => String::new(),
             actor => format!("{} by {actor}", self.to_text(now_ms)),
@@ -40,7 +40,7 @@ impl Moment {
     }
 
     /// The time relative to now, such as "3m ago" or "in 2h". "-" if it is unset.
-    pub(crate) fn to_text(self, now_ms: u64) -> String {
+    pub fn to_text(self, now_ms: u64) -> String {
         if self.0 == 0 {
             return "-".to_owned();
         }
@@ -61,7 +61,7 @@ impl Serialize for Moment {
 }
 
 /// Formats milliseconds in their two largest units: "2d3h", "5m10s", "850ms".
-pub(crate) fn span(ms: u64) -> String {
+pub fn span(ms: u64) -> String {
     let seconds = ms / 1_000;
     let parts = [
         (seconds / 86_400, "d"),
@@ -82,7 +82,7 @@ pub(crate) fn span(ms: u64) -> String {
 }
 
 /// Parses a timeout or TTL: like [`parse_duration`], but zero is rejected.
-pub(crate) fn parse_limit(text: &str) -> Result<Duration, String> {
+pub fn parse_limit(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
         Duration::ZERO => Err(format!(
             "{text:?} must be longer than zero: write 500ms, 30s, 10m, 1h or 2d"
@@ -92,7 +92,7 @@ pub(crate) fn parse_limit(text: &str) -> Result<Duration, String> {
 }
 
 /// A duration in whole milliseconds, saturating at `u64::MAX`.
-pub(crate) fn millis(duration: Duration) -> u64 {
+pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

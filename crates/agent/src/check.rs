@@ -8,13 +8,12 @@ use std::path::PathBuf;
 use clap::Args;
 use palyra_node::capability::{Action, Reviewed, review};
 use palyra_node::mcp::{Inspected, ServerStatus, inspect};
+use palyra_output::failure::{Failure, PROBLEMS, Result};
+use palyra_output::table::{Field, column, or_dash, text, wide, yes_no};
+use palyra_output::time::span;
+use palyra_output::{Out, Record, Source, note};
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::shared::failure::{Failure, PROBLEMS, Result};
-use crate::shared::output::table::{Field, column, or_dash, text, wide, yes_no};
-use crate::shared::output::time::span;
-use crate::shared::output::{Out, Record, Source, note};
 
 /// The example capability file shown in `--help`.
 const EXAMPLE: &str = r#"[[capability]]
@@ -45,7 +44,7 @@ tools = ["read_text_file", "list_*"]
 "#;
 
 /// The text that `--help` prints after the options.
-pub(super) fn help() -> String {
+pub(crate) fn help() -> String {
     let shown = |text: &str| text.lines().map(|line| format!("  {line}\n")).collect::<String>();
     format!(
         "Example:\n  palyra node check capabilities.toml\n  palyra node restart --capabilities capabilities.toml\n  \
@@ -61,7 +60,7 @@ pub(super) fn help() -> String {
 
 /// The options of `palyra node check`.
 #[derive(Debug, Args)]
-pub(crate) struct Check {
+pub struct Check {
     /// The capability files. Several files are checked together, as if one node loaded them all
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
@@ -216,7 +215,7 @@ fn rows(entry: Reviewed, server: Inspected) -> Vec<CheckedView> {
 }
 
 /// Describes a running agent's MCP servers for `palyra node status`.
-pub(super) fn servers(servers: &[ServerStatus]) -> String {
+pub(crate) fn servers(servers: &[ServerStatus]) -> String {
     let mut lines = Vec::new();
     for server in servers {
         let (name, state) = (&server.name, &server.state);
@@ -231,7 +230,7 @@ pub(super) fn servers(servers: &[ServerStatus]) -> String {
 }
 
 /// Prints how an agent would read the files. Exits with code 14 if they have a problem.
-pub(super) async fn run(out: Out, check: &Check) -> Result {
+pub(crate) async fn run(out: Out, check: &Check) -> Result {
     let entries = review(&check.files);
     let capabilities: Vec<_> = entries.iter().map(|entry| entry.capability.as_ref()).collect();
     let servers = inspect(&capabilities).await;

@@ -8,28 +8,30 @@ use palyra_node::pair::{PairMethod, unfinished};
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, STOP_WAIT};
 use palyra_node::{DataDir, Options, PairConfig, PairEvent, PairUi, RunConfig};
+use palyra_output::failure::{Failure, Result};
+use palyra_output::{agreed, interactive, note, table};
 use palyra_pki::Ticket;
 use palyra_pki::keys::MAX_DESCRIPTION;
 
 use super::{PAIR_WAIT, Run, endpoints, log_to_stderr, patiently};
-use crate::nouns::node::proof::PairingProgress;
-use crate::nouns::pairing::grouped;
-use crate::shared::failure::{Failure, Result};
-use crate::shared::global::Global;
-use crate::shared::output::{agreed, interactive, note, table};
+use crate::Global;
+use crate::grouped;
+use crate::proof::PairingProgress;
 
 /// The role in which the machine joins.
-pub(crate) struct Role {
+pub struct Role {
     /// `worker` or `egress`.
-    pub(crate) noun: &'static str,
+    pub noun: &'static str,
     /// The encoded description of the machine's software, for the admin.
-    pub(crate) description: Vec<u8>,
+    pub description: Vec<u8>,
     /// The lines that show the owner what the machine will offer.
-    pub(crate) facts: Vec<(&'static str, String)>,
+    pub facts: Vec<(&'static str, String)>,
     /// How to run the role as a service.
-    pub(crate) service: &'static str,
-    pub(crate) worker: Option<WorkerConfig>,
-    pub(crate) proxy: Option<ProxyConfig>,
+    pub service: &'static str,
+    /// The worker's settings, if the role is a worker.
+    pub worker: Option<WorkerConfig>,
+    /// The proxy's settings, if the role is an egress proxy.
+    pub proxy: Option<ProxyConfig>,
 }
 
 impl PairUi for Role {
@@ -49,7 +51,7 @@ impl PairUi for Role {
 }
 
 /// Fails if the owner can neither be asked nor passed `--yes`.
-pub(crate) fn require_answer(yes: bool) -> Result {
+pub fn require_answer(yes: bool) -> Result {
     if yes || interactive() {
         return Ok(());
     }
@@ -58,7 +60,7 @@ pub(crate) fn require_answer(yes: bool) -> Result {
 }
 
 /// Shows the cluster and the role, asks, pairs if necessary, and runs the agent until it is stopped.
-pub(crate) async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
+pub async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
     let data_dir = run.folder.dir();
     let data = DataDir::create(&data_dir)?;
     let (method, file) = run.proof.method()?;

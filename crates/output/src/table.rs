@@ -16,52 +16,52 @@ const TEXT_MIN: usize = 10;
 /// The length of a full ULID.
 const ID_LEN: usize = 26;
 /// The minimum length of a displayed id suffix. Its 30 bits make collisions among ten thousand ids rare.
-pub(crate) const ID_MIN: usize = 6;
+pub const ID_MIN: usize = 6;
 
 /// A column of a table.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Column {
+pub struct Column {
     /// The column's header, in capitals.
-    pub(crate) title: &'static str,
+    pub title: &'static str,
     /// Whether the column is shown only with `-o wide`.
-    pub(crate) wide: bool,
+    pub wide: bool,
     /// Whether the column holds free text, which is truncated if the terminal is too narrow.
-    pub(crate) text: bool,
+    pub text: bool,
 }
 
 impl Column {
     /// Returns this column, marked to be shown only with `-o wide`.
-    pub(crate) const fn wide(self) -> Column {
+    pub const fn wide(self) -> Column {
         Column { wide: true, ..self }
     }
 
     /// Pairs the column with the function that fills its cell from a row and the current time in milliseconds.
-    pub(crate) const fn cell<T>(self, cell: fn(&T, u64) -> String) -> Field<T> {
+    pub const fn cell<T>(self, cell: fn(&T, u64) -> String) -> Field<T> {
         Field { column: self, cell }
     }
 }
 
 /// A column of a table of `T`, with the function that fills its cell.
-pub(crate) struct Field<T> {
+pub struct Field<T> {
     column: Column,
     cell: fn(&T, u64) -> String,
 }
 
-pub(super) fn columns<T>(fields: &[Field<T>]) -> Vec<Column> {
+pub(crate) fn columns<T>(fields: &[Field<T>]) -> Vec<Column> {
     fields.iter().map(|field| field.column).collect()
 }
 
-pub(super) fn cells<T>(fields: &[Field<T>], row: &T, now_ms: u64) -> Vec<String> {
+pub(crate) fn cells<T>(fields: &[Field<T>], row: &T, now_ms: u64) -> Vec<String> {
     fields.iter().map(|field| (field.cell)(row, now_ms)).collect()
 }
 
 /// The value as text, or `-` if there is none.
-pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// `text` after `prefix`, or nothing if `text` is empty.
-pub(crate) fn prefixed(prefix: &str, text: &str) -> String {
+pub fn prefixed(prefix: &str, text: &str) -> String {
     if text.is_empty() {
         String::new()
     } else {
@@ -70,17 +70,17 @@ pub(crate) fn prefixed(prefix: &str, text: &str) -> String {
 }
 
 /// The name of a resource, or its id if it has no name.
-pub(crate) fn name_or_id<'a>(name: &'a str, id: &'a str) -> &'a str {
+pub fn name_or_id<'a>(name: &'a str, id: &'a str) -> &'a str {
     if name.is_empty() { id } else { name }
 }
 
 /// A flag as the cell `yes` or `no`.
-pub(crate) fn yes_no(flag: bool) -> String {
+pub fn yes_no(flag: bool) -> String {
     if flag { "yes" } else { "no" }.to_owned()
 }
 
 /// A column that is always shown.
-pub(crate) const fn column(title: &'static str) -> Column {
+pub const fn column(title: &'static str) -> Column {
     Column {
         title,
         wide: false,
@@ -89,7 +89,7 @@ pub(crate) const fn column(title: &'static str) -> Column {
 }
 
 /// A column of free text.
-pub(crate) const fn text(title: &'static str) -> Column {
+pub const fn text(title: &'static str) -> Column {
     Column {
         text: true,
         ..column(title)
@@ -97,29 +97,29 @@ pub(crate) const fn text(title: &'static str) -> Column {
 }
 
 /// A column that `-o wide` adds.
-pub(crate) const fn wide(title: &'static str) -> Column {
+pub const fn wide(title: &'static str) -> Column {
     column(title).wide()
 }
 
 /// How a table is drawn.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Style {
+pub struct Style {
     /// Whether wide columns are shown.
-    pub(crate) wide: bool,
+    pub wide: bool,
     /// Whether state names are coloured.
-    pub(crate) color: bool,
+    pub color: bool,
     /// The terminal's width. Nothing is truncated if this is `None` or `wide` is set.
-    pub(crate) room: Option<usize>,
+    pub room: Option<usize>,
 }
 
 /// Draws the rows, with a header if `titles` is set. Columns have the same width with or without the header, so that
 /// later rows line up with the first.
-pub(crate) fn draw(columns: &[Column], rows: &[Vec<String>], style: Style, titles: bool) -> String {
+pub fn draw(columns: &[Column], rows: &[Vec<String>], style: Style, titles: bool) -> String {
     draw_on(columns, rows, style, titles, &mut Vec::new())
 }
 
 /// Like [`draw`], but continues a table. `widths` holds the column widths so far, which only grow.
-pub(crate) fn draw_on(
+pub fn draw_on(
     columns: &[Column],
     rows: &[Vec<String>],
     style: Style,
@@ -198,7 +198,7 @@ fn shorten_ids(rows: &mut [Vec<String>]) {
 }
 
 /// The shortest suffix length that distinguishes all these ids.
-pub(crate) fn id_end(ids: &BTreeSet<String>) -> usize {
+pub fn id_end(ids: &BTreeSet<String>) -> usize {
     let ends = |length: usize| {
         ids.iter()
             .map(move |id| id.get(id.len().saturating_sub(length)..))
@@ -209,7 +209,7 @@ pub(crate) fn id_end(ids: &BTreeSet<String>) -> usize {
 }
 
 /// Returns the last six characters of a ULID. Any other text is returned unchanged.
-pub(crate) fn short_id(id: &str) -> &str {
+pub fn short_id(id: &str) -> &str {
     if is_ulid(id) { &id[id.len() - ID_MIN..] } else { id }
 }
 
@@ -242,7 +242,7 @@ fn squeeze(widths: &mut [usize], texts: &[usize], least: &[usize], room: usize) 
 }
 
 /// Truncates `text` to `width`, ending it with an ellipsis.
-pub(crate) fn cut(text: &mut String, width: usize) {
+pub fn cut(text: &mut String, width: usize) {
     if text.width() <= width {
         return;
     }
@@ -278,7 +278,7 @@ fn push_line(
 }
 
 /// Formats one record as aligned `label  value` lines. Pairs with an empty value are omitted.
-pub(crate) fn facts(pairs: &[(&str, String)]) -> String {
+pub fn facts(pairs: &[(&str, String)]) -> String {
     let pairs: Vec<&(&str, String)> = pairs.iter().filter(|(_, value)| !value.is_empty()).collect();
     let width = pairs.iter().map(|(label, _)| label.width()).max().unwrap_or(0);
     let mut out = String::new();
@@ -296,7 +296,7 @@ pub(crate) fn facts(pairs: &[(&str, String)]) -> String {
 }
 
 /// Replaces all control characters, including newlines. Returns `-` for empty text.
-pub(super) fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     if text.is_empty() {
         return "-".to_owned();
     }
@@ -306,18 +306,18 @@ pub(super) fn printable(text: &str) -> String {
 }
 
 /// Replaces the characters that could control a terminal. Newlines are kept.
-pub(crate) fn harmless(text: &str) -> String {
+pub fn harmless(text: &str) -> String {
     let safe = |c: char| c == '\n' || !is_unsafe(c);
     text.chars().map(|c| if safe(c) { c } else { REPLACED }).collect()
 }
 
 /// Like [`harmless`], but keeps tabs too.
-pub(crate) fn harmless_with_tabs(text: &str) -> String {
+pub fn harmless_with_tabs(text: &str) -> String {
     text.split('\t').map(harmless).collect::<Vec<_>>().join("\t")
 }
 
 /// Escapes the characters that could control a terminal. They occur only in strings, so the JSON value is unchanged.
-pub(crate) fn harmless_json(json: String) -> String {
+pub fn harmless_json(json: String) -> String {
     // JSON already escapes all ASCII control characters except DEL.
     let special = |c: char| is_unsafe(c) && c != '\n';
     if !json.contains(special) {
@@ -338,7 +338,7 @@ pub(crate) fn harmless_json(json: String) -> String {
 const REPLACED: char = '\u{fffd}';
 
 /// Whether `c` is a control character, a Unicode line separator or a bidirectional text control.
-pub(super) fn is_unsafe(c: char) -> bool {
+pub(crate) fn is_unsafe(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -3,17 +3,17 @@
 use clap::Subcommand;
 use palyra_node::capability::OPEN_URL;
 use palyra_node::mediation::{Pending, decide, list};
+use palyra_output::failure::Result;
+use palyra_output::table::{Field, column, harmless, text, wide};
+use palyra_output::time::Moment;
+use palyra_output::{Out, Record, Source, note, view};
 use serde::Serialize;
 
 use super::agent::DataDir;
-use crate::shared::failure::Result;
-use crate::shared::output::table::{Field, column, harmless, text, wide};
-use crate::shared::output::time::Moment;
-use crate::shared::output::{Out, Record, Source, note, view};
 
 /// The subcommands of `palyra node mediation`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub enum Verb {
     /// List the jobs that wait for consent on this machine
     #[command(visible_alias = "list", after_help = "Example:\n  palyra node mediation ls")]
     Ls(DataDir),
