@@ -6,7 +6,36 @@ on:
 permissions: {}
 
 jobs:
+  agents:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: sudo apt-get update && sudo apt-get install -y python3-venv rpm
+      - run: ./packaging/build-agent && ./packaging/package-agent
+      - uses: actions/upload-artifact@v4
+        with:
+          name: palyra-agent-linux
+          path: dist/agents/*
+          if-no-files-found: error
+      - uses: actions/upload-artifact@v4
+        with:
+          name: agent-packages
+          path: dist/palyra-agent*
+          if-no-files-found: error
+
+  platforms:
+    uses: ./.github/workflows/platforms.yml
+    permissions:
+      contents: read
+
   package:
+    # The server's packages contain the agents that replicas offer for download.
+    needs: [agents, platforms]
     strategy:
       matrix:
         # The oldest ones that there are: a package runs on systems as new as the one that made it, and newer.
@@ -21,6 +50,13 @@ jobs:
           persist-credentials: false
       - name: The tag is the version
         run: for file in Cargo.toml wasm/Cargo.toml; do grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" $file; done
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: palyra-agent-{linux,windows}*
+          path: dist/agents
+          merge-multiple: true
+      # Artifacts lose their file modes.
+      - run: chmod +x dist/agents/palyra-agent-{linux-{x86_64,aarch64,armv7},windows-x86_64.exe}
       - run: ./cluster/package
       - name: It installs, and a replica runs
         run: |
@@ -30,6 +66,12 @@ jobs:
           sudo palyra cluster init --data-dir /var/lib/palyra/r1
           sudo systemctl enable --now palyrad@r1
           sudo palyra cluster status || { sudo journalctl --unit palyrad@r1; exit 1; }
+      - name: The static agents keep their budgets, pair and run jobs
+        run: |
+          sudo apt-get update && sudo apt-get install -y qemu-user rpm
+          sudo PALYRA_BIN=/usr/bin ./tests/agent | tee agent.log
+          if grep '^skipped' agent.log; then exit 1; fi
+        shell: bash
       - run: sudo apt-get install -y busybox-static && PALYRA_BIN=/usr/bin ./packaging/image
       - uses: actions/upload-artifact@v4
         with:
@@ -52,5 +94,5 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          sha256sum palyra_* >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes palyra_* SHA256SUMS
+          sha256sum palyra[_-]* >SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes palyra[_-]* THIRD-PARTY-NOTICES SHA256SUMS
