@@ -16,7 +16,7 @@ use crate::connect::{ConnectOptions, mutual};
 use crate::error::{Class, Error};
 use crate::pool::{Endpoints, Limits, Pool, Repeat};
 
-/// The default timeout of a call, including all retries.
+/// The default timeout of a call on a fast link, including all retries.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of one attempt. It is longer than a leader election and shorter than [`DEFAULT_TIMEOUT`].
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -82,7 +82,8 @@ impl Client {
 
     /// Creates a client that uses an existing connection pool.
     #[must_use]
-    pub fn over(pool: Pool) -> Client {
+    pub fn over(mut pool: Pool) -> Client {
+        pool.stretches = true;
         Client {
             pool: pool.with_patience(PATIENCE),
             timeout: DEFAULT_TIMEOUT,
@@ -95,7 +96,16 @@ impl Client {
     pub fn with_timeout(mut self, timeout: Duration) -> Client {
         self.timeout = timeout;
         self.pool = self.pool.with_patience(timeout);
+        self.pool.stretches = false;
         self
+    }
+
+    /// Like [`Client::with_timeout`], but `timeout` is for a fast link, and grows with the measured round trip.
+    #[must_use]
+    pub fn with_base_timeout(self, timeout: Duration) -> Client {
+        let mut client = self.with_timeout(timeout);
+        client.pool.stretches = true;
+        client
     }
 
     /// Lets a replica serve reads from its own, possibly stale, state. Each response reports its log index and age.

@@ -133,6 +133,19 @@ pub async fn connecting<T>(base: Duration, attempt: impl Future<Output = T>) -> 
     }
 }
 
+/// Awaits `work` until `deadline`, which is read again when it passes. Returns `None` on timeout.
+pub(crate) async fn before<T>(deadline: impl Fn() -> Instant, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    loop {
+        let until = deadline();
+        match timeout_at(until, &mut work).await {
+            Ok(outcome) => return Some(outcome),
+            Err(_) if deadline() <= until => return None,
+            Err(_) => {}
+        }
+    }
+}
+
 /// Declares whether every byte on this link costs money.
 pub fn set_metered(metered: bool) {
     METERED.store(metered, Relaxed);
@@ -197,9 +210,6 @@ pub(crate) fn count_udp(flow: Flow, bytes: usize, each: usize) {
 
 /// Counts one read or write of a TCP socket.
 pub(crate) fn count_tcp(flow: Flow, bytes: usize) {
-    if bytes == 0 {
-        return;
-    }
     count(flow, bytes + bytes.div_ceil(TCP_SEGMENT) * TCP_HEADERS);
     if !READ_LAST.swap(flow == Flow::Received, Relaxed) && flow == Flow::Received {
         count(Flow::Sent, TCP_HEADERS);

@@ -22,6 +22,7 @@ use crate::bearer::Token;
 use crate::connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, reach, reach_api};
 use crate::error::{Class, Error, Failure, classify, never_sent};
 use crate::ids::below;
+use crate::link::{before, round_trip, stretch};
 use crate::retry_outcome::{RetryOutcome, record_connect_failure, unreachable};
 use crate::stream::Caller;
 
@@ -135,6 +136,8 @@ struct Replica {
 pub struct Pool {
     inner: Arc<Inner>,
     patience: Duration,
+    /// Whether the total timeout of a call, and `patience`, are lengthened for a slow link.
+    pub(crate) stretches: bool,
 }
 
 struct Inner {
@@ -186,6 +189,7 @@ impl Pool {
         let pool = Pool {
             inner: Arc::new(inner),
             patience: Duration::MAX,
+            stretches: false,
         };
         pool.learn(endpoints.as_slice());
         pool
@@ -273,7 +277,16 @@ impl Pool {
     }
 
     pub(crate) fn patience(&self) -> Duration {
-        self.patience
+        self.on_link(self.patience)
+    }
+
+    /// Returns the time on this link for something that needs a connection and a call.
+    pub(crate) fn on_link(&self, base: Duration) -> Duration {
+        if self.stretches {
+            stretch(stretch(base))
+        } else {
+            base
+        }
     }
 
     /// Drops the cached connection to `address`, so that the next call reconnects.
@@ -298,15 +311,16 @@ impl Pool {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let since = Instant::now();
-        let deadline = since + limits.total;
+        let deadline = || since + self.on_link(limits.total);
         let mut outcome = RetryOutcome::default();
         let mut backoff_ms = BACKOFF_MIN_MS;
         let mut connect = self.first_connect();
         // Prefer the replica that connects first. If this times out, the loop below reports the error.
-        let _ = timeout_at(deadline, self.connect_any()).await;
+        before(deadline, self.connect_any()).await;
         loop {
             for (index, replica) in self.order() {
-                let until = deadline.min(Instant::now() + limits.attempt);
+                let begun = Instant::now();
+                let until = || deadline().min(begun + stretch(limits.attempt));
                 match self.attempt(&replica, connect, until, &send).await {
                     AttemptOutcome::Answer(value) => {
                         self.inner.preferred.store(index, Ordering::Relaxed);
@@ -325,16 +339,16 @@ impl Pool {
                         }
                     }
                 }
-                if Instant::now() >= deadline {
+                if Instant::now() >= deadline() {
                     return Err(outcome.give_up(repeat));
                 }
             }
-            if outcome.is_permanent() || (!outcome.reached && since.elapsed() >= self.patience) {
+            if outcome.is_permanent() || (!outcome.reached && since.elapsed() >= self.patience()) {
                 return Err(outcome.give_up(repeat));
             }
             // Full jitter keeps clients that lost the same replica from retrying at the same time.
             let wait = Duration::from_millis(1 + below(backoff_ms));
-            if Instant::now() + wait >= deadline {
+            if Instant::now() + wait >= deadline() {
                 return Err(outcome.give_up(repeat));
             }
             tokio::time::sleep(wait).await;
@@ -367,7 +381,7 @@ impl Pool {
             let joined = if waiting.len() == 0 {
                 connecting.join_next().await
             } else {
-                match timeout(options.beside, connecting.join_next()).await {
+                match timeout(options.beside + round_trip() * 4, connecting.join_next()).await {
                     Ok(joined) => joined,
                     Err(_) => continue,
                 }
@@ -393,7 +407,7 @@ impl Pool {
         &self,
         replica: &Replica,
         connect: ConnectOptions,
-        until: Instant,
+        until: impl Fn() -> Instant + Copy,
         send: &F,
     ) -> AttemptOutcome<T>
     where
@@ -409,12 +423,12 @@ impl Pool {
             };
             AttemptOutcome::NotSent(error.into())
         };
-        let channel = match timeout_at(until, self.channel(replica, &connect)).await {
-            Ok(Ok(channel)) => channel,
-            Ok(Err(missed)) => return AttemptOutcome::NotSent(missed),
-            Err(_) => return unreachable("timed out while connecting"),
+        let channel = match before(until, self.channel(replica, &connect)).await {
+            Some(Ok(channel)) => channel,
+            Some(Err(missed)) => return AttemptOutcome::NotSent(missed),
+            None => return unreachable("timed out while connecting"),
         };
-        let failure = match timeout_at(until, send(channel)).await {
+        let failure = match timeout_at(until(), send(channel)).await {
             Ok(Ok(response)) => return AttemptOutcome::Answer(response.into_inner()),
             Ok(Err(status)) if never_sent(&status) => {
                 *replica.channel.lock().await = None;
@@ -487,103 +501,4 @@ enum AttemptOutcome<T> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use palyra_pki::tls::SeenServer;
-
-    fn pool(addresses: &[&str]) -> Pool {
-        let tls = crate::connect::enrol_recording(SeenServer::new()).unwrap();
-        Pool::new(
-            &Endpoints::new(addresses).unwrap(),
-            tls,
-            ConnectOptions::default(),
-        )
-    }
-
-    #[test]
-    fn endpoints_are_validated_and_deduplicated() {
-        let list = Endpoints::parse("a:1, b:2,https://A:1/,,[::1]:3,::1:7441,c").unwrap();
-        let read = ["a:1", "b:2", "[::1]:3", "[::1]:7441", "c:7441"];
-        assert_eq!(list.as_slice(), read);
-        let kept = Endpoints::kept(&["a:".to_owned(), "b:2".to_owned()]).unwrap();
-        assert_eq!(
-            kept.as_slice(),
-            ["b:2"],
-            "one that is wrong costs none that is right"
-        );
-        assert!(Endpoints::kept(&["a:".to_owned()]).is_err());
-        for bad in ["", "a:", ":1", "a:0", "a:70000", "a:b"] {
-            assert_eq!(
-                Endpoints::parse(bad).unwrap_err().class,
-                Class::Invalid,
-                "{bad:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn pool_tries_the_preferred_replica_first_and_the_others_in_random_order() {
-        let pool = pool(&["a:1", "b:2", "c:3", "d:4"]);
-        pool.inner.preferred.store(2, Ordering::Relaxed);
-        let mut seconds = std::collections::BTreeSet::new();
-        for _ in 0..200 {
-            let order: Vec<usize> = pool.order().iter().map(|(index, _)| *index).collect();
-            assert_eq!(order[0], 2);
-            let mut sorted = order.clone();
-            sorted.sort_unstable();
-            assert_eq!(sorted, [0, 1, 2, 3]);
-            seconds.insert(order[1]);
-        }
-        assert_eq!(
-            seconds.into_iter().collect::<Vec<_>>(),
-            [0, 1, 3],
-            "any other may come second"
-        );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn mutation_on_an_already_closed_connection_is_reported_as_not_sent() {
-        use palyra_proto::access::v1::RemoveOperatorRequest;
-        use palyra_proto::access::v1::access_service_client::AccessServiceClient;
-        type Opened = std::io::Result<hyper_util::rt::TokioIo<tokio::io::DuplexStream>>;
-        let ended = |_: tonic::transport::Uri| async { Opened::Err(std::io::ErrorKind::NotConnected.into()) };
-        let endpoint = tonic::transport::Endpoint::from_static("http://r1");
-        let pool = pool(&["127.0.0.1:1"]);
-        let limits = Limits {
-            total: Duration::from_secs(1),
-            attempt: Duration::from_secs(1),
-        };
-        let send = |channel| async move {
-            let mut client = AccessServiceClient::new(channel);
-            client.remove_operator(RemoveOperatorRequest::default()).await
-        };
-        for repeat in [Repeat::WithRequestId, Repeat::Once] {
-            let channel = endpoint.connect_with_connector_lazy(tower::service_fn(ended));
-            *pool.replicas()[0].channel.lock().await = Some(channel);
-            let error = pool.call(repeat, limits, send).await.unwrap_err();
-            assert_eq!(
-                (error.class, error.exit_code()),
-                (Class::Unreachable, 4),
-                "{repeat:?}"
-            );
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn connection_error_lists_every_unreachable_replica() {
-        let limits = Limits {
-            total: Duration::from_millis(200),
-            attempt: Duration::from_millis(200),
-        };
-        let send = |_channel| async { Ok(Response::new(())) };
-        let error = pool(&["127.0.0.1:1", "127.0.0.1:2"])
-            .call(Repeat::Read, limits, send)
-            .await
-            .unwrap_err();
-        assert_eq!((error.class, error.exit_code()), (Class::Unreachable, 4));
-        assert!(
-            error.message.contains("127.0.0.1:1") && error.message.contains("127.0.0.1:2"),
-            "{error}"
-        );
-    }
-}
+mod tests;

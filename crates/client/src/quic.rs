@@ -26,9 +26,9 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use crate::connect::{ConnectError, ConnectErrorKind, wall_clock};
-use crate::dial;
 use crate::error::{Failure, from_detail};
 use crate::plane::Answer;
+use crate::{dial, link};
 use socket::Socket;
 
 /// The largest message accepted from a replica. It fits a job assignment with a 512 KiB payload, with a margin.
@@ -41,7 +41,7 @@ const ALERTS: u64 = 0x100;
 /// The timeouts and keepalive settings of QUIC connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuicOptions {
-    /// The timeout for DNS lookup, the handshake and the first response together.
+    /// The timeout for DNS lookup, the handshake and the first response together, on a fast link.
     pub connect_timeout: Duration,
     /// The interval between keepalive packets on an idle connection.
     pub keepalive: Duration,
@@ -109,9 +109,9 @@ pub async fn connect(
         cause,
         chain: None,
     };
-    let made = timeout(options.connect_timeout, open(address, tls, options)).await;
-    let made = made.unwrap_or_else(|_| {
-        let waited = options.connect_timeout.as_millis();
+    let made = link::connecting(options.connect_timeout, open(address, tls, options)).await;
+    let made = made.unwrap_or_else(|waited| {
+        let waited = waited.as_millis();
         Err((
             ConnectErrorKind::Unreachable,
             format!("no answer over UDP within {waited} ms"),
@@ -170,6 +170,7 @@ async fn open_one(
         connected = connecting => connected.map_err(|error| explain(&error))?,
         () = socket.refused() => return Err(unreachable("nothing listens on this UDP port".to_owned())),
     };
+    link::measured(connection.rtt());
     let connection = QuicConnection::new(connection, endpoint, socket);
     // In TLS 1.3 the server checks the client certificate after the handshake, so only a response proves acceptance.
     match connection.health().await {

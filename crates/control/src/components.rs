@@ -14,6 +14,7 @@ pub(crate) mod exchange;
 pub(crate) mod keks;
 pub(crate) mod key_store;
 pub(crate) mod leaving;
+pub(crate) mod link;
 pub(crate) mod lists;
 pub(crate) mod liveness;
 pub(crate) mod outbox;

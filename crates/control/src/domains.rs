@@ -39,6 +39,7 @@ pub(crate) mod nodes {
     pub(crate) mod endpoints;
     pub(crate) mod info;
     pub(crate) mod labels;
+    pub(crate) mod links;
     pub(crate) mod liveness;
     pub(crate) mod poll;
     pub(crate) mod registration;

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_client::Connection;
+use palyra_client::{Connection, link};
 use palyra_proto::node::v1::ReportFactsRequest;
 use palyra_types::facts::{MCP_FAILING, digest};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -23,6 +23,8 @@ use crate::mcp::Servers;
 
 /// The time between two readings of the facts.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// Likewise on a metered link, so that a fact that keeps changing costs little.
+const METERED_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The first and the longest backoff after a failed report.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10 * 60));
 
@@ -54,7 +56,7 @@ impl Reporter {
             let (connection, device_id) = (connection.clone(), device_id.clone());
             async move {
                 let answer = connection.report_facts(ReportFactsRequest { device_id, facts });
-                let answer = timeout(CALL, answer).await;
+                let answer = timeout(link::stretch(CALL), answer).await;
                 tracing::debug!(?answer, "reported the facts");
                 matches!(answer, Ok(Ok(_)))
             }
@@ -99,6 +101,11 @@ where
             }
             (stored, backoff) = (current.to_vec(), BACKOFF.0);
         }
-        sleep(INTERVAL).await;
+        sleep(if link::is_metered() {
+            METERED_INTERVAL
+        } else {
+            INTERVAL
+        })
+        .await;
     }
 }

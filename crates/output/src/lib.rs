@@ -11,6 +11,7 @@ mod ask;
 pub mod escape;
 pub mod failure;
 pub mod hint;
+pub mod link;
 pub mod program;
 pub mod table;
 pub mod time;

@@ -30,7 +30,7 @@ struct ReplicaVersion {
 pub(crate) async fn version(global: &Global) -> Result {
     let mut replicas = Vec::new();
     if let Ok(session) = global.open() {
-        let status = match session.client.clone().with_timeout(ASK).status().await {
+        let status = match session.client.clone().with_base_timeout(ASK).status().await {
             Ok(status) => status,
             Err(error) => {
                 note(&format!("cannot get the replicas' versions: {}", error.message));

@@ -73,7 +73,7 @@ impl ActiveAdmin {
 
 /// Whether `name` is the only admin with a working certificate. `None` if the cluster does not respond.
 pub(crate) async fn is_last(client: Client, name: &str) -> Option<bool> {
-    let client = client.with_timeout(ASK);
+    let client = client.with_base_timeout(ASK);
     let answer = client
         .list_operators(ListOperatorsRequest::default())
         .await

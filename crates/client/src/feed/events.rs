@@ -188,7 +188,7 @@ impl Events {
                 self.open().await?;
                 continue;
             };
-            let silent = self.heartbeat * SILENT_HEARTBEATS;
+            let silent = crate::link::stretch(self.heartbeat * SILENT_HEARTBEATS);
             match timeout(silent, open.stream.message()).await {
                 Ok(Ok(Some(message))) => self.take(message)?,
                 Ok(Ok(None)) => self.lose("the replica ended the stream".to_owned()).await,

@@ -181,7 +181,7 @@ impl Reconnector {
         let avoid = self.lost.as_ref().map(|(endpoint, _)| endpoint.clone());
         let reached = self.client.pool().reach(avoid.as_deref()).await?;
         let endpoint = reached.address;
-        let opened = timeout(OPEN_TIMEOUT, send(reached.channel)).await;
+        let opened = timeout(crate::link::stretch(OPEN_TIMEOUT), send(reached.channel)).await;
         let cause = match opened {
             Ok(Ok(response)) => {
                 let stream = response.into_inner();

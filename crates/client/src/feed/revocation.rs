@@ -82,7 +82,7 @@ impl Revocation {
                 }
                 continue;
             };
-            let cause = match timeout(IDLE_TIMEOUT, open.stream.message()).await {
+            let cause = match timeout(crate::link::stretch(IDLE_TIMEOUT), open.stream.message()).await {
                 Ok(Ok(Some(progress))) => {
                     self.reconnector.reset_backoff();
                     self.complete = progress.complete;

@@ -11,7 +11,7 @@ use crate::view::{
     Body, Note, Page, Section, Span, actor, because, mono, quiet, row, state, strong, text, time, tone,
 };
 use crate::visit::{Result, Visit};
-use crate::words::{absence, duration};
+use crate::words::{absence, duration, size};
 
 pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
     let found: GetDeviceResponse = visit
@@ -195,10 +195,27 @@ fn facts(device: &DeviceInfo, node: &NodeInfo) -> Section {
         "{} of {} in use, {} waiting",
         node.bound_dispatches, node.max_concurrency, node.waiting_dispatches
     );
+    let link = node.link.clone().unwrap_or_default();
+    let timing = format!(
+        "heartbeat every {}, round trip {} ms",
+        duration(link.heartbeat_interval_ms),
+        link.round_trip_ms
+    );
+    let traffic = format!(
+        "{} sent, {} received",
+        size(link.sent_bytes),
+        size(link.received_bytes)
+    );
+    let reported = |spans: [Span; 2]| spans.map(|span| span.when(node.link.is_some())).into();
     let facts = vec![
         (
             "Connected to",
             vec![text(nodes::connection(node)), quiet(&node.transport_fallback)],
+        ),
+        ("Link", reported([text(&link.kind), quiet(timing)])),
+        (
+            "Traffic",
+            reported([text(traffic), quiet("since the agent's start")]),
         ),
         ("Slots", vec![text(slots).when(node.max_concurrency > 0)]),
         ("Agent", vec![text(&node.agent_version), quiet(&node.platform)]),

@@ -8,10 +8,14 @@ use std::time::Duration;
 /// Durations that an installation may tune.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// How often a node sends a heartbeat.
+    /// How often a node sends a heartbeat, unless it is granted one of the longer intervals.
     pub heartbeat_interval: Duration,
     /// How long a node may be silent before its session is closed.
     pub heartbeat_timeout: Duration,
+    /// The longest heartbeat interval of a standard link. With `None`, the two fixed timings above always apply to it.
+    pub idle_heartbeat: Option<Duration>,
+    /// The longest heartbeat interval of a metered link.
+    pub metered_heartbeat: Duration,
     /// How long this replica keeps serving without quorum contact. A revocation may have to wait this long for an
     /// unreachable replica, so the value should be the same on all replicas.
     pub max_staleness: Duration,
@@ -40,6 +44,8 @@ impl Default for Timings {
         Timings {
             heartbeat_interval: Duration::from_secs(2),
             heartbeat_timeout: Duration::from_secs(7),
+            idle_heartbeat: Some(Duration::from_secs(5)),
+            metered_heartbeat: Duration::from_secs(150),
             max_staleness: Duration::from_secs(5),
             replica_lost_after: Duration::from_secs(5),
             call_timeout: Duration::from_secs(5),

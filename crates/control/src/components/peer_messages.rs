@@ -181,6 +181,9 @@ pub(crate) struct Silent {
 pub(crate) struct SeenAges {
     #[prost(uint64, repeated, tag = "1")]
     pub(crate) ages: Vec<u64>,
+    /// The link of each device; its kind is empty if it is not known. Earlier releases send none.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) links: Vec<palyra_proto::node::v1::LinkInfo>,
 }
 
 /// The outcome of a leadership transfer or a demotion. `problem` is empty on success.

@@ -11,12 +11,14 @@ use std::time::Duration;
 
 use palyra_pki::PeerIdentity;
 use palyra_platform::{self as platform, Instant};
+use palyra_proto::node::v1::LinkInfo;
 use palyra_state::Id;
 use tokio::sync::watch;
 
 use crate::base::error::Error;
 use crate::base::limits::Limits;
 use crate::base::sync::Mutex;
+use crate::components::link::{Link, Totals};
 use crate::components::outbox::{Outbox, Waiting};
 use crate::components::worker_session::WorkerSession;
 
@@ -51,6 +53,8 @@ pub(crate) struct Entry {
     /// The session's mTLS connection; 0 if there is none to close.
     pub(crate) connection: u64,
     pub(crate) outbox: Outbox,
+    /// The node's link, if its agent states one.
+    pub(crate) link: Mutex<Option<Link>>,
     /// The log index at which the session was opened; 0 until that entry is committed.
     epoch: AtomicU64,
     /// When the node's last message arrived.
@@ -214,6 +218,7 @@ pub(crate) struct Registry {
     per_device: usize,
     outbound: usize,
     look_after: Duration,
+    pub(crate) link_totals: Totals,
 }
 
 impl Registry {
@@ -226,6 +231,7 @@ impl Registry {
             per_device: limits.sessions_per_device,
             outbound: limits.outbound,
             look_after,
+            link_totals: Totals::default(),
         }
     }
 
@@ -255,6 +261,7 @@ impl Registry {
             transport,
             connection,
             outbox: Outbox::new(self.outbound),
+            link: Mutex::new(None),
             epoch: AtomicU64::new(0),
             heard: Mutex::new(platform::now()),
             busy: AtomicUsize::new(0),
@@ -400,8 +407,10 @@ impl Registry {
         self.changed.subscribe()
     }
 
-    /// Returns how long a device has been silent, if its session is live on this replica.
-    pub(crate) fn last_seen(&self, device_id: Id, epoch: u64) -> Option<Duration> {
-        self.live(device_id, epoch).map(|entry| entry.silence())
+    /// Returns how long a device has been silent, and its link, if its session is live on this replica.
+    pub(crate) fn last_seen(&self, device_id: Id, epoch: u64) -> Option<(Duration, Option<LinkInfo>)> {
+        let entry = self.live(device_id, epoch)?;
+        let link = entry.link.lock().as_ref().map(Link::info);
+        Some((entry.silence(), link))
     }
 }

@@ -12,7 +12,7 @@ use palyra_state::{Id, limits};
 
 use crate::base::limits::{ORPHANS_PAUSE, WATCH_PAUSE};
 use crate::components::outbox::End;
-use crate::components::registry::{Entry, Transport};
+use crate::components::registry::Entry;
 use crate::control::Control;
 
 impl Control {
@@ -62,17 +62,13 @@ impl Control {
                     .max(timings.heartbeat_interval),
             );
         }
-        // A polling node needs extra time between two polls.
-        let patience = match entry.transport {
-            Transport::Poll => timings.heartbeat_timeout * 2,
-            _ => timings.heartbeat_timeout,
-        };
         // An attach in progress has its own timeout.
         let silence = if entry.epoch() == 0 || stale {
             Duration::ZERO
         } else {
             entry.silence()
         };
+        let patience = self.patience(entry, silence);
         let stalled = entry.outbox.stalled();
         // Deliberate bug for the fault harness: a stream stays open after its certificate expires.
         let unwatched = palyra_fault::planted("expiry-unwatched");

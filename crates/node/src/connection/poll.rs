@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use palyra_client::link::{is_metered, stretch};
 use palyra_client::{Connection, new_ulid};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
@@ -17,6 +18,8 @@ use crate::connection::session::{CALL, End, LAST_WORD, Renewal, take, unless_sto
 
 /// How long a poll may wait at the server, in milliseconds.
 const WAIT_MS: u32 = 5_000;
+/// Likewise on a metered link: the longest wait that a replica allows.
+const METERED_WAIT_MS: u32 = 30_000;
 /// The minimum time between polls, in case the server responds immediately.
 const AT_LEAST: Duration = Duration::from_millis(200);
 
@@ -43,7 +46,7 @@ pub(crate) async fn run(agent: &mut Agent, connection: Connection, until: Instan
             device_id: agent.device_id.clone(),
             epoch,
             attach: None,
-            wait_ms: WAIT_MS,
+            wait_ms: if is_metered() { METERED_WAIT_MS } else { WAIT_MS },
             leave: false,
             trust_generation: agent.credentials.trust_generation(),
         };
@@ -132,7 +135,7 @@ async fn attach(agent: &mut Agent, connection: &Connection) -> Polled {
 }
 
 async fn poll(connection: Connection, request: wire::PollRequest) -> Polled {
-    let patience = CALL + Duration::from_millis(u64::from(request.wait_ms));
+    let patience = stretch(CALL) + Duration::from_millis(u64::from(request.wait_ms));
     match timeout(patience, connection.poll(request)).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(failure)) => Err(End::of_failure(failure)),
@@ -165,7 +168,7 @@ fn report(
             result: Some(result),
         };
         reports.spawn(async move {
-            let answered = timeout(CALL, connection.report(request)).await;
+            let answered = timeout(stretch(CALL), connection.report(request)).await;
             // If there is no response, the result becomes overdue and is sent again.
             answered.ok()?.ok()?.answer
         });

@@ -1,11 +1,12 @@
 //! One session with one replica, over one bidirectional stream. [`End`] says why a session stopped.
 //!
-//! Invariants: the first message is Attach, which lists every job the node holds; either side closes the session after
-//! three heartbeat intervals of silence; every wait has a timeout, so a server that stops reading is detected too.
+//! Invariants: the first message is Attach, which lists every job the node holds; [`Line`] decides when silence ends
+//! the session; every wait has a timeout, so a server that stops reading is detected too.
 
 use std::time::Duration;
 
 use palyra_client::error::Failure;
+use palyra_client::link::{self, stretch};
 use palyra_client::{Connection, Error as ClientError, Incoming, new_ulid};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
@@ -16,16 +17,19 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::agent::{Agent, Shutdown};
 use crate::connection::feed::Feed;
+use crate::connection::line::Line;
+use crate::connection::link::interval;
+use crate::connection::probe::Probe;
 use crate::connection::route::Pace;
 use crate::data_dir::KnownReplica;
-use crate::identity::credentials::Dialling;
 use crate::{Error, Result};
 
-/// The timeout for Register and Attach. It is long enough for a leader election.
+/// The timeout for Register and Attach on a fast link. It is long enough for a leader election.
 pub(crate) const CALL: Duration = Duration::from_secs(10);
-/// The capacity of the send queue. When it is full, a send waits at most three heartbeat intervals.
+/// The capacity of the send queue.
 const OUTGOING: usize = 64;
-const SILENT_INTERVALS: u32 = 3;
+/// How long a send waits while the queue is full, on a fast link. Three heartbeat intervals apply if they are shorter.
+const FULL_QUEUE: Duration = Duration::from_secs(6);
 /// How long a stopping agent waits for the replica's Goodbye.
 pub(crate) const LAST_WORD: Duration = Duration::from_secs(1);
 
@@ -120,7 +124,11 @@ impl End {
 pub(crate) async fn register(agent: &mut Agent, connection: &Connection) -> std::result::Result<(), End> {
     // No request id: registering is idempotent, and an id would embed this machine's clock, which may be wrong.
     let request = crate::schemas::light(agent.registrar.first(&agent.registration));
-    let answer = unless_stopped(&mut agent.shutdown, timeout(CALL, connection.register(request))).await?;
+    let answer = unless_stopped(
+        &mut agent.shutdown,
+        timeout(stretch(CALL), connection.register(request)),
+    )
+    .await?;
     let answer = answer.map_err(|_| End::lost("no answer to Register in time"))?;
     let answer = answer.inspect_err(|failure| agent.registrar.failed(failure));
     let answer = answer.map_err(|failure| match End::of_failure(failure) {
@@ -157,9 +165,9 @@ impl Wire {
                 device_id: self.device_id.clone(),
                 body: Some(body),
             };
-            match timeout(self.patience, self.send.send(message)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(End::lost("the stream ended")),
+            match timeout(stretch(self.patience), self.send.send(message)).await {
+                // If the stream has ended, its last messages say why.
+                Ok(Ok(()) | Err(_)) => {}
                 Err(_) => return Err(End::lost("the server stopped reading")),
             }
         }
@@ -181,17 +189,24 @@ impl Wire {
             }
         };
         // If no Goodbye arrives, the replica detects the departure by timeout.
-        drop(timeout(LAST_WORD, goodbye).await);
+        drop(timeout(stretch(LAST_WORD), goodbye).await);
     }
 }
 
 /// Runs a session over `connection` until it ends.
 pub(crate) async fn run(agent: &mut Agent, connection: Connection, replica: &KnownReplica) -> End {
     match attach(agent, &connection).await {
-        Ok((wire, stream, attached)) => {
-            let interval = Duration::from_millis(attached.heartbeat_interval_ms.clamp(50, 60_000));
-            let line = Line { connection, replica };
-            converse(agent, line, wire, stream, attached.epoch, interval).await
+        Ok((mut wire, stream, attached)) => {
+            wire.patience = FULL_QUEUE.min(interval(&attached) * 3);
+            let mut first = agent.jobs.attached(attached.epoch);
+            first.extend(agent.manager.iter_mut().flat_map(LeaseManager::attached));
+            if let Err(end) = wire.send(first).await {
+                return end;
+            }
+            let mut line = Line::new(connection, replica, &attached);
+            let end = converse(agent, &mut line, wire, stream).await;
+            line.ended(agent, &end);
+            end
         }
         Err(end) => end,
     }
@@ -216,16 +231,16 @@ async fn attach(
         trust_generation: agent.credentials.trust_generation(),
         held_attempts: agent.jobs.held_attempts(),
         fallback: agent.fallback.clone(),
-        ..wire::Attach::default()
+        ..agent.link.ask()
     })])
     .await?;
-    let opened = timeout(CALL, connection.session(receive));
+    let opened = timeout(stretch(CALL), connection.session(receive));
     let mut stream = match unless_stopped(&mut agent.shutdown, opened).await? {
         Ok(Ok(stream)) => stream,
         Ok(Err(failure)) => return Err(before_attached(failure)),
         Err(_) => return Err(no_stream("no session stream in time".to_owned())),
     };
-    let first = timeout(CALL, stream.message());
+    let first = timeout(stretch(CALL), stream.message());
     match unless_stopped(&mut agent.shutdown, first).await? {
         Ok(Ok(Some(wire::ServerMessage {
             body: Some(Heard::Attached(attached)),
@@ -261,25 +276,12 @@ fn before_attached(failure: Failure) -> End {
     }
 }
 
-async fn converse(
-    agent: &mut Agent,
-    line: Line<'_>,
-    mut wire: Wire,
-    mut stream: Stream,
-    epoch: u64,
-    interval: Duration,
-) -> End {
-    wire.patience = interval * SILENT_INTERVALS;
-    let mut first = agent.jobs.attached(epoch);
-    first.extend(agent.manager.iter_mut().flat_map(LeaseManager::attached));
-    if let Err(end) = wire.send(first).await {
-        return end;
-    }
-    let mut heard_at = Instant::now();
-    let mut sequence = 0;
-    let mut beat_at = Instant::now();
+async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream: Stream) -> End {
     let (mut renewal, mut probe) = (Renewal::default(), Probe::default());
-    let mut feed = Feed::open(&line.connection, &agent.device_id);
+    let mut feed = match link::is_metered() {
+        true => Feed::Off,
+        false => Feed::open(&line.connection, &agent.device_id),
+    };
     loop {
         renewal.begin(agent, &line.connection);
         agent.publish();
@@ -287,52 +289,42 @@ async fn converse(
             wire.leave(stream).await;
             return End::Stopped;
         }
-        let due = agent.jobs.next_overdue().unwrap_or(beat_at + interval);
-        let sent = tokio::select! {
-            message = stream.message() => {
-                heard_at = Instant::now();
-                match hear(agent, message) {
-                    Ok(bodies) => wire.send(bodies).await,
-                    Err(end) => return end,
-                }
+        let pulse_at = line.due(agent);
+        let overdue_at = agent.jobs.next_overdue();
+        let bodies = tokio::select! {
+            message = stream.message() => line.hear(agent, message),
+            Some(event) = agent.events.recv() => Ok(agent.jobs.event(event)),
+            bodies = crate::worker::next(&mut agent.manager) => Ok(with_statement(agent, bodies)),
+            () = sleep_until(pulse_at) => {
+                probe.begin(agent, &line.connection, line.replica);
+                line.step(agent)
             }
-            Some(event) = agent.events.recv() => {
-                let bodies = agent.jobs.event(event);
-                wire.send(bodies).await
+            outcome = line.search.ended() => line.searched(agent, outcome),
+            () = sleep_until(overdue_at.unwrap_or(pulse_at)), if overdue_at.is_some() => {
+                Ok(agent.jobs.overdue(Instant::now()))
             }
-            bodies = crate::worker::next(&mut agent.manager) => wire.send(with_statement(agent, bodies)).await,
-            () = sleep_until(beat_at) => {
-                if heard_at.elapsed() > interval * SILENT_INTERVALS {
-                    return End::lost("the server went silent");
-                }
-                probe.begin(agent, &line);
-                beat_at = Instant::now() + interval;
-                sequence += 1;
-                wire.send([Body::Heartbeat(wire::Heartbeat { sequence, usage: None })]).await
-            }
-            () = sleep_until(due) => {
-                let bodies = agent.jobs.overdue(Instant::now());
-                wire.send(bodies).await
-            }
-            outcome = renewal.ended() => {
-                if agent.credentials.renewed(outcome) {
-                    return End::Again;
-                }
-                Ok(())
-            }
+            outcome = renewal.ended() => match agent.credentials.renewed(outcome) {
+                true => Err(End::Again),
+                false => Ok(Vec::new()),
+            },
             endpoints = feed.endpoints() => {
                 agent.learn(&endpoints);
-                Ok(())
+                Ok(Vec::new())
             }
-            works = probe.ended() => {
-                if works_now(agent, line.replica, works) {
-                    return End::Again;
-                }
-                Ok(())
-            }
-            () = agent.shutdown.changes() => Ok(()),
+            found = probe.ended() => match found.is_better(agent) {
+                true => Err(End::Again),
+                false => Ok(Vec::new()),
+            },
+            () = agent.shutdown.changes() => Ok(Vec::new()),
         };
-        if let Err(end) = sent {
+        let bodies = match bodies {
+            Ok(bodies) => bodies,
+            Err(end) => return end,
+        };
+        if bodies.iter().any(|body| !matches!(body, Body::Heartbeat(_))) {
+            line.pulse.worked(Instant::now());
+        }
+        if let Err(end) = wire.send(bodies).await {
             return end;
         }
     }
@@ -344,19 +336,6 @@ fn with_statement(agent: &mut Agent, mut bodies: Vec<Body>) -> Vec<Body> {
         bodies.extend(manager.statement(&|bytes| agent.credentials.sign_statement(bytes)));
     }
     bodies
-}
-
-/// Handles one item from the server's stream. Returns the messages to send.
-fn hear(
-    agent: &mut Agent,
-    message: std::result::Result<Option<wire::ServerMessage>, Failure>,
-) -> std::result::Result<Vec<Body>, End> {
-    let message = message.map_err(End::of_failure)?;
-    let Some(message) = message else {
-        return Err(End::lost("the server ended the stream"));
-    };
-    agent.heard();
-    take(agent, message)
 }
 
 /// Handles one server message, whether streamed or polled. Returns the messages to send.
@@ -383,51 +362,6 @@ pub(crate) fn take(agent: &mut Agent, message: wire::ServerMessage) -> std::resu
         Some(Heard::Heartbeat(_) | Heard::Register(_)) | None => {}
     }
     Ok(Vec::new())
-}
-
-/// A session's connection and the replica that it leads to.
-struct Line<'a> {
-    connection: Connection,
-    replica: &'a KnownReplica,
-}
-
-/// A background QUIC connection attempt, made while the session runs over the gRPC fallback.
-#[derive(Default)]
-struct Probe(Option<Dialling>);
-
-impl Probe {
-    /// Starts a probe if one is due.
-    fn begin(&mut self, agent: &mut Agent, line: &Line<'_>) {
-        let without = matches!(line.connection, Connection::Grpc(_));
-        if without && self.0.is_none() && agent.transport.is_probe_due(line.replica, Instant::now()) {
-            self.0 = Some(agent.credentials.dial_quic(&line.replica.quic_addr));
-        }
-    }
-
-    /// Waits for the probe's result. Never completes if no probe is running. Cancel safe.
-    async fn ended(&mut self) -> std::result::Result<(), String> {
-        let dialled = match self.0.as_mut() {
-            Some(under_way) => under_way.await,
-            None => std::future::pending().await,
-        };
-        self.0 = None;
-        dialled.map(drop).map_err(|error| error.cause)
-    }
-}
-
-/// Records a probe's result. Returns whether to reconnect over QUIC.
-fn works_now(agent: &mut Agent, replica: &KnownReplica, works: std::result::Result<(), String>) -> bool {
-    match works {
-        Ok(()) => {
-            tracing::info!(address = replica.quic_addr, "QUIC works again");
-            agent.transport.works(&replica.quic_addr);
-            true
-        }
-        Err(why) => {
-            agent.transport.failed(&replica.quic_addr, &why, Instant::now());
-            false
-        }
-    }
 }
 
 /// The certificate renewal in progress, if any.
@@ -461,6 +395,7 @@ pub(crate) fn known(endpoints: &[wire::NodeEndpoint]) -> Vec<KnownReplica> {
         node_addr: endpoint.node_addr.clone(),
         enrol_addr: endpoint.enrol_addr.clone(),
         quic_addr: endpoint.quic_addr.clone(),
+        public_addr: endpoint.public_addr.clone(),
     });
     known.collect()
 }

@@ -44,25 +44,26 @@ impl NodePlane {
         let connection = from.connection.ok_or(Error::Busy {
             what: "unregistered connections",
         })?;
-        let (attach, trust_generation) = self.first_message(&from, &mut inbound, connection).await?;
+        let (attach, trust_generation, link) = self.first_message(&from, &mut inbound, connection).await?;
         let device_id = attach.device_id.clone();
         let session = self.control.attach(&from.peer, attach).await?;
         self.control
             .node_trusts(&from.peer, &device_id, trust_generation)?;
         let attached = session.attached();
+        let mut attached = wire::Attached {
+            epoch: attached.epoch,
+            replica_id: attached.replica_id,
+            heartbeat_interval_ms: u64::try_from(attached.heartbeat_interval.as_millis()).unwrap_or(u64::MAX),
+            endpoints: convert::node_endpoints(self.control.endpoints()),
+            certificate: attached.certificate.map(convert::certificate_times),
+            name: self.control.node_name(&device_id),
+            facts_digest: self.control.facts_digest(&device_id),
+            schemas_digest: self.control.schemas_digest(&device_id),
+            ..wire::Attached::default()
+        };
+        session.grant_link(&link, &mut attached);
         let first = wire::ServerMessage {
-            body: Some(server_message::Body::Attached(wire::Attached {
-                epoch: attached.epoch,
-                replica_id: attached.replica_id,
-                heartbeat_interval_ms: u64::try_from(attached.heartbeat_interval.as_millis())
-                    .unwrap_or(u64::MAX),
-                endpoints: convert::node_endpoints(self.control.endpoints()),
-                certificate: attached.certificate.map(convert::certificate_times),
-                name: self.control.node_name(&device_id),
-                facts_digest: self.control.facts_digest(&device_id),
-                schemas_digest: self.control.schemas_digest(&device_id),
-                ..wire::Attached::default()
-            })),
+            body: Some(server_message::Body::Attached(attached)),
         };
         let outgoing = session.outgoing();
         let over = CancellationToken::new();
@@ -72,7 +73,7 @@ impl NodePlane {
             session,
             final_error: Arc::clone(&final_error),
         };
-        tokio::spawn(reader.run(inbound, over.clone()));
+        tokio::spawn(Box::new(reader).run(inbound, over.clone()));
         let rest = self.outgoing(outgoing, final_error, over.drop_guard());
         Ok(Box::pin(stream::once(async move { Ok(first) }).chain(rest)))
     }
@@ -82,7 +83,7 @@ impl NodePlane {
         from: &Origin,
         inbound: &mut S,
         connection: u64,
-    ) -> Result<(AttachRequest, u64), Error>
+    ) -> Result<(AttachRequest, u64, wire::LinkInfo), Error>
     where
         S: Stream<Item = Result<wire::NodeMessage, Broken>> + Send + Unpin,
     {
@@ -106,7 +107,15 @@ impl NodePlane {
             fallback: attach.fallback,
             connection,
         };
-        Ok((request, attach.trust_generation))
+        let usage = attach.usage.unwrap_or_default();
+        let link = wire::LinkInfo {
+            kind: attach.link,
+            heartbeat_interval_ms: attach.heartbeat_interval_ms,
+            round_trip_ms: usage.round_trip_ms,
+            sent_bytes: usage.sent_bytes,
+            received_bytes: usage.received_bytes,
+        };
+        Ok((request, attach.trust_generation, link))
     }
 
     /// Returns the stream of server messages that follow `Attached`. Dropping the stream stops the reader task via
@@ -144,7 +153,7 @@ struct Reader {
 }
 
 impl Reader {
-    async fn run<S>(self, mut inbound: S, over: CancellationToken)
+    async fn run<S>(self: Box<Self>, mut inbound: S, over: CancellationToken)
     where
         S: Stream<Item = Result<wire::NodeMessage, Broken>> + Send + Unpin,
     {
@@ -159,10 +168,14 @@ impl Reader {
             let received = match &message.body {
                 // Fast path: most messages are heartbeats.
                 Some(Body::Heartbeat(heartbeat)) => {
+                    if let Some(usage) = heartbeat.usage {
+                        self.session.report_link(usage);
+                    }
                     self.session
                         .heartbeat(&self.from.peer, &message.device_id, heartbeat.sequence)
                 }
-                _ => match over.run_until_cancelled(self.take(message)).await {
+                // Boxed, because an idle session would otherwise keep the memory of this large future.
+                _ => match over.run_until_cancelled(Box::pin(self.take(message))).await {
                     Some(received) => received,
                     None => return,
                 },
@@ -228,5 +241,19 @@ impl Reader {
     fn end(&self, error: Error) {
         *self.final_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
         self.session.refuse();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_session_keeps_a_small_task() {
+        fn size<A, B, C, F>(_: fn(A, B, C) -> F) -> usize {
+            size_of::<F>()
+        }
+        let bytes = size(Reader::run::<stream::BoxStream<'static, _>>);
+        assert!(bytes <= 1_024, "{bytes} bytes: box what is needed only briefly");
     }
 }

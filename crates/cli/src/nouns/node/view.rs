@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palyra_client::wall_ms;
 use palyra_host::schema::{self, InputSchema};
-use palyra_proto::node::v1::{Capability, Condition, NodeInfo};
+use palyra_proto::node::v1::{Capability, Condition, LinkInfo, NodeInfo};
 use serde::Serialize;
 
 use crate::shared::output::table::{Field, column, prefixed, text, wide};
@@ -41,6 +41,9 @@ view! {
         session_replica: u64,
         transport: String,
         transport_fallback: String,
+        /// Missing without a session, and for agents and replicas of earlier releases.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        link: Option<LinkView> = info.link.map(LinkView::from),
         registered_at: Moment = Moment(info.registered_at_ms),
         generation: u64,
         last_seen: SeenView = SeenView {
@@ -59,6 +62,27 @@ view! {
             by: cordon.by,
             reason: cordon.reason,
         }),
+    }
+}
+
+view! {
+    #[derive(Debug, Clone, Default, Serialize)]
+    struct LinkView from link: LinkInfo {
+        kind: String,
+        heartbeat_interval_ms: u64,
+        round_trip_ms: u32,
+        sent_bytes: u64,
+        received_bytes: u64,
+    }
+}
+
+impl LinkView {
+    fn timing(&self) -> String {
+        palyra_output::link::timing(&self.kind, self.heartbeat_interval_ms, self.round_trip_ms)
+    }
+
+    fn traffic(&self) -> String {
+        palyra_output::link::traffic(self.sent_bytes, self.received_bytes)
     }
 }
 
@@ -263,6 +287,8 @@ impl NodeView {
             ("facts", pairs(&self.facts, palyra_state::facts::PREFIX, "\n")),
             ("session", session),
             ("fallback", self.transport_fallback.clone()),
+            ("link", self.link.iter().map(LinkView::timing).collect()),
+            ("traffic", self.link.iter().map(LinkView::traffic).collect()),
             ("open jobs", self.open_dispatches.to_string()),
             (
                 "registered",

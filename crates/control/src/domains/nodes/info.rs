@@ -87,7 +87,8 @@ fn seen_info(seen: LastSeen) -> wire::NodeInfo {
     let mut info = wire::NodeInfo::default();
     info.last_seen_source = match seen {
         LastSeen::Never => "never",
-        LastSeen::Live { age, replica } => {
+        LastSeen::Live { age, replica, link } => {
+            info.link = link;
             info.last_seen_known = true;
             info.last_seen_age_ms = convert::millis(age);
             info.last_seen_replica = replica;

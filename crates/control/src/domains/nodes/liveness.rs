@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use palyra_platform as platform;
+use palyra_proto::node::v1::LinkInfo;
 use palyra_state::cluster::{self, Replica as Record};
 use palyra_state::nodes::Node;
 use palyra_state::{Id, Read};
@@ -22,7 +23,7 @@ use crate::components::peer_messages::{Answer, Call, Digest, DigestTaken, Seen, 
 use crate::control::Control;
 
 /// When a node was last seen, and the source of that information.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) enum LastSeen {
     /// The node never had a session.
     Never,
@@ -32,6 +33,8 @@ pub(crate) enum LastSeen {
         age: Duration,
         /// The replica that holds the session.
         replica: u64,
+        /// The node's link, if its agent reports it.
+        link: Option<LinkInfo>,
     },
     /// The node has no session. Its record shows when it was last seen.
     Recorded {
@@ -134,7 +137,7 @@ impl Control {
         nodes
             .iter()
             .map(|node| match (&node.session, answers.get(&node.device_id)) {
-                (_, Some(answer)) => *answer,
+                (_, Some(answer)) => answer.clone(),
                 (Some(session), None) => self.seen_here(node.device_id, session.epoch),
                 (None, None) if node.last_seen_at == 0 => LastSeen::Never,
                 (None, None) => LastSeen::Recorded {
@@ -147,7 +150,7 @@ impl Control {
     fn seen_here(&self, device_id: Id, epoch: u64) -> LastSeen {
         let replica = self.replica_id();
         match self.registry().last_seen(device_id, epoch) {
-            Some(age) => LastSeen::Live { age, replica },
+            Some((age, link)) => LastSeen::Live { age, replica, link },
             None => LastSeen::Unknown {
                 replica,
                 silent_for: None,
@@ -161,10 +164,11 @@ impl Control {
             epochs: asked.iter().map(|(_, epoch)| *epoch).collect(),
         });
         let call = self.call_peer(owner, call, SEEN_TIMEOUT);
-        let ages = match platform::timeout(SEEN_TIMEOUT, call).await {
-            Ok(Ok(Answer::Seen(answer))) => answer.ages,
-            _ => Vec::new(),
+        let SeenAges { ages, links } = match platform::timeout(SEEN_TIMEOUT, call).await {
+            Ok(Ok(Answer::Seen(answer))) => answer,
+            _ => SeenAges::default(),
         };
+        let mut links = links.into_iter();
         let answered = !ages.is_empty();
         let silent_for = if answered { None } else { self.silent_for(owner) };
         let ages = ages.into_iter().map(Some).chain(std::iter::repeat(None));
@@ -172,12 +176,14 @@ impl Control {
         devices
             .zip(ages)
             .map(|(device, age)| {
+                let link = links.next().filter(|link| !link.kind.is_empty());
                 // The wire value is the age in milliseconds plus one, because 0 means that the replica has no such
                 // session.
                 let seen = match age.and_then(|age| age.checked_sub(1)) {
                     Some(ms) => LastSeen::Live {
                         age: Duration::from_millis(ms),
                         replica: owner,
+                        link,
                     },
                     None => LastSeen::Unknown {
                         replica: owner,
@@ -191,13 +197,12 @@ impl Control {
 
     /// Answers another replica's request for the time since each listed node was last seen here.
     pub(crate) fn seen_ages(&self, ask: &Seen) -> SeenAges {
-        let age = |(device, epoch): (&Id, &u64)| {
-            let age = self.registry().last_seen(*device, *epoch);
-            age.map_or(0, |age| millis(age).saturating_add(1))
+        let seen = |(device, epoch): (&Id, &u64)| match self.registry().last_seen(*device, *epoch) {
+            Some((age, link)) => (millis(age).saturating_add(1), link.unwrap_or_default()),
+            None => (0, LinkInfo::default()),
         };
-        SeenAges {
-            ages: ask.devices.iter().zip(&ask.epochs).map(age).collect(),
-        }
+        let (ages, links) = ask.devices.iter().zip(&ask.epochs).map(seen).unzip();
+        SeenAges { ages, links }
     }
 
     /// Returns the effective `max_staleness`: the configured value, capped by the value recorded in the state, because

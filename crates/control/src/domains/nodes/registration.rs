@@ -146,7 +146,7 @@ impl Control {
         let id = selector::node(&view, &request.device_id)?;
         let node = records::node(&view, id).ok_or_else(|| Reject::new(Code::NodeUnknown, [&id]))?;
         let seen = self.last_seen(std::slice::from_ref(&node)).await;
-        let seen = seen.first().copied().unwrap_or(LastSeen::Never);
+        let seen = seen.into_iter().next().unwrap_or(LastSeen::Never);
         let mut node = node_info(&view, node, seen);
         add_facts(&view, caller, id, &mut node);
         add_schemas(&view, id, &mut node);

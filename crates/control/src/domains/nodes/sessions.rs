@@ -235,7 +235,9 @@ impl Control {
             return;
         }
         tracing::info!(device = %entry.device_id, epoch = entry.epoch(), %end, "session ends");
-        if end.drops_queue() && entry.connection != 0 {
+        // A node that had no signal attaches again on the same connection, which saves it a handshake.
+        let may_return = end == End::Silent && entry.link.lock().is_some();
+        if end.drops_queue() && entry.connection != 0 && !may_return {
             self.connections().close(entry.connection, end);
         }
         // Check later that the node has read the goodbye.
@@ -385,6 +387,7 @@ impl Session {
 
     async fn complete(&self, caller: Caller, completion: Completion) -> Result<(), Error> {
         let dispatch_id = crate::base::selector::parse_id("dispatch_id", &completion.dispatch_id)?;
+        self.control.watch_job(&self.entry, false);
         let checked = self.control.check_completion(completion);
         let sender = || Sender::Session {
             entry: Arc::clone(&self.entry),
@@ -562,6 +565,7 @@ impl Control {
         if !wanted || open.epoch != entry.epoch() {
             return None;
         }
+        self.watch_job(entry, true);
         Some(Assignment {
             dispatch_id: id,
             epoch: open.epoch,

@@ -1,0 +1,191 @@
+//! [`Link`]: the heartbeat interval of one session, how long its node may be silent, and what the node has measured.
+//!
+//! A node that states no link gets the replica's fixed timings. An idle standard or metered node may miss heartbeats
+//! for [`OUTAGE`], so that a short loss of signal makes no log entry. Nothing here is replicated, and a node's own
+//! figures can lengthen its timeout only up to a bound.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use palyra_platform::Instant;
+use palyra_proto::node::v1::{LinkInfo, LinkUsage};
+
+use crate::base::convert::millis;
+use crate::base::limits::Timings;
+
+/// How late a message from an idle or metered node may be. After 20 s without signal, TCP resends about 5 s later.
+const OUTAGE: Duration = Duration::from_secs(30);
+/// How long the fixed timeout applies after a job's start or end, because the job may have cut its machine off.
+const WATCHED: Duration = Duration::from_secs(60);
+/// The round trips that every timeout allows for retransmissions.
+const ROUND_TRIPS: u32 = 8;
+/// The longest round trip that lengthens a timeout, in milliseconds.
+const LONGEST_ROUND_TRIP_MS: u32 = 4_000;
+/// The most bytes that one report adds to the totals, so that one faulty node cannot overflow them.
+const LARGEST_STEP: u64 = 1 << 36;
+
+/// The kind of a node's link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+enum Kind {
+    Standard,
+    Metered,
+}
+
+/// The link of one session.
+#[derive(Debug)]
+pub(crate) struct Link {
+    kind: Kind,
+    interval: Duration,
+    /// Whether [`OUTAGE`] applies. Otherwise the fixed timeout always does.
+    is_lenient: bool,
+    usage: LinkUsage,
+    /// When a job last started or ended. On a metered link: when the oldest unacknowledged job was sent.
+    job_at: Option<Instant>,
+}
+
+impl Link {
+    /// Grants a link to a node that asks for `kind` with heartbeats at most `wanted` apart. Returns `None` if the node
+    /// states no kind. An unknown kind, from a later release, counts as standard.
+    pub(crate) fn grant(timings: &Timings, kind: &str, wanted: Duration, usage: LinkUsage) -> Option<Link> {
+        let (kind, longest) = match kind {
+            "" => return None,
+            "metered" => (Kind::Metered, Some(timings.metered_heartbeat)),
+            _ => (Kind::Standard, timings.idle_heartbeat),
+        };
+        let longest = longest.filter(|_| !wanted.is_zero());
+        let fixed = timings.heartbeat_interval;
+        Some(Link {
+            kind,
+            interval: longest.map_or(fixed, |longest| wanted.max(fixed).min(longest)),
+            is_lenient: longest.is_some(),
+            usage,
+            job_at: None,
+        })
+    }
+
+    /// Returns the longest silence that does not end the session, for a node that has been silent for `silence`.
+    pub(crate) fn patience(&self, timings: &Timings, silence: Duration, now: Instant) -> Duration {
+        let since_job = self.job_at.map(|at| now.saturating_duration_since(at));
+        let base = match (self.kind, since_job) {
+            _ if !self.is_lenient => timings.heartbeat_timeout,
+            (Kind::Standard, Some(since)) if since < WATCHED => timings.heartbeat_timeout,
+            (Kind::Metered, Some(since)) if since <= silence => {
+                silence.saturating_sub(since).min(self.interval) + OUTAGE
+            }
+            _ => self.interval + OUTAGE,
+        };
+        let round_trip_ms = self.usage.round_trip_ms.min(LONGEST_ROUND_TRIP_MS);
+        base + Duration::from_millis(round_trip_ms.into()) * ROUND_TRIPS
+    }
+
+    /// Records that a job was sent or its result accepted. Returns whether that shortens [`Link::patience`].
+    pub(crate) fn job(&mut self, is_sent: bool, silence: Duration, now: Instant) -> bool {
+        let since_job = self.job_at.map(|at| now.saturating_duration_since(at));
+        let shortens = match self.kind {
+            Kind::Standard => since_job.is_none_or(|since| since >= WATCHED),
+            Kind::Metered => is_sent && since_job.is_none_or(|since| since > silence),
+        };
+        if shortens || self.kind == Kind::Standard {
+            self.job_at = Some(now);
+        }
+        shortens && self.is_lenient
+    }
+
+    /// Stores the node's new figures, and adds the bytes since its last report to `totals`.
+    pub(crate) fn report(&mut self, usage: LinkUsage, totals: &Totals) {
+        let before = std::mem::replace(&mut self.usage, usage);
+        let [sent, received] = &totals.0[self.kind as usize];
+        let step = |now: u64, before: u64| now.saturating_sub(before).min(LARGEST_STEP);
+        sent.fetch_add(step(usage.sent_bytes, before.sent_bytes), Ordering::Relaxed);
+        received.fetch_add(
+            step(usage.received_bytes, before.received_bytes),
+            Ordering::Relaxed,
+        );
+    }
+
+    pub(crate) fn info(&self) -> LinkInfo {
+        LinkInfo {
+            kind: <&str>::from(self.kind).to_owned(),
+            heartbeat_interval_ms: millis(self.interval),
+            round_trip_ms: self.usage.round_trip_ms,
+            sent_bytes: self.usage.sent_bytes,
+            received_bytes: self.usage.received_bytes,
+        }
+    }
+}
+
+/// The bytes that nodes have sent and received during their sessions at this replica, by kind of link.
+#[derive(Debug, Default)]
+pub(crate) struct Totals([[AtomicU64; 2]; 2]);
+
+impl Totals {
+    /// Returns (kind, sent by nodes, received by nodes).
+    pub(crate) fn read(&self) -> [(&'static str, u64, u64); 2] {
+        [Kind::Standard, Kind::Metered].map(|kind| {
+            let [sent, received] = &self.0[kind as usize];
+            let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+            (kind.into(), read(sent), read(received))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secs(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// Returns the interval and the patience of an idle node, in seconds.
+    fn granted(timings: &Timings, kind: &str, wanted: u64, round_trip_ms: u32) -> Option<(u64, u64)> {
+        let usage = LinkUsage {
+            round_trip_ms,
+            ..LinkUsage::default()
+        };
+        let link = Link::grant(timings, kind, secs(wanted), usage)?;
+        let patience = link.patience(timings, Duration::ZERO, palyra_platform::now());
+        Some((link.interval.as_secs(), patience.as_secs()))
+    }
+
+    #[tokio::test]
+    async fn replica_grants_intervals_within_its_bounds() {
+        let usual = Timings::default();
+        assert_eq!(granted(&usual, "", 600, 0), None, "a released agent");
+        assert_eq!(granted(&usual, "standard", 0, 0), Some((2, 7)), "a worker");
+        assert_eq!(granted(&usual, "standard", 600, 0), Some((5, 35)));
+        assert_eq!(granted(&usual, "standard", 600, 1_500), Some((5, 47)));
+        assert_eq!(granted(&usual, "later", u64::MAX, u32::MAX), Some((5, 67)));
+        assert_eq!(granted(&usual, "metered", u64::MAX, 0), Some((150, 180)));
+        assert_eq!(granted(&usual, "metered", 1, 0), Some((2, 32)));
+        let explicit = Timings {
+            idle_heartbeat: None,
+            ..usual
+        };
+        assert_eq!(granted(&explicit, "standard", 600, 0), Some((2, 7)));
+        assert_eq!(granted(&explicit, "metered", 600, 0), Some((150, 180)));
+    }
+
+    #[tokio::test]
+    async fn job_shortens_the_silence_that_is_allowed() {
+        let (timings, now) = (Timings::default(), palyra_platform::now());
+        let link = |kind| Link::grant(&timings, kind, secs(600), LinkUsage::default()).unwrap();
+        let mut standard = link("standard");
+        assert!(standard.job(true, secs(1), now));
+        assert!(!standard.job(false, secs(0), now + secs(10)));
+        assert_eq!(standard.patience(&timings, secs(1), now + secs(69)), secs(7));
+        assert_eq!(standard.patience(&timings, secs(1), now + secs(70)), secs(35));
+
+        let mut metered = link("metered");
+        assert!(!metered.job(false, secs(40), now), "a result needs no answer");
+        assert!(metered.job(true, secs(40), now));
+        assert!(!metered.job(true, secs(45), now + secs(5)), "the oldest counts");
+        assert_eq!(metered.patience(&timings, secs(50), now + secs(10)), secs(70));
+        assert_eq!(
+            metered.patience(&timings, secs(9), now + secs(10)),
+            secs(180),
+            "it answered"
+        );
+    }
+}
