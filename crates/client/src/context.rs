@@ -9,7 +9,6 @@ mod api;
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -384,7 +383,7 @@ pub fn read_credential(path: &Path) -> Result<Credential, Error> {
         _ => refuse(error.to_string(), again()),
     };
     let metadata = fs::metadata(path).map_err(unread)?;
-    if metadata.permissions().mode() & 0o077 != 0 {
+    if palyra_host::sys::is_exposed(path, &metadata) {
         let next = format!("chmod 600 {}", path.display());
         return Err(refuse("other users can read it".to_owned(), next));
     }
@@ -457,7 +456,10 @@ fn ownership_hint(path: &Path) -> String {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     fn entry(endpoint: &str) -> Context {

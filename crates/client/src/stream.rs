@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use nix::sys::socket::{setsockopt, sockopt};
 use palyra_pki::Address;
-use palyra_pki::tls::{ALPN_H2, ALPN_STREAM};
+use palyra_pki::tls::{ALPN_H2, ALPN_REPLICA, ALPN_STREAM};
 use palyra_proto::stream::v1::{Accept, Dial, Hello, RunPort, Target, Welcome, hello, target};
 use prost::Message as _;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::bearer::Token;
 use crate::client::Client;
@@ -113,7 +112,7 @@ impl Client {
             // A full replica, or one that the node cannot reach, would give the same response in the next round.
             let mut may_change = false;
             for (index, address) in pool.ordered_addresses() {
-                let until = deadline.min(Instant::now() + WELCOME_TIMEOUT);
+                let until = deadline.min(Instant::now() + crate::link::stretch(WELCOME_TIMEOUT));
                 match caller.call(&address, until).await {
                     Ok(stream) => {
                         pool.prefer(index);
@@ -177,8 +176,11 @@ async fn respond(
         code: code.to_owned(),
         message: message.to_owned(),
     });
-    let caller = Caller::new(tls, None, ConnectOptions::default(), body);
-    let deadline = Instant::now() + ACCEPT_TIMEOUT;
+    let mut caller = Caller::new(tls, None, ConnectOptions::default(), body);
+    // A load balancer may pick another replica, whose public port then forwards the connection.
+    let wanted = format!("{ALPN_REPLICA}{}", dial.replica_id);
+    caller.tls.alpn_protocols.push(wanted.into_bytes());
+    let deadline = Instant::now() + crate::link::stretch(ACCEPT_TIMEOUT);
     let mut outcome = RetryOutcome::default();
     let mut unreachable = Vec::new();
     let others = endpoints.iter().cycle().take(endpoints.len() * ROUNDS);
@@ -276,8 +278,7 @@ impl Caller {
         let missed = |cause| Failed::NotSent(connect::unreachable(address, cause).into());
         let parsed = address.parse::<Address>().map_err(|error| missed(error.told()))?;
         let (api, limit) = (self.token.is_some(), self.options.connect_timeout);
-        let connected = timeout(limit, connect::handshake(&parsed, &self.tls, api, COPY_BUFFER)).await;
-        let connected = connected.map_err(|_| missed(format!("no TLS connection within {limit:?}")))?;
+        let connected = connect::handshake(&parsed, &self.tls, api, COPY_BUFFER, limit).await;
         let mut tls = Box::new(connected.map_err(Failed::NotSent)?.0);
         keep_alive(&tls);
         let welcome = match self.greet(&mut tls, &parsed).await {
@@ -315,10 +316,9 @@ impl Caller {
 fn keep_alive(tls: &Tls) {
     let tcp = tls.get_ref().0.get_ref().tcp();
     // The stream works without these options.
-    let _ = setsockopt(tcp, sockopt::KeepAlive, &true);
-    #[cfg(target_os = "linux")]
-    let _ = setsockopt(tcp, sockopt::TcpKeepIdle, &KEEPALIVE_SECONDS);
-    let _ = setsockopt(tcp, sockopt::TcpKeepInterval, &KEEPALIVE_SECONDS);
+    let pause = std::time::Duration::from_secs(KEEPALIVE_SECONDS.into());
+    let probes = socket2::TcpKeepalive::new().with_time(pause).with_interval(pause);
+    let _ = socket2::SockRef::from(tcp).set_tcp_keepalive(&probes);
 }
 
 /// Switches a connection to the HTTP listener to the stream protocol. Returns the refusal, if there is one.

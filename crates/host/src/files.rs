@@ -4,15 +4,13 @@
 //! symbolic links to it; root changes the owner only of files that it has just created; root never follows one user's
 //! link to another user's files.
 
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use nix::libc::{O_DIRECTORY, O_NOFOLLOW};
+use crate::sys;
 
-const ROOT: u32 = 0;
 /// The maximum number of symbolic links to follow, as on Linux.
 const LINKS: usize = 40;
 
@@ -97,7 +95,7 @@ impl Replacement {
             committed: false,
         };
         if let Some(before) = before {
-            inherit(&replacement.file, &before, mode, folder)?;
+            sys::inherit(&replacement.file, &before, mode, folder)?;
         }
         Ok(replacement)
     }
@@ -114,7 +112,7 @@ impl Replacement {
     /// When one of these steps fails.
     pub fn commit(mut self) -> io::Result<()> {
         self.file.sync_all()?;
-        fs::rename(&self.temporary, &self.target)?;
+        sys::rename(&self.temporary, &self.target)?;
         self.committed = true;
         sync_parent(&self.target)
     }
@@ -135,80 +133,12 @@ fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Gives `file` the owner and the mode of the file that it replaces.
-fn inherit(file: &File, before: &Metadata, mode: Mode, folder: Folder) -> io::Result<()> {
-    let made = file.metadata()?;
-    if (made.uid(), made.gid()) != (before.uid(), before.gid()) {
-        let kept = fchown(file, Some(before.uid()), Some(before.gid())).is_ok();
-        // The owner may change when a daemon replaces root's file in its data directory, or a user overwrites output.
-        let may_take = folder == Folder::Data || matches!(mode, Mode::Umask(_));
-        if !kept && made.uid() != before.uid() && !may_take {
-            let whose = format!("it is user {}'s", before.uid());
-            return Err(io::Error::new(ErrorKind::PermissionDenied, whose));
-        }
-    }
-    let bits = match mode {
-        Mode::Secret => before.mode() & 0o700 | 0o400,
-        Mode::Initial(_) => before.mode() & 0o777,
-        // For an executable, grant execute permission to everyone who has read permission.
-        Mode::Umask(bits) => before.mode() & 0o666 | bits & 0o111 & (before.mode() >> 2),
-    };
-    set_mode(file, bits)
-}
-
-fn set_mode(file: &File, bits: u32) -> io::Result<()> {
-    if file.metadata()?.mode() & 0o777 == bits {
-        return Ok(());
-    }
-    match file.set_permissions(Permissions::from_mode(bits)) {
-        // Ignore the error, because FAT and some network file systems take modes from their mount options.
-        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => Ok(()),
-        other => other,
-    }
-}
-
-/// When running as root, changes the owner of the new file at `path` to the owner of its parent directory.
-fn adopt(file: &File, path: &Path, folder: Folder) -> io::Result<()> {
-    if folder == Folder::Any || !nix::unistd::geteuid().is_root() {
-        return Ok(());
-    }
-    let owner = fs::metadata(folder_of(path))?;
-    if file.metadata()?.uid() != ROOT || owner.uid() == ROOT {
-        return Ok(());
-    }
-    match fchown(file, Some(owner.uid()), Some(owner.gid())) {
-        // Root in a container may lack CAP_CHOWN, or a mapping for the owner.
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::PermissionDenied | ErrorKind::InvalidInput
-            ) =>
-        {
-            Ok(())
-        }
-        other => other,
-    }
-}
-
 /// Creates a file, open for appending.
 ///
 /// # Errors
 /// [`ErrorKind::AlreadyExists`] when anything has this name, also a link.
 pub fn create_new(path: &Path, mode: Mode, folder: Folder) -> io::Result<File> {
-    let bits = match mode {
-        Mode::Secret => 0o600,
-        Mode::Initial(bits) | Mode::Umask(bits) => bits,
-    };
-    let file = OpenOptions::new()
-        .append(true)
-        .create_new(true)
-        .mode(bits)
-        .open(path)?;
-    if !matches!(mode, Mode::Umask(_)) {
-        set_mode(&file, bits)?;
-    }
-    adopt(&file, path, folder)?;
-    Ok(file)
+    sys::create_new(path, mode, folder)
 }
 
 /// Opens a log or lock file for appending. If the file is new, only its owner gets access.
@@ -218,7 +148,7 @@ pub fn create_new(path: &Path, mode: Mode, folder: Folder) -> io::Result<File> {
 pub fn open_append(path: &Path, folder: Folder) -> io::Result<File> {
     let path = behind_links(path)?;
     match create_new(&path, Mode::Secret, folder) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => OpenOptions::new().append(true).open(&path),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => sys::open_append(&path),
         made => made,
     }
 }
@@ -235,16 +165,7 @@ pub fn behind_links(path: &Path) -> io::Result<PathBuf> {
             return Ok(at);
         };
         let next = folder_of(&at).join(next);
-        let from = fs::symlink_metadata(&at)?.uid();
-        let to = fs::symlink_metadata(&next).or_else(|_| fs::metadata(folder_of(&next)))?;
-        if nix::unistd::geteuid().is_root() && from != ROOT && from != to.uid() {
-            let whose = format!(
-                "user {from}'s link leads to user {}'s {}",
-                to.uid(),
-                next.display()
-            );
-            return Err(io::Error::new(ErrorKind::PermissionDenied, whose));
-        }
+        sys::check_link(&at, &next)?;
         at = next;
     }
     Err(io::Error::other("too many links"))
@@ -269,16 +190,10 @@ pub fn make_dir(path: &Path, bits: u32, folder: Folder) -> io::Result<()> {
     for path in missing.into_iter().rev() {
         // Drop any trailing slash, because it would make `O_NOFOLLOW` follow a symbolic link.
         let path = path.components().as_path();
-        match DirBuilder::new().mode(bits).create(path) {
+        match sys::create_dir(path, bits, folder) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => continue,
             made => made?,
         }
-        let made = OpenOptions::new()
-            .read(true)
-            .custom_flags(O_DIRECTORY | O_NOFOLLOW)
-            .open(path)?;
-        set_mode(&made, bits)?;
-        adopt(&made, path, folder)?;
         sync_parent(path)?;
     }
     Ok(())
@@ -289,18 +204,18 @@ pub fn make_dir(path: &Path, bits: u32, folder: Folder) -> io::Result<()> {
 /// # Errors
 /// The sync fails. A directory that the caller may not read is skipped without an error.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    match File::open(folder_of(path)) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-        folder => folder?.sync_all(),
-    }
+    sys::sync_dir(folder_of(path))
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
-    use std::os::unix::fs::{FileTypeExt, lchown, symlink};
+    use std::fs::Permissions;
+    use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown, symlink};
 
     use super::*;
 
+    const ROOT: u32 = 0;
     const USER: u32 = 4_242;
 
     fn whose(path: &Path) -> (u32, u32, u32) {

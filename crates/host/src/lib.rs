@@ -6,5 +6,7 @@
 pub mod count;
 pub mod duration;
 pub mod files;
+pub mod proxy;
 pub mod schema;
+pub mod sys;
 pub mod text;

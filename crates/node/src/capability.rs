@@ -1,8 +1,9 @@
-//! [`Capability`]: an operation that the control plane may run on this node. Loaded from TOML files at startup.
+//! [`Capability`]: an operation that the control plane may run on this node. Loaded from TOML files.
 //!
 //! Invariants: a loaded capability has a valid name, an executable program, and numbers within the limits below;
 //! unknown keys are rejected, so a typo never widens what is allowed.
 
+mod builtin;
 mod mcp;
 pub(crate) mod measure;
 mod program;
@@ -22,6 +23,8 @@ use toml::Spanned;
 use crate::{Error, Kind, Result};
 use program::{find_folder, find_program};
 
+pub use builtin::builtins;
+pub(crate) use builtin::reload;
 pub use mcp::McpServer;
 pub use measure::MEASURE;
 pub(crate) use program::look_up;
@@ -29,6 +32,8 @@ pub use review::{Reviewed, review};
 
 /// The name of the capability that ships with the agent and that the owner switches on; see [`Action::OpenUrl`].
 pub const OPEN_URL: &str = "desktop.open_url";
+/// The name of the built-in capability that reloads the capability files.
+pub const RELOAD: &str = "system.reload";
 /// The maximum number of capabilities on one node, including built-in ones.
 pub const MAX_CAPABILITIES: usize = limits::CAPABILITIES;
 /// The longest name, in characters.
@@ -65,7 +70,6 @@ const MAX_ARGS: usize = 64;
 const MAX_ENV: usize = 64;
 /// The input schemas of the built-in capabilities, as compact JSON.
 const NO_INPUT: &str = r#"{"type":"object","properties":{},"additionalProperties":false}"#;
-const ANY_INPUT: &str = r#"{"type":"object","properties":{},"additionalProperties":true}"#;
 const URL_INPUT: &str = concat!(
     r#"{"type":"object","properties":{"url":{"type":"string","description":"An http or https URL"}},"#,
     r#""required":["url"],"additionalProperties":false}"#
@@ -118,6 +122,8 @@ pub enum Builtin {
     SystemHealth,
     /// Reports the node's identity and the replica that it is connected to.
     SystemIdentity,
+    /// Reads the capability files again.
+    SystemReload,
 }
 
 /// How to run a program.
@@ -213,42 +219,6 @@ struct Entry {
     grace: Option<String>,
     #[serde(skip)]
     mcp: Option<mcp::Keys>,
-}
-
-/// The capabilities that every node offers.
-pub fn builtins() -> Vec<Capability> {
-    let make = |name: &str, description: &str, builtin| Capability {
-        name: name.to_owned(),
-        description: description.to_owned(),
-        input_schema: match builtin {
-            Builtin::Echo => ANY_INPUT,
-            Builtin::SystemHealth | Builtin::SystemIdentity => NO_INPUT,
-        }
-        .to_owned(),
-        effect: Effect::Idempotent,
-        timeout: Duration::from_secs(10),
-        concurrency: 16,
-        queue_limit: 0,
-        retry: Retry::default(),
-        grace: DEFAULT_GRACE,
-        local_mediation: false,
-        reboots: false,
-        max_output: MAX_OUTPUT,
-        action: Action::Builtin(builtin),
-    };
-    vec![
-        make("echo", "answers what it was sent", Builtin::Echo),
-        make(
-            "system.health",
-            "load, memory, disk and uptime of the machine",
-            Builtin::SystemHealth,
-        ),
-        make(
-            "system.identity",
-            "who this node is and which replica serves it",
-            Builtin::SystemIdentity,
-        ),
-    ]
 }
 
 /// Returns the built-in capabilities followed by those in `files`. Relative programs and working directories start at
@@ -465,6 +435,10 @@ fn action(
         return keys.action(name, program, folder);
     }
     program.path = find_program(&program.path, folder)?;
+    crate::sys::program::check_arguments(&program.path, &program.args)?;
+    if entry.grace.is_some() && !crate::sys::HAS_SIGNALS {
+        return Err("`grace` has no effect on Windows, which ends a program at once; remove it".to_owned());
+    }
     program.working_dir = program
         .working_dir
         .map(|dir| find_folder(&dir, folder))

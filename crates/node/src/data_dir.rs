@@ -8,12 +8,14 @@
 //! identity/renewal.json    renewal counter, and the key of an unanswered renewal (0600)
 //! identity/node.json       device id, name, known replicas
 //! identity/pending.json    a pairing that awaits approval (0600)
+//! identity/ways.json       further addresses of the cluster, and the way that worked last
 //! ledger/ledger.log        started jobs and unreported results
 //! logs/agent.log           output of the background process
 //! mcp/NAME.json            the last known tools of an MCP server
 //! mcp/NAME/                its default working directory
 //! worker/records/          one record for each lease that is not fully cleaned up
 //! worker/leases/           the leases' directories
+//! run/proxy.json           the saved `--proxy` and proxy variables (0600)
 //! run/                     lock, process id and socket of the running agent
 //! ```
 //!
@@ -30,7 +32,7 @@ use palyra_worker::files::{make_dir, sync_parent, write_atomic};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Kind, Result};
+use crate::{Error, Kind, Result, sys};
 
 #[cfg(test)]
 mod golden;
@@ -45,7 +47,8 @@ const EXAMPLE: &str = "\
 # labels = { site = \"brno\" }
 # capabilities = [\"capabilities.toml\"]
 # lost_after = \"24h\"   # away for longer, it is gone and nothing waits for it; or \"never\"
-# transport = \"auto\"   # QUIC, and gRPC where UDP does not get through; or quic, or grpc
+# transport = \"auto\"   # QUIC, and gRPC where UDP does not get through; or quic, grpc, websocket
+# proxy = \"http://proxy.example:3128\"   # or \"none\"; default: HTTPS_PROXY
 # [worker]               # run other people's work: docs/guides/workers.md
 ";
 
@@ -61,6 +64,9 @@ pub struct KnownReplica {
     /// The UDP address for QUIC, `host:port`. Empty if unknown or not offered.
     #[serde(default)]
     pub quic_addr: String,
+    /// The public port or its load balancer, `host:port`. Empty if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub public_addr: String,
 }
 
 /// The public part of the node's identity.
@@ -95,8 +101,12 @@ pub struct NodeConfig {
     pub concurrency: Option<u32>,
     /// The maximum number of jobs queued for this node. Default: 1024.
     pub queue_limit: Option<u32>,
-    /// The transport: `auto`, `quic` or `grpc`. Default: `auto`.
+    /// The transport: `auto`, `quic`, `grpc` or `websocket`. Default: `auto`.
     pub transport: Option<String>,
+    /// The HTTP proxy, `http://[USER:PASSWORD@]HOST:PORT`, or `none`. Default: the proxy variables.
+    pub proxy: Option<String>,
+    /// The kind of link: `standard` or `metered`. Default: `standard`.
+    pub link: Option<String>,
     /// The worker configuration. If present, the node is a worker.
     pub worker: Option<palyra_worker::config::Config>,
 }
@@ -107,13 +117,10 @@ pub struct DataDir {
     dir: PathBuf,
 }
 
-/// `$XDG_DATA_HOME/palyra/node`, or `~/.local/share/palyra/node`.
+/// `$XDG_DATA_HOME/palyra/node`, or `~/.local/share/palyra/node`. On Windows it is `%ProgramData%\palyra-node` for
+/// an administrator, and `%LocalAppData%\palyra\node` for other users.
 pub fn default_dir() -> PathBuf {
-    let base = std::env::var_os("XDG_DATA_HOME")
-        .filter(|value| !value.is_empty())
-        .map(PathBuf::from);
-    let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/".into())).join(".local/share");
-    base.unwrap_or_else(home).join("palyra/node")
+    sys::default_dir()
 }
 
 impl DataDir {
@@ -133,6 +140,7 @@ impl DataDir {
                     &format!("it holds {}", first.file_name().to_string_lossy()),
                 ));
             }
+            sys::adopt(dir)?;
             for name in ["identity", "ledger", "logs", "run"] {
                 make_dir(&dir.join(name))?;
             }
@@ -168,10 +176,11 @@ impl DataDir {
                 None => foreign(dir, &format!("its {MARK} file has unknown contents")),
             });
         }
-        let dir = std::fs::canonicalize(dir).map_err(|error| Error::io("find", dir, &error))?;
+        let dir = sys::canonicalize(dir).map_err(|error| Error::io("find", dir, &error))?;
         for name in ["identity", "ledger", "logs", "run"] {
             make_dir(&dir.join(name))?;
         }
+        sys::check_private(&dir)?;
         Ok(Self { dir })
     }
 
@@ -381,6 +390,7 @@ fn is_own_temporary(entry: &std::fs::DirEntry) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
 

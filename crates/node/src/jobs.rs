@@ -12,6 +12,7 @@ pub mod mediation;
 pub(crate) mod open_url;
 mod reboot;
 pub(crate) mod runner;
+pub(crate) mod slots;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -163,7 +164,7 @@ impl Jobs {
     pub(crate) fn attached(&mut self, epoch: u64) -> Vec<Body> {
         self.epoch = epoch;
         let now = Instant::now();
-        let again_at = now + ANSWER_WITHIN;
+        let again_at = now + palyra_client::link::stretch(ANSWER_WITHIN);
         let mut send = Vec::new();
         for (id, state) in &mut self.held {
             match state {
@@ -332,7 +333,7 @@ impl Jobs {
         bodies.push(report(&result, self.epoch));
         let state = State::Finished {
             result: Arc::clone(&result),
-            again_at: Instant::now() + ANSWER_WITHIN,
+            again_at: Instant::now() + palyra_client::link::stretch(ANSWER_WITHIN),
         };
         self.held.insert(result.id.clone(), state);
         bodies
@@ -406,7 +407,7 @@ impl Jobs {
         for state in self.held.values_mut() {
             match state {
                 State::Finished { result, again_at } if *again_at <= now => {
-                    *again_at = now + ANSWER_WITHIN;
+                    *again_at = now + palyra_client::link::stretch(ANSWER_WITHIN);
                     send.push(report(result, epoch));
                 }
                 State::Running(running) if running.output_at.is_some_and(|at| at <= now) => {
@@ -499,8 +500,7 @@ fn mediation(id: &str, epoch: u64, asked: Option<(&str, &str)>) -> Body {
 
 /// Returns the host name, or an empty string if it cannot be read.
 fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let name = name.trim();
+    let name = crate::sys::host_name();
     name.chars().filter(|c| !c.is_control()).take(HOST_MAX).collect()
 }
 

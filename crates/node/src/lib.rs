@@ -25,18 +25,21 @@ mod jobs;
 mod process;
 mod schemas;
 mod streams;
+mod sys;
 #[cfg(test)]
 mod testing;
 
 pub use config::lost_after::parse_lost_after;
-pub use config::options::{Options, remembered};
+pub use config::options::{Options, remember_too, remembered};
 pub use config::setup::check;
+pub use connection::link::LinkStatus;
 pub use connection::seeds::replicas_at;
 pub use connection::transport::Choice;
+pub use connection::{network, survey};
 pub use data_dir::DataDir;
 pub use identity::pair::{self, PairConfig, PairEvent, PairMethod, PairUi, Paired, pair};
 pub use jobs::mediation;
 pub use palyra_worker::{Error, Kind, Result};
-pub use process::reaper;
 pub use process::run::{self, RunConfig, RunEnd, run};
 pub use process::service;
+pub use sys::reaper;

@@ -1,9 +1,11 @@
 //! The agent as a process: running it, starting it in the background or under systemd, and its control socket.
 
+mod installed;
 pub(crate) mod lock;
-pub mod reaper;
+pub(crate) mod reload;
 mod restart;
 pub mod run;
 pub mod service;
 pub(crate) mod socket;
-mod unit;
+#[cfg(target_os = "linux")]
+pub(crate) mod unit;

@@ -34,7 +34,10 @@ impl Fifo {
     pub(crate) fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         for name in ["held", "gate"] {
-            nix::unistd::mkfifo(&dir.path().join(name), nix::sys::stat::Mode::S_IRWXU).unwrap();
+            let made = std::process::Command::new("mkfifo")
+                .arg(dir.path().join(name))
+                .status();
+            assert!(made.unwrap().success());
         }
         let (said, heard) = mpsc::unbounded_channel();
         let path = dir.path().join("held");
@@ -123,7 +126,6 @@ pub(crate) fn agent(
         },
         registered: false,
         facts: crate::facts::Reporter::default(),
-        schemas: crate::schemas::Reporter::default(),
         registrar: Default::default(),
         supervisors: Default::default(),
         jobs: Jobs::new(runner, ledger),
@@ -143,6 +145,9 @@ pub(crate) fn agent(
         refusals: 0,
         transport: Transport::new(Choice::Auto),
         fallback: String::new(),
+        ways: crate::network::Ways::default(),
+        why_no_quic: String::new(),
+        link: Default::default(),
         manager: None,
     };
     (agent, stop, watched)

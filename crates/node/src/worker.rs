@@ -83,4 +83,5 @@ pub(crate) async fn next(
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;

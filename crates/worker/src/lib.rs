@@ -11,120 +11,59 @@
 //! Invariants: a tool starts only after the control plane has confirmed a renewal sent after the offer; the files that
 //! run are the attested ones, byte for byte; a lease's processes are dead before the lease can be reassigned, even if
 //! this process crashes; a lease is reported clean only after that was verified.
+//!
+//! The sandbox needs Linux. On other systems, `absent` takes the place of the modules that need it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod builtin;
-pub mod config;
-pub mod egress;
 pub mod files;
 pub mod output;
+
+mod error;
+
+pub use error::{Error, Kind, Result};
+
+#[cfg(target_os = "linux")]
+pub mod builtin;
+#[cfg(target_os = "linux")]
+pub mod config;
+#[cfg(target_os = "linux")]
+pub mod egress;
+#[cfg(target_os = "linux")]
 pub mod port;
+#[cfg(target_os = "linux")]
 pub mod tools;
+#[cfg(target_os = "linux")]
 pub mod warden;
 
+#[cfg(target_os = "linux")]
 mod attestation;
-mod error;
+#[cfg(target_os = "linux")]
 mod isolation;
+#[cfg(target_os = "linux")]
 mod lease;
+#[cfg(target_os = "linux")]
 mod manager;
+#[cfg(target_os = "linux")]
 mod netns;
+#[cfg(target_os = "linux")]
+mod open;
+#[cfg(target_os = "linux")]
 mod sandbox;
+#[cfg(target_os = "linux")]
 mod wasm;
 
-use std::path::Path;
-use std::sync::{Arc, Mutex};
+#[cfg(target_os = "linux")]
+pub use {
+    attestation::Signer,
+    lease::Runner,
+    manager::LeaseManager,
+    open::{Wardens, open},
+    sandbox::machine::may_become,
+    sandbox::resources::Resources,
+};
 
-use tokio::sync::mpsc;
-
-use attestation::statement;
-use egress::uplink::Uplink;
-use lease::store;
-use output::Output;
-use sandbox::{cgroup, kernel, self_test};
-use warden::{execute, spec, supervise};
-
-pub use attestation::Signer;
-pub use error::{Error, Kind, Result};
-pub use lease::Runner;
-pub use manager::LeaseManager;
-pub use sandbox::machine::may_become;
-pub use sandbox::resources::Resources;
-
-/// Opens the worker's state in the node's data directory, cleans up leases left by an earlier process, and tests the
-/// sandbox.
-///
-/// Errors: this machine cannot start sandboxes; a tool or a record is invalid; the disk fails.
-pub fn open(
-    data_dir: &Path,
-    config: config::Config,
-    device_id: &str,
-    runner: Box<dyn Runner>,
-    uplink: Uplink,
-) -> Result<LeaseManager> {
-    let measured = tools::measure(&config)?;
-    let provider = statement::provider(&config)?;
-    let digests = &measured.digests;
-    tracing::info!(
-        image = hex::encode(digests.image),
-        build = hex::encode(digests.build),
-        artifact = hex::encode(digests.artifact),
-        tools = config.tools.len(),
-        slots = config.slots,
-        "this node is a worker"
-    );
-    if config.allow_network && config.egress.is_on() {
-        tracing::warn!(
-            "allow_network has no effect beside egress: tools reach the network only through the proxy"
-        );
-    }
-    // Copies from an earlier process were not synced, so they may be damaged.
-    let copies = data_dir.join("worker/wasm");
-    sandbox::directory::remove(&copies).map_err(|error| Error::io("remove", &copies, &error))?;
-    let (said, heard) = mpsc::unbounded_channel();
-    let shared = lease::Shared {
-        config,
-        measured: Mutex::new(measured),
-        store: store::Store::open(data_dir)?,
-        base: data_dir.join("worker/leases"),
-        device_id: device_id.to_owned(),
-        runner,
-        uplink: Arc::new(uplink),
-        trying: Mutex::new(()),
-        claims: isolation::Claims::default(),
-        said,
-    };
-    let shared = Arc::new(shared);
-    let manager = LeaseManager::open(Arc::clone(&shared), heard, provider)?;
-    tracing::info!("{}", kernel::summary());
-    cgroup::prepare();
-    shared.claims.locate(&shared.uplink, true);
-    match self_test::run(&shared) {
-        Err(error) if error.code == "N1006" => return Err(error),
-        // Not fatal: a full disk may have room later, and otherwise the run reports the error.
-        Err(error) => tracing::error!(%error, "the sandbox self-test could not be run"),
-        Ok(()) => {}
-    }
-    Ok(manager)
-}
-
-/// Starts a warden for each lease.
-pub struct Wardens(pub supervise::Program);
-
-impl Runner for Wardens {
-    fn run<'a>(
-        &'a self,
-        spec: &'a spec::Spec,
-        control: &'a mut execute::Control,
-        output: &'a Output,
-    ) -> futures::future::BoxFuture<'a, std::io::Result<execute::Execution>> {
-        Box::pin(execute::execute(&self.0, spec, control, |piece| {
-            output.write(piece)
-        }))
-    }
-
-    fn try_out(&self, spec: &spec::Spec) -> std::result::Result<(), String> {
-        let tried = supervise::try_out(&self.0, spec);
-        tried.unwrap_or_else(|error| Err(format!("no warden could be started: {error}")))
-    }
-}
+#[cfg(not(target_os = "linux"))]
+mod absent;
+#[cfg(not(target_os = "linux"))]
+pub use absent::*;

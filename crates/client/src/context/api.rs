@@ -4,7 +4,6 @@
 //! file. They contain no secret: the token from `palyra login` has its own file.
 
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use palyra_host::files::{Folder, Mode, folder_of, make_dir};
@@ -90,7 +89,7 @@ impl Context {
         match path.metadata() {
             _ if !self.is_for_tokens() => Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Ok(found) if found.permissions().mode() & 0o077 != 0 => {
+            Ok(found) if palyra_host::sys::is_exposed(&path, &found) => {
                 let message = format!("other users can read the token {}", path.display());
                 Err(Error::local(
                     Class::Denied,
@@ -125,7 +124,10 @@ impl Context {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     #[test]

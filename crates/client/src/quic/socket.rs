@@ -8,16 +8,17 @@
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
+use palyra_host::sys;
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::sync::Notify;
+
+use crate::link::{Flow, count_udp};
 
 /// The maximum number of datagrams to process in one batch.
 const BURST: usize = 64;
@@ -39,13 +40,7 @@ impl Socket {
             (std::net::Ipv6Addr::UNSPECIFIED, 0).into()
         };
         let socket = UdpSocket::bind(any)?;
-        let told = if peer.is_ipv4() {
-            setsockopt(&socket, sockopt::Ipv4RecvErr, &true)
-        } else {
-            setsockopt(&socket, sockopt::Ipv6RecvErr, &true)
-        };
-        // Ignore a failure, because the option only helps to detect a dead replica sooner.
-        let _ = told;
+        sys::report_icmp_errors(&socket);
         socket.set_nonblocking(true)?;
         Ok(Arc::new(Socket {
             state: UdpSocketState::new((&socket).into())?,
@@ -64,13 +59,7 @@ impl Socket {
         if error.kind() == io::ErrorKind::ConnectionRefused {
             self.refused.notify_one();
         }
-        let mut datagram = [0u8; 64];
-        let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
-        for _ in 0..BURST {
-            if recv(self.io.as_raw_fd(), &mut datagram, flags).is_err() {
-                return;
-            }
-        }
+        sys::drain_icmp_errors(&self.io, BURST);
     }
 }
 
@@ -92,7 +81,10 @@ impl AsyncUdpSocket for Socket {
                 self.hint(&error);
                 Ok(())
             }
-            sent => sent,
+            sent => sent.inspect(|()| {
+                let bytes = transmit.contents.len();
+                count_udp(Flow::Sent, bytes, transmit.segment_size.unwrap_or(bytes));
+            }),
         }
     }
 
@@ -108,7 +100,12 @@ impl AsyncUdpSocket for Socket {
                 self.state.recv((&self.io).into(), bufs, meta)
             });
             match received {
-                Ok(count) => return Poll::Ready(Ok(count)),
+                Ok(count) => {
+                    for received in &meta[..count] {
+                        count_udp(Flow::Received, received.len, received.stride);
+                    }
+                    return Poll::Ready(Ok(count));
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => self.hint(&error),
             }

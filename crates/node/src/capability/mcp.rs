@@ -112,7 +112,8 @@ impl McpServer {
     pub(crate) fn program(&self) -> Result<Program, String> {
         let working_dir = self.command.working_dir.as_ref();
         let has_spaces = self.command.path.to_string_lossy().contains(' ');
-        let path = find_program(&self.command.path, &self.directory);
+        let path = find_program(&self.command.path, &self.directory)
+            .and_then(|path| crate::sys::program::check_arguments(&path, &self.command.args).map(|()| path));
         let program = Program {
             path: path.map_err(|why| {
                 if has_spaces {

@@ -26,11 +26,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use super::ProxyConfig;
 use super::served::Leases;
 use crate::{DataDir, Error, Kind, Result};
 
-/// The port on which a proxy listens for workers.
-pub const PORT: u16 = 7446;
 /// How often the proxy asks the cluster whether it is still trusted.
 const POLL: Duration = Duration::from_secs(2);
 /// How long the proxy's signed promise to serve a worker is valid. The worker must attest again when it expires.
@@ -38,17 +37,6 @@ const BINDING_LIFE_MS: u64 = 2 * 24 * 3_600_000;
 /// The limit on connections that have not authenticated yet, and the timeout for each handshake step.
 const STRANGERS: usize = 1_024;
 const HANDSHAKE: Duration = Duration::from_secs(5);
-
-/// How a node serves as an egress proxy.
-#[derive(Debug, Clone)]
-pub struct ProxyConfig {
-    /// The address to listen on.
-    pub listen: SocketAddr,
-    /// `host:port` that workers connect to.
-    pub advertise: String,
-    /// Root CAs for upstream servers, in addition to the system's, as PEM.
-    pub roots: String,
-}
 
 /// The addresses of replicas and proxies, by their `host:port`.
 type Listeners = BTreeMap<String, Vec<SocketAddr>>;

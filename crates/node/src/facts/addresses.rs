@@ -17,16 +17,6 @@ const VIRTUAL: [&str; 14] = [
 /// An interface's name and one of its addresses.
 pub(super) type Assigned = (String, IpAddr);
 
-/// Asks the kernel for the IPv4 addresses of all interfaces.
-pub(super) fn ipv4() -> Vec<Assigned> {
-    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let assigned = interfaces.filter_map(|interface| {
-        let address = interface.address?.as_sockaddr_in()?.ip();
-        Some((interface.interface_name, IpAddr::V4(address)))
-    });
-    assigned.collect()
-}
-
 /// Parses a line of `/proc/net/if_inet6`. Returns `None` unless the address is stable and has global scope.
 fn ipv6(line: &str) -> Option<Assigned> {
     let fields: Vec<&str> = line.split_whitespace().collect();

@@ -1,4 +1,4 @@
-//! Reads the facts of this machine from `/proc`, `/sys` and `/etc/os-release`.
+//! Reads the facts of this machine from `/proc`, `/sys` and `/etc/os-release`, or asks the system if it is not Linux.
 //!
 //! Invariants: a fact that cannot be read is left out; the result always fits the cluster's limits; no value changes
 //! with load or uptime.
@@ -9,6 +9,7 @@ use std::path::Path;
 use palyra_types::facts::ADDRESS;
 
 use super::{Facts, addresses};
+use crate::sys;
 
 /// The maximum length of a value other than the addresses, in bytes.
 pub(super) const VALUE_MAX: usize = 96;
@@ -31,7 +32,21 @@ const HYPERVISORS: [(&str, &str); 8] = [
 
 /// Reads the facts of the running system.
 pub(super) fn read() -> Facts {
-    read_from(Path::new("/"), addresses::ipv4())
+    let Some(mut found) = sys::facts() else {
+        return read_from(Path::new("/"), sys::ipv4());
+    };
+    let hardware = found
+        .iter()
+        .filter(|(name, _)| ["vendor", "product"].contains(name));
+    let hardware = Vec::from_iter(hardware.filter_map(|(_, value)| value.as_deref())).join(" ");
+    let cpus = std::thread::available_parallelism().ok();
+    found.extend([
+        ("hostname", Some(sys::host_name())),
+        ("cpus", cpus.map(|count| count.to_string())),
+        ("memory", sys::memory().0.map(|bytes| rounded(bytes / 1024))),
+        ("virtualization", hypervisor("", &hardware)),
+    ]);
+    finish(found, addresses::stable(sys::ipv4(), ""))
 }
 
 /// Reads the facts from the files under `root`. `ipv4` lists the interfaces' IPv4 addresses, which no file shows.
@@ -68,9 +83,12 @@ pub(super) fn read_from(root: &Path, ipv4: Vec<addresses::Assigned>) -> Facts {
         ("product", Some(product)),
         ("virtualization", virtualization),
     ];
+    finish(found.into(), addresses::stable(ipv4, &text("proc/net/if_inet6")))
+}
+
+fn finish(found: sys::Found, addresses: String) -> Facts {
     let cleaned = |(name, value): (&str, Option<String>)| Some((name.to_owned(), clean(&value?)));
     let mut facts: Facts = found.into_iter().filter_map(cleaned).collect();
-    let addresses = addresses::stable(ipv4, &text("proc/net/if_inet6"));
     facts.insert(ADDRESS.to_owned(), addresses);
     facts.retain(|_, value| !value.is_empty());
     facts
@@ -131,12 +149,15 @@ fn cpu_count(list: &str) -> Option<String> {
 /// between boots.
 fn memory(meminfo: &str) -> Option<String> {
     let total = field(meminfo, "MemTotal", ':')?.strip_suffix("kB")?;
-    let kib: u64 = total.trim().parse().ok()?;
-    Some(if kib > 768 * MIB {
+    total.trim().parse().ok().map(rounded)
+}
+
+fn rounded(kib: u64) -> String {
+    if kib > 768 * MIB {
         format!("{}GiB", kib.div_ceil(GIB))
     } else {
         format!("{}MiB", kib.div_ceil(128 * MIB) * 128)
-    })
+    }
 }
 
 /// Names the hypervisor. Only x86 processors report whether there is one, so elsewhere the result may be `None`.

@@ -23,7 +23,7 @@ use zeroize::{Zeroize, Zeroizing};
 use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
 use crate::identity::{enrol, key};
 use crate::process::lock::DirLock;
-use crate::{Error, Kind, Result};
+use crate::{Error, Kind, Result, network};
 
 const PENDING: &str = "identity/pending.json";
 /// The long-poll timeout when asking a replica for the operator's decision.
@@ -242,18 +242,22 @@ pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
             "start it with `palyra node start`, or give it a new identity with --replace",
         ));
     }
+    let endpoints = config.method.endpoints();
+    let _addresses = network::before_pairing(&data, &endpoints)?;
     if let Some(file) = file {
         return key::enrol(&data, &file, &device_name(&config, &data)?, config.wait, ui).await;
     }
     let pending = match kept(&data, &config.method)? {
         Some(pending) => {
             ui.event(PairEvent::Resumed);
+            network::after_proof(&data, &endpoints, &pending.replicas, false)?;
             pending
         }
         None => {
             let name = device_name(&config, &data)?;
             let pending = enrol::prove(&config.method, &name, ui).await?;
             data.write_json(PENDING, &pending, 0o600)?;
+            network::after_proof(&data, &endpoints, &pending.replicas, true)?;
             pending
         }
     };
@@ -265,7 +269,7 @@ pub async fn pair(config: PairConfig, ui: &dyn PairUi) -> Result<Paired> {
         key_fingerprint: hex::encode(key.spki_sha256()),
         expires_at_ms: pending.expires_at_ms,
     });
-    let answer = wait_for_decision(&data, &pending, &config.method.endpoints(), config.wait).await?;
+    let answer = wait_for_decision(&data, &pending, &endpoints, config.wait).await?;
     let paired = store(&data, &pending, &key, &answer)?;
     ui.event(PairEvent::Approved);
     Ok(paired)
@@ -303,13 +307,7 @@ fn enrolled_in(data: &DataDir, cluster_id: &str) -> Result<Option<Paired>> {
 
 fn device_name(config: &PairConfig, data: &DataDir) -> Result<String> {
     let configured = config.name.clone().or(data.config()?.name);
-    let host = || {
-        std::fs::read_to_string("/proc/sys/kernel/hostname")
-            .unwrap_or_default()
-            .trim()
-            .to_owned()
-    };
-    let name = configured.unwrap_or_else(host);
+    let name = configured.unwrap_or_else(crate::sys::host_name);
     if name.is_empty() || name.len() > NAME_MAX || name.chars().any(char::is_control) {
         let message = format!("{name:?} is not a valid node name: use 1 to {NAME_MAX} bytes on one line");
         return Err(Error::new(
@@ -573,6 +571,7 @@ pub(crate) fn replicas_of(trust: &wire::TrustBundle) -> Vec<KnownReplica> {
         node_addr: endpoint.node_addr.clone(),
         enrol_addr: endpoint.enrol_addr.clone(),
         quic_addr: endpoint.quic_addr.clone(),
+        public_addr: endpoint.public_addr.clone(),
     });
     known.collect()
 }

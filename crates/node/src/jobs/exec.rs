@@ -1,16 +1,14 @@
 //! Runs a capability's program within its limits: JSON on stdin, JSON or text on stdout.
 //!
-//! Invariants: the program sees only the allowed environment variables and three that the agent sets; it leads its own
-//! process group, which is killed when the run finishes; memory per run is bounded by the payload, the maximum output
-//! and the stderr tail.
+//! Invariants: the program sees only the allowed environment variables and three that the agent sets; its process
+//! [`Tree`] is killed when the run finishes; memory per run is bounded by the payload, the maximum output and the
+//! stderr tail.
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
 use palyra_worker::output::Output;
 use palyra_worker::output::text::to_json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -22,6 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::capability::{MAX_OUTPUT, Program};
 use crate::jobs::reboot;
 use crate::jobs::runner::{Outcome, Stop, stopped};
+use crate::sys::{self, Tree};
 
 /// The bytes of stderr kept for the error message.
 const STDERR_TAIL: usize = 2048;
@@ -79,8 +78,8 @@ pub(crate) async fn run(
     stop: &mut watch::Receiver<Option<Stop>>,
     spawned: impl FnOnce(u32),
 ) -> Outcome {
-    let mut child = match command(run.program, run.data, run.extra_env).spawn() {
-        Ok(child) => child,
+    let (mut child, tree) = match Tree::spawn(&mut command(run.program, run.data, run.extra_env)) {
+        Ok(started) => started,
         Err(error) => {
             let path = run.program.path.display();
             // The kernel also returns "no such file" for a missing interpreter.
@@ -95,7 +94,6 @@ pub(crate) async fn run(
         );
     };
     spawned(group);
-    let guard = GroupGuard(group);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let feed = async {
         if let Some(mut pipe) = stdin {
@@ -121,7 +119,7 @@ pub(crate) async fn run(
         reason = stopped(stop) => End::Stopped(reason),
         () = feed => End::Deadline,
     };
-    let killed = !matches!(end, End::Exited(_)) && terminate(&mut child, group, run.grace).await;
+    let killed = !matches!(end, End::Exited(_)) && terminate(&mut child, &tree, run.grace).await;
     if let Some(notify) = run.on_reboot.filter(|_| end.may_reboot()) {
         notify();
         // The process group stays alive meanwhile, because the program may have left the reboot to a child.
@@ -131,7 +129,7 @@ pub(crate) async fn run(
         ran: begun.elapsed(),
         killed,
     };
-    drop(guard);
+    drop(tree);
     let until = Instant::now() + DRAIN;
     let (output, tail) = (output.finish(until).await, tail.finish(until).await);
     judge(end, output, &tail, &run, &stopped)
@@ -147,7 +145,9 @@ struct Stopped {
 impl Stopped {
     fn words(&self, grace: Duration) -> String {
         let ran = self.ran.as_secs_f64();
-        if self.killed {
+        if !sys::HAS_SIGNALS {
+            format!("terminated with its process tree after {ran:.1} s")
+        } else if self.killed {
             format!("ended by SIGKILL after {ran:.1} s: it did not end within {grace:?} of SIGTERM")
         } else {
             format!("ended by SIGTERM after {ran:.1} s")
@@ -155,20 +155,15 @@ impl Stopped {
     }
 }
 
-/// Kills the process group on drop, including when the run's future is cancelled.
-pub(crate) struct GroupGuard(pub(crate) u32);
-
-impl Drop for GroupGuard {
-    fn drop(&mut self) {
-        signal(self.0, Signal::SIGKILL);
-    }
-}
-
-/// Prepares a program with a clean environment, pipes, and its own process group. `dir` is its default directory.
+/// Prepares a program for [`Tree::spawn`], with a clean environment and pipes. `dir` is its default directory.
 pub(crate) fn command(program: &Program, dir: &Path, extra_env: &[(&str, &str)]) -> Command {
     let mut command = Command::new(&program.path);
     command.args(&program.args).env_clear();
-    for name in &program.env {
+    for name in sys::ENVIRONMENT
+        .iter()
+        .copied()
+        .chain(program.env.iter().map(String::as_str))
+    {
         if let Some(value) = std::env::var_os(name) {
             command.env(name, value);
         }
@@ -181,26 +176,19 @@ pub(crate) fn command(program: &Program, dir: &Path, extra_env: &[(&str, &str)])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    command.process_group(0).kill_on_drop(true);
+    command.kill_on_drop(true);
     command
 }
 
 /// Sends SIGTERM to the group, and SIGKILL after `grace`. Returns whether SIGKILL was needed.
-async fn terminate(child: &mut Child, group: u32, grace: Duration) -> bool {
-    signal(group, Signal::SIGTERM);
+async fn terminate(child: &mut Child, tree: &Tree, grace: Duration) -> bool {
+    tree.terminate();
     if timeout(grace, child.wait()).await.is_ok() {
         return false;
     }
-    signal(group, Signal::SIGKILL);
+    tree.kill();
     let _ = child.wait().await;
     true
-}
-
-fn signal(group: u32, signal: Signal) {
-    if let Ok(group) = i32::try_from(group) {
-        // An error means that the group has already exited.
-        let _ = killpg(Pid::from_raw(group), signal);
-    }
 }
 
 async fn overflowed(full: oneshot::Receiver<()>) {
@@ -304,7 +292,7 @@ fn judge(end: End, output: Vec<u8>, tail: &[u8], run: &Run<'_>, stopped: &Stoppe
     if !status.success() {
         return Outcome::failed(
             "program_failed",
-            with_tail(format!("{path}: {}", describe(status)), tail),
+            with_tail(format!("{path}: {}", sys::describe(status)), tail),
         );
     }
     if output.len() > run.max_output {
@@ -325,15 +313,6 @@ fn too_large(run: &Run<'_>) -> Outcome {
         "output_too_large",
         format!("{path} wrote more than the {} bytes allowed", run.max_output),
     )
-}
-
-fn describe(status: ExitStatus) -> String {
-    use std::os::unix::process::ExitStatusExt;
-    match (status.code(), status.signal()) {
-        (Some(code), _) => format!("exit code {code}"),
-        (None, Some(signal)) => format!("ended by signal {signal}"),
-        (None, None) => "ended in an unknown way".to_owned(),
-    }
 }
 
 fn with_tail(message: String, tail: &[u8]) -> String {

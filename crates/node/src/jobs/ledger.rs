@@ -293,9 +293,7 @@ impl Ledger {
         let synced = written.and_then(|()| if durable { self.file.sync_data() } else { Ok(()) });
         if let Err(error) = synced {
             // A failed write may leave half a line, and after a failed sync the page cache may differ from the disk.
-            let cut = self
-                .file
-                .set_len(self.length)
+            let cut = crate::sys::truncate(&self.file, &self.path, self.length)
                 .and_then(|()| self.file.sync_data());
             self.broken = cut.is_err() || error.kind() != io::ErrorKind::StorageFull;
             return Err(error);
@@ -306,6 +304,7 @@ impl Ledger {
 
     fn compact(&mut self) -> io::Result<()> {
         let text = render(&self.held)?;
+        crate::sys::release(&mut self.file)?;
         let rewritten = write_atomic(&self.path, &text, 0o600).and_then(|()| open_append(&self.path));
         match rewritten {
             Ok(file) => {

@@ -60,7 +60,8 @@ impl Opening {
             SESSION.split(' ').any(|one| one == name)
                 || SESSION_PREFIXES.iter().any(|one| name.starts_with(one))
         };
-        let spawned = tokio::process::Command::new(&self.program)
+        // Keep the browser out of the agent's group, which Ctrl-C signals.
+        let spawned = crate::sys::own_group(&mut tokio::process::Command::new(&self.program))
             .arg(self.url.to_string())
             .env_clear()
             .envs(std::env::vars_os().filter(is_session))
@@ -68,8 +69,6 @@ impl Opening {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // Keep the browser out of the agent's group, which Ctrl-C signals.
-            .process_group(0)
             .spawn();
         let mut child = match spawned {
             Ok(child) => child,
@@ -94,6 +93,9 @@ impl Opening {
 ///
 /// Errors: the agent has no display, or the program is missing.
 pub(crate) fn opener() -> Result<PathBuf, String> {
+    if !cfg!(target_os = "linux") {
+        return Err("desktop.open_url works only on Linux".to_owned());
+    }
     let variable = |name| std::env::var_os(name).unwrap_or_default();
     if variable("DISPLAY").is_empty() && variable("WAYLAND_DISPLAY").is_empty() {
         return Err(

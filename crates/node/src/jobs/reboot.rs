@@ -4,28 +4,25 @@
 //! restart of the agent alone, is never a success.
 
 use std::io;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::jobs::runner::{Outcome, Stop, stopped};
+use crate::sys;
 
 /// The environment variable that names another file with the boot id, for example in a container.
 const BOOT_ID_VARIABLE: &str = "PALYRA_BOOT_ID_FILE";
-/// The file in which Linux shows a random id that changes at each boot.
-const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 /// The error code of a job after which the machine did not reboot.
 const NOT_REBOOTED: &str = "not_rebooted";
 
-/// The file that holds this machine's boot id.
+/// The file that holds this machine's boot id, or the name of the system's own source.
 pub(crate) fn boot_id_file() -> PathBuf {
     let named = std::env::var_os(BOOT_ID_VARIABLE).filter(|path| !path.is_empty());
-    named.map_or_else(|| BOOT_ID_FILE.into(), PathBuf::from)
+    named.map_or_else(|| sys::BOOT_ID.into(), PathBuf::from)
 }
 
 /// Reads the boot id, as a digest so that its size is fixed. An empty file is an error, which names the file.
@@ -36,8 +33,12 @@ pub(crate) fn boot_id(file: &Path) -> io::Result<String> {
             file.display()
         ))
     };
-    let text = palyra_client::context::read_text(file).map_err(|error| unreadable(&error))?;
-    match text.trim() {
+    let text = if file == Path::new(sys::BOOT_ID) {
+        sys::boot_id()
+    } else {
+        palyra_client::context::read_text(file)
+    };
+    match text.map_err(|error| unreadable(&error))?.trim() {
         "" => Err(unreadable(&"the file is empty")),
         id => Ok(hex::encode(palyra_pki::sha256(id.as_bytes()))),
     }
@@ -45,10 +46,7 @@ pub(crate) fn boot_id(file: &Path) -> io::Result<String> {
 
 /// Whether a program that exited like this may have begun a reboot: it succeeded, or a shutdown's signal killed it.
 pub(crate) fn may_follow(status: ExitStatus) -> bool {
-    // A shell reports a child that a signal killed as 128 plus the signal's number.
-    let signal = status.signal().or(status.code().map(|code| code - 128));
-    let of_shutdown = [Signal::SIGTERM, Signal::SIGKILL, Signal::SIGHUP];
-    status.success() || of_shutdown.iter().any(|one| Some(*one as i32) == signal)
+    status.success() || sys::is_ended_by_shutdown(status)
 }
 
 /// Waits for the shutdown to stop the agent. The job's program was started at `begun`.

@@ -1,7 +1,7 @@
 //! [`Process`]: one run of a server, with its pipes connected to a [`Peer`].
 //!
 //! Invariants: the peer is closed when the server exits; closing the peer or dropping the process closes the server's
-//! input, upon which the [reaper](crate::process::reaper) ends its process tree.
+//! input, upon which the [reaper](crate::sys::reaper) ends its process tree.
 
 use std::path::Path;
 use std::process::ExitStatus;
@@ -19,7 +19,7 @@ use super::peer::{LOG_LINE_MAX, MESSAGE_MAX, Peer};
 use super::tools::Tool;
 use crate::capability::{Capability, McpServer};
 use crate::jobs::exec;
-use crate::process::reaper;
+use crate::sys::{SIGNALLED, Tree, reaper};
 
 /// How long the reaper may take beyond the server's `grace`, before the agent kills its group.
 const REAPER_WAIT: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ impl Process {
             palyra_worker::files::make_dir(home).map_err(|error| error.message)?;
         }
         // Killing the reaper on drop would leave the server's descendants behind.
-        let child = exec::command(&program, home, &[]).kill_on_drop(false).spawn();
+        let child = Tree::spawn(exec::command(&program, home, &[]).kill_on_drop(false));
         let child = child.map_err(|error| format!("cannot start a process: {error}"))?;
         let (peer, queue) = Peer::new(&template.name);
         let task = tokio::spawn(attend(child, Arc::clone(&peer), queue, template.grace));
@@ -75,8 +75,12 @@ impl Drop for Process {
 }
 
 /// Connects the pipes to the peer until the reaper exits.
-async fn attend(mut child: Child, peer: Arc<Peer>, queue: mpsc::Receiver<String>, grace: Duration) {
-    let group = child.id().map(exec::GroupGuard);
+async fn attend(
+    (mut child, group): (Child, Tree),
+    peer: Arc<Peer>,
+    queue: mpsc::Receiver<String>,
+    grace: Duration,
+) {
     // The runtime may drop this future at exit. The reaper must then stay alive to do its work.
     let group = std::mem::ManuallyDrop::new(group);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
@@ -121,8 +125,8 @@ async fn write(stdin: Option<ChildStdin>, mut queue: mpsc::Receiver<String>) {
 
 fn describe(status: Option<ExitStatus>) -> String {
     match status.and_then(|status| status.code()) {
-        Some(code) if code > reaper::SIGNALLED => {
-            format!("it exited with code {code} (signal {})", code - reaper::SIGNALLED)
+        Some(code) if crate::sys::HAS_SIGNALS && code > SIGNALLED => {
+            format!("it exited with code {code} (signal {})", code - SIGNALLED)
         }
         Some(code) => format!("it exited with code {code}"),
         None => "it was killed".to_owned(),

@@ -5,7 +5,6 @@
 //! agent waits for the job to finish, shuts down, and executes the new program in its own process. The process id
 //! stays the same, so systemd or a container runtime goes on supervising it.
 
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::data_dir::KnownReplica;
 use crate::process::lock;
 use crate::process::service::{AgentStatus, StartConfig};
 use crate::process::socket::{self, Answer, Question};
-use crate::{DataDir, Error, Kind, Result};
+use crate::{DataDir, Error, Kind, Result, sys};
 
 /// How long the restart waits for the cluster to accept the job's result. After a timeout the next agent reports the
 /// result, which is on disk.
@@ -123,18 +122,19 @@ impl Request {
             tracing::warn!(%error, "the options of the restart could not be stored");
         }
         let run = |program: PathBuf| {
-            let error = Command::new(&program)
-                .args([options.noun(), "run", "--data-dir"])
-                .arg(data.dir())
-                .args(detached.then_some("--detached"))
-                .args(options.arguments())
-                .exec();
+            let error = sys::execute(
+                Command::new(&program)
+                    .args([options.noun(), "run", "--data-dir"])
+                    .arg(data.dir())
+                    .args(detached.then_some("--detached"))
+                    .args(options.arguments()),
+            );
             Error::io("start", &program, &error)
         };
         tracing::info!(program = %self.program.display(), "restarting");
         let error = run(self.program);
         tracing::error!(%error, "restarting with the running program instead");
-        run(PathBuf::from("/proc/self/exe"))
+        run(sys::running_program())
     }
 
     fn remember(&self, data: &DataDir, options: &Options) -> Result<()> {

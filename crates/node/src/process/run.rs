@@ -7,21 +7,20 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
 use palyra_proto::node::v1 as wire;
 use palyra_worker::files::open_append;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 
 use crate::agent::{Agent, Shutdown};
+use crate::capability::Capability;
 use crate::capability::measure::{self, Role};
 use crate::config::options::{self, Options};
 use crate::config::setup::Setup;
+use crate::connection::link::Link;
+use crate::connection::network;
 use crate::connection::registrar::Registrar;
 use crate::connection::route::Route;
 use crate::connection::seeds;
-use crate::connection::transport::Transport;
 use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
 use crate::identity::credentials::{Credentials, TlsCredentials};
 use crate::jobs::Jobs;
@@ -30,8 +29,10 @@ use crate::jobs::mediation::Prompts;
 use crate::jobs::runner::Runner;
 use crate::mcp::Servers;
 use crate::process::lock::{DirLock, is_group_left, owner, record_owner};
+use crate::process::reload::Reloader;
 use crate::process::service::{AgentStatus, rotate};
 use crate::process::{restart, socket};
+use crate::sys::{self, Signal, Signals};
 use crate::{Error, Kind, Result};
 
 /// How many times to retry the data directory's lock while a process other than an agent holds it.
@@ -72,26 +73,25 @@ pub struct WorkerConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RunEnd {
-    /// The agent received SIGTERM, SIGINT or SIGHUP.
+    /// The agent received SIGTERM or SIGINT, or its terminal closed.
     Stopped,
 }
 
-/// Runs the agent until SIGTERM, SIGINT or SIGHUP.
+/// Runs the agent until SIGTERM or SIGINT, or until its terminal closes. SIGHUP reloads the capability files.
 ///
 /// Errors: no identity, another agent in this directory, invalid configuration, a revoked or unrecoverable certificate
 /// (exit code 3), or another agent with the same identity (exit code 11).
 pub async fn run(config: RunConfig) -> Result<RunEnd> {
-    if config.detached {
-        // This fails only if the process already leads its group, which is acceptable.
-        let _ = nix::unistd::setsid();
-    }
+    sys::become_agent(config.detached)?;
     let data = DataDir::open_mounted(&config.data_dir)?;
     let _lock = lock_data_dir(&data).await?;
     record_owner(&data)?;
-    let signalled = stop_on_signals()?;
+    let (signalled, hangups) = follow_signals()?;
     let (stop_agent, stop) = watch::channel(false);
     let prompts = Arc::new(Prompts::default());
-    let (agent, status) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
+    let (agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
+    let (status, reloads) = (agent.status.subscribe(), reloader.runner.reloads.clone());
+    tokio::spawn(reloads.clone().follow(hangups));
     let _proxy = match &config.proxy {
         Some(proxy) => Some(crate::egress::start(&data, proxy).await?),
         None => None,
@@ -99,6 +99,7 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     if !config.detached {
         // For a background agent, `service::start` has already saved the options.
         options::remember(&data, &config.options)?;
+        network::keep_proxy(data.dir())?;
     }
     let (restarts, mut requests) = mpsc::channel(RESTART_REQUESTS);
     if config.proxy.is_some() {
@@ -106,7 +107,13 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     }
     let restart = restart::due(data.dir().to_path_buf(), requests, status.clone());
     let stopping = tokio::spawn(stop_when(signalled.clone(), restart, stop_agent.clone()));
-    let answering = tokio::spawn(socket::serve(socket::bind(&data)?, status, prompts, restarts));
+    let answering = tokio::spawn(socket::serve(
+        socket::bind(&data)?,
+        status,
+        prompts,
+        restarts,
+        reloads,
+    ));
     // Only a background agent writes to the log file, so only it needs to rotate the file.
     let log = config
         .detached
@@ -166,11 +173,8 @@ async fn keep_log_short(path: PathBuf) {
             Ok(false) => continue,
             Err(error) => Err(error),
         };
-        let redirected = log.and_then(|log| {
-            let failed = |error: nix::Error| Error::io("write to", &path, &error.into());
-            nix::unistd::dup2_stdout(&log).map_err(failed)?;
-            nix::unistd::dup2_stderr(&log).map_err(failed)
-        });
+        let redirect = |log| sys::redirect_output(log).map_err(|error| Error::io("write to", &path, &error));
+        let redirected = log.and_then(redirect);
         if let Err(error) = redirected {
             tracing::warn!(%error, "the log could not be rotated");
         }
@@ -192,7 +196,7 @@ fn assemble(
     config: &RunConfig,
     prompts: Arc<Prompts>,
     stop: watch::Receiver<bool>,
-) -> Result<(Agent, watch::Receiver<AgentStatus>)> {
+) -> Result<(Agent, Arc<Reloader>)> {
     let Some(mut record) = data.record()? else {
         let message = format!("{} holds no identity", data.dir().display());
         return Err(Error::new(
@@ -202,31 +206,45 @@ fn assemble(
             "pair this machine first: palyra node pair",
         ));
     };
-    let setup = read_setup(data, config)?;
+    let setup = Setup::read(data.config()?, &config.options)?;
+    let link = Link::open(&setup, config)?;
     seeds::add(data, &mut record, &config.replicas)?;
+    let (transport, ways) = network::before_sessions(data, &setup, &record.replicas)?;
     let credentials = TlsCredentials::open(data)?;
     check_owner(&credentials, &record)?;
     let (ledger, left) = Ledger::open(&data.ledger_dir())?;
     end_leftovers(&left);
     let ledger = Arc::new(Mutex::new(ledger));
-    let (status, status_receiver) = watch::channel(first_status(&record, &setup, &credentials));
+    let (status, status_receiver) = watch::channel(first_status(&record, &credentials));
     let (events, event_receiver) = mpsc::unbounded_channel();
     let (dir, device_id) = (data.dir().to_path_buf(), record.device_id.clone());
     let registration = wire::RegisterRequest {
         device_id: device_id.clone(),
-        ..setup.registration
+        ..setup.registration.clone()
     };
     let manager = crate::worker::open(data, &setup.owners, config.worker.as_ref(), &device_id)?;
-    let servers = Servers::new(setup.servers, &setup.capabilities, data);
+    let (servers, kept) = (Arc::<Servers>::default(), Arc::clone(&ledger));
     let runner = Runner::new(
-        setup.capabilities,
+        Vec::new(),
         Arc::clone(&servers),
-        Arc::clone(&ledger),
+        kept,
         prompts,
         dir,
-        status_receiver.clone(),
+        status_receiver,
         events,
     );
+    let registrar = Registrar::new(Arc::clone(&servers));
+    let reloader = Reloader {
+        data: data.clone(),
+        options: config.options.clone(),
+        measure: measure_of(data, config, &setup),
+        entries: Mutex::default(),
+        runner: Arc::clone(&runner),
+        servers: Arc::clone(&servers),
+        accepted: registrar.accepted(),
+        status: status.clone(),
+    };
+    let reloader = reloader.start(&setup);
     let agent = Agent {
         device_id: record.device_id.clone(),
         registration,
@@ -236,20 +254,22 @@ fn assemble(
         credentials: Box::new(credentials),
         route: Route::new(record.replicas.clone()),
         supervisors: servers.start(data, status.clone()),
-        registrar: Registrar::new(servers),
+        registrar,
         status,
         shutdown: Shutdown::new(stop),
         data: data.clone(),
         record,
         superseded_at: None,
         refusals: 0,
-        transport: Transport::new(setup.choice),
+        transport,
+        ways,
+        why_no_quic: String::new(),
         fallback: String::new(),
+        link,
         facts: crate::facts::Reporter::default(),
-        schemas: crate::schemas::Reporter::default(),
         manager,
     };
-    Ok((agent, status_receiver))
+    Ok((agent, reloader))
 }
 
 /// Checks that the certificate belongs to the device that the data directory names.
@@ -270,39 +290,25 @@ fn check_owner(credentials: &TlsCredentials, record: &NodeRecord) -> Result<()> 
     Ok(())
 }
 
-/// Reads the configuration, and adds the capability with which a worker or proxy reports its software.
-fn read_setup(data: &DataDir, config: &RunConfig) -> Result<Setup> {
-    let mut setup = Setup::read(data.config()?, &config.options)?;
+/// The capability with which a worker or proxy reports its software.
+fn measure_of(data: &DataDir, config: &RunConfig, setup: &Setup) -> Option<Capability> {
     let file = config.worker.as_ref().map(|worker| worker.file.as_deref());
     let role = match file {
         _ if config.proxy.is_some() => Role::Proxy,
         Some(Some(file)) => Role::Worker("--config", file),
         _ if setup.owners.worker.is_some() => Role::Worker("--data-dir", data.dir()),
-        _ => return Ok(setup),
+        _ => return None,
     };
-    if let Some(capability) = measure::capability(role, &setup.capabilities) {
-        setup.add(capability);
-    }
-    Ok(setup)
+    measure::capability(role)
 }
 
-fn first_status(record: &NodeRecord, setup: &Setup, credentials: &TlsCredentials) -> AgentStatus {
+fn first_status(record: &NodeRecord, credentials: &TlsCredentials) -> AgentStatus {
     let (fingerprint, not_after_ms) = credentials.describe();
-    let obstacles = setup.obstacles();
-    for obstacle in &obstacles {
-        tracing::warn!("this capability cannot be run: {obstacle}");
-    }
-    let names = setup
-        .capabilities
-        .iter()
-        .map(|capability| capability.name.clone());
     AgentStatus {
         pid: std::process::id(),
         device_id: record.device_id.clone(),
         name: record.name.clone(),
         state: "connecting".to_owned(),
-        capabilities: names.collect(),
-        obstacles,
         fingerprint,
         not_after_ms,
         ..AgentStatus::default()
@@ -313,41 +319,27 @@ fn first_status(record: &NodeRecord, setup: &Setup, credentials: &TlsCredentials
 fn end_leftovers(left: &[Started]) {
     for started in left.iter().filter(|started| is_group_left(started)) {
         tracing::warn!(pid = started.pid, "killing a program left by an earlier agent");
-        if let Ok(group) = i32::try_from(started.pid) {
-            // The group may have exited since the check.
-            let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
-        }
+        sys::kill_group(started.pid);
     }
 }
 
-fn stop_on_signals() -> Result<watch::Receiver<bool>> {
+/// Returns whether a signal asked the agent to stop, and a channel that changes with each SIGHUP.
+fn follow_signals() -> Result<(watch::Receiver<bool>, watch::Receiver<()>)> {
     let failed = |error: std::io::Error| Error::internal(format!("signals cannot be handled: {error}"));
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-    // SIGHUP (the terminal closed) triggers a graceful shutdown, unless `nohup` started the agent.
     let ignored = std::fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status));
-    let mut hangup = (!ignored)
-        .then(|| signal(SignalKind::hangup()).map_err(failed))
-        .transpose()?;
+    let mut signals = Signals::new(ignored).map_err(failed)?;
     let (stop, stopped) = watch::channel(false);
+    let (hang_up, hangups) = watch::channel(());
     tokio::spawn(async move {
-        let hung_up = async {
-            match hangup.as_mut() {
-                Some(hangup) => hangup.recv().await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-            _ = hung_up => {}
+        while signals.next().await == Signal::Hangup {
+            hang_up.send_replace(());
         }
         tracing::info!("asked to stop");
         stop.send_replace(true);
         // Keep the sender alive, so that receivers do not mistake a closed channel for a stop request.
         stop.closed().await;
     });
-    Ok(stopped)
+    Ok((stopped, hangups))
 }
 
 /// Whether the process ignores SIGHUP, according to the `SigIgn` mask in `/proc/self/status` (its lowest bit).
@@ -359,6 +351,7 @@ pub fn ignores_hangup(status: &str) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
     use crate::process::lock::identify;
@@ -392,7 +385,7 @@ mod tests {
             if ours {
                 end_leftovers(&[started]);
             } else {
-                killpg(Pid::from_raw(program.id().cast_signed()), Signal::SIGKILL).unwrap();
+                sys::kill_group(program.id());
             }
             held.released().await;
         }

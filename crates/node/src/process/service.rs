@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use palyra_worker::config::GRACE_MAX_S;
 use palyra_worker::files::open_append;
 use serde::{Deserialize, Serialize};
@@ -23,9 +21,12 @@ use crate::data_dir::KnownReplica;
 use crate::process::lock::{DirLock, owner};
 use crate::process::restart;
 use crate::process::socket::{self, Answer, Question};
-use crate::{DataDir, Error, Kind, Result, agent, capability};
+use crate::{DataDir, Error, Kind, Result, agent, capability, sys};
 
-pub use crate::process::unit::{Installed, Removed, Scope, install, keeper, uninstall};
+pub use crate::process::installed::{Installed, Removed, Scope};
+pub(crate) use crate::process::installed::{RECORD, installed};
+pub use crate::process::reload::{Reloaded, reload};
+pub use crate::sys::boot::{install, keeper, uninstall};
 
 /// The size at which the log is rotated, at startup and while the agent runs. Three old logs are kept.
 const LOG_LIMIT: u64 = 8 << 20;
@@ -77,9 +78,18 @@ pub struct AgentStatus {
     pub epoch: u64,
     /// The session's transport: `quic`, `stream` (gRPC) or `poll`.
     pub transport: String,
-    /// The reason for falling back from QUIC. Empty if QUIC is in use or disabled.
+    /// The way to the replica: `quic`, `tcp`, `proxy` or `websocket`.
+    #[serde(default)]
+    pub way: String,
+    /// The `HOST:PORT` of the HTTP proxy that the session goes through, or empty.
+    #[serde(default)]
+    pub proxy: String,
+    /// The way in use and why the better ones failed. Empty if the agent uses the transport that it prefers.
     #[serde(default)]
     pub fallback: String,
+    /// The link and its traffic.
+    #[serde(default)]
+    pub link: crate::LinkStatus,
     /// When the last message from a replica arrived (Unix ms), or 0 if none has.
     pub last_heard_at_ms: u64,
     /// The ids of jobs that are running or waiting for a slot.
@@ -90,9 +100,12 @@ pub struct AgentStatus {
     pub unreported: Vec<String>,
     /// The names of the node's capabilities.
     pub capabilities: Vec<String>,
-    /// Capabilities whose program was not executable when the agent started, each with the reason.
+    /// Capabilities whose program was not executable at the last start or reload, each with the reason.
     #[serde(default)]
     pub obstacles: Vec<String>,
+    /// Why the last reload changed nothing. Empty if it succeeded.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reload_error: String,
     /// Why the cluster lacks input schemas of this node. Empty if it has them all.
     #[serde(default)]
     pub schema_warning: String,
@@ -154,6 +167,7 @@ fn runs_already(data: &DataDir) -> Result<Error> {
 
 async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
     options::remember(data, &config.options)?;
+    crate::network::keep_proxy(data.dir())?;
     if let Some(mut record) = data.record()? {
         seeds::add(data, &mut record, &config.replicas)?;
     }
@@ -161,7 +175,11 @@ async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
     rotate(&log_path)?;
     let log = open_append(&log_path)?;
     let begins_at = log.metadata().map(|meta| meta.len()).unwrap_or(0);
-    let mut child = spawn(&config, data, log)?;
+    // A service has no child to watch.
+    let mut child = match sys::start_service(data)? {
+        true => None,
+        false => Some(spawn(&config, data, log)?),
+    };
     let until = Instant::now() + config.wait;
     let mut settled_at = None;
     let mut looks = Looks::default();
@@ -172,9 +190,11 @@ async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
                 return Ok(*status);
             }
         }
-        let ended = child
-            .try_wait()
-            .map_err(|error| Error::io("watch", &config.program, &error))?;
+        let ended = match &mut child {
+            Some(child) => child.try_wait(),
+            None => sys::service_exit(),
+        };
+        let ended = ended.map_err(|error| Error::io("watch", &config.program, &error))?;
         if let Some(status) = ended {
             let message = format!(
                 "the agent exited immediately ({status}): {}",
@@ -191,7 +211,7 @@ async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
     }
     let message = format!(
         "the agent (process {}) did not answer in time",
-        child.id().unwrap_or(0)
+        child.and_then(|child| child.id()).unwrap_or(0)
     );
     Err(Error::new(
         Kind::Unknown,
@@ -201,7 +221,8 @@ async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
     ))
 }
 
-fn spawn(config: &StartConfig, data: &DataDir, log: File) -> Result<Child> {
+/// Starts the agent as a background process that writes to `log`.
+pub(crate) fn spawn(config: &StartConfig, data: &DataDir, log: File) -> Result<Child> {
     let errors = log
         .try_clone()
         .map_err(|error| Error::io("open", &data.log_file(), &error))?;
@@ -216,9 +237,7 @@ fn spawn(config: &StartConfig, data: &DataDir, log: File) -> Result<Child> {
         .stdout(log)
         .stderr(errors)
         .kill_on_drop(false);
-    command
-        .spawn()
-        .map_err(|error| Error::io("start", &config.program, &error))
+    sys::spawn_detached(&mut command).map_err(|error| Error::io("start", &config.program, &error))
 }
 
 fn kind_of(code: Option<i32>) -> Kind {
@@ -268,7 +287,9 @@ fn tail(log: &Path, from: u64) -> String {
 /// Errors: a process holds the lock but cannot be identified as the agent. That process is not signalled.
 pub async fn stop(data_dir: &Path, wait: Duration) -> Result<Option<u32>> {
     let data = DataDir::open(data_dir)?;
-    let Some(pid) = owner(&data)? else {
+    let running = owner(&data)?;
+    sys::stop_service(&data)?;
+    let Some(pid) = running else {
         if DirLock::agent(&data)?.is_some() {
             return Ok(None);
         }
@@ -283,14 +304,14 @@ pub async fn stop(data_dir: &Path, wait: Duration) -> Result<Option<u32>> {
             "check whether a pairing is in progress, or find the process with fuser",
         ));
     };
-    send(pid, Signal::SIGTERM)?;
+    send(pid, sys::ask_to_stop)?;
     if released(&data, wait).await? {
         return Ok(Some(pid));
     }
     // Check again, because the process id may have been reused in the meantime.
     if owner(&data)? == Some(pid) {
         tracing::warn!(pid, "the agent did not exit in time; killing it");
-        send(pid, Signal::SIGKILL)?;
+        send(pid, sys::kill)?;
     }
     if released(&data, Duration::from_secs(5)).await? {
         return Ok(Some(pid));
@@ -303,13 +324,8 @@ pub async fn stop(data_dir: &Path, wait: Duration) -> Result<Option<u32>> {
     ))
 }
 
-fn send(pid: u32, signal: Signal) -> Result<()> {
-    let failed = |why: String| Error::internal(format!("cannot signal process {pid}: {why}"));
-    let target = i32::try_from(pid).map_err(|error| failed(error.to_string()))?;
-    match kill(Pid::from_raw(target), signal) {
-        Ok(()) | Err(nix::errno::Errno::ESRCH) => Ok(()),
-        Err(error) => Err(failed(error.to_string())),
-    }
+fn send(pid: u32, signal: fn(u32) -> std::io::Result<()>) -> Result<()> {
+    signal(pid).map_err(|why| Error::internal(format!("cannot signal process {pid}: {why}")))
 }
 
 async fn released(data: &DataDir, wait: Duration) -> Result<bool> {
@@ -357,6 +373,7 @@ pub async fn restart(config: StartConfig, stop_wait: Duration) -> Result<AgentSt
         return Err(error);
     }
     if restart::is_inside_job(&data)? {
+        crate::network::keep_proxy(data.dir())?;
         return restart::request(&data, config).await;
     }
     stop(data.dir(), stop_wait).await?;
@@ -373,7 +390,7 @@ pub async fn status(data_dir: &Path) -> Result<ServiceStatus> {
         Ok(Answer::Status(status)) if running => Some(*status),
         _ => None,
     };
-    let installed = crate::process::unit::installed(&data)?.map(|unit| unit.path);
+    let installed = installed(&data)?.map(|unit| unit.path);
     Ok(ServiceStatus {
         running,
         agent,

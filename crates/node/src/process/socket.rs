@@ -3,23 +3,21 @@
 //! Invariants: only the directory's owner can connect (directory 0700, socket 0600); requests are limited in size and
 //! time; no client can stop or block the agent by misbehaving.
 
-use std::fs::{File, Permissions};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::jobs::mediation::{Pending, Prompts};
+use crate::process::reload::{Reloaded, Reloads, SETTLE};
 use crate::process::restart;
 use crate::process::service::AgentStatus;
+pub(crate) use crate::sys::control::bind;
+use crate::sys::control::{self, Listener, Stream};
 use crate::{DataDir, Error, Kind, Result};
 
 const MAX_QUESTION: u64 = 64 * 1024;
@@ -44,6 +42,8 @@ pub(crate) enum Question {
     },
     /// Restart once the requesting job has finished. The response is the status.
     Restart(restart::Request),
+    /// Reload the capability files.
+    Reload,
 }
 
 /// The agent's response.
@@ -53,6 +53,7 @@ pub(crate) enum Answer {
     Status(Box<AgentStatus>),
     Mediation(Vec<Pending>),
     Decided(Pending),
+    Reloaded(Reloaded),
     Refused {
         code: String,
         message: String,
@@ -61,46 +62,24 @@ pub(crate) enum Answer {
     },
 }
 
-/// A short path to the socket via `/proc/self/fd`, because the real path may be too long for a Unix socket.
-struct Address {
-    _dir: File,
-    path: PathBuf,
-}
-
-fn address(data: &DataDir) -> Result<Address> {
-    let dir = File::open(data.run_dir()).map_err(|error| Error::io("open", &data.run_dir(), &error))?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}/agent.sock", dir.as_raw_fd()));
-    Ok(Address { _dir: dir, path })
-}
-
-/// Binds the socket, replacing a stale one. Call with the data directory's lock held.
-pub(crate) fn bind(data: &DataDir) -> Result<UnixListener> {
-    let shown = data.run_dir().join("agent.sock");
-    data.remove("run/agent.sock")?;
-    let address = address(data)?;
-    let listener =
-        UnixListener::bind(&address.path).map_err(|error| Error::io("listen on", &shown, &error))?;
-    std::fs::set_permissions(&shown, Permissions::from_mode(0o600))
-        .map_err(|error| Error::io("protect", &shown, &error))?;
-    Ok(listener)
-}
-
 /// Serves requests until the future is dropped.
 pub(crate) async fn serve(
-    listener: UnixListener,
+    mut listener: Listener,
     status: watch::Receiver<AgentStatus>,
     prompts: Arc<Prompts>,
     restarts: mpsc::Sender<restart::Request>,
+    reloads: Reloads,
 ) {
     let begun = Instant::now();
     let mut clients = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if clients.len() < MAX_CLIENTS => match accepted {
-                Ok((stream, _)) => {
+                Ok(stream) => {
                     let (status, prompts, restarts) = (status.clone(), Arc::clone(&prompts), restarts.clone());
+                    let reloads = reloads.clone();
                     clients.spawn(async move {
-                        let _ = timeout(PATIENCE, converse(stream, &status, &prompts, &restarts, begun)).await;
+                        let _ = converse(stream, &status, &prompts, &restarts, &reloads, begun).await;
                     });
                 }
                 Err(error) => {
@@ -114,20 +93,24 @@ pub(crate) async fn serve(
 }
 
 async fn converse(
-    mut stream: UnixStream,
+    mut stream: Stream,
     status: &watch::Receiver<AgentStatus>,
     prompts: &Prompts,
     restarts: &mpsc::Sender<restart::Request>,
+    reloads: &Reloads,
     begun: Instant,
 ) -> std::io::Result<()> {
     let mut question = Vec::new();
-    (&mut stream)
-        .take(MAX_QUESTION)
-        .read_to_end(&mut question)
-        .await?;
+    // A line end also ends the request, because a named pipe cannot be closed in one direction.
+    timeout(
+        PATIENCE,
+        BufReader::new((&mut stream).take(MAX_QUESTION)).read_until(b'\n', &mut question),
+    )
+    .await??;
     let current = || {
         let mut now = status.borrow().clone();
         now.uptime_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        now.link.refresh();
         Answer::Status(Box::new(now))
     };
     let answer = match serde_json::from_slice(&question) {
@@ -137,6 +120,10 @@ async fn converse(
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => current(),
             Err(mpsc::error::TrySendError::Closed(_)) => refused(&restart::unsupported()),
         },
+        Ok(Question::Reload) => reloads
+            .run()
+            .await
+            .map_or_else(|error| refused(&error), Answer::Reloaded),
         Ok(Question::Mediation) => Answer::Mediation(prompts.list()),
         Ok(Question::Decide { id, allow }) => match prompts.decide(&id, allow) {
             Ok(pending) => Answer::Decided(pending),
@@ -150,7 +137,7 @@ async fn converse(
         )),
     };
     let text = serde_json::to_vec(&answer).map_err(std::io::Error::other)?;
-    stream.write_all(&text).await?;
+    timeout(PATIENCE, stream.write_all(&text)).await??;
     stream.shutdown().await
 }
 
@@ -170,7 +157,11 @@ fn refused(error: &Error) -> Answer {
 ///
 /// Errors: no agent is running, it does not respond, or it rejects the request.
 pub(crate) async fn ask(data: &DataDir, question: &Question) -> Result<Answer> {
-    let asked = timeout(PATIENCE, exchange(data, question)).await;
+    let patience = match question {
+        Question::Reload => PATIENCE + SETTLE,
+        _ => PATIENCE,
+    };
+    let asked = timeout(patience, exchange(data, question)).await;
     let silent = |why: String| {
         let message = format!("the agent of {} does not answer: {why}", data.dir().display());
         Error::new(
@@ -183,7 +174,7 @@ pub(crate) async fn ask(data: &DataDir, question: &Question) -> Result<Answer> {
     let text = match asked {
         Ok(Ok(text)) => text,
         Ok(Err(error)) => return Err(silent(error)),
-        Err(_) => return Err(silent(format!("nothing within {} s", PATIENCE.as_secs()))),
+        Err(_) => return Err(silent(format!("nothing within {} s", patience.as_secs()))),
     };
     match serde_json::from_slice(&text).map_err(|error| silent(error.to_string()))? {
         Answer::Refused {
@@ -209,10 +200,10 @@ pub(crate) async fn ask(data: &DataDir, question: &Question) -> Result<Answer> {
 }
 
 async fn exchange(data: &DataDir, question: &Question) -> std::result::Result<Vec<u8>, String> {
-    let address = address(data).map_err(|error| error.message)?;
-    let text = serde_json::to_vec(question).map_err(|error| error.to_string())?;
+    let mut text = serde_json::to_vec(question).map_err(|error| error.to_string())?;
+    text.push(b'\n');
     let talk = async {
-        let mut stream = UnixStream::connect(&address.path).await?;
+        let mut stream = control::connect(data).await?;
         stream.write_all(&text).await?;
         stream.shutdown().await?;
         let mut answer = Vec::new();
@@ -238,7 +229,12 @@ pub(crate) fn odd(answer: &Answer) -> Error {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use tokio::net::UnixStream;
+
     use super::*;
 
     fn agent(
@@ -259,6 +255,7 @@ mod tests {
                 status,
                 Arc::clone(&prompts),
                 mpsc::channel(1).0,
+                Reloads::default(),
             )),
             prompts,
             sender,

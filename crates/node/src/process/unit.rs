@@ -8,14 +8,12 @@ use std::path::{Path, PathBuf};
 
 use palyra_host::files::{Folder, make_dir};
 use palyra_worker::files::write_atomic;
-use serde::{Deserialize, Serialize};
 
 use crate::config::options::Options;
 use crate::process::lock::owner;
-use crate::process::service::{STOP_WAIT, StartConfig};
+use crate::process::service::{Installed, RECORD, Removed, STOP_WAIT, Scope, StartConfig, installed};
 use crate::{DataDir, Error, Kind, Result};
 
-const RECORD: &str = "run/installed.json";
 /// The unit's name, here and in the Debian package.
 const NAME: &str = "palyra-node.service";
 const USER_TARGET: &str = "default.target";
@@ -23,26 +21,6 @@ const SYSTEM_TARGET: &str = "multi-user.target";
 /// Exit codes after which systemd must not restart the agent, because the error is permanent (such as revocation).
 const FINAL_EXIT_CODES: &str = "2 3 5 7 11";
 const FIRST_LINE: &str = "# Made by `palyra node install`; remove it with `palyra node uninstall`.\n";
-
-/// The systemd instance to install the unit in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
-    /// systemd's user instance.
-    User,
-    /// The system instance. Requires root.
-    System,
-}
-
-/// The result of [`install`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Installed {
-    /// The file that was written.
-    pub path: PathBuf,
-    /// True for a systemd unit, false for a plain script because systemd isn't there.
-    pub systemd: bool,
-    /// The command that the user should run next.
-    pub next: String,
-}
 
 /// Writes a systemd unit that starts the agent at boot. Without systemd, writes a script into the data directory, for
 /// an init system or a cron `@reboot` line. Idempotent.
@@ -122,11 +100,6 @@ fn check_place(data: &DataDir, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the record of the current installation, if any.
-pub(crate) fn installed(data: &DataDir) -> Result<Option<Installed>> {
-    data.read_json(RECORD)
-}
-
 /// Returns the `systemctl start` command if systemd manages the running agent. Restarting such an agent by hand would
 /// take it out of systemd's supervision.
 ///
@@ -141,6 +114,10 @@ pub fn keeper(data_dir: &Path) -> Result<Option<&'static str>> {
 
 /// Derives the `systemctl start` command from the contents of `/proc/<pid>/cgroup`.
 fn keeper_in(groups: &str) -> Option<&'static str> {
+    // The unit of the package palyra-agent.
+    if groups.contains("/system.slice/palyra-agent.service") {
+        return Some("systemctl start palyra-agent");
+    }
     let group = groups
         .lines()
         .find(|line| line.split('/').any(|part| part == NAME))?;
@@ -150,15 +127,6 @@ fn keeper_in(groups: &str) -> Option<&'static str> {
     } else {
         "systemctl start palyra-node"
     })
-}
-
-/// What [`uninstall`] removed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Removed {
-    /// The removed file.
-    pub path: PathBuf,
-    /// The command that the user should run next, or empty.
-    pub next: String,
 }
 
 /// Removes only what [`install`] wrote. A running agent keeps running. Returns `None` if nothing was installed.
@@ -226,7 +194,7 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
     format!(
         "{FIRST_LINE}[Unit]\nDescription=Palyra node\nAfter=network-online.target\n\
          Wants=network-online.target\nRequiresMountsFor={folder}\nStartLimitIntervalSec=0\n\n\
-         [Service]\nType=exec\nExecStart={}\nRestart=on-failure\nRestartSec=2\n\
+         [Service]\nType=exec\nExecStart={}\nExecReload={}\nRestart=on-failure\nRestartSec=2\n\
          RestartPreventExitStatus={FINAL_EXIT_CODES}\n\
          KillMode=mixed\nDelegate=yes\nTimeoutStartSec={}\nTimeoutStopSec={}\n\n[Install]\nWantedBy={target}\n",
         command_line(
@@ -237,6 +205,7 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
             &config.options,
             systemd_quote
         ),
+        command_line(data, config, "node", "reload", &Options::default(), systemd_quote),
         config.wait.as_secs().max(1),
         STOP_WAIT.as_secs(),
     )
@@ -353,6 +322,8 @@ mod tests {
         );
         let system = "/system.slice/palyra-node.service/agent";
         assert_eq!(keeper_in(&groups(system)), Some("systemctl start palyra-node"));
+        let packaged = groups("/system.slice/palyra-agent.service");
+        assert_eq!(keeper_in(&packaged), Some("systemctl start palyra-agent"));
         for other in [
             "/",
             "/system.slice/cron.service",

@@ -8,7 +8,6 @@
 
 use std::ffi::OsString;
 use std::os::fd::AsFd;
-use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::thread::sleep;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpid};
 
 use crate::capability::Program;
-use crate::process::lock;
+use crate::sys::SIGNALLED;
 
 /// The first argument of a reaper process.
 const FLAG: &str = "--reaper";
@@ -28,8 +27,6 @@ const FLAG: &str = "--reaper";
 const BEFORE_TERM: Duration = Duration::from_secs(1);
 /// The exit code when the program cannot be started, as in a shell.
 const NOT_STARTED: u8 = 127;
-/// The exit code for a program that a signal killed is this plus the signal's number, as in a shell.
-pub(crate) const SIGNALLED: i32 = 128;
 
 /// Returns the command that runs `program` below a reaper. `grace` is the time between SIGTERM and SIGKILL. The caller
 /// must make it the leader of a new process group, with a pipe as its standard input.
@@ -40,7 +37,7 @@ pub(crate) fn around(program: Program, grace: Duration) -> Result<Program, Strin
     args.extend(program.args);
     Ok(Program {
         // This is the running executable even after an upgrade has replaced its file.
-        path: PathBuf::from("/proc/self/exe"),
+        path: super::running_program(),
         args,
         ..program
     })
@@ -106,7 +103,7 @@ fn kill_descendants() {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             Err(Errno::ECHILD) => return,
             Ok(WaitStatus::StillAlive) => {
-                for child in lock::children(std::process::id()) {
+                for child in super::children(std::process::id()) {
                     let _ = kill(Pid::from_raw(child.cast_signed()), Signal::SIGKILL);
                 }
                 sleep(Duration::from_millis(20));

@@ -1,0 +1,44 @@
+//! The record of how the agent starts at boot, which every platform's `install` and `uninstall` share.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{DataDir, Result};
+
+/// The file in the data directory that holds an [`Installed`].
+pub(crate) const RECORD: &str = "run/installed.json";
+
+/// The systemd instance to install the unit in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// systemd's user instance.
+    User,
+    /// The system instance. Requires root.
+    System,
+}
+
+/// The result of `install`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Installed {
+    /// The file that was written.
+    pub path: PathBuf,
+    /// True for a systemd unit, false for a plain script or another system's service.
+    pub systemd: bool,
+    /// The command that the user should run next.
+    pub next: String,
+}
+
+/// What `uninstall` removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Removed {
+    /// The removed file.
+    pub path: PathBuf,
+    /// The command that the user should run next, or empty.
+    pub next: String,
+}
+
+/// Returns the record of the current installation, if any.
+pub(crate) fn installed(data: &DataDir) -> Result<Option<Installed>> {
+    data.read_json(RECORD)
+}
