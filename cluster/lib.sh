@@ -88,6 +88,10 @@ await() {
 
 ready() { grep -q '^palyrad ready' "$run/logs/$1.out" 2>/dev/null && alive "$1"; }
 start_replica() { # start_replica N: runs the replica whose folder exists already
+    # With PALYRA_PUBLIC=1 the replica gets a public port, and keeps it. base + 6 belongs to the egress proxy.
+    if [ "${PALYRA_PUBLIC:-0}" != 0 ] && ! grep -q '^public *=' "$run/r$1/palyrad.toml"; then
+        sed -i "/^\[listen\]/a public = \"$host:$(port "$1" 7)\"" "$run/r$1/palyrad.toml"
+    fi
     start "r$1" "$run/bin/palyrad" run --config "$run/r$1/palyrad.toml"
     await 60 "replica r$1" ready_or_gone "r$1"
     alive "r$1" >/dev/null || die "replica r$1 did not start: $(tail -n 1 "$run/logs/r$1.err")"
@@ -103,7 +107,7 @@ build() {
         local from=$SECONDS profile=${profile:-dev}
         PALYRA_BIN=$CARGO_TARGET_DIR/${profile/dev/debug}
         say "[1/2] Building palyrad and palyra."
-        (cd "$here/.." && cargo build --quiet --locked --workspace --profile "$profile" --bin palyrad --bin palyra \
+        (cd "$here/.." && cargo build --quiet --locked --workspace --profile "$profile" --bin palyrad --bin palyra --bin palyra-agent \
             --message-format json-render-diagnostics | { "$here/progress" "$PALYRA_BIN" || cat >/dev/null; }) \
             || die "the build failed"
         say "[1/2] Built in $(minutes $((SECONDS - from)))."
@@ -113,6 +117,13 @@ build() {
     for program in palyrad palyra; do
         cp "$PALYRA_BIN/$program" "$run/bin/$program.new" && mv -f "$run/bin/$program.new" "$run/bin/$program"
     done
+    # The replicas offer this build to the install line of an enrolment key.
+    if [ -f "$PALYRA_BIN/palyra-agent" ]; then
+        program=$run/bin/agents/palyra-agent-linux-$(uname -m)
+        mkdir -p "$run/bin/agents"
+        rm -f "$program"
+        ln "$PALYRA_BIN/palyra-agent" "$program" 2>/dev/null || cp "$PALYRA_BIN/palyra-agent" "$program"
+    fi
 }
 
 # Births a cluster of three in $run: replica 1 with its root and first operator, then two that join by token.

@@ -32,6 +32,17 @@ external:
   quic: true
   annotations: {}
 
+# One port for nodes, operators, enrolment and HTTPS. If host is set, one Service leads to all ready replicas, and they
+# advertise it as HOST:PORT.
+public:
+  host: ""
+  port: 443
+  # ClusterIP suits a gateway that passes TCP through.
+  type: LoadBalancer
+  annotations: {}
+  # Addresses or networks of load balancers that send the PROXY protocol, such as [10.0.0.0/24].
+  proxyProtocolFrom: []
+
 clusterDomain: cluster.local
 # Listen on IPv6 too.
 ipv6: false

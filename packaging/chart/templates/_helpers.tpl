@@ -20,6 +20,13 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- $pod := "$(POD_NAME).$(POD_DOMAIN)" }}
 {{- $advertise := dict "host" $pod "peers" (print $pod ":7444") "metrics" (print $pod ":7445") }}
 {{- with .Values.external.domain }}{{ $_ := set $advertise "host" (print "$(POD_NAME)." .) }}{{ end }}
+{{- /* `helm upgrade --reuse-values` from an earlier chart has no such section. */}}
+{{- $public := .Values.public | default dict }}
+{{- with $public.host }}
+{{- $_ := set $listen "public" (ternary "[::]:7447" "0.0.0.0:7447" $.Values.ipv6) }}
+{{- $_ := set $advertise "public" (printf "%s:%d" . (int ($public.port | default 443))) }}
+{{- end }}
+{{- with $public.proxyProtocolFrom }}{{ $_ := set $listen "proxy_protocol_from" . }}{{ end }}
 {{- range $section, $keys := mergeOverwrite (dict "listen" $listen "advertise" $advertise) .Values.config }}
 {{- range $key, $value := $keys }}
 - name: {{ printf "PALYRAD_%s_%s" $section $key | upper }}

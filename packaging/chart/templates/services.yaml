@@ -31,6 +31,25 @@ spec:
   publishNotReadyAddresses: true
   selector: {{- include "palyra.labels" . | nindent 4 }}
   ports: {{- include "palyra.ports" . | nindent 4 }}
+{{- $public := .Values.public | default dict }}
+{{- if $public.host }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-public
+  labels: {{- include "palyra.labels" . | nindent 4 }}
+  annotations: {{ toJson ($public.annotations | default dict) }}
+spec:
+  {{- if ne (toString $public.type) "ClusterIP" }}
+  type: LoadBalancer
+  # Limits per source need the client's own address.
+  externalTrafficPolicy: Local
+  {{- end }}
+  selector: {{- include "palyra.labels" . | nindent 4 }}
+  ports:
+    - {name: public, port: {{ $public.port | default 443 }}, targetPort: public}
+{{- end }}
 {{- if .Values.external.domain }}
 {{- range until (int .Values.replicas) }}
 ---

@@ -71,6 +71,9 @@ spec:
             - {name: quic, containerPort: 7443, protocol: UDP}
             - {name: peers, containerPort: 7444}
             - {name: metrics, containerPort: 7445}
+            {{- if (.Values.public | default dict).host }}
+            - {name: public, containerPort: 7447}
+            {{- end }}
           # A large database replays its log before the listeners open.
           startupProbe:
             httpGet: {path: /health/live, port: metrics}
