@@ -112,6 +112,7 @@ build() {
             || die "the build failed"
         say "[1/2] Built in $(minutes $((SECONDS - from)))."
     fi
+    local program
     mkdir -p "$run/bin"
     # A running program's file cannot be written, but it can be replaced.
     for program in palyrad palyra; do

@@ -14,7 +14,7 @@ use palyra_node::service::{self, AgentStatus, STOP_WAIT, ServiceStatus, StartCon
 use palyra_node::{Options, PairConfig, Paired, RunConfig};
 use palyra_output::failure::{Failure, Result};
 use palyra_output::time::{Moment, parse_duration, span};
-use palyra_output::{Out, hint, note, table};
+use palyra_output::{Out, hint, link, note, table};
 use serde::Serialize;
 
 use super::options::{Offer, Relaunch};
@@ -68,6 +68,12 @@ pub struct Pair {
     /// Pair again even if the data directory has an identity. The machine gets a new device id
     #[arg(long)]
     replace: bool,
+    /// The transport of the agent. `websocket` also applies to the pairing. Default: auto
+    #[arg(long, value_name = "TRANSPORT", value_parser = crate::options::TRANSPORTS)]
+    transport: Option<String>,
+    /// The kind of link of the agent: `metered` saves traffic. Default: standard
+    #[arg(long, value_name = "LINK", value_parser = ["standard", "metered"], ignore_case = true)]
+    link: Option<String>,
 }
 
 /// The options of `palyra node run`.
@@ -138,6 +144,7 @@ impl PairFirst {
             note("already paired; using the identity and name in this data directory");
             return Ok((config, Some(file)));
         }
+        palyra_node::network::use_transport(config.options.transport.as_deref())?;
         let pairing = PairConfig {
             data_dir,
             name: self.name,
@@ -207,6 +214,15 @@ fn print_paired(out: Out, paired: Paired, next: &str) -> Result {
 pub async fn pair(global: &Global, pair: Pair) -> Result {
     let (method, file) = pair.proof.method()?;
     let wait = global.timeout.unwrap_or(PAIR_WAIT);
+    let options = Options {
+        transport: pair.transport,
+        link: pair.link,
+        ..Options::default()
+    };
+    if options != Options::default() {
+        palyra_node::check(&pair.folder.dir(), &options)?;
+        palyra_node::network::use_transport(options.transport.as_deref())?;
+    }
     let config = PairConfig {
         data_dir: pair.folder.dir(),
         name: pair.name,
@@ -217,6 +233,7 @@ pub async fn pair(global: &Global, pair: Pair) -> Result {
     let paired = palyra_node::pair(config, &PairingProgress)
         .await
         .map_err(|error| file.explain(error))?;
+    palyra_node::remember_too(&pair.folder.dir(), options)?;
     print_paired(global.out(), paired, &pair.folder.hint("palyra node start"))
 }
 
@@ -238,6 +255,7 @@ pub async fn run(
     if !method.resumes() {
         // A pairing secret works only once, so validate the options before spending it.
         palyra_node::check(&data_dir, &options)?;
+        palyra_node::network::use_transport(options.transport.as_deref())?;
         let config = PairConfig {
             data_dir: data_dir.clone(),
             name: run.name,
@@ -287,7 +305,7 @@ fn start_config(folder: &DataDir, again: Relaunch, wait: Duration) -> Result<Sta
         Failure::local(
             Class::Internal,
             format!("cannot find the path of this program: {error}"),
-            "",
+            "mount /proc, or keep the agent in the foreground: palyra node run",
         )
     })?;
     let data_dir = folder.dir();
@@ -419,12 +437,17 @@ fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
                 agent.state, agent.replica_id, agent.endpoint, agent.transport
             )
         };
+        let measured = &agent.link;
         facts.extend([
             ("process", format!("{}, up {}", agent.pid, span(agent.uptime_ms))),
             ("device", agent.device_id.clone()),
             ("name", agent.name.clone()),
             ("session", session),
+            ("way", way_text(agent)),
             ("fallback", agent.fallback.clone()),
+            ("link", link::timing(&measured.kind, measured.heartbeat_interval_ms, measured.round_trip_ms)),
+            ("traffic", link::traffic(measured.sent_bytes, measured.received_bytes)),
+            ("link warning", measured.warning.clone()),
             (
                 "heard",
                 Moment(agent.last_heard_at_ms).to_text(palyra_client::wall_ms()),
@@ -457,6 +480,13 @@ fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
             .unwrap_or_default(),
     ));
     facts
+}
+
+fn way_text(agent: &AgentStatus) -> String {
+    match agent.replica_id {
+        0 => String::new(),
+        _ => format!("{}{}", agent.way, table::prefixed(" through ", &agent.proxy)),
+    }
 }
 
 fn renewals(agent: &AgentStatus) -> String {
@@ -495,6 +525,7 @@ pub async fn install(global: &Global, install: Install) -> Result {
     } else {
         service::Scope::User
     };
+    palyra_node::network::keep_proxy(&config.data_dir)?;
     let done = service::install(&config, scope)?;
     let view = InstalledView {
         path: done.path,

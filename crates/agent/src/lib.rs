@@ -5,6 +5,7 @@
 
 pub mod agent;
 mod check;
+mod check_network;
 pub mod labels;
 mod log;
 mod mediation;
@@ -17,6 +18,7 @@ pub mod ticket_text;
 use std::time::Duration;
 
 use clap::Subcommand;
+use palyra_client::way::{self, NamedProxy};
 use palyra_output::Out;
 use palyra_output::failure::Result;
 
@@ -79,6 +81,14 @@ pub enum Verb {
     /// Check capability files for errors, and list the tools of their MCP servers. Runs no job
     #[command(after_help = check::help())]
     Check(check::Check),
+    /// Show which ways lead from this machine to the cluster: QUIC, TCP, a proxy or a WebSocket
+    #[command(
+        after_help = "Example:\n  palyra node check-network --enrol r1.example:443\n  \
+                            palyra node check-network --ticket-file shops.key\n  \
+                            palyra node check-network\n\n\
+                            It uses up no PIN, ticket or key. The exit code is 14 if no way works."
+    )]
+    CheckNetwork(check_network::CheckNetwork),
     /// Install this machine's agent as a service that starts at boot
     #[command(
         after_help = "Example:\n  palyra node install --system --capabilities /etc/palyra/capabilities.toml"
@@ -92,6 +102,17 @@ pub enum Verb {
     Mediation(mediation::Verb),
 }
 
+/// The help of the global option `--proxy`.
+pub const PROXY_HELP: &str = "The HTTP proxy, as http://[USER:PASSWORD@]HOST:PORT, or `none`. Default: HTTPS_PROXY";
+
+/// Makes every connection of this process use the value of `--proxy`. It is checked here and not by clap, whose errors
+/// would quote the password.
+pub fn use_proxy(url: Option<&str>) -> Result {
+    let named = url.map(|url| NamedProxy::parse("--proxy", url)).transpose()?;
+    way::settings(|settings| settings.option = named);
+    Ok(())
+}
+
 /// Runs a command.
 pub async fn run(global: &Global, verb: Verb) -> Result {
     let out = global.out();
@@ -103,6 +124,7 @@ pub async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Restart(start) => agent::restart(global, start).await,
         Verb::Status(folder) => agent::status(out, folder).await,
         Verb::Check(check) => check::run(out, &check).await,
+        Verb::CheckNetwork(check) => check_network::run(out, check).await,
         Verb::Install(install) => agent::install(global, install).await,
         Verb::Uninstall(folder) => agent::uninstall(out, &folder),
         Verb::Mediation(verb) => mediation::run(out, verb).await,

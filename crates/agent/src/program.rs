@@ -47,6 +47,8 @@ struct Line {
     /// More addresses of replicas for the agent to try: HOST:PORT[,HOST:PORT...]
     #[arg(long, global = true, env = "PALYRA_ENDPOINTS", value_name = "HOST:PORT", help_heading = HEADING)]
     endpoint: Option<String>,
+    #[arg(long, global = true, value_name = "URL", help = crate::PROXY_HELP, help_heading = HEADING)]
+    proxy: Option<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -122,6 +124,7 @@ pub fn main() -> ExitCode {
                 "use -o json or -o jsonl",
             ));
         }
+        crate::use_proxy(line.proxy.as_deref())?;
         match line.verb {
             OwnVerb::Shared(verb) => crate::run(&global, *verb).await,
             OwnVerb::Reload(folder) => crate::reload::run(global.out, &folder).await,

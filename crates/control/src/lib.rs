@@ -66,6 +66,7 @@ pub use domains::identity::console::{HAND_OVER_LIFE, Standing};
 pub use domains::identity::pairing::enrol::{
     BeginPin, FinishPin, Hello, PinBegun, ProofAccepted, ProveTicket,
 };
+pub use domains::identity::pairing::install::{InstallCommand, Installer};
 pub use domains::identity::pairing::requests::{Fetched, new_certificate};
 pub use domains::identity::tokens::TokenSecret;
 pub use domains::nodes::poll::PollAnswer;

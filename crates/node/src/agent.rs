@@ -13,6 +13,7 @@ use palyra_worker::LeaseManager;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use crate::connection::network::{self, Ways};
 use crate::connection::poll;
 use crate::connection::route::Route;
 use crate::connection::session::{self, End, known, register};
@@ -99,13 +100,16 @@ pub(crate) struct Agent {
     pub(crate) refusals: usize,
     pub(crate) transport: Transport,
     /// The reason for falling back from QUIC. Empty if QUIC is in use or disabled.
+    pub(crate) why_no_quic: String,
+    pub(crate) ways: Ways,
+    /// The way in use and why the better ones failed. Empty if the agent uses the transport that it prefers.
     pub(crate) fallback: String,
+    pub(crate) link: crate::connection::link::Link,
     /// The lease manager, if this node is a worker.
     pub(crate) manager: Option<LeaseManager>,
     pub(crate) registrar: crate::connection::registrar::Registrar,
     pub(crate) supervisors: crate::mcp::Supervisors,
     pub(crate) facts: crate::facts::Reporter,
-    pub(crate) schemas: crate::schemas::Reporter,
 }
 
 impl Agent {
@@ -135,6 +139,9 @@ impl Agent {
         loop {
             if !self.wait_before_next().await {
                 return Ok(());
+            }
+            if let Some((replica, _)) = &self.link.ready {
+                self.route.prefer(replica);
             }
             let Some(replica) = self.route.replica() else {
                 return Err(no_replica(&self.data));
@@ -264,7 +271,8 @@ impl Agent {
 
     /// Waits out the backoff while handling job events. Returns false if the agent must stop.
     async fn wait_before_next(&mut self) -> bool {
-        let until = Instant::now() + self.route.pause();
+        let pause = self.link.ready.is_none().then(|| self.route.pause());
+        let until = Instant::now() + pause.unwrap_or_default();
         loop {
             self.publish();
             if self.shutdown.is_asked() {
@@ -281,6 +289,10 @@ impl Agent {
     }
 
     async fn connect(&mut self, replica: &KnownReplica) -> std::result::Result<Connection, End> {
+        if let Some((_, connection)) = self.link.ready.take().filter(|(to, _)| to == replica) {
+            self.note_way(replica, matches!(connection, Connection::Quic(_)));
+            return Ok(connection);
+        }
         let way = self.transport.way(replica, Instant::now());
         self.status.send_modify(|status| {
             status.state = "connecting".to_owned();
@@ -298,7 +310,7 @@ impl Agent {
             ConnectErrorKind::WrongServer => End::lost(wrong_server(&error)),
             ConnectErrorKind::Unreachable => End::lost(error.to_string()),
         })?;
-        self.fallback = match (quic_failed, way) {
+        self.why_no_quic = match (quic_failed, way) {
             (Some(why), _) => {
                 let why = self.transport.failed(&replica.quic_addr, &why, Instant::now());
                 tracing::warn!(why, "falling back to gRPC");
@@ -311,32 +323,55 @@ impl Agent {
             }
         };
         let over_quic = matches!(connection, Connection::Quic(_));
-        self.status
-            .send_modify(|status| status.endpoint = address_of(replica, over_quic));
+        self.note_way(replica, over_quic);
         if !self.registered {
             register(self, &connection).await?;
         }
         Ok(connection)
     }
 
+    /// Records which way a new connection took, in the status, the fallback text and the data directory.
+    fn note_way(&mut self, replica: &KnownReplica, over_quic: bool) {
+        let taken = self.credentials.taken().filter(|taken| !over_quic && !network::is_plain(taken));
+        let is_detour = taken.as_ref().is_some_and(|taken| !taken.is_best);
+        self.transport.set_detour(is_detour, Instant::now());
+        self.ways.set_last(&self.data, taken.as_ref());
+        self.status.send_modify(|status| {
+            status.way = if over_quic { "quic" } else { "tcp" }.to_owned();
+            (status.endpoint, status.proxy) = (address_of(replica, over_quic), String::new());
+            if let Some(taken) = &taken {
+                status.way = taken.way.to_string();
+                (status.endpoint, status.proxy) = (taken.address.clone(), taken.proxy.clone());
+            }
+        });
+        self.fallback = match &taken {
+            Some(taken) => transport::explain(self.why_no_quic.clone(), taken),
+            None => self.why_no_quic.clone(),
+        };
+    }
+
     /// Starts to report facts and input schemas, given the digests of the cluster's copies.
     pub(crate) fn start_reports(&mut self, connection: &Connection, facts: &[u8], schemas: &[u8]) {
         self.facts
             .start(connection, &self.device_id, facts, self.registrar.servers());
-        let (registration, status) = (&self.registration, &self.status);
-        if !self.registrar.start(connection, registration, schemas, status) {
-            self.schemas.start(connection, registration, schemas, status);
-        }
+        self.registrar
+            .start(connection, &self.registration, schemas, &self.status);
     }
 
     /// Records that a session has started.
     pub(crate) fn attached(&mut self, attached: &wire::Attached, transport: &str) {
         self.route.served(Instant::now());
+        palyra_client::link::connected();
         self.refusals = 0;
         if let Err(error) = self.credentials.served() {
             tracing::warn!(%error, "the renewed certificate could not be stored");
         }
         self.learn(&attached.endpoints);
+        // A public address may have led to another replica than the one dialled.
+        let serving = self.record.replicas.iter().find(|it| it.replica_id == attached.replica_id);
+        if let Some(serving) = serving.filter(|_| self.transport.detour_until().is_some()) {
+            self.route.prefer(serving);
+        }
         if let Some(times) = &attached.certificate {
             self.credentials.told(times);
         }
@@ -352,6 +387,7 @@ impl Agent {
             status.replica_id = replica_id;
             status.transport = transport.to_owned();
             status.fallback = fallback;
+            status.link.granted(attached, transport);
             status.last_heard_at_ms = wall_ms();
             status.fingerprint = fingerprint;
             status.not_after_ms = not_after_ms;
@@ -370,7 +406,6 @@ impl Agent {
         let address = &replica.node_addr;
         self.facts.stop();
         self.registrar.stop();
-        self.schemas.stop();
         let words = match end {
             End::Stopped | End::Again => String::new(),
             End::Unregistered => "not registered yet".to_owned(),
@@ -443,11 +478,18 @@ impl Agent {
 
     /// Updates and stores the list of replicas.
     pub(crate) fn learn(&mut self, endpoints: &[wire::NodeEndpoint]) {
+        let seed = self.route.replica().filter(|replica| replica.replica_id == 0);
         if !self.route.learn(known(endpoints)) {
             return;
         }
         let mut replicas: Vec<KnownReplica> = self.route.replicas().to_vec();
         replicas.sort_by_key(|replica| replica.replica_id);
+        // The cluster may not know the address at which this node has just reached it, and no other may work.
+        if let Some(seed) = seed {
+            let entry = if seed.public_addr.is_empty() { seed.enrol_addr } else { seed.public_addr };
+            self.ways.add_entries(&self.data, &[entry], &replicas);
+        }
+        self.ways.use_addresses(&replicas);
         self.record.replicas = replicas;
         if let Err(error) = self.data.set_record(&self.record) {
             tracing::warn!(%error, "the list of replicas could not be stored");

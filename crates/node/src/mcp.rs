@@ -4,7 +4,8 @@
 //! `Servers` holds the state of all servers and the capabilities that follow from it. One supervisor per server updates
 //! it. The job runner and the registration read it. [`inspect()`] starts the servers without an agent.
 //!
-//! Invariant: only a job for one of its tools ever waits for a server.
+//! Invariants: only a job for one of its tools ever waits for a server; after a reload, a replaced server finishes its
+//! calls and exits before its successor starts.
 
 mod call;
 mod inspect;
@@ -19,6 +20,7 @@ mod tools;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use palyra_proto::node::v1 as wire;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -64,17 +66,16 @@ struct Server {
     permits: Arc<Semaphore>,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 enum Link {
-    #[default]
     Starting,
     Up(Arc<Peer>),
     Down,
 }
 
 /// The current state of a server.
-#[derive(Default)]
 struct Known {
+    server: Arc<Server>,
     link: Link,
     /// The selected tools of the last list.
     tools: Vec<Tool>,
@@ -91,6 +92,54 @@ struct Known {
 }
 
 impl Known {
+    /// A server that is yet to start, with the tools that `data` remembers. `None` if `template` is no server.
+    fn new(template: Capability, data: &DataDir) -> Option<Known> {
+        let server = Arc::new(Server {
+            config: template.mcp_server()?.clone(),
+            permits: Arc::new(Semaphore::new(template.concurrency as usize)),
+            template,
+        });
+        // An unreadable file is replaced when the server has started.
+        let tools = data.read_json(&tools_file(&server)).ok().flatten();
+        Some(Known {
+            server,
+            link: Link::Starting,
+            tools: tools.unwrap_or_default(),
+            unmatched: Vec::new(),
+            failures: 0,
+            failures_in_a_row: 0,
+            up_since: None,
+            last_failure: String::new(),
+            offered: Vec::new(),
+            warnings: Vec::new(),
+        })
+    }
+
+    fn name(&self) -> &String {
+        &self.server.template.name
+    }
+
+    /// Whether this is the server with these permits. A name is not enough, because a reload may replace a server.
+    fn has(&self, permits: &Arc<Semaphore>) -> bool {
+        Arc::ptr_eq(&self.server.permits, permits)
+    }
+
+    fn status(&self) -> ServerStatus {
+        ServerStatus {
+            name: self.name().clone(),
+            state: match self.link {
+                Link::Starting => "starting",
+                Link::Up(_) => "running",
+                Link::Down => "down",
+            }
+            .to_owned(),
+            tools: self.offered.len(),
+            failures: self.failures,
+            last_failure: self.last_failure.clone(),
+            warnings: self.warnings.clone(),
+        }
+    }
+
     fn is_stable(&self) -> bool {
         self.up_since.is_some_and(|since| since.elapsed() >= STABLE)
     }
@@ -111,15 +160,58 @@ impl Known {
     }
 }
 
-/// The node's MCP servers.
-#[derive(Default)]
-pub(crate) struct Servers {
-    all: Vec<Server>,
-    /// The names of the node's other capabilities.
-    fixed: Vec<String>,
-    /// One item for each of `all`.
-    known: watch::Sender<Vec<Known>>,
+/// All capabilities of the node, as it registers them.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct Offered {
+    /// The built-in capabilities and the owner's programs.
+    pub(crate) fixed: Arc<Vec<wire::Capability>>,
+    pub(crate) tools: Vec<Arc<Capability>>,
 }
+
+#[derive(Default)]
+struct State {
+    fixed: Arc<Vec<wire::Capability>>,
+    known: Vec<Known>,
+}
+
+impl State {
+    /// Derives the capabilities from the tools. When the node is full, servers that come first in the files win.
+    fn arrange(&mut self) {
+        let mut taken: BTreeSet<String> = self.fixed.iter().map(|it| it.name.clone()).collect();
+        for known in &mut self.known {
+            let server = &known.server;
+            let offer = tools::offer(&server.template, &server.config.tools, &known.tools, &mut taken);
+            let mut warnings = [known.unmatched.clone(), offer.problems, offer.warnings].concat();
+            if server.config.tools.is_empty() {
+                warnings.push(NO_TOOLS.to_owned());
+            }
+            for warning in warnings.iter().filter(|new| !known.warnings.contains(new)) {
+                tracing::warn!(mcp = server.template.name, "{warning}");
+            }
+            known.offered = offer.capabilities.into_iter().map(Arc::new).collect();
+            known.warnings = warnings;
+        }
+    }
+
+    fn offered(&self) -> Offered {
+        Offered {
+            fixed: Arc::clone(&self.fixed),
+            tools: self
+                .known
+                .iter()
+                .flat_map(|known| known.offered.clone())
+                .collect(),
+        }
+    }
+
+    fn server(&self, permits: &Arc<Semaphore>) -> Option<&Known> {
+        self.known.iter().find(|known| known.has(permits))
+    }
+}
+
+/// The node's MCP servers, and its other capabilities, which take precedence over their tools.
+#[derive(Default)]
+pub(crate) struct Servers(watch::Sender<State>);
 
 /// The tasks that keep the servers running. Dropping it stops the servers without waiting for them.
 #[derive(Default)]
@@ -137,181 +229,143 @@ impl Supervisors {
 }
 
 impl Servers {
-    /// Takes the templates of the servers, and the node's other capabilities. Offers the tools that `data` remembers.
-    pub(crate) fn new(templates: Vec<Capability>, others: &[Capability], data: &DataDir) -> Arc<Servers> {
-        let server = |template: Capability| {
-            Some(Server {
-                config: template.mcp_server()?.clone(),
-                permits: Arc::new(Semaphore::new(template.concurrency as usize)),
-                template,
-            })
-        };
-        let all: Vec<Server> = templates.into_iter().filter_map(server).collect();
-        let remembered = |server: &Server| Known {
-            // An unreadable file is replaced when the server has started.
-            tools: data
-                .read_json(&tools_file(server))
-                .ok()
-                .flatten()
-                .unwrap_or_default(),
-            ..Known::default()
-        };
-        let servers = Servers {
-            known: watch::Sender::new(all.iter().map(remembered).collect()),
-            fixed: others.iter().map(|other| other.name.clone()).collect(),
-            all,
-        };
-        servers.known.send_modify(|known| servers.arrange(known));
-        Arc::new(servers)
+    /// Sets the templates of the servers, and the node's other capabilities. An unchanged server keeps running.
+    pub(crate) fn set(&self, templates: Vec<Capability>, fixed: Vec<wire::Capability>, data: &DataDir) {
+        self.0.send_modify(|state| {
+            let mut before = std::mem::take(&mut state.known);
+            let keep_or_add = |template: Capability| match before
+                .iter()
+                .position(|known| known.server.template == template)
+            {
+                Some(at) => Some(before.swap_remove(at)),
+                None => Known::new(template, data),
+            };
+            state.known = templates.into_iter().filter_map(keep_or_add).collect();
+            state.fixed = Arc::new(fixed);
+            state.arrange();
+        });
     }
 
-    /// Starts the servers, and keeps `status` up to date.
+    /// Starts the current and all future servers, and keeps `status` up to date.
     pub(crate) fn start(self: &Arc<Self>, data: &DataDir, status: watch::Sender<AgentStatus>) -> Supervisors {
         let mut supervisors = Supervisors::default();
-        for index in 0..self.all.len() {
-            let supervisor = Supervisor {
-                servers: Arc::clone(self),
-                index,
-                data: data.clone(),
-            };
-            supervisors
-                .tasks
-                .spawn(supervisor.run(supervisors.stop.subscribe()));
-        }
-        if !self.is_empty() {
-            let (servers, mut stop) = (Arc::clone(self), supervisors.stop.subscribe());
-            supervisors.tasks.spawn(async move {
-                tokio::select! {
-                    () = servers.publish(status) => {}
-                    _ = stop.changed() => {}
-                }
-            });
-        }
+        let stop = supervisors.stop.subscribe();
+        supervisors
+            .tasks
+            .spawn(Arc::clone(self).manage(data.clone(), status, stop));
         supervisors
     }
 
-    async fn publish(&self, status: watch::Sender<AgentStatus>) {
-        let mut changes = self.known.subscribe();
+    /// Runs at most one supervisor for each name, until `stop` changes or its sender is dropped.
+    async fn manage(
+        self: Arc<Self>,
+        data: DataDir,
+        status: watch::Sender<AgentStatus>,
+        mut stop: watch::Receiver<()>,
+    ) {
+        let (mut changes, mut tasks, mut supervised) = (self.0.subscribe(), JoinSet::new(), BTreeSet::new());
         loop {
-            let tools = self.offered().into_iter().map(|tool| tool.name.clone());
-            let names = self.fixed.iter().cloned().chain(tools).collect();
-            let mcp = self.statuses();
-            status.send_modify(|status| (status.capabilities, status.mcp) = (names, mcp));
-            if changes.changed().await.is_err() {
-                return;
+            for known in &changes.borrow_and_update().known {
+                let name = known.name().clone();
+                if supervised.insert(name.clone()) {
+                    let supervisor = Supervisor {
+                        servers: Arc::clone(&self),
+                        server: Arc::clone(&known.server),
+                        data: data.clone(),
+                    };
+                    let run = supervisor.run(stop.clone());
+                    tasks.spawn(async move {
+                        run.await;
+                        name
+                    });
+                }
+            }
+            self.publish(&status);
+            tokio::select! {
+                biased;
+                _ = stop.changed() => break,
+                Some(Ok(name)) = tasks.join_next() => { supervised.remove(&name); }
+                _ = changes.changed() => {}
             }
         }
+        while tasks.join_next().await.is_some() {}
     }
 
-    fn statuses(&self) -> Vec<ServerStatus> {
-        let status = |(server, known): (&Server, &Known)| ServerStatus {
-            name: server.template.name.clone(),
-            state: match known.link {
-                Link::Starting => "starting",
-                Link::Up(_) => "running",
-                Link::Down => "down",
-            }
-            .to_owned(),
-            tools: known.offered.len(),
-            failures: known.failures,
-            last_failure: known.last_failure.clone(),
-            warnings: known.warnings.clone(),
-        };
-        self.all.iter().zip(&*self.known.borrow()).map(status).collect()
+    /// Copies the names of all capabilities, and the state of the servers, into `status`.
+    pub(crate) fn publish(&self, status: &watch::Sender<AgentStatus>) {
+        let Offered { fixed, tools } = self.offered();
+        let tools = tools.iter().map(|tool| tool.name.clone());
+        let names = fixed.iter().map(|it| it.name.clone()).chain(tools).collect();
+        let mcp = self.0.borrow().known.iter().map(Known::status).collect();
+        status.send_modify(|status| (status.capabilities, status.mcp) = (names, mcp));
     }
 
     /// The names of the servers that keep failing. A short run between two failures does not change the list.
     pub(crate) fn failing(&self) -> Vec<String> {
-        let known = self.known.borrow();
-        let failing = self
-            .all
-            .iter()
-            .zip(&*known)
-            .filter(|(_, known)| known.is_failing());
-        failing.map(|(server, _)| server.template.name.clone()).collect()
+        let state = self.0.borrow();
+        let failing = state.known.iter().filter(|known| known.is_failing());
+        failing.map(|known| known.name().clone()).collect()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.all.is_empty()
-    }
-
-    /// Changes what is known about one server.
-    fn update(&self, index: usize, change: impl FnOnce(&mut Known)) {
-        self.known.send_modify(|known| {
-            change(&mut known[index]);
-            self.arrange(known);
+    /// Changes what is known about one server, unless a reload has removed it.
+    fn update(&self, server: &Server, change: impl FnOnce(&mut Known)) {
+        self.0.send_modify(|state| {
+            if let Some(known) = state.known.iter_mut().find(|known| known.has(&server.permits)) {
+                change(known);
+                state.arrange();
+            }
         });
     }
 
-    /// Derives the capabilities from the tools. When the node is full, servers that come first in the files win.
-    fn arrange(&self, known: &mut [Known]) {
-        let mut taken: BTreeSet<String> = self.fixed.iter().cloned().collect();
-        for (server, known) in self.all.iter().zip(known) {
-            let offer = tools::offer(&server.template, &server.config.tools, &known.tools, &mut taken);
-            let mut warnings = [known.unmatched.clone(), offer.problems, offer.warnings].concat();
-            if server.config.tools.is_empty() {
-                warnings.push(NO_TOOLS.to_owned());
-            }
-            for warning in warnings.iter().filter(|new| !known.warnings.contains(new)) {
-                tracing::warn!(mcp = server.template.name, "{warning}");
-            }
-            known.offered = offer.capabilities.into_iter().map(Arc::new).collect();
-            known.warnings = warnings;
-        }
+    pub(crate) fn offered(&self) -> Offered {
+        self.0.borrow().offered()
     }
 
-    /// The capabilities of all servers.
-    pub(crate) fn offered(&self) -> Vec<Arc<Capability>> {
-        let known = self.known.borrow();
-        known.iter().flat_map(|known| known.offered.clone()).collect()
+    /// Waits until `is_new` accepts the node's capabilities, and returns them.
+    pub(crate) async fn offered_when(&self, is_new: impl Fn(&Offered) -> bool) -> Offered {
+        self.until(|state| is_new(&state.offered())).await;
+        self.offered()
     }
 
-    /// Waits until `is_new` accepts the capabilities of all servers, and returns them.
-    pub(crate) async fn offered_when(
-        &self,
-        is_new: impl Fn(&[Arc<Capability>]) -> bool,
-    ) -> Vec<Arc<Capability>> {
-        let mut changes = self.known.subscribe();
-        loop {
-            let offered = self.offered();
-            if is_new(&offered) || changes.changed().await.is_err() {
-                return offered;
-            }
-        }
+    /// Waits until no server is starting.
+    pub(crate) async fn started(&self) {
+        let is_starting = |known: &Known| matches!(known.link, Link::Starting);
+        self.until(|state| !state.known.iter().any(is_starting)).await;
+    }
+
+    async fn until(&self, is_reached: impl FnMut(&State) -> bool) {
+        // This cannot fail, because `self` holds the sender.
+        drop(self.0.subscribe().wait_for(is_reached).await);
     }
 
     /// Looks up a capability, with the permits of its server.
     pub(crate) fn find(&self, name: &str) -> Option<(Arc<Capability>, Arc<Semaphore>)> {
-        let known = self.known.borrow();
-        self.all.iter().zip(&*known).find_map(|(server, known)| {
+        self.0.borrow().known.iter().find_map(|known| {
             let capability = known.offered.iter().find(|offered| offered.name == name)?;
-            Some((Arc::clone(capability), Arc::clone(&server.permits)))
+            Some((Arc::clone(capability), Arc::clone(&known.server.permits)))
         })
     }
 
-    fn index(&self, server: &str) -> Option<usize> {
-        self.all.iter().position(|one| one.template.name == server)
+    /// Waits until the server with these permits is up, down or removed. The error is its last failure.
+    async fn settled(&self, permits: &Arc<Semaphore>) -> Result<Arc<Peer>, String> {
+        let mut outcome = None;
+        self.until(|state| {
+            outcome = match state.server(permits).map(|known| (&known.link, known)) {
+                Some((Link::Starting, _)) => None,
+                // The supervisor is about to report a closed peer.
+                Some((Link::Up(peer), _)) => (!peer.is_closed()).then(|| Ok(Arc::clone(peer))),
+                Some((Link::Down, known)) => Some(Err(known.last_failure.clone())),
+                None => Some(Err("a reload removed it".to_owned())),
+            };
+            outcome.is_some()
+        })
+        .await;
+        outcome.unwrap_or_else(|| Err(String::new()))
     }
 
-    /// Waits until the server is up or down.
-    async fn settled(&self, server: &str) -> Link {
-        let Some(index) = self.index(server) else {
-            return Link::Down;
-        };
-        let is_settled = |known: &Vec<Known>| match &known[index].link {
-            Link::Starting => false,
-            // The supervisor is about to report a closed peer.
-            Link::Up(peer) => !peer.is_closed(),
-            Link::Down => true,
-        };
-        let mut changes = self.known.subscribe();
-        let known = changes.wait_for(is_settled).await;
-        known.map_or(Link::Down, |known| known[index].link.clone())
-    }
-
-    fn last_failure(&self, server: &str) -> String {
-        let known = self.known.borrow();
-        let failure = self.index(server).map(|index| known[index].last_failure.clone());
-        failure.unwrap_or_default()
+    /// Waits until a reload has removed or replaced the server, and its calls have finished.
+    async fn retired(&self, server: &Server) {
+        self.until(|state| state.server(&server.permits).is_none()).await;
+        drop(server.permits.acquire_many(server.template.concurrency).await);
     }
 }

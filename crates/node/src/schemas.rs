@@ -109,7 +109,7 @@ impl Reporter {
     }
 
     /// Stops reporting, and releases the connection.
-    pub(crate) fn stop(&mut self) {
+    fn stop(&mut self) {
         self.0 = JoinSet::new();
     }
 }
@@ -123,7 +123,7 @@ async fn report(
 ) {
     let mut backoff = BACKOFF.0;
     loop {
-        match timeout(3 * CALL, connection.report_schemas(request.clone())).await {
+        match timeout(palyra_client::link::stretch(3 * CALL), connection.report_schemas(request.clone())).await {
             Ok(Ok(answer)) => {
                 warn(&status, &omitted(&answer.omitted));
                 if answer.omitted.iter().all(|name| unsent.contains(name)) {

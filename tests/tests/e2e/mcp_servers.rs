@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use crate::dispatch::{invoke, lines, request, retire};
 
-const PYTHON: &str = "/usr/bin/python3";
+pub(crate) const PYTHON: &str = "/usr/bin/python3";
 const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/mcp_servers.py");
 const TOOLS: &str = r#"["sayHello", "fail", "crash", "hang", "wait", "g*", "huge", "detach"]"#;
 
-fn has_python() -> bool {
+pub(crate) fn has_python() -> bool {
     let found = Path::new(PYTHON).exists();
     if !found {
         palyra_tests::runner::skip(&format!("there is no {PYTHON}"));
@@ -23,7 +23,7 @@ fn has_python() -> bool {
 }
 
 /// An `[[mcp]]` entry for the scripted server. The name `stateless` selects revision 2026-07-28.
-fn entry(name: &str, tools: &str, more: &str) -> String {
+pub(crate) fn entry(name: &str, tools: &str, more: &str) -> String {
     format!(
         "[[mcp]]\nname = {name:?}\ncommand = {PYTHON:?}\nargs = [{SERVER:?}, {name:?}]\ntools = {tools}\n{more}\n"
     )

@@ -119,10 +119,24 @@ fn key(made: CreateKeyResponse) -> Vec<Section> {
         text("Save the text in a file, and run this on each machine. The machines then appear under"),
         link(format!("keys/{}", key.name), &key.name),
     ];
-    vec![
+    let mut sections = vec![
         Section::new("Enrolment key", Body::Secret(made.text, None)).aside(ends),
         Section::note("Next", "busy", next).command("palyra node start --ticket-file FILE"),
-    ]
+    ];
+    if !made.install.is_empty() {
+        let how = vec![text(
+            "On a machine without the agent, paste this line instead. It contains the key",
+        )];
+        sections.push(Section::new("Install", Body::Secret(made.install, None)).aside(how));
+    }
+    if !made.install_warning.is_empty() {
+        sections.push(Section::note(
+            "Downloads",
+            "warn",
+            vec![text(made.install_warning)],
+        ));
+    }
+    sections
 }
 
 fn pairing(secret: Section, code: &CodeInfo, command: &str) -> Vec<Section> {

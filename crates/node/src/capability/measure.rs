@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Action, Capability, DEFAULT_GRACE, Effect, MAX_CAPABILITIES, MAX_OUTPUT, Program, Retry};
+use super::{Action, Capability, DEFAULT_GRACE, Effect, MAX_OUTPUT, Program, Retry};
 
 /// The capability's name.
 pub const MEASURE: &str = "system.measure";
@@ -19,11 +19,8 @@ pub(crate) enum Role<'a> {
     Proxy,
 }
 
-/// The capability for this role. `None` if the owner's capabilities leave no room for it.
-pub(crate) fn capability(role: Role<'_>, owners: &[Capability]) -> Option<Capability> {
-    if owners.len() >= MAX_CAPABILITIES || owners.iter().any(|known| known.name == MEASURE) {
-        return None;
-    }
+/// The capability for this role. `None` if a path cannot be determined.
+pub(crate) fn capability(role: Role<'_>) -> Option<Capability> {
     let mut args = match role {
         Role::Proxy => vec!["egress".to_owned(), "measure".to_owned()],
         Role::Worker(option, path) => {

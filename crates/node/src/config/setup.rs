@@ -12,6 +12,7 @@ use palyra_types::limits::{BOUND_PER_DEVICE, LABELS, NAME_MAX};
 use crate::capability::{self, Action, Capability};
 use crate::config::lost_after::lost_after;
 use crate::config::options::Options;
+use crate::connection::link;
 use crate::connection::transport::Choice;
 use crate::data_dir::{DataDir, NodeConfig};
 use crate::jobs::builtin::platform;
@@ -27,7 +28,8 @@ pub(crate) struct Setup {
     /// The templates of the MCP servers' tools.
     pub(crate) servers: Vec<Capability>,
     pub(crate) choice: Choice,
-    /// The registration request, without the device id.
+    pub(crate) is_metered: bool,
+    /// The registration request, without the device id and the capabilities.
     pub(crate) registration: wire::RegisterRequest,
 }
 
@@ -51,25 +53,26 @@ impl Setup {
             device_id: String::new(),
             platform: platform(),
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            capabilities: capabilities.iter().map(announce).collect(),
+            capabilities: Vec::new(),
             labels: labels(&owners, options)?,
             lost_after_ms: lost_after(away)?,
             max_concurrency: limit("concurrency", owners.concurrency, BOUND_PER_DEVICE)?,
             queue_limit: limit("queue_limit", owners.queue_limit, capability::MAX_QUEUE)?,
         };
+        let choice = choice(&owners, options)?;
+        let is_metered = link::is_metered(options.link.as_deref().or(owners.link.as_deref()), choice)?;
+        link::check_service(is_metered, options.worker.is_some() || owners.worker.is_some())?;
         Ok(Setup {
-            choice: choice(&owners, options)?,
+            choice: match choice {
+                Choice::Auto if is_metered => Choice::Grpc,
+                choice => choice,
+            },
+            is_metered,
             owners,
             capabilities,
             servers,
             registration,
         })
-    }
-
-    /// Offers one more capability.
-    pub(crate) fn add(&mut self, capability: Capability) {
-        self.registration.capabilities.push(announce(&capability));
-        self.capabilities.push(capability);
     }
 
     /// Lists the capabilities whose program cannot be started, each with the reason.
@@ -105,7 +108,8 @@ pub fn check(data_dir: &Path, options: &Options) -> Result<()> {
         Some(file) => Some(palyra_worker::config::Config::read(file)?),
         None => owners.worker.clone(),
     };
-    Setup::read(owners, options)?;
+    let setup = Setup::read(owners, options)?;
+    crate::network::use_proxy(data.as_ref(), &setup.owners, setup.choice)?;
     if let Some(described) = described {
         palyra_worker::tools::measure(&described)?;
     }

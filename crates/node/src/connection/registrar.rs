@@ -1,9 +1,9 @@
-//! [`Registrar`]: keeps the tools of the node's MCP servers registered while they change.
+//! [`Registrar`]: keeps the node's capabilities registered while reloads and MCP servers change them.
 //!
-//! Invariants: a node without MCP servers registers once, before its first session; a cluster that refuses the tools
-//! still gets the node's other capabilities; a failed registration never ends a session.
+//! Invariants: unchanged capabilities are registered once, before the first session; a cluster that refuses the tools
+//! of MCP servers still gets the node's other capabilities; a failed registration never ends a session.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_client::error::Failure;
@@ -11,12 +11,11 @@ use palyra_client::{Class, Connection};
 use palyra_proto::node::v1::RegisterRequest;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use crate::capability::Capability;
 use crate::config::setup::announce;
 use crate::connection::session::CALL;
-use crate::mcp::Servers;
+use crate::mcp::{Offered, Servers};
 use crate::process::service::AgentStatus;
 use crate::schemas;
 
@@ -24,25 +23,23 @@ use crate::schemas;
 /// is slowed down.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-type Tools = Vec<Arc<Capability>>;
-
-/// Owns the task that registers changed tools over the current session's connection.
+/// Owns the task that registers changed capabilities over the current session's connection.
 #[derive(Default)]
 pub(crate) struct Registrar {
     servers: Arc<Servers>,
-    /// The tools that the cluster has. `None` if that is unknown, as after an interrupted registration.
-    accepted: Arc<Mutex<Option<Tools>>>,
+    /// The capabilities that the cluster has. `None` if that is unknown, as after an interrupted registration.
+    accepted: watch::Sender<Option<Offered>>,
     /// Whether the cluster refused a first registration that had tools.
     was_refused: bool,
     task: JoinSet<()>,
 }
 
-fn with_tools(base: &RegisterRequest, tools: &Tools) -> RegisterRequest {
-    let mut request = base.clone();
-    request
-        .capabilities
-        .extend(tools.iter().map(|tool| announce(tool)));
-    request
+fn offering(base: &RegisterRequest, offered: &Offered) -> RegisterRequest {
+    let tools = offered.tools.iter().map(|tool| announce(tool));
+    RegisterRequest {
+        capabilities: offered.fixed.iter().cloned().chain(tools).collect(),
+        ..base.clone()
+    }
 }
 
 impl Registrar {
@@ -57,14 +54,19 @@ impl Registrar {
         Arc::clone(&self.servers)
     }
 
+    /// Follows the capabilities that the cluster has.
+    pub(crate) fn accepted(&self) -> watch::Receiver<Option<Offered>> {
+        self.accepted.subscribe()
+    }
+
     /// Builds the registration that precedes a session. The session starts only if the cluster accepts it.
     pub(crate) fn first(&mut self, base: &RegisterRequest) -> RegisterRequest {
-        let tools = match self.was_refused {
-            true => Vec::new(),
-            false => self.servers.offered(),
-        };
-        let request = with_tools(base, &tools);
-        self.accepted = Arc::new(Mutex::new(Some(tools)));
+        let mut offered = self.servers.offered();
+        if self.was_refused {
+            offered.tools.clear();
+        }
+        let request = offering(base, &offered);
+        self.accepted.send_replace(Some(offered));
         request
     }
 
@@ -75,56 +77,53 @@ impl Registrar {
         }
     }
 
-    /// Starts following the servers' tools, and reporting the schemas of all capabilities. `stored` is the digest of
-    /// the cluster's schemas. Returns false, and does nothing, if the node has no servers.
+    /// Starts following the capabilities, and reporting their schemas. `stored` is the digest of the cluster's schemas.
     pub(crate) fn start(
         &mut self,
         connection: &Connection,
         base: &RegisterRequest,
         stored: &[u8],
         status: &watch::Sender<AgentStatus>,
-    ) -> bool {
+    ) {
         self.stop();
-        if self.servers.is_empty() {
-            return false;
-        }
-        let (servers, accepted) = (Arc::clone(&self.servers), Arc::clone(&self.accepted));
+        let (servers, accepted) = (Arc::clone(&self.servers), self.accepted.clone());
         let (connection, base, status) = (connection.clone(), base.clone(), status.clone());
         let stored = stored.to_vec();
         self.task.spawn(async move {
-            let accepted = || accepted.lock().unwrap_or_else(PoisonError::into_inner);
             let mut reporter = schemas::Reporter::default();
-            if let Some(tools) = accepted().as_ref() {
-                reporter.start(&connection, &with_tools(&base, tools), &stored, &status);
+            if let Some(offered) = accepted.borrow().as_ref() {
+                reporter.start(&connection, &offering(&base, offered), &stored, &status);
             }
             // After a change, the cluster's digest is unknown. One that matches nothing has the schemas sent.
             let unknown = vec![0; stored.len().min(1)];
             let mut pause = PAUSE.0;
             loop {
                 let idle_since = Instant::now();
-                let is_new = |tools: &[Arc<Capability>]| accepted().as_deref() != Some(tools);
-                let tools = servers.offered_when(is_new).await;
+                let is_new = |offered: &Offered| accepted.borrow().as_ref() != Some(offered);
+                let offered = servers.offered_when(is_new).await;
                 if idle_since.elapsed() > PAUSE.1 {
                     pause = PAUSE.0;
                 }
-                *accepted() = None;
-                let request = with_tools(&base, &tools);
-                let why = match timeout(CALL, connection.register(schemas::light(request.clone()))).await {
+                accepted.send_replace(None);
+                let request = offering(&base, &offered);
+                let why = match timeout(palyra_client::link::stretch(CALL), connection.register(schemas::light(request.clone()))).await {
                     Ok(Ok(_)) => None,
                     Ok(Err(Failure::Answered(error))) => Some(error.to_string()),
                     Ok(Err(Failure::Lost { cause, .. })) => Some(cause),
                     Err(_) => Some("no answer in time".to_owned()),
                 };
                 if why.is_none() {
-                    *accepted() = Some(tools);
+                    accepted.send_replace(Some(offered.clone()));
                     reporter.start(&connection, &request, &unknown, &status);
                 }
                 report(&status, why);
-                sleep(pause).await;
-                pause = (pause * 2).min(PAUSE.1);
+                let is_reloaded = |now: &Offered| !Arc::ptr_eq(&now.fixed, &offered.fixed);
+                pause = match timeout(pause, servers.offered_when(is_reloaded)).await {
+                    Ok(_) => PAUSE.0,
+                    Err(_) => (pause * 2).min(PAUSE.1),
+                };
             }
         });
-        true
     }
 
     /// Stops following, and releases the connection.
@@ -135,7 +134,7 @@ impl Registrar {
 
 /// Shows why a registration failed, or clears that error after a success.
 fn report(status: &watch::Sender<AgentStatus>, why: Option<String>) {
-    const PREFIX: &str = "the tools of the MCP servers are not registered";
+    const PREFIX: &str = "the changed capabilities are not registered";
     status.send_modify(|status| match why {
         Some(why) => {
             tracing::warn!("{PREFIX}: {why}");

@@ -2,9 +2,9 @@
 //! capability and stores the result. Jobs keep running while the node reconnects.
 //!
 //! Invariants: a `once` job's start is durable before its program is spawned; a result is durable before it is
-//! reported; the deadline also covers the waits for a slot and for the user.
+//! reported; the deadline also covers the waits for a slot and for the user; a job starts with the definition that is
+//! current after those waits, and keeps it through a reload.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,16 +12,18 @@ use std::time::Duration;
 use palyra_client::{new_ulid, wall_ms};
 use palyra_worker::output::Output;
 use palyra_worker::output::text::plain;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::capability::{Action, Capability, Effect, Program};
+use crate::capability::{Action, Builtin, Capability, Effect, Program};
 use crate::jobs::ledger::{Ledger, Refused, StoredResult};
 use crate::jobs::mediation::{Pending, Prompts};
 use crate::jobs::open_url::Opening;
+use crate::jobs::slots::{CapabilitySlots, Table};
 use crate::jobs::{builtin, exec};
 use crate::mcp::{Call, Servers};
 use crate::process::lock;
+use crate::process::reload::Reloads;
 use crate::process::service::AgentStatus;
 
 /// The maximum length of an error message, in bytes.
@@ -155,15 +157,10 @@ pub(crate) enum Event {
     Rebooting(String),
 }
 
-#[derive(Clone)]
-struct CapabilitySlots {
-    capability: Arc<Capability>,
-    permits: Arc<Semaphore>,
-}
-
 /// Executes jobs. One instance is shared by all of the agent's jobs.
 pub(crate) struct Runner {
-    slots: BTreeMap<String, CapabilitySlots>,
+    pub(crate) slots: Table,
+    pub(crate) reloads: Reloads,
     servers: Arc<Servers>,
     ledger: Arc<Mutex<Ledger>>,
     prompts: Arc<Prompts>,
@@ -183,14 +180,11 @@ impl Runner {
         status: watch::Receiver<AgentStatus>,
         events: mpsc::UnboundedSender<Event>,
     ) -> Arc<Self> {
-        let slot = |capability: Capability| {
-            let permits = Arc::new(Semaphore::new(capability.concurrency as usize));
-            let capability = Arc::new(capability);
-            (capability.name.clone(), CapabilitySlots { capability, permits })
-        };
-        let slots = capabilities.into_iter().map(slot).collect();
+        let slots = Table::default();
+        slots.set(capabilities);
         Arc::new(Self {
             slots,
+            reloads: Reloads::default(),
             servers,
             ledger,
             prompts,
@@ -212,7 +206,7 @@ impl Runner {
     }
 
     fn slot(&self, name: &str) -> Option<CapabilitySlots> {
-        self.slots.get(name).cloned().or_else(|| {
+        self.slots.get(name).or_else(|| {
             let (capability, permits) = self.servers.find(name)?;
             Some(CapabilitySlots { capability, permits })
         })
@@ -266,39 +260,56 @@ impl Runner {
         joined.await.map_err(std::io::Error::other)?
     }
 
-    async fn attempt(self: &Arc<Self>, task: &Task, stop: &mut watch::Receiver<Option<Stop>>) -> Outcome {
-        let Some(slot) = self.slot(&task.capability) else {
-            return Outcome::rejected(
-                "unknown_capability",
-                format!("this node has no capability {}", task.capability),
-            );
-        };
+    /// Waits until the job may start with this definition of its capability. Returns `None` if it is outdated.
+    ///
+    /// Errors: the outcome of a job that does not start.
+    async fn admit(
+        &self,
+        task: &Task,
+        slot: &CapabilitySlots,
+        stop: &mut watch::Receiver<Option<Stop>>,
+    ) -> Result<Option<(OwnedSemaphorePermit, Option<Call>)>, Outcome> {
         let shown = match slot.capability.action {
-            Action::OpenUrl => match Opening::prepare(&task.payload) {
-                Ok(opening) => opening.shown(),
-                Err(outcome) => return outcome,
-            },
+            Action::OpenUrl => Opening::prepare(&task.payload)?.shown(),
             _ => excerpt(&task.payload),
         };
         let acquired = tokio::select! {
             biased;
-            reason = stopped(stop) => return not_begun(reason),
+            reason = stopped(stop) => return Err(not_begun(reason)),
             () = sleep_until(task.deadline) => {
-                return Outcome::failed("deadline", "the deadline passed in the wait for a free slot");
+                return Err(Outcome::failed("deadline", "the deadline passed in the wait for a free slot"));
             }
             permit = Arc::clone(&slot.permits).acquire_owned() => permit,
         };
-        let Ok(_permit) = acquired else {
-            return Outcome::NotBegun;
-        };
+        let permit = acquired.map_err(|_| Outcome::NotBegun)?;
+        if self.slot(&task.capability).as_ref() != Some(slot) {
+            return Ok(None);
+        }
         if slot.capability.local_mediation
             && let Some(outcome) = self.mediate(task, &slot.capability, shown, stop).await
         {
-            return outcome;
+            return Err(outcome);
         }
-        let call = match self.servers.prepare(task, &slot.capability, stop).await {
-            Ok(call) => call,
-            Err(outcome) => return outcome,
+        let call = self.servers.prepare(task, &slot.capability, &slot.permits, stop);
+        Ok(Some((permit, call.await?)))
+    }
+
+    async fn attempt(self: &Arc<Self>, task: &Task, stop: &mut watch::Receiver<Option<Stop>>) -> Outcome {
+        let (slot, _permit, call) = loop {
+            let Some(slot) = self.slot(&task.capability) else {
+                return Outcome::rejected(
+                    "unknown_capability",
+                    format!("this node has no capability {}", task.capability),
+                );
+            };
+            let admitted = self.admit(task, &slot, stop).await;
+            // If the definition has changed during the waits, start over, so that a consent applies to the new one.
+            let is_current = self.slot(&task.capability).as_ref() == Some(&slot);
+            match admitted {
+                Ok(Some((permit, call))) if is_current => break (slot, permit, call),
+                Err(outcome) if is_current || matches!(outcome, Outcome::Rejected { .. }) => return outcome,
+                _ => {}
+            }
         };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
         let reboots = slot.capability.reboots;
@@ -383,6 +394,7 @@ impl Runner {
                 Some(call) => call.run(task, capability, stop).await,
                 None => Outcome::rejected("unknown_capability", "an MCP server is called through its tools"),
             },
+            Action::Builtin(Builtin::SystemReload) => self.reloads.job().await,
             Action::Builtin(builtin) => {
                 let status = self.status.borrow().clone();
                 builtin::run(*builtin, &task.payload, &self.data, &status)

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use palyra_worker::output::text::is_json;
 use serde_json::{Map, Value, json};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
 
+use super::Servers;
 use super::peer::{Fault, Peer};
-use super::{Link, Servers};
 use crate::capability::{Action, Capability};
 use crate::jobs::runner::{Outcome, Stop, Task, not_begun, stopped};
 
@@ -32,6 +32,7 @@ impl Servers {
         &self,
         task: &Task,
         capability: &Capability,
+        permits: &Arc<Semaphore>,
         stop: &mut watch::Receiver<Option<Stop>>,
     ) -> Result<Option<Call>, Outcome> {
         let Action::McpTool { server, tool } = &capability.action else {
@@ -45,12 +46,10 @@ impl Servers {
                 let message = format!("the deadline passed while the MCP server {server} was starting");
                 return Err(Outcome::failed("deadline", message));
             }
-            link = self.settled(server) => link,
+            link = self.settled(permits) => link,
         };
-        let Link::Up(peer) = link else {
-            let message = format!("the MCP server {server} is down: {}", self.last_failure(server));
-            return Err(Outcome::failed("server_down", message));
-        };
+        let down = |why| Outcome::failed("server_down", format!("the MCP server {server} is down: {why}"));
+        let peer = link.map_err(down)?;
         Ok(Some(Call {
             peer,
             server: server.clone(),

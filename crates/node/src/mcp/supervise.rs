@@ -31,35 +31,40 @@ pub(super) fn tools_file(server: &Server) -> String {
 /// The task that supervises one server.
 pub(super) struct Supervisor {
     pub(super) servers: Arc<Servers>,
-    /// The server's position in `servers`.
-    pub(super) index: usize,
+    pub(super) server: Arc<Server>,
     pub(super) data: DataDir,
 }
 
 impl Supervisor {
     fn server(&self) -> &Server {
-        &self.servers.all[self.index]
+        &self.server
     }
 
-    /// Runs the server until `stop` changes or its sender is dropped.
+    /// Runs the server until `stop` changes, its sender is dropped, or a reload has retired the server.
     pub(super) async fn run(self, mut stop: watch::Receiver<()>) {
         let Server { template, config, .. } = self.server();
         let home = self.data.dir().join("mcp").join(&template.name);
         let mut backoff = BACKOFF.0;
+        let mut end = std::pin::pin!(async {
+            tokio::select! {
+                _ = stop.changed() => {}
+                () = self.servers.retired(self.server()) => {}
+            }
+        });
         loop {
             let process = Process::start(template, config, &home);
             let (why, ran) = match &process {
                 Err(why) => (why.clone(), None),
                 Ok(running) => tokio::select! {
                     ended = self.serve(running) => ended,
-                    _ = stop.changed() => break stop_process(process).await,
+                    () = &mut end => break stop_process(process).await,
                 },
             };
             if ran.is_some_and(|ran| ran >= STABLE) {
                 backoff = BACKOFF.0;
             }
             tracing::warn!(mcp = template.name, restart_in = ?backoff, "the MCP server is down: {why}");
-            self.servers.update(self.index, |known| {
+            self.servers.update(self.server(), |known| {
                 let is_soon = ran.is_some() && backoff <= WORTH_WAITING;
                 known.link = if is_soon { Link::Starting } else { Link::Down };
                 known.failed(why);
@@ -67,10 +72,10 @@ impl Supervisor {
             stop_process(process).await;
             tokio::select! {
                 () = sleep(backoff) => backoff = (backoff * 2).min(BACKOFF.1),
-                _ = stop.changed() => break,
+                () = &mut end => break,
             }
             self.servers
-                .update(self.index, |known| known.link = Link::Starting);
+                .update(self.server(), |known| known.link = Link::Starting);
         }
     }
 
@@ -109,7 +114,7 @@ impl Supervisor {
         let missing = unmatched(patterns, &tools);
         tools.retain(|tool| is_selected(patterns, tool));
         let mut has_changed = false;
-        self.servers.update(self.index, |known| {
+        self.servers.update(self.server(), |known| {
             has_changed = known.tools != tools;
             known.link = Link::Up(Arc::clone(&process.peer));
             known.up_since.get_or_insert_with(Instant::now);

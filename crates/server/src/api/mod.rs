@@ -11,6 +11,7 @@ mod cdp;
 mod certificate;
 mod console;
 mod guesses;
+mod install;
 mod json;
 mod login;
 mod mcp;
@@ -22,6 +23,7 @@ mod request;
 mod rpc;
 mod serve;
 mod stream;
+mod tunnel;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -76,6 +78,7 @@ fn router(
     let mut router = console::routes()
         .merge(models::routes())
         .merge(cdp::routes())
+        .merge(install::routes())
         .route(
             "/openapi.json",
             get(async move |asked: HeaderMap| document.answer(&asked)),
@@ -83,6 +86,7 @@ fn router(
         .route_service(login::POLL, login::service(control.clone()))
         .route(mcp::PATH, post(mcp::answer))
         .route(stream::PATH, get(stream::upgrade))
+        .route(tunnel::PATH, get(tunnel::upgrade))
         .route(browser::SIGN_IN, post(browser::sign_in))
         .route(browser::SIGN_OUT, post(browser::sign_out));
     let mut by_rpc = HashMap::new();

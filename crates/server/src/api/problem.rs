@@ -53,6 +53,19 @@ impl Problem {
         Problem::new(&Error::invalid("request", cause, next), served_by)
     }
 
+    /// An error that only the HTTP listener reports. It is retryable if the status is 429.
+    pub(super) fn of(status: StatusCode, code: &str, message: &str, next: &str, served_by: u64) -> Problem {
+        let detail = Box::new(ErrorDetail {
+            code: code.to_owned(),
+            message: message.to_owned(),
+            next: next.to_owned(),
+            retryable: status == StatusCode::TOO_MANY_REQUESTS,
+            served_by,
+            ..ErrorDetail::default()
+        });
+        Problem { status, detail }
+    }
+
     pub(super) fn cross_site(served_by: u64) -> Problem {
         let detail = ErrorDetail {
             code: "E1005".to_owned(),

@@ -11,7 +11,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use palyra_control::Control;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::server::Connected as _;
@@ -20,7 +19,7 @@ use tower::ServiceExt as _;
 use super::certificate::{self, Files};
 use crate::config::Config;
 use crate::exit::{Code, Failure};
-use crate::listener::{Closed, Connection, Listener, Peer, Stop};
+use crate::listener::{Closed, Connection, Entrance, Listener, Peer, Port, Stop};
 use crate::ports;
 use crate::tls::Tls;
 
@@ -40,6 +39,10 @@ fn read_files(
     config: &Config,
     tls: &Tls,
 ) -> Result<(Arc<rustls::ServerConfig>, Option<super::oidc::Provider>), Failure> {
+    if let Some(dir) = config.http.agents.as_ref().filter(|dir| !dir.is_dir()) {
+        let cause = format!("[http]: agents: {} is not a directory", dir.display());
+        return Err(Failure::new(Code::Usage, cause));
+    }
     let files = config.http.certificate.clone().zip(config.http.key.clone());
     let files = files.map(|(certificate, key)| Files { certificate, key });
     let shown = certificate::config(&tls.identity, files)
@@ -57,7 +60,8 @@ fn read_files(
 pub(crate) fn listen(
     config: &Config,
     tls: &Tls,
-    socket: TcpListener,
+    socket: Port,
+    tunnels: Entrance,
     control: &Control,
     stop: &Stop,
 ) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
@@ -69,6 +73,10 @@ pub(crate) fn listen(
         &config.http.prefix(),
         provider,
     )?;
+    let router = router.layer(axum::Extension(tunnels));
+    let downloads = super::install::Downloads::new(config.http.agents.clone());
+    control.install_with(downloads.installer(config.http.prefix()));
+    let router = router.layer(axum::Extension(downloads));
     let handshake = Arc::new(move || (Arc::clone(&shown), None));
     let admit = Arc::new(|_: &Arc<Peer>| Ok(Box::pin(std::future::pending()) as Closed));
     let limits = ports::limits(config);

@@ -18,12 +18,17 @@ pub(crate) struct HttpSection {
     trusted_origins: Vec<String>,
     /// The path prefix under which a reverse proxy exposes the console and the API, such as `/palyra`.
     path_prefix: String,
+    /// The directory with the agent's programs, which the install script downloads.
+    pub(crate) agents: Option<PathBuf>,
 }
 
 impl HttpSection {
-    /// Resolves the certificate and key paths against the configuration file's directory.
+    /// Resolves the paths against the configuration file's directory.
     pub(super) fn settle(&mut self, folder: &Path) {
-        for path in [&mut self.certificate, &mut self.key].into_iter().flatten() {
+        for path in [&mut self.certificate, &mut self.key, &mut self.agents]
+            .into_iter()
+            .flatten()
+        {
             *path = folder.join(&*path);
         }
     }

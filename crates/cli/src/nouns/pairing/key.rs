@@ -35,7 +35,8 @@ pub(crate) enum Verb {
     /// Create an enrolment key, with which many machines can pair
     #[command(after_help = "Example:\n  \
         palyra pairing key create shops --uses 300 --ttl 90d --label site=brno --approve --file shops.key\n\n\
-        On each machine: palyra node start --ticket-file shops.key")]
+        On each machine, paste the `install` line of the output, which also downloads the agent.\n\
+        If the agent is there already: palyra node start --ticket-file shops.key")]
     Create(Create),
     /// List enrolment keys
     #[command(visible_alias = "list", after_help = "Example:\n  palyra pairing key ls")]
@@ -51,6 +52,9 @@ pub(crate) enum Verb {
         /// List the trusted devices that the key admitted
         #[arg(long)]
         devices: bool,
+        /// Print only the current line that installs the agent. It reads the key from the file NAME.key
+        #[arg(long, conflicts_with = "devices")]
+        install: bool,
         #[command(flatten)]
         limit: Limit,
     },
@@ -198,6 +202,7 @@ pub(super) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
             name,
             devices: true,
             limit,
+            ..
         } => {
             let fetch = async |page| {
                 let answer = get(client, &name, Some(page)).await?;
@@ -206,8 +211,11 @@ pub(super) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
             let (devices, source) = limit.all(fetch).await?;
             out.messages(&devices, DEVICE_COLUMNS, source)
         }
-        Verb::Get { name, .. } => {
+        Verb::Get { name, install, .. } => {
             let answer = get(client, &name, None).await?;
+            if install {
+                return print_install(global, &answer);
+            }
             let key = answer.key.unwrap_or_default();
             out.message(&key, answer.read.into(), &facts(&key))
         }
@@ -230,6 +238,26 @@ pub(super) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
         }
         Verb::Revoke(options) => revoke(global, client, options).await,
     }
+}
+
+fn print_install(global: &Global, answer: &GetKeyResponse) -> Result {
+    let warning = &answer.install_warning;
+    if answer.install.is_empty() {
+        let (cause, next) = match warning.as_str() {
+            "" => ("the key is revoked", "palyra pairing key create --help"),
+            warning => (warning, ""),
+        };
+        return Err(Failure::local(
+            Class::Precondition,
+            format!("there is no install line: {cause}"),
+            next,
+        ));
+    }
+    if !warning.is_empty() {
+        note(warning);
+    }
+    let view = serde_json::json!({ "install": answer.install, "install_warning": warning });
+    global.out().plain(&view, &format!("{}\n", answer.install))
 }
 
 async fn get(client: &Client, name: &str, page: Option<Page>) -> Result<GetKeyResponse> {
@@ -339,6 +367,8 @@ async fn create(global: &Global, client: &Client, options: Create) -> Result {
                 "next",
                 format!("on each machine: palyra node start --ticket-file {path}"),
             ));
+            let source = format!("cat {}", crate::shared::hint::quoted(file.path));
+            answer.install = answer.install.replace(&format!("echo {}", answer.text), &source);
             file.fill(&std::mem::take(&mut answer.text))
         }
         None => {
@@ -353,6 +383,8 @@ async fn create(global: &Global, client: &Client, options: Create) -> Result {
     if !key.approve {
         lines.push(("then", format!("palyra pairing approve --key {}", key.name)));
     }
+    lines.push(("downloads", answer.install_warning.clone()));
+    lines.push(("install", answer.install.clone()));
     let print = || {
         if prints_only_key {
             out.write(&format!("{}\n", answer.text))

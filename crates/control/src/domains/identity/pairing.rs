@@ -7,6 +7,7 @@
 mod attempts;
 pub(crate) mod codes;
 pub(crate) mod enrol;
+pub(crate) mod install;
 mod key_proof;
 pub(crate) mod keys;
 pub(crate) mod requests;

@@ -39,7 +39,7 @@ impl Control {
         let (file, server) = KeyFile::generate(
             self.cluster_id().to_string(),
             key_id.to_string(),
-            self.enrol_endpoints(),
+            self.pairing_endpoints(),
             rng,
         )
         .map_err(|error| internal(&error))?;
@@ -61,14 +61,18 @@ impl Control {
         let (key, write) = self
             .write_key(caller, &request.request_id, key_id, command)
             .await?;
-        if key.is_none() {
+        let Some(key) = key else {
             let what = format!("enrolment key {}", request.name);
             return Err(Refusal::ShownOnce { what }.into());
-        }
+        };
+        // `echo` is built into the shell, so the key appears in no process list.
+        let (install, install_warning) = self.install_line(&key.name, &format!("echo {}", *text)).await;
         Ok(wire::CreateKeyResponse {
             text: text.to_string(),
-            key,
+            key: Some(key),
             write,
+            install,
+            install_warning,
         })
     }
 
@@ -130,14 +134,25 @@ impl Control {
             .map(describe)
             .collect();
         let next = next_page(&mut devices, limit, |device| device.id.clone());
+        let key = key_info(&view, key, self.now_ms(&view));
+        drop(view);
+        let (install, install_warning) = match key.revoked_at_ms {
+            0 => {
+                self.install_line(&key.name, &format!("cat {}.key", key.name))
+                    .await
+            }
+            _ => Default::default(),
+        };
         Ok(wire::GetKeyResponse {
-            key: Some(key_info(&view, key, self.now_ms(&view))),
+            key: Some(key),
             devices,
             page: Some(PageInfo {
                 next,
                 ..PageInfo::default()
             }),
             read: Some(info),
+            install,
+            install_warning,
         })
     }
 

@@ -1,0 +1,60 @@
+//! The definitions of the capabilities that are built into the agent.
+
+use std::time::Duration;
+
+use super::{Action, Builtin, Capability, DEFAULT_GRACE, Effect, MAX_OUTPUT, NO_INPUT, RELOAD, Retry};
+
+const ANY_INPUT: &str = r#"{"type":"object","properties":{},"additionalProperties":true}"#;
+
+fn make(name: &str, description: &str, builtin: Builtin) -> Capability {
+    Capability {
+        name: name.to_owned(),
+        description: description.to_owned(),
+        input_schema: if builtin == Builtin::Echo {
+            ANY_INPUT
+        } else {
+            NO_INPUT
+        }
+        .to_owned(),
+        effect: Effect::Idempotent,
+        timeout: Duration::from_secs(10),
+        concurrency: 16,
+        queue_limit: 0,
+        retry: Retry::default(),
+        grace: DEFAULT_GRACE,
+        local_mediation: false,
+        reboots: false,
+        max_output: MAX_OUTPUT,
+        action: Action::Builtin(builtin),
+    }
+}
+
+/// The capabilities that every node offers.
+pub fn builtins() -> Vec<Capability> {
+    vec![
+        make("echo", "answers what it was sent", Builtin::Echo),
+        make(
+            "system.health",
+            "load, memory, disk and uptime of the machine",
+            Builtin::SystemHealth,
+        ),
+        make(
+            "system.identity",
+            "who this node is and which replica serves it",
+            Builtin::SystemIdentity,
+        ),
+    ]
+}
+
+/// The capability [`RELOAD`].
+pub(crate) fn reload() -> Capability {
+    Capability {
+        timeout: Duration::from_secs(30),
+        concurrency: 1,
+        ..make(
+            RELOAD,
+            "reads the machine's capability files again",
+            Builtin::SystemReload,
+        )
+    }
+}

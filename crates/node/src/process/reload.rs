@@ -1,0 +1,216 @@
+//! Reloads the capability files while the agent runs: on SIGHUP, through the control socket, or as the job
+//! `system.reload`. [`Reloader`] does the work, and [`Reloads`] is the handle for all three.
+//!
+//! Invariants: all files are validated before anything changes; a request carries no input, so a reload offers exactly
+//! what the files on the machine say; reloads never overlap.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::capability::{self, Capability};
+use crate::config::options::Options;
+use crate::config::setup::{Setup, announce};
+use crate::jobs::runner::{Outcome, Runner};
+use crate::mcp::{Offered, Servers};
+use crate::process::service::AgentStatus;
+use crate::process::socket::{self, Answer, Question};
+use crate::{DataDir, Error, Kind, Result};
+
+/// How long a reload waits for new MCP servers and the registration. It is shorter than a job's default deadline.
+pub(crate) const SETTLE: Duration = Duration::from_secs(20);
+
+/// The result of a reload. The lists name capabilities and MCP servers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reloaded {
+    /// The new entries.
+    pub added: Vec<String>,
+    /// The entries with a different definition.
+    pub changed: Vec<String>,
+    /// The entries that the files no longer have.
+    pub removed: Vec<String>,
+    /// Programs and MCP servers that cannot be started, each with the reason.
+    pub obstacles: Vec<String>,
+    /// Whether the cluster has the new capabilities. If not, the agent registers them as soon as it can.
+    pub registered: bool,
+}
+
+/// Makes the agent of this data directory reload its capability files.
+///
+/// Errors: no agent runs, the agent is too old, or a file is missing or invalid. Nothing has changed then.
+pub async fn reload(data_dir: &Path) -> Result<Reloaded> {
+    match socket::ask(&DataDir::open(data_dir)?, &Question::Reload).await {
+        Ok(Answer::Reloaded(reloaded)) => Ok(reloaded),
+        Ok(other) => Err(socket::odd(&other)),
+        // The agent does not know the request.
+        Err(error) if error.code == "N0603" => Err(Error::new(
+            Kind::Precondition,
+            "N1196",
+            "the running agent is from an earlier release, which cannot reload; nothing changed",
+            "palyra node restart",
+        )),
+        Err(error) => Err(error),
+    }
+}
+
+/// Starts reloads. It does not keep the [`Reloader`] alive, which owns the job runner that holds this handle.
+#[derive(Clone, Default)]
+pub(crate) struct Reloads(Arc<OnceLock<Weak<Reloader>>>);
+
+impl Reloads {
+    async fn apply(&self) -> Result<(Reloaded, Arc<Reloader>)> {
+        let reloader = self.0.get().and_then(Weak::upgrade);
+        let reloader = reloader.ok_or_else(|| Error::internal("the agent is stopping"))?;
+        let applied = tokio::task::spawn_blocking(move || Ok((reloader.apply()?, reloader)));
+        applied.await.map_err(Error::internal)?
+    }
+
+    /// Reloads, and waits until the cluster has the result or [`SETTLE`] has passed.
+    pub(crate) async fn run(&self) -> Result<Reloaded> {
+        let (reloaded, reloader) = self.apply().await?;
+        Ok(reloader.settle(reloaded).await)
+    }
+
+    /// Reloads after each change of `requests`, until its sender is dropped.
+    pub(crate) async fn follow(self, mut requests: watch::Receiver<()>) {
+        while requests.changed().await.is_ok() {
+            // The log and the status show the outcome.
+            drop(self.apply().await);
+        }
+    }
+
+    /// Runs the job `system.reload`.
+    pub(crate) async fn job(&self) -> Outcome {
+        match self.run().await {
+            Ok(reloaded) => Outcome::Succeeded(serde_json::to_vec(&reloaded).unwrap_or_default()),
+            Err(error) => Outcome::failed("reload_failed", format!("{}: {}", error.code, error.message)),
+        }
+    }
+}
+
+/// The parts of the agent that a reload changes.
+pub(crate) struct Reloader {
+    pub(crate) data: DataDir,
+    pub(crate) options: Options,
+    /// The capability with which a worker or proxy reports its software. It follows from the role, which stays.
+    pub(crate) measure: Option<Capability>,
+    /// The current capabilities and MCP servers. A reload holds the lock from start to end.
+    pub(crate) entries: Mutex<Vec<Capability>>,
+    pub(crate) runner: Arc<Runner>,
+    pub(crate) servers: Arc<Servers>,
+    pub(crate) accepted: watch::Receiver<Option<Offered>>,
+    pub(crate) status: watch::Sender<AgentStatus>,
+}
+
+impl Reloader {
+    /// Installs the agent's first capabilities, and lets the runner's [`Reloads`] work while the result is kept.
+    pub(crate) fn start(self, setup: &Setup) -> Arc<Reloader> {
+        let reloader = Arc::new(self);
+        let _ = reloader.runner.reloads.0.set(Arc::downgrade(&reloader));
+        let mut entries = reloader.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        reloader.install(setup, &mut entries);
+        drop(entries);
+        reloader
+    }
+
+    /// Reads the files and, if all are valid, switches to them. Blocks on the disk.
+    fn apply(&self) -> Result<Reloaded> {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let read = self
+            .data
+            .config()
+            .and_then(|owners| Setup::read(owners, &self.options));
+        let setup = read.map_err(|cause| {
+            let message = format!(
+                "the capabilities were not reloaded, and stay as they were: {}",
+                cause.message
+            );
+            tracing::error!("{message}");
+            self.status
+                .send_modify(|status| status.reload_error.clone_from(&cause.message));
+            Error::new(
+                Kind::Usage,
+                "N1195",
+                message,
+                "correct the file, then: palyra node reload",
+            )
+        })?;
+        let reloaded = self.install(&setup, &mut entries);
+        let Reloaded {
+            added,
+            changed,
+            removed,
+            ..
+        } = &reloaded;
+        tracing::info!(?added, ?changed, ?removed, "reloaded the capabilities");
+        Ok(reloaded)
+    }
+
+    fn install(&self, setup: &Setup, entries: &mut Vec<Capability>) -> Reloaded {
+        let mut own = setup.capabilities.clone();
+        // The owner's capabilities take precedence, so that files with these names or with no room left stay valid.
+        for extra in self.measure.iter().cloned().chain([capability::reload()]) {
+            if own.len() < capability::MAX_CAPABILITIES && own.iter().all(|it| it.name != extra.name) {
+                own.push(extra);
+            }
+        }
+        let obstacles = setup.obstacles();
+        for obstacle in &obstacles {
+            tracing::warn!("this capability cannot be run: {obstacle}");
+        }
+        let before = std::mem::replace(entries, [own.as_slice(), &setup.servers].concat());
+        let announced = own.iter().map(announce).collect();
+        self.runner.slots.set(own);
+        self.servers.set(setup.servers.clone(), announced, &self.data);
+        self.servers.publish(&self.status);
+        self.status.send_modify(|status| {
+            status.obstacles.clone_from(&obstacles);
+            status.reload_error.clear();
+        });
+        let names = |all: &[Capability], is_wanted: &dyn Fn(&Capability) -> bool| {
+            all.iter()
+                .filter(|it| is_wanted(it))
+                .map(|it| it.name.clone())
+                .collect()
+        };
+        let has = |all: &[Capability], one: &Capability| all.iter().any(|it| it.name == one.name);
+        Reloaded {
+            added: names(entries, &|it| !has(&before, it)),
+            changed: names(entries, &|it| has(&before, it) && !before.contains(it)),
+            removed: names(&before, &|it| !has(entries, it)),
+            obstacles,
+            registered: false,
+        }
+    }
+
+    /// Waits for the MCP servers to start and for the cluster to accept the capabilities, and completes the result.
+    async fn settle(&self, mut reloaded: Reloaded) -> Reloaded {
+        let (mut accepted, mut status) = (self.accepted.clone(), self.status.subscribe());
+        let settled = async {
+            self.servers.started().await;
+            while status.borrow_and_update().state == "connected" {
+                let offered = self.servers.offered();
+                if accepted.borrow_and_update().as_ref() == Some(&offered) {
+                    return true;
+                }
+                tokio::select! {
+                    Ok(()) = accepted.changed() => {}
+                    _ = status.changed() => {}
+                }
+            }
+            false
+        };
+        reloaded.registered = timeout(SETTLE, settled).await.unwrap_or(false);
+        self.servers.publish(&self.status);
+        let status = self.status.borrow();
+        let down = status.mcp.iter().filter(|server| server.state == "down");
+        reloaded
+            .obstacles
+            .extend(down.map(|server| format!("{}: {}", server.name, server.last_failure)));
+        reloaded
+    }
+}

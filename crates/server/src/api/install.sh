@@ -1,0 +1,168 @@
+#!/bin/sh
+# Installs palyra-agent, pairs this machine and starts the agent. `palyra pairing key create` prints the line that
+# downloads this script, checks its SHA-256 and runs it. The script holds the SHA-256 of each program.
+#
+#   standard input      the enrolment key
+#   arguments           options of `palyra-agent start`, such as --label, --link and --proxy
+#   PALYRA_FROM         the replicas to download from: HOST:PORT, separated by spaces
+#   PALYRA_INSTALL_DIR  the directory for the program. Default: /usr/local/bin for root, else ~/.local/bin
+#
+# Only the last line runs anything, so a truncated script does nothing.
+
+# Prints the size and SHA-256 of a platform's program, if the replica has it.
+download_of() {
+    case $1 in
+        # DOWNLOADS
+        *) ;;
+    esac
+}
+
+say() { printf '%s\n' "$*" >&2; }
+has() { command -v "$1" >/dev/null 2>&1; }
+fail() {
+    say "error: $1"
+    say "  next: $2"
+    exit 1
+}
+
+digest() {
+    if has sha256sum; then sha256sum <"$1"; else openssl dgst -sha256 -r <"$1"; fi | cut -c1-64
+}
+
+# The replica's certificate is not checked, because this machine does not know its CA. The digest is checked instead.
+fetch() {
+    if has curl; then
+        curl -fsSgk --connect-timeout 30 --speed-limit 100 --speed-time 60 "$1"
+    else
+        wget -q -O- -t1 -T60 --no-check-certificate "$1"
+    fi
+}
+
+choose_platform() {
+    case $(uname -s)/$(uname -m) in
+        Linux/x86_64 | Linux/amd64) platform=linux-x86_64 ;;
+        Linux/aarch64* | Linux/arm64) platform=linux-aarch64 ;;
+        Linux/armv7* | Linux/armv8*) platform=linux-armv7 ;;
+        *) fail "this script cannot install on $(uname -s) $(uname -m)" \
+            "install palyra-agent by hand, then: palyra-agent start --ticket-file FILE" ;;
+    esac
+    download=$(download_of "$platform")
+    [ -n "$download" ] || fail "the replica has no agent for $platform; nothing was installed" \
+        "add palyra-agent-$platform to http.agents on each replica, then: palyra pairing key get NAME --install"
+    size=${download% *} sum=${download#* }
+}
+
+choose_directories() {
+    usual=${XDG_DATA_HOME:-${HOME:-}/.local/share}/palyra/node
+    if [ "$(id -u)" = 0 ]; then
+        bin=/usr/local/bin data=/var/lib/palyra-node
+        # A machine that was paired by hand, or for a package, must not become a second node.
+        for other in "$usual" /var/lib/palyra-agent "$data"; do
+            [ ! -e "$other/identity/node.json" ] || data=$other
+        done
+    else
+        bin=${HOME:?}/.local/bin data=$usual
+    fi
+    bin=${PALYRA_INSTALL_DIR:-$bin}
+    data=${PALYRA_NODE_DIR:-$data} previous='' proxy=${https_proxy:-${HTTPS_PROXY:-}}
+    for word; do
+        case $previous in --data-dir) data=$word ;; --proxy) proxy= ;; esac
+        case $word in --data-dir=*) data=${word#*=} ;; --proxy=*) proxy= ;; esac
+        previous=$word
+    done
+    [ "$data" = "$usual" ] || export PALYRA_NODE_DIR="$data"
+    # The packages run the agent as a user of its own, who could not read the files that root would write.
+    [ ! -d "$data" ] || [ -n "$(find "$data/." -prune -user "$(id -u)")" ] || {
+        [ -e "$data/identity/node.json" ] || fail "$data belongs to another user; nothing was installed" \
+            "as that user: palyra-agent pair --data-dir $data --ticket-file FILE"
+        say "This machine is already paired, in $data, which belongs to another user. Nothing was changed."
+        exit 0
+    }
+}
+
+# Tries each replica. Retries only incomplete downloads, because a replica refuses downloads while it is busy.
+download() {
+    for pause in 0 5 15 30 60 120; do
+        [ "$pause" = 0 ] || { say "trying again in $pause s"; sleep "$pause"; }
+        for address in $PALYRA_FROM; do
+            say "downloading https://$address/v1/agents/palyra-agent-$platform"
+            fetch "https://$address/v1/agents/palyra-agent-$platform" | head -c "$size" >"$partial"
+            [ "$(digest "$partial")" != "$sum" ] || return 0
+            [ "$(wc -c <"$partial")" -lt "$size" ] || altered=$address
+        done
+        [ -z "${altered:-}" ] || fail "the program from $altered has the wrong SHA-256; nothing was installed" \
+            "if the cluster was upgraded, get the current line: palyra pairing key get NAME --install"
+    done
+    fail "no replica sent the whole program; nothing was installed" \
+        "check the network, the proxy and the free space in $bin, then run this line again"
+}
+
+install_program() {
+    agent=$bin/palyra-agent replaced=no
+    if [ -x "$agent" ] && [ "$(digest "$agent")" = "$sum" ]; then return; fi
+    # The file is on the target's file system, so that renaming it is atomic.
+    { mkdir -p "$bin" && partial=$(mktemp "$bin/.palyra-agent.XXXXXX"); } ||
+        fail "cannot write to $bin" "set PALYRA_INSTALL_DIR to another directory"
+    trap 'rm -f "$partial"' EXIT
+    trap 'exit 1' HUP INT TERM
+    download
+    chmod 755 "$partial"
+    "$partial" --version >/dev/null || fail "the program does not run here; nothing was installed" \
+        "if $bin is mounted with noexec, set PALYRA_INSTALL_DIR to another directory"
+    [ ! -e "$agent" ] || replaced=yes
+    sync "$partial" 2>/dev/null || sync
+    mv -f "$partial" "$agent"
+    say "installed $agent"
+}
+
+# Runs the agent with the key on its standard input. printf is built into the shell, so no process shows the key.
+with_key() {
+    if [ -n "$key" ]; then printf '%s\n' "$key" | "$agent" "$@" --ticket-file -; else "$agent" "$@"; fi
+}
+
+# A service does not inherit this shell's variables. node.toml is private, so the proxy's password may be stored there.
+keep_proxy() {
+    file=$data/node.toml
+    if [ -z "$proxy" ] || grep -qs '^[[:space:]]*proxy[[:space:]]*=' "$file"; then return; fi
+    (
+        umask 077
+        printf 'proxy = "%s"\n' "$(printf %s "$proxy" | sed 's/["\\]/\\&/g')" >"$file.new"
+        [ ! -e "$file" ] || sed "1s/^$(printf '\357\273\277')//" "$file" >>"$file.new"
+        mv -f "$file.new" "$file"
+    )
+}
+
+start_agent() {
+    if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
+        with_key install --system "$@" >/dev/null
+        keep_proxy
+        systemctl daemon-reload
+        systemctl enable palyra-node
+        # This ends an agent that was started by hand, so that systemd can take over.
+        systemctl is-active --quiet palyra-node || "$agent" stop --data-dir "$data" >/dev/null
+        if [ "$replaced" = yes ]; then systemctl restart palyra-node; else systemctl start palyra-node; fi
+        say "The service palyra-node runs. To check it: $agent status --data-dir $data"
+        return
+    fi
+    if [ "$replaced" = yes ]; then with_key restart "$@"; else with_key start "$@"; fi
+    keep_proxy
+    say "To start the agent at boot: $agent install --data-dir $data"
+}
+
+main() {
+    set -euf
+    umask 022
+    key=
+    [ -t 0 ] || key=$(cat)
+    exec </dev/null
+    [ -n "${PALYRA_FROM:-}" ] || fail "PALYRA_FROM is not set" "use the line from: palyra pairing key get NAME --install"
+    has sha256sum || has openssl || fail "cannot check a download" "install sha256sum or openssl"
+    choose_platform
+    choose_directories "$@"
+    [ -n "$key" ] || [ -e "$data/identity/node.json" ] ||
+        fail "there is no enrolment key on standard input" "check the name of the key file at the start of the line"
+    install_program
+    start_agent "$@"
+}
+
+{ main "$@"; exit; }
