@@ -126,7 +126,10 @@ impl Failure {
         };
         // Shorten the texts, because a parser's error quotes a whole input line, which may be very long.
         let shown = |text| shorten(&crate::hint::localised(text));
-        (report.message, report.next) = (shown(&report.message), shown(&report.next));
+        (report.message, report.next) = (
+            shown(&report.message),
+            crate::hint::attributed(shown(&report.next)),
+        );
         Some(if json { report.to_json() } else { report.to_text() })
     }
 }

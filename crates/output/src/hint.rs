@@ -50,6 +50,18 @@ pub fn localised(text: &str) -> String {
     })
 }
 
+/// In `palyra-agent`, adds to a next step that its command is for an operator, unless the text says so already.
+pub(crate) fn attributed(next: String) -> String {
+    let names = |noun: &&str| next.contains(&["palyra", noun, ""].join(" "));
+    if is_standalone()
+        && ["cluster", "pairing", "device", "ca"].iter().any(names)
+        && !next.contains("operator")
+    {
+        return next + " (an operator runs `palyra`, on another machine)";
+    }
+    next
+}
+
 /// Quotes a path for a shell where that is needed.
 pub fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy();
@@ -106,4 +118,22 @@ pub fn folded(help: &str) -> String {
         text.push('\n');
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standalone_agent_rewrites_its_own_commands_and_attributes_the_others() {
+        set_standalone(vec!["run".to_owned(), "stop".to_owned()]);
+        assert_eq!(
+            localised("`palyra node stop`, palyra node ls, palyra node runs; palyra node run"),
+            "`palyra-agent stop`, palyra node ls, palyra node runs; palyra-agent run"
+        );
+        assert!(attributed("see: palyra cluster status".to_owned()).contains("an operator runs"));
+        for clear in ["ask an operator: palyra pairing code", "palyra-agent stop"] {
+            assert_eq!(attributed(clear.to_owned()), clear);
+        }
+    }
 }
