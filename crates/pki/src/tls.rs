@@ -38,6 +38,12 @@ pub const ALPN_STREAM: &[u8] = b"palyra-stream/1";
 pub const ALPN_GRPC: &[u8] = b"palyra-grpc/1";
 /// Like [`ALPN_GRPC`], for the enrolment listener.
 pub const ALPN_ENROL: &[u8] = b"palyra-enrol/1";
+/// The prefix of a marker that ends in a replica's id. Offered beside [`ALPN_STREAM`], it makes the public port of any
+/// other replica forward the connection to that replica.
+pub const ALPN_REPLICA: &str = "palyra-replica/";
+
+/// The text of the [`ChainError::Other`] with which a pairing client rejects a certificate that no cluster issued.
+pub const NOT_A_REPLICA: &str = "the certificate is not a replica's: a proxy or load balancer ends the TLS";
 
 /// Returns the shared aws-lc-rs crypto provider. It is not installed as the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {
@@ -250,6 +256,9 @@ pub fn client_pinned(
 /// Builds a client configuration that accepts ANY server and records its certificate. Use it only to pair with a PIN
 /// or an enrolment key, where the server's proof covers the certificate's hash. Trust nothing from the connection until
 /// [`crate::Transcript::check_server_proof`] or [`crate::enrolment::KeyFile::check_server`] succeeds.
+///
+/// It does reject a certificate that does not even claim to be from a cluster, so that an inspecting proxy costs no
+/// attempt of the PIN.
 pub fn client_unverified_for_pin_pairing(
     seen: Arc<SeenServer>,
     clock: &Clock,
@@ -530,6 +539,9 @@ impl Check {
                     certificate: chain[0].clone(),
                     verified: Some(verified),
                 })
+            }
+            Self::RecordOnly { .. } if !crate::identity::names_a_cluster_as_issuer(&chain[0]) => {
+                Err(ChainError::Other(NOT_A_REPLICA.to_owned()))
             }
             Self::RecordOnly { seen } => seen.record(Seen {
                 certificate: chain[0].clone(),

@@ -162,6 +162,7 @@ fn addresses(args: &JoinArgs) -> Result<[String; 4], Failure> {
         metrics,
         // The QUIC and HTTP addresses are not part of the join. The replica announces them at its first start.
         quic: _,
+        public: _,
         http: _,
     } = Config::parse(&text, Path::new("palyrad join"))?.advertised_addresses();
     Ok([peers, node, enrol, metrics])

@@ -35,6 +35,7 @@ mod open_files;
 mod outbound;
 mod ports;
 mod providers;
+mod public;
 mod quic;
 mod recover;
 mod registration;

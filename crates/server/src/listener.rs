@@ -4,25 +4,27 @@
 //! at the limit, slow ones from the busiest sources are aborted. A cancelled connection fails its pending or next read
 //! or write immediately. Dropping a connection releases its permits. The [`Admit`] callback decides who may connect.
 
-use std::collections::{BTreeMap, HashMap};
+mod accept;
+mod limiter;
+pub(crate) mod proxy_protocol;
+mod replay;
+
 use std::future::Future;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use palyra_control::{Control, Pipe, network_of};
+use palyra_control::{Control, Pipe};
 use palyra_pki::PeerIdentity;
 use palyra_pki::tls::ALPN_STREAM;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -31,15 +33,11 @@ use tonic::transport::server::Connected;
 
 use crate::config::Config;
 use crate::inbound_limit;
+use limiter::ConnectionPermit;
 
-/// How long an accept loop pauses when the process has no file descriptor left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The TCP keep-alive time, as a fallback for HTTP/2 pings.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
-/// After waiting this long for a handshake permit, the listener aborts slow handshakes from the busiest sources.
-const FULL: Duration = Duration::from_millis(100);
-/// A handshake that takes longer than this counts as slow.
-const SLOW: Duration = Duration::from_secs(1);
+pub(crate) use accept::{Accepted, Acceptor, Arrival, Entrance, Port, set_options};
+pub(crate) use replay::replay;
+
 /// The number of accepted connections that can be queued for the server.
 const BACKLOG: usize = 64;
 
@@ -48,8 +46,10 @@ const BACKLOG: usize = 64;
 pub(crate) struct Peer {
     /// The identity in the verified client certificate. `None` on listeners that do not ask for one.
     pub(crate) identity: Option<PeerIdentity>,
-    /// The peer's socket address.
+    /// The peer's socket address, or the address in its load balancer's PROXY header.
     pub(crate) source: SocketAddr,
+    /// Whether the connection came through the public port or a tunnel, which never serve other replicas.
+    pub(crate) is_public: bool,
     /// The connection's id, unique within this process.
     pub(crate) id: u64,
     /// The connection's id in the control plane's connection registry. Long-lived calls require it, because revocation
@@ -69,6 +69,7 @@ impl Peer {
         Peer {
             identity: Some(identity),
             source: self.source,
+            is_public: self.is_public,
             id: self.id,
             guard: OnceLock::new(),
             end_point: None,
@@ -106,12 +107,11 @@ pub(crate) struct Limits {
 /// A TLS listener that is bound but not yet accepting connections.
 pub(crate) struct Listener {
     name: &'static str,
-    socket: TcpListener,
+    acceptor: Acceptor,
     handshake: Handshake,
     admit: Admit,
     limits: Limits,
     control: Option<Control>,
-    limiter: Arc<ConnectionLimiter>,
     stop: Stop,
 }
 
@@ -131,23 +131,18 @@ impl Listener {
     /// Creates a listener on a bound socket. `name` identifies it in logs.
     pub(crate) fn new(
         name: &'static str,
-        socket: TcpListener,
+        port: impl Into<Port>,
         limits: Limits,
         handshake: Handshake,
         admit: Admit,
         stop: Stop,
     ) -> Listener {
-        let limiter = Arc::new(ConnectionLimiter {
-            limits: Mutex::new(limits),
-            taken: Mutex::new(Usage::default()),
-        });
         Listener {
             name,
-            socket,
+            acceptor: Acceptor::new(name, port.into(), limits),
             handshake,
             admit,
             limits,
-            limiter,
             control: None,
             stop,
         }
@@ -164,10 +159,7 @@ impl Listener {
 
     /// Applies new limits after each configuration reload. Open connections are not affected.
     pub(crate) fn follow(&self, config: &Config, limits: fn(&Config) -> Limits) {
-        let limiter = Arc::clone(&self.limiter);
-        config.on_reload(move |config| {
-            *limiter.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits(config);
-        });
+        self.acceptor.follow(config, limits);
     }
 
     /// Returns the stream of connections, and a future that accepts them until shutdown.
@@ -181,42 +173,14 @@ impl Listener {
     }
 
     async fn accept_all(self, deliver: mpsc::Sender<io::Result<Connection>>) {
-        let handshakes = Arc::new(Semaphore::new(self.limits.handshakes));
-        let refused = Throttle::default();
-        loop {
-            let free = Arc::clone(&handshakes).acquire_owned();
-            let handshake_permit = match tokio::time::timeout(FULL, free).await {
-                Ok(Ok(permit)) => permit,
-                Ok(Err(_)) => return,
-                Err(_) => {
-                    self.limiter.make_room();
-                    continue;
-                }
-            };
-            let (tcp, source) = match self.socket.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    if refused.now() {
-                        tracing::warn!(listener = self.name, %error, "cannot accept a connection");
-                    }
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                    continue;
-                }
-            };
-            let permit = match ConnectionLimiter::take(&self.limiter, source.ip()) {
-                Ok(permit) => permit,
-                Err(full) => {
-                    if refused.now() {
-                        tracing::warn!(listener = self.name, %source, full, "connection refused");
-                    }
-                    continue;
-                }
-            };
+        let serve = move |accepted: Accepted| {
+            let handshake_permit = accepted.slot;
             let pending = Pending {
                 name: self.name,
-                tcp,
-                source,
-                permit,
+                tcp: accepted.arrival.pipe,
+                source: accepted.arrival.source,
+                is_public: accepted.is_public,
+                permit: accepted.permit,
                 limit: self.limits.handshake,
                 tls: (self.handshake)(),
                 admit: Arc::clone(&self.admit),
@@ -224,7 +188,7 @@ impl Listener {
                 cancel: self.stop.now.child_token(),
             };
             let (deliver, control) = (deliver.clone(), self.control.clone());
-            tokio::spawn(async move {
+            async move {
                 let finished = pending.finish().await;
                 drop(handshake_permit);
                 match (finished, control) {
@@ -237,16 +201,18 @@ impl Listener {
                     (Some(connection), _) => drop(deliver.send(Ok(connection)).await),
                     (None, _) => {}
                 }
-            });
-        }
+            }
+        };
+        self.acceptor.run(serve).await;
     }
 }
 
 /// A connection whose TLS handshake has not finished.
 struct Pending {
     name: &'static str,
-    tcp: TcpStream,
+    tcp: Box<dyn Pipe>,
     source: SocketAddr,
+    is_public: bool,
     permit: ConnectionPermit,
     limit: Duration,
     tls: (Arc<ServerConfig>, Option<[u8; 32]>),
@@ -261,6 +227,7 @@ impl Pending {
             name,
             tcp,
             source,
+            is_public,
             mut permit,
             limit,
             tls: (config, end_point),
@@ -268,9 +235,6 @@ impl Pending {
             admit,
             cancel,
         } = self;
-        if let Err(error) = set_options(&tcp) {
-            tracing::debug!(listener = name, %source, %error, "cannot set socket options");
-        }
         let tls = run_handshake(name, source, tcp, config, limit, &permit.gives_way).await?;
         permit.finish_handshake();
         let shown = tls
@@ -291,6 +255,7 @@ impl Pending {
         let peer = Arc::new(Peer {
             identity,
             source,
+            is_public,
             id: next_id(),
             guard: OnceLock::new(),
             end_point,
@@ -300,7 +265,7 @@ impl Pending {
         let never = || Ok(Box::pin(std::future::pending()) as Closed);
         match if is_stream(&tls) { never() } else { admit(&peer) } {
             Ok(closed) => Some(Connection {
-                tls,
+                tls: Box::new(tls),
                 cancelled: Box::pin(cancel.cancelled_owned()),
                 peer,
                 closed,
@@ -324,12 +289,11 @@ impl Pending {
 async fn run_handshake(
     name: &'static str,
     source: SocketAddr,
-    tcp: TcpStream,
+    tcp: Box<dyn Pipe>,
     config: Arc<ServerConfig>,
     limit: Duration,
     gives_way: &CancellationToken,
 ) -> Option<TlsStream<Box<dyn Pipe>>> {
-    let tcp: Box<dyn Pipe> = Box::new(tcp);
     let accepting = gives_way.run_until_cancelled(TlsAcceptor::from(config).accept(tcp));
     match tokio::time::timeout(limit, accepting).await {
         Ok(Some(Ok(tls))) => return Some(tls),
@@ -348,14 +312,6 @@ fn is_stream(tls: &TlsStream<Box<dyn Pipe>>) -> bool {
     tls.get_ref().1.alpn_protocol() == Some(ALPN_STREAM)
 }
 
-fn set_options(tcp: &TcpStream) -> std::io::Result<()> {
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time(TCP_KEEPALIVE)
-        .with_interval(TCP_KEEPALIVE / 3);
-    tcp.set_nodelay(true)?;
-    socket2::SockRef::from(tcp).set_tcp_keepalive(&keepalive)
-}
-
 fn next_id() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
@@ -363,7 +319,8 @@ fn next_id() -> u64 {
 
 /// An established and admitted TLS connection.
 pub(crate) struct Connection {
-    tls: TlsStream<Box<dyn Pipe>>,
+    /// Boxed, because the HTTP/2 server's task has room for several copies of a connection.
+    tls: Box<TlsStream<Box<dyn Pipe>>>,
     cancelled: Pin<Box<WaitForCancellationFutureOwned>>,
     peer: Arc<Peer>,
     closed: Closed,
@@ -372,6 +329,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// Returns the TLS stream. The connection no longer counts against its listener's limits.
+    pub(crate) fn into_pipe(self) -> Box<dyn Pipe> {
+        self.tls
+    }
+
     /// Reads the socket through a buffer of `size` bytes from now on. On its own, rustls reads 4 KiB at a time.
     pub(crate) fn read_ahead(&mut self, size: usize) {
         let socket = self.tls.get_mut().0;
@@ -446,120 +408,6 @@ impl AsyncWrite for Connection {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         Pin::new(&mut self.tls).poll_shutdown(cx)
-    }
-}
-
-#[derive(Default)]
-struct Usage {
-    total: usize,
-    by_source: HashMap<IpAddr, SourceUsage>,
-    /// The handshakes in progress: source address, start time and abort token.
-    handshakes: BTreeMap<u64, (IpAddr, Instant, CancellationToken)>,
-}
-
-/// The connections and handshakes of one source address.
-#[derive(Default)]
-struct SourceUsage {
-    connections: usize,
-    handshakes: usize,
-}
-
-/// Counts a listener's connections.
-struct ConnectionLimiter {
-    limits: Mutex<Limits>,
-    taken: Mutex<Usage>,
-}
-
-impl ConnectionLimiter {
-    fn limits(&self) -> Limits {
-        *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Usage> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Aborts slow handshakes from addresses that hold over an eighth of the handshake permits. Otherwise a few silent
-    /// clients could hold all permits until the timeout.
-    fn make_room(&self) {
-        let taken = self.lock();
-        let share = (self.limits().handshakes / 8).max(1);
-        for (source, since, gives_way) in taken.handshakes.values() {
-            let count = taken.by_source.get(source).map_or(0, |mine| mine.handshakes);
-            if count > share && since.elapsed() > SLOW {
-                gives_way.cancel();
-            }
-        }
-    }
-
-    fn take(self: &Arc<Self>, source: IpAddr) -> Result<ConnectionPermit, &'static str> {
-        let source = network_of(source);
-        let limits = self.limits();
-        let mut taken = self.lock();
-        if taken.total >= limits.connections {
-            return Err("the listener has reached limits.connections");
-        }
-        let (total, found) = (taken.total, taken.by_source.get(&source));
-        let (connections, handshakes) = found.map_or((0, 0), |mine| (mine.connections, mine.handshakes));
-        if connections >= limits.per_source {
-            return Err("the source has reached limits.connections_per_source");
-        }
-        // Reserve a quarter of the handshake permits for other addresses, so that one stalled client cannot block all.
-        if handshakes >= limits.handshakes - limits.handshakes / 4 {
-            return Err("the source is using three quarters of limits.handshakes");
-        }
-        taken.total = total + 1;
-        let mine = taken.by_source.entry(source).or_default();
-        mine.connections += 1;
-        mine.handshakes += 1;
-        let (id, gives_way) = (next_id(), CancellationToken::new());
-        let begun = (source, Instant::now(), gives_way.clone());
-        taken.handshakes.insert(id, begun);
-        Ok(ConnectionPermit {
-            limiter: Arc::clone(self),
-            source,
-            id,
-            gives_way,
-            is_handshaking: true,
-        })
-    }
-}
-
-/// A permit for one connection, released on drop.
-struct ConnectionPermit {
-    limiter: Arc<ConnectionLimiter>,
-    source: IpAddr,
-    id: u64,
-    /// Cancelled when this connection's handshake is aborted to make room for others.
-    gives_way: CancellationToken,
-    is_handshaking: bool,
-}
-
-impl ConnectionPermit {
-    /// Marks the handshake as finished. The permit continues to count as a connection.
-    fn finish_handshake(&mut self) {
-        if !std::mem::take(&mut self.is_handshaking) {
-            return;
-        }
-        let mut taken = self.limiter.lock();
-        taken.handshakes.remove(&self.id);
-        if let Some(mine) = taken.by_source.get_mut(&self.source) {
-            mine.handshakes -= 1;
-        }
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.finish_handshake();
-        let mut taken = self.limiter.lock();
-        taken.total -= 1;
-        if let Some(mine) = taken.by_source.get_mut(&self.source) {
-            mine.connections -= 1;
-            if mine.connections == 0 {
-                taken.by_source.remove(&self.source);
-            }
-        }
     }
 }
 

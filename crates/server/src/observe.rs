@@ -6,8 +6,10 @@ mod calls;
 mod histogram;
 mod journal;
 mod otlp;
+mod links;
 mod pools;
 mod process;
+mod public;
 mod settings;
 mod streams;
 mod traces;
@@ -219,6 +221,8 @@ impl Process for Observer {
         calls::write(&mut page);
         pools::write(&mut page, &self.control);
         streams::write(&mut page, &self.control);
+        links::write(&mut page, &self.control);
+        public::write(&mut page);
         traces::write(&mut page);
         page.0
     }

@@ -23,7 +23,7 @@ use crate::config::{Config, resolve};
 use crate::exit::{Code, Failure};
 use crate::grpc::Gateway;
 use crate::health::Disk;
-use crate::listener::{Admit, Closed, Limits, Listener, Peer, SocketGuard, Stop};
+use crate::listener::{Admit, Closed, Limits, Listener, Peer, Port, SocketGuard, Stop};
 use crate::serve::{self, Http2};
 use crate::tls::Tls;
 use crate::{health, inbound_limit};
@@ -44,9 +44,9 @@ const REMOVED_STAY: Duration = Duration::from_secs(600);
 /// The bound sockets of a replica.
 pub(crate) struct Sockets {
     /// The socket for nodes and operators.
-    pub(crate) node: TcpListener,
+    pub(crate) node: Port,
     /// The socket for enrolment.
-    pub(crate) enrol: TcpListener,
+    pub(crate) enrol: Port,
     /// The socket for other replicas.
     pub(crate) peers: TcpListener,
     /// The socket for metrics and health checks.
@@ -54,23 +54,26 @@ pub(crate) struct Sockets {
     /// The QUIC socket for nodes, unless QUIC is off.
     pub(crate) quic: Option<UdpSocket>,
     /// The socket for the HTTP API, unless the API is off.
-    pub(crate) http: Option<TcpListener>,
+    pub(crate) http: Option<Port>,
+    /// The public port, if it is on.
+    pub(crate) public: Option<Port>,
 }
 
 impl Sockets {
     /// Binds all sockets. The error names the address that could not be bound.
     pub(crate) async fn bind(config: &Config) -> Result<Sockets, Failure> {
         let addresses = config.listen_addresses();
+        let proxied = |socket| Port::from(socket).behind(config.proxies());
         Ok(Sockets {
-            node: bind("node", &addresses.node).await?,
-            enrol: bind("enrol", &addresses.enrol).await?,
+            node: proxied(bind("node", &addresses.node).await?),
+            enrol: proxied(bind("enrol", &addresses.enrol).await?),
             peers: bind("peers", &addresses.peers).await?,
             metrics: bind("metrics", &addresses.metrics).await?,
             quic: bind_udp("quic", &addresses.quic)?,
             http: match addresses.http.as_str() {
                 "" => None,
                 address => match bind("http", address).await {
-                    Ok(socket) => Some(socket),
+                    Ok(socket) => Some(proxied(socket)),
                     // The HTTP port was not set explicitly, and an older installation may use it for something else.
                     // Start anyway.
                     Err(failure) if config.listen.http.is_none() => {
@@ -79,6 +82,10 @@ impl Sockets {
                     }
                     Err(failure) => return Err(failure),
                 },
+            },
+            public: match addresses.public.as_str() {
+                "" => None,
+                address => Some(proxied(bind("public", address).await?).requiring_header()),
             },
         })
     }
@@ -117,7 +124,10 @@ fn unbound(name: &str, address: &str, protocol: char, error: &std::io::Error) ->
         }
         std::io::ErrorKind::PermissionDenied => {
             code = Code::AddressDenied;
-            format!("set listen.{name} to a port that this user may bind")
+            format!(
+                "set listen.{name} to a port that this user may bind, or give palyrad the capability \
+                 CAP_NET_BIND_SERVICE, as the unit palyrad@.service does"
+            )
         }
         _ => format!("is the network up? see listen.{name} and listen.host in the configuration"),
     };
@@ -127,7 +137,7 @@ fn unbound(name: &str, address: &str, protocol: char, error: &std::io::Error) ->
 
 pub(crate) fn limits(config: &Config) -> Limits {
     Limits {
-        connections: config.limits.connections.len(),
+        connections: crate::open_files::connections(&config.limits),
         per_source: config.limits.connections_per_source.len(),
         handshakes: config.limits.handshakes.len(),
         handshake: config.timers.handshake.get(),
@@ -161,7 +171,7 @@ fn streams(config: &Config) -> u32 {
 pub(crate) fn serve_node(
     config: &Config,
     tls: &Arc<Tls>,
-    socket: TcpListener,
+    socket: Port,
     control: &Control,
     disk: &Arc<Disk>,
     stop: &Stop,
@@ -232,7 +242,7 @@ fn admit_anonymous() -> Admit {
 pub(crate) fn serve_enrol(
     config: &Config,
     tls: &Arc<Tls>,
-    socket: TcpListener,
+    socket: Port,
     control: &Control,
     stop: &Stop,
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {
@@ -341,6 +351,7 @@ mod tests {
         let stranger = Arc::new(Peer {
             identity: None,
             source: "192.0.2.1:1".parse().unwrap(),
+            is_public: false,
             id: 1,
             guard: OnceLock::new(),
             end_point: Some([7; 32]),

@@ -49,7 +49,7 @@ pub(crate) fn maintain_addresses(
         http: if serves_http { told.http } else { String::new() },
         metrics: told.metrics,
         quic: told.quic,
-        public: String::new(),
+        public: told.public,
     };
     async move {
         let mut applied = replica.applied();
@@ -123,7 +123,12 @@ async fn sync_addresses(
             .map(|member| (member.id, member.addresses.peer.clone()))
             .collect(),
     );
-    let is_known = me.addresses == *wanted
+    let mut wanted = wanted.clone();
+    // Older replicas do not store the public address, so it is announced once the cluster has reached level 5.
+    if level < 5 {
+        wanted.public.clear();
+    }
+    let is_known = me.addresses == wanted
         && me.understands() == limits::FEATURE_LEVEL
         && me.max_staleness_ms == staleness;
     if !me.is_member() || is_known {

@@ -4,6 +4,8 @@
 //! Shutdown order: leadership, sessions, client listeners, Raft. Nothing is written until the data directory is known
 //! to be this replica's, ports are bound before the database is opened, and no client is served before Raft is up.
 
+mod serving;
+
 use std::io::Write as _;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -33,11 +35,13 @@ use crate::metered::{Meter, Metered};
 use crate::observe::Observer;
 use crate::open_files;
 use crate::ports::{self, Sockets};
+use crate::public;
 use crate::quic;
 use crate::recover;
 use crate::registration;
 use crate::systemd;
 use crate::tls::Tls;
+use serving::Serving;
 
 /// The timeout for transferring leadership during shutdown.
 const HAND_OVER: Duration = Duration::from_secs(2);
@@ -75,6 +79,9 @@ impl Database {
 /// Runs `palyrad run`: serves until a stop signal or a fatal error.
 pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Result<(), Failure> {
     open_files::provide(&config.limits);
+    for warning in config.public_warnings() {
+        tracing::warn!("{warning}");
+    }
     let mut signals = Signals::new()?;
     // Register early, so that a SIGHUP during startup is queued until the replica is serving.
     let hangup = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
@@ -129,7 +136,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let mut files = ReplicaFiles::load(config)?;
     expired_ca::renew_if_expired(config, &mut files)?;
     let tls = Arc::new(tls_of(config, &files)?);
-    let sockets = Sockets::bind(config).await?;
+    let mut sockets = Sockets::bind(config).await?;
     let book = AddressBook::cached(dir.join(layout::PEERS));
     let transport = ports::transport(&tls, &book);
     let (fail, failed) = watch::channel(None);
@@ -139,6 +146,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 
     let (stop, stop_peers) = (Stop::default(), Stop::default());
     let serving = Serving::new(fail);
+    let (tunnels, routing) = public::serve(config, &mut sockets, &control, &stop);
     serving.run(
         "the listener for replicas",
         &stop_peers,
@@ -163,14 +171,12 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     }
     let has_api = sockets.http.is_some();
     if let Some(socket) = sockets.http {
-        let served = api::listen(config, &tls, socket, &control, &stop)?;
+        let served = api::listen(config, &tls, socket, tunnels, &control, &stop)?;
         serving.run("the HTTP API", &stop, served);
     }
-    serving.run(
-        "the enrolment listener",
-        &stop,
-        ports::serve_enrol(config, &tls, sockets.enrol, &control, &stop),
-    );
+    let enrolling = ports::serve_enrol(config, &tls, sockets.enrol, &control, &stop);
+    serving.run("the enrolment listener", &stop, enrolling);
+    serving.run("the public port", &stop, routing);
     let source = health::source(control.clone(), replica.clone(), meter, quic_meter, disk);
     let told = Observer::new(config, &tls, &control, &replica, source).serve(sockets.metrics, &stop_peers);
     serving.run("the metrics listener", &stop_peers, told);
@@ -274,72 +280,15 @@ fn keys_of(files: &ReplicaFiles) -> Result<Keys, Failure> {
     })
 }
 
-/// Supervises the tasks whose failure is fatal to the replica.
-struct Serving {
-    tasks: TaskTracker,
-    fail: watch::Sender<Option<Failure>>,
-}
-
-impl Serving {
-    fn new(fail: watch::Sender<Option<Failure>>) -> Serving {
-        let tasks = TaskTracker::new();
-        Serving { tasks, fail }
-    }
-
-    /// Spawns a listener. If it exits before shutdown, the process exits with an error.
-    fn run(
-        &self,
-        what: &'static str,
-        stop: &Stop,
-        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
-    ) {
-        let stop = stop.gently.clone();
-        self.supervise(what, async move {
-            let why = match task.await {
-                Err(error) => format!("{error:#}"),
-                Ok(()) if stop.is_cancelled() => return Ok(()),
-                Ok(()) => "no shutdown was requested".to_owned(),
-            };
-            Err(Failure::new(
-                Code::Internal,
-                format!("{what} stopped: {why}; see the log"),
-            ))
-        });
-    }
-
-    /// Spawns a task. If it fails or panics, the process exits with the first such failure.
-    fn supervise(
-        &self,
-        what: &'static str,
-        task: impl Future<Output = Result<(), Failure>> + Send + 'static,
-    ) {
-        let fail = self.fail.clone();
-        let running = tokio::spawn(task);
-        self.tasks.spawn(async move {
-            let ended = running.await.unwrap_or_else(|error| {
-                let message = format!("{what} has panicked; see the log, and start the replica again");
-                if error.is_panic() {
-                    Err(Failure::new(Code::Internal, message))
-                } else {
-                    Ok(())
-                }
-            });
-            if let Err(failure) = ended {
-                fail.send_if_modified(|first| {
-                    let is_first = first.is_none();
-                    first.get_or_insert(failure);
-                    is_first
-                });
-            }
-        });
-    }
-}
-
 impl Running {
     fn ready_line(&self, config: &Config) -> String {
         let listens = config.listen_addresses();
+        let public = match listens.public.as_str() {
+            "" => String::new(),
+            address => format!(" public={address}"),
+        };
         format!(
-            "palyrad ready replica={} node={} enrol={} peers={} metrics={} quic={} http={}",
+            "palyrad ready replica={} node={} enrol={} peers={} metrics={} quic={} http={}{public}",
             self.replica.id(),
             listens.node,
             listens.enrol,
@@ -513,8 +462,6 @@ pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> 
 
 fn control_config(config: &Config) -> Result<ControlConfig, Failure> {
     let timings = Timings {
-        heartbeat_interval: config.timers.heartbeat.get(),
-        heartbeat_timeout: config.timers.heartbeat_timeout.get(),
         max_staleness: config.timers.max_staleness.get(),
         replica_lost_after: config.timers.replica_lost_after.get(),
         suspect_for: config.timers.suspect_for.get(),
@@ -522,7 +469,7 @@ fn control_config(config: &Config) -> Result<ControlConfig, Failure> {
         drain: config.timers.drain.get(),
         node_validity: config.certificates.node_validity.get(),
         operator_validity: config.certificates.operator_validity.get(),
-        ..Timings::default()
+        ..config.timers.heartbeats()
     };
     timings
         .check()
@@ -545,6 +492,8 @@ fn control_limits(config: &Config) -> ControlLimits {
         sessions,
         // A node may reconnect before its old connection times out, and operators need connections too.
         connections: defaults.connections.max(2 * sessions + 1_024),
+        // Each agent reads the event feed beside its session.
+        readers: defaults.readers.max(sessions + 4_000),
         attaches: config.limits.attaches.len(),
         attach_queue: config.limits.attach_queue.len(),
         ..defaults

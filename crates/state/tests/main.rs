@@ -28,6 +28,7 @@ mod limits;
 mod memory;
 mod models;
 mod props;
+mod public_address;
 mod requests;
 mod rights;
 mod rollouts;

@@ -114,6 +114,10 @@ pub(crate) struct Add {
     /// The certificate's lifetime, at most one year. Default: 30d
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     ttl: Option<std::time::Duration>,
+    /// Write the cluster's public addresses into the credential, for an operator who cannot reach the replicas' own
+    /// ports. That operator needs a CLI of this release or later
+    #[arg(long)]
+    public: bool,
 }
 
 /// Runs a subcommand of `palyra operator`.
@@ -199,11 +203,30 @@ async fn operators(client: &Client) -> Result<(Vec<OperatorView>, Source)> {
     Ok((items, answer.read.into()))
 }
 
+async fn public_addresses(client: &Client) -> Result<Vec<String>> {
+    let replicas = client.status().await?.replicas.into_iter();
+    let mut addresses = Vec::from_iter(replicas.map(|replica| replica.public_addr));
+    addresses.retain(|address| !address.is_empty());
+    addresses.sort();
+    addresses.dedup();
+    if addresses.is_empty() {
+        let next = "set listen.public or advertise.public in palyrad.toml and restart the replicas, or omit --public";
+        return Err(Failure::usage(
+            "--public: no replica advertises a public address",
+            next,
+        ));
+    }
+    Ok(addresses)
+}
+
 async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     let path = add
         .out
         .unwrap_or_else(|| PathBuf::from(format!("{}.json", add.name)));
-    let cluster = session.cluster_names().await?;
+    let mut cluster = session.cluster_names().await?;
+    if add.public {
+        cluster.endpoints = public_addresses(&session.client).await?;
+    }
     let place = Destination::reserve(&path)?;
     let defect = |what: &dyn std::fmt::Display| {
         Failure::local(

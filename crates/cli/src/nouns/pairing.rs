@@ -296,14 +296,21 @@ async fn code(global: &Global, session: &Session, mint: Mint) -> Result {
 async fn enrol_endpoints(client: &Client) -> String {
     let status = client
         .clone()
-        .with_timeout(std::time::Duration::from_secs(2))
+        .with_base_timeout(std::time::Duration::from_secs(2))
         .status()
         .await;
     let live = status.map(|status| status.replicas).unwrap_or_default();
     let live = live
         .into_iter()
         .filter(|replica| replica.status != "removed" && !replica.enrol_addr.is_empty());
-    let list: Vec<String> = live.map(|replica| replica.enrol_addr).collect();
+    let (mut list, public): (Vec<String>, Vec<String>) = live
+        .map(|replica| (replica.enrol_addr, replica.public_addr))
+        .unzip();
+    for address in public {
+        if !address.is_empty() && !list.contains(&address) {
+            list.push(address);
+        }
+    }
     if list.is_empty() {
         "HOST:7442".to_owned()
     } else {

@@ -104,6 +104,7 @@ impl Served {
         let peer = Arc::new(Peer {
             identity: None,
             source: "192.0.2.1:1".parse().unwrap(),
+            is_public: false,
             id: 1,
             guard: OnceLock::new(),
             end_point: None,

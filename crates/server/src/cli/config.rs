@@ -59,6 +59,14 @@ pub(super) fn check(path: &Path) -> Result<(), Failure> {
         }
         println!("  {name:<8} listens on {listen}, advertised as {advertised}");
     }
+    match (listens.public.as_str(), told.public.as_str()) {
+        ("", "") => {}
+        ("", advertised) => println!("  public   is a proxy at {advertised}"),
+        (listen, advertised) => println!("  public   listens on {listen}, advertised as {advertised}"),
+    }
+    for warning in config.public_warnings() {
+        eprintln!("palyrad: warning: {warning}");
+    }
     let environment = Environment::of_process()?;
     for (key, variable) in environment.keys() {
         println!("  {key} is set by {variable}");

@@ -27,6 +27,8 @@ pub(crate) struct Addresses {
     pub(crate) quic: String,
     /// The address of the HTTP API, or empty if the API is off.
     pub(crate) http: String,
+    /// The public address, or empty if there is none.
+    pub(crate) public: String,
 }
 
 impl Config {
@@ -65,6 +67,17 @@ impl Config {
                 *text = with_port(text, usual).map_err(|why| (key, why))?;
             }
         }
+        for (key, address) in [
+            ("listen.public", &mut listen.public),
+            ("advertise.public", &mut told.public),
+        ] {
+            if let Some(text) = address
+                .take()
+                .filter(|text| text != OFF || key != "listen.public")
+            {
+                *address = Some(with_port(&text, 443).map_err(|why| (key, why))?);
+            }
+        }
         Ok(())
     }
 
@@ -75,9 +88,7 @@ impl Config {
             let Ok(address) = text.parse::<Address>() else {
                 continue;
             };
-            let ip: Option<IpAddr> = address.host().parse().ok();
-            // An IPv6 zone names a local interface, so it means nothing to other machines.
-            if ip.is_some_and(|ip| ip.is_unspecified()) || address.host() != address.plain_host() {
+            if !is_reachable(&address) {
                 let next = "set it to a name or address at which other machines can reach this one";
                 return Err((
                     "advertise.host",
@@ -127,6 +138,7 @@ impl Config {
                 Some(OFF) => String::new(),
                 _ => pick(&listen.http, &listen.host, layout::HTTP_PORT),
             },
+            public: listen.public.clone().unwrap_or_default(),
         };
         let others = [
             &addresses.node,
@@ -167,6 +179,15 @@ impl Config {
                 "" => String::new(),
                 listen => pick(&self.advertise.http, listen),
             },
+            // Without a public port, the address is that of a proxy in front of the HTTP listener.
+            public: match (self.advertise.public.clone(), listens.public.parse::<Address>()) {
+                (Some(own), _) => own,
+                (None, Ok(listen)) if host.is_none() && is_unspecified(&listen) => {
+                    layout::address(&self.listen.host, listen.port(), 0)
+                }
+                (None, Ok(_)) => pick(&None, &listens.public),
+                (None, Err(_)) => String::new(),
+            },
         }
     }
 
@@ -183,12 +204,23 @@ impl Config {
             &listens.quic,
             &told.quic,
             &listens.http,
+            &told.public,
         ];
         let addresses = addresses
             .into_iter()
             .filter_map(|address| address.parse::<Address>().ok());
         HostNames::from_hosts(addresses.map(|address| address.plain_host().to_owned()))
     }
+}
+
+/// Whether the address stands for all interfaces.
+pub(super) fn is_unspecified(address: &Address) -> bool {
+    address.host().parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+}
+
+/// Whether other machines can use the address. An IPv6 zone names a local interface, so it means nothing to them.
+pub(super) fn is_reachable(address: &Address) -> bool {
+    !is_unspecified(address) && address.host() == address.plain_host()
 }
 
 /// Normalises an address. Rejects an address without a port, because a bare word is usually a typo (`of` for `off`).

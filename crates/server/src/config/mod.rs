@@ -9,6 +9,7 @@ mod environment;
 mod explain;
 mod http;
 mod oidc;
+mod public;
 mod quantity;
 mod quic;
 mod reload;
@@ -145,6 +146,10 @@ pub(crate) struct ListenSection {
     pub(crate) quic: Option<String>,
     /// The `host:port` for the HTTP API, or [`OFF`].
     pub(crate) http: Option<String>,
+    /// The `host:port` that serves nodes, operators, enrolment and HTTP together. Default: [`OFF`].
+    pub(crate) public: Option<String>,
+    /// The addresses and networks of load balancers whose PROXY header is believed.
+    pub(crate) proxy_protocol_from: Vec<String>,
 }
 
 /// The address value that disables a listener.
@@ -161,6 +166,8 @@ impl Default for ListenSection {
             metrics: None,
             quic: None,
             http: None,
+            public: None,
+            proxy_protocol_from: Vec::new(),
         }
     }
 }
@@ -183,6 +190,8 @@ pub(crate) struct AdvertiseSection {
     pub(crate) quic: Option<String>,
     /// The advertised `host:port` for the HTTP API and console.
     pub(crate) http: Option<String>,
+    /// The advertised `host:port` of the public port, of its load balancer, or of a proxy for the HTTP listener.
+    pub(crate) public: Option<String>,
 }
 
 /// The `[limits]` section: limits on connections and messages.
@@ -210,14 +219,14 @@ pub(crate) struct LimitsSection {
 impl Default for LimitsSection {
     fn default() -> LimitsSection {
         const DEFAULT: LimitsSection = LimitsSection {
-            connections: Count::of(16_384),
+            connections: Count::of(65_536),
             connections_per_source: Count::of(4_096),
             handshakes: Count::of(256),
             streams_per_connection: Count::of(256),
             message: Size::bytes(1 << 20),
-            sessions: Count::of(20_000),
+            sessions: Count::of(60_000),
             attaches: Count::of(128),
-            attach_queue: Count::of(16_384),
+            attach_queue: Count::of(32_768),
         };
         DEFAULT
     }
@@ -233,10 +242,12 @@ pub(crate) struct TimersSection {
     pub(crate) keepalive: Span<1_000, 600_000>,
     /// A connection is closed if a keep-alive ping is not acknowledged within this time.
     pub(crate) keepalive_timeout: Span<500, 120_000>,
-    /// How often a node sends a heartbeat.
-    pub(crate) heartbeat: Span<200, 600_000>,
+    /// How often a node sends a heartbeat. Unless this or the timeout is set, idle nodes get longer times.
+    pub(crate) heartbeat: Option<Span<200, 600_000>>,
     /// If a node sends nothing for this long, its session closes and the node becomes suspect.
-    pub(crate) heartbeat_timeout: Span<1_000, 3_600_000>,
+    pub(crate) heartbeat_timeout: Option<Span<1_000, 3_600_000>>,
+    /// How often a node on a metered link sends a heartbeat. The bound is below the TCP keep-alive time.
+    pub(crate) metered_heartbeat: Span<200, 280_000>,
     /// A replica stops serving nodes after this long without contact with a quorum.
     pub(crate) max_staleness: Span<1_000, 60_000>,
     /// The leader closes a replica's node sessions after this long without contact with that replica.
@@ -251,14 +262,30 @@ pub(crate) struct TimersSection {
     pub(crate) lost_after: Span<0, 31_622_400_000>,
 }
 
+impl TimersSection {
+    /// Returns the default timings with the configured heartbeats.
+    pub(crate) fn heartbeats(&self) -> palyra_control::Timings {
+        let usual = palyra_control::Timings::default();
+        let is_fixed = self.heartbeat.is_some() || self.heartbeat_timeout.is_some();
+        palyra_control::Timings {
+            heartbeat_interval: self.heartbeat.map_or(usual.heartbeat_interval, Span::get),
+            heartbeat_timeout: self.heartbeat_timeout.map_or(usual.heartbeat_timeout, Span::get),
+            idle_heartbeat: usual.idle_heartbeat.filter(|_| !is_fixed),
+            metered_heartbeat: self.metered_heartbeat.get(),
+            ..usual
+        }
+    }
+}
+
 impl Default for TimersSection {
     fn default() -> TimersSection {
         const DEFAULT: TimersSection = TimersSection {
-            handshake: Span::ms(5_000),
+            handshake: Span::ms(15_000),
             keepalive: Span::ms(10_000),
             keepalive_timeout: Span::ms(10_000),
-            heartbeat: Span::ms(2_000),
-            heartbeat_timeout: Span::ms(7_000),
+            heartbeat: None,
+            heartbeat_timeout: None,
+            metered_heartbeat: Span::ms(150_000),
             max_staleness: Span::ms(5_000),
             replica_lost_after: Span::ms(5_000),
             shutdown: Span::ms(8_000),
@@ -434,6 +461,7 @@ impl Config {
         }
         self.check_listeners()?;
         self.check_reachable()?;
+        self.check_public()?;
         self.http.check()?;
         if let Some(oidc) = &self.oidc {
             oidc.check(&self.http.prefix())?;
@@ -459,7 +487,7 @@ impl Config {
             )?;
         }
         need(
-            timers.heartbeat_timeout.get() >= 2 * timers.heartbeat.get(),
+            timers.heartbeats().heartbeat_timeout >= 2 * timers.heartbeats().heartbeat_interval,
             "timers.heartbeat_timeout",
             "it must be at least twice timers.heartbeat",
         )?;

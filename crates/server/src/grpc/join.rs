@@ -1,6 +1,6 @@
 //! The gRPC handlers of `JoinService`, which new replicas call on the enrolment listener.
 
-use palyra_control::Join;
+use palyra_control::{Error, Join};
 use palyra_proto::cluster::v1 as wire;
 use palyra_proto::cluster::v1::join_service_server::JoinService;
 use palyra_state::cluster::Replica as Record;
@@ -15,6 +15,11 @@ impl JoinService for Gateway {
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let source = self.enrol_source(&request)?;
+        if super::connection(&request)?.is_public {
+            let cause = "a replica cannot join through the public port or a tunnel";
+            let next = "connect to a replica's enrolment port, which `palyra cluster status -o wide` shows";
+            return Err(self.fail(Error::invalid("address", cause, next)));
+        }
         let ask = request.into_inner();
         let join = Join {
             token_id: ask.token_id,

@@ -221,6 +221,7 @@ impl Fixture {
         let peer = Arc::new(Peer {
             identity: Some(who.clone()),
             source: "192.0.2.1:1".parse().unwrap(),
+            is_public: false,
             id: 1,
             guard: OnceLock::from(1),
             end_point: None,

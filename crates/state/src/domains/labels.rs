@@ -88,13 +88,16 @@ impl Requirement {
 }
 
 /// An IP network. A single address is a network without host bits.
-struct Network {
+#[derive(Clone, Copy, Debug)]
+pub struct Network {
     address: IpAddr,
     host_bits: u32,
 }
 
 impl Network {
-    fn parse(text: &str) -> Option<Network> {
+    /// Parses `10.0.0.0/8`, `fd00::/8` or a single address.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Network> {
         let (address, length) = match text.split_once('/') {
             Some((address, length)) => (address, Some(length.parse::<u32>().ok()?)),
             None => (text, None),
@@ -105,7 +108,9 @@ impl Network {
         Some(Network { address, host_bits })
     }
 
-    fn contains(&self, address: IpAddr) -> bool {
+    /// Whether the network contains the address. An IPv4 address is never in an IPv6 network.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
         let differing = match (self.address, address) {
             (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),
             (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() ^ other.to_bits(),

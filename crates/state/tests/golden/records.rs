@@ -68,12 +68,14 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
     let on_quic = cluster::Replica {
         addresses: cluster::Addresses {
             quic: text("a:6"),
-            public: String::new(),
             ..replica.addresses.clone()
         },
         ..replica.clone()
     };
     add(all, "record.replica.with_quic", &on_quic);
+    let mut public = replica.clone();
+    public.addresses.public = text("a:7");
+    add(all, "record.replica.with_public", &public);
     let replica = cluster::Replica {
         feature_level: 2,
         ..replica

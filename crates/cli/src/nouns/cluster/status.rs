@@ -60,6 +60,7 @@ view! {
         node_addr: String,
         quic_addr: String,
         enrol_addr: String,
+        public_addr: String,
         peer_addr: String,
         metrics_addr: String,
         last_log_index: u64,
@@ -144,6 +145,7 @@ impl Record for ReplicaView {
         wide("SNAPSHOT").cell(|row, _| row.if_reachable(row.snapshot_index.to_string())),
         wide("QUIC AT").cell(|row, _| row.quic_addr.clone()),
         wide("ENROL AT").cell(|row, _| row.enrol_addr.clone()),
+        wide("PUBLIC AT").cell(|row, _| row.public_addr.clone()),
         wide("PEERS AT").cell(|row, _| row.peer_addr.clone()),
         wide("METRICS AT").cell(|row, _| row.metrics_addr.clone()),
         wide("SKEW").cell(|row, _| row.if_reachable(span(row.clock_skew_ms))),
@@ -400,7 +402,10 @@ pub(crate) async fn watch(global: &Global, session: &Session) -> Result {
     let mut source = Source::from(answer.read);
     let mut view = StatusView::from(answer);
     print(out, &view, source)?;
-    let client = session.client.clone().with_timeout(global.timeout.unwrap_or(ASK));
+    let client = match global.timeout {
+        Some(timeout) => session.client.clone().with_timeout(timeout),
+        None => session.client.clone().with_base_timeout(ASK),
+    };
     let mut rendered = None;
     loop {
         // A journal event wakes the loop at once. Role and reachability changes appear at the next poll.

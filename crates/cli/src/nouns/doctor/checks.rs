@@ -1,5 +1,6 @@
 //! The checks of `palyra doctor`, as pure functions of [`Facts`]. To add one, write it and list it in [`CHECKS`].
 
+mod public;
 mod work;
 
 use std::cmp::Reverse;
@@ -245,6 +246,7 @@ fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {
 }
 
 fn network(facts: &Facts, found: &mut Findings) -> Option<String> {
+    public::check(facts, found);
     if facts.status.replicas.len() == 1 {
         return Some("there is one replica".to_owned());
     }
@@ -429,7 +431,8 @@ fn open_files(facts: &Facts, found: &mut Findings) -> Option<String> {
             let wanted = needed.max(open * 2);
             let fix =
                 format!("restart it with LimitNOFILE={wanted} in its unit, or after: ulimit -n {wanted}");
-            let has_room = limit >= needed / 2 && open < limit / 2;
+            // The default limits allow for a far larger fleet than most replicas serve.
+            let has_room = limit >= (needed / 2).min(10_000) && open < limit / 2;
             let severity = if has_room { Info } else { critical_if(is_critical) };
             found.add(severity, name, evidence, fix);
         }

@@ -152,6 +152,9 @@ fn doctor_finds_cluster_wide_problems() {
     finds("critical replicas r1", |f| {
         f.status.replicas[0].state_hash.push('b')
     });
+    finds("warning network r2, warning network r3", |f| {
+        f.status.replicas[0].public_addr = "fleet.example:443".to_owned()
+    });
     finds("warning network r2", |f| {
         f.reports[1].links[1].round_trip_us = 200_000
     });

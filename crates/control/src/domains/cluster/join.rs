@@ -419,7 +419,7 @@ impl Control {
             .map_err(|error| Error::Internal(format!("the root in the state is unusable: {error}")))
     }
 
-    /// Returns the enrolment addresses for tickets and join tokens, this replica's first.
+    /// Returns the addresses of the enrolment listeners, this replica's first.
     pub(crate) fn enrol_endpoints(&self) -> Vec<String> {
         let listening = self.endpoints().into_iter().map(|endpoint| endpoint.enrol_addr);
         listening

@@ -24,7 +24,7 @@ const QUORUM_AGE: Duration = Duration::from_secs(4);
 pub struct Standing {
     /// This replica's name.
     pub name: String,
-    /// This replica's enrolment address.
+    /// This replica's enrolment address and, after a comma, its public address if it has one.
     pub enrol_addr: String,
     /// Whether this replica had contact with a quorum in the last few seconds.
     pub has_quorum: bool,
@@ -55,7 +55,10 @@ impl Control {
         let own = cluster::replica(&view, self.replica_id()).unwrap_or_default();
         Standing {
             name: own.name,
-            enrol_addr: own.addresses.enrol,
+            enrol_addr: match own.addresses.public.as_str() {
+                "" => own.addresses.enrol,
+                public => format!("{},{public}", own.addresses.enrol),
+            },
             has_quorum: self.hears_quorum(),
             others: others.map(|other| (other.id, other.addresses.http)).collect(),
             fleet: crate::domains::cluster::status::fleet(&view),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use palyra_pki::ticket::MAX_ENDPOINTS;
 use palyra_platform as platform;
 use palyra_replica::transport::AddressBook;
 use palyra_state::cluster;
@@ -41,6 +42,20 @@ impl Control {
                 endpoints
             }
         }
+    }
+
+    /// Returns the addresses for tickets and enrolment keys: the enrolment listeners, then the public addresses. Agents
+    /// of earlier releases cannot use the latter, and try them last.
+    pub(crate) fn pairing_endpoints(&self) -> Vec<String> {
+        let mut public = Vec::new();
+        for endpoint in self.endpoints() {
+            if !endpoint.public_addr.is_empty() && !public.contains(&endpoint.public_addr) {
+                public.push(endpoint.public_addr);
+            }
+        }
+        public.truncate(MAX_ENDPOINTS / 2);
+        let direct = self.enrol_endpoints().into_iter();
+        direct.take(MAX_ENDPOINTS - public.len()).chain(public).collect()
     }
 
     /// Clears the cached replica addresses. Otherwise a node that connects just after a membership change would miss

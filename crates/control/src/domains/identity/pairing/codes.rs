@@ -74,7 +74,7 @@ impl Control {
             id: code_id.to_string(),
             secret: ticket::Secret::generate(&mut platform::fill_random),
             root_pin: self.root_pin()?,
-            endpoints: self.enrol_endpoints(),
+            endpoints: self.pairing_endpoints(),
         };
         let text = ticket
             .to_text()
