@@ -445,8 +445,18 @@ fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
             ("session", session),
             ("way", way_text(agent)),
             ("fallback", agent.fallback.clone()),
-            ("link", link::timing(&measured.kind, measured.heartbeat_interval_ms, measured.round_trip_ms)),
-            ("traffic", link::traffic(measured.sent_bytes, measured.received_bytes)),
+            (
+                "link",
+                link::timing(
+                    &measured.kind,
+                    measured.heartbeat_interval_ms,
+                    measured.round_trip_ms,
+                ),
+            ),
+            (
+                "traffic",
+                link::traffic(measured.sent_bytes, measured.received_bytes),
+            ),
             ("link warning", measured.warning.clone()),
             (
                 "heard",

@@ -10,6 +10,9 @@ use palyra_output::failure::Result;
 
 use crate::labels::{GivenLabels, parse_given};
 
+/// The values of `--transport`.
+pub(crate) const TRANSPORTS: [&str; 4] = ["auto", "quic", "grpc", "websocket"];
+
 /// The agent's capabilities, labels and connection options.
 #[derive(Debug, Args)]
 pub(crate) struct Offer {
@@ -22,9 +25,12 @@ pub(crate) struct Offer {
     /// How long the node may be offline before the cluster stops queueing work for it. Examples: 24h, 30d, never
     #[arg(long, value_name = "TIME", value_parser = parse_away)]
     lost_after: Option<String>,
-    /// The transport to the cluster. `auto` uses QUIC, and falls back to gRPC if UDP is blocked. Default: auto
-    #[arg(long, value_name = "TRANSPORT", value_parser = ["auto", "quic", "grpc"])]
+    /// The transport to the cluster. `auto` tries QUIC, then gRPC over TCP, a proxy and a WebSocket. Default: auto
+    #[arg(long, value_name = "TRANSPORT", value_parser = TRANSPORTS)]
     transport: Option<String>,
+    /// `metered` uses under 0.3 MB a day while idle, but a lost node is noticed only after minutes. Default: standard
+    #[arg(long, value_name = "LINK", value_parser = ["standard", "metered"], ignore_case = true)]
+    link: Option<String>,
 }
 
 /// Validates `--lost-after`. The agent receives the text unchanged.
@@ -41,6 +47,7 @@ impl Offer {
             labels: self.labels.into_iter().flat_map(|given| given.0).collect(),
             lost_after: self.lost_after,
             transport: self.transport,
+            link: self.link,
             worker: None,
         }
     }
@@ -53,6 +60,9 @@ enum OptionKind {
     Labels,
     LostAfter,
     Transport,
+    /// The saved `--proxy` and proxy variables
+    Proxy,
+    Link,
     /// The worker configuration file, given with `palyra worker run --config`
     Worker,
     All,
@@ -75,11 +85,16 @@ impl Relaunch {
     pub(crate) fn options(self, dir: &Path) -> Result<Options> {
         let mut before = palyra_node::remembered(dir)?;
         for part in self.forget {
+            if matches!(part, OptionKind::Proxy | OptionKind::All) {
+                palyra_node::network::forget_proxy(dir)?;
+            }
             match part {
+                OptionKind::Proxy => {}
                 OptionKind::Capabilities => before.capabilities.clear(),
                 OptionKind::Labels => before.labels.clear(),
                 OptionKind::LostAfter => before.lost_after = None,
                 OptionKind::Transport => before.transport = None,
+                OptionKind::Link => before.link = None,
                 OptionKind::Worker => before.worker = None,
                 OptionKind::All => before = Options::default(),
             }

@@ -49,6 +49,22 @@ fn parse_code(text: &str) -> std::result::Result<u32, String> {
 }
 
 impl Proof {
+    /// The options of a command that needs only the addresses.
+    pub(crate) fn without_pin(
+        enrol: Vec<String>,
+        ticket: Option<String>,
+        ticket_file: Option<PathBuf>,
+    ) -> Proof {
+        Proof {
+            pin: None,
+            pin_file: None,
+            code: 0,
+            enrol,
+            ticket,
+            ticket_file,
+        }
+    }
+
     /// The pairing method for these options. Without a secret, it resumes an interrupted pairing.
     pub(crate) fn method(self) -> Result<(PairMethod, TicketFile)> {
         let pin = secret(self.pin, self.pin_file.as_deref())?;

@@ -39,6 +39,11 @@ pub(crate) fn main() -> ExitCode {
     settings::apply(&mut cli.global, &matches);
     let format = cli.global.output;
     program::run(format, hint::agent_data_dir(&matches), async {
+        // `worker egress bind` has a `--proxy` of its own, which names an egress proxy.
+        let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+        if !verbs.map(|(name, _)| name).eq(["worker", "egress", "bind"]) {
+            palyra_agent::use_proxy(cli.global.proxy.as_deref())?;
+        }
         if let Some(words) = short_ids::expand(&cli.global, &words, &matches).await? {
             cli.command = read(&args::tree().get_matches_from(words)).command;
         }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use palyra_pki::tls::{self, ALPN_H2, Clock, SeenServer, SharedIdentity, SharedTrust};
+use palyra_pki::tls::{self, ALPN_ENROL, ALPN_GRPC, ALPN_H2, Clock, SeenServer, SharedIdentity, SharedTrust};
 use palyra_pki::{Address, AddressError, ChainError, SpiffeId, layout};
 use rustls::ClientConfig;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
@@ -19,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::bearer::Token;
 pub use crate::dial::WrongPort;
 use crate::dial::{self, CertRequestProbe, OtherListener, RecordingStream};
+use crate::way::{self, Carrier, Dial};
 
 /// How long to wait for the server's first bytes after the handshake. The client proceeds if none arrive.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,7 +30,7 @@ pub(crate) const API_CERTIFICATE: &str = "the listener's certificate";
 /// The timeouts and keepalive settings of gRPC connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectOptions {
-    /// The timeout for DNS lookup, TCP and TLS together.
+    /// The timeout for DNS lookup, TCP and TLS together, on a fast link. Through a proxy, each step may take this long.
     pub connect_timeout: Duration,
     /// How long to wait for one replica before also connecting to the next. This bounds the delay that an unresponsive
     /// machine adds to a command.
@@ -99,7 +100,13 @@ pub fn mutual(
     identity: Arc<SharedIdentity>,
     expected: Option<SpiffeId>,
 ) -> Result<Arc<ClientConfig>, ChainError> {
-    tls::client_verified(trust, expected, Some(identity), &wall_clock(), &[ALPN_H2])
+    tls::client_verified(
+        trust,
+        expected,
+        Some(identity),
+        &wall_clock(),
+        &[ALPN_GRPC, ALPN_H2],
+    )
 }
 
 /// Builds a TLS configuration without a client certificate, for the enrol listener of an already trusted cluster.
@@ -107,7 +114,7 @@ pub fn mutual(
 /// # Errors
 /// Fails if the configuration cannot be built.
 pub fn enrol_trusted(trust: Arc<SharedTrust>) -> Result<Arc<ClientConfig>, ChainError> {
-    tls::client_verified(trust, None, None, &wall_clock(), &[ALPN_H2])
+    tls::client_verified(trust, None, None, &wall_clock(), &[ALPN_ENROL, ALPN_H2])
 }
 
 /// Like [`enrol_trusted`], but records the server's certificate in `seen`, so that a recovery proof can be tied to it.
@@ -118,7 +125,7 @@ pub fn enrol_trusted_recording(
     trust: Arc<SharedTrust>,
     seen: Arc<SeenServer>,
 ) -> Result<Arc<ClientConfig>, ChainError> {
-    tls::client_verified_recording(trust, seen, &wall_clock(), &[ALPN_H2])
+    tls::client_verified_recording(trust, seen, &wall_clock(), &[ALPN_ENROL, ALPN_H2])
 }
 
 /// Builds a TLS configuration for the enrol listener of a cluster that is known only by the hash of its root CA.
@@ -130,7 +137,7 @@ pub fn enrol_pinned(
     cluster_id: &str,
     seen: Arc<SeenServer>,
 ) -> Result<Arc<ClientConfig>, ChainError> {
-    tls::client_pinned(pin, cluster_id, seen, &wall_clock(), &[ALPN_H2])
+    tls::client_pinned(pin, cluster_id, seen, &wall_clock(), &[ALPN_ENROL, ALPN_H2])
 }
 
 /// Builds a TLS configuration that accepts ANY server and records its certificate. Use it only to pair with a PIN or
@@ -139,7 +146,7 @@ pub fn enrol_pinned(
 /// # Errors
 /// Fails if the configuration cannot be built.
 pub fn enrol_recording(seen: Arc<SeenServer>) -> Result<Arc<ClientConfig>, ChainError> {
-    tls::client_unverified_for_pin_pairing(seen, &wall_clock(), &[ALPN_H2])
+    tls::client_unverified_for_pin_pairing(seen, &wall_clock(), &[ALPN_ENROL, ALPN_H2])
 }
 
 /// A failure to connect, with a hint if the address has the wrong port.
@@ -222,15 +229,12 @@ async fn reach_listener(
     let parsed: Address = address
         .parse()
         .map_err(|error: AddressError| fail(error.told()))?;
-    let opened = tokio::time::timeout(options.connect_timeout, open(&parsed, tls, api)).await;
-    let waited = options.connect_timeout.as_millis();
-    let opened = opened.unwrap_or_else(|_| Err(fail(format!("no TLS connection within {waited} ms")).into()));
-    let stream = opened?;
+    let stream = open(&parsed, tls, api, options.connect_timeout).await?;
     let authority = layout::address(parsed.plain_host(), parsed.port(), 0);
     let mut endpoint = Endpoint::from_shared(format!("http://{authority}"))
         .map_err(|error| fail(format!("not an address: {error}")))?
         .http2_keep_alive_interval(options.keepalive_interval)
-        .keep_alive_timeout(options.keepalive_timeout)
+        .keep_alive_timeout(crate::link::stretch(options.keepalive_timeout))
         .keep_alive_while_idle(true);
     // Use the `https` scheme in requests, because a proxy may check that it matches the connection.
     if api && let Ok(origin) = format!("https://{authority}").parse() {
@@ -266,17 +270,38 @@ pub(crate) fn unreachable(address: &str, cause: String) -> ConnectError {
 /// A TLS connection to a replica.
 pub(crate) type Tls = TlsStream<BufReader<RecordingStream>>;
 
-/// Performs the TLS handshake, and also returns whether the server requested a certificate. `api` is set if the HTTP
-/// listener is expected. The socket is read through a buffer of `read_ahead` bytes, which may be 0.
+/// Makes a TLS connection over the first way that works, and also returns whether the server requested a certificate.
+/// `api` is set if the HTTP listener is expected. The socket is read through a buffer of `read_ahead` bytes, which may
+/// be 0. `limit` is the connect timeout.
 pub(crate) async fn handshake(
     address: &Address,
     tls: &ClientConfig,
     api: bool,
     read_ahead: usize,
+    limit: Duration,
 ) -> Result<(Tls, bool), Missed> {
-    let tcp = dial::tcp(address).await;
-    let tcp = tcp.map_err(|error| unreachable(&address.to_string(), plain_io(&error)))?;
-    let tcp = BufReader::with_capacity(read_ahead.max(1), RecordingStream::new(tcp));
+    let dial = Dial {
+        tls,
+        api,
+        read_ahead,
+        limit,
+    };
+    Box::pin(way::connect(address, dial)).await
+}
+
+/// Returns the time that the server took to answer the first message of the handshake.
+pub(crate) fn round_trip(tls: &Tls) -> Duration {
+    tls.get_ref().0.get_ref().round_trip
+}
+
+/// Performs the TLS handshake over one carrier.
+pub(crate) async fn secure(
+    address: &Address,
+    carrier: Box<dyn Carrier>,
+    dial: Dial<'_>,
+) -> Result<(Tls, bool), Missed> {
+    let Dial { tls, api, .. } = dial;
+    let tcp = BufReader::with_capacity(dial.read_ahead.max(1), RecordingStream::new(carrier));
     let (probing, asked) = CertRequestProbe::over(tls);
     let connecting = TlsConnector::from(probing).connect(dial::server_name(address), tcp);
     let stream = connecting.into_fallible().await.map_err(|(error, stream)| {
@@ -314,8 +339,14 @@ pub(crate) fn refusal(address: &Address, tls: &ClientConfig, api: bool, error: &
     }
 }
 
-async fn open(address: &Address, tls: &Arc<ClientConfig>, api: bool) -> Result<BufReader<Tls>, Missed> {
-    let (stream, asked) = handshake(address, tls, api, 0).await?;
+async fn open(
+    address: &Address,
+    tls: &Arc<ClientConfig>,
+    api: bool,
+    limit: Duration,
+) -> Result<BufReader<Tls>, Missed> {
+    let (stream, asked) = handshake(address, tls, api, 0, limit).await?;
+    let patience = FIRST_BYTES_TIMEOUT + round_trip(&stream) * 2;
     let mut stream = BufReader::new(stream);
     // The HTTP listener sends nothing until the client's first bytes have identified the protocol.
     if api && !asked {
@@ -324,7 +355,7 @@ async fn open(address: &Address, tls: &Arc<ClientConfig>, api: bool) -> Result<B
     // In TLS 1.3 the server checks the client certificate only after the client's handshake is done. A rejection would
     // then fail a later call without a clear reason. So wait for the replica's first bytes, which are either its HTTP/2
     // settings or a TLS alert.
-    match tokio::time::timeout(FIRST_BYTES_TIMEOUT, stream.fill_buf()).await {
+    match tokio::time::timeout(patience, stream.fill_buf()).await {
         Ok(Ok([])) => Err(unreachable(&address.to_string(), "the connection ended early".to_owned()).into()),
         Ok(Err(error)) => Err(refusal(address, tls, api, &error)),
         Ok(Ok(_)) | Err(_) => Ok(stream),
@@ -352,6 +383,9 @@ fn handshake_error(address: &Address, error: &std::io::Error) -> ConnectError {
     let tls = tls_error(error);
     let chain = tls.and_then(tls::chain_error).cloned();
     let (kind, cause) = match (&chain, tls.and_then(tls::explain_alert)) {
+        (Some(ChainError::Other(cause)), _) if cause == tls::NOT_A_REPLICA => {
+            (ConnectErrorKind::Unreachable, cause.clone())
+        }
         (Some(chain), _) => (ConnectErrorKind::WrongServer, chain.to_string()),
         (None, Some(words)) => (ConnectErrorKind::Refused, words.to_owned()),
         (None, None) => (

@@ -23,7 +23,10 @@ use rustls::{AlertDescription, ClientConfig, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+
+use crate::link::{Flow, count_tcp};
+use crate::way::Carrier;
 
 /// How long to wait for one IP address before also trying the next, as RFC 8305 recommends.
 const STAGGER: Duration = Duration::from_millis(250);
@@ -79,7 +82,12 @@ where
 
 /// Opens a TCP connection to whichever of the host's addresses responds first.
 pub(crate) async fn tcp(address: &Address) -> io::Result<TcpStream> {
-    let made = first(lookup(address).await?, TcpStream::connect).await;
+    let made = first(lookup(address).await?, |peer| async move {
+        let since = Instant::now();
+        let made = TcpStream::connect(peer).await;
+        made.inspect(|_| crate::link::measured(since.elapsed()))
+    });
+    let made = made.await;
     let tcp = made.map_err(|failures| {
         let nobody = || io::Error::from(io::ErrorKind::ConnectionRefused);
         failures.into_iter().next().unwrap_or_else(nobody)
@@ -95,21 +103,34 @@ pub(crate) fn server_name(address: &Address) -> ServerName<'static> {
     named.unwrap_or_else(|_| ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into()))
 }
 
-/// A TCP stream that records the server's first bytes, to identify a server that does not speak TLS.
+/// A stream that records the server's first bytes, to identify a server that does not speak TLS.
 #[derive(Debug)]
 pub(crate) struct RecordingStream {
-    tcp: TcpStream,
+    tcp: Box<dyn Carrier>,
     begun: Vec<u8>,
+    since: Instant,
+    /// The time until the server's first bytes arrived.
+    pub(crate) round_trip: Duration,
 }
 
 impl RecordingStream {
-    pub(crate) fn new(tcp: TcpStream) -> RecordingStream {
-        let begun = Vec::new();
-        RecordingStream { tcp, begun }
+    pub(crate) fn new(tcp: Box<dyn Carrier>) -> RecordingStream {
+        RecordingStream {
+            tcp,
+            begun: Vec::new(),
+            since: Instant::now(),
+            round_trip: Duration::ZERO,
+        }
     }
 
     pub(crate) fn tcp(&self) -> &TcpStream {
-        &self.tcp
+        self.tcp.tcp()
+    }
+
+    fn count(&self, flow: Flow, bytes: usize) {
+        if bytes > 0 {
+            count_tcp(flow, bytes + self.tcp.framing());
+        }
     }
 }
 
@@ -121,6 +142,10 @@ impl AsyncRead for RecordingStream {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.tcp).poll_read(cx, buf))?;
+        if self.begun.is_empty() {
+            self.round_trip = self.since.elapsed();
+        }
+        self.count(Flow::Received, buf.filled().len() - before);
         let room = PREFIX_LEN - self.begun.len();
         self.begun.extend(buf.filled()[before..].iter().take(room));
         Poll::Ready(Ok(()))
@@ -129,7 +154,9 @@ impl AsyncRead for RecordingStream {
 
 impl AsyncWrite for RecordingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.tcp).poll_write(cx, buf)
+        let written = ready!(Pin::new(&mut self.tcp).poll_write(cx, buf))?;
+        self.count(Flow::Sent, written);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_write_vectored(
@@ -137,7 +164,9 @@ impl AsyncWrite for RecordingStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.tcp).poll_write_vectored(cx, bufs)
+        let written = ready!(Pin::new(&mut self.tcp).poll_write_vectored(cx, bufs))?;
+        self.count(Flow::Sent, written);
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -22,6 +22,7 @@ pub mod pool;
 pub mod quic;
 mod retry_outcome;
 pub mod stream;
+pub mod way;
 
 pub use bearer::{ApiTrust, Token};
 pub use calls::{BulkAction, MAX_ANSWER, MAX_WAIT_MS, ModelResponse};

@@ -332,7 +332,10 @@ impl Agent {
 
     /// Records which way a new connection took, in the status, the fallback text and the data directory.
     fn note_way(&mut self, replica: &KnownReplica, over_quic: bool) {
-        let taken = self.credentials.taken().filter(|taken| !over_quic && !network::is_plain(taken));
+        let taken = self
+            .credentials
+            .taken()
+            .filter(|taken| !over_quic && !network::is_plain(taken));
         let is_detour = taken.as_ref().is_some_and(|taken| !taken.is_best);
         self.transport.set_detour(is_detour, Instant::now());
         self.ways.set_last(&self.data, taken.as_ref());
@@ -368,7 +371,11 @@ impl Agent {
         }
         self.learn(&attached.endpoints);
         // A public address may have led to another replica than the one dialled.
-        let serving = self.record.replicas.iter().find(|it| it.replica_id == attached.replica_id);
+        let serving = self
+            .record
+            .replicas
+            .iter()
+            .find(|it| it.replica_id == attached.replica_id);
         if let Some(serving) = serving.filter(|_| self.transport.detour_until().is_some()) {
             self.route.prefer(serving);
         }
@@ -486,7 +493,11 @@ impl Agent {
         replicas.sort_by_key(|replica| replica.replica_id);
         // The cluster may not know the address at which this node has just reached it, and no other may work.
         if let Some(seed) = seed {
-            let entry = if seed.public_addr.is_empty() { seed.enrol_addr } else { seed.public_addr };
+            let entry = if seed.public_addr.is_empty() {
+                seed.enrol_addr
+            } else {
+                seed.public_addr
+            };
             self.ways.add_entries(&self.data, &[entry], &replicas);
         }
         self.ways.use_addresses(&replicas);

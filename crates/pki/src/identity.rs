@@ -342,6 +342,15 @@ pub fn issuing_authority(der: &[u8]) -> Option<(u64, u32)> {
     Some((replica_id.parse().ok()?, number))
 }
 
+/// Whether a DER certificate names some cluster's CA as its issuer. Nothing is verified: this only recognises the
+/// certificate of a proxy that does not try to hide, even if that copies the replica's names.
+pub(crate) fn names_a_cluster_as_issuer(der: &[u8]) -> bool {
+    parse_certificate(der).is_ok_and(|certificate| {
+        let mut names = certificate.issuer().iter_common_name();
+        names.any(|name| name.as_str().is_ok_and(|name| name.starts_with("palyra ")))
+    })
+}
+
 /// Whether the key of `issuer` has signed a certificate; both are DER.
 pub fn is_signed_by(der: &[u8], issuer: &[u8]) -> bool {
     match (parse_certificate(der), parse_certificate(issuer)) {

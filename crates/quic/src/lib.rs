@@ -5,6 +5,8 @@
 //! `palyra-pki` the TLS. Invariants: a reader buffers at most one frame and one message; a frame's length is checked
 //! before waiting for its body.
 //!
+//! [`tunnel`] is the WebSocket that carries a node's TLS where neither QUIC nor TCP gets through.
+//!
 //! `docs/protocol/quic.md` specifies the protocol for other languages, with the same constants.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -13,6 +15,7 @@ mod fault;
 pub mod frame;
 pub mod reset;
 pub mod settings;
+pub mod tunnel;
 
 pub use fault::Fault;
 pub use frame::{Broken, Reader, Writer};

@@ -146,7 +146,7 @@ impl Client {
         let mut routes = Vec::new();
         for &address in addresses {
             routes.push(Route {
-                proxy: self.proxies.choose(&origin, address)?,
+                proxy: proxy::choose(&self.proxies, &origin, address)?,
                 origin: origin.clone(),
                 address,
             });
@@ -203,7 +203,8 @@ impl Client {
         if let Some(proxy) = route.forwarding_proxy()
             && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
         {
-            return Err(proxy.refusal(response.status(), &route.origin.to_string()));
+            let target = route.origin.to_string();
+            return Err(proxy::refusal(proxy, response.status(), None, &target));
         }
         self.pool.put_when_idle(route, sender);
         Ok(response)
@@ -235,24 +236,24 @@ async fn open(route: &Route) -> Result<TcpStream> {
     let Some(proxy) = &route.proxy else {
         return match route.address {
             Some(address) => connect(address).await,
-            None => connect_by_name(&route.origin).await,
+            None => connect_by_name(&route.origin.host, route.origin.port).await,
         };
     };
-    let socket = connect_by_name(&proxy.origin).await;
+    let socket = connect_by_name(&proxy.host, proxy.port).await;
     let mut socket = socket.with_context(|| format!("{proxy} cannot be reached"))?;
     if route.forwarding_proxy().is_none() {
         let target = route
             .address
             .map_or_else(|| route.origin.to_string(), |address| address.to_string());
-        proxy.tunnel(&mut socket, &target).await?;
+        proxy::tunnel(proxy, &mut socket, &target).await?;
     }
     Ok(socket)
 }
 
-async fn connect_by_name(origin: &Origin) -> Result<TcpStream> {
-    let found = lookup_host((origin.host.as_str(), origin.port)).await;
-    let mut failure = anyhow!("{} has no address", origin.host);
-    for address in found.with_context(|| format!("{} cannot be resolved", origin.host))? {
+async fn connect_by_name(host: &str, port: u16) -> Result<TcpStream> {
+    let found = lookup_host((host, port)).await;
+    let mut failure = anyhow!("{host} has no address");
+    for address in found.with_context(|| format!("{host} cannot be resolved"))? {
         match connect(address).await {
             Ok(socket) => return Ok(socket),
             Err(error) => failure = error,

@@ -28,6 +28,8 @@ pub(crate) struct Global {
     /// The CA certificates (PEM) to trust when using a token or login, such as the output of `palyra ca export`
     #[arg(long, global = true, env = "PALYRA_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
+    #[arg(long, global = true, value_name = "URL", help = palyra_agent::PROXY_HELP)]
+    pub(crate) proxy: Option<String>,
     /// The output format
     #[arg(
         short,

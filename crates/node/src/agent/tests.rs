@@ -302,6 +302,7 @@ async fn agent_stops_promptly_when_no_replica_is_reachable() {
         node_addr: "127.0.0.1:1".to_owned(),
         enrol_addr: String::new(),
         quic_addr: String::new(),
+        public_addr: String::new(),
     };
     let mut node = Node::start(&[nobody], "");
     node.becomes(|status| !status.last_error.is_empty()).await;

@@ -20,8 +20,10 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// How long the node may be offline before it counts as gone, such as `24h`. Overrides `node.toml`.
     pub lost_after: Option<String>,
-    /// The transport: `auto`, `quic` or `grpc`. Overrides `node.toml`.
+    /// The transport: `auto`, `quic`, `grpc` or `websocket`. Overrides `node.toml`.
     pub transport: Option<String>,
+    /// The kind of link: `standard` or `metered`. Overrides `node.toml`.
+    pub link: Option<String>,
     /// The worker's configuration file. Default: `[worker]` in `node.toml`, if present.
     pub worker: Option<PathBuf>,
 }
@@ -41,6 +43,7 @@ impl Options {
             labels,
             lost_after: self.lost_after.or(before.lost_after),
             transport: self.transport.or(before.transport),
+            link: self.link.or(before.link),
             worker: self.worker.or(before.worker),
         }
     }
@@ -70,6 +73,7 @@ impl Options {
             .chain(labels)
             .chain(lost_after)
             .chain(transport)
+            .chain(self.link.iter().map(|text| pair("--link", text.into())))
             .chain(worker);
         all.flatten().collect()
     }
@@ -86,6 +90,7 @@ impl Options {
                 }
                 "--lost-after" => options.lost_after = Some(value.clone()),
                 "--transport" => options.transport = Some(value.clone()),
+                "--link" => options.link = Some(value.clone()),
                 "--config" => options.worker = Some(value.into()),
                 _ => {}
             }
@@ -100,6 +105,16 @@ impl Options {
 pub fn remembered(data_dir: &Path) -> Result<Options> {
     let arguments: Option<Vec<String>> = DataDir::open(data_dir)?.read_json(REMEMBERED)?;
     Ok(Options::parse(&arguments.unwrap_or_default()))
+}
+
+/// Adds `options` to the saved ones, for the next start.
+///
+/// Errors: the directory does not exist, or cannot be written.
+pub fn remember_too(data_dir: &Path, options: Options) -> Result<()> {
+    if options == Options::default() {
+        return Ok(());
+    }
+    remember(&DataDir::open(data_dir)?, &options.over(remembered(data_dir)?))
 }
 
 /// Saves the options for the next start or restart.
@@ -121,6 +136,7 @@ mod tests {
                 .into(),
             lost_after: Some("never".to_owned()),
             transport: Some("grpc".to_owned()),
+            link: Some("metered".to_owned()),
             worker: Some("/w.toml".into()),
         }
     }

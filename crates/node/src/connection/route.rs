@@ -13,6 +13,8 @@ use crate::data_dir::KnownReplica;
 
 const FIRST_MS: u64 = 100;
 const LAST_MS: u64 = 5_000;
+/// The first and the longest ceiling on a metered link, where each try can cost as much as an idle hour.
+const METERED_MS: (u64, u64) = (4_000, 900_000);
 /// A session that lasts this long resets the count of consecutive failures.
 const STEADY: Duration = Duration::from_secs(5);
 /// The longest retry interval for errors that only an operator can fix. It is short enough for the node to reconnect
@@ -84,6 +86,11 @@ impl Route {
         if self.failures == 0 || self.served_at.is_some() {
             return Duration::ZERO;
         }
+        if palyra_client::link::is_metered() {
+            let half = (METERED_MS.0 << (self.failures - 1).min(10)).min(METERED_MS.1) / 2;
+            let told = self.told.map_or(Duration::ZERO, |pace| pace.after);
+            return told.max(Duration::from_millis(half + random_below(half)));
+        }
         if let Some(pace) = self.told {
             let spread = u64::try_from(pace.spread.as_millis()).unwrap_or(u64::MAX);
             return pace.after + Duration::from_millis(random_below(spread.saturating_add(1)));
@@ -151,6 +158,13 @@ impl Route {
         true
     }
 
+    /// Makes `replica` the one to try, if it is known.
+    pub(crate) fn prefer(&mut self, replica: &KnownReplica) {
+        if let Some(place) = self.replicas.iter().position(|known| known == replica) {
+            self.replicas.rotate_left(place);
+        }
+    }
+
     /// Returns all known replicas.
     pub(crate) fn replicas(&self) -> &[KnownReplica] {
         &self.replicas
@@ -180,6 +194,7 @@ mod tests {
             node_addr: format!("r{number}:7441"),
             enrol_addr: String::new(),
             quic_addr: String::new(),
+            public_addr: String::new(),
         }
     }
 

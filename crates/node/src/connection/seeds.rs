@@ -5,13 +5,15 @@
 
 use palyra_client::{Class, Error};
 use palyra_pki::Address;
-use palyra_pki::layout::{BASE_PORT, ENROL_PORT, NODE_PORT, QUIC_PORT};
+use palyra_pki::layout::{BASE_PORT, ENROL_PORT, NODE_PORT, QUIC_PORT, usual_offset};
 
 use crate::Result;
+use crate::connection::network::Ways;
 use crate::data_dir::{DataDir, KnownReplica, NodeRecord};
 
 /// Builds replicas from enrolment addresses (`enrol`) and node addresses (`nodes`). A missing port is the default one.
-/// Each replica's other ports are derived from the given port by the default offsets.
+/// Each replica's other ports are derived from the given port by the default offsets. A port outside the usual
+/// range may also be a public port, which serves everything.
 ///
 /// Errors: a malformed address.
 pub fn replicas_at(enrol: &[String], nodes: &[String]) -> Result<Vec<KnownReplica>> {
@@ -27,6 +29,21 @@ fn at(address: &str, offset: u16) -> Result<KnownReplica> {
     let refuse = |message, right: &str| Error::local(Class::Invalid, message, format!("write {right}"));
     let read = Address::read(address, BASE_PORT + offset)
         .map_err(|error| refuse(error.to_string(), &error.right))?;
+    let may_be_public = usual_offset(read.port()).is_none();
+    let public_addr = if may_be_public {
+        read.to_string()
+    } else {
+        String::new()
+    };
+    if is_https_port(&read) {
+        return Ok(KnownReplica {
+            replica_id: 0,
+            node_addr: public_addr.clone(),
+            enrol_addr: public_addr.clone(),
+            quic_addr: String::new(),
+            public_addr,
+        });
+    }
     let base = read.port().checked_sub(offset);
     let Some(base) = base.filter(|base| *base <= u16::MAX - QUIC_PORT) else {
         let message = format!("{address:?} is not a valid replica address");
@@ -38,14 +55,24 @@ fn at(address: &str, offset: u16) -> Result<KnownReplica> {
         node_addr: at(NODE_PORT),
         enrol_addr: at(ENROL_PORT),
         quic_addr: at(QUIC_PORT),
+        public_addr,
     })
+}
+
+/// Whether the port is one that people choose for HTTPS, such as 443 or 8443, and so not one of a block of ports.
+pub(super) fn is_https_port(address: &Address) -> bool {
+    address.port() % 1000 == 443 && usual_offset(address.port()).is_none()
 }
 
 /// Adds seed replicas to the node's record. They are kept until the node reaches its cluster.
 pub(crate) fn add(data: &DataDir, record: &mut NodeRecord, named: &[KnownReplica]) -> Result<()> {
+    let ways = Ways::read(data);
     let is_known = |named: &KnownReplica| {
+        let is_public =
+            |known: &KnownReplica| !known.public_addr.is_empty() && known.public_addr == named.public_addr;
         let mut known = record.replicas.iter();
-        known.any(|known| known.node_addr == named.node_addr)
+        known.any(|known| known.node_addr == named.node_addr || is_public(known))
+            || ways.has_entry(&named.public_addr)
     };
     let new: Vec<KnownReplica> = named.iter().filter(|named| !is_known(named)).cloned().collect();
     if new.is_empty() {
@@ -79,6 +106,16 @@ mod tests {
                 "{bad}"
             );
         }
+    }
+
+    #[test]
+    fn public_port_as_seed_address_serves_nodes_and_enrolment() {
+        let seed = at("https://Fleet.example:443/", ENROL_PORT).unwrap();
+        let addresses = [&seed.node_addr, &seed.enrol_addr, &seed.public_addr];
+        assert_eq!(addresses, ["fleet.example:443"; 3]);
+        assert_eq!(seed.quic_addr, "");
+        assert_eq!(at("lb:9000", ENROL_PORT).unwrap().public_addr, "lb:9000");
+        assert_eq!(at("r1:7442", ENROL_PORT).unwrap().public_addr, "");
     }
 
     #[test]

@@ -3,13 +3,17 @@
 //! QUIC is tried first if the replica offers it. If UDP is blocked, the agent falls back to gRPC and reports the
 //! reason. It then probes QUIC in the background, so a network without UDP never interrupts a session.
 //!
+//! A gRPC connection takes one of the ways of [`palyra_client::way`]. If that is not the best one, the agent is on a
+//! detour: it skips QUIC when it reconnects, and probes all better ways in the background.
+//!
 //! Invariants: a fallback always has a reason; a QUIC failure is recorded only if gRPC to the same replica worked,
 //! because a dead replica says nothing about the network.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use palyra_client::{ConnectError, Connection};
+use palyra_client::way::{self, Taken};
+use palyra_client::{ConnectError, Connection, link};
 use tokio::time::{Instant, timeout};
 
 use crate::connection::session::End;
@@ -22,6 +26,8 @@ const ALONE: Duration = Duration::from_millis(500);
 /// The initial and maximum backoff before QUIC is retried on a replica where it failed.
 const FIRST: Duration = Duration::from_secs(60);
 const LAST: Duration = Duration::from_secs(30 * 60);
+/// How many times longer a detour lasts on a metered link, where a probe costs as much as hours of heartbeats.
+const METERED_FACTOR: u32 = 48;
 /// The agent switches to polling after this many consecutive streams broke before their first message.
 const BROKEN_STREAMS: u32 = 3;
 /// How long the agent polls before it tries a stream again.
@@ -38,17 +44,19 @@ pub enum Choice {
     Quic,
     /// gRPC only.
     Grpc,
+    /// gRPC inside a WebSocket only.
+    WebSocket,
 }
 
 impl Choice {
-    /// Parses `auto`, `quic` or `grpc`.
+    /// Parses `auto`, `quic`, `grpc` or `websocket`.
     ///
     /// # Errors
     /// Any other text.
     pub fn parse(text: &str) -> Result<Choice> {
         text.parse().map_err(|_| {
             let shown: String = text.chars().take(32).collect();
-            let message = format!("{shown:?} is not a transport; use auto, quic or grpc");
+            let message = format!("{shown:?} is not a transport; use auto, quic, grpc or websocket");
             let next = "correct `transport` in node.toml, or the --transport option";
             Error::new(Kind::Usage, "N0701", message, next)
         })
@@ -69,6 +77,8 @@ pub(crate) struct Transport {
     choice: Choice,
     /// QUIC failures, keyed by the replica's QUIC address.
     blocked: BTreeMap<String, Blocked>,
+    /// While the agent is on a detour: the backoff, and when better ways are probed next.
+    detour: Option<(Duration, Instant)>,
     broken: u32,
     poll_until: Option<Instant>,
 }
@@ -94,7 +104,7 @@ impl Transport {
 
     /// Chooses the transport for a connection to `replica`.
     pub(crate) fn way(&self, replica: &KnownReplica, now: Instant) -> Way {
-        if self.choice == Choice::Grpc {
+        if matches!(self.choice, Choice::Grpc | Choice::WebSocket) || prefers_proxy(replica) {
             return Way::Grpc(String::new());
         }
         if self.choice == Choice::Quic {
@@ -108,8 +118,32 @@ impl Transport {
         }
         match self.blocked.get(&replica.quic_addr) {
             Some(blocked) if blocked.until > now => Way::Grpc(blocked.why.clone()),
+            _ if self.detour_until().is_some_and(|until| until > now) => {
+                Way::Grpc("QUIC: not tried, because the last connection needed another way".to_owned())
+            }
             _ => Way::Either,
         }
+    }
+
+    /// Whether the user and the replica allow QUIC.
+    pub(crate) fn may_use_quic(&self, replica: &KnownReplica) -> bool {
+        self.choice == Choice::Auto && !replica.quic_addr.is_empty() && !prefers_proxy(replica)
+    }
+
+    /// Records whether the agent is on a detour. Each detour that outlasts its backoff doubles the backoff.
+    pub(crate) fn set_detour(&mut self, is_detour: bool, now: Instant) {
+        let factor = if link::is_metered() { METERED_FACTOR } else { 1 };
+        let lasting = |pause: Duration| (pause, now + pause * factor);
+        self.detour = is_detour.then(|| match self.detour {
+            Some((pause, until)) if until > now => (pause, until),
+            Some((pause, _)) => lasting((pause * 2).min(LAST)),
+            None => lasting(FIRST),
+        });
+    }
+
+    /// Returns when better ways are probed next, or `None` if the agent is not on a detour.
+    pub(crate) fn detour_until(&self) -> Option<Instant> {
+        self.detour.map(|(_, until)| until)
     }
 
     /// Records that QUIC failed although gRPC works. Returns the fallback reason to display.
@@ -161,6 +195,21 @@ impl Transport {
     }
 }
 
+fn prefers_proxy(replica: &KnownReplica) -> bool {
+    let address = replica.node_addr.parse();
+    address.is_ok_and(|address| way::settings(|settings| settings.prefers_proxy(&address)))
+}
+
+/// Describes the way in use, and why the better ones failed. `quic` is the reason for not using QUIC, or empty.
+pub(crate) fn explain(quic: String, taken: &Taken) -> String {
+    let causes = taken.failures.iter().map(|(_, cause)| cause.clone());
+    let parts = [format!("using {taken}"), quic].into_iter().chain(causes);
+    parts
+        .filter(|part| !part.is_empty())
+        .collect::<Vec<_>>()
+        .join("; ")
+}
+
 /// An established connection, with QUIC's error if the dial fell back to gRPC.
 pub(crate) struct Dialled {
     pub(crate) connection: Connection,
@@ -190,7 +239,7 @@ pub(crate) async fn dial(
             .map(Dialled::plainly),
         Way::Either => {
             let mut quic = credentials.dial_quic(&replica.quic_addr);
-            let failed = match timeout(ALONE, &mut quic).await {
+            let failed = match timeout(ALONE + palyra_client::link::round_trip() * 3, &mut quic).await {
                 Ok(Ok(connection)) => return Ok(Dialled::plainly(connection)),
                 Ok(Err(error)) => error,
                 Err(_) => {

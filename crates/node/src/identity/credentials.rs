@@ -9,9 +9,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use palyra_client::error::Failure;
-use palyra_client::{
-    ConnectError, ConnectOptions, Connection, QuicOptions, connect, new_ulid, quic, wall_ms,
-};
+use palyra_client::way::{self, Taken};
+use palyra_client::{ConnectError, Connection, connect, link, new_ulid, quic, wall_ms};
 use palyra_pki::attestation;
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::credential::to_rustls;
@@ -40,6 +39,10 @@ pub(crate) trait Credentials: Send {
     fn dial_quic(&mut self, address: &str) -> Dialling;
     /// Returns the TLS configuration of the current credential, for the connections of streams.
     fn tls(&self) -> Option<Arc<ClientConfig>> {
+        None
+    }
+    /// Returns the path that the last gRPC connection took.
+    fn taken(&self) -> Option<Taken> {
         None
     }
     /// Records that a session succeeded, which proves that the credential works.
@@ -160,7 +163,7 @@ impl Credentials for TlsCredentials {
     fn dial(&mut self, address: &str) -> Dialling {
         let (tls, address) = (Arc::clone(&self.in_use().tls), address.to_owned());
         async move {
-            let channel = connect::connect(&address, &tls, &ConnectOptions::default()).await?;
+            let channel = connect::connect(&address, &tls, &link::session_options()).await?;
             Ok(Connection::Grpc(channel))
         }
         .boxed()
@@ -169,7 +172,7 @@ impl Credentials for TlsCredentials {
     fn dial_quic(&mut self, address: &str) -> Dialling {
         let (tls, address) = (Arc::clone(&self.in_use().quic), address.to_owned());
         async move {
-            let connection = quic::connect(&address, &tls, &QuicOptions::default()).await?;
+            let connection = quic::connect(&address, &tls, &link::session_quic_options()).await?;
             Ok(Connection::Quic(connection))
         }
         .boxed()
@@ -177,6 +180,10 @@ impl Credentials for TlsCredentials {
 
     fn tls(&self) -> Option<Arc<ClientConfig>> {
         Some(Arc::clone(&self.in_use().tls))
+    }
+
+    fn taken(&self) -> Option<Taken> {
+        way::settings(|settings| settings.last.clone())
     }
 
     fn served(&mut self) -> Result<()> {
@@ -211,7 +218,7 @@ impl Credentials for TlsCredentials {
 
     fn renew(&mut self, connection: Connection) -> BoxFuture<'static, Result<()>> {
         // Prevent a second renewal while this one is in flight.
-        self.timer.begin(RENEW_CALL * 2, Instant::now());
+        self.timer.begin(link::stretch(RENEW_CALL) * 2, Instant::now());
         let (data, old, held) = (self.data.clone(), self.current.credential.clone(), self.held());
         let device_id = self.device_id().to_owned();
         async move {
@@ -226,7 +233,7 @@ impl Credentials for TlsCredentials {
                     .into(),
                 counter: asked.counter,
             };
-            let answer = timeout(RENEW_CALL, connection.renew(request)).await;
+            let answer = timeout(link::stretch(RENEW_CALL), connection.renew(request)).await;
             let answer = answer
                 .map_err(|_| failed("no answer in time".to_owned()))?
                 .map_err(|failure| match failure {

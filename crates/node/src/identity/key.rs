@@ -221,9 +221,19 @@ impl<'a> Machine<'a> {
             proof: self.file.prove(&exchange).to_vec().into(),
             pairing_id: self.saved.pairing_id.clone(),
         };
-        let answer = match timeout(CALL, EnrolServiceClient::new(channel).prove_key(request)).await {
+        let answer = match timeout(
+            palyra_client::link::stretch(CALL),
+            EnrolServiceClient::new(channel).prove_key(request),
+        )
+        .await
+        {
             Ok(answer) => answer.map_err(|status| miss(endpoint, &status))?.into_inner(),
-            Err(_) => return Err(Miss::Retry(format!("no answer within {} s", CALL.as_secs()))),
+            Err(_) => {
+                return Err(Miss::Retry(format!(
+                    "no answer within {} s",
+                    palyra_client::link::stretch(CALL).as_secs()
+                )));
+            }
         };
         let trust = answer.trust.as_ref().and_then(|parts| {
             let roots = parts.roots.iter().map(|root| root.to_vec()).collect();
@@ -299,6 +309,7 @@ impl<'a> Machine<'a> {
             chain: answer.chain,
             ..wire::FetchResponse::default()
         };
+        crate::network::after_proof(self.data, &self.file.endpoints, &pending.replicas, true)?;
         let stored = store(self.data, &pending, &self.key, &fetched);
         // An expired certificate ends this identity too. After any other error, a retry gets the same certificate.
         if stored.as_ref().err().is_none_or(|error| error.code == "N0212") {

@@ -247,6 +247,7 @@ impl Replica {
             enrol_addr: String::new(),
             quic_addr: String::new(),
             public_addr: String::new(),
+            public_addr: String::new(),
         }
     }
 

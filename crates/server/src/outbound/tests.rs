@@ -277,8 +277,8 @@ async fn proxy_error_shows_the_environment_variable_but_not_the_password() {
 }
 
 fn chosen(variables: &[(&str, &str)], url: &str) -> Result<Option<String>> {
-    let proxy = proxies(variables).choose(&Origin::of(&url.parse()?)?, None)?;
-    Ok(proxy.map(|proxy| proxy.origin.to_string()))
+    let proxy = proxy::choose(&proxies(variables), &Origin::of(&url.parse()?)?, None)?;
+    Ok(proxy.map(|proxy| proxy.address()))
 }
 
 #[test]

@@ -6,7 +6,9 @@ use tokio_websockets::ServerBuilder;
 
 /// Returns the bytes that a connection carries in WebSocket frames, after the HTTP upgrade.
 pub(crate) fn carried_by(connection: Box<dyn Pipe>) -> Box<dyn Pipe> {
-    Box::new(Tunnel::new(ServerBuilder::new().limits(limits()).serve(connection)))
+    Box::new(Tunnel::new(
+        ServerBuilder::new().limits(limits()).serve(connection),
+    ))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ fn replica(quic_addr: &str) -> KnownReplica {
         node_addr: "r2:7441".to_owned(),
         enrol_addr: String::new(),
         quic_addr: quic_addr.to_owned(),
+        public_addr: String::new(),
     }
 }
 
