@@ -152,6 +152,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "palyra-bench",
         &[
             "palyra-testkit",
+            "palyra-jepsen-switch",
             "palyra-client",
             "palyra-egress",
             "palyra-state",
@@ -296,7 +297,7 @@ fn dependencies_follow_layer_table() {
         for dependency in &package.dependencies {
             let outside = OUTSIDE.contains(&dependency.name.as_str());
             assert!(
-                !outside || OUTSIDE.contains(&name.as_str()),
+                !outside || OUTSIDE.contains(&name.as_str()) || name == "palyra-bench",
                 "{name} depends on {}, on which nothing of the product may depend",
                 dependency.name
             );

@@ -13,6 +13,7 @@ mod fleet;
 mod growth;
 mod heartbeat;
 mod lease;
+mod link;
 mod lists;
 mod load;
 mod netns;
@@ -24,6 +25,7 @@ mod report;
 mod revoke;
 mod rollout;
 mod salt;
+mod sessions;
 mod sim;
 mod snapshot;
 mod soak;
@@ -54,6 +56,7 @@ const EXAMPLES: &str = "\
 Examples:
   palyra-bench fleet --nodes 10000 --dir /var/tmp/palyra-fleet
   palyra-bench -o json fleet --nodes 200 --steady 20
+  palyra-bench sessions --nodes 10000 --against /opt/palyra-old/bin
   palyra-bench failover --kills 50 --transfers 50
   palyra-bench revoke --count 100 --partitioned 20
   palyra-bench feed --hops 200
@@ -88,6 +91,8 @@ struct Cli {
 enum Command {
     /// Measure the idle cost of many node sessions, and the effect of losing a replica or the leader
     Fleet(fleet::Args),
+    /// Measure a replica's memory and CPU time for each idle session, compared with another build
+    Sessions(sessions::Args),
     /// Send jobs to real agents during replica kills and leader transfers
     Failover(failover::Args),
     /// Measure how fast revocation closes a device's connections, and check that its certificate is rejected
@@ -110,6 +115,10 @@ enum Command {
     Rollout(rollout::Args),
     /// Measure the time to run a trivial program on every agent, compared with Salt
     Salt(salt::Args),
+    /// Measure the size, memory and traffic of an idle palyra-agent, compared with a Salt minion
+    Footprint(salt::footprint::Args),
+    /// Measure pairing, jobs, idle bytes and outages of real agents on slow and metered links. Needs root
+    Link(link::Args),
     /// Measure pairing, from ticket creation to the issued certificate
     Pair(pairing::Args),
     /// Measure how the number of registered nodes affects writes, memory and replica startup
@@ -134,8 +143,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    if let Command::Revoke(args) = &cli.command
-        && args.partitioned > 0
+    let has_partitions = matches!(&cli.command, Command::Revoke(args) if args.partitioned > 0);
+    if (has_partitions || matches!(cli.command, Command::Link(_)))
         && let Err(error) = netns::enter()
     {
         eprintln!("error: {error:#}");
@@ -175,6 +184,7 @@ async fn run(cli: Cli) -> Result<Report> {
     let keep = Keep(cli.keep);
     match cli.command {
         Command::Fleet(args) => Box::pin(fleet::run(args, keep)).await,
+        Command::Sessions(args) => Box::pin(sessions::run(args, keep)).await,
         Command::Failover(args) => Box::pin(failover::run(args, keep)).await,
         Command::Revoke(args) => Box::pin(revoke::run(args, keep)).await,
         Command::Feed(args) => Box::pin(feed::run(args, keep)).await,
@@ -186,6 +196,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Dispatch(args) => Box::pin(dispatch::run(args, keep)).await,
         Command::Rollout(args) => Box::pin(rollout::run(args, keep)).await,
         Command::Salt(args) => Box::pin(salt::run(args, keep)).await,
+        Command::Footprint(args) => Box::pin(salt::footprint::run(args, keep)).await,
         Command::Pair(args) => Box::pin(pairing::run(args, keep)).await,
         Command::Growth(args) => Box::pin(growth::run(args, keep)).await,
         Command::Lists(args) => Box::pin(lists::run(args, keep)).await,
@@ -195,6 +206,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Targets(args) => Box::pin(targets::run(args, keep)).await,
         Command::Egress(args) => Box::pin(egress::run(args)).await,
         Command::Stream(args) => Box::pin(stream::run(args, keep)).await,
+        Command::Link(args) => Box::pin(link::run(args, keep)).await,
         Command::Lease(args) => Box::pin(lease::run(args, keep)).await,
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn enter() -> Result<()> {
     }
     ensure!(
         nix::unistd::geteuid().is_root(),
-        "--partitioned makes network namespaces, which only root may; run it as root, or leave --partitioned 0"
+        "`link` and `revoke --partitioned` make network namespaces, which only root may; run this as root"
     );
     for tool in ["unshare", "ip", "nft"] {
         let mut command = std::process::Command::new(tool);
@@ -36,7 +36,7 @@ pub(crate) fn enter() -> Result<()> {
             .stderr(Stdio::null());
         ensure!(
             command.status().is_ok(),
-            "--partitioned needs the program `{tool}`; apt-get install util-linux iproute2 nftables"
+            "network namespaces need the program `{tool}`; apt-get install util-linux iproute2 nftables"
         );
     }
     let error = std::process::Command::new("unshare")

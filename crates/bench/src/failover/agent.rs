@@ -155,7 +155,7 @@ async fn online(client: &Client, name: &str) -> Result<NodeInfo> {
 }
 
 /// Fetches a node by name or id.
-pub(super) async fn node(client: &Client, name: &str) -> Result<NodeInfo> {
+pub(crate) async fn node(client: &Client, name: &str) -> Result<NodeInfo> {
     let request = GetNodeRequest {
         device_id: name.to_owned(),
         ..Default::default()

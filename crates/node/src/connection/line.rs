@@ -22,6 +22,8 @@ use crate::data_dir::KnownReplica;
 
 /// A session that lasts this long shows that the timeouts suit the link.
 const STEADY: Duration = Duration::from_secs(60);
+/// If this many bytes were moved since the last message, the answer may just be queued behind them.
+const CONGESTED: u64 = 16 * 1024;
 const SILENT: &str = "the server went silent";
 
 /// The messages to send, or why the session ends.
@@ -38,6 +40,14 @@ pub(crate) struct Line<'a> {
     is_kept: bool,
     /// Whether the replica ended the session because it had not heard from the node.
     was_missed: bool,
+    /// The bytes that the process had moved when the replica's last message arrived.
+    heard_bytes: u64,
+    was_congested: bool,
+}
+
+fn moved_bytes() -> u64 {
+    let (sent, received) = link::bytes();
+    sent + received
 }
 
 impl<'a> Line<'a> {
@@ -57,6 +67,8 @@ impl<'a> Line<'a> {
             since,
             is_kept: !attached.link.is_empty(),
             was_missed: false,
+            heard_bytes: moved_bytes(),
+            was_congested: false,
         }
     }
 
@@ -81,6 +93,7 @@ impl<'a> Line<'a> {
             }
             Step::Search => {
                 tracing::info!("the replica does not answer; looking for another one");
+                self.was_congested = moved_bytes() - self.heard_bytes > CONGESTED;
                 self.search = Search::begin(agent, self.replica, &self.connection);
                 Ok(Vec::new())
             }
@@ -98,7 +111,7 @@ impl<'a> Line<'a> {
         if found.1.transport() == self.connection.transport() {
             agent.link.ready = Some(*found);
         }
-        agent.link.moves += 1;
+        agent.link.moves += u32::from(self.was_congested);
         Err(End::lost(SILENT))
     }
 
@@ -112,6 +125,7 @@ impl<'a> Line<'a> {
         let message = message.ok_or_else(|| End::lost("the server ended the stream"))?;
         let now = Instant::now();
         self.pulse.heard();
+        self.heard_bytes = moved_bytes();
         self.search = Search::default();
         match &message.body {
             Some(Heard::Heartbeat(answer)) => {

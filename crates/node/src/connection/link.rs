@@ -59,7 +59,7 @@ impl LinkStatus {
                 .to_owned(),
             _ => format!(
                 "N1182: replica {} is too old for a metered link, so the node uses several MB a day; upgrade the \
-                 replicas: palyra cluster upgrade",
+                 replicas, and see: palyra cluster upgrade status",
                 attached.replica_id
             ),
         };
@@ -77,7 +77,7 @@ pub(crate) struct Link {
     is_service: bool,
     /// A connection that the last session left for the next one.
     pub(crate) ready: Option<(KnownReplica, Connection)>,
-    /// The number of consecutive short sessions that were given up for another connection.
+    /// The number of consecutive short sessions that were given up in the middle of a large transfer.
     pub(crate) moves: u32,
 }
 

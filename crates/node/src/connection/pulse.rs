@@ -17,7 +17,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const LATE: Duration = Duration::from_secs(3);
 /// Likewise after a long interval, so that a silent replica is still noticed within about six seconds.
 const LATE_WHEN_IDLE: Duration = Duration::from_millis(1_500);
-/// How long a session waits for an answer at most. TCP doubles its pause, so it may resend 20 s after an outage of 20 s.
+/// The longest wait for an answer. TCP doubles its pause, so it may resend 20 s after an outage of 20 s.
 const HOLD: Duration = Duration::from_secs(45);
 /// The heartbeat interval over QUIC while an answer is overdue. Unlike TCP, QUIC sends new data without waiting.
 const NUDGE: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ pub(crate) struct Terms {
     pub(crate) is_quic: bool,
     /// Whether the session may wait for an outage to end. Otherwise it gives up instead of searching.
     pub(crate) may_hold: bool,
-    /// How many sessions before this one were given up early. Each doubles the wait, in case the link is just congested.
+    /// How many sessions before this one were given up during a large transfer. Each doubles the wait.
     pub(crate) moves: u32,
 }
 

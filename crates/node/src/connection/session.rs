@@ -30,6 +30,8 @@ pub(crate) const CALL: Duration = Duration::from_secs(10);
 const OUTGOING: usize = 64;
 /// How long a send waits while the queue is full, on a fast link. Three heartbeat intervals apply if they are shorter.
 const FULL_QUEUE: Duration = Duration::from_secs(6);
+/// How often an idle session checks whether the certificate is due for renewal. This sends nothing.
+const LOOK: Duration = Duration::from_secs(2);
 /// How long a stopping agent waits for the replica's Goodbye.
 pub(crate) const LAST_WORD: Duration = Duration::from_secs(1);
 
@@ -290,7 +292,7 @@ async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream
             return End::Stopped;
         }
         let pulse_at = line.due(agent);
-        let overdue_at = agent.jobs.next_overdue();
+        let overdue_at = agent.jobs.next_overdue().unwrap_or(Instant::now() + LOOK);
         let bodies = tokio::select! {
             message = stream.message() => line.hear(agent, message),
             Some(event) = agent.events.recv() => Ok(agent.jobs.event(event)),
@@ -300,9 +302,7 @@ async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream
                 line.step(agent)
             }
             outcome = line.search.ended() => line.searched(agent, outcome),
-            () = sleep_until(overdue_at.unwrap_or(pulse_at)), if overdue_at.is_some() => {
-                Ok(agent.jobs.overdue(Instant::now()))
-            }
+            () = sleep_until(overdue_at) => Ok(agent.jobs.overdue(Instant::now())),
             outcome = renewal.ended() => match agent.credentials.renewed(outcome) {
                 true => Err(End::Again),
                 false => Ok(Vec::new()),
