@@ -33,6 +33,17 @@ fn benchmark_with_a_small_fleet_meets_its_targets() {
 }
 
 #[test]
+#[ignore = "takes half a minute: ./tests/run --full"]
+fn sessions_benchmark_measures_both_transports() {
+    let report = bench("sessions --nodes 20 --steady 1", &[0]);
+    let rows = report["per_session"].as_array().unwrap().iter();
+    let measured: Vec<_> = rows
+        .map(|row| (row["transport"].as_str(), row["kib"].is_f64()))
+        .collect();
+    assert_eq!(measured, [(Some("quic"), true), (Some("grpc"), true)]);
+}
+
+#[test]
 fn write_benchmark_completes_without_failures() {
     let report = bench(
         "write --clients 4 --connections 2 --seconds 1 --warm-up 0 --rounds 2",

@@ -55,6 +55,17 @@ impl Cluster {
         size: u64,
         settings: Settings,
     ) -> Result<Cluster> {
+        Cluster::start_with(Programs::find(None)?, dir, network, size, settings).await
+    }
+
+    /// Like [`Cluster::start`], with the given binaries.
+    pub async fn start_with(
+        programs: Programs,
+        dir: Option<&Path>,
+        network: Network,
+        size: u64,
+        settings: Settings,
+    ) -> Result<Cluster> {
         let (dir, temporary) = match dir {
             Some(dir) => (std::path::absolute(dir)?, None),
             None => {
@@ -66,7 +77,7 @@ impl Cluster {
         std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
         let mut cluster = Cluster {
             running: BTreeMap::new(),
-            programs: Programs::find(None)?,
+            programs,
             _watchdog: Watchdog::start(&dir, temporary.is_some())?,
             dir,
             network,

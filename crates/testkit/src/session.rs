@@ -183,7 +183,18 @@ impl Identity {
 
     /// Connects to the replica at `address`.
     pub async fn connect(&self, address: &str, transport: Transport) -> Result<Connection, End> {
-        let (mut tcp, mut udp) = (ConnectOptions::default(), QuicOptions::default());
+        let (tcp, udp) = (ConnectOptions::default(), QuicOptions::default());
+        self.connect_with(address, transport, tcp, udp).await
+    }
+
+    /// Like [`Identity::connect`], with the given pings and idle timeouts.
+    pub async fn connect_with(
+        &self,
+        address: &str,
+        transport: Transport,
+        mut tcp: ConnectOptions,
+        mut udp: QuicOptions,
+    ) -> Result<Connection, End> {
         if let Some(limit) = self.profile.connect_timeout {
             (tcp.connect_timeout, udp.connect_timeout) = (limit, limit);
         }
