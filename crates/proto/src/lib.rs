@@ -4,6 +4,7 @@
 #![allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 
 pub mod calls;
+mod codec;
 
 macro_rules! package {
     ($name:ident, $package:literal) => {

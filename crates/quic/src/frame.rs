@@ -17,8 +17,6 @@ const LENGTH: usize = 4;
 const WRAPPING: usize = 16;
 /// Maximum bytes read from the transport at once.
 const CHUNK: usize = 64 * 1024;
-/// A buffer that grew beyond this size is freed once it is empty.
-const KEPT: usize = 64 * 1024;
 
 /// The error returned when a stream can no longer be read or written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +68,8 @@ fn decode(buffer: &mut BytesMut, limit: usize) -> Result<Option<Kind>, Fault> {
     let frame = wire::Frame::decode(buffer.split_to(length).freeze()).map_err(|_| Fault::Malformed {
         cause: "a frame is not a protobuf message of type palyra.quic.v1.Frame",
     })?;
-    if buffer.is_empty() && buffer.capacity() > KEPT {
+    // Release the memory, so that an idle stream does not keep that of its largest frame.
+    if buffer.is_empty() {
         *buffer = BytesMut::new();
     }
     let kind = frame.kind.ok_or(Fault::Malformed {
@@ -79,25 +78,70 @@ fn decode(buffer: &mut BytesMut, limit: usize) -> Result<Option<Kind>, Fault> {
     Ok(Some(kind))
 }
 
-/// The sending half of a stream.
-#[derive(Debug)]
-pub struct Writer {
-    stream: SendStream,
+/// The bytes below a [`Writer`]. Clients use quinn's stream, and the replica uses a smaller one of its own.
+pub trait Sink: Send {
+    /// Writes all of `bytes`.
+    fn put(&mut self, bytes: Bytes) -> impl Future<Output = Result<(), Broken>> + Send;
+    /// Closes the stream after the data already written, unless it is closed already.
+    fn end(&mut self);
+    /// Returns true once the peer has acknowledged the whole stream, or false once it no longer can. Cancel safe.
+    fn is_delivered(&mut self) -> impl Future<Output = bool> + Send;
 }
 
-impl Writer {
-    /// Wraps a QUIC send stream.
-    #[must_use]
-    pub fn new(stream: SendStream) -> Writer {
-        Writer { stream }
-    }
+/// The bytes below a [`Reader`].
+pub trait Source: Send {
+    /// Returns the next bytes, at most `most`, or `None` at the end of the stream. Cancel safe.
+    fn chunk(&mut self, most: usize) -> impl Future<Output = Result<Option<Bytes>, Broken>> + Send;
+    /// Asks the peer to stop sending, unless the stream is closed already.
+    fn refuse(&mut self);
+}
 
-    async fn frame(&mut self, kind: Kind) -> Result<(), Broken> {
-        let written = self.stream.write_chunk(encode(kind)).await;
-        written.map_err(|error| match error {
+impl Sink for SendStream {
+    async fn put(&mut self, bytes: Bytes) -> Result<(), Broken> {
+        self.write_chunk(bytes).await.map_err(|error| match error {
             WriteError::ConnectionLost(error) => Broken::Connection(error),
             WriteError::Stopped(_) | WriteError::ClosedStream | WriteError::ZeroRttRejected => Broken::Stream,
         })
+    }
+
+    fn end(&mut self) {
+        let _ = self.finish();
+    }
+
+    async fn is_delivered(&mut self) -> bool {
+        matches!(self.stopped().await, Ok(None))
+    }
+}
+
+impl Source for RecvStream {
+    async fn chunk(&mut self, most: usize) -> Result<Option<Bytes>, Broken> {
+        match self.read_chunk(most, true).await {
+            Ok(chunk) => Ok(chunk.map(|chunk| chunk.bytes)),
+            Err(ReadError::ConnectionLost(error)) => Err(Broken::Connection(error)),
+            Err(_) => Err(Broken::Stream),
+        }
+    }
+
+    fn refuse(&mut self) {
+        let _ = self.stop(crate::close::Close::Done.code());
+    }
+}
+
+/// The sending half of a stream.
+#[derive(Debug)]
+pub struct Writer<S = SendStream> {
+    stream: S,
+}
+
+impl<S: Sink> Writer<S> {
+    /// Wraps a QUIC send stream.
+    #[must_use]
+    pub fn new(stream: S) -> Self {
+        Writer { stream }
+    }
+
+    fn frame(&mut self, kind: Kind) -> impl Future<Output = Result<(), Broken>> + Send {
+        self.stream.put(encode(kind))
     }
 
     /// Writes the header that starts a call.
@@ -133,19 +177,17 @@ impl Writer {
 
     /// Closes the sending half after the data already written.
     pub fn finish(&mut self) {
-        // An error only means that the stream is already closed.
-        let _ = self.stream.finish();
+        self.stream.end();
     }
 
     /// After [`Writer::finish`], waits until the peer has acknowledged all data or has disconnected.
     pub async fn delivered(&mut self) {
-        let _ = self.stream.stopped().await;
+        self.stream.is_delivered().await;
     }
 
     /// Waits until the peer stops the stream or the connection is lost.
     pub async fn unwanted(&mut self) {
-        // `Ok(None)` means that the peer received the whole stream without stopping it. In that case, wait forever.
-        if let Ok(None) = self.stream.stopped().await {
+        if self.stream.is_delivered().await {
             std::future::pending::<()>().await;
         }
     }
@@ -153,8 +195,8 @@ impl Writer {
 
 /// The receiving half of a stream.
 #[derive(Debug)]
-pub struct Reader {
-    stream: RecvStream,
+pub struct Reader<S = RecvStream> {
+    stream: S,
     buffer: BytesMut,
     parts: BytesMut,
     limit: usize,
@@ -171,10 +213,10 @@ pub enum Item {
     Status(wire::Status),
 }
 
-impl Reader {
+impl<S: Source> Reader<S> {
     /// Reads from a stream whose messages have at most `limit` bytes.
     #[must_use]
-    pub fn new(stream: RecvStream, limit: usize) -> Reader {
+    pub fn new(stream: S, limit: usize) -> Self {
         Reader {
             stream,
             buffer: BytesMut::new(),
@@ -199,15 +241,13 @@ impl Reader {
                     return Ok(Some(item));
                 }
             }
-            match self.stream.read_chunk(CHUNK, true).await {
-                Ok(Some(chunk)) => self.buffer.extend_from_slice(&chunk.bytes),
-                Ok(None) if self.buffer.is_empty() && self.parts.is_empty() => return Ok(None),
-                Ok(None) => {
+            match self.stream.chunk(CHUNK).await? {
+                Some(chunk) => self.buffer.extend_from_slice(&chunk),
+                None if self.buffer.is_empty() && self.parts.is_empty() => return Ok(None),
+                None => {
                     let cause = "the stream ended inside of a frame or of a message";
                     return Err(Fault::Malformed { cause }.into());
                 }
-                Err(ReadError::ConnectionLost(error)) => return Err(Broken::Connection(error)),
-                Err(_) => return Err(Broken::Stream),
             }
         }
     }
@@ -249,8 +289,7 @@ impl Reader {
 
     /// Asks the peer to stop sending on this stream.
     pub fn stop(&mut self) {
-        // An error only means that the stream is already closed.
-        let _ = self.stream.stop(crate::close::Close::Done.code());
+        self.stream.refuse();
     }
 }
 

@@ -9,6 +9,8 @@ use crate::ports::ENROL_SHARE;
 
 /// The file descriptors reserved for the database, its logs, the listeners and other replicas.
 const OTHERS: u64 = 1_024;
+/// [`connections`] lowers no limit below this number: with so few files, the reserve would leave too few connections.
+const ALWAYS_ALLOWED: u64 = 16_384;
 
 /// Raises the soft limit to the hard limit, and warns if that is too low for the configured connections.
 pub(crate) fn provide(limits: &LimitsSection) {
@@ -36,6 +38,18 @@ pub(crate) fn needed(limits: &LimitsSection) -> u64 {
     connections.saturating_add(strangers).saturating_add(OTHERS)
 }
 
+/// Returns `limits.connections`, lowered if a large fleet would otherwise take the files that the database needs.
+pub(crate) fn connections(limits: &LimitsSection) -> usize {
+    let has = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+    usize::try_from(fitting(limits.connections.get(), has)).unwrap_or(usize::MAX)
+}
+
+fn fitting(connections: u64, has: u64) -> u64 {
+    let share = ENROL_SHARE as u64;
+    let room = has.saturating_sub(OTHERS) / (share + 1) * share;
+    connections.min(room.max(ALWAYS_ALLOWED))
+}
+
 /// Returns a warning if a limit of `has` open files is too low.
 fn shortage(limits: &LimitsSection, has: u64) -> Option<String> {
     let needs = needed(limits);
@@ -60,5 +74,12 @@ mod tests {
             "{said}"
         );
         assert_eq!(shortage(&limits, 1 << 20), None);
+    }
+
+    #[test]
+    fn connection_limit_leaves_files_for_the_database() {
+        let allowed = [1_024, 35_024, 1 << 20, u64::MAX].map(|has| fitting(65_536, has));
+        assert_eq!(allowed, [16_384, 32_000, 65_536, 65_536]);
+        assert_eq!(fitting(100, 1_024), 100);
     }
 }

@@ -32,7 +32,10 @@ impl NodeService for Gateway {
         request: Request<Streaming<wire::NodeMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let from = origin(&request)?;
-        let inbound = request.into_inner().map(|message| message.map_err(broken));
+        let inbound = request
+            .into_inner()
+            .map(|message| message.map_err(broken))
+            .boxed();
         let answers = self.nodes.clone().session(from, inbound).await;
         self.stream(answers)
     }

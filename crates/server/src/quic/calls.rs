@@ -1,21 +1,23 @@
 //! Serves one call per QUIC stream: a header, then messages, then a status. [`answer`] routes calls to handlers.
 //!
 //! The last frame is always a status, unless the stream or connection is lost. A stream that sends no header times out.
+//! A session's and a feed's task live as long as the connection, so every step that they take only once is boxed.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, stream};
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream, StreamExt, stream};
 use palyra_control::{Error, Refusal};
 use palyra_proto::node::v1 as node;
 use palyra_proto::quic::v1 as wire;
 use palyra_quic::frame::Item;
-use palyra_quic::{Broken, Fault, Reader, VERSION, Writer, method};
+use palyra_quic::{Broken, Fault, VERSION, method};
 use prost::Message;
-use quinn::{RecvStream, SendStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::driver::{Receiver, Sender};
 use super::{Limits, Meter};
 use crate::nodeplane::{self, Answers, NodePlane, Origin};
 use crate::status;
@@ -30,6 +32,9 @@ const REFUSAL: Duration = Duration::from_secs(5);
 const DELIVERY: Duration = Duration::from_secs(5);
 /// The maximum number of characters of an unknown method name to quote in an error message.
 const NAME: usize = 64;
+
+type Reader = palyra_quic::Reader<Receiver>;
+type Writer = palyra_quic::Writer<Sender>;
 
 /// The state shared by the calls of one connection.
 pub(super) struct Callee {
@@ -74,11 +79,18 @@ impl From<Broken> for CallError {
 }
 
 /// Serves one call.
-pub(super) async fn serve(callee: Arc<Callee>, send: SendStream, receive: RecvStream) {
+pub(super) async fn serve(callee: Arc<Callee>, send: Sender, receive: Receiver) {
     Meter::count(&callee.meter.calls);
     let mut writer = Writer::new(send);
-    let reader = Reader::new(receive, SMALL);
-    let ended = call(&callee, reader, &mut writer).await;
+    let concluding = {
+        let ended = call(&callee, receive, &mut writer).await;
+        Box::pin(conclude(&callee, &mut writer, ended))
+    };
+    concluding.await;
+}
+
+/// Sends the status of a call.
+async fn conclude(callee: &Callee, writer: &mut Writer, ended: Result<(), CallError>) {
     let error = match ended {
         Ok(()) => None,
         Err(CallError::Gone) => return,
@@ -100,7 +112,7 @@ pub(super) async fn serve(callee: Arc<Callee>, send: SendStream, receive: RecvSt
 }
 
 /// Rejects a call because the connection has too many concurrent calls.
-pub(super) async fn refuse(callee: Arc<Callee>, send: SendStream, receive: RecvStream, limit: usize) {
+pub(super) async fn refuse(callee: Arc<Callee>, send: Sender, receive: Receiver, limit: usize) {
     Meter::count(&callee.meter.faults);
     Reader::new(receive, SMALL).stop();
     let error = Some(Fault::TooManyStreams { limit }.detail(callee.replica_id));
@@ -109,10 +121,29 @@ pub(super) async fn refuse(callee: Arc<Callee>, send: SendStream, receive: RecvS
     let _ = timeout(REFUSAL, writer.status(wire::Status { error })).await;
 }
 
-async fn call(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Result<(), CallError> {
-    let overdue = |what| Fault::Overdue { what };
+async fn call(callee: &Callee, receive: Receiver, writer: &mut Writer) -> Result<(), CallError> {
+    let answering = {
+        let mut reader = Reader::new(receive, SMALL);
+        let header = Box::pin(header(callee, &mut reader)).await?;
+        let answer = answer(callee, &header.method, reader, writer)?;
+        match header.deadline_ms {
+            0 => answer,
+            ms => {
+                let overdue = || Err(Fault::Overdue { what: "the answer" }.into());
+                let limited = timeout(Duration::from_millis(ms), answer);
+                limited
+                    .map(move |ended| ended.unwrap_or_else(|_| overdue()))
+                    .boxed()
+            }
+        }
+    };
+    answering.await
+}
+
+/// Reads and checks the first frame of a call.
+async fn header(callee: &Callee, reader: &mut Reader) -> Result<wire::Header, CallError> {
     let first = timeout(callee.limits.handshake, reader.next()).await;
-    let header = match first.map_err(|_| overdue("the header"))?? {
+    let header = match first.map_err(|_| Fault::Overdue { what: "the header" })?? {
         Some(Item::Header(header)) => header,
         Some(_) => {
             let cause = "the first frame of a call must be its header";
@@ -131,31 +162,30 @@ async fn call(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Resul
         }
         .into());
     }
-    let answer = answer(callee, &header.method, reader, writer);
-    match header.deadline_ms {
-        0 => answer.await,
-        ms => timeout(Duration::from_millis(ms), answer)
-            .await
-            .map_err(|_| overdue("the answer"))?,
-    }
+    Ok(header)
 }
 
 /// Routes a call to its handler by method name.
-async fn answer(callee: &Callee, name: &str, reader: Reader, writer: &mut Writer) -> Result<(), CallError> {
-    match name {
-        method::HEALTH => unary(callee, SMALL, reader, writer, NodePlane::health).await,
-        method::RENEW => unary(callee, SMALL, reader, writer, NodePlane::renew).await,
-        method::REGISTER => large(callee, reader, writer, NodePlane::register).await,
-        method::REPORT => large(callee, reader, writer, NodePlane::report).await,
-        method::REPORT_FACTS => unary(callee, SMALL, reader, writer, NodePlane::report_facts).await,
-        method::REPORT_SCHEMAS => large(callee, reader, writer, NodePlane::report_schemas).await,
-        method::STREAM_EVENTS => many(callee, reader, writer, NodePlane::stream_events).await,
-        method::SESSION => session(callee, reader, writer).await,
-        unknown => Err(Fault::UnknownMethod {
-            method: unknown.chars().take(NAME).collect(),
+fn answer<'a>(
+    callee: &'a Callee,
+    name: &str,
+    reader: Reader,
+    writer: &'a mut Writer,
+) -> Result<BoxFuture<'a, Result<(), CallError>>, Fault> {
+    Ok(match name {
+        method::HEALTH => unary(callee, SMALL, reader, writer, NodePlane::health).boxed(),
+        method::RENEW => unary(callee, SMALL, reader, writer, NodePlane::renew).boxed(),
+        method::REGISTER => large(callee, reader, writer, NodePlane::register).boxed(),
+        method::REPORT => large(callee, reader, writer, NodePlane::report).boxed(),
+        method::REPORT_FACTS => unary(callee, SMALL, reader, writer, NodePlane::report_facts).boxed(),
+        method::REPORT_SCHEMAS => large(callee, reader, writer, NodePlane::report_schemas).boxed(),
+        method::STREAM_EVENTS => many(callee, reader, writer, NodePlane::stream_events).boxed(),
+        method::SESSION => session(callee, reader, writer).boxed(),
+        unknown => {
+            let method = unknown.chars().take(NAME).collect();
+            return Err(Fault::UnknownMethod { method });
         }
-        .into()),
-    }
+    })
 }
 
 /// Reads and decodes the single request message of a call.
@@ -222,11 +252,14 @@ where
     A: Message,
     F: Future<Output = Result<Answers<A>, Error>> + Send,
 {
-    let request = only_request(&mut reader).await?;
-    let answers = tokio::select! {
-        answers = call(callee.plane.clone(), callee.from.clone(), request) => answers?,
-        () = writer.unwanted() => return Err(CallError::Gone),
-    };
+    let opening = Box::pin(async {
+        let request = only_request(&mut reader).await?;
+        tokio::select! {
+            answers = call(callee.plane.clone(), callee.from.clone(), request) => answers.map_err(CallError::Error),
+            () = writer.unwanted() => Err(CallError::Gone),
+        }
+    });
+    let answers = opening.await?;
     stream_out(answers, writer).await
 }
 
@@ -243,13 +276,15 @@ async fn session(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Re
     reader.limit(callee.limits.message);
     let fault = Arc::new(OnceLock::new());
     let messages = inbound::<node::NodeMessage>(reader, Arc::clone(&fault));
-    let opened = tokio::select! {
-        opened = callee.plane.clone().session(callee.from.clone(), messages) => opened,
-        () = writer.unwanted() => return Err(CallError::Gone),
-    };
-    let ended = match opened {
+    let opening = Box::pin(async {
+        tokio::select! {
+            opened = callee.plane.clone().session(callee.from.clone(), messages) => opened.map_err(CallError::Error),
+            () = writer.unwanted() => Err(CallError::Gone),
+        }
+    });
+    let ended = match opening.await {
         Ok(answers) => stream_out(answers, writer).await,
-        Err(error) => Err(error.into()),
+        Err(error) => Err(error),
     };
     // If there was a framing fault, report it instead of the less specific protocol error.
     match (ended, fault.get()) {
@@ -261,15 +296,15 @@ async fn session(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Re
 /// Writes each message of a response stream as it becomes available.
 async fn stream_out<A: Message>(mut answers: Answers<A>, writer: &mut Writer) -> Result<(), CallError> {
     loop {
-        let next = tokio::select! {
-            next = answers.next() => next,
+        let message = tokio::select! {
+            next = answers.next() => match next {
+                Some(Ok(message)) => Box::new(message),
+                Some(Err(error)) => return Err(error.into()),
+                None => return Ok(()),
+            },
             () = writer.unwanted() => return Err(CallError::Gone),
         };
-        match next {
-            Some(Ok(message)) => writer.message(&message).await?,
-            Some(Err(error)) => return Err(error.into()),
-            None => return Ok(()),
-        }
+        writer.message(&*message).await?;
     }
 }
 

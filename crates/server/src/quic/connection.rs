@@ -10,32 +10,63 @@ use palyra_control::{ConnectionGuard, Transport, Unwelcome};
 use palyra_pki::PeerIdentity;
 use palyra_quic::Fault;
 use palyra_quic::close::Close;
-use quinn::{Connection, Incoming};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::admission::{ConnectionPermit, Handshake};
 use super::calls::{self, Callee};
-use super::{Meter, Shared};
+use super::driver::Connection;
+use super::endpoint::Incoming;
+use super::{FIRST_STREAMS, Meter, SPARE, Shared};
 use crate::nodeplane::Origin;
 
 /// The maximum number of concurrent calls with large messages per connection.
 pub(super) const LARGE: usize = 4;
+/// How a connection is closed when the listener stops.
+const DRAINING: (Close, &str) = (Close::Draining, "the replica is shutting down");
+
+/// A connection that may make calls.
+struct Admitted {
+    connection: Connection,
+    permit: ConnectionPermit,
+    guard: ConnectionGuard,
+    callee: Arc<Callee>,
+}
 
 /// Serves a connection from its first datagram to its end.
 pub(super) async fn serve(shared: Arc<Shared>, incoming: Incoming, handshake: Handshake) {
-    let source = incoming.remote_address();
-    let Some(connection) = run_handshake(&shared, incoming).await else {
-        Meter::count(&shared.meter.refused);
+    // Boxed, so that an idle connection does not keep the memory of its handshake.
+    let Some(admitted) = Box::pin(open(&shared, incoming, handshake)).await else {
         return;
+    };
+    let _open = Open::new(&shared.meter);
+    let (close, reason) = tokio::select! {
+        biased;
+        end = admitted.guard.closed() => (Close::of_word(end.as_str()), end.message()),
+        () = admitted.permit.replaced() => {
+            (Close::Replaced, "a newer connection with the same identity replaced this one")
+        }
+        () = shared.stop.now.cancelled() => DRAINING,
+        ended = take_calls(&shared, &admitted.connection, &admitted.callee) => ended,
+    };
+    // The select above has dropped all calls, so nothing more is read from this connection.
+    admitted.connection.close(close.code(), reason.as_bytes());
+}
+
+/// Completes the handshake and admits the connection, or closes it with the reason.
+async fn open(shared: &Shared, incoming: Incoming, handshake: Handshake) -> Option<Box<Admitted>> {
+    let source = incoming.source;
+    let Some(connection) = run_handshake(shared, incoming).await else {
+        Meter::count(&shared.meter.refused);
+        return None;
     };
     let (peer, leaf) = match identity(&connection) {
         Ok(peer) => peer,
         Err(error) => {
             tracing::debug!(listener = "quic", %source, error, "certificate refused");
             connection.close(Close::Protocol.code(), error.as_bytes());
-            return;
+            return None;
         }
     };
     let permit = match handshake.done() {
@@ -46,19 +77,16 @@ pub(super) async fn serve(shared: Arc<Shared>, incoming: Incoming, handshake: Ha
                 tracing::warn!(listener = "quic", %source, who = %peer.id, %fault, "connection refused");
             }
             connection.close(Close::Busy.code(), words(&fault).as_bytes());
-            return;
+            return None;
         }
     };
     if let Err(error) = Box::pin(shared.control.readmit(&peer, &leaf)).await {
-        return connection.close(
-            Close::Busy.code(),
-            format!("{}: {error}", error.code()).as_bytes(),
-        );
+        let words = format!("{}: {error}", error.code());
+        connection.close(Close::Busy.code(), words.as_bytes());
+        return None;
     }
-    drop(leaf);
     Meter::count(&shared.meter.accepted);
-    let _open = Open::new(&shared.meter);
-    stay(&shared, &connection, source, peer, permit).await;
+    admit(shared, connection, source, peer, permit)
 }
 
 /// Formats a fault as a QUIC close reason: `E1065: cause; next step`.
@@ -67,10 +95,10 @@ fn words(fault: &Fault) -> String {
 }
 
 async fn run_handshake(shared: &Shared, incoming: Incoming) -> Option<Connection> {
-    let source = incoming.remote_address();
-    let connecting = incoming.accept().ok()?;
-    match tokio::time::timeout(shared.limits.handshake, connecting).await {
-        Ok(Ok(connection)) => Some(connection),
+    let source = incoming.source;
+    let connection = incoming.accept()?;
+    match tokio::time::timeout(shared.limits.handshake, connection.established()).await {
+        Ok(Ok(())) => Some(connection),
         Ok(Err(error)) => {
             tracing::debug!(listener = "quic", %source, %error, "handshake failed");
             None
@@ -93,14 +121,14 @@ fn identity(connection: &Connection) -> Result<(PeerIdentity, Vec<u8>), String> 
     ))
 }
 
-/// Admits the connection and serves it until it closes.
-async fn stay(
+/// Registers the connection with `control`.
+fn admit(
     shared: &Shared,
-    connection: &Connection,
+    connection: Connection,
     source: SocketAddr,
     peer: PeerIdentity,
     mut permit: ConnectionPermit,
-) {
+) -> Option<Box<Admitted>> {
     let (guard, welcome) = match shared.control.accept(&peer, &source.to_string()) {
         Ok(guard) => {
             permit.belongs_to(peer.id.to_string());
@@ -111,7 +139,8 @@ async fn stay(
             tracing::info!(who = %peer.id, %source, %error, "connection will be refused");
             let Some(guard) = stays else {
                 let words = format!("{}: {error}; {}", error.code(), error.next());
-                return connection.close(Close::Busy.code(), words.as_bytes());
+                connection.close(Close::Busy.code(), words.as_bytes());
+                return None;
             };
             (guard, false)
         }
@@ -128,33 +157,22 @@ async fn stay(
         meter: Arc::clone(&shared.meter),
         large: Arc::new(Semaphore::new(LARGE)),
     });
-    let (close, reason) = tokio::select! {
-        biased;
-        ended = ordered_out(&guard) => ended,
-        () = permit.replaced() => (Close::Replaced, "a newer connection with the same identity replaced \
-            this one".to_owned()),
-        () = shared.stop.now.cancelled() => (Close::Draining, "the replica is shutting down".to_owned()),
-        ended = take_calls(shared, connection, &callee) => ended,
-    };
-    // The select above has dropped all calls, so nothing more is read from this connection.
-    connection.close(close.code(), reason.as_bytes());
-    drop(guard);
-}
-
-/// Completes when `control` wants the connection closed.
-async fn ordered_out(guard: &ConnectionGuard) -> (Close, String) {
-    let end = guard.closed().await;
-    (Close::of_word(end.as_str()), end.message().to_owned())
+    Some(Box::new(Admitted {
+        connection,
+        permit,
+        guard,
+        callee,
+    }))
 }
 
 /// Serves calls until the peer closes the connection, or until the listener stops and the last call has finished.
-async fn take_calls(shared: &Shared, connection: &Connection, callee: &Arc<Callee>) -> (Close, String) {
+async fn take_calls(shared: &Shared, connection: &Connection, callee: &Arc<Callee>) -> (Close, &'static str) {
     let limit = usize::try_from(shared.limits.streams).unwrap_or(usize::MAX);
     let mut tasks = JoinSet::new();
     let mut stopping = false;
     loop {
         if stopping && tasks.is_empty() {
-            return (Close::Draining, "the replica is shutting down".to_owned());
+            return DRAINING;
         }
         tokio::select! {
             biased;
@@ -164,10 +182,14 @@ async fn take_calls(shared: &Shared, connection: &Connection, callee: &Arc<Calle
                 }
             }
             () = shared.stop.gently.cancelled(), if !stopping => stopping = true,
-            accepted = connection.accept_bi(), if !stopping => {
+            accepted = connection.accept(), if !stopping => {
                 let Ok((send, receive)) = accepted else {
-                    return (Close::Done, String::new());
+                    return (Close::Done, "");
                 };
+                // A finished call's stream may count for a moment longer, so raise the limit before it is reached.
+                if tasks.len() + 3 >= FIRST_STREAMS as usize {
+                    connection.allow_streams(shared.limits.streams.saturating_add(SPARE));
+                }
                 if tasks.len() >= limit {
                     tasks.spawn(calls::refuse(Arc::clone(callee), send, receive, limit));
                 } else {

@@ -1,13 +1,17 @@
 //! The QUIC listener, which serves the node calls of `nodeplane` over UDP.
 //!
-//! This file runs the endpoint, [`admission`] enforces connection limits, [`connection`] runs one connection, and
-//! [`calls`] serves its calls. Certificates are checked as on the gRPC listener. A connection is in `control`'s
+//! [`endpoint`] and [`driver`] move the datagrams, [`admission`] enforces connection limits, [`connection`] admits one
+//! connection, and [`calls`] serves its calls.
+//!
+//! Certificates are checked as on the gRPC listener. A connection is in `control`'s
 //! registry from before its first call until after it closes. An unvalidated address costs at most one bounded
 //! handshake, and a slow peer does not delay others.
 
 mod admission;
 mod calls;
 mod connection;
+mod driver;
+mod endpoint;
 #[cfg(test)]
 mod tests;
 
@@ -20,8 +24,8 @@ use palyra_control::Control;
 use palyra_pki::Kek;
 use palyra_quic::close::Close;
 use palyra_quic::{reset, settings};
+use quinn::ServerConfig;
 use quinn::crypto::rustls::QuicServerConfig;
-use quinn::{Endpoint, Incoming, ServerConfig, TokioRuntime};
 use tokio_util::task::TaskTracker;
 use zeroize::Zeroizing;
 
@@ -31,6 +35,7 @@ use crate::listener::{Stop, Throttle};
 use crate::nodeplane::NodePlane;
 use crate::tls::Tls;
 use admission::{Admission, ConnectionLimiter};
+use endpoint::{Endpoint, Incoming};
 
 /// The maximum number of queued connection attempts.
 const BACKLOG: usize = 1024;
@@ -39,6 +44,8 @@ const EARLY: u64 = 16 * 1024;
 const EARLY_ALL: u64 = 4 * 1024 * 1024;
 /// Extra streams allowed beyond the call limit, so that excess calls can receive an error.
 const SPARE: u32 = 8;
+/// The streams that a new connection may open. Each allowed stream takes memory, so only a busy connection gets more.
+const FIRST_STREAMS: u32 = 8;
 /// How long shutdown waits for the final datagrams to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -128,7 +135,7 @@ impl Limits {
             handshakes: config.limits.handshakes.len(),
             retry_above: quic.retry_above.len(),
             handshake: timers.handshake.get(),
-            idle: timers.keepalive.get() + timers.keepalive_timeout.get(),
+            idle: (timers.keepalive.get() + timers.keepalive_timeout.get()).max(settings::SESSION_IDLE),
             keepalive: timers.keepalive.get(),
             message: config.limits.message.get(),
         }
@@ -190,64 +197,54 @@ fn endpoint(
     socket: UdpSocket,
     limits: &Limits,
     secret: &str,
-) -> anyhow::Result<Endpoint> {
+) -> anyhow::Result<Arc<Endpoint>> {
     let crypto = QuicServerConfig::try_from(Arc::clone(tls))?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
-    let streams = limits.streams.saturating_add(SPARE);
     config
-        .transport_config(settings::transport(streams, limits.idle, limits.keepalive))
+        .transport_config(settings::transport(FIRST_STREAMS, limits.idle, limits.keepalive))
         // Let a node keep its connection when its address changes, since nodes are identified by their keys.
         .migration(true)
         .max_incoming(BACKLOG)
         .incoming_buffer_size(EARLY)
         .incoming_buffer_size_total(EARLY_ALL);
-    let runtime = Arc::new(TokioRuntime);
-    Ok(Endpoint::new(
-        reset::endpoint(secret.as_bytes()),
-        Some(config),
-        socket,
-        runtime,
-    )?)
+    Ok(Endpoint::new(reset::endpoint(secret.as_bytes()), config, socket)?)
 }
 
 /// Accepts connections until shutdown, then waits for their calls to finish.
-async fn run(endpoint: Endpoint, shared: Arc<Shared>) {
+async fn run(endpoint: Arc<Endpoint>, shared: Arc<Shared>) {
     let tasks = TaskTracker::new();
-    let accepting = async {
-        while let Some(incoming) = endpoint.accept().await {
-            handle_incoming(&shared, &tasks, incoming);
-        }
+    let stopping = async {
+        shared.stop.gently.cancelled().await;
+        endpoint.stop_accepting();
+        tasks.close();
+        shared.stop.now.run_until_cancelled(tasks.wait()).await;
+        let closed = endpoint.close(Close::Draining.code(), b"the replica is shutting down");
+        // Bound the wait, because dead peers never acknowledge the close.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, closed).await;
     };
-    shared.stop.gently.run_until_cancelled(accepting).await;
-    // From here on, the endpoint itself refuses new connections.
-    endpoint.set_server_config(None);
-    tasks.close();
-    shared.stop.now.run_until_cancelled(tasks.wait()).await;
-    endpoint.close(Close::Draining.code(), b"the replica is shutting down");
-    // Bound the wait, because dead peers never acknowledge the close.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+    tokio::select! {
+        biased;
+        () = stopping => {}
+        () = endpoint.receive(|incoming| handle_incoming(&shared, &tasks, incoming)) => {}
+    }
 }
 
 fn handle_incoming(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming) {
-    let source = incoming.remote_address();
-    match shared
-        .limiter
-        .admit(source.ip(), incoming.remote_address_validated())
-    {
+    let source = incoming.source;
+    match shared.limiter.admit(source.ip(), incoming.is_validated) {
         Admission::Enter(handshake) => {
             tasks.spawn(connection::serve(Arc::clone(shared), incoming, handshake));
         }
         Admission::Prove => {
             Meter::count(&shared.meter.retries);
-            // Ignore the result: `retry` fails only for a validated address, and this one is not validated.
-            let _ = incoming.retry();
+            incoming.retry();
         }
         Admission::Full(why) => {
             Meter::count(&shared.meter.refused);
             if shared.refused.now() {
                 tracing::warn!(listener = "quic", %source, why, "connection refused");
             }
-            incoming.refuse();
+            drop(incoming);
         }
     }
 }

@@ -13,7 +13,7 @@ use palyra_quic::frame::Item;
 use palyra_quic::{DEFAULT_MAX_FRAME_BYTES, Reader, VERSION, Writer, method};
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{ConnectionError, RecvStream, SendStream};
+use quinn::{ConnectionError, Endpoint, RecvStream, SendStream};
 
 use super::*;
 use crate::grpc::tests::{Fixture as ClusterFixture, addition, removal};
@@ -235,6 +235,36 @@ async fn call_above_the_concurrency_limit_is_rejected_until_another_call_finishe
     // Another connection is not affected.
     let (_endpoint, other) = fixture.connect().await;
     assert_eq!(health(&other).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_gets_more_streams_when_it_needs_them_and_frees_abandoned_ones() {
+    let streams = FIRST_STREAMS * 3;
+    let fixture = Fixture::new(Limits { streams, ..limits() }).await;
+    let (_endpoint, connection) = fixture.connect().await;
+    // Together the rounds open more streams than the limit, so a leak would block one of them.
+    for _ in 0..4 {
+        let mut calls = Vec::new();
+        for _ in 0..streams {
+            calls.push(stalled(&connection).await);
+        }
+    }
+}
+
+#[test]
+fn idle_quic_connection_keeps_little_memory() {
+    fn size<A, B, C, F>(_: fn(A, B, C) -> F) -> usize {
+        size_of::<F>()
+    }
+    // Each connection has two calls, its session and its feed. `palyra-bench sessions` measures the whole.
+    let kept = [
+        ("the connection's task", size(connection::serve), 1_280),
+        ("a call's task", size(calls::serve), 512),
+        ("the driver's task", size(driver::Driver::run), 1_024),
+        ("the driver's state", size_of::<driver::Driver>(), 7_168),
+    ];
+    let over: Vec<_> = kept.iter().filter(|(_, bytes, most)| bytes > most).collect();
+    assert!(over.is_empty(), "box what is needed only briefly: {over:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
