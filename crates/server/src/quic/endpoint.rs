@@ -1,7 +1,7 @@
 //! [`Endpoint`] connects the QUIC state machines of `quinn-proto` to a UDP socket.
 //!
 //! quinn's own endpoint keeps a send buffer and a channel for each connection, which take 26 KiB while the connection
-//! is idle. Here a connection allocates both only while it has datagrams (docs/design/decisions/sessions.md).
+//! is idle. Here a connection allocates both only while it has datagrams (docs/design/decisions/session-memory.md).
 //!
 //! Lock order: a connection's state, then the endpoint's table, then a connection's inbox.
 
