@@ -4,6 +4,7 @@
 //! has its own network namespace with only a loopback device, so Salt can reach no other host. It also has its own
 //! process namespace, so none of the processes that Salt forks outlives it.
 
+pub(crate) mod footprint;
 mod peer;
 
 use std::os::unix::process::CommandExt as _;
@@ -62,7 +63,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let (client, program) = (cluster.client()?, Program::create(cluster.dir())?);
     say(&format!("starting {} agents and as many minions", args.agents));
     let agents = start_agents(&cluster, &client, &program, args.agents).await?;
-    let salt = Salt::start(bin, cluster.dir().join("salt"), args.agents).await?;
+    let salt = Salt::start(bin, cluster.dir().join("salt"), args.agents, "127.0.0.1", &[]).await?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for round in 0..=args.rounds {
         let mut invoke = cluster.palyra();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use palyra_testkit::process::{log_tail, run};
+use palyra_testkit::process::{self, log_tail, run};
 use palyra_testkit::{Output, Process, retry};
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -48,8 +48,15 @@ pub(super) struct Salt {
 }
 
 impl Salt {
-    /// Starts a master and `count` minions with all their files in `dir`, and waits until every minion responds.
-    pub(super) async fn start(bin: PathBuf, dir: PathBuf, count: u32) -> Result<Salt> {
+    /// Starts a master at `address` and `count` minions with all their files in `dir`, and waits until every minion
+    /// responds. `prefix` is the command that enters the minions' network namespace, if they have one.
+    pub(super) async fn start(
+        bin: PathBuf,
+        dir: PathBuf,
+        count: u32,
+        address: &str,
+        prefix: &[String],
+    ) -> Result<Salt> {
         let mut salt = Salt {
             minions: (0..count).map(|number| format!("minion-{number:03}")).collect(),
             bin,
@@ -57,19 +64,16 @@ impl Salt {
             processes: Vec::new(),
         };
         let master = json!({
-            "interface": "127.0.0.1",
+            "interface": address,
             "auto_accept": true,
             "file_roots": {"base": [salt.dir.join("files")]},
             "pillar_roots": {"base": [salt.dir.join("pillar")]},
         });
-        salt.spawn("master", "master", master)?;
+        salt.spawn("master", "master", master, &[])?;
         for id in salt.minions.clone() {
-            salt.spawn("minion", &id, json!({"id": id, "master": "127.0.0.1"}))?;
+            salt.spawn("minion", &id, json!({"id": id, "master": address}), prefix)?;
         }
-        let ready = retry(READY, Duration::from_secs(3), || async {
-            let output = Output::of(salt.on_all(10).arg("test.ping")).await?;
-            salt.check(&output, "True")
-        });
+        let ready = retry(READY, Duration::from_secs(3), || salt.ping());
         let log = salt.dir.join("master.log");
         let late = || {
             format!(
@@ -81,8 +85,13 @@ impl Salt {
         Ok(salt)
     }
 
-    fn command(&self, program: &str, name: &str) -> Command {
-        let mut command = Command::new(self.bin.join(program));
+    /// Fails unless every minion responds.
+    pub(super) async fn ping(&self) -> Result<()> {
+        self.check(&Output::of(self.on_all(10).arg("test.ping")).await?, "True")
+    }
+
+    fn command(&self, program: &str, name: &str, prefix: &[String]) -> Command {
+        let mut command = process::command(&self.bin.join(program), prefix);
         command
             .env("HOME", &self.dir)
             .arg("--config-dir")
@@ -90,14 +99,14 @@ impl Salt {
         command
     }
 
-    fn spawn(&mut self, role: &str, name: &str, mut config: Value) -> Result<()> {
+    fn spawn(&mut self, role: &str, name: &str, mut config: Value, prefix: &[String]) -> Result<()> {
         let root = self.dir.join(name);
         std::fs::create_dir_all(&root)?;
         config["root_dir"] = json!(root);
         config["enable_fqdns_grains"] = json!(false);
         // Salt reads YAML, of which JSON is a subset.
         std::fs::write(root.join(role), config.to_string())?;
-        let mut command = self.command(&format!("salt-{role}"), name);
+        let mut command = self.command(&format!("salt-{role}"), name, prefix);
         let process = Process::spawn(command.process_group(0), &root.with_extension("log"))?;
         self.processes.push(process);
         Ok(())
@@ -105,7 +114,7 @@ impl Salt {
 
     /// Builds a command for all minions. After `seconds`, it asks the silent ones whether they are still working.
     fn on_all(&self, seconds: u32) -> Command {
-        let mut command = self.command("salt", "master");
+        let mut command = self.command("salt", "master", &[]);
         command.args(["--out", "txt", "--timeout", &seconds.to_string(), "*"]);
         command
     }
