@@ -4,7 +4,7 @@
 #
 #   r1 r2 r3   10.0.0.11 to .13   the replicas
 #   front      10.0.0.5           the proxy or balancer: proxy.example, fleet.example and enrol.fleet.example
-#   machine    192.168.7.2        the agent. Its firewall drops everything but one TCP port of front, and DNS too
+#   machine    192.168.7.2        the agent. The router drops all its traffic, also DNS, except to one TCP port of front
 
 guides=$PWD/docs/guides
 front=10.0.0.5 machine=192.168.7.2
@@ -55,16 +55,15 @@ END
 # The set `first` records where its first datagram or connection went.
 confine() {
     printf '%s\n' "127.0.0.1 localhost" "$front ${*:2}" >machine.hosts
-    ip netns exec machine nft -f - <<END
+    nft -f - <<END
 table inet firewall {
     set first { type ipv4_addr; size 1; flags dynamic; }
-    chain output {
-        type filter hook output priority 0; policy drop; oif lo accept
+    chain shop {
+        type filter hook prerouting priority 0; policy drop; iifname != shop accept
         tcp flags syn add @first { ip daddr }
         meta l4proto udp add @first { ip daddr }
         ip daddr $front tcp dport $1 accept
     }
-    chain input { type filter hook input priority 0; policy drop; iif lo accept; ip saddr $front tcp sport $1 accept; }
 }
 END
     fails 28 '' on_machine curl -sk --max-time 1 https://10.0.0.11:7440/
