@@ -520,6 +520,7 @@ struct InstalledView {
 
 /// Installs the agent as a service that starts at boot.
 pub async fn install(global: &Global, install: Install) -> Result {
+    service::check_install()?;
     let first = install
         .first
         .run(global, &install.folder, install.again, install.start_timeout);
@@ -536,7 +537,8 @@ pub async fn install(global: &Global, install: Install) -> Result {
         service::Scope::User
     };
     palyra_node::network::keep_proxy(&config.data_dir)?;
-    let done = service::install(&config, scope)?;
+    let mut done = service::install(&config, scope)?;
+    done.next = install.folder.hint(&done.next);
     let view = InstalledView {
         path: done.path,
         systemd: done.systemd,
@@ -557,13 +559,14 @@ struct Uninstalled {
 
 /// Removes the service that [`install`] created.
 pub fn uninstall(out: Out, folder: &DataDir) -> Result {
-    let Some(done) = service::uninstall(&folder.dir())? else {
+    let Some(mut done) = service::uninstall(&folder.dir())? else {
         let nothing = Uninstalled {
             removed: None,
             next: String::new(),
         };
         return out.plain(&nothing, "nothing was installed\n");
     };
+    done.next = folder.hint(&done.next);
     let facts = [
         ("removed", done.path.display().to_string()),
         ("next", done.next.clone()),

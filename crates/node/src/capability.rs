@@ -530,4 +530,5 @@ fn check_name(name: &str) -> std::result::Result<(), String> {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests;

@@ -27,6 +27,7 @@ pub use crate::process::installed::{Installed, Removed, Scope};
 pub(crate) use crate::process::installed::{RECORD, installed};
 pub use crate::process::reload::{Reloaded, reload};
 pub use crate::sys::boot::{install, keeper, uninstall};
+pub use crate::sys::check_install;
 
 /// The size at which the log is rotated, at startup and while the agent runs. Three old logs are kept.
 const LOG_LIMIT: u64 = 8 << 20;

@@ -154,6 +154,13 @@ pub(crate) fn spawn_detached(command: &mut Command) -> io::Result<Child> {
     command.spawn()
 }
 
+/// Checks what `install` needs from the machine, before a pairing spends its secret. Unix needs nothing.
+///
+/// Errors: on Windows, the caller is no administrator, or another user can change this program.
+pub fn check_install() -> Result<()> {
+    Ok(())
+}
+
 /// Starts the agent through the service manager, and returns whether it did. On Unix, `start` never does.
 pub(crate) fn start_service(_data: &DataDir) -> Result<bool> {
     Ok(false)

@@ -27,6 +27,7 @@ use tokio::sync::Notify;
 use super::Signal;
 use crate::jobs::ledger::Started;
 use crate::{Error, Kind, Result};
+pub use boot::check_install;
 pub(crate) use boot::{service_exit, start_service, stop_service};
 pub(crate) use machine::*;
 

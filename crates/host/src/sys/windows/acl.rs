@@ -7,7 +7,7 @@ use std::ffi::c_void;
 use std::io;
 use std::os::windows::io::AsRawHandle;
 use std::path::Path;
-use std::ptr::{null, null_mut};
+use std::ptr::null_mut;
 
 use tokio::net::windows::named_pipe::{NamedPipeServer, ServerOptions};
 use windows_sys::Win32::Foundation::{GENERIC_ALL, GENERIC_WRITE, LocalFree};
@@ -282,13 +282,10 @@ pub fn reserve(path: &Path) -> io::Result<()> {
 }
 
 pub(super) fn apply(path: &Path, descriptor: &Descriptor) -> io::Result<()> {
-    let (name, (owner, list)) = (wide(std::fs::canonicalize(path)?)?, descriptor.parts()?);
+    let name = wide(std::fs::canonicalize(path)?)?;
     let parts = OWNER_AND_LIST | security::PROTECTED_DACL_SECURITY_INFORMATION;
-    let kind = authorization::SE_FILE_OBJECT;
-    // SAFETY: the name is NUL-terminated, and the owner and the ACL point into the descriptor.
-    status(unsafe {
-        authorization::SetNamedSecurityInfoW(name.as_ptr(), kind, parts, owner, null_mut(), list, null())
-    })
+    // SAFETY: the name is NUL-terminated, and the descriptor is valid.
+    check(unsafe { security::SetFileSecurityW(name.as_ptr(), parts, descriptor.0.0) })
 }
 
 /// Creates an instance of a local named pipe that only this process's account and administrators can open.

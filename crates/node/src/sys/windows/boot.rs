@@ -131,6 +131,14 @@ pub fn install(config: &StartConfig, _scope: Scope) -> Result<Installed> {
     Ok(made)
 }
 
+/// Checks what `install` needs from the machine, before a pairing spends its secret.
+///
+/// Errors: the caller is no administrator, or another user can change this program.
+pub fn check_install() -> Result<()> {
+    manager(ServiceManagerAccess::CREATE_SERVICE).map_err(|error| failed("install", &error))?;
+    check_program(&super::running_program())
+}
+
 fn check_program(program: &Path) -> Result<()> {
     // Whoever can add files to the program's directory can add a DLL that it loads.
     for path in program.ancestors().take(2) {
