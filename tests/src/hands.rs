@@ -18,7 +18,7 @@ pub const LOOK: Duration = Duration::from_millis(50);
 /// A `palyra` binary, an operator context, and a directory for agents.
 #[derive(Clone, Debug)]
 pub struct Hands {
-    /// The `palyra` binary.
+    /// The `palyra` binary, or `palyra-agent` if only agents are started.
     pub program: PathBuf,
     /// The `PALYRA_HOME` of the commands.
     pub home: PathBuf,
@@ -92,7 +92,10 @@ impl Hands {
     #[must_use]
     pub fn agent(&self, kind: &str, name: &str, more: &[&str]) -> Agent {
         let mut command = tokio::process::Command::from(self.command());
-        command.args([kind, "run", "--data-dir"]).arg(self.dir.join(name));
+        if !self.program.ends_with("palyra-agent") {
+            command.arg(kind);
+        }
+        command.args(["run", "--data-dir"]).arg(self.dir.join(name));
         command.args(more).env("TMPDIR", &self.dir);
         let log = self.dir.join(format!("{name}.log"));
         let process = block(async { Process::spawn(&mut command, &log) }).unwrap();

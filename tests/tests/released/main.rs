@@ -2,6 +2,7 @@
 //! `tests/released/README.md` for the data and for adding a release.
 #![allow(clippy::unwrap_used)]
 
+mod agents;
 mod day;
 mod folders;
 mod level_4;
@@ -32,6 +33,9 @@ const TESTS: &[Test] = &[
     each!(false, folders::cluster_starts_after_its_certificates_expired),
     each!(false, level_4::released_backup_restores),
     palyra_tests::tests!(@test shared_sync programs::released_cli_works_with_current_cluster),
+    palyra_tests::tests!(@test shared_sync agents::released_agents_stay_connected_to_current_replicas),
+    each!(true, agents::current_agent_stays_connected_to_released_replicas),
+    each!(true, agents::data_directory_works_with_both_agents),
     each!(true, upgrade::rolling_upgrade_under_load_loses_no_jobs),
     each!(true, level_4::mixed_builds_keep_same_state),
     each!(true, rollouts::released_agent_takes_part),

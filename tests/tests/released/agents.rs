@@ -1,0 +1,188 @@
+//! Agents and replicas of different builds: pairing, idle sessions, jobs, and data directories that change hands.
+
+use std::io::{BufRead, BufReader, Read, Write, copy};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use palyra_testkit::Network;
+use palyra_tests::cluster::{Cluster, binary};
+use palyra_tests::hands::{Agent, Hands, item, text};
+use palyra_tests::released::{Build, RELEASES, Release, StoredCluster};
+use palyra_tests::runner::skip;
+
+/// Longer than every timeout of a released session. The longest is the replica's 7 s for a heartbeat.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// The agents of all releases use tickets that carry a public address, and keep their sessions on both transports.
+pub(crate) fn released_agents_stay_connected_to_current_replicas(cluster: &Cluster) {
+    let mut stored = match StoredCluster::unpack(cluster, &RELEASES[0], "released-agents") {
+        Ok(stored) => stored,
+        Err(why) => return skip(&why),
+    };
+    let operator = start_with_public_ports(&mut stored);
+    let mut nodes = Vec::new();
+    for release in RELEASES {
+        let mut old = operator.clone();
+        match release.programs() {
+            Ok(programs) => old.program = programs.join("palyra"),
+            Err(why) => return skip(&why),
+        }
+        for (option, transport) in [("quic", "quic"), ("grpc", "stream")] {
+            let name = format!("{option}-{}", release.commit);
+            let agent = pair(&operator, &old, &name, &["--transport", option]);
+            assert_eq!(operator.ask(&["node", "describe", &name])["transport"], transport);
+            nodes.push((name, agent));
+        }
+    }
+    idle_then_work(&operator, nodes);
+}
+
+/// `palyra-agent` keeps the heartbeats that a released replica expects, also on a metered link and through a proxy.
+pub(crate) fn current_agent_stays_connected_to_released_replicas(_: &Release, stored: &mut StoredCluster) {
+    configure(stored, |_| {
+        "timers = { keepalive = '2s', keepalive_timeout = '5s' }".to_owned()
+    });
+    stored.start_all(Build::Released);
+    let (operator, proxy) = (stored.hands(Build::Released), Proxy::start());
+    let nodes = [
+        ("quic", ["--transport", "quic"]),
+        ("grpc", ["--transport", "grpc"]),
+        ("metered", ["--link", "metered"]),
+        ("proxied", ["--proxy", &proxy.url]),
+    ];
+    let nodes = nodes.map(|(name, options)| {
+        let agent = pair(&operator, &palyra_agent(stored), name, &options);
+        (name.to_owned(), agent)
+    });
+    assert!(proxy.has_tunnel(), "the session does not use the proxy");
+    let node = operator.ask(&["node", "describe", "proxied"]);
+    assert_eq!(node["transport"], "stream");
+    idle_then_work(&operator, nodes.into());
+}
+
+/// Each build runs on a directory that the other one paired, and again after the other one has used it.
+pub(crate) fn data_directory_works_with_both_agents(_: &Release, stored: &mut StoredCluster) {
+    let (operator, proxy) = (start_with_public_ports(stored), Proxy::start());
+    let (old, new) = (stored.hands(Build::Released), palyra_agent(stored));
+    let old = (&old, &[][..]);
+    let new = (&new, &["--link", "metered", "--proxy", &proxy.url][..]);
+    for (name, first, second) in [("upgraded", old, new), ("downgraded", new, old)] {
+        pair(&operator, first.0, name, first.1).stop();
+        for (hands, options) in [second, first] {
+            let agent = hands.agent("node", name, options);
+            run_job(&operator, name);
+            agent.stop();
+        }
+    }
+}
+
+fn palyra_agent(stored: &StoredCluster) -> Hands {
+    let mut hands = stored.hands(Build::Current);
+    hands.program = binary("palyra-agent");
+    hands
+}
+
+/// Merges the TOML that `settings` returns for a replica's base port into that replica's configuration.
+fn configure(stored: &StoredCluster, settings: impl Fn(u16) -> String) {
+    for id in 1..=3 {
+        let replica = Network::Loopback(7440).replica(id, stored.dir.join(format!("r{id}")));
+        let config = replica.config_with(&settings(replica.base_port).parse().unwrap());
+        std::fs::write(replica.config_file(), config.unwrap().to_string()).unwrap();
+    }
+}
+
+/// Starts current replicas, and returns their operator once all of them advertise a public port.
+fn start_with_public_ports(stored: &mut StoredCluster) -> Hands {
+    configure(stored, |base| format!("listen.public = '127.0.0.1:{}'", base + 7));
+    stored.start_all(Build::Current);
+    let operator = stored.hands(Build::Current);
+    operator.until(&["cluster", "status"], |status| {
+        let text = status.to_string();
+        ["7447", "7457", "7467"]
+            .iter()
+            .all(|port| text.contains(&format!("127.0.0.1:{port}")))
+    });
+    operator
+}
+
+/// Pairs the agent of `machine` with a ticket, and waits until it is online.
+fn pair(operator: &Hands, machine: &Hands, name: &str, options: &[&str]) -> Agent {
+    let file = text(&operator.dir.join(format!("{name}.ticket")));
+    let ticket = operator.until(&["pairing", "ticket", "--name", name], |_| true);
+    std::fs::write(&file, ticket["ticket"].as_str().unwrap()).unwrap();
+    let agent = machine.agent(
+        "node",
+        name,
+        &[&["--name", name, "--ticket-file", &file], options].concat(),
+    );
+    operator.until(&["pairing", "ls"], |list| {
+        item(list, "device_name", name)["status"] == "pending_approval"
+    });
+    operator.ask(&["pairing", "approve", name, "--yes", "--reason", "a test"]);
+    operator.online(name);
+    agent
+}
+
+fn run_job(operator: &Hands, name: &str) {
+    operator.online(name);
+    let job = operator.ask(&["node", "invoke", name, "echo", "--input", r#"{"n":7}"#]);
+    assert_eq!(job["result"]["n"], 7, "{job}");
+}
+
+/// Leaves the nodes idle, and checks that each then runs a job in the session that it had before.
+fn idle_then_work(operator: &Hands, nodes: Vec<(String, Agent)>) {
+    let epoch = |name: &str| operator.ask(&["node", "describe", name])["session_epoch"].as_u64();
+    let before: Vec<u64> = nodes.iter().map(|(name, _)| epoch(name).unwrap()).collect();
+    // The test is that nothing happens, so there is no event to await.
+    std::thread::sleep(IDLE);
+    for ((name, agent), before) in nodes.into_iter().zip(before) {
+        run_job(operator, &name);
+        let log = std::fs::read_to_string(&agent.log).unwrap();
+        assert_eq!(epoch(&name), Some(before), "{name} lost its session:\n{log}");
+        agent.stop();
+    }
+}
+
+/// An HTTP proxy that knows only `CONNECT`. Its threads run until the tests exit.
+struct Proxy {
+    url: String,
+    /// Has one strong reference for the proxy, and one for each open tunnel.
+    tunnels: Arc<()>,
+}
+
+impl Proxy {
+    fn start() -> Proxy {
+        let (listener, tunnels) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(()));
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let counter = Arc::downgrade(&tunnels);
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let open = counter.upgrade();
+                std::thread::spawn(move || drop((tunnel(&client), open)));
+            }
+        });
+        Proxy { url, tunnels }
+    }
+
+    fn has_tunnel(&self) -> bool {
+        Arc::strong_count(&self.tunnels) > 1
+    }
+}
+
+fn tunnel(mut client: &TcpStream) -> Option<()> {
+    let mut reader = BufReader::new(client);
+    let lines = reader.by_ref().lines().map_while(Result::ok);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let (target, _) = head.first()?.strip_prefix("CONNECT ")?.split_once(' ')?;
+    let server = TcpStream::connect(target).ok()?;
+    client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").ok()?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let _ = copy(&mut reader, &mut &server);
+            let _ = server.shutdown(Shutdown::Both);
+        });
+        let _ = copy(&mut &server, &mut client);
+        client.shutdown(Shutdown::Both).ok()
+    })
+}
