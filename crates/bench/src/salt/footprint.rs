@@ -21,8 +21,8 @@ use crate::{Keep, say};
 
 /// The namespaces. The agents are named after their `--link`.
 const MACHINES: [&str; 3] = ["standard", "metered", "minion"];
-/// The wait before the measurement, so that the traffic of the start is not counted.
-const SETTLE: Duration = Duration::from_secs(30);
+/// The wait before the measurement. An agent sends more heartbeats for a minute after a job.
+const SETTLE: Duration = Duration::from_secs(70);
 const ETHERNET_HEADER: f64 = 14.0;
 const COLUMNS: [&str; 6] = [
     "program",
@@ -59,7 +59,11 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let bin = peer::install().await.context("Salt cannot be installed")?;
     super::enter()?;
     lay_network().await?;
-    let network = Network::Namespaces(|id| (format!("10.78.0.{id}"), Vec::new()));
+    let network = Network::Namespaces(|id| {
+        // The replicas share this namespace, so their metrics cannot all be on loopback.
+        let metrics = format!("PALYRAD_LISTEN_METRICS=10.78.0.{id}:7445");
+        (format!("10.78.0.{id}"), vec!["env".to_owned(), metrics])
+    });
     let cluster = Cluster::start(None, network, 3, Settings::new()).await?;
     let mut agents = Vec::new();
     for link in &MACHINES[..2] {
