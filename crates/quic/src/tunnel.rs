@@ -1,8 +1,8 @@
 //! [`Tunnel`]: a byte stream over the binary messages of a WebSocket, for both of its ends.
 //!
 //! The tunnel carries a TLS connection, whose `close_notify` ends one direction. A WebSocket cannot be half closed, so
-//! `shutdown` only flushes, and the tunnel closes when it is dropped. The peer is not authenticated, so both its messages
-//! and the pongs that it has not read are limited.
+//! `shutdown` only flushes, and the tunnel closes when it is dropped. The peer is not authenticated, so both its
+//! messages and the pongs that it has not read are limited.
 
 use std::io;
 use std::pin::Pin;

@@ -126,7 +126,7 @@ pub(crate) fn agent_and_cli_work_through_a_proxy_and_hide_its_password() {
     let _agent = Background(lab.path().to_owned());
     let proxy = Proxy::start(&lab, false);
     let (through, public) = (proxy.option(), &proxy.allowed);
-    lab.ok("pairing key create shops --uses 1 --file shops.key");
+    lab.ok("pairing key create shops --uses 1 --approve --file shops.key");
     let cluster = format!("--data-dir n --ticket-file shops.key --enrol {public}");
     lab.run(format!(
         "node check-network {cluster} --proxy anna:wrong@{}",
