@@ -13,8 +13,8 @@ use palyra_proto::node::v1::{LinkInfo, LinkUsage};
 use crate::base::convert::millis;
 use crate::base::limits::Timings;
 
-/// How late a message from an idle or metered node may be. After 20 s without signal, TCP resends about 5 s later.
-const OUTAGE: Duration = Duration::from_secs(30);
+/// How late a message from an idle or metered node may be. TCP may resend only 20 s after an outage of 20 s.
+const OUTAGE: Duration = Duration::from_secs(40);
 /// How long the fixed timeout applies after a job's start or end, because the job may have cut its machine off.
 const WATCHED: Duration = Duration::from_secs(60);
 /// The round trips that every timeout allows for retransmissions.
@@ -154,17 +154,17 @@ mod tests {
         let usual = Timings::default();
         assert_eq!(granted(&usual, "", 600, 0), None, "a released agent");
         assert_eq!(granted(&usual, "standard", 0, 0), Some((2, 7)), "a worker");
-        assert_eq!(granted(&usual, "standard", 600, 0), Some((5, 35)));
-        assert_eq!(granted(&usual, "standard", 600, 1_500), Some((5, 47)));
-        assert_eq!(granted(&usual, "later", u64::MAX, u32::MAX), Some((5, 67)));
-        assert_eq!(granted(&usual, "metered", u64::MAX, 0), Some((150, 180)));
-        assert_eq!(granted(&usual, "metered", 1, 0), Some((2, 32)));
+        assert_eq!(granted(&usual, "standard", 600, 0), Some((5, 45)));
+        assert_eq!(granted(&usual, "standard", 600, 1_500), Some((5, 57)));
+        assert_eq!(granted(&usual, "later", u64::MAX, u32::MAX), Some((5, 77)));
+        assert_eq!(granted(&usual, "metered", u64::MAX, 0), Some((150, 190)));
+        assert_eq!(granted(&usual, "metered", 1, 0), Some((2, 42)));
         let explicit = Timings {
             idle_heartbeat: None,
             ..usual
         };
         assert_eq!(granted(&explicit, "standard", 600, 0), Some((2, 7)));
-        assert_eq!(granted(&explicit, "metered", 600, 0), Some((150, 180)));
+        assert_eq!(granted(&explicit, "metered", 600, 0), Some((150, 190)));
     }
 
     #[tokio::test]
@@ -175,16 +175,16 @@ mod tests {
         assert!(standard.job(true, secs(1), now));
         assert!(!standard.job(false, secs(0), now + secs(10)));
         assert_eq!(standard.patience(&timings, secs(1), now + secs(69)), secs(7));
-        assert_eq!(standard.patience(&timings, secs(1), now + secs(70)), secs(35));
+        assert_eq!(standard.patience(&timings, secs(1), now + secs(70)), secs(45));
 
         let mut metered = link("metered");
         assert!(!metered.job(false, secs(40), now), "a result needs no answer");
         assert!(metered.job(true, secs(40), now));
         assert!(!metered.job(true, secs(45), now + secs(5)), "the oldest counts");
-        assert_eq!(metered.patience(&timings, secs(50), now + secs(10)), secs(70));
+        assert_eq!(metered.patience(&timings, secs(50), now + secs(10)), secs(80));
         assert_eq!(
             metered.patience(&timings, secs(9), now + secs(10)),
-            secs(180),
+            secs(190),
             "it answered"
         );
     }

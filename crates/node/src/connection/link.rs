@@ -19,6 +19,8 @@ use crate::{Error, Kind, Result};
 const LONGEST_INTERVAL_MS: u64 = 600_000;
 /// The longest interval that a replica of an earlier release may set.
 const LONGEST_RELEASED_MS: u64 = 60_000;
+/// The warning code for a metered link that the session does not provide.
+const NOT_GRANTED: &str = "N1182";
 const METERED: &str = "metered";
 const STANDARD: &str = "standard";
 
@@ -54,12 +56,13 @@ impl LinkStatus {
         self.heartbeat_interval_ms = attached.heartbeat_interval_ms;
         let warning = match transport {
             _ if !link::is_metered() || attached.link == METERED => String::new(),
-            "poll" => "N1182: the network breaks streams, so the node polls and uses more than a metered link should; \
-                       see: palyra node check-network"
-                .to_owned(),
+            "poll" => format!(
+                "{NOT_GRANTED}: the network breaks streams, so the node polls and uses more than a metered link \
+                 should; see: palyra node check-network"
+            ),
             _ => format!(
-                "N1182: replica {} is too old for a metered link, so the node uses several MB a day; upgrade the \
-                 replicas, and see: palyra cluster upgrade status",
+                "{NOT_GRANTED}: replica {} is too old for a metered link, so the node uses several MB a day; \
+                 upgrade the replicas, and see: palyra cluster upgrade status",
                 attached.replica_id
             ),
         };

@@ -21,6 +21,8 @@ const LATE_WHEN_IDLE: Duration = Duration::from_millis(1_500);
 const HOLD: Duration = Duration::from_secs(45);
 /// The heartbeat interval over QUIC while an answer is overdue. Unlike TCP, QUIC sends new data without waiting.
 const NUDGE: Duration = Duration::from_secs(1);
+/// Above this round trip, a TCP session does not search: two lost packets would start one, and cost a handshake.
+const SLOW: Duration = Duration::from_secs(1);
 /// The round trips that an answer may take in addition: one, and a retransmission.
 const ROUND_TRIPS: u32 = 4;
 
@@ -109,7 +111,7 @@ impl Pulse {
         let interval = self.interval(asked_at);
         let (wait, step) = if !terms.may_hold {
             (interval.min(ACTIVE_INTERVAL) * 2, Step::GiveUp)
-        } else if self.is_overdue || terms.is_metered {
+        } else if self.is_overdue || terms.is_metered || (!terms.is_quic && terms.round_trip > SLOW) {
             (HOLD, Step::GiveUp)
         } else {
             let late = if interval < IDLE_INTERVAL {
@@ -188,10 +190,8 @@ mod tests {
         };
         assert_eq!(with(|_| {}), (Some(1_500), 45_000));
         assert_eq!(with(|it| it.is_quic = true), (Some(1_500), 45_000));
-        assert_eq!(
-            with(|it| it.round_trip = Duration::from_millis(1_500)),
-            (Some(7_500), 51_000)
-        );
+        assert_eq!(with(|it| it.round_trip = SLOW), (Some(5_500), 49_000));
+        assert_eq!(with(|it| it.round_trip = SLOW * 2), (None, 53_000));
         assert_eq!(with(|it| it.moves = 99), (Some(12_000), 45_000));
         assert_eq!(with(|it| it.is_metered = true), (None, 45_000));
         assert_eq!(with(|it| it.may_hold = false), (None, 4_000));
