@@ -247,7 +247,6 @@ impl Replica {
             enrol_addr: String::new(),
             quic_addr: String::new(),
             public_addr: String::new(),
-            public_addr: String::new(),
         }
     }
 

@@ -71,11 +71,8 @@ impl Config {
             ("listen.public", &mut listen.public),
             ("advertise.public", &mut told.public),
         ] {
-            if let Some(text) = address
-                .take()
-                .filter(|text| text != OFF || key != "listen.public")
-            {
-                *address = Some(with_port(&text, 443).map_err(|why| (key, why))?);
+            if let Some(text) = address.as_mut().filter(|text| text.as_str() != OFF) {
+                *text = with_port(text, 443).map_err(|why| (key, why))?;
             }
         }
         Ok(())
@@ -138,7 +135,7 @@ impl Config {
                 Some(OFF) => String::new(),
                 _ => pick(&listen.http, &listen.host, layout::HTTP_PORT),
             },
-            public: listen.public.clone().unwrap_or_default(),
+            public: listen.public.clone().filter(|it| it != OFF).unwrap_or_default(),
         };
         let others = [
             &addresses.node,
@@ -181,6 +178,7 @@ impl Config {
             },
             // Without a public port, the address is that of a proxy in front of the HTTP listener.
             public: match (self.advertise.public.clone(), listens.public.parse::<Address>()) {
+                (Some(own), _) if own == OFF => String::new(),
                 (Some(own), _) => own,
                 (None, Ok(listen)) if host.is_none() && is_unspecified(&listen) => {
                     layout::address(&self.listen.host, listen.port(), 0)

@@ -32,19 +32,19 @@ impl Config {
             ("http", &listens.http, &String::new()),
         ];
         let public = &told.public;
-        if public.is_empty() {
-            return Ok(());
-        }
         for (name, listen, advertised) in others {
             if overlap(listen, &listens.public) {
                 let cause = format!("listen.{name} already uses {listen}; give the public port another port");
                 return Err(("listen.public", cause));
             }
-            if advertised == public {
+            if !public.is_empty() && advertised == public {
                 let cause =
                     format!("advertise.{name} is {public} too; that listener needs an address of its own");
                 return Err(("advertise.public", cause));
             }
+        }
+        if public.is_empty() {
+            return Ok(());
         }
         let cause = if !public.parse().is_ok_and(|address| is_reachable(&address)) {
             format!("other machines cannot connect to {public}; set the name and port that they should use")
@@ -129,6 +129,7 @@ mod tests {
         for (variables, expected) in [
             (&[][..], ""),
             (&["LISTEN_PUBLIC=off"], ""),
+            (&["LISTEN_PUBLIC=127.0.0.1:443", "ADVERTISE_PUBLIC=off"], ""),
             (
                 &["LISTEN_PUBLIC=0.0.0.0:443", "LISTEN_HOST=10.0.0.1"],
                 "10.0.0.1:443",
