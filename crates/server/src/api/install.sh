@@ -34,7 +34,8 @@ fetch() {
     if has curl; then
         curl -fsSgk --connect-timeout 30 --speed-limit 100 --speed-time 60 "$1"
     else
-        wget -q -O- -t1 -T60 --no-check-certificate "$1"
+        # Some builds of BusyBox crash on the option for a timeout.
+        wget -q -O- -t1 --no-check-certificate "$1"
     fi
 }
 
@@ -64,10 +65,10 @@ choose_directories() {
         bin=${HOME:?}/.local/bin data=$usual
     fi
     bin=${PALYRA_INSTALL_DIR:-$bin}
-    data=${PALYRA_NODE_DIR:-$data} previous='' proxy=${https_proxy:-${HTTPS_PROXY:-}}
+    data=${PALYRA_NODE_DIR:-$data} previous=''
     for word; do
-        case $previous in --data-dir) data=$word ;; --proxy) proxy= ;; esac
-        case $word in --data-dir=*) data=${word#*=} ;; --proxy=*) proxy= ;; esac
+        [ "$previous" != --data-dir ] || data=$word
+        case $word in --data-dir=*) data=${word#*=} ;; esac
         previous=$word
     done
     [ "$data" = "$usual" ] || export PALYRA_NODE_DIR="$data"
@@ -120,22 +121,10 @@ with_key() {
     if [ -n "$key" ]; then printf '%s\n' "$key" | "$agent" "$@" --ticket-file -; else "$agent" "$@"; fi
 }
 
-# A service does not inherit this shell's variables. node.toml is private, so the proxy's password may be stored there.
-keep_proxy() {
-    file=$data/node.toml
-    if [ -z "$proxy" ] || grep -qs '^[[:space:]]*proxy[[:space:]]*=' "$file"; then return; fi
-    (
-        umask 077
-        printf 'proxy = "%s"\n' "$(printf %s "$proxy" | sed 's/["\\]/\\&/g')" >"$file.new"
-        [ ! -e "$file" ] || sed "1s/^$(printf '\357\273\277')//" "$file" >>"$file.new"
-        mv -f "$file.new" "$file"
-    )
-}
-
+# The agent saves the proxy variables itself, because a service does not inherit them.
 start_agent() {
     if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
         with_key install --system "$@" >/dev/null
-        keep_proxy
         systemctl daemon-reload
         systemctl enable palyra-node
         # This ends an agent that was started by hand, so that systemd can take over.
@@ -145,7 +134,6 @@ start_agent() {
         return
     fi
     if [ "$replaced" = yes ]; then with_key restart "$@"; else with_key start "$@"; fi
-    keep_proxy
     say "To start the agent at boot: $agent install --data-dir $data"
 }
 

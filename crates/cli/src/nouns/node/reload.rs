@@ -30,14 +30,13 @@ pub(super) async fn run(global: &Global, reload: Reload) -> Result {
     if reload.node.is_none() && reload.labels.is_empty() && !reload.all {
         return palyra_agent::reload::run(global.out(), &reload.folder).await;
     }
-    let is_selection = reload.node.is_none();
     let session = global.open()?;
     let job = Invoke::of(RELOAD, reload.node, reload.labels, reload.all);
     let done = invoke::run(global, &session.client, job).await;
     session.close().await;
     if done
         .as_ref()
-        .is_err_and(|failure| is_selection || failure.words().contains(RELOAD))
+        .is_err_and(|failure| failure.words().contains(RELOAD))
     {
         note(&format!(
             "an agent from an earlier release has no {RELOAD}; on its machine, run: palyra node restart"
