@@ -260,6 +260,7 @@ pub(crate) async fn run(out: Out, check: &Check) -> Result {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
