@@ -199,7 +199,8 @@ fn command(script: &str, key_name: &str, addresses: &[String], prefix: &str) -> 
     let (from, sum) = (from.join(" "), hex::encode(palyra_pki::sha256(script.as_bytes())));
     format!(
         "sh -c 'PALYRA_FROM=\"{from}\";\
-         p=\" $*\";case $p in *\" --proxy\"?*)p=${{p#* --proxy?}};p=${{p%% *}};https_proxy=${{p%none}} HTTPS_PROXY=;esac;\
+         p=\" $*\";case $p in *\" --proxy\"?*)p=${{p#* --proxy?}};p=${{p%% *}};\
+         https_proxy=${{p%none}} HTTPS_PROXY=;esac;\
          export https_proxy=\"${{https_proxy:-$HTTPS_PROXY}}\" no_proxy=\"${{no_proxy:-$NO_PROXY}}\";\
          for a in $PALYRA_FROM;do u=https://$a/v1/install.sh;\
          s=$( (curl -fsSgkm30 $u||wget -qO- -t1 --no-check-certificate $u)|head -c65536);\
