@@ -123,7 +123,12 @@ async fn report(
 ) {
     let mut backoff = BACKOFF.0;
     loop {
-        match timeout(palyra_client::link::stretch(3 * CALL), connection.report_schemas(request.clone())).await {
+        match timeout(
+            palyra_client::link::stretch(3 * CALL),
+            connection.report_schemas(request.clone()),
+        )
+        .await
+        {
             Ok(Ok(answer)) => {
                 warn(&status, &omitted(&answer.omitted));
                 if answer.omitted.iter().all(|name| unsent.contains(name)) {

@@ -106,7 +106,12 @@ impl Registrar {
                 }
                 accepted.send_replace(None);
                 let request = offering(&base, &offered);
-                let why = match timeout(palyra_client::link::stretch(CALL), connection.register(schemas::light(request.clone()))).await {
+                let why = match timeout(
+                    palyra_client::link::stretch(CALL),
+                    connection.register(schemas::light(request.clone())),
+                )
+                .await
+                {
                     Ok(Ok(_)) => None,
                     Ok(Err(Failure::Answered(error))) => Some(error.to_string()),
                     Ok(Err(Failure::Lost { cause, .. })) => Some(cause),

@@ -116,7 +116,7 @@ pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> R
     };
     let mut endpoints = secret.endpoints()?.as_slice().to_vec();
     let mut elsewhere = Vec::new();
-    let until = Instant::now() + SEARCH;
+    let since = Instant::now();
     let mut failures: Vec<String> = Vec::new();
     let mut spent = 0;
     loop {
@@ -161,7 +161,7 @@ pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> R
         if endpoints.is_empty() {
             return Err(nobody(&failures, &right(&elsewhere)));
         }
-        if Instant::now() + PAUSE >= until {
+        if since.elapsed() + PAUSE >= palyra_client::link::stretch(SEARCH) {
             let next =
                 "is the cluster running, and are these its enrol addresses? see: palyra cluster status";
             return Err(nobody(&failures, next));
@@ -448,13 +448,18 @@ async fn insist<T>(send: impl AsyncFn() -> std::result::Result<T, Try>) -> std::
 async fn answer<T>(
     call: impl Future<Output = std::result::Result<Response<T>, Status>>,
 ) -> std::result::Result<T, Try> {
-    let status = match timeout(CALL, call).await {
+    let status = match timeout(palyra_client::link::stretch(CALL), call).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) if never_sent(&status) => {
             return Err(Try::Next("the connection had ended".to_owned()));
         }
         Ok(Err(status)) => status,
-        Err(_) => return Err(Try::Spent(format!("no answer within {} s", CALL.as_secs()))),
+        Err(_) => {
+            return Err(Try::Spent(format!(
+                "no answer within {} s",
+                palyra_client::link::stretch(CALL).as_secs()
+            )));
+        }
     };
     match classify(&status) {
         // The outcome is unknown: a replica returns `Stale` even if it lost its quorum after committing the request.

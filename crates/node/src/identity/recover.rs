@@ -180,7 +180,7 @@ fn signed(
 async fn answer<T>(
     call: impl Future<Output = std::result::Result<Response<T>, Status>>,
 ) -> std::result::Result<T, Try> {
-    let status = match timeout(CALL, call).await {
+    let status = match timeout(palyra_client::link::stretch(CALL), call).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status,
         Err(_) => return Err(unreachable_error("no answer in time").into()),

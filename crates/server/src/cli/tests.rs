@@ -111,6 +111,9 @@ fn example_configuration_lists_every_key_with_its_default() {
         "replica.restored_as",
         "replica.trust_domain",
         "certificates.short_lives",
+        // Setting these to any value switches off the longer times of idle nodes.
+        "timers.heartbeat",
+        "timers.heartbeat_timeout",
         // The example mentions this key only in a comment, because it conflicts with `client_secret_file`.
         "oidc.client_key_file",
     ] {
