@@ -36,11 +36,12 @@ pub fn install(config: &StartConfig, scope: Scope) -> Result<Installed> {
     };
     let path = dir.join(format!("{LABEL}.plist"));
     let before = installed(&data)?.map(|before| before.path);
-    let mut others = before
-        .iter()
-        .chain([&path])
-        .filter(|_| before.as_ref() != Some(&path));
-    if let Some(other) = others.find(|other| other.exists()) {
+    let is_ours = before.as_ref() == Some(&path);
+    let other = before
+        .into_iter()
+        .chain([path.clone()])
+        .find(|other| other.exists());
+    if let Some(other) = other.filter(|_| !is_ours) {
         let message = format!("{} exists already", other.display());
         let next = "run `palyra node uninstall` for the data directory that it names, then retry";
         return Err(Error::new(Kind::Conflict, "N0112", message, next));
