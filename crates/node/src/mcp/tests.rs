@@ -325,7 +325,9 @@ fn result_keeps_what_fits_and_names_the_rest() {
 
 #[tokio::test(start_paused = true)]
 async fn server_is_failing_from_its_third_failure_until_it_has_run_for_a_minute() {
-    let mut known = super::Known::default();
+    let dir = tempfile::tempdir().unwrap();
+    let data = crate::DataDir::create(dir.path()).unwrap();
+    let mut known = super::Known::new(load("name = \"s\"").unwrap(), &data).unwrap();
     for expected in [false, false, true] {
         known.failed(String::new());
         known.up_since = Some(tokio::time::Instant::now());
