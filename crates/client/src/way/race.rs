@@ -83,7 +83,14 @@ impl Dial<'_> {
             Box::new(socket)
         };
         let secured = link::connecting(self.limit, connect::secure(address, carrier, self)).await;
-        secured.map_err(|waited| late("TLS connection", waited))?
+        let mut made = secured.map_err(|waited| late("TLS connection", waited))?;
+        // An inspecting proxy with an RSA key cannot sign for this client, and gives up before it shows a certificate.
+        if let (Way::Proxy, Err(missed)) = (path.way, &mut made)
+            && missed.error.cause.starts_with("no TLS:")
+        {
+            missed.error.cause.push_str("; the proxy may inspect TLS");
+        }
+        made
     }
 }
 
