@@ -1,8 +1,8 @@
 //! A node in the role of egress proxy: accepts workers' connections and passes them to `palyra_egress`.
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod proxy;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod served;
 
 use std::io;
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use palyra_worker::egress::uplink::Uplink;
 
 use crate::DataDir;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub(crate) use proxy::start;
 
 /// The port on which a proxy listens for workers.
@@ -29,7 +29,7 @@ pub struct ProxyConfig {
 }
 
 /// Refuses to start, because the proxy protects its secrets with calls that only Linux has.
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), feature = "jobs-only"))]
 pub(crate) fn start(_: &DataDir, _: &ProxyConfig) -> std::future::Ready<crate::Result<()>> {
     std::future::ready(Err(palyra_worker::needs_linux("an egress proxy")))
 }

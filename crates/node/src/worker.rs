@@ -83,5 +83,5 @@ pub(crate) async fn next(
 }
 
 #[cfg(test)]
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod tests;

@@ -19,6 +19,10 @@ use crate::{Error, Kind, Result};
 
 /// The error for a role that only Linux supports.
 pub fn needs_linux(role: &str) -> Error {
+    if cfg!(target_os = "linux") {
+        let message = format!("this program cannot run {role}");
+        return Error::new(Kind::Usage, "N1190", message, "install palyra on this machine");
+    }
     let message = format!(
         "{role} needs Linux, and this machine runs {}",
         std::env::consts::OS
@@ -59,7 +63,9 @@ pub mod config {
 
     impl<'de> serde::Deserialize<'de> for Config {
         fn deserialize<D: serde::Deserializer<'de>>(_: D) -> std::result::Result<Self, D::Error> {
-            Err(serde::de::Error::custom("a worker needs Linux; remove [worker]"))
+            Err(serde::de::Error::custom(
+                "a worker needs Linux and the program palyra; remove [worker]",
+            ))
         }
     }
 }

@@ -12,7 +12,8 @@
 //! run are the attested ones, byte for byte; a lease's processes are dead before the lease can be reassigned, even if
 //! this process crashes; a lease is reported clean only after that was verified.
 //!
-//! The sandbox needs Linux. On other systems, `absent` takes the place of the modules that need it.
+//! The sandbox needs Linux. On other systems, and with the feature `jobs-only`, `absent` takes the place of the
+//! modules that need it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -23,37 +24,37 @@ mod error;
 
 pub use error::{Error, Kind, Result};
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub mod builtin;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub mod config;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub mod egress;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub mod port;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub mod tools;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub mod warden;
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod attestation;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod isolation;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod lease;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod manager;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod netns;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod open;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod sandbox;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 mod wasm;
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub use {
     attestation::Signer,
     lease::Runner,
@@ -63,7 +64,7 @@ pub use {
     sandbox::resources::Resources,
 };
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), feature = "jobs-only"))]
 mod absent;
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), feature = "jobs-only"))]
 pub use absent::*;
