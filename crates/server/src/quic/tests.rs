@@ -402,15 +402,18 @@ async fn restarted_replica_resets_old_connections() {
         start(socket)
     };
     killed.spawn(async move {
-        let _connection = first.accept().await.unwrap().await;
-        std::future::pending::<()>().await;
+        // Forgetting a connection keeps it open.
+        first
+            .receive(|incoming| std::mem::forget(incoming.accept()))
+            .await;
     });
     let client = fixture.client(ALPN_NODE);
     let connection = soon(client.connect(address, "r1").unwrap()).await.unwrap();
     tokio::task::spawn_blocking(move || killed.shutdown_timeout(SOON))
         .await
         .unwrap();
-    let _second = start(UdpSocket::bind(address).unwrap());
+    let second = start(UdpSocket::bind(address).unwrap());
+    tokio::spawn(async move { second.receive(drop).await });
     // The server responds to any packet with a reset, which may already have arrived.
     if let Ok((mut send, _receive)) = soon(connection.open_bi()).await {
         let _ = send.write_all(&[0]).await;

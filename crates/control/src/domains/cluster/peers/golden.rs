@@ -129,7 +129,13 @@ fn answers() -> [(&'static str, Answer); 13] {
         ("answer.report", Answer::Report(Box::default())),
         ("answer.target_probed", Answer::TargetProbed("no".to_owned())),
         ("answer.dialled", Answer::Dialled(true)),
-        ("answer.seen", Answer::Seen(SeenAges { ages: vec![0, 5] })),
+        (
+            "answer.seen",
+            Answer::Seen(SeenAges {
+                ages: vec![0, 5],
+                links: Vec::new(),
+            }),
+        ),
         ("answer.output", Answer::Output(piece)),
         ("answer.addresses", Answer::Addresses(addresses())),
     ]
