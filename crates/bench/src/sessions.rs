@@ -250,9 +250,10 @@ impl Round {
         let phase = below(u64::try_from(session.interval.as_millis()).unwrap_or_default());
         let (mut beat_at, mut sequence) = (Instant::now() + Duration::from_millis(phase), 0);
         loop {
+            let event = async { Some(feed.as_mut()?.message().await) };
             let step = tokio::select! {
                 received = session.receive() => received.map(drop),
-                event = feed.message() => match event {
+                Some(event) = event => match event {
                     Ok(Some(_)) => Ok(()),
                     Ok(None) => Err(End::lost("the replica ended the feed")),
                     Err(failure) => Err(failure.into()),
@@ -277,12 +278,12 @@ impl Round {
         })
     }
 
-    /// Does what an agent does when it starts: connects, registers, attaches and opens the event feed.
+    /// Does what an agent does when it starts: connects, registers and attaches. The baseline also opens the event feed.
     async fn attach(
         self,
         identity: &Identity,
         address: &str,
-    ) -> Result<(Connection, Session, Incoming<wire::NodeEventsResponse>), End> {
+    ) -> Result<(Connection, Session, Option<Incoming<wire::NodeEventsResponse>>), End> {
         let mut attach = wire::Attach::default();
         let (mut tcp, mut udp) = (ConnectOptions::default(), QuicOptions::default());
         if self.build == Build::Current {
@@ -293,6 +294,9 @@ impl Round {
         let connection = identity.connect_with(address, self.transport, tcp, udp).await?;
         session::register(&connection, identity).await?;
         let session = identity.attach_with(&connection, attach).await?;
+        if self.build == Build::Current {
+            return Ok((connection, session, None));
+        }
         let request = wire::NodeEventsRequest {
             device_id: identity.device_id.clone(),
             events: Some(StreamEventsRequest {
@@ -302,7 +306,7 @@ impl Round {
             }),
         };
         let feed = connection.events(request).await?;
-        Ok((connection, session, feed))
+        Ok((connection, session, Some(feed)))
     }
 }
 

@@ -9,8 +9,6 @@ use palyra_tests::lab::{Lab, wait_for};
 use serde_json::Value;
 
 const DAY_MS: u64 = 86_400_000;
-/// A standard node's event feed sends one message a minute, which is no larger than a heartbeat's exchange.
-const FEED_MESSAGES: u64 = 1_440;
 /// Three heartbeats take longer than the interval of any ping that a connection has by default.
 const HEARTBEATS: u64 = 3;
 
@@ -85,13 +83,13 @@ pub(crate) fn idle_nodes_stay_within_their_bytes_for_a_day() {
     let is_renewed = |now: &Value| now["agent"]["epoch"].as_u64() > metered["epoch"].as_u64();
     let renewed = lab.until("node status --data-dir metered", is_renewed);
     let renewals = 2 * (bytes(&renewed["agent"]["link"]) - started);
-    for (name, each, other, most) in [
-        ("quic", quic, FEED_MESSAGES, 8_000_000),
-        ("grpc", grpc, FEED_MESSAGES, 8_000_000),
-        ("metered", grpc, 0, 300_000),
+    for (name, each, most) in [
+        ("quic", quic, 8_000_000),
+        ("grpc", grpc, 8_000_000),
+        ("metered", grpc, 300_000),
     ] {
         let interval = status(&lab, name)["link"]["heartbeat_interval_ms"].as_u64();
-        let day = each * (DAY_MS / interval.unwrap() + other) + renewals;
+        let day = each * (DAY_MS / interval.unwrap()) + renewals;
         assert!(
             each > 150 && day <= most,
             "{name}: {each} bytes a heartbeat, {day} a day"

@@ -186,7 +186,10 @@ pub(crate) async fn session_survives_address_change(cluster: &mut Cluster) {
     let answer = heard.message().await.unwrap().unwrap().body;
     assert_eq!(
         answer,
-        Some(Said::Heartbeat(wire::HeartbeatAnswer { sequence: 7 }))
+        Some(Said::Heartbeat(wire::HeartbeatAnswer {
+            sequence: 7,
+            endpoints: Vec::new()
+        }))
     );
     assert_eq!(cluster.online(&device_id).await.session_epoch, attached.epoch);
     drop((say, heard, connection, quic));

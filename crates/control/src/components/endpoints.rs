@@ -1,12 +1,14 @@
 //! [`Endpoint`], the client-facing addresses of a replica, and the cached list of them.
 
+use std::sync::Arc;
+
 use palyra_platform::Instant;
 
 use crate::base::sync::Mutex;
 
 /// The last list of endpoints, and when it was built.
 #[derive(Debug, Default)]
-pub(crate) struct EndpointCache(pub(crate) Mutex<Option<(Instant, Vec<Endpoint>)>>);
+pub(crate) struct EndpointCache(pub(crate) Mutex<Option<(Instant, Arc<[Endpoint]>)>>);
 
 /// The addresses at which clients reach a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,4 +1,5 @@
 //! [`Feed`]: a stream of cluster events, next to the session, that keeps the replicas' addresses up to date.
+//! Only replicas of earlier releases need it: later ones send changed addresses with their answers to heartbeats.
 //!
 //! Invariant: the feed is optional. If a replica rejects or closes it, the node's address list only becomes stale.
 

@@ -36,8 +36,9 @@ pub(crate) struct Line<'a> {
     pub(crate) pulse: Pulse,
     pub(crate) search: Search,
     since: Instant,
-    /// Whether the replica keeps the connection during an outage. Earlier releases close it.
-    is_kept: bool,
+    /// Whether the replica knows links. Earlier releases close the connection during an outage, and send changed
+    /// addresses only in the event feed.
+    pub(crate) is_kept: bool,
     /// Whether the replica ended the session because it had not heard from the node.
     was_missed: bool,
     /// The bytes that the process had moved when the replica's last message arrived.

@@ -280,7 +280,7 @@ fn before_attached(failure: Failure) -> End {
 
 async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream: Stream) -> End {
     let (mut renewal, mut probe) = (Renewal::default(), Probe::default());
-    let mut feed = match link::is_metered() {
+    let mut feed = match line.is_kept || link::is_metered() {
         true => Feed::Off,
         false => Feed::open(&line.connection, &agent.device_id),
     };
@@ -350,6 +350,7 @@ pub(crate) fn take(agent: &mut Agent, message: wire::ServerMessage) -> std::resu
             return Err(End::of_goodbye(&goodbye));
         }
         Some(Heard::Attached(attached)) => agent.learn(&attached.endpoints),
+        Some(Heard::Heartbeat(answer)) if !answer.endpoints.is_empty() => agent.learn(&answer.endpoints),
         Some(Heard::Rotate(rotate)) => agent.credentials.ask(&format!("an operator: {}", rotate.reason)),
         Some(Heard::Dial(dial)) => crate::streams::serve(agent, dial),
         Some(Heard::Worker(order)) => {

@@ -191,21 +191,21 @@ fn already_running(data: &DataDir) -> Error {
     )
 }
 
+fn paired_record(data: &DataDir) -> Result<NodeRecord> {
+    data.record()?.ok_or_else(|| {
+        let message = format!("{} holds no identity", data.dir().display());
+        let next = "pair this machine first: palyra node pair";
+        Error::new(Kind::Precondition, "N0101", message, next)
+    })
+}
+
 fn assemble(
     data: &DataDir,
     config: &RunConfig,
     prompts: Arc<Prompts>,
     stop: watch::Receiver<bool>,
 ) -> Result<(Agent, Arc<Reloader>)> {
-    let Some(mut record) = data.record()? else {
-        let message = format!("{} holds no identity", data.dir().display());
-        return Err(Error::new(
-            Kind::Precondition,
-            "N0101",
-            message,
-            "pair this machine first: palyra node pair",
-        ));
-    };
+    let mut record = paired_record(data)?;
     let setup = Setup::read(data.config()?, &config.options)?;
     let link = Link::open(&setup, config)?;
     seeds::add(data, &mut record, &config.replicas)?;

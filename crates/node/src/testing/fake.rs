@@ -62,6 +62,7 @@ async fn pump(
         };
         let answer = wire::HeartbeatAnswer {
             sequence: beat.sequence,
+            endpoints: Vec::new(),
         };
         let body = Some(Said::Heartbeat(answer));
         if !silent.load(Ordering::Relaxed) && say.send(Ok(wire::ServerMessage { body })).await.is_err() {

@@ -242,7 +242,10 @@ impl NodePlane {
                 remaining_ms: assignment.remaining_ms,
                 attempt: assignment.attempt,
             }),
-            Outbound::Heartbeat { sequence } => Body::Heartbeat(wire::HeartbeatAnswer { sequence }),
+            Outbound::Heartbeat { sequence } => Body::Heartbeat(wire::HeartbeatAnswer {
+                sequence,
+                endpoints: Vec::new(),
+            }),
             Outbound::Result(answer) => Body::Result(result_answer(answer)),
             Outbound::Registered(answer) => Body::Register(register_answer(*answer)),
             Outbound::Cancel {

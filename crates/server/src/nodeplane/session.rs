@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::{Stream, StreamExt, stream};
 use palyra_control::{AttachRequest, Inbound, Outgoing, Output, Session};
-use palyra_control::{Error, Refusal};
+use palyra_control::{Endpoint, Error, Refusal};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message;
@@ -28,6 +28,7 @@ pub(crate) enum Broken {
 
 /// The error that ends the response stream, if any. The reader task sets it, and it is sent after the last message.
 type FinalError = Arc<Mutex<Option<Error>>>;
+type Answer = Result<wire::ServerMessage, Error>;
 
 impl NodePlane {
     /// Handles `Session`: attaches the node using the stream's first message, and starts both directions.
@@ -49,12 +50,12 @@ impl NodePlane {
         let session = self.control.attach(&from.peer, attach).await?;
         self.control
             .node_trusts(&from.peer, &device_id, trust_generation)?;
-        let attached = session.attached();
+        let (attached, endpoints) = (session.attached(), self.control.shared_endpoints());
         let mut attached = wire::Attached {
             epoch: attached.epoch,
             replica_id: attached.replica_id,
             heartbeat_interval_ms: u64::try_from(attached.heartbeat_interval.as_millis()).unwrap_or(u64::MAX),
-            endpoints: convert::node_endpoints(self.control.endpoints()),
+            endpoints: convert::node_endpoints(endpoints.to_vec()),
             certificate: attached.certificate.map(convert::certificate_times),
             name: self.control.node_name(&device_id),
             facts_digest: self.control.facts_digest(&device_id),
@@ -74,7 +75,9 @@ impl NodePlane {
             final_error: Arc::clone(&final_error),
         };
         tokio::spawn(Box::new(reader).run(inbound, over.clone()));
+        let add_endpoints = self.clone().endpoint_updates(endpoints);
         let rest = self.outgoing(outgoing, final_error, over.drop_guard());
+        let rest = rest.map(add_endpoints);
         Ok(Box::pin(stream::once(async move { Ok(first) }).chain(rest)))
     }
 
@@ -118,6 +121,21 @@ impl NodePlane {
         Ok((request, attach.trust_generation, link))
     }
 
+    /// Returns a function that adds the replicas' addresses to a heartbeat's answer if they differ from those `sent`.
+    fn endpoint_updates(self, mut sent: Arc<[Endpoint]>) -> impl FnMut(Answer) -> Answer + Send {
+        move |answer| {
+            let mut message = answer?;
+            if let Some(server_message::Body::Heartbeat(heartbeat)) = &mut message.body {
+                let current = self.control.shared_endpoints();
+                if current != sent {
+                    heartbeat.endpoints = convert::node_endpoints(current.to_vec());
+                }
+                sent = current;
+            }
+            Ok(message)
+        }
+    }
+
     /// Returns the stream of server messages that follow `Attached`. Dropping the stream stops the reader task via
     /// `guard`.
     fn outgoing(
@@ -125,7 +143,7 @@ impl NodePlane {
         outgoing: Outgoing,
         final_error: FinalError,
         guard: DropGuard,
-    ) -> impl Stream<Item = Result<wire::ServerMessage, Error>> + Send {
+    ) -> impl Stream<Item = Answer> + Send {
         stream::unfold(Some((self, outgoing, final_error, guard)), |state| async move {
             let (plane, outgoing, final_error, guard) = state?;
             match outgoing.next().await {

@@ -33,12 +33,18 @@ impl Control {
     /// Returns the replicas' addresses for nodes and enrolling machines, this replica's first. Cached for a second.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
+        self.shared_endpoints().to_vec()
+    }
+
+    /// Like [`Control::endpoints`], but without a copy, so that every session can keep and compare the list.
+    #[must_use]
+    pub fn shared_endpoints(&self) -> Arc<[Endpoint]> {
         let mut told = self.endpoint_cache().0.lock();
         match &*told {
-            Some((at, endpoints)) if at.elapsed() < CACHE_TTL => endpoints.clone(),
+            Some((at, endpoints)) if at.elapsed() < CACHE_TTL => Arc::clone(endpoints),
             _ => {
-                let endpoints = self.endpoints_now();
-                *told = Some((platform::now(), endpoints.clone()));
+                let endpoints: Arc<[Endpoint]> = self.endpoints_now().into();
+                *told = Some((platform::now(), Arc::clone(&endpoints)));
                 endpoints
             }
         }
