@@ -438,6 +438,6 @@ mod tests {
             ..ConnectOptions::default()
         };
         let error = connect(&address, &tls, &options).await.unwrap_err();
-        assert!(error.cause.contains("within 50 ms"), "{error}");
+        assert!(error.cause.contains("no TLS connection within"), "{error}");
     }
 }

@@ -197,6 +197,7 @@ fn command(script: &str, key_name: &str, addresses: &[String], prefix: &str) -> 
         .map(|it| format!("{it}{prefix}"))
         .collect();
     let (from, sum) = (from.join(" "), hex::encode(palyra_pki::sha256(script.as_bytes())));
+    let again = format!("palyra pairing key get {key_name} --install");
     format!(
         "sh -c 'PALYRA_FROM=\"{from}\";\
          p=\" $*\";case $p in *\" --proxy\"?*)p=${{p#* --proxy?}};p=${{p%% *}};\
@@ -205,8 +206,7 @@ fn command(script: &str, key_name: &str, addresses: &[String], prefix: &str) -> 
          for a in $PALYRA_FROM;do u=https://$a/v1/install.sh;\
          s=$( (curl -fsSgkm30 $u||wget -qO- -t1 --no-check-certificate $u)|head -c65536);\
          case $(printf \"%s\\n\" \"$s\"|(sha256sum||openssl sha256)) in *{sum}*)eval \"$s\";esac;done;\
-         echo \"error: no replica sent the expected script; nothing ran. Current line: \
-         palyra pairing key get {key_name} --install\">&2;exit 1' install"
+         echo \"error: no replica sent the expected script; nothing ran. Current line: {again}\">&2;exit 1' install"
     )
 }
 
