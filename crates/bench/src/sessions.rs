@@ -278,7 +278,7 @@ impl Round {
         })
     }
 
-    /// Does what an agent does when it starts: connects, registers and attaches. The baseline also opens the event feed.
+    /// Connects, registers and attaches, as an agent does when it starts. The baseline also opens the event feed.
     async fn attach(
         self,
         identity: &Identity,

@@ -34,6 +34,8 @@ const SECTIONS: &[(&str, &str)] = &[
     ("E215", "Labels and facts"),
     ("E228", "MCP server"),
     ("E229", "MCP server"),
+    ("E236", "Proxies"),
+    ("E24", "Downloads of the agent"),
     ("E23", "Memory, routines and the history of budgets"),
     ("E22", "Byte streams, required isolation and browser sessions"),
     ("E90", "`palyra` and other clients"),
