@@ -30,12 +30,17 @@ const START_WAIT: Duration = Duration::from_secs(15);
 const TELL_AFTER: Duration = Duration::from_secs(5);
 /// The error code of a node that is already paired.
 const PAIRED_ALREADY: &str = "N0105";
+const DATA_DIR_HELP: &str = if cfg!(windows) {
+    "The node's data directory. Default: %ProgramData%\\palyra-node for an administrator, \
+     else %LocalAppData%\\palyra\\node"
+} else {
+    "The node's data directory. Default: ~/.local/share/palyra/node"
+};
 
 /// The option that selects an agent by its data directory.
 #[derive(Debug, Clone, Args)]
 pub struct DataDir {
-    /// The node's data directory. Default: ~/.local/share/palyra/node
-    #[arg(long, value_name = "DIR", env = "PALYRA_NODE_DIR")]
+    #[arg(long, value_name = "DIR", env = "PALYRA_NODE_DIR", help = DATA_DIR_HELP)]
     data_dir: Option<PathBuf>,
 }
 
@@ -152,7 +157,7 @@ impl PairFirst {
             wait: global.timeout.unwrap_or(PAIR_WAIT),
             replace: false,
         };
-        palyra_node::pair(pairing, &PairingProgress)
+        palyra_node::pair(pairing, &PairingProgress::default())
             .await
             .map_err(|error| file.explain(error))?;
         Ok((config, Some(file)))
@@ -230,7 +235,7 @@ pub async fn pair(global: &Global, pair: Pair) -> Result {
         wait,
         replace: pair.replace,
     };
-    let paired = palyra_node::pair(config, &PairingProgress)
+    let paired = palyra_node::pair(config, &PairingProgress::default())
         .await
         .map_err(|error| file.explain(error))?;
     palyra_node::remember_too(&pair.folder.dir(), options)?;
@@ -263,7 +268,7 @@ pub async fn run(
             wait: global.timeout.unwrap_or(PAIR_WAIT),
             replace: false,
         };
-        match palyra_node::pair(config, &PairingProgress).await {
+        match palyra_node::pair(config, &PairingProgress::default()).await {
             Ok(paired) => {
                 print_paired(
                     global.out(),
@@ -328,6 +333,8 @@ fn print_started(out: Out, agent: &AgentStatus, folder: &DataDir) -> Result {
         ("running", format!("process {}", agent.pid)),
         ("device", agent.device_id.clone()),
         ("state", agent.state.clone()),
+        ("proxy", palyra_node::network::describe_proxy(&folder.dir())),
+        ("last error", agent.last_error.clone()),
         ("cannot be run", agent.obstacles.join("\n")),
         ("next", folder.hint("palyra node status")),
     ];
@@ -412,18 +419,25 @@ pub async fn stop(global: &Global, stop: Stop) -> Result {
     )
 }
 
+#[derive(Serialize)]
+struct StatusView {
+    #[serde(flatten)]
+    status: ServiceStatus,
+    #[serde(rename = "proxy_setting")]
+    proxy: String,
+}
+
 /// Prints the agent's status. Exits with code 7 if it is not running.
 pub async fn status(out: Out, folder: DataDir) -> Result {
     let status = service::status(&folder.dir()).await?;
-    out.plain(&status, &hint::localised(&table::facts(&status_facts(&status))))?;
-    if status.running {
-        Ok(())
-    } else {
-        Err(Failure::Silent(7))
-    }
+    let proxy = palyra_node::network::describe_proxy(&folder.dir());
+    let text = hint::localised(&table::facts(&status_facts(&status, &proxy)));
+    let view = StatusView { status, proxy };
+    out.plain(&view, &text)?;
+    view.status.running.then_some(()).ok_or(Failure::Silent(7))
 }
 
-fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
+fn status_facts(status: &ServiceStatus, proxy: &str) -> Vec<(&'static str, String)> {
     let mut facts = vec![(
         "agent",
         if status.running { "running" } else { "stopped" }.to_owned(),
@@ -480,6 +494,7 @@ fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
             ("last error", agent.last_error.clone()),
         ]);
     }
+    facts.push(("proxy", proxy.to_owned()));
     facts.push(("log", status.log_file.display().to_string()));
     facts.push((
         "installed",

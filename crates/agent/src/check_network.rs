@@ -56,10 +56,15 @@ pub(crate) async fn run(out: Out, check: CheckNetwork) -> Result {
         ..out.style
     };
     let works = items.iter().any(|row| row.result == "ok");
+    let has_proxy = items.iter().any(|row| !row.proxy.is_empty());
     out.plain(&View { works, items }, &table::draw(&columns, &rows, style, true))?;
     if works {
         return Ok(());
     }
-    note("no way leads to the cluster; behind a proxy, set HTTPS_PROXY and use the cluster's public address");
+    note(if has_proxy {
+        "no way leads to the cluster; check the proxy's URL, and use the public address with its port (HOST:443)"
+    } else {
+        "no way leads to the cluster; behind a proxy, set HTTPS_PROXY and use the cluster's public address"
+    });
     Err(Failure::Silent(PROBLEMS))
 }

@@ -2,7 +2,9 @@
 //!
 //! Every secret can come from a file, because other users of a machine can read the command lines of its processes.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
 use palyra_host::text;
@@ -153,13 +155,28 @@ pub fn grouped(digits: &str) -> String {
 }
 
 /// Prints a pairing's progress to standard error.
-pub(crate) struct PairingProgress;
+#[derive(Default)]
+pub(crate) struct PairingProgress {
+    printed: Mutex<BTreeSet<String>>,
+}
+
+impl PairingProgress {
+    /// Prints a line only the first time, because a pairing retries several times a second.
+    fn note_once(&self, line: &str) {
+        let mut printed = self.printed.lock().unwrap_or_else(PoisonError::into_inner);
+        if printed.insert(line.to_owned()) {
+            note(line);
+        }
+    }
+}
 
 impl PairUi for PairingProgress {
     fn event(&self, event: PairEvent) {
         match event {
-            PairEvent::Trying { endpoint } => note(&format!("asking {endpoint}")),
-            PairEvent::Failed { endpoint, why } => note(&format!("{endpoint}: {why}; trying another")),
+            PairEvent::Trying { endpoint } => self.note_once(&format!("asking {endpoint}")),
+            PairEvent::Failed { endpoint, why } => {
+                self.note_once(&format!("{endpoint}: {why}; trying another"))
+            }
             PairEvent::Resumed => note("resuming the interrupted pairing"),
             PairEvent::Proved {
                 sas,

@@ -141,6 +141,11 @@ pub(crate) fn agent_and_cli_work_through_a_proxy_and_hide_its_password() {
     let socks = lab.run(format!("node ls --proxy socks5://anna:{PASSWORD}@localhost:1080"));
     socks.exits(2, "SOCKS is not supported");
     assert!(!socks.has("nary"), "{socks}");
+    let refused = format!("--enrol {public} --proxy {} --timeout 3s", proxy.address);
+    lab.run(format!(
+        "node pair --data-dir k --ticket-file shops.key {refused}"
+    ))
+    .exits(4, "next: *check-network");
     assert_eq!(lab.json("pairing key get shops")["used"], 0);
 
     // Later commands need neither the proxy nor the address again.
@@ -179,6 +184,17 @@ pub(crate) fn agent_and_cli_work_through_a_proxy_and_hide_its_password() {
         "palyra ca export > ca.pem; PALYRA_TOKEN=$(palyra token create t -o name) palyra {remote} --cacert ca.pem"
     ))
     .exits(0, "far");
+
+    // A variable that cannot take effect, and a saved exception, are shown at the start and afterwards.
+    let setting = "from --proxy, which overrides HTTPS_PROXY; not used for NO_PROXY=corp.example";
+    let restarted = lab.sh(format!(
+        "unset https_proxy no_proxy; HTTPS_PROXY=anna:{PASSWORD}@{} NO_PROXY=corp.example \
+         palyra node restart --data-dir n",
+        proxy.address
+    ));
+    restarted.exits(0, setting);
+    assert!(!restarted.has("nary"), "{restarted}");
+    lab.run("node status --data-dir n -o json").exits(0, setting);
     lab.ok("node restart --data-dir n --forget proxy");
     lab.until("node status --data-dir n", |now| {
         now["agent"]["state"] == "connected" && now["agent"]["proxy"] == ""

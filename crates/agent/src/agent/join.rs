@@ -41,7 +41,7 @@ impl PairUi for Role {
                 "\ncheck digits  {}\nwaiting for the admin, who must see the same digits",
                 grouped(&sas.replace(' ', ""))
             )),
-            event => PairingProgress.event(event),
+            event => PairingProgress::default().event(event),
         }
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use palyra_client::way::{self, Alternatives, NamedProxy, Taken, Way};
-use palyra_host::proxy::Proxies;
+use palyra_host::proxy::{Proxies, Proxy};
 use palyra_pki::Address;
 use palyra_pki::layout::{BASE_PORT, ENROL_PORT, NODE_PORT};
 use serde::{Deserialize, Serialize};
@@ -91,6 +91,41 @@ pub fn keep_proxy(data_dir: &Path) -> Result<()> {
         Ok(())
     } else {
         data.write_json(PROXY, &now, 0o600)
+    }
+}
+
+/// Describes the proxy that the directory's agent uses, without its password. Returns an empty string if there is none.
+///
+/// A saved setting can override a newer one, or exempt the replicas, so the text names each setting and its effect.
+#[must_use]
+pub fn describe_proxy(data_dir: &Path) -> String {
+    let read = || -> Result<_> {
+        let data = DataDir::open(data_dir)?;
+        let saved = SavedProxy::read(Some(&data))?;
+        let named = saved.named(&data.config()?)?;
+        Ok((saved.variables, named))
+    };
+    let (variables, named) = match read() {
+        Ok(settings) => settings,
+        Err(error) => return format!("unknown: {}", error.message),
+    };
+    let show = |proxy: &Proxy| format!("{} from {}", proxy.address(), proxy.source);
+    let from_variable = Proxies::read(&|name| variables.get(name).cloned()).https;
+    let mut text = match (&named, &from_variable) {
+        (Some(named), _) => match named.proxy() {
+            Some(proxy) => show(proxy),
+            None => return "none".to_owned(),
+        },
+        (None, Some(Ok(proxy))) => show(proxy),
+        (None, Some(Err(why))) => return format!("invalid: {why}"),
+        (None, None) => return String::new(),
+    };
+    if let (Some(_), Some(Ok(unused))) = (&named, &from_variable) {
+        text = format!("{text}, which overrides {}", unused.source);
+    }
+    match variables.get("no_proxy").or(variables.get("NO_PROXY")) {
+        Some(hosts) => format!("{text}; not used for NO_PROXY={}", hosts.trim()),
+        None => text,
     }
 }
 

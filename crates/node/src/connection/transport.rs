@@ -35,7 +35,7 @@ const POLLS: Duration = Duration::from_secs(300);
 
 /// The transport that the user configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::EnumString)]
-#[strum(serialize_all = "lowercase")]
+#[strum(serialize_all = "lowercase", ascii_case_insensitive)]
 pub enum Choice {
     /// QUIC, with gRPC as the fallback.
     #[default]

@@ -162,8 +162,8 @@ pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> R
             return Err(nobody(&failures, &right(&elsewhere)));
         }
         if since.elapsed() + PAUSE >= palyra_client::link::stretch(SEARCH) {
-            let next =
-                "is the cluster running, and are these its enrol addresses? see: palyra cluster status";
+            let next = "is the cluster running, and are these its enrol addresses? see: palyra cluster status, \
+                        and on this machine: palyra node check-network --enrol HOST:PORT";
             return Err(nobody(&failures, next));
         }
         sleep(PAUSE).await;

@@ -144,7 +144,8 @@ fn gave_up(saved: &Saved, is_waiting: bool, failures: &[String]) -> Error {
         return Error::new(Kind::Precondition, "N0210", message, next);
     }
     let message = format!("no replica accepted the enrolment key: {}", failures.join(", "));
-    let next = "check that the cluster runs (palyra cluster status), then run this command again";
+    let next =
+        "see what is blocked: palyra node check-network --ticket-file FILE; then run this command again";
     Error::new(Kind::Unreachable, "N0201", message, next)
 }
 

@@ -17,6 +17,7 @@ fn replica(quic_addr: &str) -> KnownReplica {
 #[test]
 fn unknown_transport_name_is_rejected() {
     assert_eq!(Choice::parse("quic").unwrap(), Choice::Quic);
+    assert_eq!(Choice::parse("WebSocket").unwrap(), Choice::WebSocket);
     let error = Choice::parse("pigeon").unwrap_err();
     assert_eq!((error.code.as_str(), error.kind), ("N0701", Kind::Usage));
     assert!(error.message.contains("pigeon"));
