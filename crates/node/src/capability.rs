@@ -242,7 +242,11 @@ fn entries(path: &Path) -> Result<Vec<(usize, Entry)>> {
     let text = read(path)?;
     let parsed: File = toml::from_str(&text).map_err(|error| {
         let line = error.span().map_or(1, |span| line_of(&text, span.start));
-        let cause = palyra_host::text::explain(error.message(), &text, error.span());
+        let mut cause = palyra_host::text::explain(error.message(), &text, error.span());
+        // A Windows path in double quotes fails at its first backslash, as in `\W` or `\U`.
+        if cause.contains("escape") || cause.contains("unicode value") {
+            cause.push_str("; write text with backslashes in single quotes, as in 'C:\\Tools\\task.exe'");
+        }
         invalid(path, line, &cause)
     })?;
     let entries = parsed.capability.into_iter();

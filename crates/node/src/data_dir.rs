@@ -41,8 +41,10 @@ const MARK: &str = "PALYRA-NODE";
 const FORM: &str = "palyra node data folder, form 1\n";
 const FORM_START: &str = "palyra node data folder, form ";
 const MAX_FILE: u64 = 1 << 20;
+/// The data directories of the install script, when root runs it, and of the packages.
+const SERVICE_DIRS: [&str; 2] = ["/var/lib/palyra-node", "/var/lib/palyra-agent"];
 const EXAMPLE: &str = "\
-# What this node is called and what it may do. Read when the agent starts: palyra node restart
+# This node's settings. The agent's `restart` command applies them; `reload` applies only `capabilities`.
 # name = \"web-1\"
 # labels = { site = \"brno\" }
 # capabilities = [\"capabilities.toml\"]
@@ -203,7 +205,7 @@ impl DataDir {
 
     /// The path of the background agent's log.
     pub fn log_file(&self) -> PathBuf {
-        self.dir.join("logs/agent.log")
+        self.dir.join("logs").join("agent.log")
     }
 
     pub(crate) fn run_dir(&self) -> PathBuf {
@@ -357,12 +359,15 @@ fn absent(dir: &Path) -> Error {
         .unwrap_or(true);
     if empty {
         let message = format!("there is no node in {}", dir.display());
-        return Error::new(
-            Kind::Precondition,
-            "N0101",
-            message,
-            "pair this machine first: palyra node pair",
-        );
+        // Pairing again would enrol a machine twice. A directory that this user cannot search may hold a node too.
+        let may_hold_node = |other: &&str| !matches!(Path::new(other).join(MARK).try_exists(), Ok(false));
+        let next = match SERVICE_DIRS.into_iter().find(may_hold_node) {
+            Some(other) if dir == default_dir() => {
+                format!("add --data-dir {other}, and run the command as the owner of that directory")
+            }
+            _ => "pair this machine first: palyra node pair".to_owned(),
+        };
+        return Error::new(Kind::Precondition, "N0101", message, next);
     }
     foreign(dir, &format!("it has no {MARK} file"))
 }

@@ -157,6 +157,13 @@ async fn a_broken_file_changes_nothing(node: &Node<'_>) {
         job.error_code == "reload_failed" && job.error_message.contains("own.toml:9"),
         "{job:?}"
     );
+    node.write(&["[[capability]]\nprogram = \"C:\\Users\\task.exe\"\n".to_owned()]);
+    let error = service::reload(&node.dir).await.unwrap_err();
+    assert!(error.message.contains("single quotes"), "{error}");
+    std::fs::remove_file(&node.file).unwrap();
+    assert!(Command::new("mkfifo").arg(&node.file).status().unwrap().success());
+    let error = service::reload(&node.dir).await.unwrap_err();
+    assert!(error.message.contains("not a regular file"), "{error}");
     std::fs::remove_file(&node.file).unwrap();
     assert_eq!(service::reload(&node.dir).await.unwrap_err().code, "N1195");
     let status = node.connected().await;

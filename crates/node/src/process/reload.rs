@@ -57,6 +57,21 @@ pub async fn reload(data_dir: &Path) -> Result<Reloaded> {
     }
 }
 
+/// Refuses a pipe or device. Reading one could block this and all later reloads, or return nothing, because the agent
+/// has consumed it at its start. [`Setup::read`] reports a missing file.
+fn check_regular(file: &Path) -> Result<()> {
+    if file.exists() && !file.is_file() {
+        let message = format!("{} is not a regular file", file.display());
+        return Err(Error::new(
+            Kind::Usage,
+            "N0301",
+            message,
+            "replace it with a file",
+        ));
+    }
+    Ok(())
+}
+
 /// Starts reloads. It does not keep the [`Reloader`] alive, which owns the job runner that holds this handle.
 #[derive(Clone, Default)]
 pub(crate) struct Reloads(Arc<OnceLock<Weak<Reloader>>>);
@@ -120,10 +135,11 @@ impl Reloader {
     /// Reads the files and, if all are valid, switches to them. Blocks on the disk.
     fn apply(&self) -> Result<Reloaded> {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let read = self
-            .data
-            .config()
-            .and_then(|owners| Setup::read(owners, &self.options));
+        let read = self.data.config().and_then(|owners| {
+            let mut files = owners.capabilities.iter().chain(&self.options.capabilities);
+            files.try_for_each(|file| check_regular(file))?;
+            Setup::read(owners, &self.options)
+        });
         let setup = read.map_err(|cause| {
             let message = format!(
                 "the capabilities were not reloaded, and stay as they were: {}",

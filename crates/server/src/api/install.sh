@@ -19,6 +19,13 @@ download_of() {
 
 say() { printf '%s\n' "$*" >&2; }
 has() { command -v "$1" >/dev/null 2>&1; }
+# Quotes a path for a command that the user may paste.
+quoted() {
+    case $1 in
+        *[!A-Za-z0-9/._-]*) printf "'%s'" "$(printf '%s' "$1" | sed "s/'/'\\\\''/g")" ;;
+        *) printf '%s' "$1" ;;
+    esac
+}
 fail() {
     say "error: $1"
     say "  next: $2"
@@ -75,7 +82,7 @@ choose_directories() {
     # The packages run the agent as a user of its own, who could not read the files that root would write.
     [ ! -d "$data" ] || [ -n "$(find "$data/." -prune -user "$(id -u)")" ] || {
         [ -e "$data/identity/node.json" ] || fail "$data belongs to another user; nothing was installed" \
-            "as that user: palyra-agent pair --data-dir $data --ticket-file FILE"
+            "as that user: palyra-agent pair --data-dir $(quoted "$data") --ticket-file FILE"
         say "This machine is already paired, in $data, which belongs to another user. Nothing was changed."
         exit 0
     }
@@ -130,16 +137,26 @@ start_agent() {
         # This ends an agent that was started by hand, so that systemd can take over.
         systemctl is-active --quiet palyra-node || "$agent" stop --data-dir "$data" >/dev/null
         if [ "$replaced" = yes ]; then systemctl restart palyra-node; else systemctl start palyra-node; fi
-        say "The service palyra-node runs. To check it: $agent status --data-dir $data"
+        say "The service palyra-node runs. To check it: $(quoted "$agent") status --data-dir $(quoted "$data")"
         return
     fi
     if [ "$replaced" = yes ]; then with_key restart "$@"; else with_key start "$@"; fi
-    say "To start the agent at boot: $agent install --data-dir $data"
+    say "To start the agent at boot: $(quoted "$agent") install --data-dir $(quoted "$data")"
+    case :$PATH: in
+        *:"$bin":*) ;;
+        *) say "To find palyra-agent by its name: export PATH=$(quoted "$bin"):\$PATH" ;;
+    esac
 }
 
 main() {
     set -euf
     umask 022
+    # If the line was saved with CRLF, its last option ends with a carriage return.
+    cr=$(printf '\r')
+    for word; do
+        shift
+        [ "$word" = "$cr" ] || set -- "$@" "${word%"$cr"}"
+    done
     key=
     [ -t 0 ] || key=$(cat)
     exec </dev/null

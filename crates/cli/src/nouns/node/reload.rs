@@ -34,9 +34,11 @@ pub(super) async fn run(global: &Global, reload: Reload) -> Result {
     let job = Invoke::of(RELOAD, reload.node, reload.labels, reload.all);
     let done = invoke::run(global, &session.client, job).await;
     session.close().await;
+    // Other errors name the capability too, such as a denial by the access policy.
+    let lacks = format!("has no capability {RELOAD}");
     if done
         .as_ref()
-        .is_err_and(|failure| failure.words().contains(RELOAD))
+        .is_err_and(|failure| failure.words().contains(&lacks))
     {
         note(&format!(
             "an agent from an earlier release has no {RELOAD}; on its machine, run: palyra node restart"

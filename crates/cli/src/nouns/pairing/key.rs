@@ -362,12 +362,12 @@ async fn create(global: &Global, client: &Client, options: Create) -> Result {
     let mut lines = facts(&key);
     let delivered = match &mut file {
         Some(file) => {
-            let path = file.path.display().to_string();
+            let path = crate::shared::hint::quoted(file.path);
             lines.push((
                 "next",
                 format!("on each machine: palyra node start --ticket-file {path}"),
             ));
-            let source = format!("cat {}", crate::shared::hint::quoted(file.path));
+            let source = format!("cat {path}");
             answer.install = answer.install.replace(&format!("echo {}", answer.text), &source);
             file.fill(&std::mem::take(&mut answer.text))
         }
