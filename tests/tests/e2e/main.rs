@@ -73,6 +73,7 @@ const TESTS: &[Test] = tests! {
     slow recovery::restored_cluster_accepts_later_certificates_and_rotates_its_root;
     slow recovery::node_with_expired_certificate_recovers_after_restore;
     slow recovery::upgrade_is_rolled_back_from_directory_copies;
+    own public::connected_node_learns_a_new_public_address;
     own link::idle_nodes_stay_within_their_bytes_for_a_day;
     own link::node_that_was_silent_attaches_again_on_its_old_connection;
     own unattended::schedule_starts_a_rollout_at_each_occurrence;

@@ -36,19 +36,22 @@ fn at(lab: &Lab, id: u64, offset: u16) -> String {
     format!("127.0.0.1:{}", lab.port(id, offset))
 }
 
+fn add_public_port(lab: &mut Lab, id: u64, more: &str) {
+    let path = format!("{}/palyrad.toml", lab.folder(id));
+    let mut config = std::fs::read_to_string(&path).unwrap().parse().unwrap();
+    let public = at(lab, id, PUBLIC);
+    let settings = format!("listen.public = '{public}'\nlisten.proxy_protocol_from = ['{BALANCER}']\n{more}");
+    palyra_testkit::replica::merge(&mut config, &settings.parse().unwrap());
+    std::fs::write(path, config.to_string()).unwrap();
+    lab.kill(id);
+    lab.start_replica(id);
+}
+
 /// Starts a cluster whose replicas have a public port, and the further settings `more`.
 pub(crate) fn cluster(replicas: u64, more: &str) -> Lab {
     let mut lab = Lab::new(replicas);
     for id in 1..=replicas {
-        let path = format!("{}/palyrad.toml", lab.folder(id));
-        let mut config = std::fs::read_to_string(&path).unwrap().parse().unwrap();
-        let public = at(&lab, id, PUBLIC);
-        let settings =
-            format!("listen.public = '{public}'\nlisten.proxy_protocol_from = ['{BALANCER}']\n{more}");
-        palyra_testkit::replica::merge(&mut config, &settings.parse().unwrap());
-        std::fs::write(path, config.to_string()).unwrap();
-        lab.kill(id);
-        lab.start_replica(id);
+        add_public_port(&mut lab, id, more);
     }
     let is_public = |replica: &serde_json::Value| replica["public_addr"] != "";
     lab.until("cluster status", |now| {
@@ -383,4 +386,20 @@ pub(crate) async fn stream_reaches_the_replica_that_it_names_through_any_other()
     }
     let unknown = operator(&lab, None, &[ALPN_STREAM, b"palyra-replica/9"]);
     assert!(open(&public, unknown).await.is_err());
+}
+
+pub(crate) fn connected_node_learns_a_new_public_address() {
+    let mut lab = Lab::new(3);
+    lab.add_node("n");
+    let status = lab.until("node status --data-dir n", |it| {
+        it["agent"]["replica_id"].as_u64() > Some(0)
+    });
+    let other = status["agent"]["replica_id"].as_u64().unwrap() % 3 + 1;
+    add_public_port(&mut lab, other, "advertise.public = 'fleet.localhost:443'");
+    let record = lab.path().join("n/identity/node.json");
+    wait_for("the node to store the address", || {
+        std::fs::read_to_string(&record)
+            .unwrap()
+            .contains("fleet.localhost:443")
+    });
 }
