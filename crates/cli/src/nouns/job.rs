@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::shared::bulk::{self, SELECTED, Selection};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
-use crate::shared::output::table::harmless;
+use crate::shared::output::table::harmless_with_tabs;
 use crate::shared::output::{Out, Source, pretty};
 use crate::shared::search::{ListFields, Listing, Search};
 use crate::shared::values::one_of;
@@ -275,8 +275,8 @@ pub(crate) fn answer(result: &Value) -> Result<String> {
     match result {
         Value::String(text) if text.contains('\n') => {
             // Keep tabs, so that columns stay aligned, and replace all other control characters.
-            let columns: Vec<String> = text.split('\t').map(harmless).collect();
-            Ok(columns.join("\t") + "\n")
+            let text = text.trim_end_matches('\r').replace("\r\n", "\n");
+            Ok(harmless_with_tabs(&text) + "\n")
         }
         _ => pretty(result),
     }
@@ -306,6 +306,7 @@ mod tests {
     fn multiline_job_result_is_printed_as_plain_text() {
         let shown = |text: &str| answer(&serde_json::from_str(text).unwrap()).unwrap();
         assert_eq!(shown(r#""Size\tUsed\n20G\t7G""#), "Size\tUsed\n20G\t7G\n");
+        assert_eq!(shown(r#""a\r\nb\rc\r""#), "a\nb\u{fffd}c\n");
         assert!(!shown(r#""\u001b[2J\n""#).contains('\u{1b}'));
         assert_eq!(shown(r#""up""#), "\"up\"\n");
         assert_eq!(shown("[1]"), "[\n  1\n]\n");
