@@ -103,7 +103,8 @@ pub enum Verb {
 }
 
 /// The help of the global option `--proxy`.
-pub const PROXY_HELP: &str = "The HTTP proxy, as http://[USER:PASSWORD@]HOST:PORT, or `none`. Default: HTTPS_PROXY";
+pub const PROXY_HELP: &str =
+    "The HTTP proxy, as http://[USER:PASSWORD@]HOST:PORT, or `none`. Default: HTTPS_PROXY";
 
 /// Makes every connection of this process use the value of `--proxy`. It is checked here and not by clap, whose errors
 /// would quote the password.

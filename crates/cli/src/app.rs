@@ -93,7 +93,7 @@ async fn run(cli: Cli) -> Result {
         ));
     }
     match cli.command {
-        Command::Core(command) => nouns::run(&global, command).await,
+        Command::Core(command) => Box::pin(nouns::run(&global, command)).await,
         Command::Extra(command) => extras::run(&global, command).await,
         Command::Config(verb) => settings::run(&global, verb),
         Command::Options => args::options(&global),

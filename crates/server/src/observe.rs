@@ -5,8 +5,8 @@
 mod calls;
 mod histogram;
 mod journal;
-mod otlp;
 mod links;
+mod otlp;
 mod pools;
 mod process;
 mod public;

@@ -84,6 +84,25 @@ pub(crate) fn feature_level(replica: &Replica) -> u32 {
     cluster::cluster(&replica.view()).map_or(0, |born| born.feature_level)
 }
 
+/// Fails if this release cannot serve a cluster at the feature `level`.
+fn check_level(level: u32) -> Result<(), Failure> {
+    if level > limits::FEATURE_LEVEL {
+        let known = limits::FEATURE_LEVEL;
+        let next = "upgrade palyrad to the other replicas' release, and start it again";
+        let message = format!(
+            "the cluster is at feature level {level}, but this palyrad supports only {known}; {next}"
+        );
+        return Err(Failure::new(Code::Unsupported, message));
+    }
+    if (1..limits::FIRST_FEATURE_LEVEL).contains(&level) {
+        let next = "create a new cluster, and pair the nodes again";
+        let message =
+            format!("the cluster is at feature level {level}, of a version that was never released; {next}");
+        return Err(Failure::new(Code::Unsupported, message));
+    }
+    Ok(())
+}
+
 /// Checks the state once. Returns true if there is nothing left to announce.
 async fn sync_addresses(
     replica: &Replica,
@@ -101,20 +120,7 @@ async fn sync_addresses(
         return Err(unfit(me.id, &StopReason::Removed));
     }
     let level = feature_level(replica);
-    if level > limits::FEATURE_LEVEL {
-        let known = limits::FEATURE_LEVEL;
-        let next = "upgrade palyrad to the other replicas' release, and start it again";
-        let message = format!(
-            "the cluster is at feature level {level}, but this palyrad supports only {known}; {next}"
-        );
-        return Err(Failure::new(Code::Unsupported, message));
-    }
-    if (1..limits::FIRST_FEATURE_LEVEL).contains(&level) {
-        let next = "create a new cluster, and pair the nodes again";
-        let message =
-            format!("the cluster is at feature level {level}, of a version that was never released; {next}");
-        return Err(Failure::new(Code::Unsupported, message));
-    }
+    check_level(level)?;
     let reachable = members.iter().filter(|member| {
         (member.is_member() || replica.has_vote(member.id)) && !member.addresses.peer.is_empty()
     });

@@ -35,7 +35,7 @@ pub(crate) fn look_up(name: &Path, path: &OsStr) -> Option<PathBuf> {
 }
 
 pub(super) fn find_folder(dir: &Path, folder: &Path) -> std::result::Result<PathBuf, String> {
-    let found = crate::sys::canonicalize(&folder.join(dir))
+    let found = crate::sys::canonicalize(folder.join(dir).as_path())
         .map_err(|e| format!("working_dir {}: {e}", dir.display()))?;
     if found.is_dir() {
         Ok(found)

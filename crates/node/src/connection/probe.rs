@@ -76,7 +76,7 @@ impl Probe {
 
 impl Found {
     /// Records the result. Returns whether to reconnect.
-    pub(crate) fn is_better(self, agent: &mut Agent) -> bool {
+    pub(crate) fn record(self, agent: &mut Agent) -> bool {
         let now = Instant::now();
         match self.quic {
             Some(Ok(())) => {

@@ -311,7 +311,7 @@ async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream
                 agent.learn(&endpoints);
                 Ok(Vec::new())
             }
-            found = probe.ended() => match found.is_better(agent) {
+            found = probe.ended() => match found.record(agent) {
                 true => Err(End::Again),
                 false => Ok(Vec::new()),
             },
