@@ -50,6 +50,8 @@ async fn works(cluster: &Cluster, device_id: &str, what: &str) {
 /// Pairs a node, waits until it is online, and kills its agent.
 async fn stopped_node(cluster: &Cluster, name: &str) -> (PathBuf, String) {
     let (dir, device_id, mut agent) = working_node(cluster, name).await;
+    // After a job, the replica allows only a short silence.
+    works(cluster, &device_id, "before the kill").await;
     agent.kill();
     (dir, device_id)
 }
