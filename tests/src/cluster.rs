@@ -198,9 +198,9 @@ impl Drop for Cluster {
     }
 }
 
-/// Polls `ask` until it returns a value. Panics after 30 seconds.
+/// Polls `ask` until it returns a value. Panics after 60 seconds, which is longer than an idle node may be silent.
 pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let until = Instant::now() + Duration::from_secs(30);
+    let until = Instant::now() + Duration::from_secs(60);
     loop {
         if let Some(answer) = ask().await {
             return answer;
