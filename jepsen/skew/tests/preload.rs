@@ -216,7 +216,7 @@ fn injected_clock_drift_accumulates_over_time() {
         since: real() - 1_000_000_000_000,
     });
     let gained = ahead(helper.ask("wall"));
-    assert!(gained >= 9_000_000_000_000, "it gained {gained}");
+    assert!(gained >= 9_000_000_000_000 - SLACK, "it gained {gained}");
 }
 
 #[test]

@@ -111,7 +111,7 @@ mod tests {
     async fn plain_http_goes_to_the_http_listener_and_a_cut_or_oversized_hello_nowhere() {
         let plain = b"GET / HTTP/1.1\r\n\r\n".to_vec();
         assert_eq!(route(plain.clone(), 64).await, Some((Target::Http, plain)));
-        assert_eq!(route(hello("h2", 100)[..300].to_vec(), 64).await, None);
+        assert_eq!(route(hello("h2", 100)[..150].to_vec(), 64).await, None);
         let huge = Vec::from_iter((0..200).map(|index| format!("{index:0200}"))).join(" ");
         assert_eq!(
             route(hello(&format!("palyra-grpc/1 {huge}"), 16_384), 65_536).await,
