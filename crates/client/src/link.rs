@@ -1,4 +1,4 @@
-//! What this process has measured about its network link: the round trip, recent timeouts, and bytes.
+//! This process's measurements of its network link: the round trip, recent timeouts, and bytes.
 //!
 //! Timeouts are written for a fast network, and [`stretch`] and [`connect_timeout`] lengthen them for a slow one. The
 //! measurements are process-wide, so that pairing, sessions, streams and calls all learn from each other. No timeout

@@ -22,7 +22,7 @@ use super::{Path, Settings, Taken, Way, settings};
 use crate::connect::{self, ConnectErrorKind, ConnectOptions, Missed, Tls};
 use crate::link;
 
-/// What a caller wants from a connection.
+/// The parameters of a connection attempt.
 #[derive(Clone, Copy)]
 pub(crate) struct Dial<'a> {
     pub(crate) tls: &'a ClientConfig,

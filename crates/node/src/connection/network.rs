@@ -170,7 +170,7 @@ pub fn use_transport(transport: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// What the node has learned about the ways to its cluster. Losing it is harmless unless `entries` is the only way.
+/// The saved ways to the node's cluster. Losing them is harmless unless `entries` is the only way.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Ways {

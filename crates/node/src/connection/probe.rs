@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::agent::Agent;
 use crate::data_dir::KnownReplica;
 
-/// What a probe found.
+/// The result of a probe.
 pub(crate) struct Found {
     quic_addr: String,
     /// The result of QUIC, if it was tried.

@@ -26,7 +26,7 @@ const SLOW: Duration = Duration::from_secs(1);
 /// The round trips that an answer may take in addition: one, and a retransmission.
 const ROUND_TRIPS: u32 = 4;
 
-/// What the session must do now.
+/// The session's next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Send the heartbeat with this sequence number.

@@ -29,7 +29,7 @@ pub struct Installed {
     pub next: String,
 }
 
-/// What `uninstall` removed.
+/// The result of `uninstall`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Removed {
     /// The removed file.

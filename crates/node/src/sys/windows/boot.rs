@@ -140,7 +140,7 @@ pub fn check_install() -> Result<()> {
 }
 
 fn check_program(program: &Path) -> Result<()> {
-    // Whoever can add files to the program's directory can add a DLL that it loads.
+    // Anyone who can add files to the program's directory can add a DLL that it loads.
     for path in program.ancestors().take(2) {
         let found = acl::stranger(path, Access::Change);
         if let Some(account) = found.map_err(|error| Error::io("read the ACL of", path, &error))? {
