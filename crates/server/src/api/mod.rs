@@ -24,6 +24,7 @@ mod rpc;
 mod serve;
 mod stream;
 mod tunnel;
+mod unread;
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
 use futures::StreamExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -17,6 +16,7 @@ use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 
 use super::certificate::{self, Files};
+use super::unread::DiscardOnDrop;
 use crate::config::Config;
 use crate::exit::{Code, Failure};
 use crate::listener::{Closed, Connection, Entrance, Listener, Peer, Port, Stop};
@@ -110,7 +110,7 @@ async fn converse(connection: Connection, router: Router, stop: CancellationToke
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         used.cancel();
         request.extensions_mut().insert(Arc::clone(&peer));
-        router.clone().oneshot(request.map(Body::new))
+        router.clone().oneshot(DiscardOnDrop::wrap(request))
     });
     let mut builder = Builder::new(TokioExecutor::new());
     builder
