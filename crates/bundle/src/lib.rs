@@ -1,0 +1,37 @@
+//! Signed bundles of programs and files: docs/reference/bundles.md. This crate is synchronous and uses no network.
+//!
+//! An author reads a directory as a [`Source`], packs it, and signs the [`Manifest`] with [`sign`]. The manifest and
+//! its signatures are the [`Head`]. A [`Bundle`] file holds the head and one archive for each platform. A machine
+//! checks the head against its owner's [`Trust`], which returns the [`Verified`] value that [`unpack`] requires.
+//!
+//! Invariants: only [`Trust::verify`] creates a [`Verified`]; [`unpack`] writes only the paths that the signed manifest
+//! lists, as regular files inside its directory, and never more bytes than the manifest states.
+
+mod archive;
+mod error;
+mod file;
+mod manifest;
+mod names;
+mod records;
+mod signing;
+mod source;
+mod sshsig;
+mod trust;
+mod version;
+
+pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
+pub use error::{Error, Result, code};
+pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
+pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
+pub use names::{AGENT, ANY, NAME_MAX, check_name, check_path, platform};
+pub use signing::{Scratch, sign};
+pub use source::Source;
+pub use sshsig::{NAMESPACE, PublicKey, Signature};
+pub use trust::{Trust, Verified};
+pub use version::Version;
+
+/// Returns the SHA-256 digest of `bytes` as 64 lower-case hex characters.
+#[must_use]
+pub fn digest(bytes: &[u8]) -> String {
+    hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes))
+}

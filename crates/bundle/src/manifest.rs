@@ -1,0 +1,267 @@
+//! [`Manifest`]: the signed description of one version of a bundle.
+//!
+//! Invariants: a parsed manifest has a valid name, safe paths and sizes within the limits; unknown and repeated keys are
+//! refused, so a machine never ignores something that the author signed.
+
+use serde::{Deserialize, Serialize};
+
+use crate::names::{ANY, check_name, check_paths, is_word};
+use crate::{Error, Result, Version, code};
+
+/// The format number that this release writes and reads.
+pub const FORMAT: u32 = 1;
+/// The largest manifest, in bytes.
+pub const MANIFEST_MAX: usize = 4 << 20;
+/// The most files in one archive.
+pub const FILES_MAX: usize = 10_000;
+/// The most bytes in the files of one archive.
+pub const UNPACKED_MAX: u64 = 4 << 30;
+/// The most archives in a bundle.
+pub(crate) const ARCHIVES_MAX: usize = 16;
+/// The longest description, in bytes.
+const DESCRIPTION_MAX: usize = 256;
+/// The longest text of capabilities or tools, in bytes. It equals the agent's limit for a capability file.
+const DECLARATIONS_MAX: usize = 256 << 10;
+
+/// The contents of `manifest.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Manifest {
+    /// Always [`FORMAT`].
+    pub format: u32,
+    /// The bundle's name; see [`check_name`].
+    pub name: String,
+    /// The bundle's version.
+    pub version: Version,
+    /// One line for people. May be empty.
+    pub description: String,
+    /// The text of a capability file, with `[[capability]]` and `[[mcp]]` entries. May be empty.
+    pub capabilities: String,
+    /// The `[[tools]]` entries for a worker, as TOML. May be empty.
+    pub tools: String,
+    /// One archive for each platform, sorted by platform.
+    pub archives: Vec<Archive>,
+}
+
+/// The files for one platform.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Archive {
+    /// `any`, a system such as `linux`, or a system and an architecture such as `linux-x86_64`.
+    pub platform: String,
+    /// Whether the tar archive is compressed with gzip.
+    pub gzip: bool,
+    /// The SHA-256 digest of the archive as stored, in lower-case hex.
+    pub digest: String,
+    /// The size of the archive as stored, in bytes.
+    pub size: u64,
+    /// The files in the archive.
+    pub files: Vec<FileEntry>,
+}
+
+/// One regular file of an archive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FileEntry {
+    /// The path inside the bundle, with `/` as the separator.
+    pub path: String,
+    /// The size in bytes.
+    pub size: u64,
+    /// The SHA-256 digest in lower-case hex.
+    pub digest: String,
+    /// The permissions.
+    pub mode: Mode,
+}
+
+/// The permissions of a file. No others can be expressed, so there are no set-id bits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mode {
+    /// `rw-r--r--`
+    #[serde(rename = "644")]
+    Plain,
+    /// `rwxr-xr-x`
+    #[serde(rename = "755")]
+    Executable,
+}
+
+impl Mode {
+    /// The Unix permission bits.
+    #[must_use]
+    pub fn bits(self) -> u32 {
+        match self {
+            Mode::Plain => 0o644,
+            Mode::Executable => 0o755,
+        }
+    }
+}
+
+impl Archive {
+    /// The archive's name in a bundle file, such as `linux-x86_64.tar.gz`.
+    #[must_use]
+    pub fn file_name(&self) -> String {
+        format!("{}.tar{}", self.platform, if self.gzip { ".gz" } else { "" })
+    }
+
+    /// The total size of the files, in bytes.
+    #[must_use]
+    pub fn unpacked_size(&self) -> u64 {
+        self.files
+            .iter()
+            .fold(0, |sum, file| sum.saturating_add(file.size))
+    }
+}
+
+impl Manifest {
+    /// Parses and validates a manifest.
+    ///
+    /// # Errors
+    /// [`code::UNSAFE`] for an unsafe path, otherwise [`code::MALFORMED`].
+    pub fn parse(bytes: &[u8]) -> Result<Manifest> {
+        /// Read first, because another format may have other keys.
+        #[derive(Deserialize)]
+        struct Numbered {
+            format: u32,
+        }
+        if bytes.len() > MANIFEST_MAX {
+            return Err(malformed(&format!("it is larger than {MANIFEST_MAX} bytes")));
+        }
+        // The parser's message may quote a key.
+        let json = |error: serde_json::Error| malformed(&error.to_string().replace(char::is_control, "?"));
+        let Numbered { format } = serde_json::from_slice(bytes).map_err(json)?;
+        if format != FORMAT {
+            return Err(Error {
+                next: "upgrade Palyra on this machine, or pack the bundle with its release".to_owned(),
+                ..malformed(&format!(
+                    "it has format {format}, and this release reads {FORMAT}"
+                ))
+            });
+        }
+        let manifest: Manifest = serde_json::from_slice(bytes).map_err(json)?;
+        manifest.check().map_err(|why| malformed(&why))?;
+        for archive in &manifest.archives {
+            check_paths(&mut archive.files.iter().map(|file| file.path.as_str()))
+                .map_err(|why| Error::new(code::UNSAFE, why).at(manifest.id()))?;
+        }
+        Ok(manifest)
+    }
+
+    /// Returns the bytes to sign. Equal manifests give equal bytes.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = serde_json::to_vec_pretty(self).expect("a manifest has only string keys");
+        bytes.push(b'\n');
+        bytes
+    }
+
+    /// `NAME@VERSION`.
+    #[must_use]
+    pub fn id(&self) -> String {
+        format!("{}@{}", self.name, self.version)
+    }
+
+    /// The platforms that have an archive.
+    #[must_use]
+    pub fn platforms(&self) -> Vec<&str> {
+        self.archives
+            .iter()
+            .map(|archive| archive.platform.as_str())
+            .collect()
+    }
+
+    /// Returns the archive for a machine: that of its `platform`, or else that of its system, or else `any`.
+    ///
+    /// # Errors
+    /// [`code::PLATFORM`] if there is none.
+    pub fn archive_for(&self, platform: &str) -> Result<&Archive> {
+        let system = platform.split('-').next().unwrap_or_default();
+        let find = |wanted: &str| self.archives.iter().find(|archive| archive.platform == wanted);
+        [platform, system, ANY].into_iter().find_map(find).ok_or_else(|| {
+            let (id, offered) = (self.id(), self.platforms().join(", "));
+            Error::new(
+                code::PLATFORM,
+                format!("{id} has no files for {platform}, only for {offered}"),
+            )
+        })
+    }
+
+    /// The names of the declared capabilities, for display. An MCP server appears as `NAME.*`.
+    #[must_use]
+    pub fn capability_names(&self) -> Vec<String> {
+        let servers = names(&self.capabilities, "mcp")
+            .into_iter()
+            .map(|name| name + ".*");
+        names(&self.capabilities, "capability")
+            .into_iter()
+            .chain(servers)
+            .collect()
+    }
+
+    /// The names of the declared tools, for display.
+    #[must_use]
+    pub fn tool_names(&self) -> Vec<String> {
+        names(&self.tools, "tools")
+    }
+
+    /// Checks everything except the paths.
+    pub(crate) fn check(&self) -> std::result::Result<(), String> {
+        check_name(&self.name)?;
+        if self.description.len() > DESCRIPTION_MAX || self.description.contains(char::is_control) {
+            return Err(format!(
+                "`description` must be one line of at most {DESCRIPTION_MAX} bytes"
+            ));
+        }
+        if self.capabilities.len().max(self.tools.len()) > DECLARATIONS_MAX {
+            return Err(format!(
+                "the capabilities or tools take more than {DECLARATIONS_MAX} bytes"
+            ));
+        }
+        let platforms = self.platforms();
+        if !(1..=ARCHIVES_MAX).contains(&platforms.len()) || !platforms.is_sorted_by(|a, b| a < b) {
+            return Err(format!(
+                "there must be 1 to {ARCHIVES_MAX} distinct platforms, in order"
+            ));
+        }
+        let is_digest = |text: &str| {
+            text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        };
+        for archive in &self.archives {
+            let platform = &archive.platform;
+            if !is_word(platform) {
+                return Err(format!("{platform:?} is not a platform"));
+            }
+            // Headers, padding and gzip's framing stay far below this allowance.
+            let stored_max = UNPACKED_MAX + (64 << 20);
+            if archive.files.len() > FILES_MAX
+                || archive.unpacked_size() > UNPACKED_MAX
+                || archive.size > stored_max
+            {
+                return Err(format!(
+                    "the platform {platform} has more than {FILES_MAX} files or more than 4 GiB"
+                ));
+            }
+            if !is_digest(&archive.digest) || !archive.files.iter().all(|file| is_digest(&file.digest)) {
+                return Err(format!(
+                    "a digest for {platform} is not 64 lower-case hex characters"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn malformed(why: &str) -> Error {
+    let why = palyra_host::text::shorten(why);
+    Error::new(code::MALFORMED, format!("the manifest is invalid: {why}"))
+}
+
+/// Returns the names in the array of tables `key`, with control characters escaped.
+fn names(text: &str, key: &str) -> Vec<String> {
+    let table: toml::Table = toml::from_str(text).unwrap_or_default();
+    let entries = table
+        .get(key)
+        .and_then(toml::Value::as_array)
+        .into_iter()
+        .flatten();
+    let names = entries.filter_map(|entry| entry.get("name").or_else(|| entry.get("builtin"))?.as_str());
+    names.map(|name| name.escape_debug().to_string()).collect()
+}

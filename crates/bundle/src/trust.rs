@@ -1,0 +1,252 @@
+//! [`Trust`]: the keys that a machine's owner trusts, and the decision whether a [`Head`] has enough signatures.
+//!
+//! Invariants: a name needs at least one signature; a key counts once, however often it is listed or has signed; an
+//! invalid list is refused as a whole, so a typo never lowers a requirement.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::path::Path;
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use crate::names::is_word;
+use crate::{Error, Head, Manifest, PublicKey, Result, SIGNATURES_MAX, Signature, code};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct List {
+    #[serde(default)]
+    key: Vec<Entry>,
+    #[serde(default)]
+    signatures: BTreeMap<String, Spanned<usize>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    public_key: Spanned<String>,
+    bundles: Spanned<Vec<String>>,
+}
+
+/// A bundle name, or the start of names followed by `*`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Pattern(String);
+
+impl Pattern {
+    fn parse(text: &str) -> std::result::Result<Pattern, String> {
+        let lower = text.to_ascii_lowercase();
+        if lower == "*" || is_word(lower.strip_suffix('*').unwrap_or(&lower)) {
+            return Ok(Pattern(lower));
+        }
+        Err(format!(
+            "{text:?} is neither a bundle name nor a prefix such as \"acme-*\""
+        ))
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.0
+            .strip_suffix('*')
+            .map_or(self.0 == name, |prefix| name.starts_with(prefix))
+    }
+}
+
+/// An owner's list of trusted keys. The default trusts nothing.
+///
+/// ```toml
+/// [[key]]
+/// public_key = "ssh-ed25519 AAAA... alice@laptop"
+/// bundles = ["hello", "acme-*"]
+///
+/// [signatures]
+/// "acme-*" = 2
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Trust {
+    keys: Vec<(PublicKey, Vec<Pattern>)>,
+    required: Vec<(Pattern, usize)>,
+}
+
+/// A manifest that enough trusted keys have signed. It dereferences to the [`Manifest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Verified {
+    head: Head,
+    signers: Vec<PublicKey>,
+}
+
+impl Verified {
+    /// The signed manifest.
+    #[must_use]
+    pub fn manifest(&self) -> &Manifest {
+        self.head.manifest()
+    }
+
+    /// The head that was verified.
+    #[must_use]
+    pub fn head(&self) -> &Head {
+        &self.head
+    }
+
+    /// The distinct keys whose signatures counted.
+    #[must_use]
+    pub fn signers(&self) -> &[PublicKey] {
+        &self.signers
+    }
+}
+
+impl Deref for Verified {
+    type Target = Manifest;
+
+    fn deref(&self) -> &Manifest {
+        self.manifest()
+    }
+}
+
+impl Trust {
+    /// Reads a list from a file. The caller decides whether the file's permissions are acceptable.
+    ///
+    /// # Errors
+    /// [`code::IO`], or those of [`Trust::parse`] with the file's name.
+    pub fn read(path: &Path) -> Result<Trust> {
+        let text = palyra_host::text::read(path).map_err(|error| Error::io("read", path, &error))?;
+        Trust::parse(&text).map_err(|error| error.at(path.display()))
+    }
+
+    /// Parses a list.
+    ///
+    /// # Errors
+    /// [`code::TRUST`], with the line and the cause.
+    pub fn parse(text: &str) -> Result<Trust> {
+        let text = text.trim_start_matches('\u{feff}');
+        if text
+            .lines()
+            .next()
+            .is_some_and(|line| line.parse::<PublicKey>().is_ok())
+        {
+            let why = "line 1: a key needs a [[key]] entry with `public_key` and `bundles`";
+            return Err(Error::new(code::TRUST, why));
+        }
+        let list: List = toml::from_str(text).map_err(|error| Error::toml(code::TRUST, text, &error))?;
+        let invalid = |span: std::ops::Range<usize>, why: String| {
+            let line = text.get(..span.start).unwrap_or_default().matches('\n').count() + 1;
+            Error::new(code::TRUST, format!("line {line}: {why}"))
+        };
+        let mut trust = Trust::default();
+        for Entry { public_key, bundles } in list.key {
+            let key = public_key
+                .get_ref()
+                .parse()
+                .map_err(|why| invalid(public_key.span(), why))?;
+            let mut patterns = Vec::new();
+            for name in bundles.get_ref() {
+                patterns.push(Pattern::parse(name).map_err(|why| invalid(bundles.span(), why))?);
+            }
+            trust.keys.push((key, patterns));
+        }
+        for (name, count) in list.signatures {
+            let refuse = |why| invalid(count.span(), why);
+            let pattern = Pattern::parse(&name).map_err(refuse)?;
+            if !(1..=SIGNATURES_MAX).contains(count.get_ref()) {
+                return Err(refuse(format!(
+                    "{name:?} must need 1 to {SIGNATURES_MAX} signatures"
+                )));
+            }
+            // A misspelt name would leave the real one at a single signature.
+            let mut listed = trust.keys.iter().flat_map(|(_, patterns)| patterns);
+            if !listed.any(|other| other.matches(&pattern.0) || pattern.matches(&other.0)) {
+                return Err(refuse(format!(
+                    "[signatures] names {name:?}, which no key may sign"
+                )));
+            }
+            trust.required.push((pattern, *count.get_ref()));
+        }
+        Ok(trust)
+    }
+
+    /// Returns the entry that lets `key` sign the bundle `name`, as TOML.
+    #[must_use]
+    pub fn entry(key: &PublicKey, name: &str) -> String {
+        format!("[[key]]\npublic_key = \"{key}\"\nbundles = [\"{name}\"]\n")
+    }
+
+    /// Whether the list has no keys.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// The number of distinct keys that must sign `name`. If several patterns match, the largest number applies.
+    #[must_use]
+    pub fn required(&self, name: &str) -> usize {
+        let matching = self.required.iter().filter(|(pattern, _)| pattern.matches(name));
+        matching.map(|(_, count)| *count).max().unwrap_or(1)
+    }
+
+    /// Whether `key` may sign the bundle `name`.
+    #[must_use]
+    pub fn allows(&self, key: &PublicKey, name: &str) -> bool {
+        let mut entries = self.keys.iter().filter(|(listed, _)| listed == key);
+        // Planted: a listed key may sign every name.
+        entries.any(|(_, patterns)| {
+            patterns.iter().any(|one| one.matches(name)) || palyra_fault::planted("bundle-any-name")
+        })
+    }
+
+    /// Checks that enough trusted keys have signed the manifest. Other signatures, valid or not, have no effect.
+    ///
+    /// # Errors
+    /// [`code::SIGNATURE`], [`code::TOO_FEW`], [`code::NAME`] or [`code::UNTRUSTED`]: the first that applies.
+    pub fn verify(&self, head: &Head) -> Result<Verified> {
+        let (name, id) = (&head.manifest().name, head.manifest().id());
+        let (mut signers, mut others, mut invalid) = (Vec::new(), Vec::new(), None);
+        for text in head.signatures() {
+            match Signature::check(text, head.manifest_bytes()) {
+                Err(why) => invalid = Some(why),
+                // Planted: one key that signs twice counts twice.
+                Ok(key) if signers.contains(&key) && !palyra_fault::planted("bundle-key-counts-twice") => {}
+                // Planted: any valid signature counts.
+                Ok(key) if self.allows(&key, name) || palyra_fault::planted("bundle-any-key") => {
+                    signers.push(key)
+                }
+                Ok(key) => others.push(key),
+            }
+        }
+        // Planted: one signature is always enough.
+        let required = if palyra_fault::planted("bundle-one-signature") {
+            1
+        } else {
+            self.required(name)
+        };
+        if signers.len() >= required {
+            let head = head.clone();
+            return Ok(Verified { head, signers });
+        }
+        let listed = others
+            .iter()
+            .find(|key| self.keys.iter().any(|(listed, _)| listed == *key));
+        let (code, message) = if let Some(why) = invalid {
+            (code::SIGNATURE, format!("{id}: {why}"))
+        } else if !signers.is_empty() {
+            let found = signers.len();
+            (
+                code::TOO_FEW,
+                format!("{id} needs signatures of {required} trusted keys, and has {found}"),
+            )
+        } else if let Some(key) = listed {
+            let key = key.fingerprint();
+            (
+                code::NAME,
+                format!("{id} is signed by the trusted key {key}, which may not sign the name {name}"),
+            )
+        } else if others.is_empty() {
+            (code::UNTRUSTED, format!("{id} is not signed"))
+        } else {
+            let keys: Vec<String> = others.iter().map(PublicKey::fingerprint).collect();
+            (
+                code::UNTRUSTED,
+                format!("{id} is not signed by a trusted key, only by {}", keys.join(", ")),
+            )
+        };
+        Err(Error::new(code, message))
+    }
+}
