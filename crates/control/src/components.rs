@@ -3,6 +3,7 @@
 pub(crate) mod acks;
 pub(crate) mod admission;
 pub(crate) mod backups;
+pub(crate) mod blob_store;
 pub(crate) mod connections;
 pub(crate) mod denials;
 pub(crate) mod disk;

@@ -2,9 +2,13 @@
 //!
 //! The core domains may use each other and the machinery (`base`, `components`, `control`), but not `extras`.
 
+pub(crate) mod blobs;
+pub(crate) mod bundles;
+pub(crate) mod copies;
 pub(crate) mod events;
 pub(crate) mod journal;
 pub(crate) mod streams;
+pub(crate) mod transfers;
 
 /// The replicas themselves: bootstrap, membership, status, backups and diagnostics.
 pub(crate) mod cluster {
@@ -59,6 +63,7 @@ pub(crate) mod work {
     pub(crate) mod approvals;
     pub(crate) mod bulk;
     pub(crate) mod dispatch;
+    pub(crate) mod files;
     pub(crate) mod policy;
     pub(crate) mod report;
     pub(crate) mod rollouts;

@@ -8,6 +8,7 @@
 
 mod api;
 mod backup;
+mod blobs;
 mod cli;
 mod config;
 mod convert;

@@ -91,6 +91,9 @@ pub(crate) type SocketGuard = Box<dyn Send>;
 /// Admits and registers a connection that has a valid certificate, or returns a reason to log.
 pub(crate) type Admit = Arc<dyn Fn(&Arc<Peer>) -> Result<Closed, String> + Send + Sync>;
 
+/// Serves a connection that negotiated the stream protocol. It must authorise the peer itself.
+pub(crate) type Streams = Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>;
+
 /// The connection limits of a listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
@@ -112,6 +115,7 @@ pub(crate) struct Listener {
     admit: Admit,
     limits: Limits,
     control: Option<Control>,
+    streams: Option<Streams>,
     stop: Stop,
 }
 
@@ -144,6 +148,7 @@ impl Listener {
             admit,
             limits,
             control: None,
+            streams: None,
             stop,
         }
     }
@@ -151,8 +156,20 @@ impl Listener {
     /// Before admitting a connection, lets `control` register its certificate again if a backup restore lost the
     /// record. Also passes the connections of byte streams to `control`, instead of admitting and yielding them.
     pub(crate) fn with_control(self, control: Control) -> Listener {
+        let serving = control.clone();
         Listener {
             control: Some(control),
+            ..self
+        }
+        .with_streams(Arc::new(move |connection| {
+            Box::pin(crate::streams::serve(serving.clone(), connection))
+        }))
+    }
+
+    /// Passes the connections that negotiate the stream protocol to `streams`, instead of admitting and yielding them.
+    pub(crate) fn with_streams(self, streams: Streams) -> Listener {
+        Listener {
+            streams: Some(streams),
             ..self
         }
     }
@@ -187,15 +204,15 @@ impl Listener {
                 control: self.control.clone(),
                 cancel: self.stop.now.child_token(),
             };
-            let (deliver, control) = (deliver.clone(), self.control.clone());
+            let (deliver, streams) = (deliver.clone(), self.streams.clone());
             async move {
                 let finished = pending.finish().await;
                 drop(handshake_permit);
-                match (finished, control) {
-                    (Some(connection), Some(control)) if is_stream(&connection.tls) => {
+                match (finished, streams) {
+                    (Some(connection), Some(streams)) if is_stream(&connection.tls) => {
                         // The server waits for every sender to be dropped before it stops.
                         drop(deliver);
-                        Box::pin(crate::streams::serve(control, connection)).await;
+                        streams(connection).await;
                     }
                     // The send fails only if the server has stopped, in which case the connection is dropped.
                     (Some(connection), _) => drop(deliver.send(Ok(connection)).await),

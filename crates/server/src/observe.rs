@@ -13,6 +13,7 @@ mod public;
 mod settings;
 mod streams;
 mod traces;
+mod transfers;
 mod work;
 
 use std::fmt::{Display, Write as _};
@@ -221,6 +222,7 @@ impl Process for Observer {
         calls::write(&mut page);
         pools::write(&mut page, &self.control);
         streams::write(&mut page, &self.control);
+        transfers::write(&mut page, &self.control);
         links::write(&mut page, &self.control);
         public::write(&mut page);
         traces::write(&mut page);

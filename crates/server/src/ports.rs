@@ -19,6 +19,7 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
+use crate::blobs::Store;
 use crate::config::{Config, resolve};
 use crate::exit::{Code, Failure};
 use crate::grpc::Gateway;
@@ -303,13 +304,18 @@ pub(crate) fn serve_peers(
     tls: &Arc<Tls>,
     socket: TcpListener,
     replica: &Replica,
+    blobs: &Arc<Store>,
     stop: &Stop,
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {
     let service = InterceptedService::new(peer_server(replica.peer_service()), name_replica);
     let server = Arc::clone(&tls.peers);
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_replica(replica.clone());
-    let listener = Listener::new("peers", socket, limits(config), handshake, admit, stop.clone());
+    let blobs = Arc::clone(blobs);
+    let listener = Listener::new("peers", socket, limits(config), handshake, admit, stop.clone())
+        .with_streams(Arc::new(move |connection| {
+            Box::pin(Arc::clone(&blobs).serve_peer(connection))
+        }));
     listener.follow(config, limits);
     let http2 = http2(config, streams(config), PEER_WINDOW);
     let (id, stop) = (config.replica.id, stop.gently.clone());

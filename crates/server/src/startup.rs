@@ -24,6 +24,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::api;
 use crate::backup;
+use crate::blobs::Store;
 use crate::config::Config;
 use crate::exit::{Code, Failure};
 use crate::expired_ca;
@@ -143,15 +144,13 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let (replica, meter, disk, watch) = open_replica(config, database, transport, fail.clone()).await?;
     let kek = files.keks.own();
     let control = start_control(config, files, &tls, &replica)?;
+    let blobs = Store::start(config, &control, &replica, &tls, &book).await;
 
     let (stop, stop_peers) = (Stop::default(), Stop::default());
     let serving = Serving::new(fail);
     let (tunnels, routing) = public::serve(config, &mut sockets, &control, &stop);
-    serving.run(
-        "the listener for replicas",
-        &stop_peers,
-        ports::serve_peers(config, &tls, sockets.peers, &replica, &stop_peers),
-    );
+    let peers = ports::serve_peers(config, &tls, sockets.peers, &replica, &blobs, &stop_peers);
+    serving.run("the listener for replicas", &stop_peers, peers);
     replica.start();
     serving.supervise(
         "the replica's consistency monitor",
@@ -171,7 +170,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     }
     let has_api = sockets.http.is_some();
     if let Some(socket) = sockets.http {
-        let served = api::listen(config, &tls, socket, tunnels, &control, &stop)?;
+        let served = api::listen(config, &tls, socket, tunnels, &control, &blobs, &stop)?;
         serving.run("the HTTP API", &stop, served);
     }
     let enrolling = ports::serve_enrol(config, &tls, sockets.enrol, &control, &stop);
@@ -184,10 +183,15 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
         "address registration",
         registration::maintain_addresses(config, has_api, replica.clone(), book, stop.gently.clone()),
     );
-    serving.supervise(
-        "the background tasks",
-        background_tasks(config, replica.clone(), control.clone(), tls, stop.gently.clone()),
+    let background = background_tasks(
+        config,
+        replica.clone(),
+        control.clone(),
+        tls,
+        blobs,
+        stop.gently.clone(),
     );
+    serving.supervise("the background tasks", background);
     Ok(Running {
         has_api,
         control,
@@ -202,12 +206,13 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 }
 
 /// Runs the background tasks until shutdown: Raft status logging, certificates, backups, schedules, model calls, tasks,
-/// the search index and admin recovery.
+/// the search index, blobs and admin recovery.
 fn background_tasks(
     config: &Config,
     replica: Replica,
     control: Control,
     tls: Arc<Tls>,
+    blobs: Arc<Store>,
     stop: CancellationToken,
 ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
     let dir = &config.replica.data_dir;
@@ -226,6 +231,7 @@ fn background_tasks(
             backing_up,
             indexing,
             extras,
+            Box::pin(blobs.keep()),
             tls.renew_forever()
         )
     };

@@ -116,7 +116,7 @@ impl Tls {
         let callers = [Role::Node, Role::Worker, Role::Operator];
         let node = mutual(&callers, &[ALPN_STREAM, ALPN_H2])?;
         let quic = mutual(&callers, &[ALPN_NODE])?;
-        let peers = mutual(&[Role::Replica], &[ALPN_H2])?;
+        let peers = mutual(&[Role::Replica], &[ALPN_H2, ALPN_STREAM])?;
         let enrol = issuer.enrol(&fresh, &clock)?;
         Ok(Tls {
             issuer: RwLock::new(issuer),

@@ -155,6 +155,10 @@ pub const LIVE_PAGES: (u64, u64) = (256, 64);
 pub const STREAMS: (u64, u64) = (512, 128);
 /// The limit on byte streams to one target, such as a run's port. A browser opens six connections to one host.
 pub const STREAMS_PER_TARGET: u64 = 64;
+/// The limit on blob transfers: (total, per caller). Each holds about 0.5 MiB of buffers, and an upload twice that.
+pub const BLOB_TRANSFERS: (u64, u64) = (512, 64);
+/// The limit on the sizes of running blob uploads, in bytes: (total, per caller). The largest blob fits.
+pub const BLOB_UPLOAD_BYTES: (u64, u64) = (64 << 30, palyra_state::blobs::SIZE_MAX);
 /// The size of the buffer for each direction of a byte stream, in bytes. TLS accepts this much in one write.
 pub const STREAM_BUFFER: usize = 64 * 1024;
 /// The maximum size of the first message on a stream connection, in bytes.

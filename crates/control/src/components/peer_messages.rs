@@ -3,6 +3,7 @@
 use palyra_state::Id;
 
 use crate::base::error::Error;
+use crate::components::blob_store::{AskCopies, Copies};
 use crate::components::outputs::{AskOutput, Piece};
 
 /// A request to another replica.
@@ -38,6 +39,8 @@ pub(crate) enum Call {
     ProbeTarget(Box<palyra_state::backup::Schedule>),
     #[prost(message, tag = "85")]
     Dial(Box<AskDial>),
+    #[prost(message, tag = "86")]
+    Copies(AskCopies),
 }
 
 /// Asks a replica to send `dial` in the session that it holds for a node.
@@ -149,6 +152,8 @@ pub(crate) enum Answer {
     /// Whether the `Dial` was queued in the session.
     #[prost(bool, tag = "85")]
     Dialled(bool),
+    #[prost(message, tag = "86")]
+    Copies(Box<Copies>),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]

@@ -219,6 +219,8 @@ pub(crate) struct Pools {
     pub(crate) streams: Arc<Pool>,
     /// Its holders are the targets of streams. It has no total of its own, so [`Pools::all`] leaves it out.
     pub(crate) target_streams: Arc<Pool>,
+    pub(crate) blob_transfers: Arc<Pool>,
+    pub(crate) blob_upload_bytes: Arc<Pool>,
     pub(crate) model_calls: Arc<Pool>,
     pub(crate) model_bytes: Arc<Pool>,
     paces: Mutex<BTreeMap<Holder, Paces>>,
@@ -238,6 +240,8 @@ impl Pools {
             live_pages: Pool::new("live_pages", limits::LIVE_PAGES),
             streams: Pool::new("streams", limits::STREAMS),
             target_streams: Pool::new("streams", (u32::MAX.into(), limits::STREAMS_PER_TARGET)),
+            blob_transfers: Pool::new("blob_transfers", limits::BLOB_TRANSFERS),
+            blob_upload_bytes: Pool::new("blob_upload_bytes", limits::BLOB_UPLOAD_BYTES),
             model_calls: Pool::new("model_calls", limits::MODEL_CALLS),
             model_bytes: Pool::new("model_call_bytes", limits::MODEL_BYTES),
             paces: Mutex::default(),
@@ -245,7 +249,7 @@ impl Pools {
         }
     }
 
-    pub(crate) fn all(&self) -> [&Pool; 9] {
+    pub(crate) fn all(&self) -> [&Pool; 11] {
         [
             &self.waits,
             &self.lists,
@@ -256,6 +260,8 @@ impl Pools {
             &self.model_calls,
             &self.model_bytes,
             &self.streams,
+            &self.blob_transfers,
+            &self.blob_upload_bytes,
         ]
     }
 

@@ -5,6 +5,7 @@
 
 mod answer;
 mod auth;
+mod blobs;
 mod browser;
 mod calls;
 mod cdp;
@@ -78,6 +79,7 @@ fn router(
     let (routes, _) = Gateway::new(control.clone()).node_routes(largest)?;
     let mut router = console::routes()
         .merge(models::routes())
+        .merge(blobs::routes())
         .merge(cdp::routes())
         .merge(install::routes())
         .route(

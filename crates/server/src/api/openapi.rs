@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value as Json, json};
 
-use super::browser;
 use super::calls::{BodyKind, Call};
 use super::json::{BytesFormat, BytesFormats};
+use super::{blobs, browser};
 
 /// The documented error statuses. 500 is omitted because it indicates a bug.
 const REFUSALS: &[(&str, &str)] = &[
@@ -51,6 +51,7 @@ pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
     paths.insert(browser::SIGN_IN.to_owned(), json!({ "post": sign_in() }));
     let sign_out = cookie_operation("SignOut", "Ends the cookie's session and clears the cookie.");
     paths.insert(browser::SIGN_OUT.to_owned(), json!({ "post": sign_out }));
+    paths.insert(blobs::PATH.to_owned(), blobs::operations());
     let problem =
         json!({ "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } });
     let refusal = |(status, text): &(&str, &str)| {
@@ -122,7 +123,7 @@ fn sign_in() -> Json {
 }
 
 /// Builds an operation's responses: one for success, plus the error statuses.
-fn responses(status: &str, done: Json) -> Json {
+pub(super) fn responses(status: &str, done: Json) -> Json {
     let mut responses = json!({});
     responses[status] = done;
     for (status, _) in REFUSALS {
@@ -131,7 +132,7 @@ fn responses(status: &str, done: Json) -> Json {
     responses
 }
 
-fn file(media_type: &str) -> Json {
+pub(super) fn file(media_type: &str) -> Json {
     json!({ media_type: { "schema": { "type": "string", "format": "binary" } } })
 }
 

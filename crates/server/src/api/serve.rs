@@ -63,6 +63,7 @@ pub(crate) fn listen(
     socket: Port,
     tunnels: Entrance,
     control: &Control,
+    blobs: &Arc<crate::blobs::Store>,
     stop: &Stop,
 ) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
     let (shown, provider) = read_files(config, tls)?;
@@ -74,6 +75,7 @@ pub(crate) fn listen(
         provider,
     )?;
     let router = router.layer(axum::Extension(tunnels));
+    let router = router.layer(axum::Extension(Arc::clone(blobs)));
     let downloads = super::install::Downloads::new(config.http.agents.clone());
     control.install_with(downloads.installer(config.http.prefix()));
     let router = router.layer(axum::Extension(downloads));

@@ -5,6 +5,7 @@
 //! are separate files in the data directory) and no replicated settings.
 
 mod addresses;
+mod blobs;
 mod environment;
 mod explain;
 mod http;
@@ -23,6 +24,7 @@ use palyra_pki::{TrustDomain, identity, layout};
 use serde::Deserialize;
 
 pub(crate) use addresses::{Addresses, resolve};
+pub(crate) use blobs::BlobsSection;
 pub(crate) use environment::Environment;
 use http::HttpSection;
 pub(crate) use oidc::{ClientAuthMethod, OidcSection, https_url};
@@ -74,6 +76,9 @@ pub(crate) struct Config {
     /// The full-text index.
     #[serde(default)]
     pub(crate) search: SearchSection,
+    /// The blob directory.
+    #[serde(default)]
+    pub(crate) blobs: BlobsSection,
     /// The log level and format.
     #[serde(default)]
     pub(crate) log: LogSection,

@@ -1,4 +1,4 @@
-//! [`StreamRefusal`]: why a byte stream is not opened.
+//! [`StreamRefusal`]: why a byte stream is not opened, or a blob's bytes are not transferred.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use palyra_state::Id;
 
 use crate::base::error::{Class, Error, Refusal};
 
-/// Why a byte stream is not opened. Each variant has a page in `docs/errors`.
+/// Why a byte stream or a blob transfer fails. Each variant has a page in `docs/errors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamRefusal {
     /// The caller did not start the run.
@@ -44,6 +44,46 @@ pub enum StreamRefusal {
     },
     /// No operator waits at this replica for this node with this ticket.
     UnknownTicket,
+    /// No responding replica has the bytes of a recorded blob.
+    NoCopy {
+        /// The blob's digest.
+        digest: String,
+        /// The number of replicas that did not respond.
+        silent: usize,
+    },
+    /// The uploaded bytes do not have the digest that the caller gave.
+    WrongDigest {
+        /// The caller's digest.
+        expected: String,
+        /// The digest of the bytes.
+        found: String,
+        /// Whether some of the bytes came from an earlier attempt.
+        is_resumed: bool,
+    },
+    /// This replica cannot write a blob's file.
+    CannotStore {
+        /// The lack of space, or the disk's error.
+        cause: String,
+    },
+    /// Too few voters can store the blob.
+    NoMajority {
+        /// The replicas that failed, each with its cause.
+        causes: String,
+    },
+    /// A blob transfer broke off.
+    Interrupted {
+        /// Why it broke off.
+        cause: String,
+    },
+    /// Removing the replica would lose the bytes of blobs.
+    LastCopy {
+        /// The replica's name.
+        replica: String,
+        /// The number of blobs that no other responding replica has.
+        count: usize,
+        /// Whether the replica responds. If not, it may lack the blobs too.
+        responds: bool,
+    },
 }
 
 impl StreamRefusal {
@@ -55,16 +95,29 @@ impl StreamRefusal {
             StreamRefusal::NodeSilent { .. } => "E2203",
             StreamRefusal::NodeRefused { .. } => "E2204",
             StreamRefusal::UnknownTicket => "E2205",
+            StreamRefusal::NoCopy { .. } => "E2520",
+            StreamRefusal::WrongDigest { .. } => "E2521",
+            StreamRefusal::CannotStore { .. } => "E2522",
+            StreamRefusal::NoMajority { .. } => "E2523",
+            StreamRefusal::Interrupted { .. } => "E2524",
+            StreamRefusal::LastCopy { .. } => "E2525",
         }
     }
 
     pub(crate) fn class(&self) -> Class {
         match self {
             StreamRefusal::NotOwner { .. } => Class::Denied,
-            StreamRefusal::NodeOffline { .. } => Class::Unavailable,
+            StreamRefusal::NoCopy { silent: 0, .. } => Class::NotFound,
+            StreamRefusal::WrongDigest { .. } => Class::Invalid,
+            StreamRefusal::CannotStore { .. } => Class::Exhausted,
+            StreamRefusal::NodeOffline { .. }
+            | StreamRefusal::NoCopy { .. }
+            | StreamRefusal::NoMajority { .. }
+            | StreamRefusal::Interrupted { .. } => Class::Unavailable,
             StreamRefusal::UnknownTicket => Class::Expired,
             StreamRefusal::NotRunning { .. }
             | StreamRefusal::NodeSilent { .. }
+            | StreamRefusal::LastCopy { .. }
             | StreamRefusal::NodeRefused { .. } => Class::Precondition,
         }
     }
@@ -75,6 +128,11 @@ impl StreamRefusal {
             StreamRefusal::NodeOffline { .. }
                 | StreamRefusal::NodeSilent { .. }
                 | StreamRefusal::UnknownTicket
+                | StreamRefusal::NoCopy { silent: 1.., .. }
+                | StreamRefusal::WrongDigest { is_resumed: true, .. }
+                | StreamRefusal::CannotStore { .. }
+                | StreamRefusal::NoMajority { .. }
+                | StreamRefusal::Interrupted { .. }
         )
     }
 
@@ -92,6 +150,26 @@ impl StreamRefusal {
                 "see the page of the node's error code in docs/errors".to_owned()
             }
             StreamRefusal::UnknownTicket => "connect to the replica that issued the ticket".to_owned(),
+            StreamRefusal::NoCopy { silent: 0, .. } => {
+                "upload the file again: palyra blob put FILE".to_owned()
+            }
+            StreamRefusal::NoCopy { .. } | StreamRefusal::NoMajority { .. } => {
+                "see which replicas are down or short of space: palyra cluster status".to_owned()
+            }
+            StreamRefusal::WrongDigest { .. } => {
+                "upload the file again when nothing writes to it; `sha256sum FILE` prints its digest"
+                    .to_owned()
+            }
+            StreamRefusal::CannotStore { .. } => {
+                "free some space there, or remove blobs: palyra blob ls".to_owned()
+            }
+            StreamRefusal::Interrupted { .. } => "repeat the command".to_owned(),
+            StreamRefusal::LastCopy { responds: true, .. } => {
+                "repeat when the others have copied them: palyra blob ls --degraded".to_owned()
+            }
+            StreamRefusal::LastCopy { .. } => {
+                "start it again, or repeat with --force to give them up: palyra blob ls --missing".to_owned()
+            }
         }
     }
 }
@@ -120,6 +198,35 @@ impl fmt::Display for StreamRefusal {
             StreamRefusal::UnknownTicket => f.write_str(
                 "the ticket was not issued to this node by this replica, is already used, or has expired",
             ),
+            StreamRefusal::NoCopy { digest, silent: 0 } => {
+                write!(f, "no replica has the bytes of blob {digest}")
+            }
+            StreamRefusal::NoCopy { digest, silent } => write!(
+                f,
+                "no responding replica has the bytes of blob {digest}; {silent} did not respond"
+            ),
+            StreamRefusal::WrongDigest { expected, found, .. } => write!(
+                f,
+                "the uploaded bytes have the digest {found}, not {expected}, and were discarded"
+            ),
+            StreamRefusal::CannotStore { cause } => write!(f, "the replica cannot store the blob: {cause}"),
+            StreamRefusal::NoMajority { causes } => {
+                write!(f, "too few replicas can store the blob ({causes})")
+            }
+            StreamRefusal::Interrupted { cause } => write!(f, "the transfer was interrupted: {cause}"),
+            StreamRefusal::LastCopy {
+                replica,
+                count,
+                responds,
+            } => {
+                let has = if *responds {
+                    "has"
+                } else {
+                    "does not respond, and may have"
+                };
+                let blobs = if *count == 1 { "blob" } else { "blobs" };
+                write!(f, "replica {replica} {has} the only copy of {count} {blobs}")
+            }
         }
     }
 }

@@ -24,13 +24,13 @@ const TOPIC: &str = "control";
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct CallFrame {
-    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65, 75, 80, 85")]
+    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65, 75, 80, 85, 86")]
     call: Option<Call>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnswerFrame {
-    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 80, 85")]
+    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 80, 85, 86")]
     answer: Option<Answer>,
 }
 
@@ -93,6 +93,7 @@ impl Control {
             Call::ProbeTarget(schedule) => Answer::TargetProbed(self.probe_target_here(*schedule).await),
             Call::Report(ask) => Answer::Report(Box::new(self.own_report(&ask).await)),
             Call::Dial(ask) => Answer::Dialled(self.dial_here(*ask)),
+            Call::Copies(ask) => Answer::Copies(Box::new(self.copies_here(&ask))),
             Call::Seen(ask) => Answer::Seen(self.seen_ages(&ask)),
             Call::Output(ask) => {
                 let wait = Duration::from_millis(ask.wait_ms).min(self.timings().call_timeout);

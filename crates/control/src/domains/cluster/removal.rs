@@ -47,6 +47,7 @@ impl Control {
         let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
         let replica_id = request.replica_id;
+        self.check_last_copies(replica_id, request.force).await?;
         let records = cluster::replicas(&self.replica().view());
         let replicas = self.replica_statuses(records).await;
         let (going, left): (Vec<_>, Vec<_>) = replicas

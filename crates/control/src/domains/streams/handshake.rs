@@ -15,6 +15,7 @@ use crate::base::convert;
 use crate::base::error::Error;
 use crate::base::error::stream::StreamRefusal;
 use crate::base::limits::STREAM_HELLO;
+use crate::components::blob_store::TransferRequest;
 use crate::components::streams::{Expected, Party, Pipe};
 use crate::control::Control;
 
@@ -25,7 +26,7 @@ impl Control {
     /// Serves a stream connection of the operator or node `peer` at the address `source`, which this call authorises.
     ///
     /// For an operator, it returns when the stream has ended. For a node, it returns once the operator's call has taken
-    /// over `pipe`.
+    /// over `pipe`. A blob transfer is passed to the blob store, and the call returns when the transfer has ended.
     pub async fn serve_stream(&self, peer: PeerIdentity, source: String, mut pipe: Box<dyn Pipe>) {
         let hello = platform::timeout(self.timings().call_timeout, read_hello(&mut pipe)).await;
         let error = match hello.unwrap_or_else(|_| Err(malformed("it did not arrive in time"))) {
@@ -47,6 +48,14 @@ impl Control {
                 }
                 Err(error) => error,
             },
+            Ok(Body::Get(get)) => match self.blob_store() {
+                Some(store) => return store.serve(peer, source, TransferRequest::Get(get), pipe).await,
+                None => Error::Unavailable { leader_hint: None },
+            },
+            Ok(Body::Put(put)) => match self.blob_store() {
+                Some(store) => return store.serve(peer, source, TransferRequest::Put(put), pipe).await,
+                None => Error::Unavailable { leader_hint: None },
+            },
             Err(error) => error,
         };
         if self.send(&mut pipe, &self.stream_refusal(&error)).await.is_ok() {
@@ -65,7 +74,7 @@ impl Control {
             next: detail.next,
             retry: detail.retryable,
             class: detail.class,
-            stream_id: String::new(),
+            ..Welcome::default()
         })
     }
 

@@ -8,6 +8,7 @@ use palyra_state::Id;
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::components::blob_store::AskCopies;
 use crate::components::outputs::AskOutput;
 use crate::components::outputs::Line;
 use crate::components::outputs::Progress;
@@ -25,7 +26,7 @@ fn addresses() -> Addresses {
     }
 }
 
-fn calls() -> [(&'static str, Call); 14] {
+fn calls() -> [(&'static str, Call); 15] {
     let id = Id::from_bytes([7; 16]);
     let output = AskOutput {
         dispatch_id: id,
@@ -80,6 +81,7 @@ fn calls() -> [(&'static str, Call); 14] {
                 dial: palyra_proto::stream::v1::Dial::default(),
             })),
         ),
+        ("call.copies", Call::Copies(AskCopies { digests: vec![7] })),
         ("call.seen", Call::Seen(seen)),
         ("call.output", Call::Output(output.clone())),
         ("call.run_output", Call::RunOutput(output)),
@@ -87,7 +89,7 @@ fn calls() -> [(&'static str, Call); 14] {
     ]
 }
 
-fn answers() -> [(&'static str, Answer); 13] {
+fn answers() -> [(&'static str, Answer); 14] {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -128,6 +130,7 @@ fn answers() -> [(&'static str, Answer); 13] {
         ("answer.kek", Answer::Kek(KekText { text: "a".to_owned() })),
         ("answer.report", Answer::Report(Box::default())),
         ("answer.target_probed", Answer::TargetProbed("no".to_owned())),
+        ("answer.copies", Answer::Copies(Box::default())),
         ("answer.dialled", Answer::Dialled(true)),
         (
             "answer.seen",
