@@ -7,8 +7,11 @@
 //! Invariants: only [`Trust::verify`] creates a [`Verified`]; [`unpack`] writes only the paths that the signed manifest
 //! lists, as regular files inside its directory, and never more bytes than the manifest states.
 
+pub mod store;
+
 mod archive;
 mod error;
+mod extract;
 mod file;
 mod manifest;
 mod names;
@@ -27,6 +30,7 @@ pub use names::{AGENT, ANY, NAME_MAX, check_name, check_path, platform};
 pub use signing::{Scratch, sign};
 pub use source::Source;
 pub use sshsig::{NAMESPACE, PublicKey, Signature};
+pub use store::{Installed, Store};
 pub use trust::{Trust, Verified};
 pub use version::Version;
 

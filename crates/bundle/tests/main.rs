@@ -1,1 +1,7 @@
 //! Tests of the bundle format.
+#![allow(clippy::unwrap_used)]
+
+mod kit;
+mod openssh;
+mod parsers;
+mod refusals;

@@ -1,0 +1,222 @@
+//! `palyra bundle pack`, `sign` and `verify`, which work on files and need no cluster.
+
+mod declarations;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use palyra_bundle::{Bundle, Error, Head, PublicKey, Scratch, Signature, Source, Trust, code};
+use palyra_client::Class;
+use serde_json::json;
+
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::output::{note, table};
+use crate::shared::reports::bytes;
+
+/// The subcommands of `palyra bundle` that need no cluster.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Pack a directory with a bundle.toml into a signed bundle file
+    #[command(
+        after_help = "Example:\n  palyra bundle pack ./hello --key ~/.ssh/id_ed25519 --out hello.bundle"
+    )]
+    Pack(Pack),
+    /// Add a signature to a bundle file
+    #[command(after_help = "Example:\n  palyra bundle sign hello.bundle --key ~/.ssh/id_ed25519")]
+    Sign(Sign),
+    /// Check a bundle file's signatures and contents, and show what it offers and who signed it
+    #[command(after_help = "Example:\n  palyra bundle verify hello.bundle\n  \
+                            palyra bundle verify hello.bundle --trusted-keys /etc/palyra/trusted-keys.toml")]
+    Verify(Verify),
+}
+
+/// The options of `palyra bundle pack`.
+#[derive(Debug, Args)]
+pub(crate) struct Pack {
+    /// The directory that contains bundle.toml
+    dir: PathBuf,
+    /// An SSH private key, or the .pub file of a key in your ssh-agent. Repeat it to sign with several keys
+    #[arg(long, value_name = "FILE", required = true)]
+    key: Vec<PathBuf>,
+    /// The bundle file to write. Default: NAME-VERSION.bundle
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+}
+
+/// The options of `palyra bundle sign`.
+#[derive(Debug, Args)]
+pub(crate) struct Sign {
+    /// The bundle file, which is changed in place
+    file: PathBuf,
+    /// An SSH private key, or the .pub file of a key in your ssh-agent
+    #[arg(long, value_name = "FILE")]
+    key: PathBuf,
+}
+
+/// The options of `palyra bundle verify`.
+#[derive(Debug, Args)]
+pub(crate) struct Verify {
+    /// The bundle file
+    file: PathBuf,
+    /// Fail unless a machine with this list of trusted keys would accept the signatures
+    #[arg(long, value_name = "FILE")]
+    trusted_keys: Option<PathBuf>,
+}
+
+/// Runs a verb.
+pub(crate) fn run(global: &Global, verb: Verb) -> Result {
+    match verb {
+        Verb::Pack(options) => {
+            let (file, head) = pack(options).map_err(failure)?;
+            show(global, &file, &head, None)?;
+            note(&format!("Next: palyra bundle push {}", file.display()));
+            Ok(())
+        }
+        Verb::Sign(options) => show(global, &options.file, &sign(&options).map_err(failure)?, None),
+        Verb::Verify(options) => verify(global, &options),
+    }
+}
+
+/// Converts an error of the bundle format, and chooses its exit code.
+pub(crate) fn failure(error: Error) -> Failure {
+    let class = match error.code {
+        code::UNTRUSTED | code::NAME | code::TOO_FEW => Class::Denied,
+        code::IO | code::SIGNING | code::PLATFORM => Class::Precondition,
+        _ => Class::Invalid,
+    };
+    Failure::coded(
+        error.code.to_owned(),
+        error.message,
+        error.next,
+        class.exit_code(),
+    )
+}
+
+fn pack(Pack { dir, key, out }: Pack) -> palyra_bundle::Result<(PathBuf, Head)> {
+    let dir = if dir.ends_with("bundle.toml") {
+        palyra_host::files::folder_of(&dir)
+    } else {
+        &dir
+    };
+    let mut source = Source::read(dir, out.as_deref())?;
+    let manifest = source.manifest();
+    let out = out.unwrap_or_else(|| format!("{}-{}.bundle", manifest.name, manifest.version).into());
+    let scratch = Scratch::beside(&out)?;
+    let manifest = source.pack(&scratch)?;
+    declarations::check(&source, &scratch, dir)?;
+    let mut signatures = Vec::new();
+    for key in &key {
+        add(&mut signatures, palyra_bundle::sign(&manifest, key, &scratch)?);
+    }
+    let head = source.write(signatures, &scratch, &out)?;
+    Ok((out, head))
+}
+
+fn sign(Sign { file, key }: &Sign) -> palyra_bundle::Result<Head> {
+    let bundle = Bundle::open(file)?;
+    bundle.check()?;
+    let manifest = bundle.head().manifest_bytes();
+    let mut signatures = bundle.head().signatures().to_vec();
+    if !add(
+        &mut signatures,
+        palyra_bundle::sign(manifest, key, &Scratch::beside(file)?)?,
+    ) {
+        return Ok(bundle.head().clone());
+    }
+    let head = Head::new(manifest.to_vec(), signatures)?;
+    Bundle::write(file, &head, &mut |archive| {
+        Ok(Box::new(bundle.archive(&archive.platform)?))
+    })?;
+    Ok(head)
+}
+
+/// Adds a signature unless its key has signed already. Returns whether it was added.
+fn add(signatures: &mut Vec<String>, new: String) -> bool {
+    let key = |text: &str| {
+        Signature::parse(text)
+            .ok()
+            .map(|signature| signature.key().clone())
+    };
+    let is_new = signatures.iter().all(|old| key(old) != key(&new));
+    if is_new {
+        signatures.push(new);
+    } else {
+        note("This key has signed the bundle already, and a key counts only once.");
+    }
+    is_new
+}
+
+fn verify(global: &Global, Verify { file, trusted_keys }: &Verify) -> Result {
+    let bundle = Bundle::open(file).map_err(failure)?;
+    let signers = bundle.check().map_err(failure)?;
+    if let Some(list) = trusted_keys {
+        let trust = Trust::read(list).map_err(failure)?;
+        trust.verify(bundle.head()).map_err(|mut error| {
+            error.next = error.next.replace("FILE", &file.display().to_string());
+            failure(error)
+        })?;
+    }
+    show(global, file, bundle.head(), trusted_keys.as_deref())?;
+    if trusted_keys.is_none() && global.output.is_table() {
+        let entries = entries(&signers, &bundle.head().manifest().name);
+        global.out().write(&format!(
+            "\nThe bundle is intact. Anybody can sign a bundle, so compare the fingerprint with its author's.\n\
+             To trust it, a machine's owner adds this to /etc/palyra/trusted-keys.toml:\n\n{entries}"
+        ))?;
+    }
+    Ok(())
+}
+
+fn entries(signers: &[PublicKey], name: &str) -> String {
+    let entries: Vec<String> = signers.iter().map(|key| Trust::entry(key, name)).collect();
+    entries.join("\n")
+}
+
+/// Prints a bundle. `trusted_by` is the list that has accepted it.
+fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) -> Result {
+    let (manifest, signers) = (head.manifest(), head.signers().map_err(failure)?);
+    let (mut platforms, mut archives) = (Vec::new(), Vec::new());
+    for archive in &manifest.archives {
+        let (platform, files, size) = (&archive.platform, archive.files.len(), archive.size);
+        let noun = if files == 1 { "file" } else { "files" };
+        platforms.push(format!("{platform} ({files} {noun}, {})", bytes(size)));
+        archives
+            .push(json!({ "platform": platform, "files": files, "size": size, "digest": archive.digest }));
+    }
+    let (mut keys, mut signed) = (Vec::new(), Vec::new());
+    for key in &signers {
+        keys.push(format!("{} ({})", key.fingerprint(), key.kind()));
+        signed.push(json!({ "fingerprint": key.fingerprint(), "public_key": key.to_string() }));
+    }
+    let (capabilities, tools) = (manifest.capability_names(), manifest.tool_names());
+    let (file, trusted_by) = (
+        file.display().to_string(),
+        trusted_by.map(|list| list.display().to_string()),
+    );
+    let item = json!({
+        "name": manifest.name,
+        "version": manifest.version,
+        "description": manifest.description,
+        "file": file,
+        "manifest_digest": head.manifest_digest(),
+        "platforms": archives,
+        "capabilities": capabilities,
+        "tools": tools,
+        "signers": signed,
+        "trusted_by": trusted_by,
+        "trusted_keys_entry": entries(&signers, &manifest.name),
+    });
+    let facts = [
+        ("name", manifest.name.clone()),
+        ("version", manifest.version.to_string()),
+        ("description", manifest.description.clone()),
+        ("file", file),
+        ("platforms", platforms.join("\n")),
+        ("capabilities", capabilities.join(", ")),
+        ("tools", tools.join(", ")),
+        ("signed by", keys.join("\n")),
+        ("trusted by", trusted_by.unwrap_or_default()),
+    ];
+    global.out().plain(&item, &table::facts(&facts))
+}

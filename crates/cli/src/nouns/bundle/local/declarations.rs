@@ -1,0 +1,121 @@
+//! Checks the capabilities and tools of a bundle with the agent's own loaders, on an unpacked copy of each archive.
+//!
+//! A program outside the bundle, such as `python3`, need not exist on the machine that packs.
+
+use std::fs;
+use std::path::Path;
+
+use palyra_bundle::{Archive, CAPABILITIES_FILE, Error, Result, Scratch, Source, TOOLS_FILE, code};
+use palyra_host::files::{self, Folder, Mode};
+use palyra_node::capability::review;
+
+/// Returns the first problem, with the paths of the source directory `shown`.
+pub(super) fn check(source: &Source, scratch: &Scratch, shown: &Path) -> Result<()> {
+    let manifest = source.manifest();
+    if manifest.capabilities.is_empty() && manifest.tools.is_empty() {
+        return Ok(());
+    }
+    for archive in &manifest.archives {
+        let dir = source.rehearse(&archive.platform, scratch)?;
+        if let Err(why) =
+            capabilities(&manifest.capabilities, archive, &dir).and_then(|()| tools(&manifest.tools, &dir))
+        {
+            let why = why
+                .replace(CAPABILITIES_FILE, "bundle.toml")
+                .replace(TOOLS_FILE, "bundle.toml");
+            let why = why.replace(
+                &*dir.to_string_lossy(),
+                shown.to_string_lossy().trim_end_matches('/'),
+            );
+            return Err(Error::new(
+                code::SOURCE,
+                format!("{why} (platform {})", archive.platform),
+            ));
+        }
+        let _ = fs::remove_dir_all(dir);
+    }
+    Ok(())
+}
+
+fn capabilities(text: &str, archive: &Archive, dir: &Path) -> std::result::Result<(), String> {
+    if text.is_empty() {
+        return Ok(());
+    }
+    if archive.platform.starts_with("windows") {
+        imitate_windows(archive, dir);
+    }
+    let table: toml::Table = toml::from_str(text).unwrap_or_default();
+    let entries = table
+        .get("capability")
+        .and_then(toml::Value::as_array)
+        .into_iter()
+        .flatten();
+    let programs = entries.filter_map(|entry| entry.get("program")?.as_str());
+    let is_outside =
+        |program: &&str| program.starts_with('/') || program.contains(':') || !program.contains('/');
+    let outside: Vec<&str> = programs.filter(is_outside).collect();
+    if let Some(name) = outside
+        .iter()
+        .find(|name| archive.files.iter().any(|file| file.path == **name))
+    {
+        return Err(format!(
+            "{}: a machine looks for the program {name:?} in PATH; for the bundle's file, write \"./{name}\"",
+            dir.join(CAPABILITIES_FILE).display()
+        ));
+    }
+    let is_only_absent = |problem: &str| {
+        let is_about = |name: &&str| {
+            [' ', ':']
+                .iter()
+                .any(|end| problem.contains(&format!(": program {name}{end}")))
+        };
+        outside.iter().any(is_about)
+    };
+    let mut refused = review(&[dir.join(CAPABILITIES_FILE)]).into_iter();
+    let first = refused.find(|entry| entry.capability.is_none() && !is_only_absent(&entry.problem));
+    first.map_or(Ok(()), |entry| Err(entry.problem))
+}
+
+/// Windows starts a program by its extension, and finds `./tool` as `tool.exe`. This adds executable placeholders under
+/// both names.
+fn imitate_windows(archive: &Archive, dir: &Path) {
+    for file in &archive.files {
+        let Some((stem, extension)) = file.path.rsplit_once('.') else {
+            continue;
+        };
+        if ["exe", "com", "bat", "cmd"].contains(&extension.to_ascii_lowercase().as_str()) {
+            for path in [dir.join(&file.path), dir.join(stem)] {
+                // If this fails, the loader reports the program as missing.
+                let _ = fs::remove_file(&path);
+                let _ = files::create_new(&path, Mode::Initial(0o755), Folder::Any);
+            }
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn tools(text: &str, dir: &Path) -> std::result::Result<(), String> {
+    if text.is_empty() {
+        return Ok(());
+    }
+    // Each worker has its own settings, so assume the one that some tools require. The first line is always empty.
+    let path = dir.join(TOOLS_FILE);
+    fs::write(&path, format!("egress = true{text}")).map_err(|error| error.to_string())?;
+    let config = palyra_worker::config::Config::read(&path).map_err(|error| error.message)?;
+    for tool in &config.tools {
+        if let Some(missing) = tool.own_files().iter().find(|file| !tool.dir.join(file).exists()) {
+            return Err(format!(
+                "{}: the file {missing:?} of the tool {} is not in the bundle",
+                path.display(),
+                tool.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The loader of tools exists only on Linux.
+#[cfg(not(target_os = "linux"))]
+fn tools(_: &str, _: &Path) -> std::result::Result<(), String> {
+    Ok(())
+}
