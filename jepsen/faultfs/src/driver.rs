@@ -19,7 +19,7 @@ use nix::errno::Errno;
 
 use crate::answer::{TTL, attributes, code, kind, owner, permitted, place, reply_empty, reply_entry};
 use crate::content::PAGE;
-use crate::fault::{Operation, Outcome};
+use crate::fault::{HALTED, Operation, Outcome};
 use crate::image::Body;
 use crate::shared::{Core, Handle};
 use crate::store::New;
@@ -49,6 +49,7 @@ fn sync(core: &mut Core, outcome: Outcome, handle: u64, upto: u64) -> Result<(),
     let node = core.opened(handle)?.node;
     match outcome {
         Outcome::Lie => return Ok(()),
+        Outcome::Fail(HALTED) => return Err(HALTED),
         Outcome::Fail(errno) => {
             core.store.forget_edits(node, upto);
             return Err(errno);

@@ -34,7 +34,12 @@ enum Effect {
     Stall(Duration),
     /// Flip one bit of the data read.
     Flip,
+    /// Let this many requests pass, and fail the later ones with [`HALTED`].
+    Halt(u64),
 }
+
+/// The error of a halted request. Unlike EIO, it does not make a sync lose data.
+pub(crate) const HALTED: Errno = Errno::ESHUTDOWN;
 
 /// A fault to inject. Create it with a constructor, narrow it with the builder methods, and pass it to
 /// [`crate::Handle::inject`].
@@ -88,6 +93,15 @@ impl Fault {
     /// A blocked process cannot be killed.
     pub fn stall(operations: &[Operation], at_most: Duration) -> Fault {
         Fault::new(Effect::Stall(at_most.min(STALL_MAX)), operations)
+    }
+
+    /// Lets `requests` writes, syncs and changes of names pass. Later ones fail and have no effect, so the disk is left
+    /// as if the process had been killed at that point. The fault's hits include the requests that passed.
+    pub fn halt_after(requests: u64) -> Fault {
+        Fault::new(
+            Effect::Halt(requests),
+            &[Operation::Write, Operation::Sync, Operation::Name],
+        )
     }
 
     /// Flips one random bit in each read. The stored data is unchanged.
@@ -239,6 +253,8 @@ impl Faults {
                     if verdict.outcome == Outcome::Pass {
                         verdict.outcome = match effect {
                             Effect::Lie => Outcome::Lie,
+                            Effect::Halt(after) if active.hits <= after => Outcome::Pass,
+                            Effect::Halt(_) => Outcome::Fail(HALTED),
                             Effect::Flip => Outcome::Flip(chance.r#gen()),
                             _ => Outcome::Fail(Errno::EIO),
                         };

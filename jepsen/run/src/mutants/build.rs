@@ -59,6 +59,18 @@ pub(super) fn programs(folder: Option<&Path>, sim: bool, real: bool, proxy: bool
     Ok(planted)
 }
 
+/// Returns the directory of the test programs `bundle` and `install`: `folder` if it has them, or else a new build.
+pub(super) fn bundle_tests(folder: Option<&Path>) -> Result<PathBuf> {
+    match folder.filter(|folder| folder.join("bundle").is_file() && folder.join("install").is_file()) {
+        Some(folder) => Ok(folder.to_owned()),
+        None => build(&[
+            "--test=bundle",
+            "--test=install",
+            "--features=palyra-bundle/planted",
+        ]),
+    }
+}
+
 fn found(folder: &Path, sim: bool, real: bool) -> Result<Planted> {
     let need = |name: &str, package: &str| {
         let path = folder.join(name);

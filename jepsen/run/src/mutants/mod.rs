@@ -10,8 +10,8 @@
 //! Programs with mutants stay in their own `planted` directory. A harness failure is never counted as a verdict.
 
 mod build;
+mod by_test;
 mod judge;
-mod proxy;
 mod real;
 mod report;
 mod sim;
@@ -71,6 +71,8 @@ pub fn main(args: &MutantsArgs) -> Result<u8> {
         wants(Level::Real),
         wants(Level::Proxy),
     )?;
+    let bundles = wants(Level::Bundle).then(|| build::bundle_tests(args.binary.as_deref()));
+    let bundles = bundles.transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -80,7 +82,12 @@ pub fn main(args: &MutantsArgs) -> Result<u8> {
         let one = match mutant.level {
             Level::Sim => runtime.block_on(sim::run(mutant, &programs, args))?,
             Level::Real => runtime.block_on(real::run(mutant, &programs, args))?,
-            Level::Proxy => proxy::run(mutant, &programs)?,
+            Level::Proxy => by_test::run(mutant, programs.proxy.as_deref())?,
+            Level::Bundle => {
+                let is_crash = mutant.checks.iter().any(|check| check.starts_with("crashes."));
+                let name = if is_crash { "install" } else { "bundle" };
+                by_test::run(mutant, bundles.as_ref().map(|dir| dir.join(name)).as_deref())?
+            }
         };
         report::one(args.output, &one);
         judged.push(one);

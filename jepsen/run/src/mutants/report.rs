@@ -40,7 +40,7 @@ fn effort(judged: &Judged) -> String {
     match (judged.mutant.level, judged.tries) {
         (Level::Sim, 1) => "1 seed".to_owned(),
         (Level::Sim, seeds) => format!("{seeds} seeds"),
-        (Level::Real | Level::Proxy, _) => format!("{:.0} s", judged.took.as_secs_f64()),
+        (Level::Real | Level::Proxy | Level::Bundle, _) => format!("{:.0} s", judged.took.as_secs_f64()),
     }
 }
 
@@ -133,7 +133,7 @@ pub fn list(form: Form) -> String {
             .map(|mutant| {
                 let level = mutant.level.to_string();
                 let against = format!("{} x {}", mutant.workload, mutant.nemesis);
-                format!("{:<4} {:<30} {level:<5} {against:<32} {}", mutant.id, mutant.name, mutant.breaks)
+                format!("{:<4} {:<30} {level:<6} {against:<32} {}", mutant.id, mutant.name, mutant.breaks)
             })
             .collect::<Vec<_>>()
             .join("\n"),

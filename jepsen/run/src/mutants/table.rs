@@ -1,9 +1,11 @@
 //! The table of mutants, each with its workload, nemesis and expected checks.
 //!
 //! `M1` to `M24` come from the design, `P` are additional ones, `R` run on real processes, `B` are runs without faults,
-//! and `E` belong to the egress proxy. A test compares this table with the `palyra_fault::planted("name")` calls in the
-//! product. For simulated mutants, the workload and nemesis only describe what the bug needs; each seed chooses among
-//! all of them.
+//! `E` belong to the egress proxy, and `S` to signed bundles. A test compares this table with the
+//! `palyra_fault::planted("name")` calls in the product. For simulated mutants, the workload and nemesis only describe
+//! what the bug needs; each seed chooses among all of them.
+
+mod bundles;
 
 /// Where a mutant is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, clap::ValueEnum)]
@@ -17,6 +19,8 @@ pub enum Level {
     Real,
     /// In the egress proxy, between a scripted tool and a scripted server.
     Proxy,
+    /// In the code that verifies and installs bundles.
+    Bundle,
 }
 
 /// One mutant.
@@ -136,8 +140,8 @@ const fn proxy(
 
 /// Returns all mutants.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
-    let all = DESIGNED.iter().chain(OWN).chain(REAL).chain(PROXY).chain(BLIND);
-    all.copied()
+    let all = DESIGNED.iter().chain(OWN).chain(REAL).chain(PROXY);
+    all.chain(bundles::BUNDLES).chain(BLIND).copied()
 }
 
 const BLIND: &[Mutant] = &[

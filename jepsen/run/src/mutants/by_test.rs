@@ -1,21 +1,18 @@
-//! Tests mutants of the egress proxy. The check `module.name` is the test `module::name` in `crates/egress`.
+//! Tests mutants whose checks are Rust tests. The check `module.name` is the test `module::name`.
 //!
 //! A test that also fails without the mutant is an error, not a kill.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::build::Planted;
 use super::judge::{Judged, Watch};
 use super::table::Mutant;
 
 /// Runs each of the mutant's tests twice: first with the mutant disabled, then with it enabled.
-pub(super) fn run(mutant: &Mutant, programs: &Planted) -> Result<Judged> {
-    let program = programs
-        .proxy
-        .as_ref()
-        .context("the proxy's tests were not looked for")?;
+pub(super) fn run(mutant: &Mutant, program: Option<&Path>) -> Result<Judged> {
+    let program = program.context("the test program was not built")?;
     let mut watch = Watch::new(*mutant);
     watch.tried(1);
     for check in mutant.checks {
@@ -33,6 +30,7 @@ pub(super) fn run(mutant: &Mutant, programs: &Planted) -> Result<Judged> {
             sound.contains(" 1 passed;"),
             "{test} does not pass without any bug: {sound}"
         );
+        ensure!(!sound.contains("skipped: "), "{test} cannot run here: {sound}");
         if with(mutant.name)?.contains(" 1 failed;") {
             let replay = format!("PALYRA_PLANTED={} {} {test}", mutant.name, program.display());
             watch.failed(0, &[check], &replay);

@@ -1,0 +1,108 @@
+//! [`Machine`]: signed versions of one bundle, and the calls that the agent makes to change its store.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use palyra_bundle::{ANY, Bundle, Result, Scratch, Source, Store, Trust, Verified, sign};
+
+const NAME: &str = "hello";
+
+/// A change of the store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Step {
+    /// Installs version 1, 2 or 3.
+    Install(usize),
+    Rollback,
+    Remove,
+}
+
+/// The versions in a store. The files of the current and the kept version have been checked.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Versions {
+    current: Option<String>,
+    kept: Option<String>,
+    highest: Option<String>,
+}
+
+pub(crate) struct Machine {
+    trust: Trust,
+    bundles: Vec<(Verified, Bundle)>,
+    _files: tempfile::TempDir,
+}
+
+impl Machine {
+    pub(crate) fn new() -> Machine {
+        let files = tempfile::tempdir().unwrap();
+        let (key, dir) = (files.path().join("key"), files.path().join("source"));
+        let made = Command::new("ssh-keygen")
+            .args(["-q", "-t", "ed25519", "-N", "", "-f"])
+            .arg(&key)
+            .status();
+        assert!(made.expect("ssh-keygen is needed").success());
+        let public = fs::read_to_string(key.with_extension("pub"))
+            .unwrap()
+            .parse()
+            .unwrap();
+        let trust = Trust::parse(&Trust::entry(&public, NAME)).unwrap();
+        fs::create_dir_all(dir.join("lib")).unwrap();
+        let pack = |version: usize| {
+            let config =
+                format!("name = \"{NAME}\"\nversion = {version}\n[[capability]]\nname = \"hello.greet\"\n");
+            fs::write(dir.join("bundle.toml"), config).unwrap();
+            fs::write(dir.join("greet"), format!("version {version}")).unwrap();
+            // Several pages, so that a power cut can keep some of them.
+            fs::write(dir.join("lib/data"), version.to_string().repeat(10_000)).unwrap();
+            let out = files.path().join(format!("{version}.bundle"));
+            let (mut source, scratch) = (Source::read(&dir, None).unwrap(), Scratch::beside(&out).unwrap());
+            let signature = sign(&source.pack(&scratch).unwrap(), &key, &scratch).unwrap();
+            let head = source.write(vec![signature], &scratch, &out).unwrap();
+            (trust.verify(&head).unwrap(), Bundle::open(&out).unwrap())
+        };
+        Machine {
+            bundles: (1..=3).map(pack).collect(),
+            trust,
+            _files: files,
+        }
+    }
+
+    /// Makes a change, and deletes the versions that are no longer needed.
+    pub(crate) fn apply(&self, dir: &Path, step: Step) -> Result<()> {
+        let store = Store::at(dir);
+        match step {
+            Step::Install(version) => {
+                let (verified, bundle) = &self.bundles[version - 1];
+                store.install(verified, ANY, &mut bundle.archive(ANY)?, &mut |_, _| Ok(()))?
+            }
+            Step::Rollback => store.rollback(NAME, &self.trust, ANY, &mut |_, _| Ok(()))?,
+            Step::Remove => store.remove(NAME)?,
+        };
+        store.collect(NAME, &|_| false);
+        Ok(())
+    }
+
+    /// Opens the store as a starting agent does. Fails if a version is not whole, or if others take up space.
+    pub(crate) fn start(&self, dir: &Path) -> std::result::Result<Versions, String> {
+        let store = Store::open(dir);
+        let read = || -> Result<Versions> {
+            let (current, kept) = (store.current(NAME)?, store.previous(NAME)?);
+            for installed in current.iter().chain(&kept) {
+                installed.check(&self.trust, ANY)?;
+            }
+            Ok(Versions {
+                current: current.map(|installed| installed.version.to_string()),
+                kept: kept.map(|installed| installed.version.to_string()),
+                highest: store.highest(NAME)?.map(|version| version.to_string()),
+            })
+        };
+        let versions = read().map_err(|error| error.message)?;
+        let entries = fs::read_dir(dir.join(NAME)).into_iter().flatten();
+        let directories = entries
+            .filter(|entry| entry.as_ref().unwrap().file_type().unwrap().is_dir())
+            .count();
+        if directories != versions.current.iter().chain(&versions.kept).count() {
+            return Err(format!("{directories} directories are left for {versions:?}"));
+        }
+        Ok(versions)
+    }
+}
