@@ -5,6 +5,7 @@
 //! The exit code is 0 if every promise was kept, 14 if not, and 1 if the run itself failed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod blobs;
 mod dispatch;
 mod egress;
 mod failover;
@@ -139,6 +140,8 @@ enum Command {
     Egress(egress::Args),
     /// Measure the throughput and latency of a stream to a tool, compared with a direct TLS connection
     Stream(stream::Args),
+    /// Move a large file each way while replicas are killed, and compare the throughput with curl and nginx
+    Blobs(blobs::Args),
 }
 
 fn main() -> ExitCode {
@@ -206,6 +209,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Targets(args) => Box::pin(targets::run(args, keep)).await,
         Command::Egress(args) => Box::pin(egress::run(args)).await,
         Command::Stream(args) => Box::pin(stream::run(args, keep)).await,
+        Command::Blobs(args) => Box::pin(blobs::run(args, keep)).await,
         Command::Link(args) => Box::pin(link::run(args, keep)).await,
         Command::Lease(args) => Box::pin(lease::run(args, keep)).await,
     }

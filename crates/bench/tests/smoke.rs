@@ -71,6 +71,19 @@ fn stream_benchmark_measures_both_paths() {
 }
 
 #[test]
+#[ignore = "kills replicas: ./tests/run --full"]
+fn blobs_benchmark_survives_the_kills_and_measures_both_directions() {
+    if !std::path::Path::new("/usr/sbin/nginx").exists() {
+        return println!("skipped: blobs_benchmark: nginx is not installed");
+    }
+    let report = measured("blobs --size 96MiB --rounds 1");
+    assert!(
+        report["throughput"][1]["ratio"].as_f64().unwrap() > 0.0,
+        "{report}"
+    );
+}
+
+#[test]
 #[ignore = "restarts a cluster: ./tests/run --full"]
 fn recall_benchmark_measures_both_methods() {
     let report = measured("recall --items 100 --rounds 5");

@@ -8,6 +8,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod bearer;
+pub mod blob;
 mod calls;
 mod client;
 pub mod connect;

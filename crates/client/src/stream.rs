@@ -47,14 +47,18 @@ const KEEPALIVE_SECONDS: u32 = 10;
 #[derive(Debug)]
 pub struct ByteStream {
     tls: Box<Tls>,
-    id: String,
+    welcome: Welcome,
 }
 
 impl ByteStream {
     /// Returns the stream's id, which is the subject of its journal rows.
     #[must_use]
     pub fn id(&self) -> &str {
-        &self.id
+        &self.welcome.stream_id
+    }
+
+    pub(crate) fn into_parts(self) -> (Box<Tls>, Welcome) {
+        (self.tls, self.welcome)
     }
 }
 
@@ -203,7 +207,7 @@ async fn respond(
 }
 
 /// How one attempt at one replica failed.
-enum Failed {
+pub(crate) enum Failed {
     NotSent(Missed),
     Answered(Error),
     Lost(String),
@@ -258,7 +262,7 @@ impl Caller {
         }
     }
 
-    async fn call(&self, address: &str, until: Instant) -> Result<ByteStream, Failed> {
+    pub(crate) async fn call(&self, address: &str, until: Instant) -> Result<ByteStream, Failed> {
         let called = timeout_at(until, async {
             let mut called = self.call_listener(address).await;
             // Fall back to the HTTP port, as other calls with a token do.
@@ -289,13 +293,10 @@ impl Caller {
             }
             Err(error) => return Err(Failed::Lost(connect::plain_io(&error))),
         };
-        if welcome.code.is_empty() {
-            let id = welcome.stream_id;
-            return Ok(ByteStream { tls, id });
+        match refusal_in(&welcome) {
+            None => Ok(ByteStream { tls, welcome }),
+            Some(error) => Err(Failed::Answered(error)),
         }
-        let mut error = Error::new(Class::parse(&welcome.class), &welcome.code, welcome.message);
-        error.retryable = welcome.retry;
-        Err(Failed::Answered(error.with_next(welcome.next)))
     }
 
     async fn greet(&self, tls: &mut Tls, address: &Address) -> io::Result<Welcome> {
@@ -376,7 +377,16 @@ fn unsupported(address: &Address) -> Welcome {
     }
 }
 
-async fn read_welcome(tls: &mut Tls) -> io::Result<Welcome> {
+/// Returns the error of a `Welcome`, if it has one.
+pub(crate) fn refusal_in(welcome: &Welcome) -> Option<Error> {
+    (!welcome.code.is_empty()).then(|| Error {
+        retryable: welcome.retry,
+        next: welcome.next.clone(),
+        ..Error::new(Class::parse(&welcome.class), &welcome.code, &welcome.message)
+    })
+}
+
+pub(crate) async fn read_welcome(tls: &mut (impl AsyncRead + Unpin)) -> io::Result<Welcome> {
     let length = tls.read_u32().await? as usize;
     if length > WELCOME_MAX {
         return Err(io::Error::other("the response is too long"));

@@ -2,6 +2,7 @@
 //! where and with which request id, and which error the caller gets.
 #![allow(clippy::unwrap_used)]
 
+mod rates;
 mod replica;
 mod streams;
 

@@ -153,6 +153,22 @@ pub fn open_append(path: &Path, folder: Folder) -> io::Result<File> {
     }
 }
 
+/// Opens for reading and appending a file that an earlier process of this user has left under a predictable name.
+///
+/// # Errors
+/// The file cannot be opened. On Unix also if it is a link, is not a regular file, or belongs to another user.
+pub fn open_own(path: &Path) -> io::Result<File> {
+    sys::open_own(path)
+}
+
+/// Renames a file, and replaces the file or symbolic link at `to`. Call [`sync_parent`] to make that durable.
+///
+/// # Errors
+/// The rename fails. On Windows it is retried for a moment while another process has one of the files open.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    sys::rename(from, to)
+}
+
 /// Resolves symbolic links and returns the final target, which need not exist. Writing there preserves the links.
 ///
 /// # Errors

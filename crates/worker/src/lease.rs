@@ -27,6 +27,7 @@ use store::{Record, Store};
 
 mod cleanup;
 mod inputs;
+mod large;
 mod outcome;
 mod report;
 pub(crate) mod store;
@@ -298,7 +299,7 @@ impl Task {
         let (store, record) = (self.shared.store.clone(), self.record.clone());
         let put = blocking(move || store.put(&record).map_err(|error| error.to_string()));
         put.await.map_err(|why| Failure::refused("disk", why))?;
-        self.fetch(&resources).await?;
+        self.fetch(&resources, &bounds).await?;
         let mut spec = self.spec(&resources, bounds).await?;
         let outlet = crate::egress::listener::EgressListener::open(self, &resources.dir, &mut spec).await;
         self.ended_already()?;
@@ -314,7 +315,7 @@ impl Task {
         spec.term = *self.signals.term.borrow();
         let ended = self.execute(&spec).await?;
         drop(sockets);
-        self.judge(&resources, ended).await
+        self.judge(&resources, &spec.bounds, ended).await
     }
 
     fn ended_already(&self) -> Result<(), Failure> {

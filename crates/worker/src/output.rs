@@ -120,6 +120,17 @@ impl Output {
         }
     }
 
+    /// Reports progress as a `::progress` line does, unless it is unchanged.
+    pub fn progress(&self, percent: u64, message: &str) {
+        let progress = Some(parse_progress(&format!("{percent} {message}")));
+        let mut buffer = self.lock();
+        if buffer.progress != progress {
+            (buffer.progress, buffer.progress_sent) = (progress, false);
+            drop(buffer);
+            self.write(b"");
+        }
+    }
+
     /// Returns the next batch of lines, any new progress, and whether more remains. Dropped lines show as a gap in the
     /// line numbers.
     pub fn take(&self) -> (Option<wire::LogLines>, Option<wire::Progress>, bool) {

@@ -226,9 +226,11 @@ async fn ls(client: &Client, out: Out, list: List) -> Result {
 async fn create(global: &Global, client: &Client, ask: Create) -> Result {
     let mut run = None;
     if ask.bind || ask.terms != Terms::default() {
-        let request = ask.terms.request(&ask.tool)?.0;
+        let (request, inputs) = ask.terms.request(&ask.tool)?;
         require_binding(client, "binding a grant to a run").await?;
         crate::nouns::run::placement::check(client, &request).await?;
+        let transfers = palyra_client::blob::Transfers::new(client);
+        crate::nouns::run::files::upload_large(&transfers, &inputs).await?;
         run = Some(request);
     }
     let binds = run.is_some();

@@ -119,6 +119,8 @@ pub(crate) enum Verb {
         /// Overwrite existing files
         #[arg(long)]
         overwrite: bool,
+        #[command(flatten)]
+        rate: crate::shared::progress::RateOption,
     },
 }
 
@@ -191,9 +193,10 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             id,
             output_dir,
             overwrite,
+            rate,
         } => {
             let (info, _) = find(client, id).await?;
-            let fetched = files::download(client, &info, &output_dir, overwrite).await?;
+            let fetched = files::download(client, &rate.transfers(client), &info, &output_dir, overwrite).await?;
             out.plain(&fetched, &fetched.to_text())?;
         }
     }

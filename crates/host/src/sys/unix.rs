@@ -89,6 +89,25 @@ pub(crate) fn open_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).open(path)
 }
 
+pub(crate) fn open_own(path: &Path) -> io::Result<File> {
+    let check = |found: Metadata| {
+        if found.is_file() && found.nlink() == 1 && found.uid() == nix::unistd::geteuid().as_raw() {
+            return Ok(());
+        }
+        let message = format!("{} is in the way, and is not a file of this user", path.display());
+        Err(io::Error::new(ErrorKind::PermissionDenied, message))
+    };
+    check(fs::symlink_metadata(path)?)?;
+    let mut options = OpenOptions::new();
+    let file = options
+        .read(true)
+        .append(true)
+        .custom_flags(O_NOFOLLOW)
+        .open(path)?;
+    // Another user may have replaced the file since the first check.
+    check(file.metadata()?).map(|()| file)
+}
+
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)
 }

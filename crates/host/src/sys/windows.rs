@@ -102,6 +102,10 @@ pub(crate) fn open_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).append(true).open(path)
 }
 
+pub(crate) fn open_own(path: &Path) -> io::Result<File> {
+    open_append(path)
+}
+
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     let is_in_use = |error: &io::Error| {
         error.kind() == ErrorKind::PermissionDenied

@@ -93,6 +93,7 @@ impl Link {
         let is_service = is_worker || setup.owners.worker.is_some() || config.proxy.is_some();
         check_service(setup.is_metered, is_service)?;
         link::set_metered(setup.is_metered);
+        palyra_client::blob::Transfers::of_node().set_rate(setup.transfer_rate);
         Ok(Link {
             is_service,
             ..Link::default()

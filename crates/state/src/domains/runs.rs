@@ -12,6 +12,7 @@
 mod artifacts;
 mod ends;
 mod files;
+mod large;
 mod queries;
 mod reconcile;
 mod record;
@@ -23,6 +24,8 @@ mod worker;
 
 pub use artifacts::missing;
 pub(crate) use ends::{cancel_by_grant, end_all, fail};
+pub(crate) use large::check_output_blob;
+pub use large::{blob_size, lists_large};
 pub use queries::{
     Waits, artifact, artifact_chunk, due, ended_of, is_held, lease, leases, leases_between, leases_of_run,
     live, live_of, log_tail, next_due, offers, params, result, run, runs, runs_between, runs_in_state,

@@ -183,6 +183,9 @@ pub struct Attested {
     /// Whether the worker states that it runs on a replica's machine. From feature level 5.
     #[prost(bool, tag = "12")]
     pub local: bool,
+    /// Whether the worker can fetch inputs that are blobs. From feature level 5.
+    #[prost(bool, tag = "13")]
+    pub blobs: bool,
 }
 
 /// An attestation challenge.

@@ -52,7 +52,8 @@ fn check_run(r: &dyn Read, run: &Run, findings: &mut Findings) {
         state.is_terminal() == (run.ended_at != 0),
         name,
     );
-    let files = runs::missing(r, run).is_empty();
+    // The blobs of a finished run expire.
+    let files = runs::missing(r, run).is_empty() || (state.is_terminal() && run.has_large_inputs());
     let begins = state == RunState::AwaitingInput || (state.is_terminal() && run.attempt == 0);
     findings.expect("a run begins with its files", files || begins, name);
     let attempts = run.tried <= run.max_attempts && run.attempt <= limits::RUN_ATTEMPTS_MAX;
@@ -77,7 +78,8 @@ fn check_run(r: &dyn Read, run: &Run, findings: &mut Findings) {
         let there = |digest: &Digest| runs::artifact(r, run.id, *digest).is_some_and(|file| file.complete);
         findings.expect(
             "results come with their files",
-            outputs.stored().keys().all(there),
+            // Blobs expire before their run, and an admin may remove them.
+            outputs.stored().keys().all(there) || outputs.is_large(),
             name,
         );
     }

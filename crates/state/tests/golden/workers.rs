@@ -111,6 +111,7 @@ pub(super) fn statement() -> Statement {
             signature: bytes(3),
         }),
         local: false,
+        blobs: false,
     }
 }
 
@@ -131,6 +132,10 @@ fn isolation(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "record.approval_run.isolation", &start);
     (run.min_isolation, run.prefer_local) = (2, true);
     add(all, "record.run.isolation", &run);
+    let (mut statement, mut attested) = (Statement::default(), Attested::default());
+    (statement.blobs, attested.blobs) = (true, true);
+    add(all, "record.worker_statement.blobs", &statement);
+    add(all, "record.worker_attested.blobs", &attested);
 }
 
 pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
@@ -156,6 +161,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
             tools: vec![text("echo")],
             isolation: Vec::new(),
             local: false,
+            blobs: false,
         }),
         challenge: Some(Challenge {
             nonce: digest("nonce"),

@@ -254,6 +254,7 @@ fn change(at: &Situation, made: &mut Statement, step: &str) {
         "sdk" => made.sdk_protocol = number(),
         "wit" => made.wit_abi = value.to_owned(),
         "local" => made.local = true,
+        "blobs" => made.blobs = true,
         "isolation" => {
             let tool = made.capabilities.iter_mut().find(|tool| tool.name == value);
             tool.unwrap().isolation = other.parse().unwrap();

@@ -86,6 +86,7 @@ pub(crate) fn statement(
         slots: config.slots,
         quote,
         local: challenge.isolation && shared.claims.is_local(),
+        blobs: challenge.isolation,
     };
     Ok(statement.encode_to_vec())
 }

@@ -100,7 +100,7 @@ pub(crate) fn in_place(workspace: &Path, entry: &ManifestEntry) -> Result<(), St
     compare(&mut file, entry)
 }
 
-/// Builds the manifest of outputs, and marks those that fit the cluster's size limits for upload.
+/// Builds the manifest of outputs, and marks those that fit into the cluster's log.
 pub(crate) fn manifest(outputs: &[Output]) -> Manifest {
     let mut all = 0u64;
     let mut seen = std::collections::BTreeSet::new();

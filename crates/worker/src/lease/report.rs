@@ -13,6 +13,7 @@ use super::{MESSAGE_MAX, Reply, Task, blocking};
 use crate::output::text::{plain, to_json};
 use crate::sandbox::resources::Resources;
 use crate::warden::execute::{Execution, Exit};
+use crate::warden::spec::Bounds;
 use crate::wasm;
 
 /// The maximum length of a sandbox feature in a run's report, in bytes.
@@ -23,6 +24,7 @@ impl Task {
     pub(super) async fn judge(
         &mut self,
         resources: &Resources,
+        bounds: &Bounds,
         ended: Execution,
     ) -> Result<wire::LeaseFinish, Failure> {
         let mut finish = self.finish(Ok(()));
@@ -83,7 +85,7 @@ impl Task {
             finish.result = to_json(ended.stdout, RUN_RESULT).unwrap_or_default().into();
         }
         if outcome.outcome != "refused" && ended.gone {
-            finish.outputs = Some(self.outputs(resources).await?);
+            finish.outputs = Some(self.outputs(resources, bounds).await?);
         }
         Ok(finish)
     }

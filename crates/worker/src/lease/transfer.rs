@@ -2,6 +2,8 @@
 //!
 //! Invariant: outputs are read only after all the tool's processes have exited.
 
+use std::sync::atomic::Ordering;
+
 use palyra_client::new_ulid;
 use palyra_proto::run::v1::Manifest;
 use palyra_proto::worker::v1 as wire;
@@ -9,16 +11,22 @@ use palyra_proto::worker::v1::worker_message::Body;
 
 use super::inputs::{self, Fetched};
 use super::outcome::{Failure, stopped};
-use super::{Reply, Task, blocking};
+use super::{Reply, Task, blocking, large};
 use crate::sandbox::directory;
 use crate::sandbox::resources::Resources;
+use crate::warden::spec::Bounds;
 
 impl Task {
     /// Downloads the stored inputs, and verifies those that are in a workspace.
-    pub(super) async fn fetch(&mut self, resources: &Resources) -> Result<(), Failure> {
+    pub(super) async fn fetch(&mut self, resources: &Resources, bounds: &Bounds) -> Result<(), Failure> {
         let bad = |why: String| Failure::refused("inputs", why);
         let scope = self.offer.scope.clone().unwrap_or_default();
-        for entry in self.offer.inputs.clone().unwrap_or_default().entries {
+        let inputs = self.offer.inputs.clone().unwrap_or_default();
+        let are_blobs = large::is_large(&inputs);
+        if are_blobs {
+            large::check_room(&inputs, bounds)?;
+        }
+        for entry in inputs.entries {
             if !entry.stored {
                 let space = self.shared.config.workspaces.get(&scope.root).cloned();
                 let space = space.ok_or_else(|| {
@@ -30,6 +38,10 @@ impl Task {
                 blocking(move || inputs::in_place(&space, &entry))
                     .await
                     .map_err(bad)?;
+                continue;
+            }
+            if are_blobs && entry.size > 0 {
+                self.fetch_blob(&resources.work(), &entry).await?;
                 continue;
             }
             let mut fetched = Fetched::begin(&resources.work(), &entry).map_err(bad)?;
@@ -62,7 +74,11 @@ impl Task {
     }
 
     /// Lists the outputs and uploads those that the cluster stores.
-    pub(super) async fn outputs(&mut self, resources: &Resources) -> Result<Manifest, Failure> {
+    pub(super) async fn outputs(
+        &mut self,
+        resources: &Resources,
+        bounds: &Bounds,
+    ) -> Result<Manifest, Failure> {
         let out = resources.work().join("out");
         let looked = out.clone();
         let found = blocking(move || directory::outputs(&looked).map_err(|error| error.to_string())).await;
@@ -72,11 +88,16 @@ impl Task {
                 .write(format!("palyra: no output: {refused}\n").as_bytes());
         }
         let mut manifest = inputs::manifest(&found.files);
-        let mut sent = std::collections::BTreeSet::new();
-        for entry in &mut manifest.entries {
-            if entry.stored && sent.insert(entry.digest.clone()) && !self.send(&out, entry).await? {
-                entry.stored = false;
-            }
+        let mut sent = std::collections::BTreeMap::new();
+        for entry in manifest.entries.iter_mut().filter(|entry| entry.stored) {
+            entry.stored = match sent.get(&entry.digest) {
+                Some(is_stored) => *is_stored,
+                None => self.send(&out, entry).await?,
+            };
+            sent.insert(entry.digest.clone(), entry.stored);
+        }
+        if self.shared.claims.has_level_5.load(Ordering::Relaxed) {
+            self.send_blobs(&out, &mut manifest, bounds).await;
         }
         Ok(manifest)
     }

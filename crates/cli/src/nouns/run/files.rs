@@ -5,19 +5,21 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
+use palyra_client::blob::{self, FileRef, Holder, Source, Transfers};
 use palyra_client::{Class, Client, Error};
 use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_proto::run::v1::{Manifest, ManifestEntry, PutArtifactRequest, RunInfo};
-use palyra_state::limits::ARTIFACT_CHUNK;
+use palyra_state::limits::{ARTIFACT_CHUNK, ARTIFACT_MAX, exceed_the_log};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::output::note;
+use crate::shared::progress::Bar;
 
 /// The buffer size for hashing a file.
 const READ: usize = 64 * 1024;
@@ -139,6 +141,29 @@ fn hash(path: &Path) -> Result<(Bytes, u64)> {
     }
 }
 
+/// Uploads the inputs as blobs if they are too large for the log. That must come before the grant is requested.
+pub(crate) async fn upload_large(transfers: &Transfers, inputs: &[Input]) -> Result {
+    if !exceed_the_log(inputs.iter().map(|input| (&input.entry.digest, input.entry.size))) {
+        return Ok(());
+    }
+    for Input { source, entry } in inputs.iter().filter(|input| input.entry.size > 0) {
+        let digest = blob::parse_digest(&hex::encode(&entry.digest))?;
+        let source = Source::open(source)
+            .await?
+            .range(0, entry.size)
+            .with_digest(digest);
+        let (bar, own) = (Bar::new(&entry.path), Holder::default());
+        let sent = transfers
+            .upload_from(&source, &own, &|progress| bar.show(progress))
+            .await;
+        sent.map_err(|mut error| {
+            error.message = format!("cannot upload the input {}: {}", entry.path, error.message);
+            error
+        })?;
+    }
+    Ok(())
+}
+
 /// Uploads the inputs that the cluster does not have yet, and returns the updated run.
 pub(crate) async fn upload(client: &Client, mut run: RunInfo, inputs: &[Input]) -> Result<RunInfo> {
     for input in inputs {
@@ -212,6 +237,7 @@ impl Fetched {
 /// Writes the output files of a run below `folder`.
 pub(crate) async fn download(
     client: &Client,
+    transfers: &Transfers,
     run: &RunInfo,
     folder: &Path,
     overwrite: bool,
@@ -236,7 +262,10 @@ pub(crate) async fn download(
                 continue;
             }
             let to = place(folder, &entry.path, overwrite)?;
-            fetched.bytes += fetch(client, &run.id, &entry, &to).await?;
+            fetched.bytes += match entry.size {
+                ..=ARTIFACT_MAX => fetch(client, &run.id, &entry, &to).await?,
+                _ => fetch_blob(transfers, &run.id, &entry, &to).await?,
+            };
             fetched.files.push(entry.path);
         }
         Ok(fetched)
@@ -309,6 +338,30 @@ async fn fetch(client: &Client, run_id: &str, entry: &ManifestEntry, to: &Path) 
     }
     replacement.commit().map_err(failed)?;
     Ok(got)
+}
+
+/// Downloads a file that is too large for the log. An interrupted download resumes with the next command.
+async fn fetch_blob(transfers: &Transfers, run_id: &str, entry: &ManifestEntry, to: &Path) -> Result<u64> {
+    let file = FileRef {
+        name: entry.path.clone(),
+        digest: hex::encode(&entry.digest),
+        size: entry.size,
+    };
+    let holder = Holder {
+        kind: "run".to_owned(),
+        id: run_id.to_owned(),
+    };
+    let bar = Bar::new(&entry.path);
+    transfers
+        .download(&file, &holder, to, &|progress| bar.show(progress))
+        .await?;
+    let failed = |error: std::io::Error| Failure::file("write", to, &error);
+    let mode = fs::metadata(to).map_err(failed)?.mode() & 0o777;
+    // Each class of users that may read an executable file may also run it.
+    let wanted = mode & 0o666 | if entry.executable { mode >> 2 & 0o111 } else { 0 };
+    // Some file systems take modes from their mount options.
+    let _ = fs::set_permissions(to, fs::Permissions::from_mode(wanted));
+    Ok(entry.size)
 }
 
 /// Accepts only a relative path that cannot escape its directory.

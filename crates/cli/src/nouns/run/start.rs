@@ -21,6 +21,7 @@ use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::{millis, parse_limit};
 use crate::shared::output::{Out, Source, note};
+use crate::shared::progress::RateOption;
 use crate::shared::values::one_of;
 use crate::shared::wait::{INTERRUPTED, interrupt};
 
@@ -75,6 +76,8 @@ pub(crate) struct Start {
     /// Print the tool's log to standard error while it runs
     #[arg(long, conflicts_with = "no_wait")]
     follow: bool,
+    #[command(flatten)]
+    rate: RateOption,
 }
 
 /// Runs `palyra run start`.
@@ -101,6 +104,7 @@ pub(crate) async fn run(global: &Global, client: &Client, ask: Start) -> Result 
         ));
     }
     super::placement::check(client, &request).await?;
+    files::upload_large(&ask.rate.transfers(client), &inputs).await?;
     let until = Instant::now() + global.timeout.unwrap_or(WAIT.max(deadline));
     let run_id = grant(client, &ask, &request, until).await?;
     (request.request_id, request.run_id) = (global.request_id(), run_id.clone());
@@ -203,7 +207,10 @@ async fn end_of(
 async fn finish(out: Out, client: &Client, run: RunInfo, source: Source, ask: &Start) -> Result {
     let over = is_finished(&run.state);
     let written = match &ask.output_dir {
-        Some(folder) if over => Some(files::download(client, &run, folder, ask.overwrite).await?),
+        Some(folder) if over => {
+            let transfers = ask.rate.transfers(client);
+            Some(files::download(client, &transfers, &run, folder, ask.overwrite).await?)
+        }
         _ => None,
     };
     let view = RunView::from(run);

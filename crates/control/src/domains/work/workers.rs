@@ -7,6 +7,7 @@
 pub(crate) mod admin;
 pub(crate) mod browsers;
 pub(crate) mod delivery;
+mod large_files;
 pub(crate) mod leases;
 pub(crate) mod logs;
 pub(crate) mod monitor;

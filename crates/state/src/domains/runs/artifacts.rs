@@ -1,4 +1,4 @@
-//! The input and output files of runs: chunked upload and retention.
+//! The input and output files of runs that fit into the log: chunked upload and retention. See also [`super::large`].
 //!
 //! A file belongs to a run and is named by its digest. Chunks arrive in order, so progress is a single offset. A file
 //! that does not match its digest is deleted. Inputs arrive while the run waits for them. Outputs arrive under the live
@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::store::{make_room, put_run};
 use super::worker::own;
-use super::{Artifact, Manifest, PutArtifact, Run, RunState, artifact, run, select, totals};
+use super::{Artifact, Manifest, PutArtifact, Run, RunState, artifact, large, run, select, totals};
 use crate::actor::Actor;
 use crate::ids::{Digest, Id};
 use crate::read::Read;
@@ -244,12 +244,18 @@ fn is_missing_nothing(r: &dyn Read, found: &Run) -> bool {
 /// The files in a manifest that should be stored but have not fully arrived.
 pub(super) fn absent(r: &dyn Read, run_id: Id, list: Option<&Manifest>) -> Vec<Digest> {
     let stored = list.map(Manifest::stored).unwrap_or_default();
-    let is_there = |digest: &Digest| artifact(r, run_id, *digest).is_some_and(|file| file.complete);
-    stored.into_keys().filter(|digest| !is_there(digest)).collect()
+    let is_large = list.is_some_and(Manifest::is_large);
+    let is_there = |(digest, size): &(Digest, u64)| {
+        artifact(r, run_id, *digest).is_some_and(|file| file.complete)
+            || (is_large && large::blob_size(r, run_id, *digest) == Some(*size))
+    };
+    let absent = stored.into_iter().filter(|file| !is_there(file));
+    absent.map(|(digest, _)| digest).collect()
 }
 
 /// Deletes the outputs that are not in the manifest, and updates `run.artifact_bytes`.
 pub(super) fn keep_outputs(txn: &mut Txn<'_>, run: &mut Run, list: Option<&Manifest>) {
+    large::keep(txn, run, list);
     let named = list.map(Manifest::stored).unwrap_or_default();
     for file in tables::ARTIFACTS.list(txn, run.id, usize::MAX) {
         if file.fence != 0 && !named.contains_key(&file.digest) {
@@ -261,6 +267,7 @@ pub(super) fn keep_outputs(txn: &mut Txn<'_>, run: &mut Run, list: Option<&Manif
 
 /// Deletes all files of a run.
 pub(super) fn drop_all(txn: &mut Txn<'_>, run_id: Id) {
+    crate::blobs::release(txn, &crate::blobs::Holder::Run(run_id));
     for file in tables::ARTIFACTS.list(txn, run_id, usize::MAX) {
         drop_one(txn, run_id, file.digest);
     }

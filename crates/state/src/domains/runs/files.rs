@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Limits, Manifest, ManifestEntry, Scope};
 use crate::ids::Digest;
+use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::{check, limits};
 
@@ -23,8 +24,20 @@ impl Manifest {
     }
 }
 
-/// Validates a manifest. `kind` is `input` or `output`.
-pub(super) fn check_manifest(kind: &str, manifest: &Manifest) -> Result<(), Reject> {
+/// Validates a manifest against the limits of the cluster's feature level. `kind` is `input` or `output`.
+pub(super) fn check_files(r: &dyn Read, kind: &str, manifest: &Manifest) -> Result<(), Reject> {
+    if manifest.is_large() && crate::cluster::has_level_5(r) {
+        return check_within(kind, manifest, crate::blobs::SIZE_MAX, u64::MAX);
+    }
+    check_manifest(kind, manifest)
+}
+
+/// Validates a manifest whose files are stored in the log.
+fn check_manifest(kind: &str, manifest: &Manifest) -> Result<(), Reject> {
+    check_within(kind, manifest, limits::ARTIFACT_MAX, limits::ARTIFACTS_OF_RUN)
+}
+
+fn check_within(kind: &str, manifest: &Manifest, file_max: u64, sum_max: u64) -> Result<(), Reject> {
     let wrong = |cause: String| Err(Reject::new(Code::BadManifest, [&kind, &cause]));
     if manifest.entries.len() > limits::MANIFEST {
         return wrong(format!(
@@ -59,12 +72,12 @@ pub(super) fn check_manifest(kind: &str, manifest: &Manifest) -> Result<(), Reje
                 entry.size
             ));
         }
-        if entry.stored && entry.size > limits::ARTIFACT_MAX {
+        if entry.stored && entry.size > file_max {
             return wrong(format!(
                 "{} has {} bytes; the limit of a file that is kept is {}",
                 shown(path),
                 entry.size,
-                limits::ARTIFACT_MAX
+                file_max
             ));
         }
         if *sizes.entry(entry.digest).or_insert(entry.size) != entry.size {
@@ -75,10 +88,9 @@ pub(super) fn check_manifest(kind: &str, manifest: &Manifest) -> Result<(), Reje
         }
     }
     let sum: u64 = manifest.stored().values().sum();
-    if sum > limits::ARTIFACTS_OF_RUN {
+    if sum > sum_max {
         return wrong(format!(
-            "{sum} bytes are to be kept; the limit of a run is {}",
-            limits::ARTIFACTS_OF_RUN
+            "{sum} bytes are to be kept; the limit of a run is {sum_max}"
         ));
     }
     Ok(())

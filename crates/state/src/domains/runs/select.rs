@@ -55,7 +55,8 @@ fn choose(r: &dyn Read, now: u64, found: &Run) -> Option<Id> {
         }
         best
     };
-    if !found.labels.is_empty() || found.min_isolation != 0 || found.prefer_local {
+    if !found.labels.is_empty() || found.min_isolation != 0 || found.prefer_local || found.has_large_inputs()
+    {
         return best_of(limits::SELECTION_LABELS);
     }
     best_of(limits::SELECTION).or_else(|| {
@@ -160,6 +161,7 @@ pub fn suits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool {
     let is_isolated = |it: &workers::Attested| it.isolation_of(&found.tool) >= found.min_isolation();
     // Deliberate bug for the fault harness: a run falls back to a worker with less isolation.
     (worker.attested.as_ref().is_some_and(is_isolated) || palyra_fault::planted("isolation-ignored"))
+        && (worker.attested.as_ref().is_some_and(|it| it.blobs) || !found.has_large_inputs())
         && workers::may_take(r, now, worker, &found.tool, found.min_evidence())
         && nodes::has_labels(r, worker.id, &found.labels)
 }

@@ -1,8 +1,8 @@
 //! Validates and starts new runs.
 
-use super::files::{check_limits, check_manifest, check_scope};
+use super::files::{check_files, check_limits, check_scope};
 use super::store::put_run;
-use super::{Run, RunState, StartRun, artifacts, run, select, totals};
+use super::{Run, RunState, StartRun, artifacts, large, run, select, totals};
 use crate::actor::Actor;
 use crate::dispatch::Effect;
 use crate::reject::{Code, Reject};
@@ -14,7 +14,7 @@ use crate::{approvals, check, limits, policy, workers};
 
 /// Refuses a run that could not start even with a grant.
 pub(crate) fn check_start(txn: &Txn<'_>, command: &StartRun) -> Result<(), Reject> {
-    check_asked(command)?;
+    check_asked(txn, command)?;
     policy::check_run(txn, command)?;
     opened(txn, command).map(drop)
 }
@@ -28,7 +28,7 @@ pub(crate) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
     if run(txn, id).is_some() {
         return Err(Reject::new(Code::RunExists, [&id]));
     }
-    check_asked(command)?;
+    check_asked(txn, command)?;
     policy::check_run(txn, command)?;
     let mut new = opened(txn, command)?;
     check_open(txn, &new)?;
@@ -36,6 +36,7 @@ pub(crate) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
     shares::charge_job(txn)?;
     new.grant_id = grant.id;
     new.secrets = grant.secrets;
+    large::hold_inputs(txn, &new)?;
     if !artifacts::missing(txn, &new).is_empty() {
         new.set_state(RunState::AwaitingInput);
     }
@@ -96,8 +97,8 @@ impl StartRun {
     }
 }
 
-/// Validates the fields of the request, without reading the state.
-fn check_asked(command: &StartRun) -> Result<(), Reject> {
+/// Validates the fields of the request, and that its large inputs have been uploaded.
+fn check_asked(txn: &Txn<'_>, command: &StartRun) -> Result<(), Reject> {
     if !check::is_short_name(&command.tool) {
         let cause = format_args!("{} is no name of a tool", check::quoted(&command.tool));
         return Err(check::invalid("the tool", &cause));
@@ -108,7 +109,7 @@ fn check_asked(command: &StartRun) -> Result<(), Reject> {
         return Err(check::invalid("the parameters", &cause));
     }
     if let Some(inputs) = &command.inputs {
-        check_manifest("input", inputs)?;
+        check_files(txn, "input", inputs)?;
     }
     if let Some(scope) = &command.scope {
         check_scope(scope)?;
@@ -129,7 +130,7 @@ fn check_asked(command: &StartRun) -> Result<(), Reject> {
         check::filled("a label's name", name, limits::NAME_MAX)?;
         check::text("a label's value", value, limits::NAME_MAX)?;
     }
-    Ok(())
+    large::check_inputs(txn, command.inputs.as_ref())
 }
 
 /// Returns the requested duration if it is in range, or the default if `asked` is 0.

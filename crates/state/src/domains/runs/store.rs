@@ -36,7 +36,13 @@ impl Run {
 /// hash share a queue.
 fn demand(run: &Run) -> u64 {
     let has_placement = run.min_isolation != 0 || run.prefer_local;
-    if run.labels.is_empty() && run.min_evidence == 0 && run.principal.is_none() && !has_placement {
+    let is_large = run.has_large_inputs();
+    if run.labels.is_empty()
+        && run.min_evidence == 0
+        && run.principal.is_none()
+        && !has_placement
+        && !is_large
+    {
         return 0;
     }
     let mut text = Vec::new();
@@ -44,6 +50,9 @@ fn demand(run: &Run) -> u64 {
     if has_placement {
         // No label starts with 0xFF, which is not UTF-8.
         text.extend([0xFF, run.min_isolation as u8, u8::from(run.prefer_local)]);
+    }
+    if is_large {
+        text.push(0xFE);
     }
     for (name, value) in &run.labels {
         text.extend_from_slice(name.as_bytes());

@@ -5,7 +5,7 @@
 
 use super::artifacts::absent;
 use super::ends::{self, Conclusion, begin, close, end_run, note_attempt};
-use super::files::check_manifest;
+use super::files::check_files;
 use super::store::{put_lease, put_run};
 use super::{
     Accept, Cleaned, Cleanup, EndReason, Finish, Lease, LeaseRef, LeaseState, Outcome, Renew, Run, RunState,
@@ -263,7 +263,7 @@ fn check_result(r: &dyn crate::Read, command: &Finish) -> Result<(), Reject> {
         }
     }
     if let Some(outputs) = &command.outputs {
-        check_manifest("output", outputs)?;
+        check_files(r, "output", outputs)?;
     }
     check::count("the usage", command.usage.len(), limits::RUN_USAGE)?;
     for name in command.usage.keys() {

@@ -199,6 +199,7 @@ fn admit(txn: &mut Txn<'_>, known: &Worker, command: &Attest, passed: verify::Pa
         tools: passed.tools,
         isolation: passed.isolation,
         local: passed.local,
+        blobs: passed.blobs,
     };
     say_attested(txn, id, &attested);
     if let Some(hold) = &known.quarantine {

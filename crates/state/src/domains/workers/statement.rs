@@ -64,6 +64,9 @@ pub struct Statement {
     /// Whether the worker runs on a replica's machine. From feature level 5.
     #[prost(bool, tag = "17")]
     pub local: bool,
+    /// Whether the worker can fetch inputs that are blobs. From feature level 5.
+    #[prost(bool, tag = "18")]
+    pub blobs: bool,
 }
 
 impl Statement {

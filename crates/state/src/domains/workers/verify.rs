@@ -31,6 +31,7 @@ pub(super) struct Passed {
     pub(super) tools: Vec<String>,
     pub(super) isolation: Vec<i32>,
     pub(super) local: bool,
+    pub(super) blobs: bool,
 }
 
 /// The severity of a statement rejected with this code.
@@ -261,6 +262,7 @@ pub(super) fn hold(now: u64, id: Id, policy: &Policy, statement: &Statement) -> 
         tools,
         isolation: isolation(id, statement)?,
         local: statement.local,
+        blobs: statement.blobs,
     })
 }
 

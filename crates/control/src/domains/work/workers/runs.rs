@@ -133,12 +133,16 @@ impl Control {
     /// Streams a run's file, reading each chunk on demand. Rejected if the run or file is unknown or incomplete.
     pub async fn get_artifact(
         &self,
-        _origin: Origin,
+        origin: Origin,
         request: wire::GetArtifactRequest,
     ) -> Result<Answers<wire::GetArtifactResponse>, Error> {
         let (view, _) = self.read(request.read).await?;
         let run_id = selector::run_id(&view, &request.run_id)?;
         let digest = digest_of(&request.digest)?;
+        if runs::artifact(&view, run_id, digest).is_none() && runs::lists_large(&view, run_id, digest) {
+            drop(view);
+            return self.get_large_file(origin, run_id, digest).await;
+        }
         piece(&view, run_id, digest, 0)?;
         let (control, mut next) = (self.clone(), Some(0));
         let pieces = std::iter::from_fn(move || {
@@ -289,6 +293,19 @@ fn missing_isolation(view: &dyn Read, run: &Run) -> Option<String> {
     ))
 }
 
+/// Whether a run's inputs are blobs, and no free worker with its tool can fetch them.
+fn lacks_blobs(view: &dyn Read, run: &Run) -> bool {
+    let can_fetch = |id: &Id| {
+        workers::worker(view, *id)
+            .and_then(|it| it.attested)
+            .is_some_and(|it| it.blobs)
+    };
+    run.has_large_inputs()
+        && !workers::candidates(view, &run.tool, limits::SELECTION)
+            .iter()
+            .any(can_fetch)
+}
+
 fn bad_state(text: &str) -> Error {
     let names: Vec<&str> = RunState::ALL.iter().map(|state| state.as_str()).collect();
     bad_word("state", text, format!("use one of {}", names.join(", ")))
@@ -336,6 +353,11 @@ fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
                 record.tool
             )
         }
+        Waits::Worker { ahead, .. } if lacks_blobs(view, record) => format!(
+            "a worker that can fetch large input files: the free workers with {} run an older release; \
+             runs ahead of it: {ahead}",
+            record.tool
+        ),
         Waits::Worker { ahead, free, .. } if record.principal.is_some() => format!(
             "a worker that fits and that the access policy permits; free workers with {}: {free}; \
              runs ahead of it: {ahead}",
