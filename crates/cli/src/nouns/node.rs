@@ -1,9 +1,11 @@
 //! `palyra node`: the operators' commands for the fleet, and those of `palyra_agent` for this machine's agent.
 
+mod copy;
 pub(crate) mod invoke;
 mod label;
 mod reload;
 mod rename;
+mod upgrade;
 pub(crate) mod view;
 
 use clap::{Args, Subcommand};
@@ -40,14 +42,27 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra node invoke web-1 echo --input '{\"hello\":1}'\n  \
              palyra node invoke web-1 logs.summary --input @query.json --timeout 2m\n  \
              palyra node invoke -l site=brno system.health\n  \
+             palyra node invoke web-1 image.resize --file photo=cat.jpg --out results\n  \
              make-query | palyra node invoke web-1 logs.summary --input -\n\n\
-             --timeout sets the job's deadline. Default: 30s, or more if the capability has a longer timeout.\n\
+             --timeout sets the job's deadline. Default: 30s, or more if the capability has a longer timeout, or files to \
+             transfer.\n\
              Ctrl-C stops waiting but does not cancel the job. To cancel it: palyra job cancel ID.\n\
              With -l or --all, this is the short form of `rollout start`, and has its exit codes.\n\
              Exit codes: 0 succeeded, 1 failed, 6 rejected, 7 cancelled or never sent to the node, 13 timed out, \
              session lost or still running"
     )]
-    Invoke(invoke::Invoke),
+    Invoke(Box<invoke::Invoke>),
+    /// Copy a file to or from a directory that the machine's owner has listed
+    #[command(
+        visible_alias = "copy",
+        after_help = "Example:\n  palyra node cp prices.csv web-1:/srv/exchange/\n  \
+             palyra node cp web-1:/var/log/app/error.log .\n  \
+             palyra node cp -l role=web :/var/log/app/error.log logs\n\n\
+             The owner lists directories in a capability file, with file.put to write and file.get to read:\n  \
+             [[capability]]\n  builtin = \"file.put\"\n  directories = [\"/srv/exchange\"]\n\n\
+             An existing file is replaced. The exit codes are those of `node invoke`."
+    )]
+    Cp(copy::Cp),
     /// Rename a node. If two nodes have the same name, identify the node by its id
     #[command(
         after_help = "Example:\n  palyra node rename web-1 web-2\n  palyra node rename \
@@ -84,6 +99,11 @@ pub(crate) enum Verb {
              Running jobs continue, and an invalid file changes nothing.\n\
              For other nodes, this runs the capability system.reload, and has the exit codes of `node invoke`.")]
     Reload(reload::Reload),
+    /// Upgrade the agents of nodes in waves. A node on which the new version does not work goes back
+    #[command(after_help = "Example:\n  palyra node upgrade -l role=till 0.2.0\n  \
+             palyra node upgrade -l role=till 0.1.0 --rollback\n\n\
+             This starts a rollout of the capability agent.upgrade, and has the exit codes of `rollout start`.")]
+    Upgrade(upgrade::Upgrade),
     #[command(flatten)]
     Agent(palyra_agent::Verb),
 }
@@ -134,13 +154,19 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
         Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { node } => describe(client, out, node).await?,
+        Verb::Upgrade(upgrade) => upgrade::run(global, client, upgrade).await?,
         Verb::Rename(rename) => rename::run(global, client, rename).await?,
         Verb::Label(change) => label::change(global, client, &change).await?,
         Verb::Labels(count) => label::count(client, out, count).await?,
         Verb::Cordon(targets) => targets.apply(bulk::CORDON, global, client).await?,
         Verb::Uncordon(targets) => targets.apply(bulk::UNCORDON, global, client).await?,
         Verb::Invoke(invoke) => {
-            let done = invoke::run(global, client, invoke).await;
+            let done = invoke::run(global, client, *invoke).await;
+            session.close().await;
+            return done;
+        }
+        Verb::Cp(cp) => {
+            let done = copy::run(global, client, cp).await;
             session.close().await;
             return done;
         }

@@ -19,7 +19,7 @@ const NO_LOCKS: &str = "mount this file system with locks (NFS: version 4, or wi
 /// The lock on a data directory. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct DirLock {
-    _file: File,
+    file: File,
 }
 
 /// The process that holds the lock.
@@ -27,12 +27,17 @@ pub(crate) struct DirLock {
 pub(crate) struct Owner(pub(crate) Started);
 
 impl DirLock {
+    /// Returns a handle for a child process. The lock is held until every handle is closed.
+    pub(crate) fn share(&self) -> std::io::Result<File> {
+        self.file.try_clone()
+    }
+
     /// Locks the data directory. Returns `None` if another process holds the lock.
     pub(crate) fn agent(data: &DataDir) -> Result<Option<Self>> {
         let path = data.run_dir().join("agent.lock");
         let file = open_append(&path)?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Self { _file: file })),
+            Ok(()) => Ok(Some(Self { file })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(Error {
                 next: NO_LOCKS.to_owned(),

@@ -127,7 +127,9 @@ impl Request {
                     .args([options.noun(), "run", "--data-dir"])
                     .arg(data.dir())
                     .args(detached.then_some("--detached"))
-                    .args(options.arguments()),
+                    .args(options.arguments())
+                    // The program is the launcher again, so an upgraded agent stays upgraded.
+                    .env_remove(crate::upgrade::launcher::VARIABLE),
             );
             Error::io("start", &program, &error)
         };

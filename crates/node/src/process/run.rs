@@ -33,6 +33,7 @@ use crate::process::reload::Reloader;
 use crate::process::service::{AgentStatus, rotate};
 use crate::process::{restart, socket};
 use crate::sys::{self, Signal, Signals};
+use crate::upgrade::{self, launcher};
 use crate::{Error, Kind, Result};
 
 /// How many times to retry the data directory's lock while a process other than an agent holds it.
@@ -84,29 +85,54 @@ pub enum RunEnd {
 pub async fn run(config: RunConfig) -> Result<RunEnd> {
     sys::become_agent(config.detached)?;
     let data = DataDir::open_mounted(&config.data_dir)?;
-    let _lock = lock_data_dir(&data).await?;
-    record_owner(&data)?;
+    // During a trial, the launcher holds the lock and is the recorded agent.
+    let lock = match upgrade::is_child() {
+        true => None,
+        false => Some(lock_data_dir(&data).await?),
+    };
+    if lock.is_some() {
+        record_owner(&data)?;
+    }
     let (signalled, hangups) = follow_signals()?;
+    if !Box::pin(launcher::launch(&data, &config, lock.as_ref(), signalled.clone())).await? {
+        return Ok(RunEnd::Stopped);
+    }
+    serve(data, config, signalled, hangups).await
+}
+
+/// Runs this program's agent in a locked data directory.
+async fn serve(
+    data: DataDir,
+    config: RunConfig,
+    signalled: watch::Receiver<bool>,
+    hangups: watch::Receiver<()>,
+) -> Result<RunEnd> {
     let (stop_agent, stop) = watch::channel(false);
     let prompts = Arc::new(Prompts::default());
-    let (agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
+    let (mut agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
+    upgrade::resume(&data, &config, &reloader.runner, &mut agent.jobs);
     let (status, reloads) = (agent.status.subscribe(), reloader.runner.reloads.clone());
     tokio::spawn(reloads.clone().follow(hangups));
     let _proxy = match &config.proxy {
         Some(proxy) => Some(crate::egress::start(&data, proxy).await?),
         None => None,
     };
-    if !config.detached {
-        // For a background agent, `service::start` has already saved the options.
+    if !config.detached && !upgrade::is_child() {
+        // Otherwise `service::start` or the launcher has already saved the options.
         options::remember(&data, &config.options)?;
         network::keep_proxy(data.dir())?;
     }
     let (restarts, mut requests) = mpsc::channel(RESTART_REQUESTS);
-    if config.proxy.is_some() {
+    if config.proxy.is_some() || upgrade::is_child() {
         requests.close();
     }
     let restart = restart::due(data.dir().to_path_buf(), requests, status.clone());
-    let stopping = tokio::spawn(stop_when(signalled.clone(), restart, stop_agent.clone()));
+    let stopping = tokio::spawn(stop_when(
+        signalled.clone(),
+        restart,
+        Arc::clone(&reloader.runner),
+        stop_agent.clone(),
+    ));
     let answering = tokio::spawn(socket::serve(
         socket::bind(&data)?,
         status,
@@ -125,29 +151,41 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
         log.abort();
     }
     data.remove("run/agent.sock")?;
-    data.remove("run/agent.pid")?;
+    if !upgrade::is_child() {
+        data.remove("run/agent.pid")?;
+    }
     if ended.is_err() || !*stop_agent.borrow() {
         stopping.abort();
     }
     ended?;
     match stopping.await {
-        Ok(Some(restart)) if !*signalled.borrow() => Err(restart.execute(&data, config.detached)),
+        _ if *signalled.borrow() => Ok(RunEnd::Stopped),
+        Ok(Some(Next::Restart(restart))) => Err(restart.execute(&data, config.detached)),
+        Ok(Some(Next::Launcher)) => launcher::hand_over(&data, &config).map(|()| RunEnd::Stopped),
         _ => Ok(RunEnd::Stopped),
     }
 }
 
-/// Stops the agent on a signal or a restart request. Returns the request if that was the cause.
+/// The program that follows a stopped agent.
+enum Next {
+    Restart(restart::Request),
+    Launcher,
+}
+
+/// Stops the agent on a signal, a restart request or an upgrade. Returns `None` after a signal.
 async fn stop_when(
     mut signalled: watch::Receiver<bool>,
     restart: impl Future<Output = Option<restart::Request>>,
+    runner: Arc<Runner>,
     stop: watch::Sender<bool>,
-) -> Option<restart::Request> {
-    let restart = tokio::select! {
+) -> Option<Next> {
+    let next = tokio::select! {
         _ = signalled.wait_for(|signalled| *signalled) => None,
-        Some(restart) = restart => Some(restart),
+        Some(restart) = restart => Some(Next::Restart(restart)),
+        () = runner.upgrades.handover.notified() => Some(Next::Launcher),
     };
     stop.send_replace(true);
-    restart
+    next
 }
 
 /// Locks the data directory. It retries because the `status` and `stop` commands also take the lock for a moment.
@@ -207,6 +245,7 @@ fn assemble(
 ) -> Result<(Agent, Arc<Reloader>)> {
     let mut record = paired_record(data)?;
     let setup = Setup::read(data.config()?, &config.options)?;
+    crate::jobs::files::check_directories(data.dir(), &setup, &config.options)?;
     let link = Link::open(&setup, config)?;
     seeds::add(data, &mut record, &config.replicas)?;
     let (transport, ways) = network::before_sessions(data, &setup, &record.replicas)?;
@@ -214,6 +253,7 @@ fn assemble(
     check_owner(&credentials, &record)?;
     let (ledger, left) = Ledger::open(&data.ledger_dir())?;
     end_leftovers(&left);
+    crate::jobs::files::remove_leftovers(data.dir());
     let ledger = Arc::new(Mutex::new(ledger));
     let (status, status_receiver) = watch::channel(first_status(&record, &credentials));
     let (events, event_receiver) = mpsc::unbounded_channel();
@@ -222,7 +262,7 @@ fn assemble(
         device_id: device_id.clone(),
         ..setup.registration.clone()
     };
-    let manager = crate::worker::open(data, &setup.owners, config.worker.as_ref(), &device_id)?;
+    let manager = crate::worker::open(data, &setup.owners, config, &device_id)?;
     let (servers, kept) = (Arc::<Servers>::default(), Arc::clone(&ledger));
     let runner = Runner::new(
         Vec::new(),
@@ -239,12 +279,13 @@ fn assemble(
         options: config.options.clone(),
         measure: measure_of(data, config, &setup),
         entries: Mutex::default(),
+        setup: Mutex::new(setup),
         runner: Arc::clone(&runner),
         servers: Arc::clone(&servers),
         accepted: registrar.accepted(),
         status: status.clone(),
     };
-    let reloader = reloader.start(&setup);
+    let reloader = reloader.start();
     let agent = Agent {
         device_id: record.device_id.clone(),
         registration,
@@ -266,7 +307,7 @@ fn assemble(
         why_no_quic: String::new(),
         fallback: String::new(),
         link,
-        facts: crate::facts::Reporter::default(),
+        facts: crate::facts::Reporter::new(Arc::clone(&reloader.runner.bundles.facts)),
         manager,
     };
     Ok((agent, reloader))
@@ -295,8 +336,8 @@ fn measure_of(data: &DataDir, config: &RunConfig, setup: &Setup) -> Option<Capab
     let file = config.worker.as_ref().map(|worker| worker.file.as_deref());
     let role = match file {
         _ if config.proxy.is_some() => Role::Proxy,
-        Some(Some(file)) => Role::Worker("--config", file),
-        _ if setup.owners.worker.is_some() => Role::Worker("--data-dir", data.dir()),
+        Some(Some(file)) => Role::Worker(data.dir(), Some(file)),
+        _ if setup.owners.worker.is_some() => Role::Worker(data.dir(), None),
         _ => return None,
     };
     measure::capability(role)
