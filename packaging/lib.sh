@@ -55,7 +55,23 @@ END
     DPKG_DEB_THREADS_MAX=1 dpkg-deb --root-owner-group -Zxz --build "$root" "$4" >/dev/null
 }
 
-# Adds the agents that a replica offers for download, if packaging/build-agent has built any.
+# Packs the agents of all platforms into one bundle, and signs it with PALYRA_SIGNING_KEY.
+pack_agents() { # pack_agents DIRECTORY FILE
+    local source=$work/agent-bundle program platform
+    mkdir "$source"
+    printf 'name = "palyra-agent"\nversion = "%s"\ndescription = "The Palyra agent"\n\n[platforms]\n' "$version" >"$source/bundle.toml"
+    for program in "$1"/palyra-agent-{linux,windows}-*; do
+        [ -f "$program" ] || continue
+        platform=${program##*/palyra-agent-} && platform=${platform%.exe}
+        install -D -m 0755 "$program" "$source/$platform/palyra-agent${program##*"$platform"}"
+        install -m 0644 "$1/THIRD-PARTY-NOTICES" "$source/$platform/"
+        echo "$platform = \"$platform\"" >>"$source/bundle.toml"
+    done
+    "$PALYRA_BIN/palyra" bundle pack "$source" --key "$PALYRA_SIGNING_KEY" --out "$2" >"$work/log" 2>&1 ||
+        die "the agents could not be packed and signed with PALYRA_SIGNING_KEY=$PALYRA_SIGNING_KEY: $(cat "$work/log")"
+}
+
+# Adds the agents that a replica offers for download, if packaging/build-agent has built any: as a bundle if there is a key.
 add_downloads() { # add_downloads PREFIX
     local from=${PALYRA_AGENTS:-dist/agents} to=$1/share/palyra/agents
     if ! compgen -G "$from/palyra-agent-*" >/dev/null; then
@@ -63,6 +79,11 @@ add_downloads() { # add_downloads PREFIX
         return
     fi
     mkdir -p "$to"
-    install -m 0755 "$from"/palyra-agent-* "$to/"
+    if [ -n "${PALYRA_SIGNING_KEY:-}" ]; then
+        pack_agents "$from" "$to/palyra-agent.bundle"
+    else
+        install -m 0755 "$from"/palyra-agent-* "$to/"
+        say "warning: there is no bundle for 'palyra node upgrade', because PALYRA_SIGNING_KEY names no SSH key; the install line works without one"
+    fi
     install -m 0644 "$from/THIRD-PARTY-NOTICES" "$to/"
 }

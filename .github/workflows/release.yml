@@ -58,6 +58,22 @@ jobs:
       # Artifacts lose their file modes.
       - run: chmod +x dist/agents/palyra-agent-{linux-{x86_64,aarch64,armv7},windows-x86_64.exe}
       - run: ./cluster/package
+      # A step of its own, so that the key is not on the machine during the build.
+      - name: Package again, with the agents as a signed bundle
+        env:
+          KEY: ${{ secrets.AGENT_SIGNING_KEY }}
+        run: |
+          if [ -z "$KEY" ]; then
+            echo "::warning::The secret AGENT_SIGNING_KEY is not set, so this release has no bundle of the agent."
+            exit
+          fi
+          . .ci/toolchain.sh
+          export PALYRA_SIGNING_KEY=$RUNNER_TEMP/signing-key
+          trap 'rm -f "$PALYRA_SIGNING_KEY"' EXIT
+          (umask 077 && printf '%s\n' "$KEY" >"$PALYRA_SIGNING_KEY")
+          KEY='' PALYRA_BIN=$CARGO_TARGET_DIR/release ./cluster/package
+          ssh-keygen -y -f "$PALYRA_SIGNING_KEY" >dist/palyra-agent_signing-key.pub
+        shell: bash
       - name: It installs, and a replica runs
         run: |
           sudo apt-get install -y ./dist/palyra_*.deb
@@ -76,7 +92,10 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
-          path: dist/palyra_*
+          # Both runners make the same bundle, so only one uploads it.
+          path: |
+            dist/palyra_*
+            ${{ matrix.runner == 'ubuntu-22.04' && 'dist/palyra-agent_*' || '' }}
           if-no-files-found: error
 
   release:

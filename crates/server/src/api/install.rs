@@ -4,11 +4,15 @@
 //! holds the SHA-256 of each program. The script depends only on the release and the programs, so all replicas with the
 //! same files serve the same script.
 //!
-//! Invariants: only the files in [`PLATFORMS`] are ever opened; downloads are limited in number and in total rate.
+//! The programs come from the file [`BUNDLE`] if the directory has it, so that new machines get the same bytes as those
+//! that upgrade. Otherwise each program is a file of its own.
+//!
+//! Invariants: only [`BUNDLE`] and the files in [`PLATFORMS`] are ever opened; downloads are limited in number and in
+//! total rate.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -23,9 +27,10 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use bytes::Bytes;
 use http::{StatusCode, header};
+use palyra_bundle::{AGENT, Bundle};
 use palyra_control::{InstallCommand, Installer, network_of};
-use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -44,6 +49,8 @@ const PLATFORMS: [&str; 4] = [
     "linux-armv7",
     "windows-x86_64.exe",
 ];
+/// The agent's bundle, as `cluster/package` names it.
+const BUNDLE: &str = "palyra-agent.bundle";
 /// The directory of the packages. It is used if there is no directory `agents` beside `palyrad`.
 const PACKAGED: &str = "/usr/share/palyra/agents";
 /// The most concurrent downloads in total, and for one source address.
@@ -103,20 +110,23 @@ impl Downloads {
         let build = move || {
             let (mut cases, mut missing) = (String::new(), Vec::new());
             for platform in PLATFORMS.into_iter().filter(|name| name.starts_with("linux")) {
-                match measure(
-                    &dir.join(format!("{PROGRAM}{platform}")),
-                    digests.remove(platform),
-                ) {
-                    Ok((version, sum)) => {
-                        let _ = writeln!(cases, "        {platform}) echo {} {sum} ;;", version.1);
-                        digests.insert(platform, (version, sum));
+                let found = bundled(&dir, platform).map(|found| found.map(|(size, sum, _)| (size, sum)));
+                let found = found.unwrap_or_else(|| {
+                    let file = dir.join(format!("{PROGRAM}{platform}"));
+                    let (version, sum) = measure(&file, digests.remove(platform))?;
+                    digests.insert(platform, (version, sum.clone()));
+                    Ok((version.1, sum))
+                });
+                match found {
+                    Ok((size, sum)) => {
+                        let _ = writeln!(cases, "        {platform}) echo {size} {sum} ;;");
                     }
                     Err(_) => missing.push(platform),
                 }
             }
             (SCRIPT.replace(PLACEHOLDER, &cases), missing)
         };
-        let built = tokio::task::spawn_blocking(build).await;
+        let built = spawn_blocking(build).await;
         built.unwrap_or_else(|_| (SCRIPT.to_owned(), PLATFORMS.to_vec()))
     }
 
@@ -133,8 +143,8 @@ impl Downloads {
                 }
                 if !missing.is_empty() {
                     install.warning = format!(
-                        "this replica has no agent for {}; copy the release's {PROGRAM}* files into {} on each \
-                         replica, then: palyra pairing key get {key_name} --install",
+                        "this replica has no agent for {}; copy the release's {BUNDLE} into {} on each replica, or its \
+                         {PROGRAM}* files without a bundle, then: palyra pairing key get {key_name} --install",
                         missing.join(", "),
                         downloads.dir.display()
                     );
@@ -160,6 +170,34 @@ impl Downloads {
         *next = (*next + CHUNK_EVERY).max(Instant::now());
         *next
     }
+}
+
+type Reader = Box<dyn Read + Send>;
+
+/// Returns the size, the SHA-256 and the bytes of a platform's program in [`BUNDLE`]. `None` if there is no such file.
+fn bundled(dir: &Path, platform: &str) -> Option<io::Result<(u64, String, Reader)>> {
+    let path = dir.join(BUNDLE);
+    path.exists().then(|| {
+        let bundle = Bundle::open(&path).map_err(|error| io::Error::other(error.message))?;
+        let (file, bytes) = match platform.strip_suffix(".exe") {
+            Some(platform) => bundle.file(platform, &format!("{AGENT}.exe"))?,
+            None => bundle.file(platform, AGENT)?,
+        };
+        Ok((file.size, file.digest.clone(), bytes))
+    })
+}
+
+/// Returns the size and the bytes of a platform's program.
+fn open(dir: &Path, platform: &str) -> io::Result<(u64, Reader)> {
+    if let Some(found) = bundled(dir, platform) {
+        return found.map(|(size, _, bytes)| (size, bytes));
+    }
+    let path = dir.join(format!("{PROGRAM}{platform}"));
+    let meta = std::fs::metadata(&path)?;
+    if !meta.is_file() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok((meta.len(), Box::new(std::fs::File::open(&path)?.take(meta.len()))))
 }
 
 /// Returns a file's version and SHA-256. The file is read only if it differs from the `known` version.
@@ -243,9 +281,7 @@ async fn program(
         )
     };
     let platform = name.strip_prefix(PROGRAM).filter(|it| PLATFORMS.contains(it));
-    let path = downloads
-        .dir
-        .join(format!("{PROGRAM}{}", platform.ok_or_else(missing)?));
+    let (dir, platform) = (downloads.dir.clone(), platform.ok_or_else(missing)?.to_owned());
     let slot = downloads.admit(peer.source.ip()).ok_or_else(|| {
         let message = "this replica is sending too many downloads";
         refusal(
@@ -255,15 +291,11 @@ async fn program(
             "try again, or ask another replica",
         )
     })?;
-    let meta = tokio::fs::metadata(&path)
-        .await
-        .ok()
-        .filter(std::fs::Metadata::is_file);
-    let length = meta.ok_or_else(missing)?.len();
-    let file = tokio::fs::File::open(&path).await.map_err(|_| missing())?;
+    let opened = spawn_blocking(move || open(&dir, &platform).ok()).await;
+    let (length, file) = opened.ok().flatten().ok_or_else(missing)?;
     // A task does the sending, because the body of a client that has stopped reading is never polled.
     let (chunks, body) = mpsc::channel(1);
-    tokio::spawn(send(file.take(length), chunks, slot));
+    tokio::spawn(send(file, chunks, slot));
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, length.to_string()),
@@ -273,18 +305,19 @@ async fn program(
 }
 
 /// Sends the file. If it stops early, the client sees that the body is shorter than its stated length.
-async fn send(
-    mut file: tokio::io::Take<tokio::fs::File>,
-    chunks: mpsc::Sender<io::Result<Bytes>>,
-    slot: Slot,
-) {
+async fn send(mut file: Reader, chunks: mpsc::Sender<io::Result<Bytes>>, slot: Slot) {
     while let Ok(Ok(place)) = timeout(STALL, chunks.reserve()).await {
         sleep_until(slot.0.turn()).await;
-        let mut chunk = Vec::with_capacity(CHUNK);
-        match file.read_buf(&mut chunk).await {
-            Ok(1..) => place.send(Ok(chunk.into())),
-            Ok(0) | Err(_) => return,
-        }
+        let read = spawn_blocking(move || {
+            let mut chunk = Vec::with_capacity(CHUNK);
+            let count = file.by_ref().take(CHUNK as u64).read_to_end(&mut chunk);
+            matches!(count, Ok(1..)).then_some((file, chunk))
+        });
+        let Ok(Some((rest, chunk))) = read.await else {
+            return;
+        };
+        file = rest;
+        place.send(Ok(chunk.into()));
     }
 }
 

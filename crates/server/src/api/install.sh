@@ -3,7 +3,9 @@
 # downloads this script, checks its SHA-256 and runs it. The script holds the SHA-256 of each program.
 #
 #   standard input      the enrolment key
-#   arguments           options of `palyra-agent start`, such as --label, --link and --proxy
+#   arguments           options of `palyra-agent start`, such as --label, --link and --proxy, and these two:
+#   --trust-key KEY     an SSH public key that may sign upgrades of the agent. Can be repeated
+#   --trust-bundles A,B the bundles that these keys may sign. Default: palyra-agent
 #   PALYRA_FROM         the replicas to download from: HOST:PORT, separated by spaces
 #   PALYRA_INSTALL_DIR  the directory for the program. Default: /usr/local/bin for root, else ~/.local/bin
 #
@@ -106,7 +108,7 @@ download() {
 }
 
 install_program() {
-    agent=$bin/palyra-agent replaced=no
+    agent=$bin/palyra-agent
     if [ -x "$agent" ] && [ "$(digest "$agent")" = "$sum" ]; then return; fi
     # The file is on the target's file system, so that renaming it is atomic.
     { mkdir -p "$bin" && partial=$(mktemp "$bin/.palyra-agent.XXXXXX"); } ||
@@ -121,6 +123,48 @@ install_program() {
     sync "$partial" 2>/dev/null || sync
     mv -f "$partial" "$agent"
     say "installed $agent"
+}
+
+# Checks the values of --trust-key and --trust-bundles, which become strings in a TOML file.
+add_trusted() {
+    case $1 in
+        ssh-*\ AAAA* | ecdsa-*\ AAAA* | sk-*\ AAAA*) blob=${1#* } && signer="${1%% *} ${blob%%[ "$cr"]*}" ;;
+        *) signer='?' ;;
+    esac
+    case $signer in
+        *[!A-Za-z0-9+/=@.\ -]*) fail "--trust-key needs one SSH public key; nothing was installed" \
+            "write the text of the .pub file: --trust-key 'ssh-ed25519 AAAA...'" ;;
+    esac
+    signers="$signers$signer,"
+}
+
+trusted_list() {
+    case ,$bundles, in
+        *,,* | *[!A-Za-z0-9,*._-]*) fail "--trust-bundles needs names with commas; nothing was installed" \
+            "for example: --trust-bundles 'palyra-agent,acme-*'" ;;
+    esac
+    names=$(printf '%s' "$bundles" | sed 's/,/", "/g')
+    IFS=,
+    for signer in $signers; do printf '[[key]]\npublic_key = "%s"\nbundles = ["%s"]\n\n' "$signer" "$names"; done
+}
+
+# Writes the list as root, so that the agent's user cannot change it. It never replaces the owner's own list.
+install_trusted() {
+    keys=/etc/palyra/trusted-keys.toml
+    if [ -e $keys ]; then
+        [ "$(cat $keys)" = "$list" ] || fail "$keys has other entries; nothing was installed" \
+            "add the key to that file, and run this line without --trust-key"
+        return
+    fi
+    sudo=''
+    [ "$(id -u)" = 0 ] || sudo=sudo
+    printf '%s\n' "$list" |
+        $sudo sh -c "umask 022 && mkdir -p ${keys%/*} && cat >$keys.new && sync && mv $keys.new $keys" ||
+        fail "cannot write $keys as root; nothing was installed" "run this line as root, or as a user who may use sudo"
+    say "installed $keys"
+    replaced=yes
+    [ -n "$sudo" ] || [ -d /run/systemd/system ] ||
+        say "warning: an agent that runs as root accepts $keys only on a read-only mount"
 }
 
 # Runs the agent with the key on its standard input. printf is built into the shell, so no process shows the key.
@@ -153,10 +197,22 @@ main() {
     umask 022
     # If the line was saved with CRLF, its last option ends with a carriage return.
     cr=$(printf '\r')
+    option='' signers='' bundles='' list='' replaced=no
     for word; do
         shift
-        [ "$word" = "$cr" ] || set -- "$@" "${word%"$cr"}"
+        [ "$word" != "$cr" ] || continue
+        word=$option${word%"$cr"} option=''
+        case $word in
+            --trust-key | --trust-bundles) option=$word= ;;
+            --trust-key=*) add_trusted "${word#*=}" ;;
+            --trust-bundles=*) bundles=${word#*=} ;;
+            *) set -- "$@" "$word" ;;
+        esac
     done
+    if [ -n "$option" ] || { [ -n "$bundles" ] && [ -z "$signers" ]; }; then
+        fail "a --trust option is incomplete; nothing was installed" "write: --trust-key 'ssh-ed25519 AAAA...'"
+    fi
+    [ -z "$signers" ] || list=$(bundles=${bundles:-palyra-agent} trusted_list)
     key=
     [ -t 0 ] || key=$(cat)
     exec </dev/null
@@ -166,6 +222,7 @@ main() {
     choose_directories "$@"
     [ -n "$key" ] || [ -e "$data/identity/node.json" ] ||
         fail "there is no enrolment key on standard input" "check the name of the key file at the start of the line"
+    [ -z "$list" ] || install_trusted
     install_program
     start_agent "$@"
 }
