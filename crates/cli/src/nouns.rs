@@ -5,7 +5,9 @@
 
 pub(crate) mod approval;
 pub(crate) mod backup;
+pub(crate) mod blob;
 pub(crate) mod browser;
+pub(crate) mod bundle;
 pub(crate) mod ca;
 pub(crate) mod cluster;
 pub(crate) mod console;
@@ -50,9 +52,15 @@ crate::shared::registry::commands! {
         /// Run a capability on many nodes, in waves and with a failure threshold
         #[command(subcommand, alias = "rollouts")]
         Rollout(rollout::Verb) => rollout::run,
+        /// Pack and sign programs, and install them on nodes
+        #[command(subcommand, alias = "bundles")]
+        Bundle(bundle::Verb) => bundle::run,
         /// Run tools in a sandbox on workers, with input and output files
         #[command(subcommand, alias = "runs")]
         Run(run::Verb) => run::run,
+        /// Upload, download, list and remove blobs (files that the cluster stores)
+        #[command(subcommand, alias = "blobs")]
+        Blob(blob::Verb) => blob::run,
         /// Manage workers (nodes that run tools in a sandbox)
         #[command(subcommand, alias = "workers")]
         Worker(worker::Verb) => worker::run,

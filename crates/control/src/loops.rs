@@ -56,6 +56,7 @@ impl Control {
         run_vital("the worker monitor", control.clone().monitor_workers());
         run_vital("the sweeper of leases", control.clone().sweep_leases());
         run_vital("the sweeper of deadlines", control.clone().sweep());
+        run_vital("the sweeper of blobs", control.clone().sweep_blobs());
         run_vital("the rollout loop", control.clone().run_rollouts());
         run_vital("the results of rollouts", control.clone().report_results());
         run_vital("the journal loop", control.clone().keep_journal());

@@ -202,6 +202,12 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::memory_set_model("memory.set_model")]
 #[bench::memory_store_vectors("memory.store_vectors")]
 #[bench::memory_sweep("memory.sweep")]
+#[bench::blobs_commit("blobs.commit")]
+#[bench::blobs_remove("blobs.remove")]
+#[bench::blobs_set_quota("blobs.set_quota")]
+#[bench::blobs_sweep("blobs.sweep")]
+#[bench::bundles_push("bundles.push")]
+#[bench::bundles_remove("bundles.remove")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

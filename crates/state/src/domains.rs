@@ -3,10 +3,12 @@
 pub mod access;
 pub mod approvals;
 pub mod backup;
+pub mod blobs;
 pub mod ca;
 pub mod cluster;
 pub mod dispatch;
 pub mod egress;
+pub mod files;
 pub mod identity;
 pub mod journal;
 pub mod labels;

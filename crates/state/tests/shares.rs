@@ -117,6 +117,15 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
             ..Default::default()
         }
         .into(),
+        Pool::BlobBytes | Pool::BlobReferences => {
+            let Actor::Operator { name, .. } = who else {
+                panic!("{who}")
+            };
+            world.accept(operator("root"), kit::blobs::quota(0, 1_000));
+            let size = if pool == Pool::BlobBytes { 1 << 28 } else { 0 };
+            kit::blobs::upload(name, &world.index.to_string(), size).into()
+        }
+        Pool::Bundles => kit::bundles::uploaded(world, who, &format!("b{}@1", world.index), "a").into(),
         Pool::EnrolmentKeys => kit::keys::create(world, &format!("key-{}", world.index)).into(),
         Pool::PairingCodes => commands::mint(world, &format!("code-{}", world.index), "ticket").into(),
     }
@@ -140,10 +149,10 @@ fn operator_and_its_tokens_share_one_quota_for_each_resource() {
         world.accept(operator("root"), share("ann", 1));
         world.accept(operator("ann"), commands::create_token("ci", limits::DAY));
         let (accepted, code) = fill(&mut world, &operator("ann"), pool);
-        let full = if pool == Pool::MemoryBytes {
-            "E2303"
-        } else {
-            SHARE_FULL
+        let full = match pool {
+            Pool::MemoryBytes => "E2303",
+            Pool::BlobBytes | Pool::BlobReferences => "E2503",
+            _ => SHARE_FULL,
         };
         assert_eq!((accepted > 0, code.as_str()), (true, full), "{pool:?}");
         let held = pool.held(&world.state, "ann", world.at);

@@ -27,7 +27,7 @@ const BATCHES: [&str; 5] = [
     "rollouts.report",
 ];
 /// Domains whose commands are exempt from the write rate limit, because quotas and the job rate limit cover them.
-const WORK: [&str; 5] = ["dispatch", "leases", "approvals", "models", "tasks"];
+const WORK: [&str; 6] = ["dispatch", "leases", "approvals", "models", "tasks", "blobs"];
 
 impl Control {
     pub(crate) fn pools(&self) -> &Pools {
@@ -107,7 +107,7 @@ impl Control {
     }
 
     /// Records a rejection, from screening or from the log, and converts it to an error.
-    pub(super) fn refused(&self, actor: &Actor, reject: Reject) -> Error {
+    pub(crate) fn refused(&self, actor: &Actor, reject: Reject) -> Error {
         if let Some(limit) = limit_of(&reject) {
             self.pools().count_refusal(limit);
         }
@@ -190,6 +190,7 @@ fn limit_of(reject: &Reject) -> Option<&'static str> {
     match reject.kind() {
         Code::JobRateExceeded => Some("job_rate"),
         Code::ShareFull | Code::MemoryFull | Code::TooManyChildTokens => Some("share"),
+        Code::BlobShareFull | Code::BlobQuotaFull => Some("share"),
         _ => None,
     }
 }

@@ -56,6 +56,15 @@ pub enum Pool {
     /// Bytes of memory items, with a minimum for each item.
     #[strum(serialize = "memory_bytes")]
     MemoryBytes = 12,
+    /// Bytes of blobs. A blob counts once for each operator who has a reference to it.
+    #[strum(serialize = "blob_bytes")]
+    BlobBytes = 20,
+    /// References to blobs.
+    #[strum(serialize = "blob_references")]
+    BlobReferences = 21,
+    /// Versions of bundles.
+    #[strum(serialize = "bundle_versions")]
+    Bundles = 25,
 }
 
 named!(Pool);
@@ -67,7 +76,7 @@ impl Pool {
         self.as_str()
     }
 
-    /// The pool's capacity, shared by all operators.
+    /// The pool's capacity, shared by all operators, unless an admin has set another: see [`Pool::capacity`].
     #[must_use]
     pub fn bound(self) -> u64 {
         match self {
@@ -81,7 +90,21 @@ impl Pool {
             Pool::PairingCodes => limits::CODES_OPEN as u64,
             Pool::EnrolmentKeys => pairing::KEYS_HELD,
             Pool::MemoryBytes => limits::MEMORY_BYTES,
+            Pool::Bundles => limits::BUNDLE_VERSIONS,
+            Pool::BlobBytes => crate::blobs::QUOTA_BYTES,
+            Pool::BlobReferences => crate::blobs::QUOTA_REFERENCES,
         }
+    }
+
+    /// The pool's capacity in this cluster.
+    #[must_use]
+    pub fn capacity(self, r: &dyn Read) -> u64 {
+        let set = match self {
+            Pool::BlobBytes => crate::blobs::totals(r).quota_bytes,
+            Pool::BlobReferences => crate::blobs::totals(r).quota_references,
+            _ => None,
+        };
+        set.unwrap_or(self.bound())
     }
 
     /// The amount of the pool that all operators together hold.
@@ -100,7 +123,10 @@ impl Pool {
             Pool::Tasks => tables::TASKS_OPEN.ids(r, (), None, limits::TASKS_OPEN).len() as u64,
             Pool::PairingCodes => pairing::open_codes(r, now).len() as u64,
             Pool::EnrolmentKeys => pairing::keys(r).iter().filter(|it| it.is_held(now)).count() as u64,
+            Pool::Bundles => tables::BUNDLES.suffixes(r, (), usize::MAX).len() as u64,
             Pool::MemoryBytes => tables::MEMORY_TOTALS.get(r, ()).unwrap_or_default().weight,
+            Pool::BlobBytes => crate::blobs::totals(r).charged_bytes,
+            Pool::BlobReferences => crate::blobs::totals(r).references,
         }
     }
 
@@ -134,7 +160,8 @@ impl Pool {
     /// The most that an operator who acts with `role` may hold while the other operators hold `others`.
     #[must_use]
     pub fn share(self, r: &dyn Read, operator: &str, role: Role, others: u64) -> u64 {
-        let free = self.bound().saturating_sub(others);
+        let capacity = self.capacity(r);
+        let free = capacity.saturating_sub(others);
         let percent = match limits_in_force(r).setting(operator, |limit| limit.share_percent) {
             Some((_, percent)) => percent,
             // Admins may use the whole pool, because it is small and provisioning scripts need all its codes.
@@ -146,7 +173,7 @@ impl Pool {
         let reserve = if may_use_reserve {
             0
         } else {
-            percent_of(self.bound(), limits::ADMIN_RESERVE_PERCENT)
+            percent_of(capacity, limits::ADMIN_RESERVE_PERCENT)
         };
         percent_of(free, percent).min(free.saturating_sub(reserve))
     }
@@ -285,6 +312,8 @@ pub(crate) fn tally(r: &dyn Read) -> BTreeMap<(Pool, String), u64> {
     add(r, &tables::APPROVALS, &mut sums);
     add(r, &tables::SCHEDULES, &mut sums);
     add(r, &tables::MEMORY_ITEMS, &mut sums);
+    add(r, &tables::BUNDLES, &mut sums);
+    add(r, &tables::BLOB_CHARGES, &mut sums);
     sums
 }
 

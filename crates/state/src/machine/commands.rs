@@ -388,4 +388,18 @@ commands! {
         4 StoreVectors(_) "memory.store_vectors" 5 Never, Need::Replica, NO_ENUMS;
         5 Sweep(_) "memory.sweep" 5 Never, Need::Replica, NO_ENUMS;
     }
+    30 Blobs blobs {
+        // Not deduplicated, because a holder has at most one reference to a blob.
+        1 CommitBlob(command) "blobs.commit" 5 Never,
+            if matches!(command.holder, crate::blobs::Holder::Upload(_)) { Need::Role(Role::Operator) }
+            else { Need::AnyNode }, command.holder.is_known();
+        2 RemoveBlob(command) "blobs.remove" 5 Always,
+            Need::Role(if command.force { Role::Admin } else { Role::Operator }), NO_ENUMS;
+        3 SetQuota(_) "blobs.set_quota" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        4 Sweep(_) "blobs.sweep" 5 Never, Need::Replica, NO_ENUMS;
+    }
+    31 Bundles bundles {
+        1 Push(_) "bundles.push" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        2 Remove(_) "bundles.remove" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+    }
 }

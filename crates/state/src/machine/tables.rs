@@ -221,14 +221,34 @@ tables! {
     0x81 SECRET_VALUES "secret_values": Blob;
     /// Secrets whose current version is not destroyed, by (tool, name).
     0x82 SECRETS_OF_TOOLS "secrets_of_tools": Present;
+    /// Blobs by digest.
+    0x83 BLOBS "blobs": crate::blobs::Blob;
+    /// References to blobs by (digest, holder).
+    0x84 BLOB_REFERENCES "blob_references": crate::blobs::Reference;
+    /// References to blobs by (holder, digest).
+    0x85 BLOBS_HELD "blobs_held": Present;
+    /// References that expire, by (expiry, digest, holder).
+    0x86 BLOBS_DUE "blobs_due": Present;
+    /// Each operator's use of each blob, by (digest, operator).
+    0x87 BLOB_CHARGES "blob_charges": crate::blobs::Charge;
+    /// The counters and the quota of blobs.
+    0x88 BLOB_TOTALS "blob_totals": crate::blobs::Totals;
     /// The egress policy in force.
     0x89 EGRESS_POLICY "egress_policy": egress::Policy;
     /// Proxies by device id.
     0x8A EGRESS_PROXIES "egress_proxies": egress::Proxy;
+    /// Versions of bundles by (name, version).
+    0x8B BUNDLES "bundles": crate::bundles::Bundle;
+    /// The operator who owns each name of a bundle; empty for the admins.
+    0x8C BUNDLE_OWNERS "bundle_owners": String;
     /// The backup schedule and status.
     0x90 BACKUPS "backups": backup::Backups;
     /// The last restore.
     0x91 RESTORATION "restoration": backup::Restoration;
+    /// The files of jobs whose capability declares any, by job id. From feature level 5.
+    0x92 JOB_FILES "job_files": crate::files::JobFiles;
+    /// The id of each target's job in [`JOB_FILES`], by (rollout, device id).
+    0x93 TARGET_FILES "target_files": Id;
     /// Schedules by name.
     0x98 SCHEDULES "schedules": schedules::Schedule;
     /// Schedules by (wall time at which they next have work to start, name).

@@ -1,5 +1,7 @@
 //! The test kits of the extra domains. A new domain adds its module here and its [`Extra`] to [`EXTRAS`].
 
+pub mod blobs;
+pub mod bundles;
 pub mod keys;
 pub mod memory;
 pub mod models;
@@ -20,6 +22,8 @@ pub const EXTRAS: &[Extra] = &[
     rollouts::EXTRA,
     keys::EXTRA,
     memory::EXTRA,
+    blobs::EXTRA,
+    bundles::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

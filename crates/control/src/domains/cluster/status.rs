@@ -44,7 +44,10 @@ impl Control {
         let feature_level = cluster::cluster(&view)
             .ok_or(Error::Unavailable { leader_hint: None })?
             .feature_level;
-        let replicas = self.replica_statuses(cluster::replicas(&view)).await;
+        let (replicas, blob_warnings) = tokio::join!(
+            self.replica_statuses(cluster::replicas(&view)),
+            Box::pin(self.blob_warnings())
+        );
         let control = self.clone();
         let work = platform::blocking(move || control.work_report()).await;
         let status = self.replica().status();
@@ -78,6 +81,7 @@ impl Control {
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
                 .chain(work.warnings)
+                .chain(blob_warnings)
                 .chain(palyra_state::feature_warnings(&view))
                 .chain(crate::domains::identity::pairing::keys::warnings(
                     &view,

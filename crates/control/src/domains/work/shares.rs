@@ -140,7 +140,7 @@ impl Control {
                     pool.share(view, &holder.name, holder.role, used.saturating_sub(held)),
                 )
             });
-            info(pool.name(), "cluster", used, pool.bound(), own)
+            info(pool.name(), "cluster", used, pool.capacity(view), own)
         });
         let of_operators = places(view)
             .map(|(name, _, taken)| info(name, "cluster", taken as u64, limits::OPERATORS as u64, None));
