@@ -2,7 +2,9 @@
 
 mod approvals;
 pub(crate) mod browsers;
+mod bundles;
 mod cluster;
+mod files;
 mod jobs;
 mod journal;
 mod keys;
@@ -34,6 +36,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("devices", "") => nodes::devices(visit, view).await,
         ("nodes" | "devices", id) => node::page(visit, id).await,
         ("labels", "") => labels::page(visit, view).await,
+        ("bundles", "") => bundles::page(visit, view).await,
         ("jobs", "") => jobs::list(visit, view).await,
         ("jobs", id) => jobs::one(visit, id).await,
         ("rollouts", "") => rollouts::list(visit, view).await,

@@ -18,7 +18,7 @@ const AREAS: [(&str, &[Area]); 5] = [
     ("", &[("", "Overview", 'o'), ("approvals", "Approvals", 'a'), ("search", "Search", 'f')]),
     ("Fleet", &[
         ("nodes", "Nodes", 'n'), ("workers", "Workers", 'w'), ("devices", "Devices", 'd'),
-        ("labels", "Labels", 'b'), ("keys", "Keys", 'k'),
+        ("labels", "Labels", 'b'), ("bundles", "Bundles", 'v'), ("keys", "Keys", 'k'),
     ]),
     ("Work", &[
         ("rollouts", "Rollouts", 'u'), ("jobs", "Jobs", 'j'), ("runs", "Runs", 'r'),

@@ -15,6 +15,16 @@ pub const ADDRESS: &str = "address";
 /// The fact that lists the node's MCP servers that keep failing. It is absent if there are none.
 pub const MCP_FAILING: &str = "mcp_failing";
 
+/// The start of the name of a fact that holds the version of an installed bundle: `bundle.NAME`. These facts have
+/// limits of their own, and an agent reports a change of them at once.
+pub const BUNDLE: &str = "bundle.";
+
+/// The name of the fact that holds the installed version of the bundle `name`.
+#[must_use]
+pub fn bundle(name: &str) -> String {
+    format!("{BUNDLE}{name}")
+}
+
 /// The facts that selectors can use, without [`PREFIX`].
 pub const NAMES: [&str; 15] = [
     ADDRESS,

@@ -21,7 +21,7 @@ static NODES: List = List {
         ("Labels~", ""),
         ("Jobs", ""),
         ("Connected~", ""),
-        ("Agent~", ""),
+        ("Versions~", ""),
     ],
     boxes: TEXT_AND_LABELS,
     sort: "name",
@@ -94,7 +94,7 @@ fn node_row(node: &NodeInfo) -> Row {
         labels(node, LABELS),
         [number(node.open_dispatches)],
         [quiet(connection(node))],
-        [quiet(&node.agent_version)],
+        std::iter::once(quiet(&node.agent_version)).chain(super::bundles::tags(node)).collect::<Line>(),
     ]
 }
 

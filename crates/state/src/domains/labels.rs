@@ -13,6 +13,9 @@
 //!
 //! A name that starts with `fact.` means a fact. `fact.address` has several values: `=` and `in` match if one of the
 //! node's addresses is the given address or lies in the given network, and `!=` and `notin` match if none does.
+//!
+//! `bundle.NAME` is short for `fact.bundle.NAME`, the installed version of a bundle. A label may have the same name,
+//! because the first release allowed it, and then the label counts.
 
 mod changes;
 
@@ -60,6 +63,12 @@ impl Requirement {
         self.key.strip_prefix(facts::PREFIX)
     }
 
+    /// The name of the fact that decides the requirement on a node that has no label of this name.
+    fn fact_or_bundle(&self) -> Option<&str> {
+        let bundle = || self.key.starts_with(facts::BUNDLE).then_some(self.key.as_str());
+        self.fact().or_else(bundle)
+    }
+
     fn is_among(&self, value: &str, values: &BTreeSet<String>) -> bool {
         if self.fact() != Some(facts::ADDRESS) {
             return values.contains(value);
@@ -72,7 +81,7 @@ impl Requirement {
     /// Rejects a misspelt fact or address, because with `!=` it would select every node.
     fn check(self) -> Result<Requirement, String> {
         let Some(fact) = self.fact() else { return Ok(self) };
-        if !facts::NAMES.contains(&fact) {
+        if !facts::NAMES.contains(&fact) && !fact.starts_with(facts::BUNDLE) {
             let known = facts::NAMES.join(", ");
             return Err(format!("there is no fact {fact:?}; the facts are: {known}"));
         }
@@ -153,7 +162,7 @@ impl Selector {
 
     /// The names of the facts that the selector uses, without the prefix.
     pub fn facts(&self) -> impl Iterator<Item = &str> {
-        self.requirements.iter().filter_map(Requirement::fact)
+        self.requirements.iter().filter_map(Requirement::fact_or_bundle)
     }
 
     /// Whether a node satisfies the selector. `label` returns the value of a label, given its name. `read_facts`
@@ -163,14 +172,17 @@ impl Selector {
         label: impl Fn(&str) -> Option<&'a str>,
         read_facts: impl FnOnce() -> BTreeMap<String, String>,
     ) -> bool {
-        let mut of_labels = self.requirements.iter().filter(|asked| asked.fact().is_none());
+        let is_of_label = |asked: &&Requirement| {
+            asked.fact().is_none() && (asked.fact_or_bundle().is_none() || label(&asked.key).is_some())
+        };
+        let mut of_labels = self.requirements.iter().filter(is_of_label);
         if !of_labels.all(|asked| asked.matches(label(&asked.key))) {
             return false;
         }
         let known = std::cell::LazyCell::new(read_facts);
         self.requirements.iter().all(|asked| {
             let holds = |fact: &str| asked.matches(known.get(fact).map(String::as_str));
-            asked.fact().is_none_or(holds)
+            is_of_label(&asked) || asked.fact_or_bundle().is_none_or(holds)
         })
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use palyra_client::wall_ms;
 use palyra_host::schema::{self, InputSchema};
+use palyra_proto::files::v1::FileSpec;
 use palyra_proto::node::v1::{Capability, Condition, LinkInfo, NodeInfo};
 use serde::Serialize;
 
@@ -28,6 +29,9 @@ view! {
         /// Missing from a list, unless its selector uses a fact.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         facts: BTreeMap<String, String>,
+        /// The version of each installed bundle.
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        bundles: BTreeMap<String, String>,
         capabilities: Vec<CapabilityView> = info.capabilities.into_iter().map(CapabilityView::from).collect(),
         /// The capabilities whose input schemas are not stored. Missing from a list.
         #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -165,6 +169,19 @@ view! {
         input_schema: InputSchema = InputSchema::parsed(&capability.input_schema),
         #[serde(skip)]
         parameters: String = schema::describe(&capability.input_schema),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        input_files: Vec<FileView> = capability.files.iter().flat_map(|it| &it.inputs).cloned().map(FileView::from).collect(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        output_files: Vec<FileView> = capability.files.into_iter().flat_map(|it| it.outputs).map(FileView::from).collect(),
+    }
+}
+
+view! {
+    #[derive(Debug, Clone, Serialize)]
+    struct FileView from spec: FileSpec {
+        name: String,
+        max_size: u64,
+        optional: bool,
     }
 }
 
@@ -193,6 +210,15 @@ impl CapabilityView {
         if self.local_mediation {
             words.push("needs consent at the machine".to_owned());
         }
+        for (verb, files) in [("takes", &self.input_files), ("returns", &self.output_files)] {
+            words.extend(files.iter().map(|it| {
+                let (optional, most) = (
+                    if it.optional { "optional " } else { "" },
+                    crate::shared::progress::size(it.max_size),
+                );
+                format!("{verb} {optional}file {} up to {most}", it.name)
+            }));
+        }
         let description = prefixed(": ", &self.description);
         format!(
             "{} ({}){description}{}",
@@ -211,6 +237,15 @@ pub(crate) fn pairs(map: &BTreeMap<String, String>, prefix: &str, separator: &st
 impl NodeView {
     fn labels_text(&self) -> String {
         pairs(&self.labels, "", ",")
+    }
+
+    fn bundles_text(&self) -> String {
+        Vec::from_iter(
+            self.bundles
+                .iter()
+                .map(|(name, version)| format!("{name}@{version}")),
+        )
+        .join(",")
     }
 
     fn replica_text(&self) -> String {
@@ -281,6 +316,7 @@ impl NodeView {
             ("lost after", self.lost_after_text(now)),
             ("platform", self.platform.clone()),
             ("agent", self.agent_version.clone()),
+            ("bundles", self.bundles_text()),
             ("labels", self.labels_text()),
             ("set by operators", pairs(&self.operator_labels, "", ",")),
             ("overridden", pairs(&self.overridden_labels, "", ",")),
@@ -320,11 +356,11 @@ impl Record for NodeView {
         text("SEEN").cell(|row, _| row.last_seen.to_text()),
         column("JOBS").cell(|row, _| row.open_dispatches.to_string()),
         column("REPLICA").cell(|row, _| row.replica_text()),
+        column("AGENT").cell(|row, _| row.agent_version.clone()),
         column("ID").cell(|row, _| row.device_id.clone()),
         wide("TRANSPORT").cell(|row, _| row.transport.clone()),
         wide("REASON").cell(|row, _| row.status_reason.clone()),
         wide("PLATFORM").cell(|row, _| row.platform.clone()),
-        wide("AGENT").cell(|row, _| row.agent_version.clone()),
         wide("CAPABILITIES").cell(|row, _| {
             row.capabilities
                 .iter()
@@ -334,6 +370,7 @@ impl Record for NodeView {
         }),
         wide("LABELS").cell(|row, _| row.labels_text()),
         wide("EPOCH").cell(|row, _| row.session_epoch.to_string()),
+        wide("BUNDLES").cell(|row, _| row.bundles_text()),
     ];
 
     fn key(&self) -> String {

@@ -14,6 +14,7 @@ use palyra_state::rollouts;
 use super::follow::{self, Patience};
 use super::view;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::files::{Carry, FileArgs};
 use crate::shared::global::Global;
 use crate::shared::input::InputArgs;
 use crate::shared::output::time::millis;
@@ -26,10 +27,21 @@ const SHORT_UNTIL: Duration = Duration::from_secs(10 * 60);
 
 /// The options of `palyra rollout start`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("targets").required(true).args(["labels", "all", "node"]))]
 pub(crate) struct Start {
     /// The capability to run, as listed by `palyra node describe`. Put it first, before --node
     capability: String,
+    #[command(flatten)]
+    input: InputArgs,
+    #[command(flatten)]
+    files: FileArgs,
+    #[command(flatten)]
+    options: RolloutArgs,
+}
+
+/// The targets, pace and confirmation of a rollout, for every verb that starts one.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("targets").required(true).args(["labels", "all", "node"]))]
+pub(crate) struct RolloutArgs {
     /// Run on the nodes with these labels or facts. Examples: role=web,site!=brno; fact.os=debian. If repeated, all
     /// selectors must match
     #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
@@ -37,7 +49,7 @@ pub(crate) struct Start {
     /// Run on all nodes
     #[arg(long)]
     all: bool,
-    /// Run on these nodes: names, ids or id prefixes. Takes every word that follows, so put the capability first
+    /// Run on these nodes: names, ids or id prefixes. Takes every word that follows, so put other arguments first
     #[arg(
         long,
         alias = "nodes",
@@ -48,8 +60,6 @@ pub(crate) struct Start {
         conflicts_with = "follow_selector"
     )]
     node: Vec<String>,
-    #[command(flatten)]
-    input: InputArgs,
     /// The rollout's name. Default: the capability and a number
     #[arg(long)]
     name: Option<String>,
@@ -71,17 +81,35 @@ pub(crate) struct Start {
 
 impl Start {
     pub(super) async fn run(self, global: &Global, client: &Client) -> Result {
-        let mut spec = RolloutSpec {
+        let work = RolloutSpec {
             capability: self.capability,
             input: self.input.read()?.into(),
+            ..RolloutSpec::default()
+        };
+        let carry = self.files.open().await?;
+        self.options.start_with(global, client, work, &carry).await
+    }
+}
+
+impl RolloutArgs {
+    /// Previews, confirms, starts and follows a rollout. `work` has the capability, the input, and the timeout that
+    /// applies without `--timeout`.
+    pub(crate) async fn start(self, global: &Global, client: &Client, work: RolloutSpec) -> Result {
+        self.start_with(global, client, work, &Carry::default()).await
+    }
+
+    async fn start_with(self, global: &Global, client: &Client, work: RolloutSpec, carry: &Carry) -> Result {
+        let mut spec = RolloutSpec {
+            files: carry.unhashed(),
             selector: selector(&self.labels),
             all: self.all,
             nodes: self.node,
             zone: zone_name(self.zone.unwrap_or_default())?,
-            timeout_ms: global.timeout.map_or(0, millis),
-            ..RolloutSpec::default()
+            timeout_ms: global.timeout.map_or(work.timeout_ms, millis),
+            ..work
         };
         self.pace.fill(&mut spec);
+        check_files(client, &spec, carry).await?;
         let mut max_targets = 0;
         if self.dry_run || !self.yes {
             check_name(self.name.as_deref().unwrap_or_default())?;
@@ -99,6 +127,7 @@ impl Start {
             confirm(&what, "the same command")?;
             max_targets = preview.total;
         }
+        spec.files = carry.upload(client).await?;
         let request = StartRolloutRequest {
             request_id: global.request_id(),
             name: self.name.unwrap_or_default(),
@@ -106,7 +135,7 @@ impl Start {
             max_targets,
         };
         let patience = (!self.no_wait).then_some(Patience::Unlimited);
-        submit(global, client, request, patience).await
+        submit(global, client, request, patience, carry).await
     }
 }
 
@@ -116,18 +145,50 @@ pub(crate) async fn short_form(
     client: &Client,
     mut spec: RolloutSpec,
     wait: bool,
+    carry: &Carry,
 ) -> Result {
     spec.timeout_ms = global.timeout.map_or(0, millis);
     if spec.until_ms == 0 {
         spec.until_ms = millis(SHORT_UNTIL);
     }
+    spec.files = carry.unhashed();
+    check_files(client, &spec, carry).await?;
+    spec.files = carry.upload(client).await?;
     let request = StartRolloutRequest {
         request_id: global.request_id(),
         spec: Some(spec),
         ..StartRolloutRequest::default()
     };
-    let done = submit(global, client, request, wait.then_some(Patience::OnlineNodes)).await;
+    let done = submit(
+        global,
+        client,
+        request,
+        wait.then_some(Patience::OnlineNodes),
+        carry,
+    )
+    .await;
     done.map_err(super::explain_old_replica)
+}
+
+/// Refuses files that no selected node takes or returns, before anything is uploaded.
+async fn check_files(client: &Client, spec: &RolloutSpec, carry: &Carry) -> Result {
+    if carry.is_empty() {
+        return Ok(());
+    }
+    let request = PreviewRolloutRequest {
+        read: None,
+        spec: Some(spec.clone()),
+    };
+    let preview = client.preview_rollout(request).await;
+    let has_outputs = preview
+        .map_err(|error| super::explain_old_replica(error.into()))?
+        .with_outputs
+        > 0;
+    carry.check_outputs(
+        has_outputs || spec.follow_selector,
+        &spec.capability,
+        "the selected nodes",
+    )
 }
 
 /// The text of all given selectors, combined with AND.
@@ -175,6 +236,7 @@ async fn submit(
     client: &Client,
     request: StartRolloutRequest,
     patience: Option<Patience>,
+    carry: &Carry,
 ) -> Result {
     let again = |id: &str| format!("the same command with --request-id {id}, or: palyra rollout ls");
     let request_id = request.request_id.clone();
@@ -194,7 +256,20 @@ async fn submit(
         return view::print_change(global.out(), &change, &name);
     };
     note(&format!("started rollout {name}"));
-    follow::after_change(global.out(), client, change, &name, patience).await
+    let id = change
+        .rollout
+        .as_ref()
+        .map(|it| it.id.clone())
+        .unwrap_or_default();
+    match follow::after_change(global.out(), client, change, &name, patience).await {
+        // The nodes that have finished have their files, also if others have not.
+        Err(Failure::Silent(code)) if code != INTERRUPTED => {
+            carry.download_rollout(client, &id, None).await?;
+            Err(Failure::Silent(code))
+        }
+        Ok(()) => carry.download_rollout(client, &id, None).await,
+        failed => failed,
+    }
 }
 
 #[cfg(test)]

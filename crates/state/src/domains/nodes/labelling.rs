@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palyra_types::facts::PREFIX;
+use palyra_types::facts::{BUNDLE, PREFIX};
 
 use super::facts;
 use crate::ids::Id;
@@ -141,8 +141,12 @@ pub fn labels(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
 #[must_use]
 pub fn selectable(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
     let mut all = labels(r, device_id);
-    let known = facts(r, device_id).into_iter();
-    all.extend(known.map(|(name, value)| (format!("{PREFIX}{name}"), value)));
+    for (name, value) in facts(r, device_id) {
+        all.insert(format!("{PREFIX}{name}"), value.clone());
+        if name.starts_with(BUNDLE) {
+            all.entry(name).or_insert(value);
+        }
+    }
     all
 }
 
@@ -154,7 +158,9 @@ pub fn has_labels(r: &dyn Read, device_id: Id, required: &BTreeMap<String, Strin
             .iter()
             .all(|(name, value)| present.get(name) == Some(value))
     };
-    if !required.keys().any(|name| name.starts_with(PREFIX)) {
+    let is_fact =
+        |name: &String| name.starts_with(PREFIX) || (name.starts_with(BUNDLE) && cluster::has_level_5(r));
+    if !required.keys().any(is_fact) {
         required.is_empty() || has_all(labels(r, device_id))
     } else if cluster::has_level_5(r) {
         Selector::from(required.clone()).matches(&selectable(r, device_id))

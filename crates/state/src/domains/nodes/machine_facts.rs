@@ -2,9 +2,12 @@
 //!
 //! [`Facts`] has a table of its own, so that the node record, which every job decodes, stays small. Invariants: only a
 //! registered node has facts; they change at most `limits::FACTS_BURST` times in a row, and then once in each
-//! `limits::FACTS_INTERVAL`; the access policy never reads them.
+//! `limits::FACTS_INTERVAL`; the access policy never reads them. The versions of installed bundles are facts with a
+//! higher rate limit of their own, so that an installation shows at once.
 
 use std::collections::BTreeMap;
+
+use palyra_types::facts::BUNDLE;
 
 use crate::ids::Id;
 use crate::read::Read;
@@ -25,9 +28,30 @@ pub struct Facts {
     /// When the node may again change its facts `limits::FACTS_BURST` times in a row: the state of a token bucket.
     #[prost(uint64, tag = "3")]
     pub refilled_at: u64,
+    /// Likewise for reports that change the node's bundles, and `limits::BUNDLE_FACTS_BURST`.
+    #[prost(uint64, tag = "4")]
+    pub bundles_refilled_at: u64,
+}
+
+/// The name and version of each bundle among these facts.
+fn bundles_in(facts: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
+    facts
+        .iter()
+        .filter_map(|(name, version)| Some((name.strip_prefix(BUNDLE)?, version.as_str())))
 }
 
 impl Facts {
+    /// The name and version of each bundle that the node has installed.
+    pub fn bundles(&self) -> impl Iterator<Item = (&str, &str)> {
+        bundles_in(&self.values)
+    }
+
+    /// How many milliseconds after `now` the node's bundles may change again.
+    fn bundles_wait(&self, now: u64) -> u64 {
+        let burst = (limits::BUNDLE_FACTS_BURST - 1) * limits::BUNDLE_FACTS_INTERVAL;
+        self.bundles_refilled_at.saturating_sub(now).saturating_sub(burst)
+    }
+
     /// Whether the node reports an MCP server that keeps failing.
     pub(crate) fn has_failing_mcp(&self) -> bool {
         self.values.contains_key(palyra_types::facts::MCP_FAILING)
@@ -60,14 +84,20 @@ impl ReportFacts {
     /// The facts are invalid or change too often, or the node is not registered.
     pub fn replaces(&self, r: &dyn Read, now: u64) -> Result<Option<Facts>, Reject> {
         let id = self.device_id;
-        check::count("the map of facts", self.values.len(), limits::FACTS)?;
-        let size = palyra_types::facts::size(&self.values);
+        let (mut bundles, mut size) = (0, palyra_types::facts::size(&self.values));
+        for (name, version) in bundles_in(&self.values) {
+            check::filled("the version of a bundle", version, limits::NAME_MAX)?;
+            bundles += 1;
+            size -= BUNDLE.len() + name.len() + version.len();
+        }
+        check::count("the list of bundles", bundles, limits::BUNDLE_FACTS)?;
+        check::count("the map of facts", self.values.len() - bundles, limits::FACTS)?;
         if size > limits::FACTS_BYTES {
             let cause = format_args!("it has {size} bytes; the limit is {}", limits::FACTS_BYTES);
             return Err(check::invalid("the map of facts", &cause));
         }
         for (name, value) in &self.values {
-            if !check::is_short_name(name) {
+            if !check::is_short_name(name.strip_prefix(BUNDLE).unwrap_or(name)) {
                 let cause = format_args!("{} is not a valid name", check::quoted(name));
                 return Err(check::invalid("a fact", &cause));
             }
@@ -80,7 +110,12 @@ impl ReportFacts {
         if before.values == self.values {
             return Ok(None);
         }
-        match before.wait(now) {
+        let wait = if before.bundles().eq(bundles_in(&self.values)) {
+            before.wait(now)
+        } else {
+            before.bundles_wait(now)
+        };
+        match wait {
             0 => Ok(Some(before)),
             wait => Err(Reject::new(Code::FactsTooFrequent, [&id, &wait])),
         }
@@ -92,11 +127,17 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
     let Some(before) = command.replaces(txn, now)? else {
         return Ok(Reply::done());
     };
-    let after = Facts {
+    let mut after = Facts {
         values: command.values.clone(),
         changed_at: now,
-        refilled_at: before.refilled_at.max(now).saturating_add(limits::FACTS_INTERVAL),
+        ..before
     };
+    let (refilled_at, interval) = if before.bundles().eq(after.bundles()) {
+        (&mut after.refilled_at, limits::FACTS_INTERVAL)
+    } else {
+        (&mut after.bundles_refilled_at, limits::BUNDLE_FACTS_INTERVAL)
+    };
+    *refilled_at = (*refilled_at).max(now).saturating_add(interval);
     txn.put(&tables::FACTS, id, &after);
     match (before.has_failing_mcp(), after.has_failing_mcp()) {
         (false, true) => txn.mark(&tables::NODES_MCP_FAILING, id),

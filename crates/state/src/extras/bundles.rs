@@ -1,0 +1,158 @@
+//! The catalog of bundles: which versions were pushed, their blobs, and who may push each name. See [`Bundle`].
+//!
+//! The catalog gives no machine a reason to trust a bundle: each agent checks the signatures against its owner's keys.
+//!
+//! Invariants: the manifest of a version never changes, and the version never loses a signer. A version holds its
+//! blobs until it is removed, which no open rollout of it allows. Only a name's owner and admins change its versions.
+
+pub(super) mod hooks;
+mod invariants;
+mod rules;
+
+pub(crate) use rules::apply;
+pub use rules::check_push;
+
+pub use crate::commands::bundles::{Action, Command};
+use crate::ids::Digest;
+use crate::read::Read;
+use crate::tables::{BUNDLE_OWNERS, BUNDLES, Text};
+
+/// The bundle that contains the agent. Only admins push it, because every machine would run it.
+pub const AGENT: &str = "palyra-agent";
+/// The capability that installs a bundle.
+pub const INSTALL: &str = "bundle.install";
+/// The capability that installs the bundle [`AGENT`].
+pub const UPGRADE: &str = "agent.upgrade";
+
+/// The maximum number of versions of one name, so that all of them fit into one response.
+pub const VERSIONS: usize = 200;
+/// The maximum number of archives, and of signers, of one version.
+pub const PARTS: usize = 32;
+/// The maximum number of capabilities of one version, which is also the most that a node offers.
+pub const CAPABILITIES: usize = crate::limits::CAPABILITIES;
+
+/// One blob of a bundle.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Part {
+    /// The platform of an archive; empty for a head.
+    #[prost(string, tag = "1")]
+    pub platform: String,
+    /// The blob's SHA-256.
+    #[prost(message, required, tag = "2")]
+    pub digest: Digest,
+    /// The blob's size in bytes.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+}
+
+/// The description of a version, which the replica that accepted the push has read from the head.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Content {
+    /// The bundle's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The version, as the manifest spells it.
+    #[prost(string, tag = "2")]
+    pub version: String,
+    /// The SHA-256 of the signed manifest.
+    #[prost(message, required, tag = "3")]
+    pub manifest: Digest,
+    /// The blob with the manifest and its signatures.
+    #[prost(message, required, tag = "4")]
+    pub head: Part,
+    /// One archive for each platform.
+    #[prost(message, repeated, tag = "5")]
+    pub archives: Vec<Part>,
+    /// The names of the capabilities that the bundle declares.
+    #[prost(string, repeated, tag = "6")]
+    pub capabilities: Vec<String>,
+    /// The fingerprints of the keys whose signatures the replica found valid.
+    #[prost(string, repeated, tag = "7")]
+    pub signers: Vec<String>,
+}
+
+impl Content {
+    /// `NAME@VERSION`, which is also the id of the holder of the blobs.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("{}@{}", self.name, self.version)
+    }
+}
+
+/// A pushed version of a bundle.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Bundle {
+    /// The version's manifest, blobs and signers.
+    #[prost(message, required, tag = "1")]
+    pub content: Content,
+    /// The operator who first pushed the version, and whose share it counts against.
+    #[prost(string, tag = "2")]
+    pub pushed_by: String,
+    /// When the version was first pushed.
+    #[prost(uint64, tag = "3")]
+    pub pushed_at: u64,
+    /// Heads with fewer signatures that open rollouts named when the head was last replaced.
+    #[prost(message, repeated, tag = "4")]
+    pub earlier_heads: Vec<Digest>,
+}
+
+impl Bundle {
+    /// The digests of all blobs that the version holds.
+    pub fn blobs(&self) -> impl Iterator<Item = Digest> {
+        let archives = self.content.archives.iter().map(|archive| archive.digest);
+        self.heads().chain(archives)
+    }
+
+    fn heads(&self) -> impl Iterator<Item = Digest> {
+        std::iter::once(self.content.head.digest).chain(self.earlier_heads.iter().copied())
+    }
+}
+
+/// Adds a version, or replaces its head by one with the same or further signers. Actor: the name's owner or an admin,
+/// who has uploaded the blobs. Reply: `Counted`, with 0 if nothing changed.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Push {
+    /// The version.
+    #[prost(message, required, tag = "1")]
+    pub content: Content,
+    /// The name's owner from now on. If empty, the owner stays, and a new name belongs to the actor.
+    #[prost(string, tag = "2")]
+    pub owner: String,
+}
+
+/// Removes a version and releases its blobs. Actor: the name's owner or an admin. Reply: `Counted`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Remove {
+    /// The bundle's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The version.
+    #[prost(string, tag = "2")]
+    pub version: String,
+}
+
+/// One version of a bundle.
+#[must_use]
+pub fn bundle(r: &dyn Read, name: &str, version: &str) -> Option<Bundle> {
+    BUNDLES.get(r, (Text(name), version))
+}
+
+/// All versions of a name, in the byte order of their text.
+#[must_use]
+pub fn versions(r: &dyn Read, name: &str) -> Vec<Bundle> {
+    BUNDLES.list(r, Text(name), VERSIONS)
+}
+
+/// All names that have a version, in order.
+#[must_use]
+pub fn names(r: &dyn Read) -> Vec<String> {
+    let keys = BUNDLE_OWNERS.suffixes(r, (), usize::MAX).into_iter();
+    keys.map(|key| String::from_utf8_lossy(&key).into_owned())
+        .collect()
+}
+
+/// The operator who may push and remove versions of a name. Empty if only admins may, and `None` if the name is free.
+#[must_use]
+pub fn owner(r: &dyn Read, name: &str) -> Option<String> {
+    BUNDLE_OWNERS.get(r, name)
+}

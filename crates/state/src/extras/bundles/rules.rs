@@ -1,0 +1,260 @@
+//! Applies the commands of the catalog, and decides who may change a name.
+
+use super::{
+    AGENT, Action, Bundle, CAPABILITIES, Content, INSTALL, PARTS, Push, Remove, UPGRADE, VERSIONS, bundle,
+    names, owner, versions,
+};
+use crate::access::{self, Role};
+use crate::actor::Actor;
+use crate::blobs::{self, Holder};
+use crate::ids::Digest;
+use crate::policy::Principal;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::{Counted, Reply};
+use crate::shares::{self, Pool, Pooled};
+use crate::tables::{BUNDLE_OWNERS, BUNDLES, Text};
+use crate::txn::Txn;
+use crate::{check, limits, rollouts};
+
+impl Pooled for Bundle {
+    fn takes(&self) -> impl Iterator<Item = (Pool, &str, u64)> {
+        std::iter::once((Pool::Bundles, self.pushed_by.as_str(), 1))
+    }
+}
+
+pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
+    match action {
+        Action::Push(command) => push(txn, command)?,
+        Action::Remove(command) => remove(txn, command)?,
+    }
+    let count = u32::from(txn.has_news());
+    Ok(Reply::Counted(Counted { count }))
+}
+
+fn check_label(name: &str, version: &str) -> Result<(), Reject> {
+    if !check::is_short_name(name) {
+        let cause = format_args!("{} is not a valid name", check::quoted(name));
+        return Err(check::invalid("the name of the bundle", &cause));
+    }
+    check::filled("the version", version, limits::NAME_MAX)
+}
+
+fn check_content(content: &Content) -> Result<(), Reject> {
+    check_label(&content.name, &content.version)?;
+    check::count("the list of archives", content.archives.len(), PARTS)?;
+    check::count("the list of signers", content.signers.len(), PARTS)?;
+    check::count(
+        "the list of capabilities",
+        content.capabilities.len(),
+        CAPABILITIES,
+    )?;
+    if content.archives.is_empty() || content.signers.is_empty() {
+        return Err(check::invalid(
+            "the bundle",
+            &"it needs an archive and a signature",
+        ));
+    }
+    let platforms = content.archives.iter().map(|archive| &archive.platform);
+    for name in platforms.chain(&content.signers).chain(&content.capabilities) {
+        check::filled("a name in the bundle", name, limits::NAME_MAX)?;
+    }
+    check::text("the platform of the head", &content.head.platform, 0)
+}
+
+/// Checks that the actor may push and remove versions of the name, and returns the actor's name.
+fn check_owner(r: &dyn Read, actor: &Actor, name: &str) -> Result<String, Reject> {
+    let who = Principal::of(r, actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [actor]))?;
+    let allowed = match owner(r, name) {
+        _ if who.role() == Role::Admin => return Ok(who.operator),
+        _ if name == AGENT => return Err(Reject::new(Code::AgentBundleForAdmins, [])),
+        Some(owner) if owner.is_empty() => "admins".to_owned(),
+        Some(owner) if owner != who.operator => format!("{owner} and admins"),
+        _ => return Ok(who.operator),
+    };
+    Err(Reject::new(
+        Code::BundleNotYours,
+        [&name, &allowed, &who.operator],
+    ))
+}
+
+/// Checks everything about a push except its blobs and the actor's share, and returns the actor's name. A client asks
+/// for this before it uploads.
+///
+/// # Errors
+/// The content is invalid or differs from the pushed version, the name is another operator's, or it has no room.
+pub fn check_push(r: &dyn Read, actor: &Actor, command: &Push) -> Result<String, Reject> {
+    let new = &command.content;
+    check_content(new)?;
+    let pusher = check_owner(r, actor, &new.name)?;
+    if !command.owner.is_empty() {
+        if new.name == AGENT {
+            return Err(Reject::new(Code::AgentBundleForAdmins, []));
+        }
+        if access::active(r, &command.owner)?.role() < Role::Operator {
+            return Err(check::invalid("the owner", &"a viewer cannot push bundles"));
+        }
+    }
+    match bundle(r, &new.name, &new.version) {
+        Some(old) if old.content.manifest != new.manifest || old.content.archives != new.archives => {
+            Err(Reject::new(Code::BundleDiffers, [&new.label(), &old.pushed_by]))
+        }
+        None if BUNDLES.suffixes(r, Text(&new.name), VERSIONS).len() >= VERSIONS => {
+            Err(Reject::new(Code::TooManyVersions, [&new.name, &VERSIONS]))
+        }
+        _ => Ok(pusher),
+    }
+}
+
+fn push(txn: &mut Txn<'_>, command: &Push) -> Result<(), Reject> {
+    let (pusher, new) = (check_push(txn, txn.actor, command)?, &command.content);
+    match bundle(txn, &new.name, &new.version) {
+        Some(old) => replace_head(txn, &old, new)?,
+        None => {
+            shares::check(txn, Pool::Bundles, 1)?;
+            let added = Bundle {
+                content: new.clone(),
+                pushed_by: pusher.clone(),
+                pushed_at: txn.now,
+                earlier_heads: Vec::new(),
+            };
+            store(txn, None, &added, "bundle.pushed")?;
+        }
+    }
+    let before = owner(txn, &new.name);
+    let first = if new.name == AGENT { String::new() } else { pusher };
+    let after = match command.owner.as_str() {
+        "" => before.clone().unwrap_or(first.clone()),
+        named => named.to_owned(),
+    };
+    if before.as_ref() != Some(&after) {
+        txn.put(&BUNDLE_OWNERS, new.name.as_str(), &after);
+    }
+    let before = before.unwrap_or(first);
+    if before != after {
+        txn.emit(
+            "bundle.owner_changed",
+            &new.name,
+            [("from", before), ("to", after)],
+        );
+    }
+    Ok(())
+}
+
+/// Takes the new head if it keeps every signer. A head with only some of them is an earlier push, and changes nothing.
+fn replace_head(txn: &mut Txn<'_>, old: &Bundle, new: &Content) -> Result<(), Reject> {
+    let lost = old.content.signers.iter().find(|key| !new.signers.contains(key));
+    let gains = new.signers.iter().any(|key| !old.content.signers.contains(key));
+    match lost {
+        Some(key) if gains => return Err(Reject::new(Code::BundleLosesSigner, [&new.label(), key])),
+        Some(_) => return Ok(()),
+        None if old.content.head == new.head => return Ok(()),
+        None => {}
+    }
+    let is_needed = |head: &Digest| *head != new.head.digest && rollout_of(txn, *head).is_some();
+    let after = Bundle {
+        content: new.clone(),
+        earlier_heads: old.heads().filter(is_needed).collect(),
+        ..old.clone()
+    };
+    store(txn, Some(old), &after, "bundle.signed")
+}
+
+/// Stores a version, holds its blobs, and releases those that it no longer has.
+fn store(txn: &mut Txn<'_>, old: Option<&Bundle>, new: &Bundle, action: &'static str) -> Result<(), Reject> {
+    let (content, actor) = (&new.content, txn.actor);
+    let holder = Holder::Bundle(content.label());
+    for part in std::iter::once(&content.head).chain(&content.archives) {
+        if blobs::hold(txn, actor, &holder, part.digest)?.size != part.size {
+            return Err(check::invalid(
+                "the bundle",
+                &"a blob has another size than the manifest states",
+            ));
+        }
+    }
+    for digest in old.into_iter().flat_map(Bundle::heads) {
+        if !new.blobs().any(|kept| kept == digest) {
+            blobs::release_one(txn, &holder, digest);
+        }
+    }
+    shares::track(txn, old, Some(new));
+    txn.put(&BUNDLES, (Text(&content.name), content.version.as_str()), new);
+    let detail = [
+        ("manifest", content.manifest.to_string()),
+        ("head", content.head.digest.to_string()),
+        ("signers", content.signers.join(" ")),
+    ];
+    txn.emit(action, content.label(), detail);
+    Ok(())
+}
+
+/// The name of an open rollout that installs this head.
+fn rollout_of(r: &dyn Read, head: Digest) -> Option<String> {
+    let text = head.to_string();
+    let names_head = |input: bytes::Bytes| {
+        let mut parts = input.windows(text.len());
+        parts.any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
+    };
+    let installs = |it: &rollouts::Rollout| {
+        [INSTALL, UPGRADE].contains(&it.capability.as_str())
+            && rollouts::input(r, it.id).is_some_and(names_head)
+    };
+    rollouts::open(r).into_iter().find(installs).map(|it| it.name)
+}
+
+fn remove(txn: &mut Txn<'_>, Remove { name, version }: &Remove) -> Result<(), Reject> {
+    check_label(name, version)?;
+    let label = format!("{name}@{version}");
+    let old = bundle(txn, name, version).ok_or_else(|| Reject::new(Code::NoSuchBundle, [&label]))?;
+    check_owner(txn, txn.actor, name)?;
+    if let Some(rollout) = old.heads().find_map(|head| rollout_of(txn, head)) {
+        return Err(Reject::new(Code::BundleInUse, [&label, &rollout]));
+    }
+    let detail = [
+        ("manifest", old.content.manifest.to_string()),
+        ("pushed_by", old.pushed_by.clone()),
+    ];
+    txn.emit("bundle.removed", &label, detail);
+    shares::track(txn, Some(&old), None);
+    txn.delete(&BUNDLES, (Text(name), version.as_str()));
+    blobs::release(txn, &Holder::Bundle(label));
+    if BUNDLES.suffixes(txn, Text(name), 1).is_empty() {
+        txn.delete(&BUNDLE_OWNERS, name.as_str());
+    }
+    Ok(())
+}
+
+/// Leaves a removed operator's names to the admins. The versions stay, because machines and rollouts depend on them.
+pub(super) fn on_operator_removed(txn: &mut Txn<'_>, operator: &str) {
+    let mut owned = names(txn);
+    owned.retain(|name| owner(txn, name).is_some_and(|owner| owner == operator));
+    for name in &owned {
+        txn.put(&BUNDLE_OWNERS, name.as_str(), &String::new());
+    }
+    if !owned.is_empty() {
+        // One row, because an operator may own many names.
+        txn.emit(
+            "bundle.owner_changed",
+            owned.join(" "),
+            [("from", operator.to_owned())],
+        );
+    }
+}
+
+/// Releases earlier heads. A restore cancels the rollouts that needed them, and no push could replace their bytes.
+pub(super) fn on_restore(txn: &mut Txn<'_>, _reason: &str) {
+    for name in names(txn) {
+        for mut it in versions(txn, &name)
+            .into_iter()
+            .filter(|it| !it.earlier_heads.is_empty())
+        {
+            let holder = Holder::Bundle(it.content.label());
+            for digest in std::mem::take(&mut it.earlier_heads) {
+                if !it.blobs().any(|kept| kept == digest) {
+                    blobs::release_one(txn, &holder, digest);
+                }
+            }
+            txn.put(&BUNDLES, (Text(&name), it.content.version.as_str()), &it);
+        }
+    }
+}
