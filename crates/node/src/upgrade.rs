@@ -316,7 +316,8 @@ fn report(mut record: Record, data: &DataDir) -> std::result::Result<Value, Outc
 }
 
 fn output(version: &Version, previous: Option<&Version>, changed: bool) -> Value {
-    json!({ "name": AGENT, "version": version, "previous": previous, "changed": changed })
+    // The keys are sorted, so that every build returns the same bytes and a rollout groups them.
+    json!({ "changed": changed, "name": AGENT, "previous": previous, "version": version })
 }
 
 fn failed(error: Error) -> Outcome {

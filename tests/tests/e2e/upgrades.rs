@@ -24,6 +24,12 @@ program = "/bin/sh"
 args = ["-c", "echo >>held; while [ -e hold ]; do /bin/sleep 0.1; done; echo true"]
 effect = "once"
 timeout = "5m"
+
+[[capability]]
+name = "restart"
+program = "/bin/sh"
+args = ["-c", "../installed restart --data-dir . -o json"]
+effect = "once"
 "#;
 const HELD_CHECK: &str = r#"upgrade_timeout = "40s"
 upgrade_check = ["/bin/sh", "-c", "echo >>checked; while [ -e hold ]; do sleep 0.1; done; [ ! -e broken ]"]"#;
@@ -56,7 +62,7 @@ impl Fleet {
             fleet.run(&name);
         }
         fleet.await_versions(&[(INSTALLED, count)]);
-        fleet.configure("upgrade_timeout = \"30s\"");
+        fleet.configure("upgrade_timeout = \"20s\"");
         Some(fleet)
     }
 
@@ -185,7 +191,7 @@ impl Fleet {
         // The node is away for longer than the rollout's silence timeout, which must not decide the target.
         self.fails("0.4.0 --silence-timeout 1s", "0.4.0 did not connect within 5s");
         self.await_versions(&all);
-        self.configure("upgrade_timeout = \"30s\"");
+        self.configure("upgrade_timeout = \"20s\"");
     }
 }
 
@@ -218,7 +224,7 @@ pub(crate) fn guide_upgrades_three_agents_and_bad_releases_stop() {
 pub(crate) fn twenty_agents_upgrade_in_waves_and_survive_bad_releases() {
     let Some(fleet) = Fleet::new(20) else { return };
     fleet.script(WORKS);
-    let small = "strip -o real \"$(command -v palyra-agent)\" && [ $(wc -c <real) -lt 32000000 ]";
+    let small = "strip -o real \"$(command -v palyra-agent)\" && [ $(wc -c <real) -lt 48000000 ]";
     if fleet
         .lab
         .sh(format!("{small} && mv real release/palyra-agent"))
@@ -276,7 +282,12 @@ pub(crate) fn failed_release_goes_back_with_its_reason() {
     lab.ok("rollout cancel up");
     fleet.await_versions(&[("2", 1)]);
 
-    // A fixed release may have a lower version than a bad one, and it waits for a running job.
+    fixed_release_waits_for_a_running_job(&fleet);
+}
+
+/// The fixed release has a lower version than the bad ones. The file `hold` exists.
+fn fixed_release_waits_for_a_running_job(fleet: &Fleet) {
+    let lab = &fleet.lab;
     fleet.configure("upgrade_timeout = \"30s\"");
     fleet.release("2.1", WORKS);
     let job = lab.field("node invoke till-1 hold --no-wait", "id");
@@ -353,6 +364,14 @@ pub(crate) fn later_start_chooses_the_newest_version_that_is_whole() {
     fleet.fails("2", "N1311*is not the kept version (3)");
     fleet.fails(&format!("{INSTALLED} --rollback"), "N1311");
     restart("palyra-agent", "4");
+    // A restart from a job goes through the launcher too.
+    let epoch = fleet.status()["epoch"].as_u64();
+    lab.sh("ln -s \"$(command -v palyra-agent)\" installed").ok();
+    lab.ok("node invoke till-1 restart");
+    lab.until("node status --data-dir till-1", |now| {
+        now["agent"]["epoch"].as_u64() > epoch
+    });
+    fleet.await_versions(&[("4", 1)]);
 
     lab.sh("truncate -s 12 till-1/upgrades/4/*/*/palyra-agent").ok();
     restart("palyra-agent", "3");
@@ -367,23 +386,27 @@ pub(crate) fn later_start_chooses_the_newest_version_that_is_whole() {
     restart("palyra-agent", "3");
     lab.sh("rm till-1/upgrades/3/*/*/palyra-agent").ok();
     restart("palyra-agent", INSTALLED);
-    fleet.upgrade("4").ok();
 
-    // The owner installs a newer package: the same program, with another version in it.
-    let (mut program, newer) = (
-        std::fs::read(binary("palyra-agent")).unwrap(),
-        format!("7{}", &INSTALLED[1..]),
-    );
-    let places = program
-        .windows(INSTALLED.len())
-        .enumerate()
-        .filter(|(_, it)| *it == INSTALLED.as_bytes());
-    for at in places.map(|(at, _)| at).collect::<Vec<_>>() {
-        program[at] = b'7';
+    fleet.write("till-1/upgrades/state.json", "{");
+    restart("palyra-agent", INSTALLED);
+    fleet.fails("4", "state.json*delete*upgrades");
+    lab.sh("rm -r till-1/upgrades").ok();
+    fleet.upgrade("4").ok();
+    restart(&newer_package(lab), &format!("7{}", &INSTALLED[1..]));
+    fleet.fails("4", "is not newer than the installed 7");
+}
+
+/// Copies `palyra-agent` with a 7 as the first digit of its version, and returns the copy's command.
+fn newer_package(lab: &Lab) -> String {
+    let mut program = std::fs::read(binary("palyra-agent")).unwrap();
+    for at in 0..program.len() {
+        if program[at] == INSTALLED.as_bytes()[0] && program[at..].starts_with(INSTALLED.as_bytes()) {
+            program[at] = b'7';
+        }
     }
     std::fs::write(lab.path().join("newer"), program).unwrap();
-    restart("chmod +x newer; ./newer", &newer);
-    fleet.fails("4", "is not newer than the installed 7");
+    lab.sh("chmod +x newer").ok();
+    "./newer".to_owned()
 }
 
 pub(crate) fn worker_refuses_the_upgrade() {

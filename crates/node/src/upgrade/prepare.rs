@@ -63,30 +63,11 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
         return Ok(output(&THIS.version, kept, false));
     }
     admit(&record, &version, head.is_some())?;
-    let limit = data
-        .config()
-        .and_then(|owners| trial_time(&owners))
-        .map_err(failed)?;
-    let latest = job
-        .task
-        .deadline
-        .checked_sub(limit + MARGIN)
-        .filter(|at| *at > Instant::now());
-    let latest = latest.ok_or_else(|| {
-        let message = format!(
-            "the job needs more than {:?} for this node's trial; raise --timeout",
-            limit + MARGIN
-        );
-        Outcome::rejected("deadline_too_short", message)
-    })?;
+    let (limit, latest) = times(&job, &data)?;
     prune(&record, &data);
     let stored = record.release(&version, &THIS.installed);
-    let store = Store::at(
-        &data
-            .dir()
-            .join(DIR)
-            .join(stored.map_or(&version, |it| &it.version).as_str()),
-    );
+    let dir = stored.map_or(&version, |it| &it.version).as_str();
+    let store = Store::at(&data.dir().join(DIR).join(dir));
     let release = match version == THIS.installed {
         true => None,
         false => Some(install(&job, &data, store, head.is_some()).await?),
@@ -113,6 +94,17 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
     change(&data, |record| record.trial = Some(trial)).map_err(failed)?;
     job.progress(DOWNLOADED + 1, &format!("starting version {version}"));
     Err(Outcome::Rebooting)
+}
+
+/// Returns the time for the trial, and the last moment at which it can begin within the job's deadline.
+fn times(job: &Job, data: &DataDir) -> Result<(Duration, Instant), Outcome> {
+    let limit = trial_time(&data.config().map_err(failed)?).map_err(failed)?;
+    let needed = limit + MARGIN;
+    if job.task.deadline <= Instant::now() + needed {
+        let message = format!("the job needs more than {needed:?} for this node's trial; raise --timeout");
+        return Err(Outcome::rejected("deadline_too_short", message));
+    }
+    Ok((limit, job.task.deadline - needed))
 }
 
 fn refused(code: &str, message: &str, next: &str) -> Outcome {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use palyra_bundle::Version;
 use serde::{Deserialize, Serialize};
 
-use crate::{DataDir, Result};
+use crate::{DataDir, Error, Result};
 
 /// The directory in the data directory that holds the record, and one directory for each version.
 pub(super) const DIR: &str = "upgrades";
@@ -105,7 +105,14 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) fn read(data: &DataDir) -> Result<Record> {
-        Ok(data.read_json(FILE)?.unwrap_or_default())
+        let read = data.read_json(FILE).map_err(|error| Error {
+            next: format!(
+                "on the machine, delete {}, and restart the agent",
+                data.dir().join(DIR).display()
+            ),
+            ..error
+        });
+        Ok(read?.unwrap_or_default())
     }
 
     pub(super) fn write(&self, data: &DataDir) -> Result<()> {
