@@ -50,7 +50,6 @@ struct Counts {
     to_clients: AtomicU64,
     from_replicas: AtomicU64,
     to_replicas: AtomicU64,
-    damaged: AtomicU64,
 }
 
 /// The blobs of this replica.
@@ -161,7 +160,7 @@ impl BlobStore for Store {
         BlobReport {
             files,
             bytes,
-            damaged: counts.damaged.load(Ordering::Relaxed),
+            damaged: self.dir.damaged.load(Ordering::Relaxed),
             from_clients: counts.from_clients.load(Ordering::Relaxed),
             to_clients: counts.to_clients.load(Ordering::Relaxed),
             from_replicas: counts.from_replicas.load(Ordering::Relaxed),

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use palyra_client::connect;
 use palyra_pki::Credential;
@@ -192,7 +192,7 @@ fn configure(lab: &mut Lab, id: u64, lines: &str) {
     lab.start_replica(id);
 }
 
-fn flip_byte(path: &PathBuf, at: usize) {
+fn flip_byte(path: &Path, at: usize) {
     let (file, mut byte) = (
         fs::File::options().read(true).write(true).open(path).unwrap(),
         [0],
@@ -271,8 +271,8 @@ pub(crate) async fn upload_resumes_at_any_replica_after_kills_and_damage() {
     file.await_partial(&lab, 2, 8 * MIB);
     lab.lose(&[3, 2]);
     // After a power cut, a file can have its length but not all its bytes.
-    flip_byte(&file.partial(&lab, 2).unwrap().0, 6 * MIB + 1);
-    flip_byte(&file.partial(&lab, 3).unwrap().0, 7 * MIB + 1);
+    flip_byte(&file.partial(&lab, 2).unwrap().0, 7 * MIB + 1);
+    flip_byte(&file.partial(&lab, 3).unwrap().0, 6 * MIB + 1);
     (1..=3).for_each(|id| lab.start_replica(id));
     let (_silent, offset) = send(&lab, &admin, 3, &file, 9 * MIB).await;
     assert_eq!(offset, 7 * MIB);
@@ -342,6 +342,11 @@ pub(crate) async fn files_are_repaired_and_collected_but_not_without_a_quorum() 
     lab.retry(format!("blob rm {}", file.digest));
     wait_for("the collection", || upkeep(&lab, 1, "collected") == 1);
     assert!(!file.path(&lab, 1).exists() && late.is_on(&lab, 1) && file.is_on(&lab, 2));
+
+    let token = lab.field("cluster join-token --name r4", "token");
+    assert_eq!(lab.join(&token, "r4", 4).code, 0);
+    lab.start_replica(4);
+    late.await_on(&lab, &[4]);
 }
 
 pub(crate) async fn digest_gives_no_access_and_revocation_ends_a_transfer() {
@@ -423,6 +428,7 @@ pub(crate) fn curl_uploads_and_downloads_ranges() {
         got.exits(0, "content-disposition: attachment");
         assert!(got.has("x-content-type-options: nosniff") && got.has("application/octet-stream"));
     }
+    curl(&url.replace(&file.digest, "%ff")).exits(0, "E1014");
     lab.sh(format!("curl -sSk {url}")).exits(0, "E1004");
     curl(&format!("'{url}?holder=x'")).exits(0, "holder.kind");
     curl(&format!("-I '{url}?holder.kind=upload&holder.id=admin'")).exits(0, "content-length: 1048579");

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use axum::body::Body;
+use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
@@ -106,13 +107,18 @@ impl Api {
     }
 }
 
+/// Returns the digest in the path. Invalid UTF-8 becomes an empty digest, which gets the API's usual error.
+fn text_in(digest: Result<Path<String>, PathRejection>) -> String {
+    digest.map(|Path(digest)| digest).unwrap_or_default()
+}
+
 async fn download(
     State(api): State<Arc<Api>>,
     Extension(store): Extension<Arc<Store>>,
-    Path(digest): Path<String>,
+    digest: Result<Path<String>, PathRejection>,
     parts: Parts,
 ) -> Result<Response, Problem> {
-    let offset = 0;
+    let (digest, offset) = (text_in(digest), 0);
     let request = |holder| {
         Ok(TransferRequest::Get(GetBlob {
             digest,
@@ -195,10 +201,10 @@ async fn pass_on(
 async fn upload(
     State(api): State<Arc<Api>>,
     Extension(store): Extension<Arc<Store>>,
-    Path(digest): Path<String>,
+    digest: Result<Path<String>, PathRejection>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let (parts, body) = request.into_parts();
+    let ((parts, body), digest) = (request.into_parts(), text_in(digest));
     let size = text_of(&parts.headers, "content-length").and_then(|text| text.parse().ok());
     let request = |holder| match size.filter(|_| !parts.headers.contains_key(header::CONTENT_RANGE)) {
         Some(size) => Ok(TransferRequest::Put(PutBlob { digest, holder, size })),

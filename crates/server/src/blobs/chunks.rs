@@ -1,4 +1,4 @@
-//! A blob's file with its checksums ([`Chunks`]), and a file that is still being written ([`Partial`]). All calls block.
+//! A blob's file with its checksums ([`Chunks`]), and one that is still being written ([`Partial`]). All calls block.
 //!
 //! `NAME.crc` has a CRC-32C for each chunk of `NAME`. So a reader detects damage at any offset before it sends a byte,
 //! and an upload continues after the last intact chunk when a power cut has lost unsynced writes. Only the SHA-256
@@ -35,7 +35,13 @@ pub(super) fn length_at(start: u64, size: u64) -> usize {
 /// Opens a file for reading and writing, and creates it if necessary.
 pub(super) fn create(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).mode(0o600).open(path)
+    options
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)
 }
 
 /// An open file and its checksums. It stays readable if the files are renamed or deleted.

@@ -13,6 +13,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -70,6 +71,8 @@ pub(super) struct Dir {
     path: PathBuf,
     /// The free space that writes must leave, in bytes.
     min_free: u64,
+    /// Counts the files that did not match their digest.
+    pub(super) damaged: AtomicU64,
     /// Never held during disk I/O.
     index: Mutex<Index>,
     /// Held while a final name is created, removed or listed, so that the index matches the directory.
@@ -98,6 +101,7 @@ impl Dir {
         Arc::new(Dir {
             path,
             min_free,
+            damaged: AtomicU64::new(0),
             index: Mutex::default(),
             names: Mutex::default(),
             claims: Mutex::default(),
@@ -311,6 +315,7 @@ impl Dir {
             return Ok(true);
         }
         lock(&self.index).files.remove(digest);
+        self.damaged.fetch_add(1, Ordering::Relaxed);
         let key = Key {
             digest: *digest,
             size,

@@ -7,19 +7,18 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use palyra_control::Error;
 
-use super::dir::{Key, REPAIR};
+use super::dir::{Dir, Key, REPAIR};
 use super::{Digest, Store, blocking, lock};
 
 /// The longest time between two sweeps, and the time after which a sweep starts no more repairs.
 const SWEEP: Duration = Duration::from_secs(30);
-/// The time between two sweeps while the replica lacks a blob that a peer has.
+/// The time between two sweeps while the replica lacks a blob, or has no quorum.
 const RETRY: Duration = Duration::from_secs(3);
 /// The shortest time between two sweeps.
 const REST: Duration = Duration::from_secs(1);
@@ -33,10 +32,7 @@ impl Store {
     pub(crate) async fn keep(self: Arc<Self>) {
         let sweeping = async {
             loop {
-                let pause = self.sweep().await.unwrap_or_else(|error| {
-                    tracing::warn!(%error, "cannot sweep the blob directory");
-                    SWEEP
-                });
+                let pause = self.sweep().await;
                 tokio::time::sleep(REST).await;
                 let pause = pause.min(self.settings.collect_after.get()).saturating_sub(REST);
                 drop(tokio::time::timeout(pause, self.sweep_now.notified()).await);
@@ -46,12 +42,20 @@ impl Store {
     }
 
     /// Collects and repairs once. Returns the time until the next sweep.
-    async fn sweep(self: &Arc<Self>) -> io::Result<Duration> {
-        let began = Instant::now();
+    async fn sweep(self: &Arc<Self>) -> Duration {
+        let unused_since = Instant::now().checked_sub(self.settings.collect_after.get());
         let is_current = self.replica.read_barrier().await.is_ok();
-        let unused_since = began.checked_sub(self.settings.collect_after.get());
-        let store = Arc::clone(self);
-        let lacking = blocking(move || store.compare(unused_since.filter(|_| is_current))).await?;
+        let (began, control, dir) = (Instant::now(), self.control.clone(), Arc::clone(&self.dir));
+        let compared = blocking(move || {
+            let recorded = control.recorded_blobs().into_iter().collect();
+            // Verifying may take minutes, and must not keep the database open at shutdown.
+            drop(control);
+            let tidied = tidy(&dir, &recorded, unused_since.filter(|_| is_current));
+            Ok((lacking(&dir, recorded), tidied, dir.check_room(0).is_err()))
+        });
+        let Ok((lacking, tidied, is_full)) = compared.await else {
+            return SWEEP;
+        };
         let (count, bytes) = (lacking.len() as u64, lacking.iter().map(|key| key.size).sum());
         let digests: Vec<Digest> = lacking.iter().map(|key| key.digest).collect();
         let exists = self.control.blobs_with_copies(&digests).await;
@@ -61,12 +65,17 @@ impl Store {
         {
             let mut swept = lock(&self.swept);
             (swept.lacking, swept.lacking_bytes, swept.missing) = (count, bytes, count - wanted.len() as u64);
+            swept.is_full = is_full || tidied.is_err();
+            match tidied {
+                Ok((collected, partial_bytes)) => {
+                    (swept.collected, swept.partial_bytes) = (swept.collected + collected, partial_bytes);
+                }
+                Err(error) => tracing::warn!(%error, "cannot sweep the blob directory"),
+            }
         }
-        let pause = if wanted.is_empty() && is_current {
-            SWEEP
-        } else {
-            RETRY
-        };
+        // With very many blobs, sweeping takes at most a tenth of the time.
+        let soon = (10 * began.elapsed()).clamp(RETRY, SWEEP);
+        let pause = if count == 0 && is_current { SWEEP } else { soon };
         // Repair small blobs first. Otherwise one that never fits on the disk could use up every sweep's time.
         wanted.sort_by_key(|key| std::cmp::Reverse(key.size));
         let (began, mut running, mut failure) = (Instant::now(), FuturesUnordered::new(), None);
@@ -83,43 +92,10 @@ impl Store {
             }
         }
         let Some(error) = failure else {
-            return Ok(pause);
+            return pause;
         };
         tracing::warn!(%error, "cannot fetch a blob that this replica lacks");
-        Ok(3 * RETRY)
-    }
-
-    /// Compares the directory with the state, and returns the blobs that it lacks. Deletes the unrecorded files that
-    /// were last used before `unused_since`. It blocks.
-    fn compare(&self, unused_since: Option<Instant>) -> io::Result<Vec<Key>> {
-        // These files were copied in by hand, or could not be read earlier.
-        for (digest, size) in self.dir.scan(false)? {
-            self.verify(&digest, size, &|| ());
-        }
-        let recorded: HashMap<Digest, u64> = self.control.recorded_blobs().into_iter().collect();
-        if let Some(time) = unused_since {
-            let collected = self.dir.collect(&recorded, time)?;
-            lock(&self.swept).collected += collected;
-        }
-        let (partial_bytes, has_room) = (self.dir.trim_partials(0)?, self.dir.check_room(0).is_ok());
-        let mut lacking = Vec::new();
-        for (digest, size) in recorded {
-            if self.dir.size_of(&digest).is_some_and(|found| found != size) {
-                self.verify(&digest, size, &|| ());
-            }
-            // A pinned blob is still arriving from the replica that received it.
-            if self.dir.size_of(&digest).is_none() && !self.dir.is_pinned(&digest) {
-                let uploader = REPAIR.to_owned();
-                lacking.push(Key {
-                    digest,
-                    size,
-                    uploader,
-                });
-            }
-        }
-        let mut swept = lock(&self.swept);
-        (swept.partial_bytes, swept.is_full) = (partial_bytes, !has_room);
-        Ok(lacking)
+        pause.max(3 * RETRY)
     }
 
     async fn repair(self: &Arc<Self>, key: Key) -> Result<(), Error> {
@@ -148,10 +124,10 @@ impl Store {
         loop {
             tokio::time::sleep(every.min(SWEEP)).await;
             for digest in self.dir.verified_before(SystemTime::now() - every) {
-                let store = Arc::clone(self);
+                let dir = Arc::clone(&self.dir);
                 let verified = blocking(move || {
-                    if let Some(size) = store.dir.size_of(&digest) {
-                        store.verify(&digest, size, &|| std::thread::sleep(SCRUB_PAUSE));
+                    if let Some(size) = dir.size_of(&digest) {
+                        verify(&dir, &digest, size, &|| std::thread::sleep(SCRUB_PAUSE));
                     }
                     Ok(())
                 });
@@ -162,33 +138,63 @@ impl Store {
 
     /// Verifies a file after a failed read. Readers that fail together cause one verification.
     pub(super) async fn suspect(self: &Arc<Self>, key: &Key) {
-        let (failed, store, digest, size) = (SystemTime::now(), Arc::clone(self), key.digest, key.size);
+        let (failed, dir, digest, size) = (SystemTime::now(), Arc::clone(&self.dir), key.digest, key.size);
         let turn = Arc::clone(&self.verifying).lock_owned().await;
         let verified = blocking(move || {
-            if store.dir.size_of(&digest).is_some() && !store.dir.is_verified_since(&digest, failed) {
-                store.verify(&digest, size, &|| ());
+            if dir.size_of(&digest).is_some() && !dir.is_verified_since(&digest, failed) {
+                verify(&dir, &digest, size, &|| ());
             }
-            store.sweep_now.notify_one();
             drop(turn);
             Ok(())
         });
         drop(verified.await);
+        self.sweep_now.notify_one();
     }
+}
 
-    /// Checks a file against its digest. If that fails, the next sweep repairs it. It blocks.
-    fn verify(&self, digest: &Digest, size: u64, pace: &dyn Fn()) {
-        let blob = hex::encode(digest);
-        match self.dir.verify(digest, size, pace) {
-            Ok(true) => {}
-            Ok(false) => {
-                self.counts.damaged.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(
-                    blob,
-                    "a blob's file is damaged, and will be fetched from another replica"
-                );
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(blob, %error, "cannot verify a blob's file"),
+/// Reads the directory, and deletes stale partial files and the unrecorded files that were last used before
+/// `unused_since`. Returns the number of the latter, and the size of the remaining partial files. It blocks.
+fn tidy(dir: &Dir, recorded: &HashMap<Digest, u64>, unused_since: Option<Instant>) -> io::Result<(u64, u64)> {
+    // These files were copied in by hand, or could not be read earlier.
+    for (digest, size) in dir.scan(false)? {
+        verify(
+            dir,
+            &digest,
+            recorded.get(&digest).copied().unwrap_or(size),
+            &|| (),
+        );
+    }
+    let collected = unused_since.map_or(Ok(0), |time| dir.collect(recorded, time))?;
+    Ok((collected, dir.trim_partials(0)?))
+}
+
+/// Returns the recorded blobs that the directory lacks. It blocks.
+fn lacking(dir: &Dir, recorded: HashMap<Digest, u64>) -> Vec<Key> {
+    let mut lacking = Vec::new();
+    for (digest, size) in recorded {
+        if dir.size_of(&digest).is_some_and(|found| found != size) {
+            verify(dir, &digest, size, &|| ());
         }
+        // A pinned blob is still arriving from the replica that received it.
+        if dir.size_of(&digest).is_none() && !dir.is_pinned(&digest) {
+            let uploader = REPAIR.to_owned();
+            lacking.push(Key {
+                digest,
+                size,
+                uploader,
+            });
+        }
+    }
+    lacking
+}
+
+/// Checks a file against its digest. If that fails, the next sweep repairs it. It blocks.
+fn verify(dir: &Dir, digest: &Digest, size: u64, pace: &dyn Fn()) {
+    let blob = hex::encode(digest);
+    match dir.verify(digest, size, pace) {
+        Ok(true) => {}
+        Ok(false) => tracing::warn!(blob, "a blob's file is damaged, and will be fetched again"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => tracing::warn!(blob, %error, "cannot verify a blob's file"),
     }
 }
