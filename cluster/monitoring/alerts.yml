@@ -208,6 +208,20 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports that more than 25% of jobs, runs or tasks failed in the last hour.
           runbook: docs/alerts/PalyraWorkFailing.md
+      - alert: PalyraBlobsMissing
+        expr: palyra_blobs_missing > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} knows blobs whose bytes no responding replica has.
+          runbook: docs/alerts/PalyraBlobsMissing.md
+      - alert: PalyraBlobCopiesLacking
+        expr: palyra_blobs_lacking > palyra_blobs_missing
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} lacks blobs that another replica has.
+          runbook: docs/alerts/PalyraBlobCopiesLacking.md
       - alert: PalyraBackupFailing
         expr: palyra_backup_failing == 1
         for: 30m

@@ -147,6 +147,32 @@ tests:
               runbook: docs/alerts/PalyraInodesLow.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_blobs_missing{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_blobs_missing{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraBlobsMissing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad knows blobs whose bytes no responding replica has.
+              runbook: docs/alerts/PalyraBlobsMissing.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_blobs_lacking{job="palyra",instance="bad"}', values: 3+0x90}
+      - {series: 'palyra_blobs_lacking{job="palyra",instance="good"}', values: 2+0x90}
+      - {series: 'palyra_blobs_missing{job="palyra",instance="bad"}', values: 2+0x90}
+      - {series: 'palyra_blobs_missing{job="palyra",instance="good"}', values: 2+0x90}
+    alert_rule_test:
+      - alertname: PalyraBlobCopiesLacking
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad lacks blobs that another replica has.
+              runbook: docs/alerts/PalyraBlobCopiesLacking.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_backup_failing{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_backup_failing{job="palyra",instance="good"}', values: 0+0x90}
     alert_rule_test:

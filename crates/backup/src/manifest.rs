@@ -44,6 +44,12 @@ pub struct Contents {
     pub jobs: u64,
     /// The number of journal rows.
     pub journal_rows: u64,
+    /// The number of records of blobs. A backup does not contain their bytes.
+    #[serde(default)]
+    pub blob_records: u64,
+    /// The size of those blobs, in bytes.
+    #[serde(default)]
+    pub blob_bytes: u64,
 }
 
 /// One file of the database.

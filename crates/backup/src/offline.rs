@@ -78,6 +78,26 @@ pub struct Restored {
     pub credential: String,
     /// Things that the operator must do before starting the replica.
     pub notes: Vec<String>,
+    /// The blobs whose bytes the new cluster lacks, by holder.
+    pub missing_blobs: Vec<MissingBlobs>,
+}
+
+/// The blobs of one holder whose bytes a restored cluster lacks.
+#[derive(Serialize, Deserialize)]
+pub struct MissingBlobs {
+    /// The holder for people, such as `bundle web@1.2`.
+    pub holder: String,
+    /// The holder's blobs.
+    pub blobs: Vec<MissingBlob>,
+}
+
+/// A blob whose bytes a restored cluster lacks.
+#[derive(Serialize, Deserialize)]
+pub struct MissingBlob {
+    /// The SHA-256 of the bytes, in hexadecimal.
+    pub digest: String,
+    /// The size in bytes.
+    pub size: u64,
 }
 
 /// A report on the surviving data directories of one cluster.

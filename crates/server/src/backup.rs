@@ -1,5 +1,6 @@
 //! Backs up this replica's database, and creates new clusters from backups or surviving data directories.
 
+mod blobs;
 mod copy;
 mod found;
 mod offline;

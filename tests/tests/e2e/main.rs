@@ -24,6 +24,7 @@ mod enrolment;
 mod faults;
 mod files;
 mod hostile;
+mod installs;
 mod isolation;
 mod labels;
 mod link;
@@ -109,6 +110,11 @@ const TESTS: &[Test] = tests! {
     own files::guide_carries_large_files_that_only_the_permitted_can_read;
     own files::paths_and_outputs_cannot_leave_their_directories;
     own files::broken_upload_keeps_the_outcome_of_a_once_job;
+    own_async installs::bundle_is_installed_rolled_back_repaired_and_removed;
+    own_async installs::cluster_cannot_make_a_machine_run_a_new_program;
+    own_async installs::machine_installs_nothing_without_a_protected_list;
+    own installs::list_is_protected_only_if_every_directory_on_its_way_is;
+    own_async installs::worker_runs_a_bundles_tool_once_the_policy_allows_it;
     own rollouts::guide_commands_work_as_written;
     own rollouts::results_are_grouped_and_decide_the_exit_code;
     own rollouts::threshold_pauses_and_retry_never_repeats_once;
@@ -154,6 +160,7 @@ const TESTS: &[Test] = tests! {
     own tasks::viewer_cannot_read_tape_and_access_policy_applies_to_each_call;
     own memory::item_is_recalled_at_every_replica_until_it_is_forgotten;
     own blob_records::quota_and_expiry_apply_and_others_do_not_see_an_upload;
+    own blob_records::status_names_a_replica_that_cannot_store_a_blob;
     own blob_records::restore_lists_missing_blobs_and_an_upload_or_a_copy_repairs_them;
     own_async blob_store::record_needs_a_majority_and_the_last_copy_keeps_its_replica;
     own_async blob_store::upload_resumes_at_any_replica_after_kills_and_damage;

@@ -26,7 +26,7 @@ const HOLDERS_SHOWN: usize = 3;
 /// The subcommands of `palyra blob`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Upload a file and print its digest. The upload is kept for a day. Repeat the command to resume it
+    /// Upload a file and print its digest. By default it is kept for a day. Repeat the command to resume it
     #[command(
         visible_alias = "upload",
         after_help = "Example:\n  palyra blob put report.tar\n  palyra blob put report.tar --transfer-rate 2MB/s"
@@ -213,7 +213,10 @@ async fn remove(global: &Global, client: &Client, options: Rm) -> Result {
     // Expand a prefix first, because a retry could not resolve it once the blob is gone.
     let it = find(&options.digest).await?.blob.unwrap_or_default();
     if options.force && !options.yes {
-        let what = format!("This permanently deletes the file of {}", holders(&it));
+        let what = format!(
+            "This permanently deletes the blob, which is held by the {}",
+            holders(&it)
+        );
         confirm(&what, &format!("palyra blob rm {} --force --yes", it.digest))?;
     }
     let request = |request_id| wire::RemoveBlobRequest {

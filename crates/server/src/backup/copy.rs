@@ -175,7 +175,10 @@ pub(super) fn keys_of(view: &View, ring: &Keyring) -> Result<Keys, Failure> {
 
 pub(super) fn contents_of(view: &View) -> Contents {
     let (trusted, registry, jobs) = (ca::ca(view).devices, nodes::totals(view), dispatch::totals(view));
-    let operators = access::operators(view).into_iter();
+    let (operators, blobs) = (
+        access::operators(view).into_iter(),
+        palyra_state::blobs::totals(view),
+    );
     Contents {
         devices: trusted,
         revoked_devices: (registry.devices + registry.bans).saturating_sub(trusted),
@@ -185,5 +188,7 @@ pub(super) fn contents_of(view: &View) -> Contents {
         secrets: vault::secrets(view).len() as u64,
         jobs: jobs.open + jobs.finished,
         journal_rows: palyra_state::meta(view).journal_rows,
+        blob_records: blobs.blobs,
+        blob_bytes: blobs.stored_bytes,
     }
 }

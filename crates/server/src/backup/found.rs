@@ -117,6 +117,7 @@ impl Founded {
             .map_err(|reject| Failure::new(Code::Usage, reject))?;
         (report.ended, report.credential) = (ended(&applied.rows), issued.credential);
         offline::refound(&database.0, identity, at, applied.writes).map_err(|error| open_failure(&error))?;
+        report.missing_blobs = super::blobs::by_holder(&database.view()?);
         Ok(Founded {
             report,
             config: text,

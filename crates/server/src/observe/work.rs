@@ -15,6 +15,7 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
     } else {
         memory.items - memory.embedded
     };
+    let (blobs, copies) = (replica.look(palyra_state::blobs::totals), control.blob_report());
     #[rustfmt::skip]
     let gauges = [
         ("schedules", "Schedules, including paused ones.", work.schedules),
@@ -31,6 +32,10 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("approvals_pending", "Pending approvals of pairings, grants and schedules.", pending),
         ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),
         ("jobs_awaiting_mediation", "Jobs that wait for consent at their node.", work.jobs_awaiting_mediation),
+        ("blobs", "Blobs that the cluster has records of.", blobs.blobs),
+        ("blobs_size_bytes", "Size of all blobs that the cluster has records of.", blobs.stored_bytes),
+        ("blobs_lacking", "Recorded blobs whose bytes this replica lacks.", copies.lacking),
+        ("blobs_missing", "Recorded blobs whose bytes no responding replica has.", copies.missing),
         ("memory_items", "Stored memory items.", memory.items),
         ("memory_text_bytes", "Size of the texts of all memory items.", memory.bytes),
         ("memory_items_unembedded", "Memory items that wait for a vector.", unembedded),

@@ -1,8 +1,8 @@
 //! Blobs: files that the cluster stores under their SHA-256. The state has only each [`Blob`]'s digest and size, and a
 //! [`Reference`] for each [`Holder`] that keeps it. The bytes are in a directory of each replica.
 //!
-//! An operator's upload is a reference that expires after a day. Other domains keep a blob for longer with `hold`, and
-//! give it up with `release`. Knowing a digest gives no access: `hold` needs a reference that the actor may already use.
+//! An operator's upload is a reference that expires. Other domains keep a blob for longer with `hold`, and give it up
+//! with `release`. Knowing a digest gives no access: `hold` needs a reference that the actor may already use.
 //!
 //! Invariants: a blob is stored exactly while it has a reference. Each reference counts against one operator's share,
 //! and a blob's bytes count once for each operator who has a reference to it. So no quota or refusal reveals that

@@ -136,6 +136,12 @@ pub(super) async fn save(global: &Global, path: &Path) -> Result {
             "wrote {} at {rate}, taken {place}; {next}",
             size_text(found.size)
         ));
+        if found.manifest.contents.blob_records > 0 {
+            note(&format!(
+                "the backup lacks {}",
+                lacks_text(found.manifest.contents)
+            ));
+        }
     } else {
         found.show(global, json!({}), &[("rate", rate), ("next", next.to_owned())])?;
     }
@@ -332,6 +338,7 @@ impl LocalBackup {
             ),
             ("key", it.kek_id.clone()),
             ("holds", contents_text(it.contents)),
+            ("lacks", lacks_text(it.contents)),
         ];
         global.out().plain(&item, &table::facts(&[&facts, more].concat()))
     }
@@ -346,6 +353,22 @@ pub(super) fn place_text(index: u64, at_ms: u64) -> String {
     )
 }
 
+/// Says that a backup has no bytes of blobs. Empty if the state has no blobs.
+fn lacks_text(contents: Contents) -> String {
+    match contents.blob_records {
+        0 => String::new(),
+        count => format!(
+            "the bytes of {}: also copy a replica's blob directory (DATA_DIR/blobs)",
+            blobs_text(count, contents.blob_bytes)
+        ),
+    }
+}
+
+pub(super) fn blobs_text(count: u64, bytes: u64) -> String {
+    let noun = if count == 1 { "blob" } else { "blobs" };
+    format!("{count} {noun} ({})", palyra_state::blobs::size_text(bytes))
+}
+
 pub(super) fn contents_text(contents: Contents) -> String {
     let Contents {
         devices,
@@ -354,6 +377,7 @@ pub(super) fn contents_text(contents: Contents) -> String {
         secrets,
         jobs,
         journal_rows,
+        ..
     } = contents;
     format!(
         "devices {devices}, revoked {revoked_devices}, operators {operators}, secrets {secrets}, jobs {jobs}, \

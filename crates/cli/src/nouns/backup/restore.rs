@@ -3,19 +3,22 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use palyra_backup::offline::{Restored, Target};
+use palyra_backup::offline::{MissingBlobs, Restored, Target};
 use palyra_client::Class;
 use palyra_client::context::{Adding, Contexts, check_name};
 use palyra_pki::{Credential, layout};
 use serde_json::json;
 
-use super::file::{self, contents_text, place_text};
+use super::file::{self, blobs_text, contents_text, place_text};
 use super::offline;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::table::facts;
 use crate::shared::preflight::{refuse_context, refuse_existing};
 use crate::shared::values::parse_host;
+
+/// The number of holders of missing blobs that the report names. Its JSON form has all of them.
+const HOLDERS_SHOWN: usize = 20;
 
 /// The options of `palyra backup restore`.
 #[derive(Debug, Args)]
@@ -121,6 +124,7 @@ pub(super) fn report(
         ("state of", place_text(restored.last_index, restored.last_at_ms)),
         ("restored", contents_text(restored.contents)),
         ("lost", lost),
+        ("missing", missing_text(&restored)),
         (
             "ended",
             format!(
@@ -178,6 +182,30 @@ pub(super) fn report(
     (item["context"], item["config"], item["current_context"]) =
         (context.into(), config.into(), current.into());
     global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))
+}
+
+/// Lists the holders whose blobs have no bytes in the new cluster, and the next step. Empty if there are none.
+fn missing_text(restored: &Restored) -> String {
+    let all = &restored.missing_blobs;
+    if all.is_empty() {
+        return String::new();
+    }
+    let line = |it: &MissingBlobs| {
+        let bytes = it.blobs.iter().map(|blob| blob.size).sum();
+        format!("{}: {}", it.holder, blobs_text(it.blobs.len() as u64, bytes))
+    };
+    let mut lines: Vec<String> = all.iter().take(HOLDERS_SHOWN).map(line).collect();
+    if all.len() > HOLDERS_SHOWN {
+        lines.push(format!(
+            "and the blobs of {} more holders",
+            all.len() - HOLDERS_SHOWN
+        ));
+    }
+    lines.push(
+        "copy an old replica's blob directory to DATA_DIR/blobs, or upload the files again: palyra blob ls --missing"
+            .to_owned(),
+    );
+    lines.join("\n")
 }
 
 fn ended_text(restored: &Restored) -> String {

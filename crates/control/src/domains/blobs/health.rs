@@ -5,6 +5,9 @@ use palyra_state::shares::Pool;
 
 use crate::control::Control;
 
+/// The codes of the warnings about blobs that no replica has, and about a replica that lacks some.
+const MISSING: &str = "E2510";
+const LACKING: &str = "E2511";
 /// The status warns when the blobs take this percentage of their quota.
 const QUOTA_WARNING: u64 = 90;
 
@@ -31,8 +34,8 @@ impl Control {
                 "responding replica"
             };
             warnings.push(format!(
-                "E2510: no {place} has the bytes of {missing} of {stored} blobs; upload the files again, or copy them \
-                 into a replica's blob directory: palyra blob ls --missing"
+                "{MISSING}: no {place} has the bytes of {missing} of {stored} blobs; upload the files again, or copy \
+                 them into a replica's blob directory: palyra blob ls --missing"
             ));
         }
         for (name, report) in reports().filter(|(_, report)| report.lacking > missing) {
@@ -43,7 +46,7 @@ impl Control {
             };
             let lacking = report.lacking - missing;
             warnings.push(format!(
-                "E2511: {name} lacks {lacking} of {stored} blobs; {next}: palyra blob ls --degraded"
+                "{LACKING}: {name} lacks {lacking} of {stored} blobs; {next}: palyra blob ls --degraded"
             ));
         }
         for (pool, used, quota) in usage

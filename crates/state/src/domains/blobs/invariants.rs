@@ -1,4 +1,4 @@
-//! Invariant checks for blobs: records, indexes and counters match the references, and no reference outlives its holder.
+//! Invariant checks for blobs: records, indexes and counters match the references, and none outlives its holder.
 
 use std::collections::BTreeMap;
 
