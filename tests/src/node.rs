@@ -103,14 +103,19 @@ impl Cluster {
 
     /// Pairs a new data directory `name`. The PIN is minted at replica 1, proved at 2 and approved at 3.
     pub async fn pair_node(&self, name: &str) -> PathBuf {
+        self.pair_node_at(name, [1, 2, 3]).await
+    }
+
+    /// Like [`Cluster::pair_node`], with other replicas for the three steps.
+    pub async fn pair_node_at(&self, name: &str, [minted, proved, approved]: [u64; 3]) -> PathBuf {
         let dir = self.path().join(name);
         assert!(!dir.exists(), "another test has a node {name}");
-        let (pin, code) = self.mint(1).await;
+        let (pin, code) = self.mint(minted).await;
         let ui = PairLog::default();
-        let method = by_pin(&pin, code, &[self.enrol_addr(2)]);
+        let method = by_pin(&pin, code, &[self.enrol_addr(proved)]);
         let approve = async {
-            let request = self.request_of(name, 3).await;
-            pairing::approve(&self.client_at(3), request.id).await.unwrap();
+            let (request, client) = (self.request_of(name, approved).await, self.client_at(approved));
+            pairing::approve(&client, request.id).await.unwrap();
         };
         let (paired, ()) = tokio::join!(pair_dir(&dir, method, Duration::from_secs(30), &ui), approve);
         paired.unwrap();
@@ -142,6 +147,15 @@ impl Cluster {
         if let Some((flag, file)) = flag {
             command.arg(flag).arg(file);
         }
+        let name = dir.file_name().unwrap().to_string_lossy();
+        Agent::of(block(async { self.0.spawn(&name, &mut command) }).unwrap())
+    }
+
+    /// Starts `palyra KIND run` on a paired data directory, with more arguments.
+    #[must_use]
+    pub fn start_agent_with(&self, kind: &str, dir: &Path, arguments: &[&str]) -> Agent {
+        let mut command = Command::new(binary("palyra"));
+        command.args([kind, "run", "--data-dir"]).arg(dir).args(arguments);
         let name = dir.file_name().unwrap().to_string_lossy();
         Agent::of(block(async { self.0.spawn(&name, &mut command) }).unwrap())
     }

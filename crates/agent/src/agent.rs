@@ -335,6 +335,7 @@ fn print_started(out: Out, agent: &AgentStatus, folder: &DataDir) -> Result {
         ("state", agent.state.clone()),
         ("proxy", palyra_node::network::describe_proxy(&folder.dir())),
         ("last error", agent.last_error.clone()),
+        ("trusted keys", agent.trusted_keys.clone()),
         ("cannot be run", agent.obstacles.join("\n")),
         ("next", folder.hint("palyra node status")),
     ];
@@ -452,6 +453,9 @@ fn status_facts(status: &ServiceStatus, proxy: &str) -> Vec<(&'static str, Strin
             )
         };
         let measured = &agent.link;
+        let rate = measured
+            .transfer_rate
+            .map(|rate| format!("{} kB/s", rate / 1_000));
         facts.extend([
             ("process", format!("{}, up {}", agent.pid, span(agent.uptime_ms))),
             ("device", agent.device_id.clone()),
@@ -471,6 +475,7 @@ fn status_facts(status: &ServiceStatus, proxy: &str) -> Vec<(&'static str, Strin
                 "traffic",
                 link::traffic(measured.sent_bytes, measured.received_bytes),
             ),
+            ("transfer rate", rate.unwrap_or_default()),
             ("link warning", measured.warning.clone()),
             (
                 "heard",
@@ -482,6 +487,8 @@ fn status_facts(status: &ServiceStatus, proxy: &str) -> Vec<(&'static str, Strin
             ("worker", agent.worker.clone()),
             ("capabilities", agent.capabilities.join(" ")),
             ("MCP servers", super::check::servers(&agent.mcp)),
+            ("trusted keys", agent.trusted_keys.clone()),
+            ("bundles", super::bundles::summary(&agent.bundles)),
             ("cannot be run", agent.obstacles.join("\n")),
             ("reload failed", agent.reload_error.clone()),
             ("input schemas", agent.schema_warning.clone()),

@@ -3,10 +3,12 @@
 //!
 //! The rules are in `palyra_node`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use palyra_node::bundles::{BundleError, Keys};
 use palyra_node::capability::{Action, Reviewed, review};
+use palyra_node::data_dir::NodeConfig;
 use palyra_node::mcp::{Inspected, ServerStatus, inspect};
 use palyra_output::failure::{Failure, PROBLEMS, Result};
 use palyra_output::table::{Field, column, or_dash, text, wide, yes_no};
@@ -62,8 +64,10 @@ pub(crate) fn help() -> String {
 #[derive(Debug, Args)]
 pub struct Check {
     /// The capability files. Several files are checked together, as if one node loaded them all
-    #[arg(value_name = "FILE", required = true)]
+    #[arg(value_name = "FILE", required_unless_present = "trusted_keys")]
     files: Vec<PathBuf>,
+    #[command(flatten)]
+    keys: crate::options::Keys,
 }
 
 /// An entry of a capability file, in the form that the CLI prints.
@@ -120,7 +124,7 @@ impl From<Reviewed> for CheckedView {
                     (view.program, view.args) = (server.command.path, server.command.args);
                 }
                 Action::McpTool { tool, .. } => view.tool = tool,
-                Action::Builtin(_) | Action::OpenUrl => {}
+                Action::Builtin(_) | Action::OpenUrl | Action::Copy { .. } => {}
             }
         }
         view
@@ -214,6 +218,28 @@ fn rows(entry: Reviewed, server: Inspected) -> Vec<CheckedView> {
         .collect()
 }
 
+/// The row of a list of trusted keys. The agent may run as another user, so missing protection is only a warning.
+fn keys_row(keys: Keys) -> CheckedView {
+    let (exposed, file) = (keys.read().err(), keys.path().to_owned());
+    let invalid = keys.unguarded().read().err();
+    let explain = |error: Option<BundleError>| error.map(|it| format!("{}; {}", it.message, it.next));
+    let warning = explain(exposed.filter(|_| invalid.is_none()));
+    CheckedView {
+        program: file.clone(),
+        description: "the list of trusted keys".to_owned(),
+        warnings: Vec::from_iter(
+            warning.map(|it| format!("an agent that runs as you would refuse the list: {it}")),
+        ),
+        ..CheckedView::from(Reviewed {
+            file,
+            line: 0,
+            name: "bundle.*".to_owned(),
+            capability: None,
+            problem: explain(invalid).unwrap_or_default(),
+        })
+    }
+}
+
 /// Describes a running agent's MCP servers for `palyra node status`.
 pub(crate) fn servers(servers: &[ServerStatus]) -> String {
     let mut lines = Vec::new();
@@ -235,7 +261,14 @@ pub(crate) async fn run(out: Out, check: &Check) -> Result {
     let capabilities: Vec<_> = entries.iter().map(|entry| entry.capability.as_ref()).collect();
     let servers = inspect(&capabilities).await;
     let pairs = entries.into_iter().zip(servers);
-    let items: Vec<CheckedView> = pairs.flat_map(|(entry, server)| rows(entry, server)).collect();
+    let mut items: Vec<CheckedView> = pairs.flat_map(|(entry, server)| rows(entry, server)).collect();
+    let options = check.keys.options();
+    let keys = Keys::of(Path::new(""), &NodeConfig::default(), &options);
+    if options.trusted_keys.is_some() {
+        items.push(keys_row(keys));
+    } else if keys.is_configured() && out.format.is_table() {
+        note(&format!("trusted keys: {}", keys.unguarded().describe()));
+    }
     out.list(&items, Source::default())?;
     for item in items.iter().filter(|_| out.format.is_table()) {
         if !item.not_offered.is_empty() {

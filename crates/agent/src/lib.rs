@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod agent;
+mod bundles;
 mod check;
 mod check_network;
 pub mod labels;
@@ -78,6 +79,11 @@ pub enum Verb {
     /// Show the status of this machine's agent
     #[command(after_help = "Example:\n  palyra node status -o json")]
     Status(agent::DataDir),
+    /// List the bundles that are installed on this machine
+    #[command(
+        after_help = "Example:\n  palyra node bundles\n\nThe exit code is 14 if the agent refuses to offer a bundle."
+    )]
+    Bundles(agent::DataDir),
     /// Check capability files for errors, and list the tools of their MCP servers. Runs no job
     #[command(after_help = check::help())]
     Check(check::Check),
@@ -124,6 +130,7 @@ pub async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Stop(stop) => agent::stop(global, stop).await,
         Verb::Restart(start) => agent::restart(global, start).await,
         Verb::Status(folder) => agent::status(out, folder).await,
+        Verb::Bundles(folder) => bundles::run(out, &folder).await,
         Verb::Check(check) => check::run(out, &check).await,
         Verb::CheckNetwork(check) => check_network::run(out, check).await,
         Verb::Install(install) => agent::install(global, install).await,

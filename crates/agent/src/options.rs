@@ -31,6 +31,40 @@ pub(crate) struct Offer {
     /// `metered` uses under 0.3 MB a day while idle, but a lost node is noticed only after minutes. Default: standard
     #[arg(long, value_name = "LINK", value_parser = ["standard", "metered"], ignore_case = true)]
     link: Option<String>,
+    /// Limit the sum of this machine's file transfers to a rate, such as 2MB/s, 500k or 10Mbit/s. Default: none
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    transfer_rate: Option<String>,
+    #[command(flatten)]
+    keys: Keys,
+}
+
+/// The options that select the list of trusted keys.
+#[derive(Debug, Args)]
+pub(crate) struct Keys {
+    /// The list of the keys that may sign bundles for this machine. Default: /etc/palyra/trusted-keys.toml
+    #[arg(long, value_name = "FILE")]
+    trusted_keys: Option<PathBuf>,
+    /// For trials: accept a list of trusted keys that the agent's own programs could change
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", hide_possible_values = true)]
+    allow_writable_keys: Option<bool>,
+}
+
+impl Keys {
+    /// The given options, with an absolute path.
+    pub(crate) fn options(&self) -> Options {
+        let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        Options {
+            trusted_keys: self.trusted_keys.as_ref().map(absolute),
+            allow_writable_keys: self.allow_writable_keys,
+            ..Options::default()
+        }
+    }
+}
+
+/// Validates `--transfer-rate`. The agent receives the text without white space.
+fn parse_rate(text: &str) -> std::result::Result<String, &'static str> {
+    let parsed = text.parse::<palyra_client::blob::Rate>();
+    parsed.map(|_| text.split_whitespace().collect())
 }
 
 /// Validates `--lost-after`. The agent receives the text unchanged.
@@ -48,7 +82,8 @@ impl Offer {
             lost_after: self.lost_after,
             transport: self.transport,
             link: self.link,
-            worker: None,
+            transfer_rate: self.transfer_rate,
+            ..self.keys.options()
         }
     }
 }
@@ -63,6 +98,9 @@ enum OptionKind {
     /// The saved `--proxy` and proxy variables
     Proxy,
     Link,
+    TransferRate,
+    /// `--trusted-keys` and `--allow-writable-keys`
+    TrustedKeys,
     /// The worker configuration file, given with `palyra worker run --config`
     Worker,
     All,
@@ -95,6 +133,8 @@ impl Relaunch {
                 OptionKind::LostAfter => before.lost_after = None,
                 OptionKind::Transport => before.transport = None,
                 OptionKind::Link => before.link = None,
+                OptionKind::TransferRate => before.transfer_rate = None,
+                OptionKind::TrustedKeys => (before.trusted_keys, before.allow_writable_keys) = (None, None),
                 OptionKind::Worker => before.worker = None,
                 OptionKind::All => before = Options::default(),
             }

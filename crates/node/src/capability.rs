@@ -4,6 +4,7 @@
 //! unknown keys are rejected, so a typo never widens what is allowed.
 
 mod builtin;
+mod files;
 mod mcp;
 pub(crate) mod measure;
 mod program;
@@ -24,7 +25,8 @@ use crate::{Error, Kind, Result};
 use program::{find_folder, find_program};
 
 pub use builtin::builtins;
-pub(crate) use builtin::reload;
+pub(crate) use builtin::{long, reload};
+pub use files::{COPIED, Directory, FILE_GET, FILE_PUT, FileSpec, Files};
 pub use mcp::McpServer;
 pub use measure::MEASURE;
 pub(crate) use program::look_up;
@@ -34,6 +36,8 @@ pub use review::{Reviewed, review};
 pub const OPEN_URL: &str = "desktop.open_url";
 /// The name of the built-in capability that reloads the capability files.
 pub const RELOAD: &str = "system.reload";
+/// The name of the built-in capability that upgrades the agent.
+pub const UPGRADE: &str = "agent.upgrade";
 /// The maximum number of capabilities on one node, including built-in ones.
 pub const MAX_CAPABILITIES: usize = limits::CAPABILITIES;
 /// The longest name, in characters.
@@ -102,6 +106,13 @@ pub enum Action {
     Program(Program),
     /// Opens a web page in the local user's browser, always with their consent.
     OpenUrl,
+    /// [`FILE_GET`] or [`FILE_PUT`].
+    Copy {
+        /// Whether it is [`FILE_PUT`].
+        writes: bool,
+        /// The directories that the owner has listed; at least one.
+        directories: Vec<Directory>,
+    },
     /// An `[[mcp]]` entry. It is not offered itself: the capabilities of its tools take their options from it.
     McpServer(McpServer),
     /// A call of one tool of an MCP server.
@@ -124,6 +135,14 @@ pub enum Builtin {
     SystemIdentity,
     /// Reads the capability files again.
     SystemReload,
+    /// Replaces the agent with another signed version.
+    AgentUpgrade,
+    /// Installs a bundle.
+    BundleInstall,
+    /// Goes back to the kept version of a bundle.
+    BundleRollback,
+    /// Removes a bundle.
+    BundleRemove,
 }
 
 /// How to run a program.
@@ -177,6 +196,8 @@ pub struct Capability {
     pub reboots: bool,
     /// The maximum size of the output, in bytes.
     pub max_output: usize,
+    /// The files that a job takes and produces.
+    pub files: Files,
     /// The built-in function or program to run.
     pub action: Action,
 }
@@ -217,6 +238,13 @@ struct Entry {
     backoff: Option<String>,
     retry_on: Option<Vec<String>>,
     grace: Option<String>,
+    #[serde(default)]
+    input_files: Vec<files::FileEntry>,
+    #[serde(default)]
+    output_files: Vec<files::FileEntry>,
+    #[serde(default)]
+    directories: Vec<PathBuf>,
+    max_size: Option<files::Size>,
     #[serde(skip)]
     mcp: Option<mcp::Keys>,
 }
@@ -319,10 +347,15 @@ fn invalid(path: &Path, line: usize, why: &str) -> Error {
     )
 }
 
-/// Builds the capability for an entry with `builtin`. Only its `timeout` can be changed.
+/// Builds the capability for an entry with `builtin`.
 fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capability, String> {
+    if [FILE_GET, FILE_PUT].contains(&builtin) {
+        return files::copying(entry, builtin);
+    }
     if builtin != OPEN_URL {
-        return Err(format!("`builtin` must be {OPEN_URL:?}, not {builtin:?}"));
+        return Err(format!(
+            "`builtin` must be {OPEN_URL:?}, {FILE_GET:?} or {FILE_PUT:?}, not {builtin:?}"
+        ));
     }
     if entry.local_mediation.take() == Some(false) {
         return Err(format!(
@@ -348,6 +381,7 @@ fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capabil
         local_mediation: true,
         reboots: false,
         max_output: MAX_OUTPUT,
+        files: Files::default(),
         action: Action::OpenUrl,
     })
 }
@@ -406,6 +440,7 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
         .unwrap_or(Path::new("."));
     let action = action(&mut entry, &name, program, folder)?;
     Ok(Capability {
+        files: files::of_program(&mut entry)?,
         name,
         description: entry.description,
         input_schema: entry.input_schema.load(folder)?,

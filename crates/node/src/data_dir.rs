@@ -9,10 +9,13 @@
 //! identity/node.json       device id, name, known replicas
 //! identity/pending.json    a pairing that awaits approval (0600)
 //! identity/ways.json       further addresses of the cluster, and the way that worked last
+//! bundles/NAME/            the installed and the kept version of a bundle; see `palyra_bundle::store`
+//! jobs/ID/                 the input and output files of a running job
 //! ledger/ledger.log        started jobs and unreported results
 //! logs/agent.log           output of the background process
 //! mcp/NAME.json            the last known tools of an MCP server
 //! mcp/NAME/                its default working directory
+//! upgrades/                versions of the agent from the cluster, and which of them to start
 //! worker/records/          one record for each lease that is not fully cleaned up
 //! worker/leases/           the leases' directories
 //! run/proxy.json           the saved `--proxy` and proxy variables (0600)
@@ -109,6 +112,15 @@ pub struct NodeConfig {
     pub proxy: Option<String>,
     /// The kind of link: `standard` or `metered`. Default: `standard`.
     pub link: Option<String>,
+    /// The limit on the sum of all file transfers, such as `2MB/s`. Default: `none`.
+    pub transfer_rate: Option<String>,
+    /// The list of the keys that may sign bundles, relative to the data directory.
+    pub trusted_keys: Option<PathBuf>,
+    /// How long a new version of the agent has to connect and pass its check. Default: `5m`.
+    pub upgrade_timeout: Option<String>,
+    /// A program and its arguments, which must succeed before a new version of the agent is kept.
+    #[serde(default)]
+    pub upgrade_check: Vec<String>,
     /// The worker configuration. If present, the node is a worker.
     pub worker: Option<palyra_worker::config::Config>,
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 use palyra_client::{Connection, link};
 use palyra_proto::node::v1::ReportFactsRequest;
 use palyra_types::facts::{MCP_FAILING, digest};
+use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
@@ -28,6 +29,9 @@ const METERED_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The first and the longest backoff after a failed report.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10 * 60));
 
+/// How long a job that changed an [`Extra`] fact waits for the report.
+const EXTRA_WAIT: Duration = Duration::from_secs(10);
+
 /// The maximum number of failing MCP servers that are reported, so that the other facts still fit.
 const MCP_FAILING_MAX: usize = 8;
 
@@ -36,9 +40,41 @@ type Facts = BTreeMap<String, String>;
 
 /// Owns the task that reports facts over the current session's connection.
 #[derive(Default)]
-pub(crate) struct Reporter(JoinSet<()>);
+pub(crate) struct Reporter(JoinSet<()>, Arc<Extra>);
+
+/// Facts that the agent sets itself, such as the versions of its bundles. A change is reported at once.
+#[derive(Default)]
+pub(crate) struct Extra {
+    facts: watch::Sender<Facts>,
+    /// Whether a change has not been sent yet.
+    is_pending: watch::Sender<bool>,
+}
+
+impl Extra {
+    /// Replaces these facts.
+    pub(crate) fn set(&self, facts: Facts) {
+        self.facts.send_if_modified(|old| {
+            let is_new = *old != facts;
+            // Without a session, the next one begins with a report.
+            self.is_pending
+                .send_modify(|is_pending| *is_pending |= is_new && self.facts.receiver_count() > 0);
+            *old = facts;
+            is_new
+        });
+    }
+
+    /// Waits until the cluster has the last change, for at most [`EXTRA_WAIT`].
+    pub(crate) async fn sent(&self) {
+        let mut is_pending = self.is_pending.subscribe();
+        let _ = timeout(EXTRA_WAIT, async { drop(is_pending.wait_for(|it| !it).await) }).await;
+    }
+}
 
 impl Reporter {
+    pub(crate) fn new(extra: Arc<Extra>) -> Reporter {
+        Reporter(JoinSet::new(), extra)
+    }
+
     /// Starts reporting. `stored` is the digest of the cluster's copy; it is empty if the replica is too old for facts.
     pub(crate) fn start(
         &mut self,
@@ -52,27 +88,43 @@ impl Reporter {
             return;
         }
         let (connection, device_id) = (connection.clone(), device_id.to_owned());
+        let (extra, own) = (Arc::clone(&self.1), Arc::clone(&self.1));
+        let mut changes = extra.facts.subscribe();
+        extra.is_pending.send_replace(false);
         let send = move |facts| {
-            let (connection, device_id) = (connection.clone(), device_id.clone());
+            let (connection, device_id, extra) = (connection.clone(), device_id.clone(), Arc::clone(&extra));
             async move {
                 let answer = connection.report_facts(ReportFactsRequest { device_id, facts });
                 let answer = timeout(link::stretch(CALL), answer).await;
                 tracing::debug!(?answer, "reported the facts");
+                extra.is_pending.send_replace(false);
                 matches!(answer, Ok(Ok(_)))
             }
         };
         let read = move || {
             let mut failing = servers.failing();
             failing.truncate(MCP_FAILING_MAX);
+            let extra = own.facts.borrow().clone();
             async move {
                 let mut facts = spawn_blocking(machine::read).await.unwrap_or_default();
+                facts.extend(extra);
                 if !failing.is_empty() {
                     facts.insert(MCP_FAILING.to_owned(), failing.join(" "));
                 }
                 facts
             }
         };
-        self.0.spawn(keep_current(stored.to_vec(), read, send));
+        let mut stored = stored.to_vec();
+        self.0.spawn(async move {
+            loop {
+                // After a change, a digest that matches nothing has the facts sent.
+                tokio::select! {
+                    biased;
+                    Ok(()) = changes.changed() => {}
+                    () = keep_current(std::mem::take(&mut stored), &read, &send) => {}
+                }
+            }
+        });
     }
 
     /// Stops reporting, and releases the connection.

@@ -7,7 +7,9 @@
 
 pub(crate) mod builtin;
 pub(crate) mod exec;
+pub(crate) mod files;
 pub(crate) mod ledger;
+pub(crate) mod long;
 pub mod mediation;
 pub(crate) mod open_url;
 mod reboot;
@@ -230,6 +232,7 @@ impl Jobs {
             },
             deadline: deadline_in(assignment.remaining_ms),
             deadline_at_ms: assignment.deadline_at_ms,
+            files: assignment.files.map(Box::new),
         };
         let running = State::Running(Running {
             stop,
@@ -481,6 +484,7 @@ fn report(result: &StoredResult, epoch: u64) -> Body {
         error_message: result.error_message.clone(),
         log_tail: result.log_tail.clone().into_bytes().into(),
         attempt: result.attempt,
+        files: result.files.as_ref().map(files::Sent::to_wire),
     })
 }
 

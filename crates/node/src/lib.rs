@@ -10,6 +10,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod bundles;
 pub mod capability;
 pub mod data_dir;
 pub mod egress;
@@ -26,6 +27,8 @@ mod process;
 mod schemas;
 mod streams;
 mod sys;
+mod transfers;
+mod upgrade;
 #[cfg(test)]
 mod testing;
 

@@ -6,17 +6,37 @@ use palyra_worker::config::Config;
 use palyra_worker::warden::supervise::Program;
 use palyra_worker::{LeaseManager, Wardens};
 
+use crate::bundles::{Keys, with_tools};
 use crate::data_dir::NodeConfig;
-use crate::process::run::WorkerConfig;
+use crate::process::run::RunConfig;
 use crate::{DataDir, Error, Kind, Result, egress};
 
-/// Reads the worker configuration from `file`, or else from `[worker]` in `node.toml`.
+/// Reads the worker configuration from `file`, or else from `[worker]` in `node.toml`, and adds the tools of the
+/// installed bundles, as an agent with the options of the last start would.
 ///
 /// Errors: neither exists, or the configuration is invalid.
 pub fn configuration(data: &DataDir, file: Option<&Path>) -> Result<Config> {
-    match file {
-        Some(file) => Config::read(file),
-        None => data.config()?.worker.ok_or_else(|| no_worker(data)),
+    let config = match file {
+        Some(file) => Config::read(file)?,
+        None => data.config()?.worker.ok_or_else(|| no_worker(data))?,
+    };
+    let (owners, options) = (data.config(), crate::remembered(data.dir()));
+    let keys = Keys::of(
+        data.dir(),
+        &owners.unwrap_or_default(),
+        &options.unwrap_or_default(),
+    );
+    // The caller may be another user than the agent's, and only describes the worker.
+    Ok(with_tools(config, data, &keys.unguarded()))
+}
+
+/// Reads the worker configuration `file`. If `data_dir` holds a node, adds the tools of its bundles.
+///
+/// Errors: the configuration is invalid.
+pub fn read(data_dir: &Path, file: &Path) -> Result<Config> {
+    match DataDir::open(data_dir) {
+        Ok(data) => configuration(&data, Some(file)),
+        Err(_) => Config::read(file),
     }
 }
 
@@ -46,15 +66,17 @@ pub fn test_sandbox(data: &DataDir, config: Config) -> Result<()> {
 pub(crate) fn open(
     data: &DataDir,
     node: &NodeConfig,
-    asked: Option<&WorkerConfig>,
+    run: &RunConfig,
     device_id: &str,
 ) -> Result<Option<LeaseManager>> {
+    let asked = run.worker.as_ref();
     let config = match (asked.and_then(|asked| asked.file.as_deref()), &node.worker) {
         (Some(file), _) => Config::read(file)?,
         (None, Some(config)) => config.clone(),
         (None, None) if asked.is_some() => return Err(no_worker(data)),
         (None, None) => return Ok(None),
     };
+    let config = with_tools(config, data, &Keys::of(data.dir(), node, &run.options));
     let program = asked.and_then(|asked| asked.warden.clone());
     let wardens = Box::new(Wardens(program.unwrap_or_else(Program::this)));
     match palyra_worker::open(data.dir(), config, device_id, wardens, egress::uplink(data)) {

@@ -56,6 +56,10 @@ pub mod config {
             Err(needs_linux("a worker"))
         }
 
+        pub fn with_tools(&self, _: &str, _: &Path) -> Result<Config> {
+            match self.0 {}
+        }
+
         pub fn checked(self, _: &Path) -> Result<Config> {
             match self.0 {}
         }

@@ -240,6 +240,33 @@ impl Config {
         Ok(self)
     }
 
+    /// Returns this configuration with the `[[tools]]` of an installed bundle, whose files are in `dir`.
+    ///
+    /// Errors: a tool is invalid, cannot start on this worker, or has the name of another tool.
+    pub fn with_tools(&self, toml: &str, dir: &Path) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Declared {
+            tools: Vec<Tool>,
+        }
+        let declared: Declared = toml::from_str(toml).map_err(|error| bad(error.message().to_owned()))?;
+        let mut all = Self {
+            tools: declared.tools,
+            ..self.clone()
+        };
+        all.tools.iter_mut().try_for_each(|tool| tool.check(dir))?;
+        all.tools.iter().try_for_each(|tool| self.check_tool(tool))?;
+        crate::tools::check_programs(&all)?;
+        all.tools.extend_from_slice(&self.tools);
+        all.tools.sort_by(|a, b| a.name.cmp(&b.name));
+        if let Some(pair) = all.tools.windows(2).find(|pair| pair[0].name == pair[1].name) {
+            return Err(bad(format!("this worker has a tool {} already", pair[0].name)));
+        }
+        if all.tools.len() > TOOLS_MAX {
+            return Err(bad(format!("a worker can have at most {TOOLS_MAX} tools")));
+        }
+        Ok(all)
+    }
+
     fn check_evidence(&self) -> Result<()> {
         let why = match (self.evidence, &self.digests, &self.provider) {
             (Level::SelfReported, None, _) => "evidence = \"self-reported\" needs [digests]",

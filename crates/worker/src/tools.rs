@@ -103,6 +103,16 @@ pub fn measure(config: &Config) -> Result<Measured> {
     })
 }
 
+/// Fails where [`measure`] would fail because of a tool.
+pub(crate) fn check_programs(config: &Config) -> Result<()> {
+    crate::builtin::browser::program::check(config)?;
+    config
+        .tools
+        .iter()
+        .try_for_each(|tool| files_of(tool).map(drop))?;
+    wasm::measure(config).map(drop)
+}
+
 fn parse(name: &str, text: &str) -> Result<[u8; 32]> {
     let bytes = hex::decode(text)
         .ok()

@@ -25,6 +25,7 @@ fn make(name: &str, description: &str, builtin: Builtin) -> Capability {
         local_mediation: false,
         reboots: false,
         max_output: MAX_OUTPUT,
+        files: super::Files::default(),
         action: Action::Builtin(builtin),
     }
 }
@@ -44,6 +45,17 @@ pub fn builtins() -> Vec<Capability> {
             Builtin::SystemIdentity,
         ),
     ]
+}
+
+/// An idempotent capability that [`crate::jobs::long`] runs, one job at a time. `schema` is compact JSON.
+pub(crate) fn long(name: &str, description: &str, schema: &str, builtin: Builtin) -> Capability {
+    Capability {
+        input_schema: schema.to_owned(),
+        // A large file takes hours on a slow link. The job's deadline is the limit that operators choose.
+        timeout: super::MAX_TIMEOUT,
+        concurrency: 1,
+        ..make(name, description, builtin)
+    }
 }
 
 /// The capability [`RELOAD`].

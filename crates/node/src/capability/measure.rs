@@ -13,8 +13,8 @@ pub const MEASURE: &str = "system.measure";
 /// The agent's role besides being a node.
 #[derive(Clone, Copy)]
 pub(crate) enum Role<'a> {
-    /// A worker, with the option and path that lead to its configuration.
-    Worker(&'static str, &'a Path),
+    /// A worker, with its data directory and, unless that is in `node.toml`, its configuration file.
+    Worker(&'a Path, Option<&'a Path>),
     /// An egress proxy.
     Proxy,
 }
@@ -23,9 +23,13 @@ pub(crate) enum Role<'a> {
 pub(crate) fn capability(role: Role<'_>) -> Option<Capability> {
     let mut args = match role {
         Role::Proxy => vec!["egress".to_owned(), "measure".to_owned()],
-        Role::Worker(option, path) => {
-            let source = format!("{option}={}", std::path::absolute(path).ok()?.to_str()?);
-            vec!["worker".to_owned(), "measure".to_owned(), source]
+        Role::Worker(data, file) => {
+            let data = format!("--data-dir={}", data.to_str()?);
+            let mut args = vec!["worker".to_owned(), "measure".to_owned(), data];
+            if let Some(file) = file {
+                args.push(format!("--config={}", std::path::absolute(file).ok()?.to_str()?));
+            }
+            args
         }
     };
     args.push("--output=json".to_owned());
@@ -42,6 +46,7 @@ pub(crate) fn capability(role: Role<'_>) -> Option<Capability> {
         local_mediation: false,
         reboots: false,
         max_output: MAX_OUTPUT,
+        files: super::Files::default(),
         action: Action::Program(Program {
             path: std::env::current_exe().ok()?,
             args,

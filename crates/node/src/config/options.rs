@@ -24,6 +24,12 @@ pub struct Options {
     pub transport: Option<String>,
     /// The kind of link: `standard` or `metered`. Overrides `node.toml`.
     pub link: Option<String>,
+    /// The limit on the sum of all file transfers, such as `2MB/s`. Overrides `node.toml`.
+    pub transfer_rate: Option<String>,
+    /// The list of the keys that may sign bundles; an absolute path. Overrides `node.toml`.
+    pub trusted_keys: Option<PathBuf>,
+    /// Whether to accept a list that the agent's user can change.
+    pub allow_writable_keys: Option<bool>,
     /// The worker's configuration file. Default: `[worker]` in `node.toml`, if present.
     pub worker: Option<PathBuf>,
 }
@@ -44,6 +50,9 @@ impl Options {
             lost_after: self.lost_after.or(before.lost_after),
             transport: self.transport.or(before.transport),
             link: self.link.or(before.link),
+            transfer_rate: self.transfer_rate.or(before.transfer_rate),
+            trusted_keys: self.trusted_keys.or(before.trusted_keys),
+            allow_writable_keys: self.allow_writable_keys.or(before.allow_writable_keys),
             worker: self.worker.or(before.worker),
         }
     }
@@ -69,11 +78,20 @@ impl Options {
             .map(|text| pair("--lost-after", text.into()));
         let transport = self.transport.iter().map(|text| pair("--transport", text.into()));
         let worker = self.worker.iter().map(|file| pair("--config", file.into()));
+        let keys = self.trusted_keys.iter();
+        let keys = keys.map(|file| pair("--trusted-keys", file.into()));
+        // The flag has a value, because every release reads the saved arguments in pairs.
+        let writable = self.allow_writable_keys.iter();
+        let writable = writable.map(|allows| pair("--allow-writable-keys", allows.to_string().into()));
+        let rate = self.transfer_rate.iter();
         let all = files
             .chain(labels)
             .chain(lost_after)
             .chain(transport)
             .chain(self.link.iter().map(|text| pair("--link", text.into())))
+            .chain(rate.map(|text| pair("--transfer-rate", text.into())))
+            .chain(keys)
+            .chain(writable)
             .chain(worker);
         all.flatten().collect()
     }
@@ -91,6 +109,9 @@ impl Options {
                 "--lost-after" => options.lost_after = Some(value.clone()),
                 "--transport" => options.transport = Some(value.clone()),
                 "--link" => options.link = Some(value.clone()),
+                "--trusted-keys" => options.trusted_keys = Some(value.into()),
+                "--allow-writable-keys" => options.allow_writable_keys = value.parse().ok(),
+                "--transfer-rate" => options.transfer_rate = Some(value.clone()),
                 "--config" => options.worker = Some(value.into()),
                 _ => {}
             }
@@ -137,6 +158,9 @@ mod tests {
             lost_after: Some("never".to_owned()),
             transport: Some("grpc".to_owned()),
             link: Some("metered".to_owned()),
+            transfer_rate: Some("2MB/s".to_owned()),
+            trusted_keys: Some("/k.toml".into()),
+            allow_writable_keys: Some(true),
             worker: Some("/w.toml".into()),
         }
     }

@@ -18,6 +18,7 @@ pub(crate) fn run(builtin: Builtin, input: &[u8], data: &Path, status: &AgentSta
         Builtin::SystemReload => return Outcome::failed("reload_failed", "only a running agent can reload"),
         Builtin::SystemHealth => health(data),
         Builtin::SystemIdentity => identity(status),
+        _ => return Outcome::failed("not_running", "only a running agent has this capability"),
     };
     if builtin == Builtin::SystemHealth && !status.mcp.is_empty() {
         answer["mcp"] = json!(status.mcp);
@@ -54,7 +55,7 @@ fn identity(status: &AgentStatus) -> Value {
         "session_epoch": status.epoch,
         "transport": status.transport,
         "transport_fallback": status.fallback,
-        "agent_version": env!("CARGO_PKG_VERSION"),
+        "agent_version": crate::upgrade::version(),
         "platform": platform(),
     })
 }

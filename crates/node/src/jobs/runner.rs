@@ -15,7 +15,9 @@ use palyra_worker::output::text::plain;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use crate::bundles::{self, Bundles};
 use crate::capability::{Action, Builtin, Capability, Effect, Program};
+use crate::jobs::files::{self, Workspace};
 use crate::jobs::ledger::{Ledger, Refused, StoredResult};
 use crate::jobs::mediation::{Pending, Prompts};
 use crate::jobs::open_url::Opening;
@@ -70,6 +72,8 @@ pub(crate) enum Outcome {
     NotBegun,
     /// The agent stopped while the job was to reboot the machine. The next agent reports the outcome.
     Rebooting,
+    /// The job has run, and this is its result with its output files.
+    Stored(Box<StoredResult>),
 }
 
 impl Outcome {
@@ -108,6 +112,7 @@ impl Outcome {
             Self::Rejected { code, message } => ("rejected", String::new(), code, message),
             Self::Cancelled { code, message } => ("cancelled", String::new(), code, message),
             Self::NotBegun | Self::Rebooting => return None,
+            Self::Stored(result) => return Some(*result),
         };
         Some(StoredResult {
             id: id.to_owned(),
@@ -120,6 +125,7 @@ impl Outcome {
             error_message: plain(&error_message, MESSAGE_MAX),
             log_tail: String::new(),
             attempt: 0,
+            files: None,
         })
     }
 }
@@ -135,6 +141,7 @@ pub(crate) struct Task {
     pub(crate) deadline_at_ms: u64,
     pub(crate) attempt: u32,
     pub(crate) output: Arc<Output>,
+    pub(crate) files: Option<Box<palyra_proto::files::v1::JobFiles>>,
 }
 
 /// A notification from a running job to the agent's main loop.
@@ -161,12 +168,14 @@ pub(crate) enum Event {
 pub(crate) struct Runner {
     pub(crate) slots: Table,
     pub(crate) reloads: Reloads,
+    pub(crate) upgrades: crate::upgrade::Upgrades,
+    pub(crate) bundles: Bundles,
     servers: Arc<Servers>,
     ledger: Arc<Mutex<Ledger>>,
     prompts: Arc<Prompts>,
-    data: PathBuf,
-    status: watch::Receiver<AgentStatus>,
-    events: mpsc::UnboundedSender<Event>,
+    pub(crate) data: PathBuf,
+    pub(crate) status: watch::Receiver<AgentStatus>,
+    pub(crate) events: mpsc::UnboundedSender<Event>,
 }
 
 impl Runner {
@@ -185,6 +194,8 @@ impl Runner {
         Arc::new(Self {
             slots,
             reloads: Reloads::default(),
+            upgrades: crate::upgrade::Upgrades::default(),
+            bundles: Bundles::open(&data),
             servers,
             ledger,
             prompts,
@@ -237,7 +248,7 @@ impl Runner {
         let _ = self.events.send(event);
     }
 
-    async fn keep(self: &Arc<Self>, result: StoredResult) -> Arc<StoredResult> {
+    pub(super) async fn keep(self: &Arc<Self>, result: StoredResult) -> Arc<StoredResult> {
         let copy = Arc::new(result.clone());
         match self.with_ledger(move |ledger| ledger.finish(result)).await {
             Ok(kept) => kept,
@@ -271,7 +282,7 @@ impl Runner {
     ) -> Result<Option<(OwnedSemaphorePermit, Option<Call>)>, Outcome> {
         let shown = match slot.capability.action {
             Action::OpenUrl => Opening::prepare(&task.payload)?.shown(),
-            _ => excerpt(&task.payload),
+            _ => excerpt(&task.payload) + &files::describe(task),
         };
         let acquired = tokio::select! {
             biased;
@@ -295,21 +306,28 @@ impl Runner {
     }
 
     async fn attempt(self: &Arc<Self>, task: &Task, stop: &mut watch::Receiver<Option<Stop>>) -> Outcome {
-        let (slot, _permit, call) = loop {
+        let (slot, _held, call) = loop {
             let Some(slot) = self.slot(&task.capability) else {
                 return Outcome::rejected(
                     "unknown_capability",
                     format!("this node has no capability {}", task.capability),
                 );
             };
+            // The pin precedes the check below, so the definition's files were still offered when it was taken.
+            let pin = self.bundles.pin(&slot.capability);
             let admitted = self.admit(task, &slot, stop).await;
             // If the definition has changed during the waits, start over, so that a consent applies to the new one.
             let is_current = self.slot(&task.capability).as_ref() == Some(&slot);
             match admitted {
-                Ok(Some((permit, call))) if is_current => break (slot, permit, call),
+                Ok(Some((permit, call))) if is_current => break (slot, (permit, pin), call),
                 Err(outcome) if is_current || matches!(outcome, Outcome::Rejected { .. }) => return outcome,
                 _ => {}
             }
+        };
+        let mut workspace = match Box::pin(Workspace::prepare(&self.data, task, &slot.capability, stop)).await
+        {
+            Ok(workspace) => workspace,
+            Err(outcome) => return outcome,
         };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
         let reboots = slot.capability.reboots;
@@ -335,7 +353,13 @@ impl Runner {
                 );
             }
         }
-        self.execute(task, &slot.capability, call, stop).await
+        let outcome = self
+            .execute(task, &slot.capability, call, workspace.as_mut(), stop)
+            .await;
+        match workspace {
+            Some(it) => Box::pin(it.finish(self, (task, &slot.capability), outcome, stop)).await,
+            None => outcome,
+        }
     }
 
     /// Asks the local user, and shows them `payload` as the job's input. Returns `None` if they allow the job.
@@ -387,6 +411,7 @@ impl Runner {
         task: &Task,
         capability: &Capability,
         call: Option<Call>,
+        workspace: Option<&mut Workspace>,
         stop: &mut watch::Receiver<Option<Stop>>,
     ) -> Outcome {
         let outcome = match &capability.action {
@@ -395,11 +420,27 @@ impl Runner {
                 None => Outcome::rejected("unknown_capability", "an MCP server is called through its tools"),
             },
             Action::Builtin(Builtin::SystemReload) => self.reloads.job().await,
+            Action::Builtin(
+                it @ (Builtin::BundleInstall | Builtin::BundleRollback | Builtin::BundleRemove),
+            ) => {
+                crate::jobs::long::run(self, task, capability, stop, |job| bundles::jobs::run(*it, job)).await
+            }
+            Action::Builtin(Builtin::AgentUpgrade) => {
+                Box::pin(crate::upgrade::perform(self, task, capability, stop)).await
+            }
             Action::Builtin(builtin) => {
                 let status = self.status.borrow().clone();
                 builtin::run(*builtin, &task.payload, &self.data, &status)
             }
-            Action::Program(program) => self.run_program(task, capability, program, stop).await,
+            Action::Program(program) => {
+                let directories = workspace.map(|it| it.environment());
+                self.run_program(task, capability, program, directories, stop)
+                    .await
+            }
+            Action::Copy { .. } => match workspace {
+                Some(workspace) => Box::pin(workspace.copy(task, capability)).await,
+                None => Outcome::rejected("wrong_files", "the job has no file"),
+            },
             Action::OpenUrl => match Opening::prepare(&task.payload) {
                 Ok(opening) => opening.open().await,
                 Err(outcome) => outcome,
@@ -421,14 +462,21 @@ impl Runner {
         task: &Task,
         capability: &Capability,
         program: &Program,
+        directories: Option<[(&'static str, String); 2]>,
         stop: &mut watch::Receiver<Option<Stop>>,
     ) -> Outcome {
         let device_id = self.status.borrow().device_id.clone();
-        let environment = [
+        let mut environment = vec![
             ("PALYRA_DISPATCH_ID", task.id.as_str()),
             ("PALYRA_CAPABILITY", capability.name.as_str()),
             ("PALYRA_DEVICE_ID", device_id.as_str()),
         ];
+        environment.extend(
+            directories
+                .iter()
+                .flatten()
+                .map(|(name, path)| (*name, path.as_str())),
+        );
         let on_reboot = || drop(self.events.send(Event::Rebooting(task.id.clone())));
         let run = exec::Run {
             on_reboot: capability.reboots.then_some(&on_reboot),
@@ -460,7 +508,7 @@ impl Runner {
 }
 
 /// Returns `Effect::Once` (never run twice) if either the job or its capability has that effect.
-fn effect_of(task: &Task, capability: &Capability) -> Effect {
+pub(super) fn effect_of(task: &Task, capability: &Capability) -> Effect {
     if task.effect == Effect::Once {
         Effect::Once
     } else {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::bundles::{self, BundleStatus, Keys};
 use crate::capability::{self, Capability};
 use crate::config::options::Options;
 use crate::config::setup::{Setup, announce};
@@ -77,16 +78,25 @@ fn check_regular(file: &Path) -> Result<()> {
 pub(crate) struct Reloads(Arc<OnceLock<Weak<Reloader>>>);
 
 impl Reloads {
-    async fn apply(&self) -> Result<(Reloaded, Arc<Reloader>)> {
+    async fn apply(&self, step: fn(&Reloader) -> Result<Reloaded>) -> Result<(Reloaded, Arc<Reloader>)> {
         let reloader = self.0.get().and_then(Weak::upgrade);
         let reloader = reloader.ok_or_else(|| Error::internal("the agent is stopping"))?;
-        let applied = tokio::task::spawn_blocking(move || Ok((reloader.apply()?, reloader)));
+        let applied = tokio::task::spawn_blocking(move || Ok((step(&reloader)?, reloader)));
         applied.await.map_err(Error::internal)?
+    }
+
+    /// Offers the bundles as they are now, waits as [`Reloads::run`] does, and returns their status. The owner's files
+    /// are not read again, so an edit in progress neither takes effect nor fails an installation.
+    pub(crate) async fn refresh(&self) -> Result<Vec<BundleStatus>> {
+        let (reloaded, reloader) = self.apply(Reloader::refresh).await?;
+        reloader.settle(reloaded).await;
+        let all = reloader.status.borrow().bundles.clone();
+        Ok(all)
     }
 
     /// Reloads, and waits until the cluster has the result or [`SETTLE`] has passed.
     pub(crate) async fn run(&self) -> Result<Reloaded> {
-        let (reloaded, reloader) = self.apply().await?;
+        let (reloaded, reloader) = self.apply(Reloader::apply).await?;
         Ok(reloader.settle(reloaded).await)
     }
 
@@ -94,7 +104,7 @@ impl Reloads {
     pub(crate) async fn follow(self, mut requests: watch::Receiver<()>) {
         while requests.changed().await.is_ok() {
             // The log and the status show the outcome.
-            drop(self.apply().await);
+            drop(self.apply(Reloader::apply).await);
         }
     }
 
@@ -115,6 +125,8 @@ pub(crate) struct Reloader {
     pub(crate) measure: Option<Capability>,
     /// The current capabilities and MCP servers. A reload holds the lock from start to end.
     pub(crate) entries: Mutex<Vec<Capability>>,
+    /// The configuration of the last start or successful reload. It is locked after `entries`.
+    pub(crate) setup: Mutex<Setup>,
     pub(crate) runner: Arc<Runner>,
     pub(crate) servers: Arc<Servers>,
     pub(crate) accepted: watch::Receiver<Option<Offered>>,
@@ -123,13 +135,18 @@ pub(crate) struct Reloader {
 
 impl Reloader {
     /// Installs the agent's first capabilities, and lets the runner's [`Reloads`] work while the result is kept.
-    pub(crate) fn start(self, setup: &Setup) -> Arc<Reloader> {
+    pub(crate) fn start(self) -> Arc<Reloader> {
         let reloader = Arc::new(self);
         let _ = reloader.runner.reloads.0.set(Arc::downgrade(&reloader));
-        let mut entries = reloader.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        reloader.install(setup, &mut entries);
-        drop(entries);
+        drop(reloader.refresh());
         reloader
+    }
+
+    /// Offers the last configuration again, with the bundles as they are now. Blocks on the disk, and never fails.
+    fn refresh(&self) -> Result<Reloaded> {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let setup = self.setup.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(self.install(&setup, &mut entries))
     }
 
     /// Reads the files and, if all are valid, switches to them. Blocks on the disk.
@@ -138,7 +155,8 @@ impl Reloader {
         let read = self.data.config().and_then(|owners| {
             let mut files = owners.capabilities.iter().chain(&self.options.capabilities);
             files.try_for_each(|file| check_regular(file))?;
-            Setup::read(owners, &self.options)
+            let setup = Setup::read(owners, &self.options)?;
+            crate::jobs::files::check_directories(self.data.dir(), &setup, &self.options).map(|()| setup)
         });
         let setup = read.map_err(|cause| {
             let message = format!(
@@ -156,6 +174,8 @@ impl Reloader {
             )
         })?;
         let reloaded = self.install(&setup, &mut entries);
+        *self.setup.lock().unwrap_or_else(PoisonError::into_inner) = setup;
+        self.status.send_modify(|status| status.reload_error.clear());
         let Reloaded {
             added,
             changed,
@@ -169,23 +189,46 @@ impl Reloader {
     fn install(&self, setup: &Setup, entries: &mut Vec<Capability>) -> Reloaded {
         let mut own = setup.capabilities.clone();
         // The owner's capabilities take precedence, so that files with these names or with no room left stay valid.
-        for extra in self.measure.iter().cloned().chain([capability::reload()]) {
+        let keys = Keys::of(self.data.dir(), &setup.owners, &self.options);
+        let mut extras: Vec<Capability> = self
+            .measure
+            .iter()
+            .cloned()
+            .chain([capability::reload()])
+            .collect();
+        extras.extend(bundles::jobs::capabilities(&keys));
+        extras.extend(crate::upgrade::capability(&keys));
+        for extra in extras {
             if own.len() < capability::MAX_CAPABILITIES && own.iter().all(|it| it.name != extra.name) {
                 own.push(extra);
             }
         }
-        let obstacles = setup.obstacles();
+        let (trusted_keys, mut servers) = (keys.describe(), setup.servers.clone());
+        let taken = [own.as_slice(), &servers].concat();
+        let (added, bundles) = self
+            .runner
+            .bundles
+            .offer(&setup.owners, &self.options, keys, &taken);
+        for entry in added {
+            match entry.mcp_server() {
+                Some(_) => servers.push(entry),
+                None => own.push(entry),
+            }
+        }
+        let mut obstacles = setup.obstacles();
+        let refused = bundles.iter().filter(|bundle| !bundle.problem.is_empty());
+        obstacles.extend(refused.map(|bundle| format!("the bundle {}: {}", bundle.name, bundle.problem)));
         for obstacle in &obstacles {
             tracing::warn!("this capability cannot be run: {obstacle}");
         }
-        let before = std::mem::replace(entries, [own.as_slice(), &setup.servers].concat());
+        let before = std::mem::replace(entries, [own.as_slice(), &servers].concat());
         let announced = own.iter().map(announce).collect();
         self.runner.slots.set(own);
-        self.servers.set(setup.servers.clone(), announced, &self.data);
+        self.servers.set(servers, announced, &self.data);
         self.servers.publish(&self.status);
         self.status.send_modify(|status| {
             status.obstacles.clone_from(&obstacles);
-            status.reload_error.clear();
+            (status.trusted_keys, status.bundles) = (trusted_keys, bundles);
         });
         let names = |all: &[Capability], is_wanted: &dyn Fn(&Capability) -> bool| {
             all.iter()

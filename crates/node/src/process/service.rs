@@ -113,6 +113,12 @@ pub struct AgentStatus {
     /// The node's MCP servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mcp: Vec<crate::mcp::ServerStatus>,
+    /// The list of trusted keys or its problem, as of the last start, reload or installation. Empty if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub trusted_keys: String,
+    /// The bundles that this machine has or had.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bundles: Vec<crate::bundles::BundleStatus>,
     /// Hex SHA-256 of the certificate in use.
     pub fingerprint: String,
     /// When the certificate expires (Unix ms).

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use palyra_host::files::{Folder, make_dir};
 use palyra_worker::files::write_atomic;
 
+use crate::bundles::Keys;
 use crate::config::options::Options;
 use crate::process::lock::owner;
 use crate::process::service::{Installed, RECORD, Removed, STOP_WAIT, Scope, StartConfig, installed};
+use crate::sys::protected::default_keys;
 use crate::{DataDir, Error, Kind, Result};
 
 /// The unit's name, here and in the Debian package.
@@ -189,6 +191,7 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
     };
     // Undo the escaping of `$`, because systemd expands variables only in command lines.
     let folder = systemd_quote(data.dir().as_os_str()).replace("$$", "$");
+    let protection = protection(data, config, scope);
     // Programs keep the same privileges as under `palyra node start`, including sudo. `Delegate=yes` lets a worker
     // create cgroups inside the unit's cgroup.
     format!(
@@ -196,7 +199,8 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
          Wants=network-online.target\nRequiresMountsFor={folder}\nStartLimitIntervalSec=0\n\n\
          [Service]\nType=exec\nExecStart={}\nExecReload={}\nRestart=on-failure\nRestartSec=2\n\
          RestartPreventExitStatus={FINAL_EXIT_CODES}\n\
-         KillMode=mixed\nDelegate=yes\nTimeoutStartSec={}\nTimeoutStopSec={}\n\n[Install]\nWantedBy={target}\n",
+         KillMode=mixed\nDelegate=yes\n{protection}\
+         TimeoutStartSec={}\nTimeoutStopSec={}\n\n[Install]\nWantedBy={target}\n",
         command_line(
             data,
             config,
@@ -208,6 +212,23 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
         command_line(data, config, "node", "reload", &Options::default(), systemd_quote),
         config.wait.as_secs().max(1),
         STOP_WAIT.as_secs(),
+    )
+}
+
+/// The line that makes the list of trusted keys read-only for a system unit, which runs as root. Without a list there
+/// is none, because the line also gives the programs a mount namespace of their own.
+fn protection(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
+    let keys = Keys::of(data.dir(), &data.config().unwrap_or_default(), &config.options);
+    if scope == Scope::User || !keys.is_configured() {
+        return String::new();
+    }
+    // An editor that replaces a file also removes a mount on it, so the default list's directory is mounted.
+    let dir = keys.path().parent().filter(|_| keys.path() == default_keys());
+    // With `-`, the unit also starts after the list was deleted.
+    let path = format!("-{}", dir.unwrap_or(keys.path()).display());
+    format!(
+        "ReadOnlyPaths={}\n",
+        systemd_quote(path.as_ref()).replace("$$", "$")
     )
 }
 

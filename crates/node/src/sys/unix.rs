@@ -1,7 +1,9 @@
 //! Process groups, signals and paths on Linux and macOS.
 
+pub(crate) mod beneath;
 pub(crate) mod control;
 pub(crate) mod program;
+pub(crate) mod protected;
 
 use std::fs::File;
 pub(crate) use std::fs::canonicalize;

@@ -3,10 +3,12 @@
 //! Invariants: the agent is in a job object of its own, so every process that it starts is in that job from birth and
 //! dies with the agent; a program runs its first instruction only after it is in its own nested job, its [`Tree`].
 
+pub(crate) mod beneath;
 pub(crate) mod boot;
 pub(crate) mod control;
 mod machine;
 pub(crate) mod program;
+pub(crate) mod protected;
 #[cfg(test)]
 mod tests;
 

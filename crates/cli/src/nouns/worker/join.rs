@@ -93,7 +93,7 @@ fn for_pairing(mut description: Description) -> Vec<u8> {
 /// Prints the description of the worker that would start from the files on disk.
 pub(super) fn measure(global: &Global, ask: Measure) -> Result {
     let config = match ask.config {
-        Some(file) => Config::read(&file)?,
+        Some(file) => palyra_node::worker::read(&ask.folder.dir(), &file)?,
         None => {
             let data = DataDir::open(&ask.folder.dir())?;
             palyra_node::worker::configuration(&data, locate(&data, None)?.as_deref())?

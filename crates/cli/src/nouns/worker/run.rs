@@ -70,7 +70,7 @@ pub(crate) async fn run(global: &Global, mut run: Run) -> Result {
 
 fn digests(global: &Global, run: &Run) -> Result {
     let config = match &run.config {
-        Some(file) => palyra_worker::config::Config::read(file)?,
+        Some(file) => palyra_node::worker::read(&run.node.dir(), file)?,
         None => palyra_node::worker::configuration(&DataDir::open(&run.node.dir())?, None)?,
     };
     let (view, policy) = measure(&config)?;

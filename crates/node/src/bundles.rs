@@ -1,0 +1,253 @@
+//! The bundles on this machine: docs/reference/bundles.md. [`Keys`] is the owner's list of trusted keys, `fetch`
+//! downloads a version, `jobs` changes the [`Store`], and `offer` decides which capabilities the installed ones add.
+//!
+//! Invariants: nothing is unpacked or offered unless the owner's list, as it is at that moment, accepts its signatures;
+//! a problem with a bundle never fails a start or a reload; the files of a running job are not deleted.
+
+pub(crate) mod fetch;
+pub(crate) mod jobs;
+mod keys;
+mod offer;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use palyra_bundle::{AGENT, Installed, Store, platform};
+use palyra_worker::config::Config;
+use serde::{Deserialize, Serialize};
+
+use crate::capability::{Action, Capability};
+use crate::config::options::Options;
+use crate::data_dir::NodeConfig;
+use crate::facts::Extra;
+use crate::{DataDir, Error, Kind, Result};
+pub use keys::Keys;
+use offer::Offer;
+pub use palyra_bundle::Error as BundleError;
+
+/// The store's directory in the data directory.
+const DIR: &str = "bundles";
+
+/// An installed bundle.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BundleStatus {
+    /// The bundle's name.
+    pub name: String,
+    /// The installed version. Empty if the bundle was removed.
+    pub version: String,
+    /// The kept version. Empty if there is none.
+    pub previous: String,
+    /// The highest version that this machine has had.
+    pub highest: String,
+    /// The directory with its files.
+    pub dir: PathBuf,
+    /// The capabilities that it declares. An MCP server appears as `NAME.*`.
+    pub capabilities: Vec<String>,
+    /// The tools that it declares for a worker.
+    pub tools: Vec<String>,
+    /// Why the agent does not offer it, with the next step. Empty if it does.
+    pub problem: String,
+}
+
+/// Keeps directories of the store from being deleted while it lives.
+pub(crate) type Pin = Arc<Vec<PathBuf>>;
+
+/// The running agent's bundles.
+pub(crate) struct Bundles {
+    pub(crate) store: Store,
+    /// The facts that say which versions are offered.
+    pub(crate) facts: Arc<Extra>,
+    dir: PathBuf,
+    /// The job that changes the store holds this lock.
+    turn: tokio::sync::Mutex<()>,
+    shared: Mutex<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// What the node offers without bundles, as of the last start or reload.
+    own: Offer,
+    /// The directory of each MCP server that comes from a bundle.
+    servers: BTreeMap<String, PathBuf>,
+    pins: Vec<Weak<Vec<PathBuf>>>,
+    /// The directories from which the worker took its tools at the start.
+    tools: Option<Vec<PathBuf>>,
+}
+
+impl Bundles {
+    /// Opens the store of the data directory `data`, which the caller has locked.
+    pub(crate) fn open(data: &Path) -> Bundles {
+        let dir = data.join(DIR);
+        Bundles {
+            store: Store::open(&dir),
+            facts: Arc::default(),
+            dir,
+            turn: tokio::sync::Mutex::default(),
+            shared: Mutex::default(),
+        }
+    }
+
+    fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The list of trusted keys that the last start or reload selected.
+    pub(crate) fn keys(&self) -> Keys {
+        self.shared().own.keys.clone()
+    }
+
+    /// Checks the installed bundles, and returns the capabilities and MCP servers that they add to the node's `own`.
+    /// Blocks on the disk.
+    pub(crate) fn offer(
+        &self,
+        owners: &NodeConfig,
+        options: &Options,
+        keys: Keys,
+        own: &[Capability],
+    ) -> (Vec<Capability>, Vec<BundleStatus>) {
+        let worker = match &options.worker {
+            Some(file) => Config::read(file).ok(),
+            None => owners.worker.clone(),
+        };
+        let mut offer = Offer::new(keys, own, worker);
+        self.shared().own = offer.clone();
+        let (mut added, mut all, mut facts) = (Vec::new(), stored(&self.store), BTreeMap::new());
+        for bundle in all.iter_mut().filter(|bundle| !bundle.version.is_empty()) {
+            match offer.add_installed(&self.store, &bundle.name) {
+                Ok(entries) => {
+                    added.extend(entries);
+                    facts.insert(palyra_types::facts::bundle(&bundle.name), bundle.version.clone());
+                }
+                Err(error) => bundle.problem = explain(&error),
+            }
+        }
+        facts.extend(crate::upgrade::bundle_version().map(|it| (palyra_types::facts::bundle(AGENT), it)));
+        self.facts.set(facts);
+        let mut shared = self.shared();
+        let directory =
+            |entry: &Capability| Some((entry.name.clone(), entry.mcp_server()?.directory.clone()));
+        shared.servers = added.iter().filter_map(directory).collect();
+        let has_tools = |bundle: &&BundleStatus| offer.worker.is_some() && !bundle.tools.is_empty();
+        let tools = all.iter().filter(has_tools).map(|bundle| bundle.dir.clone());
+        shared.tools.get_or_insert_with(|| tools.collect());
+        (added, all)
+    }
+
+    /// Pins the files that a job of this capability may use.
+    pub(crate) fn pin(&self, capability: &Capability) -> Pin {
+        let mut shared = self.shared();
+        let mut paths: Vec<PathBuf> = match &capability.action {
+            Action::Program(program) => program
+                .working_dir
+                .iter()
+                .chain([&program.path])
+                .cloned()
+                .collect(),
+            Action::McpTool { server, .. } => shared.servers.get(server).cloned().into_iter().collect(),
+            _ => Vec::new(),
+        };
+        paths.retain(|path| path.starts_with(&self.dir));
+        let pin = Arc::new(paths);
+        if !pin.is_empty() {
+            shared.pins.retain(|pin| pin.strong_count() > 0);
+            shared.pins.push(Arc::downgrade(&pin));
+        }
+        pin
+    }
+
+    /// Deletes the versions that nothing uses. The caller holds the turn, and has had the store's state offered.
+    fn collect(&self) {
+        let shared = self.shared();
+        let pinned = shared.pins.iter().filter_map(Weak::upgrade);
+        let mut used: Vec<PathBuf> = pinned.flat_map(|pin| pin.to_vec()).collect();
+        used.extend(shared.tools.iter().flatten().cloned());
+        drop(shared);
+        for name in names(&self.store) {
+            let in_use = |dir: &Path| used.iter().any(|path| path.starts_with(dir));
+            self.store.collect(&name, &in_use);
+        }
+    }
+}
+
+/// The names in the store, without the agent's own bundle.
+fn names(store: &Store) -> impl Iterator<Item = String> {
+    store.names().into_iter().filter(|name| name != AGENT)
+}
+
+/// Describes the store without checking signatures or files.
+fn stored(store: &Store) -> Vec<BundleStatus> {
+    let describe = |name: &str| -> palyra_bundle::Result<BundleStatus> {
+        let version = |it: &Option<Installed>| it.iter().map(|it| it.version.as_str()).collect();
+        let current = store.current(name)?;
+        let head = current.as_ref().and_then(|it| it.head().ok());
+        let manifest = head.as_ref().map(palyra_bundle::Head::manifest);
+        Ok(BundleStatus {
+            name: name.to_owned(),
+            version: version(&current),
+            previous: version(&store.previous(name)?),
+            highest: store.highest(name)?.map(String::from).unwrap_or_default(),
+            capabilities: manifest.map(|it| it.capability_names()).unwrap_or_default(),
+            tools: manifest.map(|it| it.tool_names()).unwrap_or_default(),
+            dir: current.map(|it| it.dir).unwrap_or_default(),
+            problem: String::new(),
+        })
+    };
+    let all = names(store).map(|name| {
+        describe(&name).unwrap_or_else(|error| BundleStatus {
+            name,
+            problem: explain(&error),
+            ..BundleStatus::default()
+        })
+    });
+    // A first installation that failed leaves an empty directory.
+    all.filter(|it| !it.highest.is_empty() || !it.problem.is_empty())
+        .collect()
+}
+
+/// Lists the bundles in a data directory, also removed ones. Only a running agent checks them.
+///
+/// Errors: the directory does not exist.
+pub fn list(data_dir: &Path) -> Result<Vec<BundleStatus>> {
+    Ok(stored(&Store::at(&DataDir::open(data_dir)?.dir().join(DIR))))
+}
+
+/// Adds the tools of the installed bundles to a worker's configuration. A bundle with a problem is left out.
+pub(crate) fn with_tools(mut config: Config, data: &DataDir, keys: &Keys) -> Config {
+    let store = Store::at(&data.dir().join(DIR));
+    for bundle in stored(&store).iter().filter(|bundle| !bundle.tools.is_empty()) {
+        let add = || {
+            let installed = store.current(&bundle.name).map_err(to_error)?;
+            let installed = installed.ok_or_else(|| Error::internal("it was just removed"))?;
+            let checked = keys.read().and_then(|trust| installed.check(&trust, &platform()));
+            config.with_tools(&checked.map_err(to_error)?.tools, &installed.dir)
+        };
+        match add() {
+            Ok(extended) => config = extended,
+            Err(error) => tracing::warn!(
+                "the tools of the bundle {} are left out: {}",
+                bundle.name,
+                error.message
+            ),
+        }
+    }
+    config
+}
+
+/// Formats an error for a job's result or the agent's status, which have one line for it.
+pub(crate) fn explain(error: &palyra_bundle::Error) -> String {
+    format!("{}: {}; next: {}", error.code, error.message, error.next)
+}
+
+fn to_error(error: palyra_bundle::Error) -> Error {
+    Error::new(Kind::Precondition, error.code, error.message, error.next)
+}
+
+fn refusal(code: &'static str, message: impl Into<String>, next: impl Into<String>) -> palyra_bundle::Error {
+    palyra_bundle::Error {
+        code,
+        message: message.into(),
+        next: next.into(),
+    }
+}

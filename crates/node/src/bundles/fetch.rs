@@ -1,0 +1,221 @@
+//! Downloads a version of a bundle from the cluster, which is not trusted.
+//!
+//! Invariants: before the signatures hold, only a head of limited size is stored; the archive's digest and size come
+//! from the signed manifest; each capability leaves at most one unfinished download, which its next job resumes.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use palyra_bundle::{Error, HEAD_MAX, Head, Store, Verified, Version, check_name, code, platform};
+use palyra_client::blob::{
+    FileRef, Holder, OnProgress, Progress, QUIET, Transfers, digest_text, parse_digest,
+};
+use palyra_host::files::{Folder, make_dir};
+use serde::Deserialize;
+
+use super::{explain, refusal};
+use crate::jobs::long::Job;
+use crate::jobs::runner::Outcome;
+use crate::sys;
+
+/// The input schema of a job that installs a version.
+pub(crate) const INPUT: &str = concat!(
+    r#"{"type":"object","properties":{"name":{"type":"string"},"version":{"type":"string"},"#,
+    r#""head":{"type":"object","description":"The blob with the manifest and its signatures","#,
+    r#""properties":{"digest":{"type":"string"},"size":{"type":"integer"}},"required":["digest","size"]}},"#,
+    r#""required":["name","version","head"]}"#
+);
+/// The space that an installation leaves free, so that the agent can still write its ledger.
+const RESERVE: u64 = 16 << 20;
+/// The space that a file may take beyond its size.
+const BLOCK: u64 = 4096;
+const MIB: u64 = 1 << 20;
+/// The code for a disk that is too full.
+const FULL: &str = "N1274";
+/// The share of a job's progress, in percent, that the download stands for.
+pub(crate) const DOWNLOADED: u64 = 90;
+
+/// The input of a job that installs a version.
+#[derive(Deserialize)]
+pub(crate) struct Request {
+    pub(crate) name: String,
+    pub(crate) version: Version,
+    head: Blob,
+}
+
+#[derive(Deserialize)]
+struct Blob {
+    digest: String,
+    size: u64,
+}
+
+/// A version whose signatures hold. Its download is deleted on drop.
+pub(crate) struct Fetched {
+    pub(crate) verified: Verified,
+    /// `None` if the store has the files already.
+    archive: Option<PathBuf>,
+}
+
+impl Fetched {
+    /// Opens the archive for [`Store::install`], which checks it.
+    pub(crate) fn archive(&self) -> palyra_bundle::Result<Box<dyn Read>> {
+        let Some(path) = &self.archive else {
+            return Ok(Box::new(io::empty()));
+        };
+        let file = File::open(path).map_err(|error| Error::io("read", path, &error))?;
+        Ok(Box::new(io::BufReader::with_capacity(1 << 16, file)))
+    }
+}
+
+impl Drop for Fetched {
+    fn drop(&mut self) {
+        if let Some(path) = &self.archive {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+/// Converts an error for a job's result. `bundle_failed` says nothing about the bundle, so a retry may succeed.
+pub(crate) fn outcome(error: &Error) -> Outcome {
+    match error.code {
+        code::IO | FULL => Outcome::failed("bundle_failed", explain(error)),
+        _ => Outcome::failed("bundle_refused", explain(error)),
+    }
+}
+
+/// Runs a step that blocks on the disk.
+pub(crate) async fn blocking<T: Send + 'static>(
+    step: impl FnOnce() -> palyra_bundle::Result<T> + Send + 'static,
+) -> Result<T, Outcome> {
+    let joined = tokio::task::spawn_blocking(step).await;
+    let result = joined.map_err(|error| Outcome::failed("bundle_failed", error.to_string()))?;
+    result.map_err(|error| outcome(&error))
+}
+
+/// Fetches and verifies the head, checks the version against `store`, and downloads this platform's archive if the
+/// store needs it.
+pub(crate) async fn fetch(job: &Job, store: &Store, request: Request) -> Result<Fetched, Outcome> {
+    let Request { name, version, head } = request;
+    let bad_input = |why: String| Outcome::rejected("bad_input", why);
+    check_name(&name).map_err(bad_input)?;
+    let digest = digest_text(&parse_digest(&head.digest).map_err(|error| bad_input(error.message))?);
+    if head.size > HEAD_MAX {
+        return Err(bad_input(format!("a bundle's head has at most {HEAD_MAX} bytes")));
+    }
+    let (bundles, id) = (&job.runner.bundles, format!("{name}@{version}"));
+    let dir = bundles
+        .dir
+        .join(".downloads")
+        .join(&job.task.capability)
+        .join(&digest);
+    let (keys, own) = (bundles.keys(), dir.clone());
+    let trust = blocking(move || keys.read().and_then(|trust| prepare(&own).map(|()| trust))).await?;
+
+    job.progress(0, &format!("checking {id}"));
+    let path = dir.join("head");
+    download(&id, "the manifest", (digest, head.size), &path, QUIET).await?;
+    let (store, asked, disk) = (store.clone(), id.clone(), dir.clone());
+    let (verified, is_needed) = blocking(move || {
+        let bytes = fs::read(&path).map_err(|error| Error::io("read", &path, &error))?;
+        let _ = fs::remove_file(&path);
+        let verified = trust.verify(&Head::decode(&bytes)?)?;
+        if verified.name != name || verified.version != version {
+            let message = format!("the job asks for {asked}, but the cluster sent {}", verified.id());
+            return Err(refusal(
+                "N1273",
+                message,
+                "find out who started the job: palyra journal tail",
+            ));
+        }
+        let is_needed = store.needs_archive(&verified, &platform())?;
+        if is_needed {
+            check_space(&verified, &disk)?;
+        }
+        Ok((verified, is_needed))
+    })
+    .await?;
+
+    let archive = is_needed.then(|| dir.join("archive"));
+    if let Some(path) = &archive {
+        let wanted = verified
+            .archive_for(&platform())
+            .map_err(|error| outcome(&error))?;
+        let (message, shown) = (format!("downloading {id}"), AtomicU64::new(u64::MAX));
+        let report = |progress: Progress| {
+            let percent = progress.percent() * DOWNLOADED / 100;
+            if shown.swap(percent, Ordering::Relaxed) != percent {
+                job.progress(percent, &message);
+            }
+        };
+        let blob = (wanted.digest.clone(), wanted.size);
+        download(&id, &wanted.file_name(), blob, path, &report).await?;
+    }
+    Ok(Fetched { verified, archive })
+}
+
+/// Creates a download's directory, and deletes those of other versions.
+fn prepare(dir: &Path) -> palyra_bundle::Result<()> {
+    let others = dir.parent().and_then(|parent| fs::read_dir(parent).ok());
+    for other in others
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|other| other.path() != dir)
+    {
+        let _ = fs::remove_dir_all(other.path());
+    }
+    make_dir(dir, 0o755, Folder::Data).map_err(|error| Error::io("create", dir, &error))
+}
+
+/// Checks that the rest of the archive and its unpacked files fit on the disk of the download's directory.
+fn check_space(verified: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
+    let archive = verified.archive_for(&platform())?;
+    let partial = fs::read_dir(dir).into_iter().flatten().flatten();
+    let present: u64 = partial.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+    let files = archive.unpacked_size() + archive.files.len() as u64 * BLOCK;
+    let needed = archive.size.saturating_sub(present) + files + RESERVE;
+    match sys::disk(dir) {
+        Some((_, free)) if free < needed => Err(refusal(
+            FULL,
+            format!(
+                "{} needs {} MiB on the disk of the agent's data directory, which has {} MiB free",
+                verified.id(),
+                needed.div_ceil(MIB),
+                free / MIB
+            ),
+            "free some space on the machine, then install the bundle again",
+        )),
+        _ => Ok(()),
+    }
+}
+
+async fn download(
+    id: &str,
+    part: &str,
+    (digest, size): (String, u64),
+    path: &Path,
+    progress: OnProgress<'_>,
+) -> Result<(), Outcome> {
+    let name = format!("{part} of {id}");
+    let file = FileRef { name, digest, size };
+    let holder = Holder {
+        kind: "bundle".to_owned(),
+        id: id.to_owned(),
+    };
+    let done = Transfers::of_node()
+        .download(&file, &holder, path, progress)
+        .await;
+    done.map_err(|error| {
+        let next = if error.next.is_empty() {
+            "palyra doctor"
+        } else {
+            &error.next
+        };
+        Outcome::failed(
+            "download_failed",
+            format!("{}: {}; next: {next}", error.code, error.message),
+        )
+    })
+}

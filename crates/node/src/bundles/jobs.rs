@@ -1,0 +1,176 @@
+//! The capabilities `bundle.install`, `bundle.rollback` and `bundle.remove`.
+//!
+//! Invariants: one job at a time changes the store; a job that has begun its change runs to its end; the node offers
+//! the result, and tells the cluster, before the job's result is sent.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use palyra_bundle::store::{Accept, Change};
+use palyra_bundle::{AGENT, Store, Verified, platform};
+use palyra_types::limits::BUNDLE_FACTS;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::fetch::{self, DOWNLOADED, Request, blocking, fetch, outcome};
+use super::{Keys, names, refusal};
+use crate::capability::{Builtin, Capability, long};
+use crate::jobs::long::Job;
+use crate::jobs::runner::Outcome;
+
+const NAME_INPUT: &str = concat!(
+    r#"{"type":"object","properties":{"name":{"type":"string","description":"The bundle's name"}},"#,
+    r#""required":["name"],"additionalProperties":false}"#
+);
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Named {
+    name: String,
+}
+
+/// The capabilities of a node with this list of trusted keys.
+pub(crate) fn capabilities(keys: &Keys) -> Vec<Capability> {
+    if !keys.is_configured() {
+        return Vec::new();
+    }
+    vec![
+        long(
+            "bundle.install",
+            "installs a bundle that the machine's trusted keys have signed",
+            fetch::INPUT,
+            Builtin::BundleInstall,
+        ),
+        long(
+            "bundle.rollback",
+            "goes back to the version of a bundle that the machine has kept",
+            NAME_INPUT,
+            Builtin::BundleRollback,
+        ),
+        long(
+            "bundle.remove",
+            "removes a bundle from the machine",
+            NAME_INPUT,
+            Builtin::BundleRemove,
+        ),
+    ]
+}
+
+/// Runs a job of one of the [`capabilities`].
+pub(crate) fn run(builtin: Builtin, job: Job) -> BoxFuture<'static, Result<Value, Outcome>> {
+    async move {
+        if builtin == Builtin::BundleInstall {
+            return install(&job).await;
+        }
+        let Named { name } = job.input()?;
+        check_name(&name)?;
+        let (own, keys) = (name.clone(), job.runner.bundles.keys());
+        let step = move |store: &Store, accept: Accept<'_>| match builtin {
+            Builtin::BundleRollback => store.rollback(&own, &keys.read()?, &platform(), accept),
+            _ => store.remove(&own),
+        };
+        change(&job, &name, Box::new(step)).await
+    }
+    .boxed()
+}
+
+fn check_name(name: &str) -> Result<(), Outcome> {
+    palyra_bundle::check_name(name).map_err(|why| Outcome::rejected("bad_input", why))?;
+    if name == AGENT {
+        let message = format!("{AGENT} is the agent itself, which only an upgrade can change");
+        return Err(outcome(&refusal(
+            "N1275",
+            message,
+            "palyra node upgrade -l SELECTOR VERSION",
+        )));
+    }
+    Ok(())
+}
+
+async fn install(job: &Job) -> Result<Value, Outcome> {
+    let request: Request = job.input()?;
+    let name = request.name.clone();
+    check_name(&name)?;
+    let fetched = fetch(job, &job.runner.bundles.store, request).await?;
+    job.progress(DOWNLOADED, &format!("unpacking {}", fetched.verified.id()));
+    let step = move |store: &Store, accept: Accept<'_>| {
+        let new = &fetched.verified;
+        let is_other = |name: &String| *name != new.name && matches!(store.current(name), Ok(Some(_)));
+        // One fact is for the agent's own bundle.
+        if names(store).filter(is_other).count() + 1 >= BUNDLE_FACTS {
+            let message = format!("a machine can have at most {} bundles", BUNDLE_FACTS - 1);
+            return Err(refusal(
+                "N1272",
+                message,
+                "palyra bundle uninstall NAME -l SELECTOR",
+            ));
+        }
+        store.install(new, &platform(), &mut fetched.archive()?, accept)
+    };
+    change(job, &name, Box::new(step)).await
+}
+
+type Step = Box<dyn FnOnce(&Store, Accept<'_>) -> palyra_bundle::Result<Change> + Send>;
+
+/// Changes the store, offers the result, and returns the job's output.
+async fn change(job: &Job, name: &str, step: Step) -> Result<Value, Outcome> {
+    let bundles = &job.runner.bundles;
+    let _turn = bundles.turn.lock().await;
+    job.commit();
+    let (runner, own) = (Arc::clone(&job.runner), name.to_owned());
+    let changed = blocking(move || {
+        let (store, mut offer) = (&runner.bundles.store, runner.bundles.shared().own.clone());
+        offer.reserve_others(store, &own);
+        let had_tools = has_tools(store, &own);
+        let mut accept = |new: &Verified, dir: &Path| {
+            // The owner may have withdrawn a key during a long download.
+            offer.keys.read()?.verify(new.head())?;
+            offer.add(new, dir).map(drop)
+        };
+        let old = store.current(&own).ok();
+        let change = match step(store, &mut accept) {
+            // If only the sync after the switch has failed, the node must still offer what the store has now.
+            Err(error) if store.current(&own).ok() == old => return Err(error),
+            change => change,
+        };
+        Ok((
+            change,
+            had_tools || has_tools(store, &own),
+            offer.worker.is_some(),
+        ))
+    });
+    let (change, affects_tools, is_worker) = changed.await?;
+    let refreshed = job.runner.reloads.refresh().await;
+    let all = refreshed.map_err(|error| Outcome::failed("agent_stopped", error.message))?;
+    let runner = Arc::clone(&job.runner);
+    let _ = tokio::task::spawn_blocking(move || runner.bundles.collect()).await;
+    let change = change.map_err(|error| outcome(&error))?;
+    if let Some(broken) = all.iter().find(|it| it.name == name && !it.problem.is_empty()) {
+        let message = format!("{name} is installed, but is not offered: {}", broken.problem);
+        return Err(Outcome::failed("bundle_refused", message));
+    }
+    bundles.facts.sent().await;
+    let mut output = json!({
+        "name": name,
+        "version": change.current.as_ref().map(|it| &it.version),
+        "previous": change.previous,
+        "changed": change.changed,
+    });
+    if affects_tools {
+        output["next"] = json!(match is_worker {
+            true =>
+                "to apply the change to the tools, an admin runs `palyra worker upgrade NAME`, \
+                     and has the worker restarted when that asks for it",
+            false => "this node is not a worker, so it does not offer the bundle's tools",
+        });
+    }
+    Ok(output)
+}
+
+/// Whether the installed version of `name` declares tools.
+fn has_tools(store: &Store, name: &str) -> bool {
+    let head = store.current(name).ok().flatten().and_then(|it| it.head().ok());
+    head.is_some_and(|head| !head.manifest().tools.is_empty())
+}

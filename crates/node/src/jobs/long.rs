@@ -1,0 +1,95 @@
+//! Runs a built-in capability that takes long: [`run`] gives its future the limits of a program, and [`Job`] gives it
+//! the input and a way to report progress.
+//!
+//! To add one: a variant of `Builtin`, its definition from `capability::long`, and an arm in `Runner::execute`.
+//!
+//! Invariants: a cancellation, the deadline, the timeout and the agent's stop all drop the future; after
+//! [`Job::commit`] none of them does, so a change that has been made is never reported as cancelled.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::future::BoxFuture;
+use palyra_worker::output::text::plain;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until};
+
+use crate::capability::Capability;
+use crate::jobs::runner::{Outcome, Runner, Stop, Task, stopped};
+
+/// The longest progress message, in bytes.
+const PROGRESS_MAX: usize = 200;
+
+/// A running job of a built-in capability. Clones refer to the same job.
+#[derive(Clone)]
+pub(crate) struct Job {
+    /// The job's id, input and output buffer.
+    pub(crate) task: Arc<Task>,
+    /// The agent's services.
+    pub(crate) runner: Arc<Runner>,
+    is_committed: Arc<AtomicBool>,
+}
+
+impl Job {
+    /// Parses the job's input.
+    ///
+    /// Errors: the outcome `bad_input`.
+    pub(crate) fn input<T: DeserializeOwned>(&self) -> Result<T, Outcome> {
+        serde_json::from_slice(&self.task.payload).map_err(|error| {
+            let name = &self.task.capability;
+            Outcome::rejected("bad_input", format!("the input of {name} is invalid: {error}"))
+        })
+    }
+
+    /// Reports progress, as a program does with a `::progress` line.
+    pub(crate) fn progress(&self, percent: u64, message: &str) {
+        let line = format!(
+            "::progress {} {}\n",
+            percent.min(100),
+            plain(message, PROGRESS_MAX)
+        );
+        self.task.output.write(line.as_bytes());
+    }
+
+    /// Lets the job run to its end from here on. Call it before a step that dropping the future cannot stop.
+    pub(crate) fn commit(&self) {
+        self.is_committed.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Runs `work` until it returns the job's output, or an outcome as its error, or until the job must stop.
+pub(crate) async fn run(
+    runner: &Arc<Runner>,
+    task: &Task,
+    capability: &Capability,
+    stop: &mut watch::Receiver<Option<Stop>>,
+    work: impl FnOnce(Job) -> BoxFuture<'static, Result<Value, Outcome>>,
+) -> Outcome {
+    let is_committed = Arc::new(AtomicBool::new(false));
+    let mut work = work(Job {
+        task: Arc::new(task.clone()),
+        runner: Arc::clone(runner),
+        is_committed: Arc::clone(&is_committed),
+    });
+    let finish = |result: Result<Value, Outcome>| match result {
+        Ok(output) => Outcome::Succeeded(output.to_string().into_bytes()),
+        Err(outcome) => outcome,
+    };
+    let (name, limit) = (&capability.name, capability.timeout);
+    let interrupted = tokio::select! {
+        biased;
+        result = &mut work => return finish(result),
+        reason = stopped(stop) => match reason {
+            Stop::Cancelled => Outcome::cancelled("stopped", format!("{name} was cancelled")),
+            Stop::Agent => Outcome::failed("agent_stopped", format!("the node was stopped while {name} ran")),
+        },
+        () = sleep_until(task.deadline) => Outcome::failed("deadline", format!("the deadline came while {name} ran")),
+        () = sleep(limit) => Outcome::failed("timeout", format!("{name} ran longer than its timeout of {limit:?}")),
+    };
+    if is_committed.load(Ordering::Relaxed) {
+        return finish(work.await);
+    }
+    interrupted
+}
