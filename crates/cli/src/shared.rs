@@ -5,6 +5,7 @@
 pub(crate) mod admins;
 pub(crate) mod bearer;
 pub(crate) mod bulk;
+pub(crate) mod files;
 pub(crate) mod global;
 pub(crate) mod input;
 pub(crate) mod labels;
@@ -13,6 +14,7 @@ pub(crate) mod output;
 pub(crate) mod pace;
 pub(crate) mod pages;
 pub(crate) mod preflight;
+pub(crate) mod progress;
 pub(crate) mod registry;
 pub(crate) mod reports;
 pub(crate) mod search;

@@ -3,6 +3,7 @@
 pub(crate) mod caller;
 pub mod convert;
 pub(crate) mod error;
+pub mod files;
 pub(crate) mod json;
 pub(crate) mod labels;
 pub mod limits;

@@ -8,5 +8,6 @@ pub mod duration;
 pub mod files;
 pub mod proxy;
 pub mod schema;
+pub mod size;
 pub mod sys;
 pub mod text;

@@ -50,6 +50,8 @@ pub enum Action {
     Invoke,
     /// A tool is run.
     Run,
+    /// The files of another operator's job are downloaded.
+    ReadFiles,
 }
 
 impl Action {
@@ -59,6 +61,7 @@ impl Action {
         match self {
             Action::Invoke => "invoke",
             Action::Run => "run",
+            Action::ReadFiles => "read_files",
         }
     }
 }
@@ -226,6 +229,7 @@ impl Policy {
     }
 
     fn evaluate(&self, request: &Request<'_>) -> Result<Decision, Box<dyn Error>> {
+        let action = request.action;
         let (request, entities) = to_cedar(request)?;
         let response = Authorizer::new().is_authorized(&request, &self.rules, &entities);
         let diagnostics = response.diagnostics();
@@ -241,10 +245,24 @@ impl Policy {
                 error: Some(shortened(&error)),
             });
         }
-        let mut rules: Vec<String> = diagnostics.reason().map(|id| self.name_of(id)).collect();
+        let is_permitted = response.decision() == cedar_policy::Decision::Allow;
+        // A rule for every action, such as `permit (principal, action, resource)`, must not open other people's files.
+        let counts = |id: &&PolicyId| {
+            let names_it = |rule: &cedar_policy::Policy| {
+                rule.entity_literals()
+                    .iter()
+                    .any(|it| Some(it) == request.action())
+            };
+            !is_permitted || action != Action::ReadFiles || self.rules.policy(id).is_some_and(names_it)
+        };
+        let mut rules: Vec<String> = diagnostics
+            .reason()
+            .filter(counts)
+            .map(|id| self.name_of(id))
+            .collect();
         rules.sort();
         Ok(Decision {
-            allowed: response.decision() == cedar_policy::Decision::Allow,
+            allowed: is_permitted && !rules.is_empty(),
             rules,
             error: None,
         })
@@ -294,7 +312,9 @@ fn to_cedar(request: &Request<'_>) -> Result<(cedar_policy::Request, Entities), 
     entities.push(Entity::new_with_tags(resource.clone(), attributes, [], tags)?);
     let targets = RestrictedExpression::new_long(request.targets.into());
     let context = Context::from_pairs(match request.action {
-        Action::Invoke => vec![pair("capability", request.name), ("targets".to_owned(), targets)],
+        Action::Invoke | Action::ReadFiles => {
+            vec![pair("capability", request.name), ("targets".to_owned(), targets)]
+        }
         Action::Run => vec![pair("tool", request.name)],
     })?;
     let action = uid(action, request.action.as_str());

@@ -6,6 +6,7 @@
 mod approvals;
 mod authorities;
 mod dispatches;
+mod files;
 mod keys;
 mod members;
 mod nodes;
@@ -96,6 +97,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     authorities::check(r, &mut findings);
     dispatches::check(r, &mut findings);
     rollouts::check(r, &mut findings);
+    files::check(r, &mut findings);
     approvals::check(r, &mut findings);
     workers::check(r, &mut findings);
     runs::check(r, &mut findings);

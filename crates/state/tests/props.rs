@@ -69,6 +69,7 @@ fn play(steps: &[Step]) -> World {
         }
         crate::kit::labels::step(&mut world, step.actor);
         crate::kit::schemas::step(&mut world, step.actor);
+        crate::kit::files::step(&mut world, step.actor);
         for extra in EXTRAS.iter().filter(|extra| steps.len() % 8 == extra.histories) {
             (extra.step)(&mut world, step.kind);
         }

@@ -2,6 +2,7 @@
 
 mod approval;
 mod delivery;
+mod files;
 mod fleet;
 mod random;
 mod scheduled;

@@ -6,6 +6,7 @@
 pub mod allowlist;
 pub mod egress;
 pub mod facts;
+pub mod files;
 mod ids;
 pub mod limits;
 pub mod schemas;

@@ -292,6 +292,7 @@ impl Agent {
             error_message: String::new(),
             log_tail: Bytes::new(),
             attempt: result.attempt,
+            files: None,
         };
         let value = self.told(&result);
         let pending = self

@@ -313,6 +313,7 @@ async fn session(cluster: &Cluster, node: &mut Node<Simulated>, mut line: Line) 
                 error_message: String::new(),
                 log_tail: bytes::Bytes::new(),
                 attempt: report.attempt,
+                files: None,
             }));
         }
         if platform::now() >= beats_at {

@@ -4,6 +4,7 @@
 
 mod agents;
 mod day;
+mod files;
 mod folders;
 mod level_4;
 mod programs;
@@ -40,6 +41,7 @@ const TESTS: &[Test] = &[
     each!(true, level_4::mixed_builds_keep_same_state),
     each!(true, rollouts::released_agent_takes_part),
     each!(true, rollouts::cluster_below_level_5_refuses_rollouts),
+    each!(true, files::agent_registers_its_files_after_the_upgrade),
     each!(true, schemas::agent_stores_its_schemas_after_the_upgrade),
     each!(true, programs::current_cli_works_with_released_cluster),
 ];

@@ -15,7 +15,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::shared::bulk::{self, SELECTED, Selection};
-use crate::shared::failure::Result;
+use crate::shared::failure::{Failure, Result};
+use crate::shared::files::{Carry, OutArgs};
 use crate::shared::global::Global;
 use crate::shared::output::table::harmless_with_tabs;
 use crate::shared::output::{Out, Source, pretty};
@@ -62,7 +63,8 @@ pub(crate) enum Verb {
     /// Show a job with its input and result
     #[command(
         visible_aliases = ["get", "show"],
-        after_help = format!("Example:\n  palyra job describe 01J9ZM --wait\n\nWith --wait the {ENDS}")
+        after_help = format!("Example:\n  palyra job describe 01J9ZM --wait\n  \
+            palyra job describe 01J9ZM --out results\n\nWith --wait the {ENDS}")
     )]
     Describe {
         /// The job's id, or a prefix of it
@@ -70,6 +72,8 @@ pub(crate) enum Verb {
         /// Wait until the job has finished, for at most --timeout (default: 30s)
         #[arg(long)]
         wait: bool,
+        #[command(flatten)]
+        files: OutArgs,
     },
     /// Wait until a job has finished
     #[command(
@@ -146,8 +150,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let (client, out) = (&session.client, global.out());
     match verb {
         Verb::Ls(list) => ls(client, out, &list).await?,
-        Verb::Describe { id, wait } => get(global, client, out, id, wait).await?,
-        Verb::Wait { id } => get(global, client, out, id, true).await?,
+        Verb::Describe { id, wait, files } => get(global, client, id, wait, &files.carry()).await?,
+        Verb::Wait { id } => get(global, client, id, true, &Carry::default()).await?,
         Verb::Logs { id, follow } => {
             let ask = async |request| Ok(client.dispatch_logs(request).await?);
             show(global, ask, "job", &id, follow).await?;
@@ -222,7 +226,7 @@ async fn ls(client: &Client, out: Out, list: &List) -> Result {
     Ok(())
 }
 
-async fn get(global: &Global, client: &Client, out: Out, id: String, wait: bool) -> Result {
+async fn get(global: &Global, client: &Client, id: String, wait: bool, carry: &Carry) -> Result {
     let answer = client.get_dispatch(GetRequest { id, read: None }).await?;
     let mut dispatch = answer.dispatch.unwrap_or_default();
     let mut source: Source = answer.read.into();
@@ -230,9 +234,24 @@ async fn get(global: &Global, client: &Client, out: Out, id: String, wait: bool)
         let until = Instant::now() + global.timeout.unwrap_or(Duration::from_secs(30));
         (dispatch, source) = wait_for_end(client, dispatch, source, until).await?;
     }
+    let files = dispatch.files.clone();
+    carry.check_outputs(files.is_some(), &dispatch.capability, &dispatch.device_name)?;
     let view = JobView::from(dispatch);
-    out.one(&view, source, &view.facts())?;
-    if wait { view.verdict() } else { Ok(()) }
+    if carry.out.is_some() && !wait && !is_finished(&view.state) {
+        let next = format!("palyra job get {} --wait --out DIR", view.id);
+        return Err(Failure::local(
+            palyra_client::Class::Precondition,
+            "the job has not finished",
+            next,
+        ));
+    }
+    global.out().one(&view, source, &view.facts())?;
+    let fetched = carry.download_job(client, &view.id, files.as_ref()).await;
+    if wait {
+        view.verdict().and(fetched)
+    } else {
+        fetched
+    }
 }
 
 /// Waits until a job has finished or `until` passes, and returns its latest state.

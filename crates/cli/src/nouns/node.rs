@@ -44,8 +44,8 @@ pub(crate) enum Verb {
              palyra node invoke -l site=brno system.health\n  \
              palyra node invoke web-1 image.resize --file photo=cat.jpg --out results\n  \
              make-query | palyra node invoke web-1 logs.summary --input -\n\n\
-             --timeout sets the job's deadline. Default: 30s, or more if the capability has a longer timeout, or files to \
-             transfer.\n\
+             --timeout sets the job's deadline. Default: 30s, or more if the capability has files or a longer \
+             timeout.\n\
              Ctrl-C stops waiting but does not cancel the job. To cancel it: palyra job cancel ID.\n\
              With -l or --all, this is the short form of `rollout start`, and has its exit codes.\n\
              Exit codes: 0 succeeded, 1 failed, 6 rejected, 7 cancelled or never sent to the node, 13 timed out, \

@@ -71,6 +71,7 @@ pub(crate) enum Verb {
     /// Show a rollout's results, in groups of equal results or with one row for each node
     #[command(after_help = "Example:\n  palyra rollout results update-42\n  \
         palyra rollout results update-42 --state failed,unknown\n  \
+        palyra rollout results update-42 --out files\n  \
         palyra rollout results update-42 -o csv > results.csv")]
     Results(results::Results),
     /// Pause a rollout. Jobs that have started continue

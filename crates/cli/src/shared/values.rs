@@ -25,30 +25,7 @@ pub(crate) fn required_reason(reason: &str) -> Result {
     Ok(())
 }
 
-/// The units in which sizes are printed, largest first.
-pub(crate) const SIZES: [(&str, u64); 9] = [
-    ("TiB", 1 << 40),
-    ("TB", 1_000_000_000_000),
-    ("GiB", 1 << 30),
-    ("GB", 1_000_000_000),
-    ("MiB", 1 << 20),
-    ("MB", 1_000_000),
-    ("KiB", 1 << 10),
-    ("kB", 1000),
-    ("B", 1),
-];
-
-/// Parses a size in bytes, ignoring case. `512m` and `512MiB` are powers of 1024; `512MB` is a power of 1000.
-pub(crate) fn parse_size(text: &str) -> Option<u64> {
-    let short = [("", 1), ("k", 1 << 10), ("m", 1 << 20), ("g", 1 << 30)];
-    let text = text.trim();
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let (_, factor) = SIZES
-        .iter()
-        .chain(&short)
-        .find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
-    number.trim_end().parse::<u64>().ok()?.checked_mul(*factor)
-}
+pub(crate) use palyra_host::size::{UNITS as SIZES, parse as parse_size};
 
 /// Offers `words` for help and completion but accepts any value, because a newer cluster may know more.
 pub(crate) fn one_of(words: &'static [&'static str]) -> Words {

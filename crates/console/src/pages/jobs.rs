@@ -94,6 +94,7 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str) -> Result<Page> {
     sections.extend(
         (!job.result.is_empty()).then(|| Section::text("Result", &json(&job.result)).aside(download("", ""))),
     );
+    sections.extend(super::files::section(job.files.as_ref()));
     sections.push(
         output(
             &logs.lines,

@@ -178,6 +178,7 @@ fn explanation(reason: &str) -> String {
     match reason {
         "denied" => "the access policy does not allow it",
         "no_capability" => "the node does not offer the capability or the check",
+        "wrong_files" => "the node's capability declares other files, or a lower size limit",
         "cordoned" => "the node is cordoned",
         "offline" => "the node is not connected",
         "expired" => "the time limit passed before its turn",

@@ -10,10 +10,12 @@ use palyra_proto::access::v1::ListSessionsResponse;
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApprovalsResponse};
 use palyra_proto::backup::v1::{BackupStatus, GetBackupsResponse};
 use palyra_proto::cluster::v1::StatusResponse;
+use palyra_proto::dispatch::v1 as dispatch;
 use palyra_proto::node::v1::{DeviceInfo, GetDeviceResponse, ListDevicesResponse};
 use palyra_proto::pairing::v1::{GetRequestResponse, ListRequestsResponse};
 use palyra_proto::rollout::v1::{
-    GetRolloutResponse, GroupRolloutResultsResponse, ListRolloutsResponse, RolloutInfo,
+    GetRolloutResponse, GroupRolloutResultsResponse, ListRolloutTargetsResponse, ListRolloutsResponse,
+    RolloutInfo,
 };
 use palyra_state::access::Role;
 use palyra_state::facts;
@@ -76,7 +78,31 @@ fn hide(reply: &mut dyn Any) {
         it.rollout.iter_mut().for_each(hide_in_rollout);
     } else if let Some(it) = reply.downcast_mut::<ListSessionsResponse>() {
         it.sessions.iter_mut().for_each(|session| session.source.clear());
+    } else if let Some(it) = reply.downcast_mut::<dispatch::GetResponse>() {
+        it.dispatch
+            .iter_mut()
+            .for_each(|job| hide_digests(&mut job.files));
+    } else if let Some(it) = reply.downcast_mut::<dispatch::WaitResponse>() {
+        it.dispatch
+            .iter_mut()
+            .for_each(|job| hide_digests(&mut job.files));
+    } else if let Some(it) = reply.downcast_mut::<dispatch::LogsResponse>() {
+        it.dispatch
+            .iter_mut()
+            .for_each(|job| hide_digests(&mut job.files));
+    } else if let Some(it) = reply.downcast_mut::<ListRolloutTargetsResponse>() {
+        it.targets
+            .iter_mut()
+            .for_each(|target| hide_digests(&mut target.files));
     }
+}
+
+/// Hides the digests of a job's files, with which a viewer could test a guess of their content.
+fn hide_digests(files: &mut Option<palyra_proto::files::v1::JobFiles>) {
+    let all = files
+        .iter_mut()
+        .flat_map(|it| it.inputs.iter_mut().chain(&mut it.outputs));
+    all.for_each(|file| file.digest.clear());
 }
 
 fn hide_in_backups(status: &mut BackupStatus) {
@@ -85,8 +111,11 @@ fn hide_in_backups(status: &mut BackupStatus) {
     }
 }
 
-/// Hides a selector that uses the addresses of nodes, because the rollout's targets would reveal them.
+/// Hides the digests of files. Also hides a selector that uses the addresses of nodes, because the rollout's targets
+/// would reveal them.
 fn hide_in_rollout(rollout: &mut RolloutInfo) {
+    let files = rollout.spec.iter_mut().flat_map(|spec| &mut spec.files);
+    files.for_each(|file| file.digest.clear());
     let uses_addresses = |selector: Selector| selector.facts().any(|name| name == facts::ADDRESS);
     if let Some(spec) = &mut rollout.spec
         && Selector::parse(&spec.selector).is_ok_and(uses_addresses)

@@ -126,6 +126,8 @@ pub struct Assignment {
     pub remaining_ms: u64,
     /// The attempt number, starting at 1.
     pub attempt: u32,
+    /// The job's files, if its capability declares any.
+    pub files: Option<Box<palyra_proto::files::v1::JobFiles>>,
 }
 
 /// The response to a result that the node reported.

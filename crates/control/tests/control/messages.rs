@@ -17,6 +17,7 @@ pub(crate) fn succeeded(id: Id, epoch: u64) -> Completion {
         error_message: String::new(),
         log_tail: Bytes::new(),
         attempt: 0,
+        files: None,
     }
 }
 

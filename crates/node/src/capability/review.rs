@@ -60,7 +60,27 @@ pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
             });
         }
     }
+    review_directories(files, &mut all);
     all
+}
+
+/// Checks the directories of `file.get` and `file.put`, for an agent with the default data directory and these files.
+fn review_directories(files: &[PathBuf], all: &mut [Reviewed]) {
+    let entries: Vec<Capability> = all.iter().filter_map(|it| it.capability.clone()).collect();
+    let machine = crate::jobs::files::Machine {
+        data: &crate::data_dir::default_dir(),
+        owners: &Default::default(),
+        options: &crate::Options {
+            capabilities: files.to_vec(),
+            ..Default::default()
+        },
+        entries: entries.iter().collect(),
+    };
+    for it in all {
+        if let Some(Err(error)) = it.capability.as_ref().map(|entry| machine.check(entry)) {
+            it.problem = invalid(&it.file, it.line, &error.message).message;
+        }
+    }
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ pub(crate) struct Setup {
     pub(crate) servers: Vec<Capability>,
     pub(crate) choice: Choice,
     pub(crate) is_metered: bool,
+    pub(crate) transfer_rate: palyra_client::blob::Rate,
     /// The registration request, without the device id and the capabilities.
     pub(crate) registration: wire::RegisterRequest,
 }
@@ -52,17 +53,20 @@ impl Setup {
             request_id: String::new(),
             device_id: String::new(),
             platform: platform(),
-            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+            agent_version: crate::upgrade::version(),
             capabilities: Vec::new(),
             labels: labels(&owners, options)?,
             lost_after_ms: lost_after(away)?,
             max_concurrency: limit("concurrency", owners.concurrency, BOUND_PER_DEVICE)?,
             queue_limit: limit("queue_limit", owners.queue_limit, capability::MAX_QUEUE)?,
         };
+        crate::upgrade::trial_time(&owners)?;
         let choice = choice(&owners, options)?;
         let is_metered = link::is_metered(options.link.as_deref().or(owners.link.as_deref()), choice)?;
         link::check_service(is_metered, options.worker.is_some() || owners.worker.is_some())?;
+        let rate = options.transfer_rate.as_ref().or(owners.transfer_rate.as_ref());
         Ok(Setup {
+            transfer_rate: crate::transfers::rate(rate.map(String::as_str))?,
             choice: match choice {
                 Choice::Auto if is_metered => Choice::Grpc,
                 choice => choice,
@@ -83,7 +87,9 @@ impl Setup {
             .filter_map(|capability| match &capability.action {
                 Action::Program(program) => Some((&capability.name, program.obstacle()?)),
                 Action::OpenUrl => Some((&capability.name, crate::jobs::open_url::opener().err()?)),
-                Action::Builtin(_) | Action::McpServer(_) | Action::McpTool { .. } => None,
+                Action::Builtin(_) | Action::Copy { .. } | Action::McpServer(_) | Action::McpTool { .. } => {
+                    None
+                }
             });
         programs.map(|(name, why)| format!("{name}: {why}")).collect()
     }
@@ -109,6 +115,7 @@ pub fn check(data_dir: &Path, options: &Options) -> Result<()> {
         None => owners.worker.clone(),
     };
     let setup = Setup::read(owners, options)?;
+    crate::jobs::files::check_directories(data_dir, &setup, options)?;
     crate::network::use_proxy(data.as_ref(), &setup.owners, setup.choice)?;
     if let Some(described) = described {
         palyra_worker::tools::measure(&described)?;
@@ -182,6 +189,7 @@ pub(crate) fn announce(capability: &Capability) -> wire::Capability {
         backoff_ms: u64::try_from(capability.retry.backoff.as_millis()).unwrap_or(u64::MAX),
         retry_on: capability.retry.on.clone(),
         input_schema: capability.input_schema.clone(),
+        files: capability.files.announce(),
     }
 }
 

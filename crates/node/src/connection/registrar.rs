@@ -4,6 +4,7 @@
 //! of MCP servers still gets the node's other capabilities; a failed registration never ends a session.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use palyra_client::error::Failure;
@@ -11,7 +12,7 @@ use palyra_client::{Class, Connection};
 use palyra_proto::node::v1::RegisterRequest;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::setup::announce;
 use crate::connection::session::CALL;
@@ -31,6 +32,8 @@ pub(crate) struct Registrar {
     accepted: watch::Sender<Option<Offered>>,
     /// Whether the cluster refused a first registration that had tools.
     was_refused: bool,
+    /// Whether the cluster ignored the capabilities' files at the last registration, as it does during an upgrade.
+    pub(crate) ignores_files: Arc<AtomicBool>,
     task: JoinSet<()>,
 }
 
@@ -88,7 +91,7 @@ impl Registrar {
         self.stop();
         let (servers, accepted) = (Arc::clone(&self.servers), self.accepted.clone());
         let (connection, base, status) = (connection.clone(), base.clone(), status.clone());
-        let stored = stored.to_vec();
+        let (stored, ignores_files) = (stored.to_vec(), Arc::clone(&self.ignores_files));
         self.task.spawn(async move {
             let mut reporter = schemas::Reporter::default();
             if let Some(offered) = accepted.borrow().as_ref() {
@@ -100,7 +103,11 @@ impl Registrar {
             loop {
                 let idle_since = Instant::now();
                 let is_new = |offered: &Offered| accepted.borrow().as_ref() != Some(offered);
-                let offered = servers.offered_when(is_new).await;
+                let has_files = servers.offered().fixed.iter().any(|it| it.files.is_some());
+                let offered = tokio::select! {
+                    offered = servers.offered_when(is_new) => offered,
+                    () = sleep(PAUSE.0), if has_files && ignores_files.load(Ordering::Relaxed) => servers.offered(),
+                };
                 if idle_since.elapsed() > PAUSE.1 {
                     pause = PAUSE.0;
                 }
@@ -112,7 +119,10 @@ impl Registrar {
                 )
                 .await
                 {
-                    Ok(Ok(_)) => None,
+                    Ok(Ok(answer)) => {
+                        ignores_files.store(!answer.stores_files, Ordering::Relaxed);
+                        None
+                    }
                     Ok(Err(Failure::Answered(error))) => Some(error.to_string()),
                     Ok(Err(Failure::Lost { cause, .. })) => Some(cause),
                     Err(_) => Some("no answer in time".to_owned()),

@@ -139,6 +139,10 @@ pub(crate) async fn register(agent: &mut Agent, connection: &Connection) -> std:
     })?;
     agent.learn(&answer.endpoints);
     agent.registered = true;
+    agent
+        .registrar
+        .ignores_files
+        .store(!answer.stores_files, std::sync::atomic::Ordering::Relaxed);
     Ok(())
 }
 

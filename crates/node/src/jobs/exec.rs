@@ -1,6 +1,6 @@
 //! Runs a capability's program within its limits: JSON on stdin, JSON or text on stdout.
 //!
-//! Invariants: the program sees only the allowed environment variables and three that the agent sets; its process
+//! Invariants: the program sees only the allowed environment variables and those that the agent sets; its process
 //! [`Tree`] is killed when the run finishes; memory per run is bounded by the payload, the maximum output and the
 //! stderr tail.
 

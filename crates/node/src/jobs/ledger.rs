@@ -52,6 +52,9 @@ pub(crate) struct StoredResult {
     /// The attempt that produced this result, or 0 if unknown.
     #[serde(default)]
     pub(crate) attempt: u32,
+    /// The output files, if the job's capability declares any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) files: Option<crate::jobs::files::Sent>,
 }
 
 /// Identifies a process that the agent started, even across restarts of the agent.
@@ -331,6 +334,7 @@ fn interrupted(id: &str) -> StoredResult {
             .to_owned(),
         log_tail: String::new(),
         attempt: 0,
+        files: None,
     }
 }
 

@@ -95,6 +95,7 @@ impl NodePlane {
             generation: registered.generation,
             endpoints: convert::node_endpoints(registered.endpoints),
             write: Some(registered.write),
+            stores_files: registered.stores_files,
         })
     }
 
@@ -241,6 +242,7 @@ impl NodePlane {
                 deadline_at_ms: assignment.deadline_at_ms,
                 remaining_ms: assignment.remaining_ms,
                 attempt: assignment.attempt,
+                files: assignment.files.map(|files| *files),
             }),
             Outbound::Heartbeat { sequence } => Body::Heartbeat(wire::HeartbeatAnswer {
                 sequence,
@@ -351,6 +353,7 @@ fn capability(capability: wire::Capability) -> Result<Capability, Error> {
         max_attempts: capability.max_attempts,
         backoff_ms: capability.backoff_ms,
         retry_on: capability.retry_on,
+        files: capability.files.and_then(palyra_control::files::declared_of),
     })
 }
 
@@ -366,6 +369,7 @@ fn completion(result: wire::Result) -> Completion {
         error_message: result.error_message,
         log_tail: result.log_tail,
         attempt: result.attempt,
+        files: result.files.map(Box::new),
     }
 }
 

@@ -213,6 +213,9 @@ pub struct Dispatch {
     /// The deadline for the first assignment, if the dispatch was submitted with [`Submit::deliver_within_ms`].
     #[prost(uint64, tag = "63")]
     pub deliver_by: u64,
+    /// Whether the dispatch has a [`crate::files::JobFiles`].
+    #[prost(bool, tag = "64")]
+    pub has_files: bool,
 }
 
 impl Dispatch {
@@ -274,6 +277,9 @@ pub struct Submit {
     /// 30 days. Needs feature level 5.
     #[prost(uint64, tag = "9")]
     pub deliver_within_ms: u64,
+    /// The input files, which the actor has uploaded. Needs feature level 5.
+    #[prost(message, repeated, tag = "10")]
+    pub files: Vec<crate::files::File>,
 }
 
 /// The outcome of a dispatch, as reported by its node.
@@ -319,6 +325,9 @@ pub struct Complete {
     /// The attempt that this outcome belongs to; 0 means the current attempt.
     #[prost(uint32, tag = "7")]
     pub attempt: u32,
+    /// The output files. Needs feature level 5.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub outputs: Option<Box<crate::files::Outputs>>,
 }
 
 /// Reports that a dispatch is waiting for a person to confirm it. Actor: that node. Reply: `Done`.

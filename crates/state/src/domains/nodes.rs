@@ -76,6 +76,9 @@ pub struct Capability {
     /// The failures to retry; if empty, transient failures are retried.
     #[prost(string, repeated, tag = "10")]
     pub retry_on: Vec<String>,
+    /// The files that a job takes and produces; `None` if there are none. Needs feature level 5.
+    #[prost(message, optional, boxed, tag = "11")]
+    pub files: Option<Box<crate::files::Declared>>,
 }
 
 /// One live authenticated connection of a node.

@@ -166,6 +166,9 @@ pub struct Rollout {
     /// Whether the rollout was paused when its time limit passed.
     #[prost(bool, tag = "40")]
     pub expired_paused: bool,
+    /// The input files of every target, which the rollout holds until it is deleted.
+    #[prost(message, repeated, tag = "41")]
+    pub files: Vec<crate::files::File>,
 }
 
 /// The position of a pass over a rollout's targets, which takes one log entry for each batch.

@@ -122,6 +122,7 @@ impl Command {
             || backup::needs_level_5(self)
             || self.binds_or_limits_approvals()
             || crate::dispatch::needs_level_5(self)
+            || crate::files::needs_level_5(self)
             || crate::workers::needs_level_5(self)
         {
             return 5;

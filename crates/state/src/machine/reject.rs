@@ -8,6 +8,7 @@ mod ca;
 mod cluster;
 mod code;
 mod dispatch;
+mod files;
 mod identity;
 mod keys;
 mod labels;
@@ -46,6 +47,7 @@ const CORE: &[&[Refusal]] = &[
     secrets::REFUSALS,
     rollouts::REFUSALS,
     labels::REFUSALS,
+    files::REFUSALS,
 ];
 
 /// A deterministic refusal.

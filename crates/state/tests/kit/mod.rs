@@ -23,6 +23,7 @@ pub mod large;
 pub mod leasing;
 pub mod policy;
 pub mod samples;
+pub mod files;
 pub mod schemas;
 pub mod shares;
 pub mod workers;

@@ -1,11 +1,14 @@
 //! Formats a job for printing, and maps its final state to an exit code.
 
+use palyra_client::blob::FileRef;
 use palyra_client::wall_ms;
 use palyra_proto::dispatch::v1::{AttemptInfo, DispatchInfo, LateInfo, MediationInfo};
+use palyra_proto::files::v1::JobFiles;
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::shared::failure::{Failure, Result, UNKNOWN};
+use crate::shared::files::listed;
 use crate::shared::output::table::{Field, column, name_or_id, prefixed, text, wide};
 use crate::shared::output::time::{Moment, span};
 use crate::shared::output::{Record, view};
@@ -58,6 +61,44 @@ view! {
         late: Option<LateView> = info.late.map(LateView::from),
         #[serde(skip_serializing_if = "String::is_empty")]
         log_tail: String = String::from_utf8_lossy(&info.log_tail).into_owned(),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        files: Option<FilesView> = info.files.map(FilesView::from),
+    }
+}
+
+view! {
+    /// A job's input and output files.
+    #[derive(Debug, Clone, Serialize)]
+    struct FilesView from info: JobFiles {
+        #[serde(skip)]
+        listed: [String; 2] = [listed(&info.inputs), listed(&info.outputs)],
+        inputs: Vec<FileView> = info.inputs.into_iter().map(FileView::from).collect(),
+        outputs: Vec<FileView> = info.outputs.into_iter().map(FileView::from).collect(),
+        error: String,
+        expires_at: Moment = Moment(info.expires_at_ms),
+    }
+}
+
+view! {
+    #[derive(Debug, Clone, Serialize)]
+    struct FileView from info: FileRef {
+        name: String,
+        digest: String,
+        size: u64,
+    }
+}
+
+impl FilesView {
+    fn facts(&self, now: u64) -> [(&'static str, String); 4] {
+        let [inputs, outputs] = self.listed.clone();
+        let has_expiry = self.expires_at.0 != 0 && self.inputs.len() + self.outputs.len() > 0;
+        let expiry = has_expiry.then(|| self.expires_at.to_text(now));
+        [
+            ("input files", inputs),
+            ("output files", outputs),
+            ("missing files", self.error.clone()),
+            ("files expire", expiry.unwrap_or_default()),
+        ]
     }
 }
 
@@ -176,7 +217,7 @@ impl JobView {
                 self.epoch, self.replica_id, self.attempt
             )
         };
-        vec![
+        let mut facts = vec![
             ("job", self.id.clone()),
             ("node", self.node_with_id()),
             ("capability", format!("{} ({})", self.capability, self.effect)),
@@ -213,7 +254,9 @@ impl JobView {
             ("input", pretty(&self.input)),
             ("result", pretty(&self.result)),
             ("log", self.log_tail.clone()),
-        ]
+        ];
+        facts.extend(self.files.iter().flat_map(|files| files.facts(now)));
+        facts
     }
 
     fn limits_text(&self) -> String {

@@ -14,6 +14,7 @@ use crate::nouns::job::{
 };
 use crate::nouns::rollout::start::{selector, short_form};
 use crate::shared::failure::{Failure, Result};
+use crate::shared::files::{Carry, FileArgs};
 use crate::shared::global::Global;
 use crate::shared::input::InputArgs;
 use crate::shared::output::time::{millis, parse_limit};
@@ -49,9 +50,11 @@ pub(crate) struct Invoke {
     /// How long to wait for an offline node, up to 30d. --timeout then counts from the job's delivery. Default: 10m
     /// with -l or --all; otherwise --timeout includes the wait
     #[arg(long, visible_alias = "deliver-within", value_name = "DURATION", value_parser = parse_limit)]
-    until: Option<Duration>,
+    pub(super) until: Option<Duration>,
     #[command(flatten)]
     input: InputArgs,
+    #[command(flatten)]
+    files: FileArgs,
     /// Wait for the job's result. This is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
@@ -90,9 +93,20 @@ impl Invoke {
 
 /// Submits the job, waits for it unless `--no-wait` is given, and prints the result.
 pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Result {
-    let payload = invoke.input.read()?;
+    let (payload, carry) = (invoke.input.read()?, invoke.files.open().await?);
+    carry_out(global, client, invoke, payload, &carry).await
+}
+
+/// Like [`run`], with the given input and files.
+pub(super) async fn carry_out(
+    global: &Global,
+    client: &Client,
+    invoke: Invoke,
+    payload: Vec<u8>,
+    carry: &Carry,
+) -> Result {
     let wait = !invoke.no_wait;
-    let Some(capability) = invoke.capability else {
+    let Some(capability) = invoke.capability.clone() else {
         let spec = RolloutSpec {
             // With a selection, the only positional argument is the capability.
             capability: invoke.node,
@@ -102,12 +116,14 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
             until_ms: invoke.until.map_or(0, millis),
             ..RolloutSpec::default()
         };
-        return short_form(global, client, spec, wait).await;
+        return short_form(global, client, spec, wait, carry).await;
     };
     if invoke.until.is_some() {
         crate::nouns::approval::require_binding(client, "--until").await?;
     }
+    carry.check(client, &invoke.node, &capability).await?;
     let request = InvokeRequest {
+        files: carry.upload(client).await?,
         request_id: global.request_id(),
         device_id: invoke.node.clone(),
         capability,
@@ -120,7 +136,17 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
         omit_payload: true,
         deliver_within_ms: invoke.until.map_or(0, millis),
     };
-    let payload = request.payload.clone();
+    submit(global, client, &invoke, request, carry).await
+}
+
+async fn submit(
+    global: &Global,
+    client: &Client,
+    invoke: &Invoke,
+    request: InvokeRequest,
+    carry: &Carry,
+) -> Result {
+    let (payload, wait) = (request.payload.clone(), !invoke.no_wait);
     let again = |id: &str| format!("the same command with --request-id {id}, or: palyra job ls");
     let request_id = request.request_id.clone();
     let answer = tokio::select! {
@@ -153,9 +179,29 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
             ended.inspect_err(|_| note(&format!("to keep waiting: palyra job get {id} --wait")))?;
         source.duplicate = duplicate;
     }
+    let files = dispatch.files.clone();
     let view = JobView::from(dispatch);
     print(global.out(), &view, source, wait, &invoke.node)?;
-    if wait { view.verdict() } else { Ok(()) }
+    if let Some(files) = files
+        .as_ref()
+        .filter(|_| carry.out.is_none() && global.out().format.is_table())
+    {
+        note_outputs(&view.id, files);
+    }
+    let fetched = carry.download_job(client, &view.id, files.as_ref()).await;
+    // The job's own failure explains a missing file better.
+    if wait { view.verdict().and(fetched) } else { Ok(()) }
+}
+
+fn note_outputs(id: &str, files: &palyra_proto::files::v1::JobFiles) {
+    if !files.error.is_empty() {
+        note(&format!("  an output file is missing: {}", files.error));
+    }
+    if !files.outputs.is_empty() {
+        note(&format!(
+            "  to download the output files: palyra job get {id} --out DIR"
+        ));
+    }
 }
 
 /// Waits for the job to finish. With `follows`, prints its output meanwhile.

@@ -170,9 +170,9 @@ view! {
         #[serde(skip)]
         parameters: String = schema::describe(&capability.input_schema),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        input_files: Vec<FileView> = capability.files.iter().flat_map(|it| &it.inputs).cloned().map(FileView::from).collect(),
+        input_files: Vec<FileView> = file_views(capability.files.as_ref().map(|it| &it.inputs)),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        output_files: Vec<FileView> = capability.files.into_iter().flat_map(|it| it.outputs).map(FileView::from).collect(),
+        output_files: Vec<FileView> = file_views(capability.files.as_ref().map(|it| &it.outputs)),
     }
 }
 
@@ -183,6 +183,10 @@ view! {
         max_size: u64,
         optional: bool,
     }
+}
+
+fn file_views(specs: Option<&Vec<FileSpec>>) -> Vec<FileView> {
+    specs.into_iter().flatten().cloned().map(FileView::from).collect()
 }
 
 impl CapabilityView {

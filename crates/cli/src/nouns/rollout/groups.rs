@@ -105,6 +105,7 @@ fn explanation(reason: &str) -> &str {
         "error" => "",
         "denied" => "the access policy denies it",
         "no_capability" => "the node does not offer the capability or the check",
+        "wrong_files" => "the node's capability declares other files, or a lower size limit",
         "cordoned" => "the node is cordoned",
         "offline" => "the node is offline",
         "expired" => "the rollout expired before the node's turn",

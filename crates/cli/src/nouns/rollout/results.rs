@@ -8,6 +8,7 @@ use palyra_proto::rollout::v1::{GroupRolloutResultsRequest, ListRolloutTargetsRe
 
 use super::{groups, view};
 use crate::shared::failure::Result;
+use crate::shared::files::{OutArgs, listed};
 use crate::shared::output::table::{Field, column, harmless_with_tabs, or_dash, text, wide, yes_no};
 use crate::shared::output::time::{Moment, span};
 use crate::shared::output::{Format, Out, Source, csv, note};
@@ -59,6 +60,7 @@ pub(crate) struct Results {
     #[arg(
         long,
         visible_alias = "status",
+        conflicts_with = "out",
         value_delimiter = ',',
         value_parser = one_of(&["pending", "running", "succeeded", "failed", "unknown", "skipped"])
     )]
@@ -66,10 +68,25 @@ pub(crate) struct Results {
     /// Show only this node, with its whole output and its last log lines
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
+    #[command(flatten)]
+    files: OutArgs,
 }
 
 impl Results {
     pub(super) async fn run(&self, out: Out, client: &Client) -> Result {
+        let carry = self.files.carry();
+        if carry.is_empty() {
+            return self.print(out, client).await;
+        }
+        let it = super::get(client, &self.rollout)
+            .await?
+            .rollout
+            .unwrap_or_default();
+        self.print(out, client).await?;
+        carry.download_rollout(client, &it.id, self.node.as_deref()).await
+    }
+
+    async fn print(&self, out: Out, client: &Client) -> Result {
         let has_rows = matches!(
             out.format,
             Format::Wide | Format::Jsonl | Format::Csv | Format::Name
@@ -162,7 +179,12 @@ fn in_full(target: &TargetInfo) -> String {
     };
     let log = String::from_utf8_lossy(&result.log_tail).into_owned();
     let mut text = String::new();
-    for (title, body) in [(title.as_str(), detail(target)), ("log", log)] {
+    let files = target.files.clone().unwrap_or_default();
+    let (outputs, missing) = (
+        ("output files", listed(&files.outputs)),
+        ("missing files", files.error),
+    );
+    for (title, body) in [(title.as_str(), detail(target)), ("log", log), outputs, missing] {
         if !body.is_empty() {
             text += &format!("{title}:\n{}", groups::quoted(&body, usize::MAX));
         }

@@ -266,6 +266,7 @@ pub(crate) fn settings(spec: &RolloutSpec) -> Facts {
     vec![
         ("capability", spec.capability.clone()),
         ("input", if input == "{}" { String::new() } else { input }),
+        ("input files", crate::shared::files::listed(&spec.files)),
         ("selection", selection(spec)),
         ("waves", spec.waves.join(",")),
         ("soak", time(spec.soak_ms)),
@@ -300,6 +301,7 @@ pub(super) fn preview(preview: &PreviewRolloutResponse) -> Facts {
         let outcome = match group.outcome.as_str() {
             "offline" => "offline, will run on connecting",
             "no_capability" => "without the capability, will be skipped",
+            "wrong_files" => "with other files or lower size limits, will be skipped",
             "cordoned" => "cordoned, will be skipped",
             "denied" => "denied by the access policy, will be skipped",
             other => other,

@@ -46,7 +46,7 @@ pub(in crate::pages) async fn page(visit: &Visit<'_>, key: &str, view: &Params) 
         results::on_request(&rollout)
     };
     let events = Params::of("action_prefix", MILESTONES);
-    let sections = vec![
+    let mut sections = vec![
         Section::new("Progress", Body::Progress(Box::new(progress(&rollout)))),
         grid::section(visit, &rollout, view).await?,
         results.half(),
@@ -60,6 +60,7 @@ pub(in crate::pages) async fn page(visit: &Visit<'_>, key: &str, view: &Params) 
             .await?
             .half(),
     ];
+    sections.extend(crate::pages::files::of_rollout(&rollout.id, &spec.files));
     Ok(Page::new(
         "rollouts",
         &rollout.name,

@@ -182,6 +182,7 @@ pub(super) async fn of_target(visit: &Visit<'_>, rollout: &RolloutInfo, node: &s
         let cut = quiet(format!("only the start of {} was kept", size(result.size.into())));
         sections.push(Section::text("Result", &json(&result.output)).aside(vec![cut.when(result.truncated)]));
     }
+    sections.extend(crate::pages::files::section(target.files.as_ref()));
     if !result.log_tail.is_empty() {
         sections.push(Section::text(
             "Output",

@@ -31,6 +31,9 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
             .collect(),
         labels,
         operator_labels: device.labels,
+        bundles: (nodes::reported_facts(view, record.device_id).bundles())
+            .map(|(name, version)| (name.to_owned(), version.to_owned()))
+            .collect(),
         session_epoch: session.as_ref().map_or(0, |session| session.epoch),
         session_replica: session.as_ref().map_or(0, |session| session.replica_id),
         registered_at_ms: record.registered_at,
@@ -78,6 +81,7 @@ fn capability_info(capability: Capability) -> wire::Capability {
         max_attempts: capability.max_attempts,
         backoff_ms: capability.backoff_ms,
         retry_on: capability.retry_on,
+        files: capability.files.map(|it| crate::base::files::declared_info(*it)),
         input_schema: String::new(),
     }
 }

@@ -57,13 +57,17 @@ pub struct Registered {
     pub endpoints: Vec<Endpoint>,
     /// The log entry that recorded the registration.
     pub write: WriteInfo,
+    /// Whether the capabilities' files were stored, which needs feature level 5.
+    pub stores_files: bool,
 }
 
 impl Control {
     /// Records a node's registration. The caller must already be admitted as that node.
     pub async fn register(&self, caller: &Caller, registration: Registration) -> Result<Registered, Error> {
+        let stores_files = self.replica().look(cluster::has_level_5);
         let (generation, write) = self.record_registration(caller, registration).await?;
         Ok(Registered {
+            stores_files,
             generation,
             endpoints: self.endpoints(),
             write,
@@ -74,8 +78,14 @@ impl Control {
     pub(crate) async fn record_registration(
         &self,
         caller: &Caller,
-        registration: Registration,
+        mut registration: Registration,
     ) -> Result<(u64, WriteInfo), Error> {
+        for capability in &mut registration.capabilities {
+            // The node's other capabilities must keep working during an upgrade. Its agent registers again later.
+            capability
+                .files
+                .take_if(|_| !self.replica().look(cluster::has_level_5));
+        }
         let device_id = node_id(caller)?;
         let request_id = self.request_id(&registration.request_id)?;
         let command = Register {

@@ -559,14 +559,14 @@ impl Control {
 
     fn assignment(&self, entry: &Entry, id: Id) -> Option<Assignment> {
         let view = self.replica().view();
-        let open = dispatch::dispatch(&view, id)?;
+        let open = dispatch::dispatch(&view, id).filter(|it| it.epoch == entry.epoch())?;
         // A dispatch that is being cancelled gets a cancel message instead.
-        let wanted = !open.state().is_terminal() && open.state() != dispatch::State::Cancelling;
-        if !wanted || open.epoch != entry.epoch() {
+        if open.state().is_terminal() || open.state() == dispatch::State::Cancelling {
             return None;
         }
         self.watch_job(entry, true);
         Some(Assignment {
+            files: crate::base::files::of_open(&view, &open),
             dispatch_id: id,
             epoch: open.epoch,
             effect: open.effect().as_str(),

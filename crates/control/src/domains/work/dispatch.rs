@@ -17,6 +17,7 @@ use palyra_state::dispatch::{
     self as records, AwaitMediation, Cancel, Complete, Dispatch, Failure, Outcome, Priority,
     ResumeFromMediation, State, Submit,
 };
+use palyra_state::files::{File, allowance};
 use palyra_state::reply::Submitted;
 use palyra_state::{Code, Id, Read, Reject, Reply, limits, tables};
 use tokio::sync::oneshot;
@@ -24,7 +25,7 @@ use tokio::sync::oneshot;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::DISPATCH_WAIT_MAX;
-use crate::base::selector;
+use crate::base::{files, selector};
 use crate::components::lists::{Query, kinds};
 use crate::components::rollouts::Sender;
 use crate::control::{Control, bounded_wait};
@@ -56,6 +57,8 @@ pub struct Completion {
     pub log_tail: Bytes,
     /// The attempt that this result belongs to. 0 means the current attempt.
     pub attempt: u32,
+    /// The output files that the node has uploaded.
+    pub files: Option<Box<palyra_proto::files::v1::JobFiles>>,
 }
 
 impl Control {
@@ -66,7 +69,9 @@ impl Control {
         request: wire::InvokeRequest,
     ) -> Result<wire::InvokeResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        let submit = self.submit_of(&request).await?;
+        let submit = self
+            .submit_with(&request, files::inputs_of(&request.files)?)
+            .await?;
         let dispatch_id = self.fresh_id();
         let submit = Submit {
             dispatch_id,
@@ -106,14 +111,19 @@ impl Control {
         })
     }
 
-    /// Builds the submit command for a request. The caller fills in the dispatch id.
+    /// Builds the submit command that a schedule or task stores. The caller fills in the dispatch id.
     pub(crate) async fn submit_of(&self, request: &wire::InvokeRequest) -> Result<Submit, Error> {
+        files::refuse_stored(&request.files)?;
+        self.submit_with(request, Vec::new()).await
+    }
+
+    async fn submit_with(&self, request: &wire::InvokeRequest, files: Vec<File>) -> Result<Submit, Error> {
         check_size(request.payload.len())?;
         crate::base::json::check("payload", &request.payload)?;
         let priority = Priority::parse(&request.priority).ok_or_else(|| bad_priority(&request.priority))?;
         let device_id = self.resolve_node(&request.device_id).await?;
         let timeout_ms = match request.timeout_ms {
-            0 => own_timeout(&self.replica().view(), device_id, &request.capability),
+            0 => own_timeout(&self.replica().view(), device_id, &request.capability, &files),
             named => named,
         };
 
@@ -127,6 +137,7 @@ impl Control {
             max_attempts: request.max_attempts,
             deliver_within_ms: request.deliver_within_ms,
             policy_decision: None,
+            files,
         })
     }
 
@@ -312,6 +323,7 @@ impl Control {
             error,
             log_tail: completion.log_tail,
             attempt: completion.attempt,
+            outputs: completion.files.map(|sent| files::outputs_of(*sent)),
         };
         Ok((request_id, complete))
     }
@@ -368,10 +380,12 @@ impl Control {
 }
 
 /// Returns the timeout for a job whose request has none: 0, meaning the default. If the capability's own timeout is
-/// longer than the default, returns it plus a margin, so that the node can report the timeout first.
-fn own_timeout(view: &dyn Read, device_id: Id, capability: &str) -> u64 {
+/// longer than the default, returns it plus a margin, so that the node can report the timeout first. The time
+/// for transferring files counts as part of the capability's timeout.
+fn own_timeout(view: &dyn Read, device_id: Id, capability: &str, inputs: &[File]) -> u64 {
     let node = palyra_state::nodes::node(view, device_id);
-    let own = node.and_then(|node| node.capability(capability).map(|found| found.timeout_ms));
+    let found = node.as_ref().and_then(|node| node.capability(capability));
+    let own = found.map(|found| found.timeout_ms + allowance(found, inputs));
     match own {
         Some(own) if own > limits::DEADLINE => (own + ON_ITS_WAY).min(limits::DEADLINE_MAX),
         _ => 0,

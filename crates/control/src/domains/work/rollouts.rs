@@ -2,6 +2,7 @@
 //!
 //! Calls that read many nodes or targets do so on a blocking thread.
 
+mod bundles;
 pub(crate) mod health;
 pub(crate) mod info;
 pub(crate) mod jobs;

@@ -28,6 +28,7 @@ pub(super) fn template(
             next,
         ));
     }
+    crate::base::files::refuse_stored(&asked.files)?;
     let start = spec::start_of(view, asked)?;
     let occurrences: Vec<u64> = rhythm.after(wall_ms).take(CHECKED + 1).collect();
     for (at, next) in occurrences.iter().zip(occurrences.iter().skip(1)) {

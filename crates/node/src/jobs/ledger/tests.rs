@@ -12,6 +12,7 @@ fn result(id: &str) -> StoredResult {
         error_message: String::new(),
         log_tail: String::new(),
         attempt: 1,
+        files: None,
     }
 }
 

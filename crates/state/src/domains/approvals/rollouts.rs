@@ -52,6 +52,9 @@ pub struct RolloutScope {
     /// The schedule that started the rollout; empty if there is none.
     #[prost(string, tag = "10")]
     pub schedule: String,
+    /// The input files.
+    #[prost(message, repeated, tag = "11")]
+    pub files: Vec<crate::files::File>,
 }
 
 impl RolloutScope {
@@ -67,6 +70,7 @@ impl RolloutScope {
             targets_digest: it.targets_digest,
             owner: it.owner.clone(),
             schedule: it.schedule.clone(),
+            files: it.files.clone(),
         }
     }
 
@@ -93,7 +97,7 @@ impl RolloutScope {
             None => format!("deleted with the rollout (sha256 {})", self.input),
         };
         let check = Some(self.pace.check.as_str()).filter(|check| !check.is_empty());
-        vec![
+        let mut terms = vec![
             ("capability", self.capability.clone()),
             ("check", check.unwrap_or("none").to_owned()),
             (
@@ -104,8 +108,12 @@ impl RolloutScope {
             ("pace", pace_text(&self.pace)),
             ("owner", self.owner.to_string()),
             ("selector", selector),
-            ("input", input),
-        ]
+        ];
+        if !self.files.is_empty() {
+            terms.push(("files", crate::files::describe(&self.files)));
+        }
+        terms.push(("input", input));
+        terms
     }
 }
 

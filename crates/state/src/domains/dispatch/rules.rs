@@ -443,6 +443,9 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion<'_>) -> Di
         ended.reason = how.reason.clone();
     }
     update(txn, &found, &ended);
+    if ended.has_files {
+        crate::files::on_end(txn, &ended, how.report);
+    }
     if let Some(of) = ended.rollout {
         // A batch of results from a replica gets one row for all of them.
         if !ended.reported || matches!(txn.actor, Actor::Node { .. }) {

@@ -276,6 +276,9 @@ fn remove(txn: &mut Txn<'_>, old: &Dispatch) {
     txn.delete(&tables::DISPATCHES_BY_STATE, (old.state as u32, old.id));
     txn.delete(&tables::DISPATCHES_OF, (old.device_id, old.id));
     txn.delete(&tables::FINISHED, (old.ended_at, old.id));
+    if old.has_files {
+        crate::files::forget(txn, old.id);
+    }
 }
 
 fn size(dispatch: &Dispatch) -> u64 {

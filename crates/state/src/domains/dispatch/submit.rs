@@ -9,18 +9,12 @@ use crate::reject::{Code, Reject, duration};
 use crate::reply::{Reply, Submitted};
 use crate::shares::{self, Pool};
 use crate::txn::Txn;
-use crate::{check, limits, nodes, policy};
+use crate::{check, files, limits, nodes, policy};
 
 pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
     let (id, device_id) = (command.dispatch_id, command.device_id);
     check::id("the dispatch id", id)?;
-    let timeout = match command.timeout_ms {
-        0 => limits::DEADLINE,
-        chosen => chosen,
-    };
-    if timeout > limits::DEADLINE_MAX {
-        return Err(Reject::new(Code::BadDeadline, [&timeout, &limits::DEADLINE_MAX]));
-    }
+    let timeout = timeout_of(command)?;
     check_delivery_time(command.deliver_within_ms)?;
     if dispatch(txn, id).is_some() {
         return Err(Reject::new(Code::DispatchExists, [&id]));
@@ -52,6 +46,7 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
     if bound {
         bind(&mut new, &session, txn.now);
     }
+    new.has_files = files::open(txn, &node, command)?;
     insert(txn, &new, &command.payload);
     let priority = match new.priority() {
         super::Priority::Normal => String::new(),
@@ -67,6 +62,7 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
             ("state", new.state().as_str().to_owned()),
             ("deadline_at", new.deadline_at.to_string()),
             ("priority", priority),
+            ("files", files::describe(&command.files)),
             token,
             role,
             version,
@@ -83,6 +79,14 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
         replica_id: new.replica_id,
         deadline_at: new.deadline_at,
     }))
+}
+
+fn timeout_of(command: &Submit) -> Result<u64, Reject> {
+    match command.timeout_ms {
+        0 => Ok(limits::DEADLINE),
+        chosen if chosen <= limits::DEADLINE_MAX => Ok(chosen),
+        chosen => Err(Reject::new(Code::BadDeadline, [&chosen, &limits::DEADLINE_MAX])),
+    }
 }
 
 fn check_delivery_time(ms: u64) -> Result<(), Reject> {

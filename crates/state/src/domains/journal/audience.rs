@@ -159,11 +159,14 @@ const CORE: &[Audience] = &[
         &["device", "state", "outcome", "error", "size"],
     ),
     of("dispatch.resumed", Nodes::Device, &["device", "epoch"]),
-    of(
-        "dispatch.submitted",
-        Nodes::Device,
-        &["device", "capability", "state", "deadline_at", "priority"],
-    ),
+    Audience {
+        hidden: &["files"],
+        ..of(
+            "dispatch.submitted",
+            Nodes::Device,
+            &["device", "capability", "state", "deadline_at", "priority"],
+        )
+    },
     operators("egress.policy_set", &[]),
     operators("egress.proxy_attested", &[]),
     operators("egress.proxy_removed", &[]),
@@ -310,7 +313,7 @@ const CORE: &[Audience] = &[
     operators("rollout.resumed", &[]),
     operators("rollout.retried", &[]),
     operators("rollout.selected", &[]),
-    operators("rollout.started", &["selector"]),
+    operators("rollout.started", &["selector", "files"]),
     operators("rollout.wave_passed", &[]),
     of("run.cancelling", Nodes::Device, &["device", "lease", "fence"]),
     of(

@@ -141,6 +141,7 @@ fn check_capability(capability: &Capability) -> Result<(), Reject> {
         return Err(check::invalid("a capability", &cause));
     }
     check_retry(capability)?;
+    capability.files.iter().try_for_each(|files| files.validate())?;
     check::text(
         "the description of a capability",
         &capability.description,

@@ -51,6 +51,9 @@ pub struct Start {
     /// The schedule that starts the rollout; empty if there is none.
     #[prost(string, tag = "8")]
     pub schedule: String,
+    /// The input files of every target, which the actor has uploaded.
+    #[prost(message, repeated, tag = "9")]
+    pub files: Vec<crate::files::File>,
 }
 
 /// Adds nodes that match the selector, ignoring those that are targets already or are not trusted. Actor: replica.

@@ -18,7 +18,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, tables};
+use crate::{check, files, tables};
 
 /// The input of a check.
 const CHECK_INPUT: &[u8] = b"{}";
@@ -29,9 +29,9 @@ const REPORT_TIME: u64 = 5 * SECOND;
 /// Opens the dispatch of a target's job or check.
 pub(super) fn open(txn: &mut Txn<'_>, it: &Rollout, node: &Node, is_check: bool) -> Dispatch {
     let name = if is_check { &it.pace.check } else { &it.capability };
-    let declared = node
-        .capability(name)
-        .map_or(0, |capability| capability.timeout_ms);
+    let declared = node.capability(name).map_or(0, |capability| {
+        capability.timeout_ms + files::allowance(capability, &it.files)
+    });
     let timeout_ms = match it.pace.timeout_ms {
         0 => declared.saturating_add(REPORT_TIME).clamp(DEADLINE, DEADLINE_MAX),
         chosen => chosen,
@@ -57,6 +57,7 @@ pub(super) fn open(txn: &mut Txn<'_>, it: &Rollout, node: &Node, is_check: bool)
         job.set_priority(Priority::Low);
         job.deadline_at = it.until_at;
         job.payload_size = it.input_size;
+        job.has_files = files::open_target(txn, it, node, job.id);
     }
     dispatch::open_for_rollout(txn, node, job, !is_check)
 }

@@ -46,6 +46,7 @@ pub(super) fn prune(txn: &mut Txn<'_>, id: Id) -> Result<Reply, Reject> {
     );
     for target in &targets {
         txn.delete(&tables::TARGETS, (id, target.device_id));
+        crate::files::forget_target(txn, id, target.device_id);
         if let Some(job) = target
             .dispatch_id
             .filter(|job| tables::ROLLOUT_UNREPORTED.has(txn, *job))
@@ -66,6 +67,7 @@ pub(super) fn prune(txn: &mut Txn<'_>, id: Id) -> Result<Reply, Reject> {
     txn.delete(&tables::ROLLOUTS, id);
     txn.delete(&tables::ROLLOUT_SELECTIONS, id);
     txn.delete(&tables::ROLLOUT_INPUTS, id);
+    crate::blobs::release(txn, &crate::blobs::Holder::Rollout(id));
     if tables::ROLLOUT_NAMES.get(txn, it.name.as_str()) == Some(id) {
         txn.delete(&tables::ROLLOUT_NAMES, it.name.as_str());
     }

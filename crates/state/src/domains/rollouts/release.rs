@@ -11,7 +11,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
-use crate::{check, tables};
+use crate::{check, files, tables};
 
 /// Whether a connected node can take a rollout's job, apart from the access policy and the rollout's own limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub fn readiness(r: &dyn Read, it: &Rollout, node: &Node) -> Readiness {
     let offers = |name: &str| name.is_empty() || node.capability(name).is_some();
     if !offers(&it.capability) || !offers(&it.pace.check) {
         Readiness::Skipped(reasons::NO_CAPABILITY)
+    } else if !files::suits(it, node) {
+        Readiness::Skipped(reasons::WRONG_FILES)
     } else if node.cordon.is_some() {
         Readiness::Skipped(reasons::CORDONED)
     // A queued job could start after the time window has closed, so such a rollout waits for a free slot.

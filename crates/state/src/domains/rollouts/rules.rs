@@ -18,7 +18,7 @@ use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{check, shares};
+use crate::{check, files, shares};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -70,6 +70,7 @@ impl Start {
         if self.input.len() > PAYLOAD {
             return Err(Reject::new(Code::PayloadTooLarge, [&self.input.len(), &PAYLOAD]));
         }
+        files::check_names(self.files.iter().map(|file| file.name.as_str()))?;
         check::text("the schedule", &self.schedule, SHORT_NAME_MAX)?;
         check::text("the selector", selector, limits::SELECTOR)?;
         check::count("the list of nodes", nodes.len(), limits::NAMED_NODES)?;
@@ -101,9 +102,11 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         bytes: command.input.len() as u64,
         input_size: command.input.len() as u32,
         schedule: command.schedule.clone(),
+        files: command.files.clone(),
         ..Rollout::default()
     };
     open(txn, &it)?;
+    files::hold_inputs(txn, &crate::blobs::Holder::Rollout(id), &it.files)?;
     let selection = Selection {
         nodes: Vec::new(),
         is_named: !nodes.is_empty(),
@@ -118,6 +121,7 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         ("capability", it.capability.clone()),
         ("check", it.pace.check.clone()),
         ("input_sha256", Digest::of(&command.input).to_string()),
+        ("files", files::describe(&it.files)),
         ("selector", selection.selector),
         ("schedule", it.schedule.clone()),
         token,

@@ -11,6 +11,8 @@ pub mod reasons {
     pub const DENIED: &str = "denied";
     /// Skipped: the node does not offer the capability or the check.
     pub const NO_CAPABILITY: &str = "no_capability";
+    /// Skipped: the node's capability does not accept the rollout's files, or its check declares files.
+    pub const WRONG_FILES: &str = "wrong_files";
     /// Skipped: the node is cordoned.
     pub const CORDONED: &str = "cordoned";
     /// Skipped: the node was offline when the rollout's time was up.

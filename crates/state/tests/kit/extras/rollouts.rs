@@ -238,6 +238,7 @@ fn sample_rollout() -> Rollout {
         schedule: "nightly".to_owned(),
         input_size: 28,
         expired_paused: true,
+        files: Vec::new(),
     }
 }
 
@@ -315,6 +316,7 @@ fn samples(all: &mut Samples) {
         follows: true,
         pace: sample_pace(),
         schedule: "nightly".to_owned(),
+        files: Vec::new(),
     };
     add_command(all, start.into());
     let (nodes, selected_to) = (vec![id(2)], Some(id(3)));

@@ -86,6 +86,7 @@ fn submit(world: &World, step: &Step, device_id: Id) -> dispatch::Submit {
         priority: i32::from(step.actor % 3),
         max_attempts: u32::from(step.actor.is_multiple_of(4)),
         policy_decision: None,
+        files: Vec::new(),
         deliver_within_ms: if step.actor % 5 == 2 && palyra_state::cluster::has_level_5(&world.state) {
             3 * palyra_state::limits::DAY
         } else {
@@ -109,5 +110,6 @@ fn complete(step: &Step, dispatch_id: Id, epoch: u64) -> dispatch::Complete {
         error,
         log_tail: Bytes::from(vec![b'z'; usize::from(step.actor / 4)]),
         attempt: u32::from(step.actor % 32 == 7),
+        outputs: None,
     }
 }

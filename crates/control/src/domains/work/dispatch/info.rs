@@ -5,7 +5,7 @@ use palyra_state::dispatch::{self as records, Attempt, Dispatch, Late, State};
 use palyra_state::{Id, Read};
 
 use crate::base::error::Error;
-use crate::base::selector;
+use crate::base::{files, selector};
 use crate::domains::work::rollouts::jobs;
 
 /// Returns a job's record. That of a rollout's finished job is rebuilt from its target.
@@ -24,6 +24,7 @@ pub(crate) fn whole_dispatch(
         return Ok(wire::DispatchInfo {
             result: finished.result,
             log_tail: finished.log_tail,
+            files: files::of_job(view, id),
             ..dispatch_info(view, finished.record)
         });
     };
@@ -36,6 +37,7 @@ pub(crate) fn whole_dispatch(
         payload: payload.unwrap_or_default(),
         result: records::result(view, id).unwrap_or_default(),
         log_tail: records::log_tail(view, id).unwrap_or_default(),
+        files: record.has_files.then(|| files::of_job(view, id)).flatten(),
         ..dispatch_info(view, record)
     })
 }

@@ -38,6 +38,7 @@ impl Control {
             selection: rollouts::selection(view, it.id),
             follows: it.follows,
             pace: it.pace.clone(),
+            files: it.files.clone(),
             ..Start::default()
         };
         let mut spec = spec::spec_of(&start);

@@ -7,11 +7,11 @@ use palyra_proto::rollout::v1 as wire;
 use palyra_state::nodes::{self, Effect, Node};
 use palyra_state::policy::{Principal, Resource};
 use palyra_state::rollouts::{self, Candidate, Pace, Readiness, Rollout, Start, limits, reasons};
-use palyra_state::{Code, Id, Read, Reject, approvals, duration};
+use palyra_state::{Code, Id, Read, Reject, approvals, duration, files};
 
 use super::results::Names;
 use super::selection::{selected, trusted_name};
-use super::{info, spec, window};
+use super::{bundles, info, spec, window};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::selector::device_label;
@@ -21,10 +21,11 @@ use crate::control::Control;
 /// The outcome of a node that would get the job at its turn.
 const READY: &str = "ready";
 /// The outcomes in a preview, in the order in which they are listed.
-const OUTCOMES: [&str; 5] = [
+const OUTCOMES: [&str; 6] = [
     READY,
     reasons::OFFLINE,
     reasons::NO_CAPABILITY,
+    reasons::WRONG_FILES,
     reasons::CORDONED,
     reasons::DENIED,
 ];
@@ -91,6 +92,7 @@ pub(super) fn check_effect(view: &dyn Read, start: &Start, wall_ms: u64) -> Resu
         };
         return Err(Reject::new(code, [&device_label(view, *id)]).into());
     }
+    bundles::installed_by(view, start)?;
     if start.follows {
         check_reboots(view, start)
     } else {
@@ -101,8 +103,32 @@ pub(super) fn check_effect(view: &dyn Read, start: &Start, wall_ms: u64) -> Resu
 /// Refuses a rollout whose options do not suit the selected nodes.
 pub(crate) fn check_nodes(view: &dyn Read, start: &Start) -> Result<(), Error> {
     check_offers(view, start)?;
+    bundles::check_platforms(view, start)?;
+    check_files(view, start)?;
     check_reboots(view, start)?;
     check_soaks(&start.pace, || selected(view, &start.selection).count() as u32)
+}
+
+/// Refuses a rollout unless some selected node accepts its files, with the first node's reason.
+fn check_files(view: &dyn Read, start: &Start) -> Result<(), Error> {
+    let mut first = None;
+    for (id, name) in selected(view, &start.selection) {
+        let node = nodes::node(view, id).unwrap_or_default();
+        let Some(capability) = node.capability(&start.capability) else {
+            continue;
+        };
+        let check = node.capability(&start.pace.check).filter(|it| it.files.is_some());
+        let refusal = match (files::check_inputs(capability, &name, &start.files), check) {
+            (Ok(()), None) => return Ok(()),
+            (Err(reject), _) => reject.into(),
+            (Ok(()), Some(check)) => {
+                let cause = format!("{} declares files on {name}", check.name);
+                Error::invalid("check", cause, "choose a check without files")
+            }
+        };
+        first.get_or_insert(refusal);
+    }
+    first.map_or(Ok(()), Err)
 }
 
 /// Refuses a check that would reboot a selected node.
@@ -200,7 +226,7 @@ fn check_offers(view: &dyn Read, start: &Start) -> Result<(), Error> {
         _ if !has_capability => Error::invalid(
             "capability",
             format!("no selected node offers {capability}"),
-            next,
+            bundles::why_not_offered(capability).unwrap_or(next),
         ),
         Some(key) if has_both => {
             let next = "run `palyra node ls` to see their labels, or set it with `palyra node label NODE NAME=VALUE`";
@@ -253,11 +279,12 @@ fn preview(
         pace: start.pace.clone(),
         owner,
         follows: start.follows,
+        files: start.files.clone(),
         ..Rollout::default()
     };
     it.counts.pending = targets.len() as u32;
     let mut groups = OUTCOMES.map(|outcome| (outcome, Names::default()));
-    let (mut once, mut unchecked, mut unlabelled) = (0, 0, 0);
+    let (mut once, mut unchecked, mut unlabelled, mut with_outputs) = (0, 0, 0, 0);
     let key = it.pace.per_label.as_ref().map(|limit| &limit.key);
     for (id, name) in targets {
         let node = nodes::node(view, id);
@@ -270,10 +297,12 @@ fn preview(
         let node = node.unwrap_or_default();
         let capability = node.capability(&it.capability);
         once += u32::from(capability.is_some_and(|capability| capability.effect() == Effect::Once));
+        let declared = capability.and_then(|capability| capability.files.as_ref());
+        with_outputs += u32::from(declared.is_some_and(|it| !it.outputs.is_empty()));
         unchecked += u32::from(capability.is_some() && !offers(&node, &it.pace.check));
         unlabelled += u32::from(key.is_some_and(|key| !nodes::labels(view, id).contains_key(key)));
     }
-    let mut warnings = Vec::new();
+    let mut warnings = bundles::warnings(view, start);
     if unchecked > 0 {
         let (nodes, check) = (info::count(unchecked, "node"), &it.pace.check);
         warnings.push(format!("{nodes} without the check {check} will be skipped"));
@@ -295,6 +324,7 @@ fn preview(
         groups: groups.collect(),
         waves: info::waves(&it),
         once,
+        with_outputs,
         needs_approval: approvals::rollout_needs_approval(view, it.counts.total(), it.follows),
         warnings,
         spec: Some(spec),

@@ -106,6 +106,9 @@ fn target_info(view: &dyn Read, id: Id, target: Target, omit_result: bool) -> wi
         ended_at_ms: target.ended_at,
         result,
         retriable: target.is_retriable(),
+        files: (!omit_result)
+            .then(|| crate::base::files::of_target(view, id, target.device_id))
+            .flatten(),
         node: target.name,
     }
 }

@@ -10,7 +10,7 @@ use palyra_state::{Code, Read, Reject, duration, facts};
 
 use super::text::{self, trim};
 use crate::base::error::Error;
-use crate::base::{json, selector};
+use crate::base::{files, json, selector};
 
 /// Builds the command for a spec, with defaults filled in and node names resolved. The caller sets the id and the name.
 ///
@@ -22,6 +22,7 @@ pub(crate) fn start_of(view: &dyn Read, spec: &RolloutSpec) -> Result<rollouts::
         selection: selection_of(view, spec)?,
         follows: spec.follow_selector,
         pace: pace_of(spec)?,
+        files: files::inputs_of(&spec.files)?,
         ..Start::default()
     };
     start.validate()?;
@@ -63,6 +64,7 @@ pub(crate) fn spec_of(start: &rollouts::Start) -> RolloutSpec {
         until_ms: pace.until_ms,
         timeout_ms: pace.timeout_ms,
         silence_ms: pace.silence_ms,
+        files: files::refs(&start.files),
     }
 }
 

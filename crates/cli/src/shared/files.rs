@@ -1,0 +1,391 @@
+//! The files of jobs and rollouts: `--file` and `--out`. A [`Carry`] uploads the inputs and downloads the outputs.
+//!
+//! Invariants: nothing is uploaded before the names and sizes have been checked; a name from the cluster or from a node
+//! becomes a path only if it is one plain component, so no download leaves the directory that the user named.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use futures::StreamExt as _;
+use palyra_client::blob::{FileRef, OnProgress, QUIET, Source, Transfers};
+use palyra_client::{Class, Client, Error};
+use palyra_proto::common::v1::Page;
+use palyra_proto::files::v1::{DeclaredFiles, FileSpec, JobFiles};
+use palyra_proto::node::v1::GetNodeRequest;
+use palyra_proto::rollout::v1::{ListRolloutTargetsRequest, TargetInfo};
+use palyra_state::files::{self, File, is_name};
+use palyra_state::{Code, Digest, Id, Reject, nodes};
+
+use crate::shared::failure::{Failure, PARTIAL, Result};
+use crate::shared::output::note;
+use crate::shared::pages::PAGE;
+use crate::shared::progress::{Bar, RateOption, size};
+use crate::shared::wait::{INTERRUPTED, interrupt};
+
+/// How many nodes' outputs are downloaded at a time.
+const CONCURRENCY: usize = 4;
+
+/// The options of the commands that start a job or a rollout.
+#[derive(Debug, Default, Args)]
+pub(crate) struct FileArgs {
+    /// Send an input file that the capability declares. Can be repeated. Without NAME=, the file's own name is used
+    #[arg(long, value_name = "NAME=PATH")]
+    file: Vec<String>,
+    /// Download the output files into this directory, or into DIR/NODE for a rollout. Replaces files with their names
+    #[arg(long, value_name = "DIR", conflicts_with = "no_wait")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    rate: RateOption,
+}
+
+/// The options of the commands that show a job or a rollout.
+#[derive(Debug, Default, Args)]
+pub(crate) struct OutArgs {
+    /// Download the output files into this directory, or into DIR/NODE for a rollout. Replaces files with their names
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    rate: RateOption,
+}
+
+/// The files that one command sends and fetches.
+#[derive(Debug, Default)]
+pub(crate) struct Carry {
+    pub(crate) inputs: Vec<(String, Source)>,
+    /// The directory for the outputs.
+    pub(crate) out: Option<PathBuf>,
+    /// The local name of the only output, if it is not the declared name.
+    pub(crate) rename: Option<OsString>,
+    pub(crate) rate: RateOption,
+}
+
+fn refusal(reject: Reject) -> Failure {
+    let class = Class::parse(reject.class().as_str());
+    let error = Error::new(class, &reject.code(), reject.message());
+    error.with_next(reject.next()).into()
+}
+
+/// Runs a transfer until it ends or the user interrupts it.
+async fn unless_interrupted<T>(transfer: impl Future<Output = Result<T>>, then: &str) -> Result<T> {
+    tokio::select! {
+        done = transfer => done,
+        () = interrupt() => {
+            note(&format!("interrupted; {then}"));
+            Err(Failure::Silent(INTERRUPTED))
+        }
+    }
+}
+
+impl FileArgs {
+    /// Opens the input files.
+    pub(crate) async fn open(&self) -> Result<Carry> {
+        let mut inputs = Vec::new();
+        for typed in &self.file {
+            let named = typed
+                .split_once('=')
+                .filter(|(name, _)| !name.contains(std::path::is_separator));
+            let own_name = Path::new(typed).file_name().and_then(|name| name.to_str());
+            let (name, path) = named.unwrap_or((own_name.unwrap_or_default(), typed));
+            // A shell does not expand the `~` in `NAME=~/file`.
+            let in_home = path.strip_prefix("~/").zip(std::env::home_dir());
+            let path = in_home.map_or_else(|| path.into(), |(rest, home)| home.join(rest));
+            inputs.push((name.to_owned(), Source::open(&path).await?));
+        }
+        files::check_names(inputs.iter().map(|(name, _)| name.as_str()))
+            .map_err(|reject| Failure::usage(reject.message(), "give each file as --file NAME=PATH"))?;
+        Ok(Carry {
+            inputs,
+            out: self.out.clone(),
+            rename: None,
+            rate: self.rate,
+        })
+    }
+}
+
+impl OutArgs {
+    pub(crate) fn carry(&self) -> Carry {
+        Carry {
+            out: self.out.clone(),
+            rate: self.rate,
+            ..Carry::default()
+        }
+    }
+}
+
+impl Carry {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inputs.is_empty() && self.out.is_none()
+    }
+
+    /// The inputs with their names and sizes, and zeros for their digests.
+    pub(crate) fn unhashed(&self) -> Vec<FileRef> {
+        let file = |(name, source): &(String, Source)| FileRef {
+            name: name.clone(),
+            digest: Digest::ZERO.to_string(),
+            size: source.size(),
+        };
+        self.inputs.iter().map(file).collect()
+    }
+
+    /// Refuses `--out` for a capability without outputs. `on` names the node or nodes.
+    pub(crate) fn check_outputs(&self, has_outputs: bool, capability: &str, on: &str) -> Result {
+        if self.out.is_some() && !has_outputs {
+            return Err(refusal(Reject::new(
+                Code::NoFilesDeclared,
+                [&capability, &on, &"output"],
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks the files against a node's capability, as the cluster will after the upload.
+    pub(crate) async fn check(&self, client: &Client, node: &str, capability: &str) -> Result {
+        if self.is_empty() {
+            return Ok(());
+        }
+        let device_id = node.to_owned();
+        let found = client
+            .get_node(GetNodeRequest {
+                device_id,
+                read: None,
+            })
+            .await?;
+        let offered = found.node.unwrap_or_default().capabilities;
+        let Some(offered) = offered.into_iter().find(|it| it.name == capability) else {
+            if !["file.get", "file.put"].contains(&capability) {
+                return Err(refusal(Reject::new(Code::NoSuchCapability, [&node, &capability])));
+            }
+            let error = Error::new(
+                Class::Precondition,
+                "E2586",
+                format!("{node} does not offer {capability}"),
+            );
+            let next = "the machine's owner must list directories for it: palyra node cp --help";
+            return Err(error.with_next(next).into());
+        };
+        let DeclaredFiles { inputs, outputs } = offered.files.unwrap_or_default();
+        let spec = |it: FileSpec| files::FileSpec {
+            name: it.name,
+            max_size: it.max_size,
+            optional: it.optional,
+        };
+        let declared = nodes::Capability {
+            name: offered.name,
+            files: Some(Box::new(files::Declared {
+                inputs: inputs.into_iter().map(spec).collect(),
+                outputs: Vec::new(),
+            })),
+            ..nodes::Capability::default()
+        };
+        let file = |it: FileRef| File {
+            name: it.name,
+            size: it.size,
+            ..File::default()
+        };
+        let given: Vec<File> = self.unhashed().into_iter().map(file).collect();
+        files::check_inputs(&declared, &node, &given).map_err(refusal)?;
+        self.check_outputs(!outputs.is_empty(), capability, node)
+    }
+
+    /// Creates the output directory, so that a bad one is noticed before anything runs, and uploads the inputs.
+    pub(crate) async fn upload(&self, client: &Client) -> Result<Vec<FileRef>> {
+        self.out.as_deref().map(make_dir).transpose()?;
+        if self.inputs.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (transfers, own) = (self.rate.transfers(client), Default::default());
+        let upload = async {
+            let mut uploaded = Vec::new();
+            for (name, source) in &self.inputs {
+                let bar = Bar::new(name);
+                let file = transfers.upload_from(source, &own, &|it| bar.show(it)).await?;
+                uploaded.push(FileRef {
+                    name: name.clone(),
+                    ..file
+                });
+            }
+            Ok(uploaded)
+        };
+        unless_interrupted(
+            upload,
+            "nothing was started, and the same command resumes the upload",
+        )
+        .await
+    }
+
+    /// Downloads one job's outputs into `dir`, and returns their paths and sizes.
+    async fn fetch(
+        &self,
+        transfers: &Transfers,
+        of: &JobFiles,
+        dir: &Path,
+        shows: bool,
+    ) -> Result<Vec<(PathBuf, u64)>> {
+        let (holder, mut saved) = (of.output_holder.clone().unwrap_or_default(), Vec::new());
+        for file in &of.outputs {
+            if !is_name(&file.name) {
+                return Err(incomplete(&format!(
+                    "{:.63?} is not a valid name for a file",
+                    file.name
+                )));
+            }
+            make_dir(dir)?;
+            let path = dir.join(self.rename.as_deref().unwrap_or(file.name.as_ref()));
+            let bar = Bar::new(&file.name);
+            let progress: OnProgress<'_> = &|it| bar.show(it);
+            // Viewers get no digests, and the cluster's answer for any digest says why they may not read the file.
+            let digest = Digest::parse(&file.digest).unwrap_or_default().to_string();
+            let file = FileRef {
+                digest,
+                ..file.clone()
+            };
+            let done = transfers.download(&file, &holder, &path, if shows { progress } else { QUIET });
+            done.await.map_err(|error| match error.code.as_str() {
+                "E2500" => incomplete(&format!("{} has expired, or was removed", file.name)),
+                _ => error.into(),
+            })?;
+            saved.push((path, file.size));
+        }
+        match of.error.as_str() {
+            "" => Ok(saved),
+            error => Err(incomplete(error)),
+        }
+    }
+
+    /// Downloads the outputs of a job if `--out` was given.
+    pub(crate) async fn download_job(&self, client: &Client, id: &str, of: Option<&JobFiles>) -> Result {
+        let (Some(dir), Some(of)) = (&self.out, of) else {
+            return Ok(());
+        };
+        let transfers = self.rate.transfers(client);
+        let again = format!("to resume the download: palyra job get {id} --out DIR");
+        for (path, bytes) in unless_interrupted(self.fetch(&transfers, of, dir, true), &again).await? {
+            note(&format!("saved {} ({})", path.display(), size(bytes)));
+        }
+        Ok(())
+    }
+
+    /// Downloads the outputs of a rollout's finished targets, or of one, if `--out` was given.
+    pub(crate) async fn download_rollout(&self, client: &Client, id: &str, only: Option<&str>) -> Result {
+        let Some(out) = &self.out else { return Ok(()) };
+        let transfers = &self.rate.transfers(client);
+        let download = async {
+            // Read all targets even for one node, so that its directory has the same name in both cases.
+            let mut targets = in_directories(targets(client, id, "").await?);
+            if let Some(node) = only {
+                let wanted = self::targets(client, id, node).await?;
+                targets.retain(|(_, it)| wanted.iter().any(|one| one.device_id == it.device_id));
+            }
+            let shows = targets.len() == 1;
+            let with_files = targets
+                .iter()
+                .filter_map(|(dir, it)| Some((dir, it.files.as_ref()?)));
+            let fetches = with_files.map(|(dir, of)| async move {
+                (dir, self.fetch(transfers, of, &out.join(dir), shows).await)
+            });
+            let mut fetches = futures::stream::iter(fetches).buffer_unordered(CONCURRENCY);
+            let (mut count, mut bytes, mut failed) = (0, 0, 0);
+            while let Some((dir, fetched)) = fetches.next().await {
+                match fetched {
+                    Ok(saved) => {
+                        (count, bytes) = (
+                            count + saved.len(),
+                            bytes + saved.iter().map(|it| it.1).sum::<u64>(),
+                        )
+                    }
+                    Err(failure)
+                        if failure.exit_code() == 1
+                            || failure.exit_code() == Class::Denied.exit_code() && count > 0 =>
+                    {
+                        failed += 1;
+                        note(&format!("{dir}: {}", failure.words()));
+                    }
+                    Err(failure) => return Err(failure),
+                }
+            }
+            let noun = if count == 1 { "file" } else { "files" };
+            note(&format!(
+                "saved {count} {noun} ({}) in {}",
+                size(bytes),
+                out.display()
+            ));
+            if failed > 0 {
+                Err(Failure::Silent(PARTIAL))
+            } else {
+                Ok(())
+            }
+        };
+        let again = format!("to resume the download: palyra rollout results {id} --out DIR");
+        unless_interrupted(download, &again).await
+    }
+}
+
+fn make_dir(dir: &Path) -> Result {
+    std::fs::create_dir_all(dir).map_err(|error| Failure::file("create", dir, &error))
+}
+
+fn incomplete(why: &str) -> Failure {
+    let next = "if the job is safe to repeat, run it again".to_owned();
+    Failure::coded(
+        "E2585".to_owned(),
+        format!("an output file is missing: {why}"),
+        next,
+        1,
+    )
+}
+
+/// Reads a rollout's targets, or those that match `node`, and drops their results.
+async fn targets(client: &Client, id: &str, node: &str) -> Result<Vec<TargetInfo>> {
+    let (mut all, mut after) = (Vec::new(), String::new());
+    loop {
+        let request = ListRolloutTargetsRequest {
+            rollout: id.to_owned(),
+            page: Some(Page {
+                after,
+                limit: PAGE as u32,
+            }),
+            node: node.to_owned(),
+            ..ListRolloutTargetsRequest::default()
+        };
+        let answer = client.list_rollout_targets(request).await?;
+        all.extend(
+            answer
+                .targets
+                .into_iter()
+                .map(|it| TargetInfo { result: None, ..it }),
+        );
+        after = answer.page.unwrap_or_default().next;
+        if after.is_empty() {
+            return Ok(all);
+        }
+    }
+}
+
+/// Gives each target the name of its directory. That is the node's name, unless the name is unsafe as a path or another
+/// node shares it: then it is `NAME@ID`, which no node can take for itself because a safe name has no `@`.
+fn in_directories(targets: Vec<TargetInfo>) -> Vec<(String, TargetInfo)> {
+    let mut uses: BTreeMap<String, u32> = BTreeMap::new();
+    for target in &targets {
+        *uses.entry(target.node.to_ascii_lowercase()).or_default() += 1;
+    }
+    let name = |it: &TargetInfo| {
+        let id = Id::parse(&it.device_id).unwrap_or_default();
+        match uses.get(&it.node.to_ascii_lowercase()) {
+            _ if !is_name(&it.node) => format!("node@{id}"),
+            Some(1) => it.node.clone(),
+            _ => format!("{}@{id}", it.node),
+        }
+    };
+    targets.into_iter().map(|it| (name(&it), it)).collect()
+}
+
+/// Lists files for people, one on each line.
+pub(crate) fn listed(files: &[FileRef]) -> String {
+    let line = |it: &FileRef| match Digest::parse(&it.digest).filter(|digest| !digest.is_zero()) {
+        Some(digest) => format!("{} ({}, sha256 {digest})", it.name, size(it.size)),
+        None => format!("{} ({})", it.name, size(it.size)),
+    };
+    files.iter().map(line).collect::<Vec<_>>().join("\n")
+}

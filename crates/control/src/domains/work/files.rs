@@ -1,0 +1,103 @@
+//! Decides who may read the files of jobs and rollouts, and the large files of runs.
+//!
+//! Invariants: a node reads only through a job that it is executing; an operator reads only as the owner, as an admin,
+//! or by a rule of the access policy that names the action `read_files`; a viewer never does.
+
+use palyra_policy::Action;
+use palyra_state::access::{self, Role};
+use palyra_state::blobs::Holder;
+use palyra_state::policy::{self, Principal, Resource};
+use palyra_state::{Code, Id, Read, Reject, files, rollouts};
+
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::components::evaluator::Usage;
+use crate::control::Control;
+
+/// The facts about a job or rollout that decide who may read its files.
+struct Subject {
+    owner: String,
+    created_at: u64,
+    capability: String,
+    /// The node for which the policy is evaluated. All targets of a rollout got the same inputs, so one is enough.
+    node: Option<Id>,
+    targets: u32,
+}
+
+fn subject(view: &dyn Read, holder: &Holder) -> Option<Subject> {
+    let of_rollout = |id: Id, node: Option<Id>| {
+        rollouts::rollout(view, id).map(|it| Subject {
+            node: node.or_else(|| Some(rollouts::targets(view, id, None, 1).pop()?.device_id)),
+            targets: it.counts.total(),
+            created_at: it.created_at,
+            owner: it.owner.operator,
+            capability: it.capability,
+        })
+    };
+    match holder {
+        Holder::Rollout(id) => of_rollout(*id, None),
+        Holder::Job(id) => {
+            let job = files::of_job(view, *id)?;
+            match job.rollout_id {
+                Some(rollout) => of_rollout(rollout, Some(job.device_id)),
+                None => Some(Subject {
+                    owner: job.owner.operator,
+                    created_at: id.time_ms(),
+                    capability: job.capability,
+                    node: Some(job.device_id),
+                    targets: 1,
+                }),
+            }
+        }
+        Holder::Run(id) => {
+            let run = palyra_state::runs::run(view, *id)?;
+            Some(Subject {
+                owner: holder.owner(view)?,
+                created_at: run.submitted_at,
+                capability: run.tool,
+                node: run.worker_id,
+                targets: 1,
+            })
+        }
+        _ => None,
+    }
+}
+
+impl Control {
+    /// Checks that the caller may read the files of a job or rollout. The answer does not depend on any digest.
+    ///
+    /// Returns false for a node that is not executing the holder, and for a holder without files.
+    pub(crate) async fn may_read_files(&self, caller: &Caller, holder: &Holder) -> Result<bool, Error> {
+        let (actor, holder) = (caller.actor(), holder.clone());
+        if let Caller::Node { device_id, .. } = caller {
+            return Ok(self
+                .replica()
+                .look(|view| holder.is_executed_by(view, *device_id)));
+        }
+        self.evaluate(move |view, evaluator| {
+            let Some((principal, it)) = Principal::of(view, &actor).zip(subject(view, &holder)) else {
+                return Ok(false);
+            };
+            // A later operator with a removed one's name does not own its work.
+            let is_owner = principal.operator == it.owner
+                && principal.role() > Role::Viewer
+                && access::operator(view, &it.owner).is_some_and(|owner| owner.created_at <= it.created_at);
+            if is_owner || principal.role() == Role::Admin {
+                return Ok(true);
+            }
+            let node = it
+                .node
+                .filter(|_| policy::head(view).in_force && principal.role() > Role::Viewer);
+            let usage = Usage {
+                principal,
+                action: Action::ReadFiles,
+                name: it.capability,
+            };
+            match node.and_then(|id| Resource::of(view, id)) {
+                Some(node) if evaluator.decide_among(&usage, &node, it.targets).allowed => Ok(true),
+                _ => Err(Reject::new(Code::FilesForeign, [&holder.describe(view), &it.owner]).into()),
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,163 @@
+//! Refuses the listed directories through which the cluster could take over the machine: by writing the agent's data,
+//! configuration or programs, or by reading its keys.
+
+use std::path::{Path, PathBuf};
+
+use crate::capability::{Action, Capability, Program};
+use crate::config::options::Options;
+use crate::config::setup::Setup;
+use crate::data_dir::NodeConfig;
+use crate::sys::beneath::{system_data, system_programs};
+use crate::sys::protected::default_keys;
+use crate::{Error, Kind, Result};
+
+/// Programs that run a file which is not executable. A version may follow the name, as in `python3.12`.
+const INTERPRETERS: &str = "awk bash bun busybox cmd dash deno env java ksh lua node perl php powershell \
+    pwsh python ruby sh sudo zsh";
+
+/// Resolves the links in a path whose last parts need not exist.
+fn resolve(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
+    let path = palyra_host::files::behind_links(&path).unwrap_or(path);
+    let resolved = |known: &Path| {
+        Some(
+            crate::sys::canonicalize(known)
+                .ok()?
+                .join(path.strip_prefix(known).ok()?),
+        )
+    };
+    path.ancestors()
+        .find_map(resolved)
+        .unwrap_or_else(|| path.clone())
+}
+
+/// Whether the directory `real`, which has no links, contains `path` or lies within it.
+fn overlaps(real: &Path, path: &Path) -> bool {
+    let path = resolve(path);
+    path.starts_with(real) || real.starts_with(&path)
+}
+
+/// The program, and the scripts in its arguments if it is an interpreter. `dir` is its default working directory.
+fn code_of(program: &Program, dir: &Path) -> Vec<PathBuf> {
+    let stem = program
+        .path
+        .file_stem()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    let stem = stem.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let mut code = vec![program.path.clone()];
+    if INTERPRETERS.split(' ').any(|name| name == stem) {
+        let dir = program.working_dir.as_deref().unwrap_or(dir);
+        let arguments = program.args.iter().filter(|arg| !arg.starts_with('-'));
+        code.extend(
+            arguments
+                .map(|arg| dir.join(arg))
+                .find(|path| !path.is_dir() && path.parent().is_some_and(Path::is_dir)),
+        );
+    }
+    code
+}
+
+/// The agent's configuration, from which the protected paths follow.
+pub(crate) struct Machine<'a> {
+    pub(crate) data: &'a Path,
+    pub(crate) owners: &'a NodeConfig,
+    pub(crate) options: &'a Options,
+    /// The owner's capabilities and MCP servers.
+    pub(crate) entries: Vec<&'a Capability>,
+}
+
+impl Machine<'_> {
+    /// The paths that the cluster must not read or, with `writes`, write. Each has its description.
+    fn protected(&self, writes: bool) -> Result<Vec<(String, PathBuf)>> {
+        let (data, owners, options) = (self.data, self.owners, self.options);
+        let worker = options.worker.as_deref().map(palyra_worker::config::Config::read);
+        let worker = worker.transpose()?.or_else(|| owners.worker.clone());
+        let mut all = Vec::new();
+        let mut add = |what: &str, paths: &mut dyn Iterator<Item = PathBuf>| {
+            all.extend(paths.map(|path| (what.to_owned(), path)));
+        };
+        // These parts may be links to another place.
+        let mut parts = ["", "identity", "node.toml", "bundles"]
+            .into_iter()
+            .map(|part| data.join(part));
+        add("the agent's data directory", &mut parts);
+        add("the system directory", &mut system_data().into_iter());
+        let provider = worker.iter().flat_map(|it| &it.provider);
+        add("the worker's key", &mut provider.map(|it| it.key.clone()));
+        if !writes {
+            return Ok(all);
+        }
+        let keys = options.trusted_keys.iter().cloned();
+        let keys = keys.chain(owners.trusted_keys.iter().map(|it| data.join(it)));
+        add("the list of trusted keys", &mut keys.chain([default_keys()]));
+        let files = owners.capabilities.iter().chain(&options.capabilities);
+        add(
+            "the configuration file",
+            &mut files.chain(&options.worker).cloned(),
+        );
+        add("the agent's program", &mut std::env::current_exe().into_iter());
+        add("the system directory", &mut system_programs().into_iter());
+        for entry in &self.entries {
+            let code = match &entry.action {
+                Action::Program(program) => code_of(program, data),
+                Action::McpServer(server) => match server.program() {
+                    Ok(program) => code_of(&program, data),
+                    Err(_) => vec![server.directory.join(&server.command.path)],
+                },
+                _ => continue,
+            };
+            add(&format!("the program of {},", entry.name), &mut code.into_iter());
+        }
+        for tool in worker.iter().flat_map(|it| &it.tools) {
+            let own = tool.command.iter().filter(|word| word.starts_with("./"));
+            let program = tool.command.first().filter(|word| Path::new(word).is_absolute());
+            let code = program
+                .into_iter()
+                .chain(own)
+                .chain(&tool.files)
+                .chain(&tool.wasm);
+            add("the worker's tool", &mut code.map(|path| tool.dir.join(path)));
+        }
+        add(
+            "the Wasm runner",
+            &mut worker.and_then(|it| it.wasm_runner).into_iter(),
+        );
+        Ok(all)
+    }
+
+    /// Checks a capability's directories, if it is `file.get` or `file.put`.
+    ///
+    /// Errors: N1290, which names the directory and the path that it would expose.
+    pub(crate) fn check(&self, capability: &Capability) -> Result<()> {
+        let Action::Copy { writes, directories } = &capability.action else {
+            return Ok(());
+        };
+        let protected = self.protected(*writes)?;
+        for directory in directories {
+            if let Some((what, path)) = protected.iter().find(|(_, path)| overlaps(&directory.real, path)) {
+                let (listed, verb) = (directory.listed.display(), if *writes { "write" } else { "read" });
+                let message = format!(
+                    "{} lists {listed}, which would let the cluster {verb} {what} {}",
+                    capability.name,
+                    path.display()
+                );
+                let next = "list a directory that holds only the files to exchange, then: palyra node reload";
+                return Err(Error::new(Kind::Usage, "N1290", message, next));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs [`Machine::check`] for all capabilities of an agent.
+pub(crate) fn check_directories(data: &Path, setup: &Setup, options: &Options) -> Result<()> {
+    let machine = Machine {
+        data,
+        owners: &setup.owners,
+        options,
+        entries: setup.capabilities.iter().chain(&setup.servers).collect(),
+    };
+    setup.capabilities.iter().try_for_each(|it| machine.check(it))
+}
