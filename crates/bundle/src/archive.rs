@@ -1,7 +1,7 @@
 //! Unpacks an archive ([`unpack`]), and checks archives and unpacked files against the manifest.
 //!
-//! Invariants: paths, sizes and modes come from the manifest, and the archive's headers must only agree with them; files
-//! are created exclusively in an empty directory, and no link is ever created, so no write can be redirected.
+//! Invariants: paths, sizes and modes come from the manifest, and the archive's headers must only agree with them;
+//! files are created exclusively in an empty directory, and no link is ever created, so no write can be redirected.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

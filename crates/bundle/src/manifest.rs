@@ -1,7 +1,7 @@
 //! [`Manifest`]: the signed description of one version of a bundle.
 //!
-//! Invariants: a parsed manifest has a valid name, safe paths and sizes within the limits; unknown and repeated keys are
-//! refused, so a machine never ignores something that the author signed.
+//! Invariants: a parsed manifest has a valid name, safe paths and sizes within the limits; unknown and repeated keys
+//! are refused, so a machine never ignores something that the author signed.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,5 @@
-//! SSH public keys ([`PublicKey`]) and the signatures of `ssh-keygen -Y sign` ([`Signature`]), as specified in OpenSSH's
-//! `PROTOCOL.sshsig` and `PROTOCOL.u2f`.
+//! SSH public keys ([`PublicKey`]) and the signatures of `ssh-keygen -Y sign` ([`Signature`]), as specified in
+//! OpenSSH's `PROTOCOL.sshsig` and `PROTOCOL.u2f`.
 //!
 //! Invariant: a key has exactly one accepted encoding, so comparing encodings tells whether two keys are distinct.
 

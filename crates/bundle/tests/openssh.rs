@@ -14,7 +14,7 @@ use crate::kit::{Key, armor, sshsig, wire};
 fn is_missing(test: &str) -> bool {
     let missing = Command::new("ssh-keygen").arg("-?").output().is_err();
     if missing {
-        writeln!(std::io::stdout(), "skipped: {test}: ssh-keygen is not installed").unwrap();
+        let _ = writeln!(std::io::stdout(), "skipped: {test}: ssh-keygen is not installed");
     }
     missing
 }

@@ -175,7 +175,8 @@ proptest! {
         let original = verified(&honest(&[("a", "one")]).0).unwrap();
         prop_assert_eq!(&Head::decode(&original.head().encode()).unwrap(), original.head());
         let trust = Trust::parse(&Key::new(1).entry("*")).unwrap();
-        if let Ok(found) = Head::decode(&edited(&original.head().encode(), &edits)).and_then(|head| trust.verify(&head)) {
+        let bytes = edited(&original.head().encode(), &edits);
+        if let Ok(found) = Head::decode(&bytes).and_then(|head| trust.verify(&head)) {
             prop_assert_eq!(found.head().manifest_bytes(), original.head().manifest_bytes());
         }
     }

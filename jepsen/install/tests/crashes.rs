@@ -1,5 +1,5 @@
-//! Halts a change after 0, 1, 2, ... requests to the disk, until it runs to its end. Each point is tried with a kill and
-//! with power cuts. Afterwards:
+//! Halts a change after 0, 1, 2, ... requests to the disk, until it runs to its end. Each point is tried with a kill
+//! and with power cuts. Afterwards:
 //!
 //! 1. The store has the current, kept and highest version from before the change, or those from after it, and each file
 //!    matches its signed manifest. If the change had reported success, the store has those from after it.

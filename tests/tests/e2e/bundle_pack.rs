@@ -93,7 +93,11 @@ pub(crate) fn second_signature_satisfies_the_list_and_altered_bytes_fail() {
     };
     let both = alice.trust(&["hello"]) + &bob.trust(&["hello"]) + "[signatures]\nhello = 2\n";
     refused(&verify(&bob.trust(&["*"])), 3, "N1243");
-    refused(&verify(&alice.trust(&["other"])), 3, "N1244");
+    let other = format!(
+        "palyra bundle verify {file} --trusted-keys {}",
+        alice.trust_file(&["other"])
+    );
+    refused(&shell(&alice, &other), 3, "N1244");
     alice.sign(&file);
     refused(&verify(&both), 3, "N1245");
     bob.sign(&file);
@@ -189,6 +193,8 @@ pub(crate) fn pack_names_the_mistake_and_writes_nothing() {
         );
         refused(&shell(&author, &script), 2, cause);
     }
+    let over_key = r#"palyra bundle pack "$REPOSITORY/cluster/example/bundle" --key=~/key --out key"#;
+    refused(&shell(&author, over_key), 2, "would overwrite the key");
     assert_eq!(
         shell(&author, "find . -name '*.bundle' -o -name '.palyra*'").out,
         ""
@@ -196,7 +202,8 @@ pub(crate) fn pack_names_the_mistake_and_writes_nothing() {
 }
 
 pub(crate) fn each_platform_gets_its_own_files() {
-    let platforms = "[platforms]\n\"Linux/ARM64\" = [\"common\", \"arm\"]\nlinux = [\"common\", \"script\"]\nwindows = \"windows\"\n";
+    let platforms = "[platforms]\n\"Linux/ARM64\" = [\"common\", \"arm\"]\n\
+                     linux = [\"common\", \"script\"]\nwindows = \"windows\"\n";
     let tool = "[[tools]]\nname = \"t\"\nauthority = \"a\"\ncommand = [\"/bin/true\"]\n";
     let foreign = capability("not-installed-here").replace("\"a\"", "\"b\"");
     let files: [(&str, &[u8]); 4] = [

@@ -2,6 +2,8 @@
 
 mod declarations;
 
+use std::convert::Infallible;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -12,7 +14,8 @@ use serde_json::json;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::{note, table};
-use crate::shared::reports::bytes;
+use crate::shared::progress;
+use crate::shared::signals::interruptible;
 
 /// The subcommands of `palyra bundle` that need no cluster.
 #[derive(Debug, Subcommand)]
@@ -37,7 +40,7 @@ pub(crate) struct Pack {
     /// The directory that contains bundle.toml
     dir: PathBuf,
     /// An SSH private key, or the .pub file of a key in your ssh-agent. Repeat it to sign with several keys
-    #[arg(long, value_name = "FILE", required = true)]
+    #[arg(long, value_name = "FILE", value_parser = key_path, required = true)]
     key: Vec<PathBuf>,
     /// The bundle file to write. Default: NAME-VERSION.bundle
     #[arg(long, value_name = "FILE")]
@@ -50,7 +53,7 @@ pub(crate) struct Sign {
     /// The bundle file, which is changed in place
     file: PathBuf,
     /// An SSH private key, or the .pub file of a key in your ssh-agent
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = key_path)]
     key: PathBuf,
 }
 
@@ -65,15 +68,18 @@ pub(crate) struct Verify {
 }
 
 /// Runs a verb.
-pub(crate) fn run(global: &Global, verb: Verb) -> Result {
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
-        Verb::Pack(options) => {
-            let (file, head) = pack(options).map_err(failure)?;
-            show(global, &file, &head, None)?;
-            note(&format!("Next: palyra bundle push {}", file.display()));
-            Ok(())
+        Verb::Pack(options) => pack(global, options).await,
+        Verb::Sign(Sign { file, key }) => {
+            let (bundle, path) = (Bundle::open(&file).map_err(failure)?, file.clone());
+            let head = with_scratch(
+                &file,
+                Box::new(move |scratch| sign(&bundle, &path, &key, scratch)),
+            )
+            .await?;
+            show(global, &file, &head, None)
         }
-        Verb::Sign(options) => show(global, &options.file, &sign(&options).map_err(failure)?, None),
         Verb::Verify(options) => verify(global, &options),
     }
 }
@@ -93,35 +99,66 @@ pub(crate) fn failure(error: Error) -> Failure {
     )
 }
 
-fn pack(Pack { dir, key, out }: Pack) -> palyra_bundle::Result<(PathBuf, Head)> {
-    let dir = if dir.ends_with("bundle.toml") {
-        palyra_host::files::folder_of(&dir)
-    } else {
-        &dir
-    };
-    let mut source = Source::read(dir, out.as_deref())?;
-    let manifest = source.manifest();
-    let out = out.unwrap_or_else(|| format!("{}-{}.bundle", manifest.name, manifest.version).into());
-    let scratch = Scratch::beside(&out)?;
-    let manifest = source.pack(&scratch)?;
-    declarations::check(&source, &scratch, dir)?;
-    let mut signatures = Vec::new();
-    for key in &key {
-        add(&mut signatures, palyra_bundle::sign(&manifest, key, &scratch)?);
-    }
-    let head = source.write(signatures, &scratch, &out)?;
-    Ok((out, head))
+/// Expands `~/`, which a shell leaves alone in `--key=~/.ssh/id_ed25519`.
+fn key_path(text: &str) -> std::result::Result<PathBuf, Infallible> {
+    let expanded = text
+        .strip_prefix("~/")
+        .and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+    Ok(expanded.unwrap_or_else(|| text.into()))
 }
 
-fn sign(Sign { file, key }: &Sign) -> palyra_bundle::Result<Head> {
-    let bundle = Bundle::open(file)?;
+type Work = Box<dyn FnOnce(&Scratch) -> palyra_bundle::Result<Head> + Send>;
+
+/// Runs `work` with a temporary directory beside `file`. Ctrl-C, as at the passphrase prompt, removes the directory.
+async fn with_scratch(file: &Path, work: Work) -> Result<Head> {
+    let scratch = Scratch::beside(file).map_err(failure)?;
+    let dir = scratch.path().to_owned();
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    // The runtime would wait for a blocking task before the process exits.
+    std::thread::spawn(move || drop(sender.send(work(&scratch))));
+    let result =
+        interruptible(async { receiver.await.map_err(|_| Failure::Silent(1))?.map_err(failure) }).await;
+    let _ = fs::remove_dir_all(dir);
+    result
+}
+
+async fn pack(global: &Global, Pack { mut dir, key, out }: Pack) -> Result {
+    if dir.ends_with("bundle.toml") {
+        dir = palyra_host::files::folder_of(&dir).to_owned();
+    }
+    let mut source = Source::read(&dir, out.as_deref()).map_err(failure)?;
+    let manifest = source.manifest();
+    let out = out.unwrap_or_else(|| format!("{}-{}.bundle", manifest.name, manifest.version).into());
+    let replaced = fs::canonicalize(&out).ok();
+    let mut inputs = key.iter().cloned().chain([dir.join("bundle.toml")]);
+    if replaced.is_some() && inputs.any(|input| fs::canonicalize(input).ok() == replaced) {
+        let message = format!("--out {} would overwrite the key or bundle.toml", out.display());
+        return Err(Failure::usage(
+            message,
+            "name another file, such as: --out hello.bundle",
+        ));
+    }
+    let path = out.clone();
+    let work = move |scratch: &Scratch| {
+        let manifest = source.pack(scratch)?;
+        declarations::check(&source, scratch, &dir)?;
+        let mut signatures = Vec::new();
+        for key in &key {
+            add(&mut signatures, palyra_bundle::sign(&manifest, key, scratch)?);
+        }
+        source.write(signatures, scratch, &path)
+    };
+    let head = with_scratch(&out, Box::new(work)).await?;
+    show(global, &out, &head, None)?;
+    note(&format!("Next: palyra bundle push {}", out.display()));
+    Ok(())
+}
+
+fn sign(bundle: &Bundle, file: &Path, key: &Path, scratch: &Scratch) -> palyra_bundle::Result<Head> {
     bundle.check()?;
     let manifest = bundle.head().manifest_bytes();
     let mut signatures = bundle.head().signatures().to_vec();
-    if !add(
-        &mut signatures,
-        palyra_bundle::sign(manifest, key, &Scratch::beside(file)?)?,
-    ) {
+    if !add(&mut signatures, palyra_bundle::sign(manifest, key, scratch)?) {
         return Ok(bundle.head().clone());
     }
     let head = Head::new(manifest.to_vec(), signatures)?;
@@ -180,7 +217,7 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
     for archive in &manifest.archives {
         let (platform, files, size) = (&archive.platform, archive.files.len(), archive.size);
         let noun = if files == 1 { "file" } else { "files" };
-        platforms.push(format!("{platform} ({files} {noun}, {})", bytes(size)));
+        platforms.push(format!("{platform} ({files} {noun}, {})", progress::size(size)));
         archives
             .push(json!({ "platform": platform, "files": files, "size": size, "digest": archive.digest }));
     }

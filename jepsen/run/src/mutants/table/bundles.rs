@@ -1,4 +1,5 @@
-//! The mutants of `palyra-bundle`. The checks are tests: `refusals` in `crates/bundle`, and `crashes` in `jepsen/install`.
+//! The mutants of `palyra-bundle`. The checks are tests: `refusals` in `crates/bundle`, and `crashes` in
+//! `jepsen/install`.
 
 use super::{Level, Mutant, sim};
 
