@@ -26,6 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-console", &["palyra-host", "palyra-proto", "palyra-state"]),
     ("palyra-egress", &["palyra-fault", "palyra-types", "palyra-pki"]),
     ("palyra-backup", &["palyra-pki"]),
+    ("palyra-bundle", &["palyra-fault", "palyra-host"]),
     ("palyra-calendar", &["palyra-host"]),
     ("palyra-search", &["palyra-state"]),
     ("palyra-openai", &["palyra-proto"]),
@@ -45,6 +46,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-control",
         &[
+            "palyra-bundle",
             "palyra-openai",
             "palyra-calendar",
             "palyra-proto",
@@ -63,6 +65,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "palyra-openai",
             "palyra-search",
             "palyra-backup",
+            "palyra-bundle",
             "palyra-console",
             "palyra-fault",
             "palyra-control",
@@ -93,6 +96,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-node",
         &[
+            "palyra-bundle",
             "palyra-client",
             "palyra-egress",
             "palyra-types",
@@ -126,6 +130,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-bundle",
             "palyra-agent",
             "palyra-output",
             "palyra-openai",
@@ -168,6 +173,7 @@ const OUTSIDE: &[&str] = &[
     "palyra-jepsen",
     "palyra-jepsen-check",
     "palyra-jepsen-faultfs",
+    "palyra-jepsen-install",
     "palyra-jepsen-sim",
     "palyra-jepsen-skew",
     "palyra-jepsen-switch",
@@ -377,7 +383,7 @@ fn excluding_harness_changes_no_features() {
     let all = tree("--workspace");
     let without = tree(
         "--workspace --exclude palyra-bench --exclude palyra-jepsen --exclude palyra-jepsen-faultfs \
-         --exclude palyra-jepsen-switch",
+         --exclude palyra-jepsen-install --exclude palyra-jepsen-switch",
     );
     for package in without.lines() {
         assert!(all.lines().any(|line| line == package), "{package}");
