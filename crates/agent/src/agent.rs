@@ -452,10 +452,6 @@ fn status_facts(status: &ServiceStatus, proxy: &str) -> Vec<(&'static str, Strin
                 agent.state, agent.replica_id, agent.endpoint, agent.transport
             )
         };
-        let measured = &agent.link;
-        let rate = measured
-            .transfer_rate
-            .map(|rate| format!("{} kB/s", rate / 1_000));
         facts.extend([
             ("process", format!("{}, up {}", agent.pid, span(agent.uptime_ms))),
             ("device", agent.device_id.clone()),
@@ -463,20 +459,9 @@ fn status_facts(status: &ServiceStatus, proxy: &str) -> Vec<(&'static str, Strin
             ("session", session),
             ("way", way_text(agent)),
             ("fallback", agent.fallback.clone()),
-            (
-                "link",
-                link::timing(
-                    &measured.kind,
-                    measured.heartbeat_interval_ms,
-                    measured.round_trip_ms,
-                ),
-            ),
-            (
-                "traffic",
-                link::traffic(measured.sent_bytes, measured.received_bytes),
-            ),
-            ("transfer rate", rate.unwrap_or_default()),
-            ("link warning", measured.warning.clone()),
+        ]);
+        facts.extend(link::facts(&agent.link));
+        facts.extend([
             (
                 "heard",
                 Moment(agent.last_heard_at_ms).to_text(palyra_client::wall_ms()),

@@ -204,18 +204,8 @@ async fn with_kills(cluster: &mut Cluster, files: &Path, size: u64, report: &mut
         let promise = format!("the {direction} moves under 10 % twice");
         report.promise(&promise, percent < 10.0, format!("{percent:.2} %"));
     }
-    for (name, before, peak) in [
-        ("client", client_before, client_peak),
-        ("replica", replica_before, replica_peak),
-    ] {
-        let row = vec![json!(name), json!(before), json!(peak)];
-        report.row("memory", &["process", "peak_before_mib", "peak_mib"], row);
-        let (grown, promise) = (
-            peak.saturating_sub(before),
-            format!("the {name} grows by at most {MEMORY_MIB} MiB"),
-        );
-        report.promise(&promise, grown <= MEMORY_MIB, format!("{grown} MiB"));
-    }
+    report_memory(report, "client", client_before, client_peak);
+    report_memory(report, "replica", replica_before, replica_peak);
     let grown = databases(cluster).into_iter().zip(stored);
     let grown = grown
         .map(|(now, before)| now.saturating_sub(before))
@@ -233,6 +223,14 @@ async fn with_kills(cluster: &mut Cluster, files: &Path, size: u64, report: &mut
         format!("{} KiB", grown / 1024),
     );
     Ok(fs::remove_file(received)?)
+}
+
+fn report_memory(report: &mut Report, name: &str, before: u64, peak: u64) {
+    let row = vec![json!(name), json!(before), json!(peak)];
+    report.row("memory", &["process", "peak_before_mib", "peak_mib"], row);
+    let grown = peak.saturating_sub(before);
+    let promise = format!("the {name} grows by at most {MEMORY_MIB} MiB");
+    report.promise(&promise, grown <= MEMORY_MIB, format!("{grown} MiB"));
 }
 
 /// Serves `files` over TLS on a loopback port, with uploads by PUT. Returns the process and the base URL.

@@ -74,7 +74,11 @@ fn stream_benchmark_measures_both_paths() {
 #[ignore = "kills replicas: ./tests/run --full"]
 fn blobs_benchmark_survives_the_kills_and_measures_both_directions() {
     if !std::path::Path::new("/usr/sbin/nginx").exists() {
-        return println!("skipped: blobs_benchmark: nginx is not installed");
+        return writeln!(
+            std::io::stdout(),
+            "skipped: blobs_benchmark: nginx is not installed"
+        )
+        .unwrap();
     }
     let report = measured("blobs --size 96MiB --rounds 1");
     assert!(

@@ -167,6 +167,12 @@ impl Transfers {
         self.0.limiter.set(rate);
     }
 
+    /// Returns the rate limit.
+    #[must_use]
+    pub fn rate(&self) -> Rate {
+        self.0.limiter.rate()
+    }
+
     /// Returns the bytes of files that this handle has sent and received. Bytes that were moved twice count twice.
     #[must_use]
     pub fn moved(&self) -> u64 {

@@ -379,6 +379,7 @@ impl Agent {
         if let Some(serving) = serving.filter(|_| self.transport.detour_until().is_some()) {
             self.route.prefer(serving);
         }
+        crate::transfers::follow(self);
         if let Some(times) = &attached.certificate {
             self.credentials.told(times);
         }

@@ -2,6 +2,19 @@
 
 use crate::time::span;
 
+/// Returns the lines of `palyra node status` about the link.
+#[must_use]
+pub fn facts(link: &palyra_node::LinkStatus) -> [(&'static str, String); 4] {
+    let rate = link.transfer_rate.map(|rate| format!("{} kB/s", rate / 1_000));
+    let times = timing(&link.kind, link.heartbeat_interval_ms, link.round_trip_ms);
+    [
+        ("link", times),
+        ("traffic", traffic(link.sent_bytes, link.received_bytes)),
+        ("transfer rate", rate.unwrap_or_default()),
+        ("link warning", link.warning.clone()),
+    ]
+}
+
 /// Describes a link, such as "metered, heartbeat every 2m30s, round trip 640ms". Empty if the kind is unknown.
 #[must_use]
 pub fn timing(kind: &str, heartbeat_interval_ms: u64, round_trip_ms: u32) -> String {

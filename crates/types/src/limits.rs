@@ -239,6 +239,14 @@ pub const FACTS_BYTES: usize = 2 * 1024;
 pub const FACTS_BURST: u64 = 4;
 /// The time after which a node may change its facts once more.
 pub const FACTS_INTERVAL: u64 = 15 * MINUTE;
+/// The maximum number of versions of all bundles in the cluster. The record of each has at most 20 KiB.
+pub const BUNDLE_VERSIONS: u64 = 2_000;
+/// The maximum number of bundles that a node reports, besides its other facts.
+pub const BUNDLE_FACTS: usize = 64;
+/// How often a node may report a change of its bundles in a row: enough to install all of them on a new machine.
+pub const BUNDLE_FACTS_BURST: u64 = 64;
+/// The time after which a node may report a change of its bundles once more.
+pub const BUNDLE_FACTS_INTERVAL: u64 = MINUTE;
 /// Longest description of a capability.
 pub const DESCRIPTION_MAX: usize = 256;
 /// The maximum size of one input schema, as compact JSON.
@@ -386,10 +394,15 @@ pub const PATH_MAX: usize = 255;
 pub const SCOPE_PATHS: usize = 32;
 /// The size of the chunks in which files are uploaded; the last chunk may be smaller.
 pub const ARTIFACT_CHUNK: usize = 256 * 1024;
-/// Largest file that is kept with a run.
+/// The largest file of a run that is stored in the log. From feature level 5, a larger one is a blob.
 pub const ARTIFACT_MAX: u64 = 4 * 1024 * 1024;
 /// The maximum total size of a run's stored inputs, and separately of its outputs.
 pub const ARTIFACTS_OF_RUN: u64 = 8 * 1024 * 1024;
+/// Whether a run's files, given as digests and sizes, exceed [`ARTIFACT_MAX`] or [`ARTIFACTS_OF_RUN`].
+pub fn exceed_the_log<D: Ord>(files: impl Iterator<Item = (D, u64)>) -> bool {
+    let distinct: std::collections::BTreeMap<D, u64> = files.collect();
+    distinct.values().any(|size| *size > ARTIFACT_MAX) || distinct.values().sum::<u64>() > ARTIFACTS_OF_RUN
+}
 /// The maximum total size of all stored files. Finished runs are deleted to make room.
 pub const ARTIFACT_BYTES: u64 = 256 * 1024 * 1024;
 /// The maximum number of unfinished runs.

@@ -16,14 +16,14 @@ use tokio::sync::watch;
 
 const MIB: u64 = 1 << 20;
 const WORKER: &str = "worker run --config worker.toml";
-/// The tool copies and concatenates its inputs, and makes a sparse file that is larger than the disk limit.
+/// The tool copies and concatenates its inputs, and makes a sparse file for which the disk limit has no room.
 const CONFIG: &str = r#"
 require = []
 limits = { disk_mib = 64 }
 [[tools]]
 name = "copy"
 authority = "ops"
-command = ["/bin/sh", "-c", "cp in/* out/ && cat in/* in/* > out/twice && chmod +x out/* && truncate -s 65M out/sparse"]
+command = ["/bin/sh", "-c", "cp in/* out/ && cat in/* in/* > out/twice && chmod +x out/* && truncate -s 60M out/sparse"]
 "#;
 
 fn cluster(replicas: u64) -> Lab {
@@ -142,6 +142,27 @@ async fn freeze_during_transfers() {
     lab.sh("cmp sent got").ok();
 }
 
+async fn log_file_may_grow_but_not_change(lab: &Lab, transfers: &Transfers) {
+    let own = Holder::default();
+    for (change, code) in [
+        ("echo more >> log", None),
+        (
+            "dd if=/dev/zero of=log bs=1M seek=3 count=1 conv=notrunc",
+            Some("E2540"),
+        ),
+        (": > log", Some("E2540")),
+    ] {
+        let log = random_file(lab, "log", 4 * MIB);
+        let upload = async |it: OnProgress<'_>| transfers.upload(&log, &own, it).await;
+        let uploaded = interrupted(1, upload, || lab.sh(change).code == 0).await.unwrap();
+        assert_eq!(
+            uploaded.err().map(|error| error.code).as_deref(),
+            code,
+            "{change}"
+        );
+    }
+}
+
 pub(crate) async fn rate_is_shared_and_local_failures_are_named() {
     let (lab, own) = (cluster(1), Holder::default());
     let (first, got) = (random_file(&lab, "first", MIB), lab.path().join("got"));
@@ -169,25 +190,8 @@ pub(crate) async fn rate_is_shared_and_local_failures_are_named() {
     lab.run("node run --data-dir n --transfer-rate fast")
         .exits(2, "such as 2MB/s");
 
-    // A log file may grow during its upload, but not change.
     let transfers = limited(&lab, "8MB/s");
-    for (change, code) in [
-        ("echo more >> log", None),
-        (
-            "dd if=/dev/zero of=log bs=1M seek=3 count=1 conv=notrunc",
-            Some("E2540"),
-        ),
-        (": > log", Some("E2540")),
-    ] {
-        let log = random_file(&lab, "log", 4 * MIB);
-        let upload = async |it: OnProgress<'_>| transfers.upload(&log, &own, it).await;
-        let uploaded = interrupted(1, upload, || lab.sh(change).code == 0).await.unwrap();
-        assert_eq!(
-            uploaded.err().map(|error| error.code).as_deref(),
-            code,
-            "{change}"
-        );
-    }
+    log_file_may_grow_but_not_change(&lab, &transfers).await;
 
     // A damaged partial file is downloaded again, and a link in its place is not followed.
     let get = format!("blob get {} --out got", file.digest);
@@ -222,13 +226,19 @@ pub(crate) async fn rate_is_shared_and_local_failures_are_named() {
     );
 }
 
-/// Starts an approved run of `copy` with `terms`, and returns its id.
-fn start(lab: &Lab, terms: &str) -> String {
+/// Returns the id of an approved grant for a run of `copy` with `terms`.
+fn grant(lab: &Lab, terms: &str) -> String {
     let grant = lab.json(format!("grant create --run new --tool copy {terms}"));
     let [id, approval] = ["id", "approval_id"].map(|name| grant[name].as_str().unwrap());
     lab.ok(format!("approval decide {approval} --allow"));
+    id.to_owned()
+}
+
+/// Starts an approved run of `copy` with `terms`, and returns its id.
+fn start(lab: &Lab, terms: &str) -> String {
+    let grant = grant(lab, terms);
     lab.field(
-        format!("run start --tool copy {terms} --grant {id} --no-wait"),
+        format!("run start --tool copy {terms} --grant {grant} --no-wait"),
         "id",
     )
 }
@@ -247,16 +257,15 @@ fn add_worker(lab: &mut Lab, program: &str, name: &str, options: &str) {
 
 pub(crate) fn run_has_large_files_both_ways() {
     let mut lab = cluster(1);
-    add_worker(&mut lab, "palyra", "w1", "--transfer-rate 6MiB/s");
+    add_worker(&mut lab, "palyra", "w1", "--transfer-rate 4MiB/s");
     lab.sh("mkdir in; head -c 6M /dev/urandom > in/large; echo small > in/small; : > in/empty")
         .ok();
+    let began = Instant::now();
     let run = start(&lab, "--input in/large --input in/small --input in/empty");
-    let ended = lab.json(format!("run wait {run}"));
-    let time = |name: &str| ended[name].as_u64().unwrap_or_else(|| panic!("{ended}"));
-    assert!(
-        time("ended_at_ms") - time("submitted_at_ms") >= 2_500,
-        "the worker obeys its rate"
-    );
+    lab.ok(format!("run wait {run}"));
+    // The worker downloads 6 MiB and uploads 12 MiB.
+    assert!(began.elapsed() >= Duration::from_secs(4), "it obeys its rate");
+    lab.run("node status --data-dir w1").exits(0, "4194 kB/s");
     let fetched = lab.json(format!("run fetch {run} --output-dir out"));
     assert_eq!(fetched["not_kept"], serde_json::json!(["sparse"]));
     lab.sh("diff -r -x twice in out; cat in/* in/* | cmp - out/twice; test -x out/large")
@@ -276,6 +285,14 @@ pub(crate) fn run_has_large_files_both_ways() {
         palyra_tests::cluster::block(client.get_artifact(&run, digest.to_vec().into(), take)).map(|_| bytes)
     };
     assert!(read(lab.client()).unwrap() == fs::read(lab.path().join("in/large")).unwrap());
+    let token = lab.json("token create t --role operator");
+    let token = token["secret"].as_str().or(token["token"].as_str()).unwrap();
+    let url = format!(
+        "https://127.0.0.1:{}/v1/runs/{run}/files/{digest}",
+        lab.port(1, 0)
+    );
+    let curl = format!("curl -fsS --noproxy '*' --cacert r1/tls/root.pem -H 'Authorization: Bearer {token}'");
+    lab.sh(format!("{curl} {url} | cmp - in/large")).ok();
     lab.ok("operator add bob --role operator --out bob.json");
     let bob = Credential::from_json(&fs::read_to_string(lab.path().join("bob.json")).unwrap()).unwrap();
     let bob = replica::client(&bob, [lab.node_addr(1)].into_iter()).unwrap();
@@ -286,14 +303,9 @@ pub(crate) fn run_has_large_files_both_ways() {
 
     // An approval is for one content only, and inputs must fit into the disk limit.
     lab.sh("head -c 5M /dev/urandom > in/other").ok();
-    let grant = lab.json("grant create --run new --tool copy --input in/large=x");
-    lab.ok(format!(
-        "approval decide {} --allow",
-        grant["approval_id"].as_str().unwrap()
-    ));
+    let grant = grant(&lab, "--input in/large=x");
     let swapped = lab.run(format!(
-        "run start --tool copy --input in/other=x --grant {}",
-        grant["id"]
+        "run start --tool copy --input in/other=x --grant {grant}"
     ));
     assert!(swapped.code != 0 && swapped.has("input files"), "{swapped}");
     let run = start(&lab, "--input in/large --limit disk=5m");
@@ -312,7 +324,10 @@ pub(crate) fn released_programs_refuse_or_avoid_large_files() {
     let (mut lab, palyra) = (cluster(1), old.join("palyra").display().to_string());
     add_worker(&mut lab, &palyra, "old", "");
     lab.sh("head -c 6M /dev/urandom > large; echo small > small").ok();
-    let unsent = lab.sh(format!("{palyra} run start --tool copy --input large"));
+    let unsent = lab.sh(format!(
+        "{palyra} run start --tool copy --input large --grant {}",
+        grant(&lab, "")
+    ));
     assert!(unsent.code != 0 && unsent.has("E2544"), "{unsent}");
 
     // The waiting run does not block the queue for a later one.

@@ -92,6 +92,10 @@ impl Limiter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn rate(&self) -> Rate {
+        self.schedule().rate
+    }
+
     pub(super) fn set(&self, rate: Rate) {
         self.schedule().rate = rate;
     }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use palyra_client::blob::Transfers;
 use palyra_client::{Connection, link};
 use palyra_proto::node::v1 as wire;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,9 @@ pub struct LinkStatus {
     pub received_bytes: u64,
     /// Why the link does not save traffic as configured. Empty if it does.
     pub warning: String,
+    /// The owner's limit on file transfers in bytes per second, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transfer_rate: Option<u64>,
 }
 
 impl LinkStatus {
@@ -46,6 +50,7 @@ impl LinkStatus {
     pub(crate) fn refresh(&mut self) {
         let usage = usage();
         self.kind = kind().to_owned();
+        self.transfer_rate = Transfers::of_node().rate().bytes_per_second();
         self.round_trip_ms = usage.round_trip_ms;
         (self.sent_bytes, self.received_bytes) = (usage.sent_bytes, usage.received_bytes);
     }
@@ -93,7 +98,7 @@ impl Link {
         let is_service = is_worker || setup.owners.worker.is_some() || config.proxy.is_some();
         check_service(setup.is_metered, is_service)?;
         link::set_metered(setup.is_metered);
-        palyra_client::blob::Transfers::of_node().set_rate(setup.transfer_rate);
+        Transfers::of_node().set_rate(setup.transfer_rate);
         Ok(Link {
             is_service,
             ..Link::default()

@@ -68,7 +68,7 @@ pub(crate) async fn put(global: &Global, client: &Client, ask: Put) -> Result {
     if out.format.is_table() {
         let (shown, short) = (ask.file.display(), &digest[..12]);
         note(&format!(
-            "stored {shown} ({}) for a day; to download it: palyra blob get {short} --out FILE",
+            "stored {shown} ({}) until the upload expires; to download it: palyra blob get {short} --out FILE",
             size(bytes)
         ));
     }

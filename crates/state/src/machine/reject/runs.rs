@@ -21,16 +21,6 @@ refusals! {
     855 NoSuchFile NotFound:
         "run {0} has no file {1}",
         "`palyra run get {0}` lists the files of the run";
-    2544 InputNotUploaded Precondition:
-        "the inputs exceed 4 MiB for one file or 8 MiB in total, so they must be blobs, and you have no blob {0} of \
-         {1} bytes",
-        "`palyra run start` of this release uploads them; with the API, first run `palyra blob put FILE` for each";
-    2545 RunFileExpired Expired:
-        "run {0} no longer has the file {1}",
-        "a run keeps large files for 7 days after its end; start the run again with `palyra run start`";
-    2546 RunFileUnreadable Precondition:
-        "this replica cannot send the file {1} of run {0}: {2}",
-        "`palyra run fetch {0} --output-dir DIR` tries every replica; `palyra blob ls --missing` lists lost files";
     856 PieceOrder Conflict:
         "the next piece of file {0} begins at {1}, not {2}",
         "resume from offset {1}",
@@ -78,4 +68,14 @@ refusals! {
     868 RunTakesNoInput Conflict:
         "run {0} is {1}: it takes no input",
         "run `palyra run get {0}`";
+    2544 InputNotUploaded Precondition:
+        "the inputs exceed 4 MiB for one file or 8 MiB in total, so they must be blobs, and you have no blob {0} of \
+         {1} bytes",
+        "`palyra run start` of this release uploads them; with the API, first run `palyra blob put FILE` for each";
+    2545 RunFileExpired Expired:
+        "run {0} no longer has the file {1}",
+        "a run keeps large files for 7 days after its end; start the run again with `palyra run start`";
+    2546 RunFileUnreadable Precondition:
+        "this replica cannot send the file {1} of run {0}: {2}",
+        "`palyra run fetch {0} --output-dir DIR` tries every replica; `palyra blob ls --missing` lists lost files";
 }
