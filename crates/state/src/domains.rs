@@ -4,6 +4,7 @@ pub mod access;
 pub mod approvals;
 pub mod backup;
 pub mod blobs;
+pub mod bundles;
 pub mod ca;
 pub mod cluster;
 pub mod dispatch;

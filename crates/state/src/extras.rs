@@ -1,11 +1,9 @@
-//! Features built on the core domains: bundles, language models, memory, schedules and tasks.
-//! The crate root re-exports them.
+//! Features built on the core domains: language models, memory, schedules and tasks. The crate root re-exports them.
 //!
 //! To add one, declare its module here and add its [`Extra`] to [`EXTRAS`]. Its commands go into `machine/commands.rs`
 //! and its tables into `machine/tables.rs`, which keep the tags unique. Its limits, error codes, journal actions and
 //! invariants stay in its own files.
 
-pub mod bundles;
 pub mod memory;
 pub mod models;
 pub mod schedules;
@@ -24,7 +22,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     models::hooks::EXTRA,
     tasks::hooks::EXTRA,
     memory::hooks::EXTRA,
-    bundles::hooks::EXTRA,
+    crate::bundles::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
 ];
 

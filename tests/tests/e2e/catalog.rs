@@ -255,7 +255,7 @@ pub(crate) fn owners_policy_and_approvers_decide_what_is_pushed_and_installed() 
     std::fs::write(lab.path().join("policy.cedar"), policy).unwrap();
     lab.ok("policy set -f policy.cedar --yes");
     lab.run("--context ann bundle uninstall hello --node till --yes")
-        .exits(12, "denied");
+        .exits(12, "access policy denies");
     lab.ok("--context ann node invoke till hello.greet --wait");
     lab.ok("bundle uninstall hello --node till --yes");
 }

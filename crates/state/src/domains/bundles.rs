@@ -5,7 +5,7 @@
 //! Invariants: the manifest of a version never changes, and the version never loses a signer. A version holds its
 //! blobs until it is removed, which no open rollout of it allows. Only a name's owner and admins change its versions.
 
-pub(super) mod hooks;
+pub(crate) mod hooks;
 mod invariants;
 mod rules;
 
