@@ -128,7 +128,7 @@ fn console_links_to_the_output(lab: &Lab, job: &str) {
         .ok();
     let page = lab.sh(format!("{curl} {console}/jobs/{job}")).ok();
     let (_, link) = page.rsplit_once("../v1/blobs/").expect(&page);
-    let link = link.split('"').next().unwrap().replace("&amp;", "&");
+    let link = link.split('"').next().unwrap().replace("&#38;", "&");
     lab.sh(format!(
         "{curl} '{console}/../v1/blobs/{link}' | cmp - of-bob/log.gz"
     ))
