@@ -7,6 +7,20 @@ mod calls;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use tonic_prost_build::Builder;
+
+/// Messages that were released with `Eq` and `Hash`, and their fields' types. prost does not derive these traits for a
+/// message that contains a list of messages.
+const HASHABLE: [&str; 7] = [
+    "palyra.dispatch.v1.InvokeRequest",
+    "palyra.files.v1.DeclaredFiles",
+    "palyra.files.v1.JobFiles",
+    "palyra.node.v1.Assignment",
+    "palyra.node.v1.Capability",
+    "palyra.node.v1.ReportRequest",
+    "palyra.node.v1.Result",
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
     // Cargo watches a directory recursively.
@@ -25,10 +39,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     // Let protox encode the descriptors, because `prost_types` would drop our custom options.
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    tonic_prost_build::configure()
+    let derive = |builder: Builder, name| builder.message_attribute(name, "#[derive(Eq, Hash)]");
+    HASHABLE
+        .into_iter()
+        .fold(tonic_prost_build::configure(), derive)
         .btree_map(".")
         .bytes(".")
-        .type_attribute(".palyra.files.v1.JobFiles", "#[derive(Eq)]")
         .codec_path("crate::codec::SmallBuffers")
         .compile_fds(compiler.file_descriptor_set())?;
 
