@@ -158,11 +158,8 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     );
     bootstrap(dir, &replica).await?;
 
-    serving.run(
-        "the listener for nodes and operators",
-        &stop,
-        ports::serve_node(config, &tls, sockets.node, &control, &disk, &stop)?,
-    );
+    let served = ports::serve_node(config, &tls, sockets.node, &control, &disk, &stop)?;
+    serving.run("the listener for nodes and operators", &stop, served);
     let quic_meter = Arc::new(quic::Meter::default());
     if let Some(socket) = sockets.quic {
         let served = quic::serve(config, &tls, &kek, socket, &control, &quic_meter, &stop)?;

@@ -222,6 +222,9 @@ impl Download<'_> {
     }
 }
 
+/// The task that hashes and appends a piece. It returns the hasher and the buffer.
+type Writing = JoinHandle<io::Result<(Context, Vec<u8>)>>;
+
 /// Collects one piece while a blocking thread hashes and appends the previous one.
 struct Sink {
     file: Arc<File>,
@@ -230,7 +233,7 @@ struct Sink {
     filled: usize,
     /// The offset of the next byte to arrive.
     position: u64,
-    writing: Option<JoinHandle<io::Result<(Context, Vec<u8>)>>>,
+    writing: Option<Writing>,
     syncing: Option<JoinHandle<io::Result<()>>>,
     synced: u64,
 }

@@ -92,11 +92,8 @@ pub(crate) async fn run(global: &Global, client: &Client, ask: Start) -> Result 
         request.timeout_ms = global.timeout.map_or(0, millis);
     }
     request.ttl_ms = ask.ttl.map_or(0, millis);
-    if let Some(file) = ask
-        .output_dir
-        .as_ref()
-        .filter(|path| path.exists() && !path.is_dir())
-    {
+    let output_dir = ask.output_dir.as_ref();
+    if let Some(file) = output_dir.filter(|path| path.exists() && !path.is_dir()) {
         let message = format!("--output-dir {} is not a directory", file.display());
         return Err(Failure::usage(
             message,

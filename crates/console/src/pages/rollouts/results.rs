@@ -191,12 +191,8 @@ pub(super) async fn of_target(visit: &Visit<'_>, rollout: &RolloutInfo, node: &s
     }
     let shown = shown_state(&target.state, &target.reason);
     let head = vec![Span::State(shown, shown.to_owned())];
-    Ok(Page::new(
-        "rollouts",
-        &format!("{} in {}", target.node, rollout.name),
-        head,
-        sections,
-    ))
+    let title = format!("{} in {}", target.node, rollout.name);
+    Ok(Page::new("rollouts", &title, head, sections))
 }
 
 #[cfg(test)]
