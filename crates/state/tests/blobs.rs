@@ -1,10 +1,10 @@
 //! Tests the records of blobs: references, expiry, quotas, access, the removal of an owner, and restores.
 
 use palyra_state::access::Role;
-use palyra_state::blobs::{self, BATCH, Change, CommitBlob, Holder, SIZE_MAX, Sweep, UPLOAD_TTL};
+use palyra_state::blobs::{self, BATCH, CommitBlob, Holder, SIZE_MAX, Sweep, UPLOAD_TTL};
 use palyra_state::journal::audience::for_viewer;
 use palyra_state::shares::Pool;
-use palyra_state::{Actor, Applied, Envelope, decode, invariants, limits};
+use palyra_state::{Actor, Applied, Digest, Envelope, decode, invariants, limits};
 
 use crate::kit::blobs::{digest, quota, remove, upload};
 use crate::kit::{self, World, commands, operator};
@@ -26,8 +26,11 @@ fn put(world: &mut World, owner: &str, name: &str, size: u64) -> Applied {
     world.accept(operator(owner), upload(owner, name, size))
 }
 
-fn changes(applied: &Applied) -> Vec<Change> {
-    applied.rows.iter().filter_map(blobs::change_in).collect()
+/// The blobs that the entry journalled with this action.
+fn journalled(applied: &Applied, action: &str) -> Vec<Digest> {
+    let rows = applied.rows.iter().filter(|row| row.action == action);
+    rows.filter_map(|row| Digest::parse(row.detail("digest")))
+        .collect()
 }
 
 fn has(world: &World, name: &str) -> bool {
@@ -38,16 +41,19 @@ fn has(world: &World, name: &str) -> bool {
 fn blob_leaves_the_state_with_its_last_reference() {
     let mut world = cluster();
     assert_eq!(
-        changes(&put(&mut world, "ann", "a", 10)),
-        [Change::Stored(digest("a"))]
+        journalled(&put(&mut world, "ann", "a", 10), "blob.stored"),
+        [digest("a")]
     );
     put(&mut world, "bob", "a", 10);
     let sums = blobs::totals(&world.state);
     assert_eq!((sums.blobs, sums.stored_bytes, sums.charged_bytes), (1, 10, 20));
-    assert_eq!(changes(&world.accept(operator("ann"), remove("a", false))), []);
+    assert_eq!(
+        journalled(&world.accept(operator("ann"), remove("a", false)), "blob.removed"),
+        []
+    );
     world.refuse("E2500", operator("ann"), remove("a", false));
     let last = world.accept(operator("bob"), remove("a", false));
-    assert_eq!(changes(&last), [Change::Removed(digest("a"))]);
+    assert_eq!(journalled(&last, "blob.removed"), [digest("a")]);
     assert_eq!(blobs::totals(&world.state), blobs::Totals::default());
 }
 
@@ -59,15 +65,18 @@ fn upload_expires_a_day_after_it_was_last_committed() {
     world.advance(UPLOAD_TTL - 1);
     assert!(!blobs::needs_sweep(&world.state, world.at));
     assert_eq!(
-        changes(&put(&mut world, "ann", "again", 1)),
-        [Change::Stored(digest("again"))]
+        journalled(&put(&mut world, "ann", "again", 1), "blob.stored"),
+        [digest("again")]
     );
-    assert_eq!(changes(&world.accept(Actor::System, Sweep {})), []);
+    assert_eq!(
+        journalled(&world.accept(Actor::System, Sweep {}), "blob.removed"),
+        []
+    );
     world.advance(1);
     assert!(blobs::needs_sweep(&world.state, world.at));
     assert_eq!(
-        changes(&world.accept(Actor::System, Sweep {})),
-        [Change::Removed(digest("old"))]
+        journalled(&world.accept(Actor::System, Sweep {}), "blob.removed"),
+        [digest("old")]
     );
     assert!(has(&world, "again") && !blobs::needs_sweep(&world.state, world.at));
 }

@@ -18,12 +18,11 @@ use std::ops::ControlFlow;
 
 pub use holder::Holder;
 pub(crate) use rules::{apply, hold};
-pub use rules::{check_upload, may_hold};
+pub use rules::{check_upload, may_hold, may_see};
 pub(crate) use store::{release, release_one, set_expiry};
 
 pub use crate::commands::blobs::{Action, Command};
 use crate::ids::Digest;
-use crate::journal::Row;
 use crate::limits;
 use crate::read::Read;
 use crate::shares::{Pool, Pooled};
@@ -45,6 +44,8 @@ pub const QUOTA_BYTES_MAX: u64 = 1 << 50;
 pub const QUOTA_REFERENCES_MAX: u64 = 2_000_000;
 /// The most references that one step of a log entry removes.
 pub const BATCH: usize = 128;
+/// The most references that [`may_hold`] reads. Every node of a rollout may have produced the same file.
+pub const SEARCHED: usize = 256;
 
 /// The record of a stored file.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -187,8 +188,8 @@ pub struct RemoveBlob {
     /// The blob's digest.
     #[prost(message, required, tag = "1")]
     pub digest: Digest,
-    /// For an admin: instead remove up to [`BATCH`] references of any holder. Refused while a bundle or unfinished work
-    /// holds the blob.
+    /// For an admin: instead remove up to [`BATCH`] references of any holder. Refused if one of them belongs to a
+    /// bundle or to unfinished work.
     #[prost(bool, tag = "2")]
     pub force: bool,
 }
@@ -210,25 +211,6 @@ pub struct SetQuota {
 /// Removes up to [`BATCH`] references that have expired or were released. Actor: replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Sweep {}
-
-/// A change that the replicas' blob directories must follow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// An upload was committed. The blob may have had a record before, for example if the upload repairs it.
-    Stored(Digest),
-    /// The blob's last reference is gone. A later entry may store the blob again.
-    Removed(Digest),
-}
-
-/// The change that a journal row records, if any.
-#[must_use]
-pub fn change_in(row: &Row) -> Option<Change> {
-    match row.action.as_str() {
-        "blob.stored" => Digest::parse(row.detail("digest")).map(Change::Stored),
-        "blob.removed" => Digest::parse(row.detail("digest")).map(Change::Removed),
-        _ => None,
-    }
-}
 
 /// The counters and the quota.
 #[must_use]

@@ -6,10 +6,10 @@ use palyra_state::dispatch::{self, Dispatch, Outcome, Submit};
 use palyra_state::files::{self, File, KEPT_FOR};
 use palyra_state::limits::DAY;
 use palyra_state::rollouts::{self, Pace, Report};
-use palyra_state::{Actor, Command, approvals, tables};
+use palyra_state::{Actor, Command, Id, approvals, tables};
 
 use super::Fleet;
-use crate::kit::blobs::{digest, upload as put};
+use crate::kit::blobs::{digest, remove, upload as put};
 use crate::kit::files::{declared, file, outputs, register, upload};
 use crate::kit::{World, commands, operator, rollouts as kit};
 
@@ -187,6 +187,32 @@ fn rollout_shares_its_inputs_and_its_files_end_with_a_retry_or_its_record() {
     fleet.world.accept(Actor::System, rollouts::Prune { rollout_id });
     assert_eq!(blobs::totals(&fleet.world.state).references, 0);
     assert_eq!(tables::JOB_FILES.list(&fleet.world.state, (), 1), []);
+}
+
+#[test]
+fn entry_reads_a_bounded_number_of_the_references_to_one_blob() {
+    let mut world = fleet().world;
+    world.checked = false;
+    world.accept(operator("root"), commands::add_operator("bob", Role::Operator));
+    for _ in 0..blobs::SEARCHED {
+        let (job, node) = (open_job(&mut world), world.node("n0"));
+        world.accept(node, report(&job, Outcome::Failed, &[]).complete);
+        world.advance(1_000);
+    }
+    world.accept(operator("bob"), put("bob", "cat", 10));
+    let mut last = submit(&mut world, "n0", &[photo()]);
+    last.dispatch_id = Id::from_bytes([0xFF; 16]);
+    world.accept(operator("bob"), last.clone());
+    world.accept(operator("bob"), remove("cat", false));
+    assert!(blobs::may_see(&world.state, "bob", digest("cat")));
+    assert!(!blobs::may_hold(&world.state, "bob", digest("cat")));
+
+    // A purge goes batch by batch, and stops before the one with the unfinished job.
+    for _ in 0..blobs::SEARCHED / blobs::BATCH {
+        world.accept(operator("root"), remove("cat", true));
+    }
+    world.refuse("E2505", operator("root"), remove("cat", true));
+    assert!(blobs::reference(&world.state, &Holder::Job(last.dispatch_id), digest("cat")).is_some());
 }
 
 #[test]

@@ -211,7 +211,7 @@ fn info(view: &dyn Read, caller: &Caller, blob: &Blob) -> Option<wire::BlobInfo>
     let Caller::Operator { name, role, .. } = caller else {
         return None;
     };
-    if *role != Role::Admin && !blobs::may_hold(view, name, blob.digest) {
+    if *role != Role::Admin && !blobs::may_see(view, name, blob.digest) {
         return None;
     }
     let since = access::operator(view, name)?.created_at;

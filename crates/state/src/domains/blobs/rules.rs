@@ -4,8 +4,9 @@
 use std::ops::ControlFlow;
 
 use super::{
-    Action, BATCH, Blob, CommitBlob, Holder, QUOTA_BYTES_MAX, QUOTA_REFERENCES_MAX, RemoveBlob, SIZE_MAX,
-    SetQuota, UPLOAD_TTL_MAX, blob, reference, references, size_text, store, totals, visit_references,
+    Action, BATCH, Blob, CommitBlob, Holder, QUOTA_BYTES_MAX, QUOTA_REFERENCES_MAX, RemoveBlob, SEARCHED,
+    SIZE_MAX, SetQuota, UPLOAD_TTL_MAX, blob, reference, references, size_text, store, totals,
+    visit_references,
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
@@ -102,9 +103,19 @@ fn check_quota(
 }
 
 /// Whether the operator may use the blob without uploading it: it belongs to a bundle, or to the operator's own upload,
-/// job, rollout or run.
+/// job, rollout or run. If [`SEARCHED`] references of others come first, the operator must upload the file.
 #[must_use]
 pub fn may_hold(r: &dyn Read, operator: &str, digest: Digest) -> bool {
+    has_usable_reference(r, operator, digest, SEARCHED)
+}
+
+/// Like [`may_hold`], but reads any number of references. Apply must not call it.
+#[must_use]
+pub fn may_see(r: &dyn Read, operator: &str, digest: Digest) -> bool {
+    has_usable_reference(r, operator, digest, usize::MAX)
+}
+
+fn has_usable_reference(r: &dyn Read, operator: &str, digest: Digest, mut limit: usize) -> bool {
     if reference(r, &Holder::Upload(operator.to_owned()), digest).is_some() {
         return true;
     }
@@ -114,7 +125,8 @@ pub fn may_hold(r: &dyn Read, operator: &str, digest: Digest) -> bool {
     let mut is_found = false;
     visit_references(r, digest, &mut |it| {
         is_found = matches!(it.holder, Holder::Bundle(_)) || (it.owner == operator && it.created_at >= since);
-        if is_found || !has_own {
+        limit -= 1;
+        if is_found || !has_own || limit == 0 {
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
@@ -173,23 +185,16 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveBlob) -> Result<usize, Reject> {
     let digest = command.digest;
     let who = Principal::of(txn, txn.actor).unwrap_or_default();
     let (is_admin, name) = (who.role() == Role::Admin, who.operator);
-    let (mut found, mut blocker) = (Vec::new(), None);
+    let mut found = Vec::new();
     if command.force {
-        visit_references(txn, digest, &mut |it| {
-            if it.holder.is_in_use(txn) {
-                blocker = Some(it.holder);
-                return ControlFlow::Break(());
-            }
-            ControlFlow::Continue(())
-        });
         found = references(txn, digest, BATCH);
     } else if let Some(own) = reference(txn, &Holder::Upload(name.clone()), digest) {
         found.push(own);
     } else if may_hold(txn, &name, digest) || (is_admin && BLOBS.has(txn, digest)) {
         return Err(Reject::new(Code::NotUploaded, [&digest]));
     }
-    if let Some(holder) = blocker {
-        return Err(Reject::new(Code::BlobInUse, [&digest, &holder.describe(txn)]));
+    if let Some(it) = found.iter().find(|it| it.holder.is_in_use(txn)) {
+        return Err(Reject::new(Code::BlobInUse, [&digest, &it.holder.describe(txn)]));
     }
     let first = found
         .first()

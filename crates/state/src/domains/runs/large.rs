@@ -6,6 +6,9 @@
 //! Invariants: a run with large inputs holds them from its start, and goes only to a worker that has attested that it
 //! can fetch blobs; outputs stay only if the result that the live lease reported lists them.
 
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+
 use super::{Manifest, Run, run};
 use crate::actor::Actor;
 use crate::blobs::{self, Holder};
@@ -91,9 +94,10 @@ pub fn lists_large(r: &dyn Read, run_id: Id, digest: Digest) -> bool {
 /// Releases the blobs that are neither inputs nor in `outputs`. If the run has finished, the others start to expire.
 pub(super) fn keep(txn: &mut Txn<'_>, found: &Run, outputs: Option<&Manifest>) {
     let holder = Holder::Run(found.id);
+    let kept =
+        LazyCell::new(|| BTreeMap::from_iter(files_of(found.inputs.as_ref()).chain(files_of(outputs))));
     for digest in blobs::held_by(txn, &holder, HELD_MAX) {
-        let mut kept = files_of(found.inputs.as_ref()).chain(files_of(outputs));
-        if !kept.any(|(listed, _)| listed == digest) {
+        if !kept.contains_key(&digest) {
             blobs::release_one(txn, &holder, digest);
         } else if found.state().is_terminal() {
             blobs::set_expiry(txn, &holder, digest, txn.now + KEPT_FOR);
