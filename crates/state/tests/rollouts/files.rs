@@ -110,7 +110,7 @@ fn node_uploads_only_the_declared_outputs_of_its_own_open_job() {
     let thumb = file("thumb", "small", 5);
     world.accept(
         own.clone(),
-        report(&job, Outcome::Succeeded, &[thumb.clone()]).complete,
+        report(&job, Outcome::Succeeded, std::slice::from_ref(&thumb)).complete,
     );
     world.refuse("E2502", own, upload(job.id, "small", 5));
     assert_eq!(
