@@ -400,6 +400,14 @@ pub(crate) async fn digest_gives_no_access_and_revocation_ends_a_transfer() {
     lab.ok("operator remove ann --yes");
     let received = download.rest().await;
     assert!(received.len() < size && file.bytes.starts_with(&received));
+
+    // The replica still has ann's file and the start of bob's. New operators with these names inherit neither.
+    for name in ["ann", "bob"] {
+        fs::remove_file(lab.path().join(format!("{name}.json"))).unwrap();
+        let namesake = add_operator(&lab, name, "operator");
+        let (_, welcome) = Wire::open(&lab, &namesake, 1, file.put()).await;
+        assert_eq!((&*welcome.code, welcome.offset), ("", 0), "{name}");
+    }
 }
 
 pub(crate) fn curl_uploads_and_downloads_ranges() {

@@ -132,12 +132,28 @@ fn hide_in_device(device: &mut DeviceInfo) {
     }
 }
 
-/// Hides the client address in a pairing approval, by cutting "; from ADDRESS, by METHOD" off its summary.
+/// Hides the client address in a pairing approval, by cutting "; from ADDRESS, by METHOD" off its summary. In the
+/// approval of a rollout, hides the digests of its files.
 fn hide_in_approval(approval: &mut ApprovalInfo) {
+    let Some(prompt) = &mut approval.prompt else {
+        return;
+    };
     if approval.subject == "pairing"
-        && let Some(prompt) = &mut approval.prompt
         && let Some(at) = prompt.summary.find("; from ")
     {
         prompt.summary.truncate(at);
+    } else if approval.subject == "rollout" {
+        let terms = prompt.terms.iter_mut().map(|term| &mut term.value);
+        for text in terms.chain([&mut prompt.summary]) {
+            *text = without_digests(text);
+        }
     }
+}
+
+/// Removes the digests from a text of [`palyra_state::files::describe`], which may be truncated.
+fn without_digests(text: &str) -> String {
+    let mut parts = text.split(" bytes, sha256 ");
+    let first = parts.next();
+    let rest = parts.map(|part| part.trim_start_matches(|c: char| c.is_ascii_hexdigit()));
+    Vec::from_iter(first.into_iter().chain(rest)).join(" bytes")
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use palyra_pki::{PeerIdentity, Role as CertificateRole};
 use palyra_platform as platform;
 use palyra_state::Digest;
-use palyra_state::access::Role;
+use palyra_state::access::{self, Role};
 use palyra_state::blobs::Holder;
 
 use crate::base::caller::Caller;
@@ -96,10 +96,18 @@ impl Control {
 }
 
 impl Transfer {
-    /// Returns a name for the caller that does not change with its credential.
+    /// Returns a name for the caller that does not change with its credential. A new operator with a removed one's name
+    /// gets another, so that it cannot complete an upload with that one's bytes.
     #[must_use]
     pub fn uploader(&self) -> String {
-        format!("{}/{}", self.party.peer.id.role(), self.party.peer.id.id())
+        let since = match &self.caller {
+            Caller::Operator { name, .. } => {
+                self.control.replica().look(|state| access::operator(state, name))
+            }
+            _ => None,
+        };
+        let (id, since) = (&self.party.peer.id, since.map_or(0, |it| it.created_at));
+        format!("{}/{}/{since}", id.role(), id.id())
     }
 
     /// Resolves with the reason when the transfer must stop.

@@ -14,7 +14,7 @@ use crate::control::Control;
 
 /// Parses a whole digest. Accepts upper case and the prefix `sha256:`.
 pub(crate) fn parse_digest(text: &str) -> Result<Digest, Error> {
-    let next = "give all 64 characters of the digest: palyra blob ls --json";
+    let next = "give all 64 characters of the digest: palyra blob ls -o json";
     Digest::parse(&normalised(text)).ok_or_else(|| Error::bad_value("digest", text, "a SHA-256 digest", next))
 }
 
@@ -65,7 +65,8 @@ impl Control {
         let (view, _) = self.read(None).await?;
         let is_readable = match holder {
             Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_) => {
-                self.may_read_files(caller, holder).await? && blobs::reference(&view, holder, digest).is_some()
+                self.may_read_files(caller, holder).await?
+                    && blobs::reference(&view, holder, digest).is_some()
             }
             _ => self.can_read(&view, caller, holder, digest),
         };
