@@ -118,6 +118,25 @@ fn only_the_permitted_can_read(lab: &Lab) {
     assert!(fetch("vic").has("E2584"));
     lab.sh("gzip -dc of-bob/log.gz | cmp - unsent").ok();
     console_links_to_the_output(lab, &job);
+    approval_hides_digests_from_a_viewer(lab);
+}
+
+fn approval_hides_digests_from_a_viewer(lab: &Lab) {
+    lab.set_access_policy("permit");
+    lab.ok("approval policy set --rollouts-above 0");
+    lab.ok("rollout start log.pack -l role=web --file log=unsent --name held --yes --no-wait");
+    let waiting = lab.until("rollout get held", |now| {
+        now["rollout"]["state"] == "awaiting_approval"
+    });
+    let approval = waiting["rollout"]["approval_id"].as_str().unwrap();
+    let digest = lab.sh("sha256sum unsent | cut -c1-64").ok();
+    let seen = |who: &str| lab.ok(format!("approval describe {approval} -o json --context {who}"));
+    let hidden = seen("vic");
+    assert!(seen("bob").contains(&digest));
+    assert!(
+        !hidden.contains(&digest) && hidden.contains("log (7 bytes)"),
+        "{hidden}"
+    );
 }
 
 fn console_links_to_the_output(lab: &Lab, job: &str) {
