@@ -117,6 +117,16 @@ fn only_the_permitted_can_read(lab: &Lab) {
     fetch("bob").ok();
     assert!(fetch("vic").has("E2584"));
     lab.sh("gzip -dc of-bob/log.gz | cmp - unsent").ok();
+    // This policy lets bob invoke nothing.
+    for target in ["web-1:", "-l role=web :"] {
+        lab.run(format!("node cp app.log {target} --context bob"))
+            .exits(3, "E0220");
+    }
+    assert_eq!(
+        lab.ok("blob ls -o name --context bob"),
+        "",
+        "nothing was uploaded"
+    );
     console_links_to_the_output(lab, &job);
     approval_hides_digests_from_a_viewer(lab);
 }
@@ -182,8 +192,24 @@ pub(crate) fn paths_and_outputs_cannot_leave_their_directories() {
     }
     let after = "test ! -e stolen -a ! -x exchange/new; ls -A outside; cat outside/secret; stat -c %a exchange/private";
     assert_eq!(lab.sh(after).ok(), "secret\nsecret\n600");
+    copy_names_the_file_and_the_cause(&lab);
     outputs_are_regular_files_under_safe_names(&lab);
     agent_refuses_directories_that_expose_it(&lab);
+}
+
+fn copy_names_the_file_and_the_cause(lab: &Lab) {
+    lab.sh("truncate -s 200000001 huge; touch .env").ok();
+    for (arguments, code, message) in [
+        ("new web-1:", 0, "saved web-1:*/exchange/new (4B)"),
+        ("web-1:new back", 0, "saved back (4B)"),
+        ("web-1:new -", 2, "- is not a regular file"),
+        ("- web-1:new", 2, "standard input cannot be uploaded"),
+        ("outside web-1:", 2, "pack a directory"),
+        ("huge web-1:", 2, "the file huge has 200000001 bytes"),
+        (".env web-1:", 6, "cannot write .env:"),
+    ] {
+        lab.run(format!("node cp {arguments}")).exits(code, message);
+    }
 }
 
 fn outputs_are_regular_files_under_safe_names(lab: &Lab) {
@@ -267,7 +293,10 @@ pub(crate) fn broken_upload_keeps_the_outcome_of_a_once_job() {
         .exits(7, "upload of big was cancelled");
     let job = start(&lab, "file.once", "uploading big");
     lab.stop("web-1");
-    lab.spawn("web-1", format!("palyra {AGENT} --data-dir web-1"));
+    lab.spawn(
+        "web-1",
+        format!("palyra {AGENT} --data-dir web-1 --transfer-rate 10kB/s"),
+    );
     let ended = lab.json(format!("job wait {job} --timeout 100s"));
     assert_eq!(
         (&ended["state"], &ended["result"]),
@@ -277,4 +306,11 @@ pub(crate) fn broken_upload_keeps_the_outcome_of_a_once_job() {
         .exits(1, "E2585*agent restarted");
     assert_eq!(lab.sh("wc -l <web-1/runs").ok(), "2");
     await_cleanup(&lab, "web-1");
+
+    let pid = lab.spawn("waits", "palyra node invoke web-1 file.once --out later --follow");
+    wait_for("the upload", || lab.output_of("waits").contains("uploading big"));
+    lab.sh(format!("kill -INT {pid}")).ok();
+    wait_for("the command that downloads the outputs", || {
+        lab.output_of("waits").contains("--wait --out DIR")
+    });
 }

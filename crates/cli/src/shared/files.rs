@@ -14,6 +14,7 @@ use palyra_client::{Class, Client, Error};
 use palyra_proto::common::v1::Page;
 use palyra_proto::files::v1::{DeclaredFiles, FileSpec, JobFiles};
 use palyra_proto::node::v1::GetNodeRequest;
+use palyra_proto::policy::v1::ExplainPolicyRequest;
 use palyra_proto::rollout::v1::{ListRolloutTargetsRequest, TargetInfo};
 use palyra_state::files::{self, File, is_name};
 use palyra_state::{Code, Digest, Id, Reject, nodes};
@@ -56,8 +57,8 @@ pub(crate) struct Carry {
     pub(crate) inputs: Vec<(String, Source)>,
     /// The directory for the outputs.
     pub(crate) out: Option<PathBuf>,
-    /// The local name of the only output, if it is not the declared name.
-    pub(crate) rename: Option<OsString>,
+    /// For `palyra node cp`: the local name of the only file, which replaces the declared name.
+    pub(crate) copied: Option<OsString>,
     pub(crate) rate: RateOption,
 }
 
@@ -78,6 +79,18 @@ async fn unless_interrupted<T>(transfer: impl Future<Output = Result<T>>, then: 
     }
 }
 
+/// Opens a file that the user wants to upload.
+pub(crate) async fn open_input(path: &Path) -> Result<Source> {
+    if path == Path::new("-") {
+        let message = "standard input cannot be uploaded, because an upload reads its file twice";
+        return Err(Failure::usage(message, "save it to a file, and name that file"));
+    }
+    if path.as_os_str().is_empty() {
+        return Err(Failure::usage("a file's path is empty", "name the file to send"));
+    }
+    Ok(Source::open(path).await?)
+}
+
 impl FileArgs {
     /// Opens the input files.
     pub(crate) async fn open(&self) -> Result<Carry> {
@@ -91,14 +104,14 @@ impl FileArgs {
             // A shell does not expand the `~` in `NAME=~/file`.
             let in_home = path.strip_prefix("~/").zip(std::env::home_dir());
             let path = in_home.map_or_else(|| path.into(), |(rest, home)| home.join(rest));
-            inputs.push((name.to_owned(), Source::open(&path).await?));
+            inputs.push((name.to_owned(), open_input(&path).await?));
         }
         files::check_names(inputs.iter().map(|(name, _)| name.as_str()))
             .map_err(|reject| Failure::usage(reject.message(), "give each file as --file NAME=PATH"))?;
         Ok(Carry {
             inputs,
             out: self.out.clone(),
-            rename: None,
+            copied: None,
             rate: self.rate,
         })
     }
@@ -166,6 +179,20 @@ impl Carry {
             return Err(error.with_next(next).into());
         };
         let DeclaredFiles { inputs, outputs } = offered.files.unwrap_or_default();
+        if let (Some(name), [(_, source)], [spec]) = (&self.copied, &self.inputs[..], &inputs[..])
+            && source.size() > spec.max_size
+        {
+            return Err(refusal(Reject::new(
+                Code::FileTooLarge,
+                [
+                    &capability,
+                    &node,
+                    &name.display(),
+                    &source.size(),
+                    &spec.max_size,
+                ],
+            )));
+        }
         let spec = |it: FileSpec| files::FileSpec {
             name: it.name,
             max_size: it.max_size,
@@ -187,6 +214,44 @@ impl Carry {
         let given: Vec<File> = self.unhashed().into_iter().map(file).collect();
         files::check_inputs(&declared, &node, &given).map_err(refusal)?;
         self.check_outputs(!outputs.is_empty(), capability, node)
+    }
+
+    /// Uploads the inputs of one job, unless the access policy denies the job.
+    ///
+    /// A denied job is still submitted, without its bytes, so that the cluster explains and journals the denial.
+    pub(crate) async fn upload_for(
+        &self,
+        client: &Client,
+        node: &str,
+        capability: &str,
+    ) -> Result<Vec<FileRef>> {
+        if !self.inputs.is_empty() {
+            let request = ExplainPolicyRequest {
+                capability: capability.to_owned(),
+                node: node.to_owned(),
+                ..ExplainPolicyRequest::default()
+            };
+            if client.explain_policy(request).await.is_ok_and(|it| !it.allowed) {
+                return Ok(self.unhashed());
+            }
+        }
+        self.upload(client).await
+    }
+
+    /// Says how to get the outputs after an interrupt. `command` is the one that downloads them.
+    fn resumption(&self, command: &str) -> String {
+        match self.copied {
+            // `command` would save the file under its declared name.
+            Some(_) => "to get the file, repeat the command".to_owned(),
+            None => format!("to download the output files: {command} --out DIR"),
+        }
+    }
+
+    /// Prints how to get the outputs that `--out` asked for, after the user has interrupted the wait for them.
+    pub(crate) fn note_resumption(&self, command: &str) {
+        if self.out.is_some() {
+            note(&format!("  {}", self.resumption(command)));
+        }
     }
 
     /// Creates the output directory, so that a bad one is noticed before anything runs, and uploads the inputs.
@@ -232,7 +297,7 @@ impl Carry {
                 )));
             }
             make_dir(dir)?;
-            let path = dir.join(self.rename.as_deref().unwrap_or(file.name.as_ref()));
+            let path = dir.join(self.copied.as_deref().unwrap_or(file.name.as_ref()));
             let bar = Bar::new(&file.name);
             let progress: OnProgress<'_> = &|it| bar.show(it);
             // Viewers get no digests, and the cluster's answer for any digest says why they may not read the file.
@@ -260,8 +325,9 @@ impl Carry {
             return Ok(());
         };
         let transfers = self.rate.transfers(client);
-        let again = format!("to resume the download: palyra job get {id} --out DIR");
+        let again = self.resumption(&format!("palyra job get {id}"));
         for (path, bytes) in unless_interrupted(self.fetch(&transfers, of, dir, true), &again).await? {
+            let path = path.strip_prefix(".").unwrap_or(&path);
             note(&format!("saved {} ({})", path.display(), size(bytes)));
         }
         Ok(())
@@ -317,7 +383,7 @@ impl Carry {
                 Ok(())
             }
         };
-        let again = format!("to resume the download: palyra rollout results {id} --out DIR");
+        let again = self.resumption(&format!("palyra rollout results {id}"));
         unless_interrupted(download, &again).await
     }
 }

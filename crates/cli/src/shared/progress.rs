@@ -126,9 +126,5 @@ fn line(progress: Progress, moved: u64, elapsed: Duration) -> String {
 
 /// Formats a number of bytes, such as "512B" or "1.5MiB".
 pub(crate) fn size(bytes: u64) -> String {
-    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    match units.into_iter().find(|(_, shift)| bytes >> shift > 0) {
-        Some((unit, shift)) => format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64),
-        None => format!("{bytes}B"),
-    }
+    palyra_state::blobs::size_text(bytes).replace(' ', "")
 }

@@ -50,8 +50,15 @@ impl Source {
             let name = owned.file_name().unwrap_or_default().to_string_lossy();
             Source::file(&name, File::open(&owned)?)
         }));
-        let failed = |error| file_error("read", &path.display().to_string(), &error);
-        opened.await.map_err(failed)
+        opened.await.map_err(|error| {
+            let failed = file_error("read", &path.display().to_string(), &error);
+            match error.kind() {
+                io::ErrorKind::InvalidInput => {
+                    failed.with_next("pack a directory into an archive, or save a pipe's output to a file")
+                }
+                _ => failed,
+            }
+        })
     }
 
     /// Uses a file that the caller has opened, for example without following links.

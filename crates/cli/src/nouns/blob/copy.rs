@@ -10,6 +10,7 @@ use palyra_proto::blob::v1::{BlobInfo, GetBlobInfoRequest};
 use serde_json::json;
 
 use crate::shared::failure::{Failure, Result};
+use crate::shared::files::open_input;
 use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::progress::{Bar, RateOption, size};
@@ -45,18 +46,12 @@ pub(crate) struct Get {
 
 /// Runs `palyra blob put`.
 pub(crate) async fn put(global: &Global, client: &Client, ask: Put) -> Result {
-    if ask.file == Path::new("-") {
-        let message = "standard input cannot be uploaded, because an upload reads its file twice";
-        return Err(Failure::usage(
-            message,
-            "save it to a file, then: palyra blob put FILE",
-        ));
-    }
+    let source = open_input(&ask.file).await?;
     let (transfers, own) = (ask.rate.transfers(client), Holder::default());
     let upload = async {
         let bar = Bar::new(&ask.file.file_name().unwrap_or_default().to_string_lossy());
         Ok(transfers
-            .upload(&ask.file, &own, &|progress| bar.show(progress))
+            .upload_from(&source, &own, &|progress| bar.show(progress))
             .await?)
     };
     let FileRef {

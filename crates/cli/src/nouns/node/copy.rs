@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Client;
-use palyra_client::blob::Source;
 use palyra_node::capability::{COPIED, FILE_GET, FILE_PUT};
 use palyra_state::labels::Selector;
 use serde_json::json;
 
 use super::invoke::{self, Invoke};
 use crate::shared::failure::{Failure, Result};
-use crate::shared::files::Carry;
+use crate::shared::files::{Carry, open_input};
 use crate::shared::global::Global;
 use crate::shared::output::time::parse_limit;
 use crate::shared::progress::RateOption;
@@ -47,6 +46,11 @@ fn remote(typed: &str) -> Option<(&str, &str)> {
 
 /// Where to save the file that is at `path` on a node: a directory, and a name in it.
 fn saved_as(path: &str, local: &Path, is_many: bool) -> Result<(PathBuf, std::ffi::OsString)> {
+    if local == Path::new("-") || local.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) {
+        let message = format!("{} is not a regular file or a directory", local.display());
+        let next = "name a file; it appears only after its digest has been checked";
+        return Err(Failure::usage(message, next));
+    }
     let is_directory =
         is_many || local.is_dir() || local.to_string_lossy().ends_with(std::path::is_separator);
     // The node may run another system, so both separators count.
@@ -77,12 +81,13 @@ pub(super) async fn run(global: &Global, client: &Client, cp: Cp) -> Result {
         }
         (None, Some((node, path))) => {
             let local = Path::new(&cp.source);
-            carry.inputs.push((COPIED.to_owned(), Source::open(local).await?));
+            carry.inputs.push((COPIED.to_owned(), open_input(local).await?));
+            carry.copied = local.file_name().map(ToOwned::to_owned);
             let name = local.file_name().unwrap_or_default().to_string_lossy();
             (FILE_PUT, node, json!({ "path": path, "name": name }))
         }
         (Some((node, path)), None) => {
-            (carry.out, carry.rename) = Some(saved_as(path, Path::new(&cp.destination), is_many)?).unzip();
+            (carry.out, carry.copied) = Some(saved_as(path, Path::new(&cp.destination), is_many)?).unzip();
             (FILE_GET, node, json!({ "path": path }))
         }
         _ => {

@@ -18,7 +18,8 @@ use crate::shared::files::{Carry, FileArgs};
 use crate::shared::global::Global;
 use crate::shared::input::InputArgs;
 use crate::shared::output::time::{millis, parse_limit};
-use crate::shared::output::{Out, Source, note};
+use crate::shared::output::{Out, Source, note, table};
+use crate::shared::progress::size;
 use crate::shared::values::one_of;
 use crate::shared::wait::{INTERRUPTED, interrupt};
 
@@ -123,7 +124,7 @@ pub(super) async fn carry_out(
     }
     carry.check(client, &invoke.node, &capability).await?;
     let request = InvokeRequest {
-        files: carry.upload(client).await?,
+        files: carry.upload_for(client, &invoke.node, &capability).await?,
         request_id: global.request_id(),
         device_id: invoke.node.clone(),
         capability,
@@ -171,6 +172,7 @@ async fn submit(
             ended = end_of(client, dispatch, source, until, invoke.follow) => ended,
             () = interrupt() => {
                 interrupted(client, &id).await;
+                carry.note_resumption(&format!("palyra job get {id} --wait"));
                 return Err(Failure::Silent(INTERRUPTED));
             }
         };
@@ -181,7 +183,11 @@ async fn submit(
     }
     let files = dispatch.files.clone();
     let view = JobView::from(dispatch);
-    print(global.out(), &view, source, wait, &invoke.node)?;
+    if carry.copied.is_some() && view.state == "succeeded" && global.out().format.is_table() {
+        note_copy(&view, &invoke.node, carry);
+    } else {
+        print(global.out(), &view, source, wait, &invoke.node)?;
+    }
     if let Some(files) = files
         .as_ref()
         .filter(|_| carry.out.is_none() && global.out().format.is_table())
@@ -191,6 +197,15 @@ async fn submit(
     let fetched = carry.download_job(client, &view.id, files.as_ref()).await;
     // The job's own failure explains a missing file better.
     if wait { view.verdict().and(fetched) } else { Ok(()) }
+}
+
+/// Says where `palyra node cp` has put its file on the node. A download reports its own path.
+fn note_copy(view: &JobView, node: &str, carry: &Carry) {
+    if let [(_, source)] = &carry.inputs[..] {
+        let path = view.result.as_ref().and_then(|it| it["path"].as_str());
+        let path = table::harmless(path.unwrap_or_default());
+        note(&format!("saved {node}:{path} ({})", size(source.size())));
+    }
 }
 
 fn note_outputs(id: &str, files: &palyra_proto::files::v1::JobFiles) {

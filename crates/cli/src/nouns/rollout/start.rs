@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
-use palyra_client::Client;
+use palyra_client::{Class, Client, Error};
 use palyra_proto::rollout::v1::{PreviewRolloutRequest, RolloutSpec, StartRolloutRequest};
 use palyra_state::labels::Selector;
 use palyra_state::rollouts;
@@ -109,7 +109,7 @@ impl RolloutArgs {
             ..work
         };
         self.pace.fill(&mut spec);
-        check_files(client, &spec, carry).await?;
+        check_files(client, &spec, carry, self.dry_run).await?;
         let mut max_targets = 0;
         if self.dry_run || !self.yes {
             check_name(self.name.as_deref().unwrap_or_default())?;
@@ -152,7 +152,7 @@ pub(crate) async fn short_form(
         spec.until_ms = millis(SHORT_UNTIL);
     }
     spec.files = carry.unhashed();
-    check_files(client, &spec, carry).await?;
+    check_files(client, &spec, carry, false).await?;
     spec.files = carry.upload(client).await?;
     let request = StartRolloutRequest {
         request_id: global.request_id(),
@@ -170,8 +170,9 @@ pub(crate) async fn short_form(
     done.map_err(super::explain_old_replica)
 }
 
-/// Refuses files that no selected node takes or returns, before anything is uploaded.
-async fn check_files(client: &Client, spec: &RolloutSpec, carry: &Carry) -> Result {
+/// Refuses files that no selected node takes or returns, or that the access policy lets none receive, before anything
+/// is uploaded. A dry run shows the denials in its preview instead.
+async fn check_files(client: &Client, spec: &RolloutSpec, carry: &Carry, is_dry_run: bool) -> Result {
     if carry.is_empty() {
         return Ok(());
     }
@@ -180,12 +181,19 @@ async fn check_files(client: &Client, spec: &RolloutSpec, carry: &Carry) -> Resu
         spec: Some(spec.clone()),
     };
     let preview = client.preview_rollout(request).await;
-    let has_outputs = preview
-        .map_err(|error| super::explain_old_replica(error.into()))?
-        .with_outputs
-        > 0;
+    let preview = preview.map_err(|error| super::explain_old_replica(error.into()))?;
+    let is_denied = matches!(&preview.groups[..], [only] if only.outcome == "denied");
+    if is_denied && !carry.inputs.is_empty() && !spec.follow_selector && !is_dry_run {
+        let (capability, total) = (&spec.capability, preview.total);
+        let message = format!("the access policy does not let you invoke {capability} on any selected node");
+        let next = format!(
+            "run `palyra policy explain --capability {capability} --node NODE --targets {total}`, \
+             and ask an admin for a rule"
+        );
+        return Err(Error::new(Class::Denied, "E0220", message).with_next(next).into());
+    }
     carry.check_outputs(
-        has_outputs || spec.follow_selector,
+        preview.with_outputs > 0 || spec.follow_selector,
         &spec.capability,
         "the selected nodes",
     )
@@ -268,7 +276,7 @@ async fn submit(
             Err(Failure::Silent(code))
         }
         Ok(()) => carry.download_rollout(client, &id, None).await,
-        failed => failed,
+        failed => failed.inspect_err(|_| carry.note_resumption(&format!("palyra rollout results {name}"))),
     }
 }
 

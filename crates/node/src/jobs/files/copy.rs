@@ -114,7 +114,10 @@ async fn at_place<T: Send + 'static>(
     let Action::Copy { writes, directories } = capability.action.clone() else {
         return Err(bad_input("it copies no files".to_owned()));
     };
-    let shown = input.path.display().to_string();
+    let shown = match &input.name {
+        Some(name) if input.path.as_os_str().is_empty() => name.clone(),
+        _ => input.path.display().to_string(),
+    };
     let done = spawn_blocking(move || action(input.locate(&directories, writes)?)).await;
     done.unwrap_or_else(|error| Err(io::Error::other(error)))
         .map_err(|error| {
