@@ -13,6 +13,7 @@
 pub(crate) mod launcher;
 mod prepare;
 mod record;
+pub(crate) mod starts;
 
 use std::process::Stdio;
 use std::sync::{Arc, OnceLock};

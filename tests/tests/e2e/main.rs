@@ -106,6 +106,7 @@ const TESTS: &[Test] = tests! {
     slow upgrades::failed_release_goes_back_with_its_reason;
     slow upgrades::interrupted_trial_begins_again_at_most_three_times;
     slow upgrades::later_start_chooses_the_newest_version_that_is_whole;
+    slow upgrades::version_that_crashes_at_three_later_starts_is_skipped;
     slow upgrades::worker_refuses_the_upgrade;
     own files::guide_carries_large_files_that_only_the_permitted_can_read;
     own files::paths_and_outputs_cannot_leave_their_directories;

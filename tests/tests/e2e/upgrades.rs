@@ -396,6 +396,41 @@ pub(crate) fn later_start_chooses_the_newest_version_that_is_whole() {
     fleet.fails("4", "is not newer than the installed 7");
 }
 
+pub(crate) fn version_that_crashes_at_three_later_starts_is_skipped() {
+    let Some(fleet) = Fleet::new(1) else { return };
+    let lab = &fleet.lab;
+    let _stop = StopAgent(lab);
+    let restart = || lab.sh("palyra-agent restart --data-dir till-1");
+    let broken = lab.path().join("broken");
+    fleet.configure("upgrade_timeout = \"15s\"");
+    fleet.release(
+        "2",
+        &format!("[ ! -e '{}' ] || kill -SEGV $$\n{WORKS}", broken.display()),
+    );
+    fleet.upgrade("2").ok();
+    // Orderly stops do not count, and neither do crashes that a good start follows.
+    for _ in 0..2 {
+        fleet.write("broken", "");
+        (0..2).for_each(|_| assert_ne!(restart().code, 0));
+        lab.sh("rm broken").ok();
+        restart().ok();
+        fleet.await_versions(&[("2", 1)]);
+    }
+    fleet.write("broken", "");
+    (0..3).for_each(|_| assert_ne!(restart().code, 0));
+    for _ in 0..2 {
+        restart().ok();
+        fleet.await_versions(&[(INSTALLED, 1)]);
+    }
+    lab.sh("cat till-1/logs/agent.log")
+        .exits(0, "version 2 cannot start*crashed at 3 starts");
+    lab.sh("rm broken").ok();
+    fleet.upgrade("2").ok();
+    restart().ok();
+    fleet.await_versions(&[("2", 1)]);
+    fleet.upgrade(INSTALLED).exits(8, "add --rollback");
+}
+
 /// Copies `palyra-agent` with a 7 as the first digit of its version, and returns the copy's command.
 fn newer_package(lab: &Lab) -> String {
     let mut program = std::fs::read(binary("palyra-agent")).unwrap();

@@ -33,7 +33,7 @@ use crate::process::reload::Reloader;
 use crate::process::service::{AgentStatus, rotate};
 use crate::process::{restart, socket};
 use crate::sys::{self, Signal, Signals};
-use crate::upgrade::{self, launcher};
+use crate::upgrade::{self, launcher, starts};
 use crate::{Error, Kind, Result};
 
 /// How many times to retry the data directory's lock while a process other than an agent holds it.
@@ -97,7 +97,11 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     if !Box::pin(launcher::launch(&data, &config, lock.as_ref(), signalled.clone())).await? {
         return Ok(RunEnd::Stopped);
     }
-    serve(data, config, signalled, hangups).await
+    let settling = tokio::spawn(starts::settle(data.clone()));
+    let ended = serve(data.clone(), config, signalled, hangups).await;
+    settling.abort();
+    starts::survived(&data);
+    ended
 }
 
 /// Runs this program's agent in a locked data directory.
@@ -158,6 +162,8 @@ async fn serve(
         stopping.abort();
     }
     ended?;
+    // A restart or an upgrade replaces this process, and does not return to `run`.
+    starts::survived(&data);
     match stopping.await {
         _ if *signalled.borrow() => Ok(RunEnd::Stopped),
         Ok(Some(Next::Restart(restart))) => Err(restart.execute(&data, config.detached)),

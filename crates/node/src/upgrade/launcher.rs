@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::record::{Failure, Record, Stage, Trial};
+use super::starts;
 use crate::capability::Program;
 use crate::config::options;
 use crate::connection::{network, seeds};
@@ -106,7 +107,10 @@ pub(crate) async fn launch(
         let failure = match try_out(data, config, &trial, lock, signalled.clone()).await {
             End::Stopped => return Ok(false),
             End::Failed(failure) => failure,
-            End::Passed(program) => not_started(execute(&program, &trial.version, data, config).message),
+            End::Passed(program) => {
+                starts::forget(data, &trial.version);
+                not_started(execute(&program, &trial.version, data, config).message)
+            }
         };
         // The child may have decided the trial itself.
         record = Record::read(data).unwrap_or(record);
@@ -123,7 +127,8 @@ pub(crate) async fn launch(
         if *signalled.borrow() {
             return Ok(false);
         }
-        let why = program.map_or_else(
+        let counted = program.and_then(|it| starts::count(data, &release.version).map(|()| it));
+        let why = counted.map_or_else(
             |why| why,
             |it| execute(&it, &release.version, data, config).message,
         );

@@ -10,6 +10,7 @@ use crate::nouns::bundle::install;
 use crate::nouns::rollout::start::RolloutArgs;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
+use crate::shared::output::note;
 
 /// The options of `palyra node upgrade`.
 #[derive(Debug, Args)]
@@ -32,7 +33,12 @@ pub(crate) struct Upgrade {
 pub(super) async fn run(global: &Global, client: &Client, upgrade: Upgrade) -> Result {
     let version = upgrade.version.as_str();
     if !upgrade.rollback {
-        return install::start(global, client, UPGRADE, (AGENT, version), upgrade.options).await;
+        let started = install::start(global, client, UPGRADE, (AGENT, version), upgrade.options).await;
+        return started.inspect_err(|failure| {
+            if failure.words().contains("has no bundle") && global.output.is_table() {
+                note("note: to go back to a version that the nodes have kept, add --rollback");
+            }
+        });
     }
     let input = serde_json::json!({ "name": AGENT, "version": version });
     let work = RolloutSpec {
