@@ -262,7 +262,8 @@ fn list(
             return refuse("is a link, and a bundle holds only regular files; copy its target instead");
         } else if !metadata.is_file() {
             return refuse("is not a regular file");
-        } else if start.starts_with(b"-----BEGIN OPENSSH PRIVATE KEY") {
+        } else if start.starts_with(b"-----BEGIN ") && String::from_utf8_lossy(&start).contains("PRIVATE KEY")
+        {
             return refuse(
                 "is a private key, and every node can read a bundle; move it out of the directory",
             );

@@ -24,6 +24,7 @@ use crate::facts::Extra;
 use crate::{DataDir, Error, Kind, Result};
 pub use keys::Keys;
 use offer::Offer;
+pub use offer::reserved;
 pub use palyra_bundle::Error as BundleError;
 
 /// The store's directory in the data directory.

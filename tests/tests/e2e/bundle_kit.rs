@@ -11,6 +11,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use palyra_bundle::{Scratch, Source};
 use palyra_tests::cluster::{binary, output};
 
 /// An Ed25519 key, and a temporary directory for the files that are made with it.
@@ -88,6 +89,17 @@ impl Author {
         let out = format!("{}.bundle", dir.display());
         self.run(&["pack", dir.to_str().unwrap(), "--out", &out]);
         out
+    }
+
+    /// Like [`Author::pack`], but without the command's checks of the capabilities.
+    pub(crate) fn pack_unchecked(&self, name: &str, version: &str, rest: &str) -> String {
+        let dir = self.source(name, version, rest, &[("file", b"")]);
+        let out = PathBuf::from(format!("{}.bundle", dir.display()));
+        let (mut source, scratch) = (Source::read(&dir, None).unwrap(), Scratch::beside(&out).unwrap());
+        let manifest = source.pack(&scratch).unwrap();
+        let signature = palyra_bundle::sign(&manifest, Path::new(&self.key()), &scratch).unwrap();
+        source.write(vec![signature], &scratch, &out).unwrap();
+        out.display().to_string()
     }
 
     /// Packs a bundle whose idempotent capability `NAME.greet` returns `{"version": "VERSION"}`.

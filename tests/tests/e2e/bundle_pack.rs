@@ -185,6 +185,17 @@ pub(crate) fn pack_names_the_mistake_and_writes_nothing() {
         (String::new(), "mkfifo pipe", "not a regular file"),
         (String::new(), "touch RUN", "differ only in letter case"),
         (String::new(), "cp ../key id", "is a private key"),
+        (
+            String::new(),
+            "ssh-keygen -q -t ecdsa -m PEM -N '' -f tls.key",
+            "is a private key",
+        ),
+        (capability("./run"), "sed -i 's/$/\\r/' run", "./run cannot start"),
+        (
+            capability("./run").replace("\"a\"", "\"system.a\""),
+            "",
+            "system.* belongs to the agent",
+        ),
     ] {
         let dir = author.source("hello", "1", &rest, &[("run", b"#!/bin/sh\n")]);
         let script = format!(

@@ -361,7 +361,7 @@ async fn taken_names_and_missing_programs_are_refused(machine: &Machine<'_>, aut
         (capability("other.run", "/no/such/program"), "N1272"),
     ];
     for (version, (entry, words)) in cases.iter().enumerate() {
-        let file = author.pack("other", &version.to_string(), entry, &[("file", b"")]);
+        let file = author.pack_unchecked("other", &version.to_string(), entry);
         machine
             .refuses("bundle.install", &machine.push(&file), words)
             .await;

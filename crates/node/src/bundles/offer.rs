@@ -37,6 +37,14 @@ fn covers(pattern: &str, name: &str) -> bool {
     pattern.strip_suffix(".*").map_or(pattern == name, is_below)
 }
 
+/// The agent's own name or pattern that a bundle's capability `name` would conflict with on every machine.
+#[must_use]
+pub fn reserved(name: &str) -> Option<&'static str> {
+    RESERVED
+        .into_iter()
+        .find(|own| covers(own, name) || covers(name, own))
+}
+
 fn unusable(manifest: &Manifest, why: &str) -> Error {
     refusal(
         "N1272",

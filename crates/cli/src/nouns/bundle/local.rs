@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
+use crate::shared::hint;
 use crate::shared::output::{note, table};
 use crate::shared::progress;
 use crate::shared::signals::interruptible;
@@ -150,7 +151,7 @@ async fn pack(global: &Global, Pack { mut dir, key, out }: Pack) -> Result {
     };
     let head = with_scratch(&out, Box::new(work)).await?;
     show(global, &out, &head, None)?;
-    note(&format!("Next: palyra bundle push {}", out.display()));
+    note(&format!("next: palyra bundle push {}", hint::quoted(&out)));
     Ok(())
 }
 
@@ -190,7 +191,7 @@ fn verify(global: &Global, Verify { file, trusted_keys }: &Verify) -> Result {
     if let Some(list) = trusted_keys {
         let trust = Trust::read(list).map_err(failure)?;
         trust.verify(bundle.head()).map_err(|mut error| {
-            error.next = error.next.replace("FILE", &file.display().to_string());
+            error.next = error.next.replace("FILE", &hint::quoted(file));
             failure(error)
         })?;
     }

@@ -3,10 +3,12 @@
 //! A program outside the bundle, such as `python3`, need not exist on the machine that packs.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 
 use palyra_bundle::{Archive, CAPABILITIES_FILE, Error, Result, Scratch, Source, TOOLS_FILE, code};
 use palyra_host::files::{self, Folder, Mode};
+use palyra_node::bundles::reserved;
 use palyra_node::capability::review;
 
 /// Returns the first problem, with the paths of the source directory `shown`.
@@ -14,6 +16,12 @@ pub(super) fn check(source: &Source, scratch: &Scratch, shown: &Path) -> Result<
     let manifest = source.manifest();
     if manifest.capabilities.is_empty() && manifest.tools.is_empty() {
         return Ok(());
+    }
+    for name in manifest.capability_names() {
+        if let Some(own) = reserved(&name) {
+            let why = format!("the capability {name} needs another name, because {own} belongs to the agent");
+            return Err(Error::new(code::SOURCE, why));
+        }
     }
     for archive in &manifest.archives {
         let dir = source.rehearse(&archive.platform, scratch)?;
@@ -53,7 +61,14 @@ fn capabilities(text: &str, archive: &Archive, dir: &Path) -> std::result::Resul
     let programs = entries.filter_map(|entry| entry.get("program")?.as_str());
     let is_outside =
         |program: &&str| program.starts_with('/') || program.contains(':') || !program.contains('/');
-    let outside: Vec<&str> = programs.filter(is_outside).collect();
+    let (outside, inside): (Vec<&str>, Vec<&str>) = programs.partition(is_outside);
+    let mut scripts = inside.iter().map(|it| dir.join(it.trim_start_matches("./")));
+    if let Some(script) = scripts.find(|it| !archive.platform.starts_with("windows") && has_crlf(it)) {
+        return Err(format!(
+            "{} cannot start, because it has the line ends of Windows (CRLF); save it with LF",
+            script.display()
+        ));
+    }
     if let Some(name) = outside
         .iter()
         .find(|name| archive.files.iter().any(|file| file.path == **name))
@@ -74,6 +89,14 @@ fn capabilities(text: &str, archive: &Archive, dir: &Path) -> std::result::Resul
     let mut refused = review(&[dir.join(CAPABILITIES_FILE)]).into_iter();
     let first = refused.find(|entry| entry.capability.is_none() && !is_only_absent(&entry.problem));
     first.map_or(Ok(()), |entry| Err(entry.problem))
+}
+
+/// Whether the file is a script whose first line ends with CRLF. The kernel would take the CR as part of that line.
+fn has_crlf(path: &Path) -> bool {
+    let mut line = Vec::new();
+    let read =
+        fs::File::open(path).and_then(|file| BufReader::new(file.take(256)).read_until(b'\n', &mut line));
+    read.is_ok() && line.starts_with(b"#!") && line.ends_with(b"\r\n")
 }
 
 /// Windows starts a program by its extension, and finds `./tool` as `tool.exe`. This adds executable placeholders under
