@@ -279,7 +279,8 @@ impl Store {
             next,
         };
         let Some(current) = &state.current else {
-            let next = format!("select the nodes that have it: palyra bundle ls {name}");
+            let next =
+                format!("select only the nodes that have it: palyra bundle rollback {name} -l bundle.{name}");
             return Err(refuse(format!("{name} is not installed on this machine"), next));
         };
         let Some(kept) = &state.kept else {

@@ -239,7 +239,11 @@ impl Out {
             return self.render(&List { items, source });
         }
         let rows: Vec<Vec<String>> = items.iter().map(|item| item.cells(now_ms)).collect();
-        Ok(table::draw(&T::columns(), &rows, self.style, true))
+        let mut columns = T::columns();
+        for (at, column) in columns.iter_mut().enumerate().filter(|(_, it)| it.if_filled) {
+            column.wide = rows.iter().filter_map(|row| row.get(at)).all(String::is_empty);
+        }
+        Ok(table::draw(&columns, &rows, self.style, true))
     }
 
     /// Prints one record. The table formats show `facts`, one label and value per line.

@@ -27,12 +27,22 @@ pub struct Column {
     pub wide: bool,
     /// Whether the column holds free text, which is truncated if the terminal is too narrow.
     pub text: bool,
+    /// Whether a list shows this wide column without `-o wide` too, if a row has a value in it.
+    pub if_filled: bool,
 }
 
 impl Column {
     /// Returns this column, marked to be shown only with `-o wide`.
     pub const fn wide(self) -> Column {
         Column { wide: true, ..self }
+    }
+
+    /// Returns this column, marked to be shown with `-o wide` and in a list that has a value for it.
+    pub const fn if_filled(self) -> Column {
+        Column {
+            if_filled: true,
+            ..self.wide()
+        }
     }
 
     /// Pairs the column with the function that fills its cell from a row and the current time in milliseconds.
@@ -85,6 +95,7 @@ pub const fn column(title: &'static str) -> Column {
         title,
         wide: false,
         text: false,
+        if_filled: false,
     }
 }
 

@@ -114,7 +114,9 @@ pub(crate) fn guide_installs_updates_and_removes_a_bundle() {
     lab.run("node invoke till hello.greet --wait")
         .exits(0, "Hello from");
     assert_eq!(lab.ok("bundle ls -o name"), "hello@1.0.0");
+    lab.run("node ls").exits(0, "till*hello@1.0.0");
     lab.sh(uninstall).ok();
+    assert!(!lab.run("node ls").has("BUNDLES"));
     assert_eq!(lab.ok("node ls -l bundle.hello -o name"), "");
     assert_ne!(lab.run("node invoke till hello.greet --wait").code, 0);
 
@@ -186,6 +188,14 @@ pub(crate) fn version_is_immutable_gains_signatures_and_is_repaired_by_a_push() 
     lab.retry("bundle push one");
     lab.await_job_on("till");
     lab.ok("bundle install hello --all --yes");
+    let head = json!({"digest": lab.json("bundle get hello@1")["bundle"]["head_digest"], "size": 1});
+    let input = json!({"name": "hello", "version": "1.0.0", "head": head});
+    lab.ok(format!(
+        "schedule create nightly --every 300d --capability bundle.install --all --input '{input}'"
+    ));
+    lab.run("bundle rm hello@1")
+        .exits(7, "the schedule nightly installs hello@1");
+    lab.ok("schedule rm nightly");
     lab.ok("bundle rm hello@1");
     lab.run("bundle ls")
         .exits(0, "hello@1.0.0 *1 *not in the cluster");

@@ -5,9 +5,11 @@ mod local;
 mod push;
 
 use clap::Subcommand;
+use palyra_bundle::Version;
 use palyra_client::{Class, Client};
 use palyra_proto::bundle::v1::{BundleInfo, GetBundleRequest, ListBundlesRequest, RemoveBundleRequest};
-use palyra_state::bundles::{AGENT, INSTALL};
+use palyra_proto::schedule::v1::{GetScheduleRequest, ListSchedulesRequest};
+use palyra_state::bundles::{AGENT, INSTALL, UPGRADE};
 
 use crate::nouns::rollout::start::RolloutArgs;
 use crate::shared::failure::{Failure, Result};
@@ -236,6 +238,39 @@ fn refuse_agent(name: &str) -> Result {
     ))
 }
 
+/// The name of a schedule that installs this version. The catalog is a core domain, so it cannot check this itself.
+async fn schedule_of(client: &Client, name: &str, version: &str) -> Result<Option<String>> {
+    let Ok(version) = version.parse::<Version>() else {
+        return Ok(None);
+    };
+    let fetch = async |page| {
+        let request = ListSchedulesRequest {
+            page: Some(page),
+            ..ListSchedulesRequest::default()
+        };
+        let answer = client.list_schedules(request).await?;
+        Ok((answer.schedules, answer.page, answer.read.into()))
+    };
+    let (mut schedules, _) = Limit::default().all(fetch).await?;
+    schedules.retain(|it| it.target.contains(INSTALL) || it.target.contains(UPGRADE));
+    for listed in schedules {
+        // A list leaves out the inputs.
+        let request = GetScheduleRequest {
+            read: None,
+            name: listed.name,
+        };
+        let schedule = client.get_schedule(request).await?.schedule.unwrap_or_default();
+        let input: serde_json::Value = serde_json::from_str(&schedule.input).unwrap_or_default();
+        let wanted = input["version"]
+            .as_str()
+            .and_then(|it| it.parse::<Version>().ok());
+        if input["name"] == name && input["head"].is_object() && wanted.as_ref() == Some(&version) {
+            return Ok(Some(schedule.name));
+        }
+    }
+    Ok(None)
+}
+
 async fn remove(global: &Global, client: &Client, (name, version): Label) -> Result {
     if version.is_empty() {
         return Err(Failure::usage(
@@ -243,6 +278,13 @@ async fn remove(global: &Global, client: &Client, (name, version): Label) -> Res
             format!(
                 "palyra bundle ls {name}. To remove it from nodes: palyra bundle uninstall {name} -l SELECTOR"
             ),
+        ));
+    }
+    if let Some(schedule) = schedule_of(client, &name, &version).await? {
+        return Err(Failure::local(
+            Class::Precondition,
+            format!("the schedule {schedule} installs {name}@{version}"),
+            format!("give the schedule another version, or delete it: palyra schedule rm {schedule}"),
         ));
     }
     let request = RemoveBundleRequest {

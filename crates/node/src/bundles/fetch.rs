@@ -208,10 +208,10 @@ async fn download(
         .download(&file, &holder, path, progress)
         .await;
     done.map_err(|error| {
-        let next = if error.next.is_empty() {
-            "palyra doctor"
-        } else {
-            &error.next
+        let next = match &error.next {
+            _ if error.code == "E2500" => "the cluster no longer has this version; palyra bundle push FILE",
+            next if next.is_empty() => "palyra doctor",
+            next => next,
         };
         Outcome::failed(
             "download_failed",

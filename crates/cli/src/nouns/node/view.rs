@@ -243,10 +243,12 @@ impl NodeView {
         pairs(&self.labels, "", ",")
     }
 
+    /// The installed bundles, except the agent, whose version has its own column.
     fn bundles_text(&self) -> String {
         Vec::from_iter(
             self.bundles
                 .iter()
+                .filter(|(name, _)| *name != palyra_bundle::AGENT)
                 .map(|(name, version)| format!("{name}@{version}")),
         )
         .join(",")
@@ -374,7 +376,7 @@ impl Record for NodeView {
         }),
         wide("LABELS").cell(|row, _| row.labels_text()),
         wide("EPOCH").cell(|row, _| row.session_epoch.to_string()),
-        wide("BUNDLES").cell(|row, _| row.bundles_text()),
+        text("BUNDLES").if_filled().cell(|row, _| row.bundles_text()),
     ];
 
     fn key(&self) -> String {
