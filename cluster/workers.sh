@@ -59,7 +59,7 @@ waits_or_ended() { grep -q '^waiting' "$2" || ! kill -0 "$1"; } # waits_or_ended
 bring_up() {
     local noun=$1 name=$2 admin command=(run) measure=() log=$run/logs/$2-setup.log ticket=$run/$2.ticket
     shift 2
-    [ "$noun" = egress ] || measure=("$@")
+    [ "$noun" = egress ] || measure=(--data-dir "$run/$name" "$@")
     palyra "$noun" measure "${measure[@]}" -o table >"$run/$name.new" || return
     cmp -s "$run/$name.new" "$run/$name.allowed" || stop "$name"
     if [ -f "$run/$name.allowed" ] && palyra "$noun" get "example-$name" >/dev/null 2>&1; then
@@ -73,6 +73,8 @@ bring_up() {
     local process=$!
     await 240 "the setup of the $name" waits_or_ended $process "$log"
     [ ! -f "$ticket" ] || command+=(--ticket-file "$ticket")
+    # shellcheck disable=SC2154 # set by up
+    [ "$noun" = egress ] || command+=("${key_options[@]}")
     alive "$name" >/dev/null || start "$name" "$run/bin/palyra" "$noun" "${command[@]}" --data-dir "$run/$name" "$@"
     while kill -0 $process 2>/dev/null; do
         alive "$name" >/dev/null || kill $process 2>/dev/null
