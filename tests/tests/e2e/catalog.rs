@@ -124,17 +124,8 @@ pub(crate) fn guide_installs_updates_and_removes_a_bundle() {
     assert_eq!(signers(&lab), 2);
 }
 
-pub(crate) fn version_is_immutable_gains_signatures_and_is_repaired_by_a_push() {
-    let mut lab = shop(1);
-    pack(&lab, "one", KEY, "");
-    prints(
-        &lab.run("bundle push one"),
-        &["pushed*hello@1.0.0", "signed by*SHA256:"],
-    );
-    lab.run("bundle push one").exits(0, "unchanged");
-    pack(&lab, "other", KEY, "s/^description = .greets/&!/");
-    pack(&lab, "respelt", KEY, "s/1.0.0/1.0/");
-    pack(&lab, "candidate", KEY, "s/1.0.0/2.0.0-rc.1/");
+/// Sends the head of an altered copy of the bundle `one`, and a text file, past the checks of the CLI.
+fn api_refuses_invalid_heads(lab: &mut Lab) {
     lab.sh("sed 's/hello.greet/hello.great/' one > altered; echo text > plain")
         .ok();
     let upload = |file: &str| {
@@ -157,6 +148,20 @@ pub(crate) fn version_is_immutable_gains_signatures_and_is_repaired_by_a_push() 
         ))
         .exits(0, &format!("E1014*{text}"));
     }
+}
+
+pub(crate) fn version_is_immutable_gains_signatures_and_is_repaired_by_a_push() {
+    let mut lab = shop(1);
+    pack(&lab, "one", KEY, "");
+    prints(
+        &lab.run("bundle push one"),
+        &["pushed*hello@1.0.0", "signed by*SHA256:"],
+    );
+    lab.run("bundle push one").exits(0, "unchanged");
+    pack(&lab, "other", KEY, "s/^description = .greets/&!/");
+    pack(&lab, "respelt", KEY, "s/1.0.0/1.0/");
+    pack(&lab, "candidate", KEY, "s/1.0.0/2.0.0-rc.1/");
+    api_refuses_invalid_heads(&mut lab);
     for (command, text) in [
         ("bundle push other", "E2561"),
         ("bundle push respelt", "E2561*hello@1.0.0"),
