@@ -1,6 +1,7 @@
 //! Tests of the bundle format.
 #![allow(clippy::unwrap_used)]
 
+mod golden;
 mod kit;
 mod openssh;
 mod parsers;
