@@ -27,10 +27,10 @@ mod process;
 mod schemas;
 mod streams;
 mod sys;
-mod transfers;
-mod upgrade;
 #[cfg(test)]
 mod testing;
+mod transfers;
+mod upgrade;
 
 pub use config::lost_after::parse_lost_after;
 pub use config::options::{Options, remember_too, remembered};

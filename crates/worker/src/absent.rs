@@ -9,7 +9,7 @@
 )]
 
 use std::convert::Infallible;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palyra_proto::node::v1::node_message::Body;
@@ -44,7 +44,7 @@ pub mod egress {
 }
 
 pub mod config {
-    use super::{Infallible, Path, Result, needs_linux};
+    use super::{Infallible, Path, PathBuf, Result, needs_linux};
 
     pub const GRACE_MAX_S: u64 = 0;
 
@@ -54,6 +54,14 @@ pub mod config {
     impl Config {
         pub fn read(_: &Path) -> Result<Config> {
             Err(needs_linux("a worker"))
+        }
+
+        pub fn key_file(&self) -> Option<PathBuf> {
+            match self.0 {}
+        }
+
+        pub fn code_files(&self) -> Vec<PathBuf> {
+            match self.0 {}
         }
 
         pub fn with_tools(&self, _: &str, _: &Path) -> Result<Config> {

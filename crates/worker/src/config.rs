@@ -240,6 +240,29 @@ impl Config {
         Ok(self)
     }
 
+    /// The file of the key that signs the worker's statements, if it has one.
+    #[must_use]
+    pub fn key_file(&self) -> Option<PathBuf> {
+        self.provider.as_ref().map(|it| it.key.clone())
+    }
+
+    /// The programs and files that the tools run from, including the Wasm runner.
+    #[must_use]
+    pub fn code_files(&self) -> Vec<PathBuf> {
+        let mut all = Vec::from_iter(self.wasm_runner.clone());
+        for tool in &self.tools {
+            let program = tool.command.first().filter(|word| Path::new(word).is_absolute());
+            let own = tool.command.iter().filter(|word| word.starts_with("./"));
+            let code = program
+                .into_iter()
+                .chain(own)
+                .chain(&tool.files)
+                .chain(&tool.wasm);
+            all.extend(code.map(|path| tool.dir.join(path)));
+        }
+        all
+    }
+
     /// Returns this configuration with the `[[tools]]` of an installed bundle, whose files are in `dir`.
     ///
     /// Errors: a tool is invalid, cannot start on this worker, or has the name of another tool.

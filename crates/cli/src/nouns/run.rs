@@ -196,7 +196,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             rate,
         } => {
             let (info, _) = find(client, id).await?;
-            let fetched = files::download(client, &rate.transfers(client), &info, &output_dir, overwrite).await?;
+            let fetched =
+                files::download(client, &rate.transfers(client), &info, &output_dir, overwrite).await?;
             out.plain(&fetched, &fetched.to_text())?;
         }
     }

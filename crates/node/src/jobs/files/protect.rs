@@ -84,8 +84,10 @@ impl Machine<'_> {
             .map(|part| data.join(part));
         add("the agent's data directory", &mut parts);
         add("the system directory", &mut system_data().into_iter());
-        let provider = worker.iter().flat_map(|it| &it.provider);
-        add("the worker's key", &mut provider.map(|it| it.key.clone()));
+        add(
+            "the worker's key",
+            &mut worker.iter().filter_map(|it| it.key_file()),
+        );
         if !writes {
             return Ok(all);
         }
@@ -110,19 +112,9 @@ impl Machine<'_> {
             };
             add(&format!("the program of {},", entry.name), &mut code.into_iter());
         }
-        for tool in worker.iter().flat_map(|it| &it.tools) {
-            let own = tool.command.iter().filter(|word| word.starts_with("./"));
-            let program = tool.command.first().filter(|word| Path::new(word).is_absolute());
-            let code = program
-                .into_iter()
-                .chain(own)
-                .chain(&tool.files)
-                .chain(&tool.wasm);
-            add("the worker's tool", &mut code.map(|path| tool.dir.join(path)));
-        }
         add(
-            "the Wasm runner",
-            &mut worker.and_then(|it| it.wasm_runner).into_iter(),
+            "the worker's tool",
+            &mut worker.iter().flat_map(|it| it.code_files()),
         );
         Ok(all)
     }
