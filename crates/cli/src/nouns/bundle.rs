@@ -65,7 +65,7 @@ pub(crate) enum ClusterVerb {
     #[command(after_help = "Example:\n  palyra bundle install hello --all --dry-run\n  \
         palyra bundle install hello@1.1.0 -l role=till --waves 1,10%,100% --check hello.health\n\n\
         --timeout sets how long each node may take. Default: 30m, and 10s for each MB of the largest archive.\n\
-        The exit codes are those of `palyra rollout start`.")]
+        The exit codes are those of a rollout; see `palyra rollout start --help`.")]
     Install {
         /// The bundle. Default version: the highest that is not a pre-release
         #[arg(value_name = "NAME[@VERSION]", value_parser = parse_label)]
@@ -128,8 +128,8 @@ fn label(it: &BundleInfo) -> String {
 
 fn install_command(it: &BundleInfo) -> String {
     match it.name.as_str() {
-        AGENT => format!("palyra node upgrade {}", it.version),
-        _ => format!("palyra bundle install {}", label(it)),
+        AGENT => format!("palyra node upgrade {} --all --dry-run", it.version),
+        _ => format!("palyra bundle install {} --all --dry-run", label(it)),
     }
 }
 
@@ -276,7 +276,7 @@ async fn remove(global: &Global, client: &Client, (name, version): Label) -> Res
         return Err(Failure::usage(
             format!("{name} has no version; write {name}@VERSION"),
             format!(
-                "palyra bundle ls {name}. To remove it from nodes: palyra bundle uninstall {name} -l SELECTOR"
+                "palyra bundle ls {name}; to remove it from nodes: palyra bundle uninstall {name} -l SELECTOR"
             ),
         ));
     }

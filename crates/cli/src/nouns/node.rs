@@ -56,7 +56,7 @@ pub(crate) enum Verb {
     #[command(
         visible_alias = "copy",
         after_help = "Example:\n  palyra node cp prices.csv web-1:/srv/exchange/\n  \
-             palyra node cp web-1:/var/log/app/error.log .\n  \
+             palyra node cp web-1:/var/log/app/error.log error.log\n  \
              palyra node cp -l role=web :/var/log/app/error.log logs\n\n\
              The owner lists directories in a capability file, with file.put to write and file.get to read:\n  \
              [[capability]]\n  builtin = \"file.put\"\n  directories = [\"/srv/exchange\"]\n\n\

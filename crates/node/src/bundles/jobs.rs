@@ -83,7 +83,7 @@ fn check_name(name: &str) -> Result<(), Outcome> {
         return Err(outcome(&refusal(
             "N1275",
             message,
-            "palyra node upgrade -l SELECTOR VERSION",
+            "palyra node upgrade VERSION -l SELECTOR",
         )));
     }
     Ok(())

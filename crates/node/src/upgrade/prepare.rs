@@ -202,7 +202,7 @@ fn unusable(why: &str) -> palyra_bundle::Error {
     palyra_bundle::Error {
         code: code::MALFORMED,
         message: why.to_owned(),
-        next: "push a release's bundle, then: palyra node upgrade -l SELECTOR VERSION".to_owned(),
+        next: "push a release's bundle, then: palyra node upgrade VERSION -l SELECTOR".to_owned(),
     }
 }
 

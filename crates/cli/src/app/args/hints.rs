@@ -115,10 +115,13 @@ fn filled(command: &str) -> Vec<String> {
     all.collect()
 }
 
-/// Whether the command parses. Trailing lowercase words may be dropped, because they can be prose. The word
-/// `N` stands for a number. The tree is reused, because building it takes far longer than parsing a command.
+/// Whether the command parses. Trailing lowercase words may be dropped, because they can be prose. `N` and
+/// `VERSION` stand for numbers. The tree is reused, because building it takes far longer than parsing a command.
 fn is_taken(command: &str, tree: &mut Tree) -> bool {
-    let number = |word: String| if word == "N" { "7".to_owned() } else { word };
+    let number = |word: String| match word.as_str() {
+        "N" | "VERSION" => "7".to_owned(),
+        _ => word,
+    };
     let mut words: Vec<String> = words(command).into_iter().map(number).collect();
     loop {
         match tree.try_get_matches_from_mut(&words) {

@@ -73,7 +73,7 @@ impl Push {
         facts.extend(super::facts(&it));
         global.out().message(&change, change.write.into(), &facts)?;
         if global.out().format.is_table() {
-            note(&format!("next: {} --all --dry-run", super::install_command(&it)));
+            note(&format!("next: {}", super::install_command(&it)));
         }
         Ok(())
     }

@@ -27,7 +27,7 @@ refusals! {
         "list the versions with `palyra bundle ls`, or add one with `palyra bundle push FILE`";
     2561 BundleDiffers Conflict:
         "{0} was pushed by {1} with other content, and a version never changes",
-        "raise the version in bundle.toml, and run `palyra bundle pack` again";
+        "raise the version in bundle.toml, and pack it again: `palyra bundle pack DIR --key KEY`";
     2562 BundleNotYours Denied:
         "only {1} may push or remove versions of the bundle {0}",
         "choose another name, or have it handed over with `palyra bundle push FILE --owner {2}`";

@@ -71,10 +71,10 @@ refusals! {
     2544 InputNotUploaded Precondition:
         "the inputs exceed 4 MiB for one file or 8 MiB in total, so they must be blobs, and you have no blob {0} of \
          {1} bytes",
-        "`palyra run start` of this release uploads them; with the API, first run `palyra blob put FILE` for each";
+        "the CLI of this release uploads them; with the API, first run `palyra blob put FILE` for each";
     2545 RunFileExpired Expired:
         "run {0} no longer has the file {1}",
-        "a run keeps large files for 7 days after its end; start the run again with `palyra run start`";
+        "a run keeps large files for 7 days after its end; start the run again";
     2546 RunFileUnreadable Precondition:
         "this replica cannot send the file {1} of run {0}: {2}",
         "`palyra run fetch {0} --output-dir DIR` tries every replica; `palyra blob ls --missing` lists lost files";

@@ -65,7 +65,7 @@ pub(super) fn installed_by(view: &dyn Read, start: &Start) -> Result<Option<Cont
         return Err(Error::invalid(
             "input",
             cause,
-            format!("use `palyra bundle install {label}`"),
+            format!("use `palyra bundle install {label} -l SELECTOR`"),
         ));
     }
     Ok(Some(content))

@@ -22,7 +22,7 @@ fn row(action: &str, actor: &str, subject: &str, detail: &[(&str, &str)]) -> Row
     }
 }
 
-/// The string literals of the form `domain.action` in this crate's sources, other than command names.
+/// The string literals of the form `domain.action` in this crate's sources, other than names of commands and capabilities.
 fn written() -> Vec<String> {
     fn collect(folder: &std::path::Path, found: &mut Vec<String>) {
         #[allow(clippy::disallowed_methods)]
@@ -60,7 +60,7 @@ fn written() -> Vec<String> {
     }
     let mut found = Vec::new();
     collect(&std::path::Path::new(".").join("src"), &mut found);
-    found.retain(|piece| !crate::Command::ALL.contains(&piece.as_str()));
+    found.retain(|piece| !crate::Command::ALL.contains(&piece.as_str()) && piece != crate::bundles::INSTALL);
     found.sort();
     found.dedup();
     found
