@@ -10,6 +10,7 @@ mod actions;
 mod charts;
 mod history;
 mod list;
+mod navigation;
 mod pages;
 mod params;
 mod progress;

@@ -4,32 +4,11 @@ use askama::Template;
 use askama::filters::HtmlSafe;
 
 use crate::actions::editor::Widget;
+use crate::navigation::GROUPS;
 use crate::settings::Settings;
 use crate::view::{Body, Page, Section, Span};
 use crate::visit::Visit;
 use crate::words;
-
-/// A navigation entry, as (path, label, shortcut key pressed after `g`).
-type Area = (&'static str, &'static str, char);
-
-/// The navigation entries under their headings.
-#[rustfmt::skip]
-const AREAS: [(&str, &[Area]); 5] = [
-    ("", &[("", "Overview", 'o'), ("approvals", "Approvals", 'a'), ("search", "Search", 'f')]),
-    ("Fleet", &[
-        ("nodes", "Nodes", 'n'), ("workers", "Workers", 'w'), ("devices", "Devices", 'd'),
-        ("labels", "Labels", 'b'), ("bundles", "Bundles", 'v'), ("keys", "Keys", 'k'),
-    ]),
-    ("Work", &[
-        ("rollouts", "Rollouts", 'u'), ("jobs", "Jobs", 'j'), ("runs", "Runs", 'r'),
-        ("browsers", "Browsers", 'e'), ("leases", "Leases", 'l'),
-    ]),
-    ("Models", &[
-        ("tasks", "Tasks", 't'), ("memory", "Memory", 'm'), ("providers", "Providers", 'p'),
-        ("budgets", "Budgets", 'g'),
-    ]),
-    ("System", &[("cluster", "Cluster", 'c'), ("security", "Security", 's'), ("journal", "Journal", 'h')]),
-];
 
 /// The id of an element, and its HTML.
 pub type Fragment = (String, String);
