@@ -49,7 +49,7 @@ jobs:
         with:
           persist-credentials: false
       - name: The tag is the version
-        run: for file in Cargo.toml wasm/Cargo.toml; do grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" $file; done
+        run: for file in Cargo.toml wasm/Cargo.toml clients/python/pyproject.toml; do grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" $file; done
       - uses: actions/download-artifact@v4
         with:
           pattern: palyra-agent-{linux,windows}*

@@ -1,0 +1,7 @@
+"""The client of Palyra. Start with `Client`."""
+
+from palyra import models
+from palyra.client import Client
+from palyra.errors import ApiError, Error, JobFailed, RowsLost, Unreachable, WaitTimeout
+
+__all__ = ["ApiError", "Client", "Error", "JobFailed", "RowsLost", "Unreachable", "WaitTimeout", "models"]

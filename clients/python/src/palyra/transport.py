@@ -1,0 +1,198 @@
+"""Sends requests to the replicas, with failover and retries.
+
+A request that may have reached a replica is repeated only if it reads, or has an idempotency key. The token goes only
+to the configured addresses, over verified TLS: redirects are not followed.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import random
+import ssl
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Any, BinaryIO
+from urllib.parse import quote, unquote, urlencode, urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import urllib3
+from urllib3.exceptions import ConnectTimeoutError, HTTPError, ProxyError, SSLError
+
+from palyra.errors import ApiError, Error, Unreachable
+
+KEY = "Idempotency-Key"
+DEFAULT_PORT = 7440
+
+
+@dataclass
+class Request:
+    """One call. Values that are `None` are left out."""
+
+    verb: str
+    route: str
+    path: dict[str, Any] = field(default_factory=dict)
+    query: dict[str, Any] = field(default_factory=dict)
+    header: dict[str, Any] = field(default_factory=dict)
+    body: dict[str, Any] | None = None
+    content: bytes | BinaryIO | None = None
+
+    def target(self) -> str:
+        for name, value in self.path.items():
+            # Such a value would address another route.
+            if value in ("", ".", "..", None):
+                raise ValueError(f"{name} cannot be {value!r}")
+        path = self.route.format_map({name: quote(str(value), safe="") for name, value in self.path.items()})
+        query = {name: str(it).lower() if isinstance(it, bool) else it for name, it in given(self.query).items()}
+        return f"{path}?{urlencode(query, doseq=True)}" if query else path
+
+    def wait(self) -> float:
+        """The seconds for which the request asks the replica to hold its response."""
+        return float(self.query.get("wait_ms") or (self.body or {}).get("wait_ms") or 0) / 1000
+
+
+def given(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def origin(endpoint: str) -> str:
+    """The URL for `HOST`, `HOST:PORT` or `https://HOST[:PORT]`."""
+    has_scheme = "://" in endpoint
+    url = urlsplit(endpoint if has_scheme else f"https://{endpoint}")
+    if url.scheme != "https" or not url.hostname or url.path.strip("/") or url.username or url.query:
+        raise ValueError(f"{endpoint!r} is not the address of a replica; write HOST:PORT or https://HOST:PORT")
+    return f"https://{url.netloc}" + ("" if url.port or has_scheme else f":{DEFAULT_PORT}")
+
+
+def pool_for(url: str, tls: ssl.SSLContext) -> urllib3.PoolManager:
+    proxy = getproxies().get("https")
+    if not proxy or proxy_bypass(urlsplit(url).netloc):
+        return urllib3.PoolManager(ssl_context=tls, maxsize=8)
+    parts = urllib3.util.parse_url(proxy if "://" in proxy else f"http://{proxy}")
+    headers = urllib3.make_headers(proxy_basic_auth=unquote(parts.auth)) if parts.auth else None
+    return urllib3.ProxyManager(parts._replace(auth=None).url, proxy_headers=headers, ssl_context=tls, maxsize=8)
+
+
+def refusal(url: str, response: urllib3.BaseHTTPResponse) -> Error:
+    try:
+        return ApiError(response.status, json.loads(response.data))
+    except (ValueError, KeyError, TypeError):
+        error = Unreachable(f"{url} answered with HTTP status {response.status}, which did not come from Palyra")
+        error.unknown = True
+        return error
+
+
+class Transport:
+    """The connections to the replicas. Threads may share it."""
+
+    def __init__(self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext, timeout: float, retry_for: float):
+        self._pools = [(url, pool_for(url, tls)) for url in map(origin, endpoints)]
+        self._token = token
+        self._timeout = timeout
+        self._retry_for = retry_for
+        self._current = 0
+
+    def close(self) -> None:
+        for _, pool in self._pools:
+            pool.clear()
+
+    def json(self, request: Request) -> Any:
+        return self._send(request, stream=False).json()
+
+    def chunks(self, request: Request) -> Iterator[bytes]:
+        return self._read(self._send(request, stream=True))
+
+    def lines(self, request: Request) -> Iterator[Any]:
+        rest = b""
+        for chunk in self.chunks(request):
+            *lines, rest = (rest + chunk).split(b"\n")
+            for value in map(json.loads, filter(bytes.strip, lines)):
+                if isinstance(problem := value.get("error"), dict):
+                    raise ApiError(problem.get("status", 500), problem)
+                yield value
+
+    def _read(self, response: urllib3.BaseHTTPResponse) -> Iterator[bytes]:
+        try:
+            with closing(response):
+                yield from response.stream(1 << 16)
+        except HTTPError as error:
+            raise Unreachable(f"the response broke off: {error}") from error
+
+    def _send(self, request: Request, stream: bool) -> urllib3.BaseHTTPResponse:
+        """Tries the replicas in turn, starting with the one that answered last, and pauses after each round."""
+        headers = {"Authorization": f"Bearer {self._token}", **given(request.header)}
+        if KEY in request.header:
+            headers.setdefault(KEY, str(uuid.uuid4()))
+        writes = request.verb != "GET"
+        # An upload is named by its digest, so repeating it is harmless too.
+        repeatable = not writes or KEY in headers or request.content is not None
+        until, first, count = time.monotonic() + self._retry_for, self._current, len(self._pools)
+        attempts, untrusted, unknown = 0, 0, False
+        while True:
+            index, attempts = (first + attempts) % count, attempts + 1
+            outcome = self._attempt(index, request, headers, stream)
+            if not isinstance(outcome, Error):
+                self._current = index
+                return outcome
+            problem = outcome.problem if isinstance(outcome, ApiError) else {"retryable": True}
+            retry = repeatable if outcome.unknown else problem.get("retryable")
+            unknown |= outcome.unknown and writes
+            untrusted = untrusted + 1 if "CERTIFICATE_VERIFY_FAILED" in str(outcome.__cause__) else 0
+            rounds, position = divmod(attempts, count)
+            pause = 0.0 if position else min(2.0, 0.05 * 2 ** min(rounds, 6)) * random.uniform(0.5, 1)
+            pause = max(pause, problem.get("retry_after_ms", 0) / 1000)
+            if not retry or untrusted == count or (rounds and time.monotonic() + pause >= until):
+                outcome.unknown, outcome.idempotency_key = unknown, headers.get(KEY)
+                raise outcome
+            time.sleep(pause)
+
+    def _attempt(
+        self, index: int, request: Request, headers: dict[str, str], stream: bool
+    ) -> urllib3.BaseHTTPResponse | Error:
+        (url, pool), body = self._pools[index], request.content
+        if request.body is not None:
+            body = json.dumps(given(request.body), allow_nan=False, separators=(",", ":")).encode()
+            headers = {**headers, "Content-Type": "application/json"}
+        elif body is not None and not isinstance(body, bytes):
+            headers = {**headers, "Content-Length": str(body.seek(0, io.SEEK_END))}
+            body.seek(0)
+        # A followed journal is silent for as long as nothing happens.
+        read = None if request.query.get("follow") else self._timeout + request.wait()
+        try:
+            response = pool.request(
+                request.verb,
+                url + request.target(),
+                body=body,
+                headers=headers,
+                timeout=urllib3.Timeout(connect=self._timeout, read=read),
+                retries=False,
+                redirect=False,
+                preload_content=not stream,
+            )
+            return response if response.status in (200, 206) else refusal(url, response)
+        except HTTPError as cause:
+            untrusted = isinstance(cause, SSLError) and "CERTIFICATE_VERIFY_FAILED" in str(cause)
+            hint = "; set PALYRA_CACERT to a file with the output of `palyra ca export`" if untrusted else ""
+            error = Unreachable(f"no answer from {url}: {cause}{hint}")
+            error.__cause__ = cause
+            error.unknown = not untrusted and not isinstance(cause, (ConnectTimeoutError, ProxyError))
+            return error
+
+
+class Service:
+    """The base of the generated groups of calls."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+
+def pages(fetch: Callable[[str | None], Mapping[str, Any]], key: str) -> Iterator[Any]:
+    after = None
+    while True:
+        response = fetch(after)
+        yield from response[key]
+        if not (after := (response["page"] or {}).get("next")):
+            return
