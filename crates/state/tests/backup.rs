@@ -85,6 +85,21 @@ fn restored_cluster_does_not_readmit_ineligible_certificates() {
     world.refuse(UNKNOWN, Actor::System, lost);
 }
 
+#[test]
+fn short_lived_certificate_signed_in_the_same_second_as_its_predecessor_is_readmitted() {
+    let mut world = with_a_node();
+    world.raise_level(5);
+    restore(&mut world, true);
+    let mut lost = readmit(&mut world, "n1", "lost");
+    // Valid for 15 s and backdated by 3.75 s, from 0.7 s after the predecessor, with both dates rounded down.
+    let predecessor = lost.certificate.not_before + 5 * limits::MINUTE;
+    (lost.certificate.not_before, lost.certificate.not_after) = (predecessor - 4_000, predecessor + 15_000);
+    let mut older = lost.clone();
+    older.certificate.not_before -= 2_000;
+    world.refuse(UNKNOWN, Actor::System, older);
+    world.accept(Actor::System, lost);
+}
+
 fn play(world: &mut World, lines: &[&str]) {
     for line in lines {
         let (actor, command, _) = script::parse(world, line);

@@ -50,13 +50,16 @@ pub(crate) async fn recover(data: &DataDir, known: &[Candidate], enrol: &[String
         Err(error) => return Outcome::Later(error),
     };
     let mut last = Outcome::Later(unreachable_error("no enrol address is known"));
+    let mut refusal = None;
     for address in enrol {
         for with in known {
             last = match one(data, with, &request, address).await {
                 Ok(()) => return Outcome::Done,
-                Err(Try::Later(error)) => Outcome::Later(error),
+                // An earlier replica's refusal tells the owner more than this replica's silence.
+                Err(Try::Later(error)) => Outcome::Later(refusal.clone().unwrap_or(error)),
                 // Try the node's next certificate, because the cluster may consider that one current.
                 Err(Try::Unknown(error)) => {
+                    refusal = Some(error.clone());
                     last = Outcome::Never(error);
                     continue;
                 }

@@ -14,6 +14,8 @@ use crate::{Command, access, ca, check, cluster, tables};
 
 /// The clock skew that certificates allow for. They are backdated by this much.
 const SKEW: u64 = 5 * MINUTE;
+/// How much too early [`signed_at`] can be for a short-lived certificate, whose dates are rounded to whole seconds.
+const ROUNDING: u64 = 1_000;
 /// The maximum number of revoked certificates that the restored cluster has no record of. One record lists them all.
 const REVOKED_MAX: usize = 256;
 
@@ -110,6 +112,12 @@ pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
         CertificateKind::Replica => false,
     };
     let signed = signed_at(shown.not_before, shown.not_after);
+    let is_short_lived = signed < shown.not_before.saturating_add(SKEW);
+    let rounding = if is_short_lived && cluster::has_level_5(r) {
+        ROUNDING
+    } else {
+        0
+    };
     // Replace only a certificate from the backup, never one that was issued or readmitted since.
     let succeeds = identity::certificates_of(r, command.kind(), subject)
         .iter()
@@ -118,7 +126,7 @@ pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
                 && known.authority < restored.first_replica
                 && known.issued_at <= restored.at
                 && known.issued_index < restored.index
-                && signed_at(known.not_before, known.not_after) <= signed
+                && signed_at(known.not_before, known.not_after) <= signed.saturating_add(rounding)
         });
     is_trusted
         && succeeds
