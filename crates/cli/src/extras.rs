@@ -2,10 +2,12 @@
 //!
 //! To add a top-level command, add its module and its entry to this file. Extras may import `shared` and `nouns`.
 
+mod apply;
 mod browser;
 mod mcp;
 pub(crate) mod memory;
 mod model;
+mod notify;
 mod schedule;
 mod task;
 
@@ -17,6 +19,26 @@ crate::shared::registry::commands! {
         /// Open Chromium on a worker, for Playwright, Puppeteer and screenshots
         #[command(subcommand, alias = "browsers")]
         Browser(browser::Verb) => browser::run,
+    }
+    "Diagnosis" {
+        /// Send events such as "node offline" to chat or to a webhook, and export the journal
+        #[command(subcommand, aliases = ["notification", "notifications", "receiver", "receivers"])]
+        Notify(notify::Verb) => notify::run,
+    }
+    "Configuration as files" {
+        /// Make the cluster's configuration match TOML or YAML files
+        #[command(after_help = "Example:\n  palyra apply -f config/\n  \
+            palyra apply -f config/ --set shops --prune\n\n\
+            All changes are made, or none. docs/reference/apply.md lists the keys of the files.")]
+        Apply(apply::Apply) => apply::apply,
+        /// Show how the cluster differs from configuration files
+        #[command(after_help = "Example:\n  palyra diff -f config/\n\n\
+            Exits with 0 if nothing differs, and with 14 if something does. Any other code is an error.")]
+        Diff(apply::Input) => apply::diff,
+        /// Write the cluster's configuration as a file, without secrets
+        #[command(after_help = "Example:\n  palyra export -f cluster.toml\n  \
+            palyra export schedules budgets -o yaml\n  palyra export --schema")]
+        Export(apply::Export) => apply::export,
     }
     "Models" {
         /// Call language models, or serve them to local programs

@@ -1,6 +1,6 @@
 //! `palyra approval`: lists and decides the requests that need a person's approval.
 
-mod policy;
+pub(crate) mod policy;
 pub(crate) mod view;
 
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! The egress decision itself is made in `palyra_state::allowlist`.
 
 mod add;
-mod file;
+pub(crate) mod file;
 mod log;
 mod policy;
 mod proxies;

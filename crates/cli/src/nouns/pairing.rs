@@ -1,6 +1,6 @@
 //! `palyra pairing`: creates pairing codes, tickets and enrolment keys, and decides the requests of new machines.
 
-mod key;
+pub(crate) mod key;
 pub(crate) mod name_clash;
 mod selection;
 pub(crate) mod ticket;

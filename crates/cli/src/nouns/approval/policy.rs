@@ -7,6 +7,7 @@ use palyra_client::{Client, wall_ms};
 use palyra_proto::approval::v1::{ApprovalPolicy, SetApprovalPolicyRequest};
 use serde::Serialize;
 
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, millis, parse_duration, parse_limit, span};
@@ -26,7 +27,12 @@ pub(crate) enum Verb {
              With --four-eyes on, operators cannot approve their own requests, or pairings with their own codes.\n\
              Pending requests keep their current deadlines."
     )]
-    Set(Set),
+    Set {
+        #[command(flatten)]
+        set: Set,
+        #[command(flatten)]
+        dry_run: DryRun,
+    },
 }
 
 /// On or off.
@@ -69,7 +75,7 @@ pub(crate) struct Set {
 }
 
 /// Parses the value of `--rollouts-above`. The API uses -1 for `off`.
-fn parse_targets(text: &str) -> std::result::Result<i32, String> {
+pub(crate) fn parse_targets(text: &str) -> std::result::Result<i32, String> {
     match text.trim().to_lowercase().as_str() {
         "off" | "never" | "none" => Ok(-1),
         number => (number.parse().ok().filter(|number| *number >= 0))
@@ -158,7 +164,7 @@ impl PolicyView {
 pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result {
     let answer = client.approval_policy().await?;
     let before = answer.policy.unwrap_or_default();
-    let Verb::Set(set) = verb else {
+    let Verb::Set { set, dry_run } = verb else {
         let view = PolicyView::from(before);
         return global.out().one(&view, answer.read.into(), &view.facts());
     };
@@ -183,6 +189,9 @@ pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
         request_id: global.request_id(),
         policy: Some(policy),
     };
+    if dry_run.is_on {
+        return dry_run::show(global, client, Change::ApprovalPolicy(request)).await;
+    }
     let answer = client.set_approval_policy(request).await;
     let look = |_: &str| "palyra approval policy show".to_owned();
     let answer = answer.map_err(|error| Failure::from(error).with_recheck(look))?;

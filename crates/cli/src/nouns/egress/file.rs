@@ -134,7 +134,7 @@ fn size(value: &Value) -> Option<u64> {
 }
 
 /// Converts an international domain name to ASCII (UTS 46, non-transitional). Returns any other host unchanged.
-pub(super) fn to_ascii(host: &str) -> std::result::Result<String, &'static str> {
+pub(crate) fn to_ascii(host: &str) -> std::result::Result<String, &'static str> {
     if host.is_ascii() && !host.to_ascii_lowercase().contains("xn--") {
         return Ok(host.to_owned());
     }

@@ -118,7 +118,7 @@ pub(crate) struct Revoke {
 }
 
 /// Parses a key's lifetime. A bare number is refused, because it would mean seconds where days are intended.
-fn parse_ttl(text: &str) -> std::result::Result<Duration, String> {
+pub(crate) fn parse_ttl(text: &str) -> std::result::Result<Duration, String> {
     let number = text.trim();
     if number.parse::<f64>().is_ok_and(f64::is_finite) {
         return Err(format!(
