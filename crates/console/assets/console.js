@@ -142,7 +142,7 @@ async function handOver() {
       if (!answer.ok) throw new Error("not ready");
       return one;
     }));
-    const query = byId("form") ? `?${new URLSearchParams(new FormData(byId("form")))}` : location.search;
+    const query = byId("form") ? `?${new URLSearchParams([...new FormData(byId("form"))].filter(([name]) => name !== "secret_url"))}` : location.search;
     const next = location.pathname.slice(root.length + 1) + query;
     location.replace(`${other.root}/sign-in#${new URLSearchParams({ secret: other.ticket, next })}`);
   } catch {
@@ -194,6 +194,21 @@ function step(by) {
   rows[Math.max(0, rows.indexOf(document.activeElement.closest("tr")) + by)]?.querySelector("a").focus();
 }
 
+// On a narrow screen, the navigation is a popover that must be opened first.
+function enterNavigation() {
+  if (byId("open-menu").checkVisibility()) byId("menu").togglePopover(true);
+  (document.querySelector("#areas [aria-current]") ?? document.querySelector("#areas a")).focus();
+}
+
+function moveInNavigation(event) {
+  const links = all("#areas a");
+  const at = links.indexOf(event.target);
+  const steps = { ArrowUp: at - 1, ArrowDown: (at + 1) % links.length, Home: 0, End: -1 };
+  if (!(event.key in steps) || event.altKey) return;
+  event.preventDefault();
+  links.at(steps[event.key]).focus();
+}
+
 const KEYS = {
   "/": () => document.querySelector("input[type=search]")?.select(),
   "?": () => location.assign(`${root}/settings`),
@@ -201,6 +216,7 @@ const KEYS = {
   k: () => step(-1),
   x: () => document.activeElement.closest("tr")?.querySelector("input")?.click(),
   p: () => still || pause(),
+  m: enterNavigation,
 };
 let lastKey = "";
 
@@ -219,7 +235,9 @@ function moveInGrid(event) {
 
 function press(event) {
   if (event.target.matches("#grid a")) moveInGrid(event);
-  if (event.key === "Escape") event.target.blur();
+  if (event.target.matches("#areas a")) moveInNavigation(event);
+  // Closing the menu returns the focus to its button, unless the focus has left the menu.
+  if (event.key === "Escape" && !event.target.closest("nav")) event.target.blur();
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input:not([type=checkbox]), select, textarea")) return;
   const area = lastKey === "g" && all("[data-go]").find((link) => link.dataset.go === event.key);
   lastKey = event.key;

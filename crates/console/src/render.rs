@@ -98,15 +98,15 @@ impl Visit<'_> {
         Spans { visit: self, spans }
     }
 
-    /// Returns the count shown next to a navigation entry, unless it is zero.
-    fn badge(&self, area: &str) -> Option<String> {
-        let figure = match area {
-            "nodes" => self.fleet.nodes,
-            "jobs" => self.fleet.open_dispatches,
-            "approvals" => self.fleet.pending_approvals,
-            _ => 0,
+    /// Returns the count shown next to a navigation entry, unless it is zero, and a word for screen readers.
+    fn badge(&self, area: &str) -> Option<(String, &'static str)> {
+        let (figure, meaning) = match area {
+            "nodes" => (self.fleet.nodes, "registered"),
+            "jobs" => (self.fleet.open_dispatches, "open"),
+            "approvals" => (self.fleet.pending_approvals, "waiting"),
+            _ => return None,
         };
-        (figure > 0).then(|| words::grouped(figure))
+        (figure > 0).then(|| (words::grouped(figure), meaning))
     }
 
     fn relative(&self, ms: &u64) -> String {

@@ -40,6 +40,8 @@ fn rollout_stores_equal_results_once_and_leaves_no_job_behind() {
     fleet.finish(&[3], Outcome::Failed);
     assert_eq!(fleet.states(), "succeeded succeeded succeeded failed:error");
     assert_eq!(fleet.it().state(), State::Failed);
+    let counted = dispatch::totals(&fleet.world.state).outcomes.unwrap();
+    assert_eq!((counted.succeeded, counted.failed), (3, 1));
     assert_eq!(fleet.target(0).output, fleet.target(2).output);
     assert_ne!(fleet.target(0).output, fleet.target(3).output);
     assert_eq!(dispatch::totals(&fleet.world.state).finished, 0);

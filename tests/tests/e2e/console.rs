@@ -3,8 +3,10 @@
 pub(crate) mod faults;
 pub(crate) mod fronts;
 pub(crate) mod models;
+pub(crate) mod nouns;
 pub(crate) mod pages;
 pub(crate) mod rollouts;
+pub(crate) mod rules;
 pub(crate) mod sign_in;
 mod tools;
 
@@ -207,7 +209,7 @@ pub(crate) fn demo_workflow_works_in_browser() {
             .contains("sold")
     );
     assert_eq!(node.end().0, 3);
-    desk.browser.click("#s-journal li a");
+    desk.browser.click("#s-journal li a:has(time)");
     assert!(!desk.browser.sees("#s-proof", "verified").contains("mismatch"));
     desk.browser.click("[href$='journal/verify']");
     desk.browser.sees("#head", "intact");

@@ -4,7 +4,9 @@ use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 
 use crate::actions::table as action;
 use crate::charts::Diagram;
-use crate::view::{Body, Note, Page, Row, Section, mono, number, quiet, row, state, strong, text, time};
+use crate::view::{
+    Body, Note, Page, Row, Section, because, mono, number, quiet, row, state, strong, text, time,
+};
 use crate::visit::{Result, Visit};
 use crate::words::{duration, grouped, size};
 
@@ -151,11 +153,14 @@ pub(super) fn troubles(status: &StatusResponse) -> Vec<Note> {
             Vec::new(),
         ));
     }
-    notes.extend(
-        status
-            .warnings
-            .iter()
-            .map(|warning| Note::new("warn", vec![text(warning)], Vec::new())),
-    );
+    notes.extend(status.warnings.iter().map(|warning| warning_note(warning)));
     notes
+}
+
+/// Splits `CODE: problem; next step`, so that the problem comes first and stands out.
+fn warning_note(warning: &str) -> Note {
+    let coded = warning.split_once(": ").filter(|(code, _)| !code.contains(' '));
+    let (code, rest) = coded.unwrap_or(("", warning));
+    let (problem, next) = rest.rsplit_once("; ").unwrap_or((rest, ""));
+    Note::new("warn", vec![text(problem), because(next)], vec![mono(code)])
 }

@@ -3,15 +3,19 @@
 use palyra_proto::journal::v1::{Cursor, ListRowsResponse, Row as Entry, VerifyResponse};
 use palyra_state::{Digest, Id};
 
-use super::{rollouts, tasks};
 use crate::list::{List, newest};
 use crate::params::Params;
+use crate::sentences::Names;
 use crate::view::{
-    Body, Button, Line, Note, Page, Row, Section, Span, actor, because, item, link, mono, quiet, row, state,
-    strong, text, time, tone,
+    Body, Button, Line, Note, Page, Row, Section, Span, link, mono, quiet, row, state, strong, text, time,
 };
 use crate::visit::{Result, Visit, refusal};
-use crate::words::{grouped, short, spaced};
+use crate::words::{excerpt, grouped, visible};
+
+/// The number of sentences in a section of another page.
+const SHOWN: usize = 8;
+/// The number of rows from which the overview's sentences are made.
+const RECENT: u32 = 100;
 
 static JOURNAL: List = List {
     path: "journal",
@@ -19,17 +23,16 @@ static JOURNAL: List = List {
     call: "JournalService/ListRows",
     command: "palyra journal ls",
     columns: &[
-        ("Row~", ""),
         ("When", ""),
+        ("What happened", ""),
         ("Who~", ""),
-        ("What", ""),
-        ("Subject", ""),
+        ("Action~", ""),
         ("Details~", ""),
     ],
     boxes: &[
         ("text", "Search"),
         ("actor", "Who"),
-        ("action_prefix", "What: pairing."),
+        ("action_prefix", "Action: pairing."),
         ("subject", "Subject: name or id"),
     ],
     sort: "",
@@ -38,20 +41,25 @@ static JOURNAL: List = List {
 };
 
 pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
-    let found = visit
-        .ask::<ListRowsResponse>(JOURNAL.call, JOURNAL.request(view))
-        .await;
-    let gap = found.as_ref().ok().and_then(|found| found.gap_first);
-    let page = JOURNAL.page(
-        visit,
-        view,
-        found.map(|found| {
-            (
-                found.rows.iter().map(|entry| entry_row(&found, entry)).collect(),
-                found.page,
-            )
-        }),
-    )?;
+    let found = fetch(visit, JOURNAL.request(view)).await;
+    let gap = found.as_ref().ok().and_then(|(found, _)| found.gap_first);
+    let rows = found.map(|(found, names)| {
+        let rows = found.rows.iter().map(|entry| entry_row(&names, entry));
+        (rows.collect(), found.page)
+    });
+    let mut page = JOURNAL.page(visit, view, rows)?;
+    for section in &mut page.sections {
+        if let Body::Table(table) = &mut section.body
+            && let Some(filters) = &mut table.filters
+        {
+            let chip = |state| JOURNAL.state_chip(&view.without(&["after"]), state, String::new());
+            filters.chips = vec![chip(""), chip("notable")];
+        }
+        // The CLI has no option for this filter.
+        if view.has("states") {
+            section.command.clear();
+        }
+    }
     let verify = Button {
         label: "Verify the chain",
         to: "journal/verify".to_owned(),
@@ -80,77 +88,76 @@ pub(super) async fn matching(
 ) -> Result<Section> {
     let request = filters
         .and("descending", true)
-        .and("limit", 8)
+        .and("limit", SHOWN)
         .and("subject", about);
-    let found: ListRowsResponse = visit.ask(JOURNAL.call, request).await?;
-    let note = |entry: &Entry| {
-        let detail = |name| entry.detail.get(name).map_or("", String::as_str);
-        let words = spaced(&entry.action.replace("finished", detail("state")))
-            .replace("dispatch.", "job ")
-            .replace('.', " ");
-        let (tone, words) = rollouts::event(entry)
-            .or_else(|| tasks::event(entry))
-            .unwrap_or((tone(detail("state")), words));
-        let by_person = entry.actor.starts_with("operator/");
-        let line = vec![
-            link(format!("journal/{}", place(entry.cursor)), &words),
-            subject(&found, entry).when(entry.subject != about),
-            tasks::of_row(&found.rows, entry),
-            quiet("by").when(by_person),
-            who(&found, entry).when(by_person),
-            because(detail("reason")),
-        ];
-        Note::new(tone, line, vec![time(entry.at_ms)])
-    };
+    let (found, names) = fetch(visit, request).await?;
+    let notes = found.rows.iter().map(|entry| note(&names, entry)).collect();
     let all = link(Params::of("subject", about).at("journal"), "All rows");
-    Ok(Section::new(title, Body::Notes(found.rows.iter().map(note).collect())).aside(vec![all]))
+    Ok(Section::new(title, Body::Notes(notes)).aside(vec![all]))
 }
 
-fn entry_row(found: &ListRowsResponse, entry: &Entry) -> Row {
-    let at = place(entry.cursor);
-    let others = entry.detail.iter().filter(|(name, _)| *name != "reason");
-    let details: Vec<String> = others
-        .map(|(name, value)| format!("{name}={}", found.names.get(value).unwrap_or(value)))
-        .collect();
-    let details: String = details.join(" ").chars().take(120).collect();
-    row![at;
-        [quiet(&at)],
-        [time(entry.at_ms)],
-        [who(found, entry)],
-        [link(format!("journal/{at}"), &entry.action)],
-        [subject(found, entry), tasks::of_row(&found.rows, entry)],
-        [text(entry.detail.get("reason").map_or("", String::as_str)), quiet(details)],
-    ]
-}
-
-pub(super) fn who(found: &ListRowsResponse, entry: &Entry) -> Span {
-    let device = entry
-        .actor
-        .strip_prefix("node/")
-        .and_then(|id| found.names.get(id));
-    device.map_or_else(|| actor(&entry.actor), text)
-}
-
-pub(super) fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
-    let id = &entry.subject;
-    let name = ["capability", "tool", "device_name"]
-        .iter()
-        .find_map(|name| entry.detail.get(*name))
-        .map_or("", String::as_str);
-    match (found.names.get(id), entry.action.split('.').next()) {
-        _ if Id::parse(id).is_none() => strong(id),
-        (Some(name), _) => item("nodes", id, name),
-        (None, Some("dispatch")) => item("jobs", id, name),
-        (None, Some("rollout")) => rollouts::of_event(&found.rows, entry),
-        (None, Some("task")) => item("tasks", id, ""),
-        (None, Some("run")) => item("runs", id, name),
-        (None, _) if !name.is_empty() => strong(name),
-        (None, _) => Span::Link(
-            "mono",
-            Params::of("subject", id).at("journal"),
-            short(id).to_owned(),
-        ),
+/// Lists the newest changes without routine rows. A series of like rows, such as enrolments, becomes one sentence.
+pub(super) async fn recent(visit: &Visit<'_>) -> Result<Section> {
+    let (found, names) = fetch(visit, newest(RECENT).and("states", "notable")).await?;
+    let kind = |entry: &Entry| {
+        let operator = entry.actor.strip_prefix("operator/").map(str::to_owned);
+        (entry.action.clone(), operator, entry.detail.get("state").cloned())
+    };
+    let mut notes = Vec::new();
+    let mut left = found.rows.len();
+    for series in found.rows.chunk_by(|one, other| kind(one) == kind(other)) {
+        left -= series.len();
+        if series.len() < 3 {
+            notes.extend(series.iter().map(|entry| note(&names, entry)));
+            continue;
+        }
+        let is_cut = left == 0 && found.rows.len() == RECENT as usize;
+        let more = format!(
+            "and {}{} more like it",
+            if is_cut { "at least " } else { "" },
+            series.len() - 1
+        );
+        let mut first = note(&names, &series[0]);
+        let to = Params::of("action_prefix", &series[0].action).at("journal");
+        first.line.push(Span::Link("quiet", to, more));
+        notes.push(first);
     }
+    notes.truncate(SHOWN);
+    let all = link("journal?states=notable", "All changes");
+    Ok(Section::new("Recent changes", Body::Notes(notes)).aside(vec![all]))
+}
+
+async fn fetch(visit: &Visit<'_>, request: Params) -> Result<(ListRowsResponse, Names)> {
+    let found: ListRowsResponse = visit.ask(JOURNAL.call, request).await?;
+    let names = Names::of(visit, &found.rows, [found.names.clone(), found.titles.clone()]).await;
+    Ok((found, names))
+}
+
+fn note(names: &Names, entry: &Entry) -> Note {
+    let (tone, line) = names.sentence(entry);
+    Note::new(tone, line, vec![when(entry)])
+}
+
+/// The row's time, as a link to the row's own page.
+pub(super) fn when(entry: &Entry) -> Span {
+    Span::TimeLink(entry.at_ms, format!("journal/{}", place(entry.cursor)))
+}
+
+/// The row's sentence after its coloured dot, for a table's cell.
+pub(super) fn sentence_cell(names: &Names, entry: &Entry) -> Line {
+    let (tone, line) = names.sentence(entry);
+    [vec![Span::State(tone, String::new())], line].concat()
+}
+
+fn entry_row(names: &Names, entry: &Entry) -> Row {
+    let like_it = Params::of("action_prefix", &entry.action).at("journal");
+    row![place(entry.cursor);
+        [when(entry)],
+        sentence_cell(names, entry),
+        [names.actor(entry)],
+        [Span::Link("mono quiet", like_it, entry.action.clone())],
+        [quiet(excerpt(&names.details(entry), 80))],
+    ]
 }
 
 pub(super) fn place(cursor: Option<Cursor>) -> String {
@@ -196,12 +203,8 @@ pub(super) async fn verify(visit: &Visit<'_>) -> Result<Page> {
 pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
     let earlier: ListRowsResponse = visit.ask(JOURNAL.call, newest(1).and("after", cursor)).await?;
     let before = earlier.rows.first();
-    let found: ListRowsResponse = visit
-        .ask(
-            JOURNAL.call,
-            Params::of("limit", 2).and("after", place(before.and_then(|entry| entry.cursor))),
-        )
-        .await?;
+    let request = Params::of("limit", 2).and("after", place(before.and_then(|entry| entry.cursor)));
+    let (found, names) = fetch(visit, request).await?;
     let entry = found.rows.first().filter(|entry| place(entry.cursor) == cursor);
     let entry = entry.ok_or_else(|| {
         refusal(
@@ -210,10 +213,15 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
             "palyra journal ls",
         )
     })?;
+    let about = Params::of("subject", &entry.subject).at("journal");
     let facts = vec![
-        ("What", vec![strong(&entry.action)]),
-        ("Subject", vec![subject(&found, entry)]),
-        ("Who", vec![who(&found, entry)]),
+        ("What happened", names.sentence(entry).1),
+        ("Action", vec![mono(&entry.action)]),
+        (
+            "Subject",
+            vec![Span::Link("mono", about, visible(&entry.subject))],
+        ),
+        ("Who", vec![names.actor(entry)]),
         ("When", vec![time(entry.at_ms)]),
         ("Request", vec![mono(&entry.request_id)]),
         ("Hash", vec![mono(hex::encode(&entry.hash))]),

@@ -4,7 +4,9 @@ use palyra_proto::enrolment::v1::{GetKeyResponse, KeyInfo, ListKeysResponse};
 
 use crate::actions::table as action;
 use crate::params::Params;
-use crate::view::{Body, Note, Page, Section, Span, actor, item, link, mono, number, row, state, text, time};
+use crate::view::{
+    Body, Note, Page, Section, Span, actor, item, link, mono, number, quiet, row, state, text, time,
+};
 use crate::visit::{Result, Visit};
 use crate::words::{duration, grouped, short, spaced};
 
@@ -97,7 +99,10 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str, view: &Params) -> Result<
         ("Approval", vec![approval(&key)]),
         ("Labels", vec![labels(&key).when(!key.labels.is_empty())]),
         ("Ephemeral", vec![text(ephemeral).when(key.ephemeral_ms != 0)]),
-        ("Created", vec![time(key.created_at_ms), actor(&key.owner)]),
+        (
+            "Created",
+            vec![time(key.created_at_ms), quiet("by"), actor(&key.owner)],
+        ),
         ("Expires", vec![time(key.expires_at_ms)]),
         (
             "Last used",

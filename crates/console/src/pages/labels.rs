@@ -26,16 +26,19 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         if let Some(nodes) = found.other_nodes.get(name) {
             let more = link(Params::of("name", name).at("labels"), "Other values");
             rows.push(if of_facts {
-                row![name; [mono(name)], [more], [number(*nodes)]]
+                row![name; [mono(name)], [more], [number(*nodes)], []]
             } else {
-                row![name; [mono(name)], [more], [number(*nodes)], [], []]
+                row![name; [mono(name)], [more], [number(*nodes)], [], [], []]
             });
         }
     }
     let (title, headings): (_, &[&str]) = if of_facts {
-        ("Facts", &["Fact", "Value", "Nodes"])
+        ("Facts", &["Fact", "Value", "Nodes", "Offline"])
     } else {
-        ("Labels", &["Label", "Value", "Nodes", "Set by~", "Action"])
+        (
+            "Labels",
+            &["Label", "Value", "Nodes", "Offline", "Set by~", "Action"],
+        )
     };
     let command = match (name, of_facts) {
         ("", false) => "palyra node labels".to_owned(),
@@ -46,7 +49,10 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         quiet(count(found.nodes, "machine")),
         text("There are too many different labels to list them all.").when(found.truncated),
     ];
-    let head = vec![link("labels", "Labels"), link("labels?facts=true", "Facts")];
+    let head = vec![
+        link("labels", "All labels").when(of_facts || !name.is_empty()),
+        link("labels?facts=true", "All facts").when(!of_facts || !name.is_empty()),
+    ];
     let section = Section::table(title, headings, rows)
         .aside(aside)
         .command(&command);
@@ -58,7 +64,7 @@ fn count_row(visit: &Visit<'_>, one: &LabelCount, is_fact: bool) -> Row {
     let key = format!("{}={}", one.name, one.value);
     let value = tag(&one.name, &one.value, &one.value);
     if is_fact {
-        return row![key; [mono(&one.name)], [value], [number(one.nodes)]];
+        return row![key; [mono(&one.name)], [value], [number(one.nodes)], [number(one.offline)]];
     }
     let source = match (one.set_by_operators, one.nodes - one.set_by_operators) {
         (_, 0) => "operators".to_owned(),
@@ -67,10 +73,10 @@ fn count_row(visit: &Visit<'_>, one: &LabelCount, is_fact: bool) -> Row {
     };
     let selection = Params::of("selector", selector(&one.name, &one.value));
     let change = Span::Button(action::LABEL.control(visit, &selection));
-    row![key; [mono(&one.name)], [value], [number(one.nodes)], [quiet(source)], [change]]
+    row![key; [mono(&one.name)], [value], [number(one.nodes)], [number(one.offline)], [quiet(source)], [change]]
 }
 
-fn selector(name: &str, value: &str) -> Selector {
+pub(super) fn selector(name: &str, value: &str) -> Selector {
     Selector::from(BTreeMap::from([(name.to_owned(), value.to_owned())]))
 }
 

@@ -1,15 +1,20 @@
-//! The overview page: items that need attention, key figures, the cluster and recent changes.
+//! The overview page: items that need attention, key figures, the last day, the fleet by label, recent changes and the
+//! cluster.
+
+pub(crate) mod by_label;
 
 use std::collections::BTreeMap;
 
 use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::dispatch::v1::ListResponse;
+use palyra_proto::history::v1::GetHistoryResponse;
 use palyra_proto::node::v1::ListNodesResponse;
 use palyra_proto::worker::v1::GetFleetResponse;
 
 use super::{approvals, cluster, journal, rollouts};
 use crate::actions::table as action;
 use crate::charts::Bar;
+use crate::day::{Chart, Day};
 use crate::list::newest;
 use crate::params::Params;
 use crate::view::{Body, Figure, Note, Page, Section, because, item, link, strong, text, time, tone};
@@ -20,7 +25,7 @@ use crate::words::{absence, count, grouped};
 const NAMED: u32 = 4;
 const HOUR_MS: u64 = 3_600_000;
 
-pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
+pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     if !visit.has_quorum {
         // Without a quorum, only the replicas' own status can be read.
         return Ok(Page {
@@ -38,9 +43,11 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         .and("counts", true)
         .and("since_ms", visit.now_ms - HOUR_MS);
     let jobs: ListResponse = visit.ask("DispatchService/List", recent).await?;
+    let (by_label, outages) = by_label::section(visit, view.get("by")).await?;
     let mut needs = cluster::troubles(&status);
     needs.extend(approvals::waiting(visit, NAMED).await?);
     needs.extend(rollouts::paused(visit, NAMED).await?);
+    needs.extend(outages);
     needs.extend(absent(visit).await?);
     for job in &jobs.dispatches {
         let line = vec![
@@ -50,20 +57,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         ];
         needs.push(Note::new("warn", line, Vec::new()));
     }
-    for (lifecycle, sum) in workers
-        .workers
-        .iter()
-        .filter(|(lifecycle, sum)| **sum > 0 && ["quarantined", "failed"].contains(&lifecycle.as_str()))
-    {
-        let line = vec![
-            link(
-                Params::of("states", lifecycle).at("workers"),
-                &count(*sum, "worker"),
-            ),
-            text(lifecycle),
-        ];
-        needs.push(Note::new("bad", line, Vec::new()));
-    }
+    needs.extend(broken_workers(&workers));
     if needs.is_empty() {
         needs.push(Note::new(
             "good",
@@ -73,12 +67,13 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
             Vec::new(),
         ));
     }
-    let sections = vec![
+    let mut sections = vec![
         Section::new("Needs attention", Body::Notes(needs)),
         figures(&status, &jobs.page.unwrap_or_default().counts, &workers),
-        cluster::picture(&status),
-        journal::latest(visit, "Recent changes", "").await?.half(),
     ];
+    sections.extend(last_day(visit).await?);
+    sections.extend(by_label);
+    sections.extend([journal::recent(visit).await?.half(), cluster::picture(&status)]);
     Ok(Page::new(
         "",
         "Overview",
@@ -87,11 +82,42 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     ))
 }
 
+fn broken_workers(workers: &GetFleetResponse) -> impl Iterator<Item = Note> {
+    ["quarantined", "failed"].into_iter().filter_map(|lifecycle| {
+        let sum = *workers.workers.get(lifecycle).filter(|sum| **sum > 0)?;
+        let list = link(
+            Params::of("states", lifecycle).at("workers"),
+            &count(sum, "worker"),
+        );
+        Some(Note::new("bad", vec![list, text(lifecycle)], Vec::new()))
+    })
+}
+
+/// Builds the charts of the last day. There are none below feature level 5.
+async fn last_day(visit: &Visit<'_>) -> Result<Vec<Section>> {
+    let found: GetHistoryResponse = visit.get("HistoryService/GetHistory").await?;
+    if found.periods.is_empty() {
+        return Ok(Vec::new());
+    }
+    let section = |title, chart: Chart| {
+        let summary = vec![text(&chart.summary)];
+        Section::new(title, Body::Day(Box::new(chart)))
+            .aside(summary)
+            .half()
+    };
+    let day = Day::of(&found);
+    Ok(vec![
+        section("Availability in 24 hours", day.availability(visit)),
+        section("Jobs in 24 hours", day.jobs(visit)),
+    ])
+}
+
 /// Lists the most recently disconnected nodes, except revoked and cordoned nodes.
 async fn absent(visit: &Visit<'_>) -> Result<Vec<Note>> {
     let request = newest(NAMED * 4)
         .and("states", "suspect,offline")
-        .and("sort", "changed");
+        .and("sort", "changed")
+        .and("counts", true);
     let found: ListNodesResponse = visit.ask("FleetService/ListNodes", request).await?;
     let missing = found
         .nodes
@@ -108,7 +134,19 @@ async fn absent(visit: &Visit<'_>) -> Result<Vec<Note>> {
         ];
         Note::new(tone(&node.status), line, vec![time(node.status_since_ms)])
     });
-    Ok(notes.collect())
+    let mut notes = Vec::from_iter(notes);
+    let total = found.page.as_ref().map_or(0, |page| page.total);
+    if notes.len() == NAMED as usize && total > u64::from(NAMED) {
+        let list = Params::of("states", "suspect,offline")
+            .and("sort", "changed")
+            .and("descending", true);
+        let line = vec![
+            link(list.at("nodes"), &count(total, "node")),
+            text("are suspect or offline in all"),
+        ];
+        notes.push(Note::new("bad", line, Vec::new()));
+    }
+    Ok(notes)
 }
 
 fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetFleetResponse) -> Section {

@@ -4,7 +4,6 @@ mod grid;
 mod one;
 mod results;
 
-use palyra_proto::journal::v1::Row as Entry;
 use palyra_proto::rollout::v1::{ListRolloutsResponse, RolloutInfo, RolloutSpec};
 
 use crate::actions::table as action;
@@ -13,11 +12,10 @@ use crate::list::List;
 use crate::params::Params;
 use crate::progress::by_state;
 use crate::view::{
-    Body, Button, Note, Page, Row, Span, actor, because, item, link, mono, quiet, row, state, strong, text,
-    time,
+    Body, Button, Note, Page, Row, Span, actor, because, item, link, mono, quiet, row, state, text, time,
 };
 use crate::visit::{Result, Visit};
-use crate::words::{count, grouped, spaced};
+use crate::words::{grouped, spaced};
 pub(super) use one::page as one;
 
 static ROLLOUTS: List = List {
@@ -131,44 +129,6 @@ pub(super) async fn paused(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
     Ok(notes)
 }
 
-/// Describes a `rollout.*` journal row, and returns its colour class. Returns `None` for any other row.
-pub(super) fn event(entry: &Entry) -> Option<(&'static str, String)> {
-    let detail = |name: &str| entry.detail.get(name).map_or("", String::as_str);
-    let counted = |name: &str, noun: &str| count(detail(name).parse().unwrap_or(0), noun);
-    Some(match entry.action.strip_prefix("rollout.")? {
-        "started" => ("busy", "rollout started".to_owned()),
-        "selected" => ("idle", format!("{} selected", counted("added", "node"))),
-        "begun" => ("busy", format!("running on {}", counted("targets", "node"))),
-        "released" => ("idle", format!("{} started", counted("started", "target"))),
-        "reported" => ("idle", format!("{} recorded", counted("results", "result"))),
-        "result_late" => ("idle", "late result recorded".to_owned()),
-        "job" => ("idle", format!("rollout job {}", spaced(detail("event")))),
-        "advanced" => ("idle", "targets updated".to_owned()),
-        "wave_passed" => ("good", format!("wave {} passed", detail("wave"))),
-        "paused" => ("warn", "rollout paused".to_owned()),
-        "expired" => ("warn", "rollout stopped".to_owned()),
-        "pruned" => ("idle", "rollout deleted".to_owned()),
-        "finished" if detail("state") == "cancelled" => ("idle", "rollout ended".to_owned()),
-        "finished" => (
-            crate::view::tone(detail("state")),
-            format!("rollout {}", detail("state")),
-        ),
-        other => ("idle", format!("rollout {}", spaced(other))),
-    })
-}
-
-/// Links to the rollout of a `rollout.*` row. Not every row has the name, so it is taken from any of `rows`.
-pub(super) fn of_event(rows: &[Entry], entry: &Entry) -> Span {
-    let same = || rows.iter().filter(|row| row.subject == entry.subject);
-    let name = same()
-        .find_map(|row| row.detail.get("name"))
-        .map_or("", String::as_str);
-    if same().any(|row| row.action == "rollout.pruned") {
-        return strong(name);
-    }
-    item("rollouts", &entry.subject, name)
-}
-
 /// Explains a target's reason in words.
 fn explained(reason: &str) -> Span {
     quiet(explanation(reason))
@@ -198,40 +158,4 @@ fn explanation(reason: &str) -> String {
         other => return spaced(other),
     }
     .to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn row(action: &str, detail: &[(&str, &str)]) -> Entry {
-        Entry {
-            action: action.to_owned(),
-            subject: "01J00000000000000000ABCDEF".to_owned(),
-            detail: detail
-                .iter()
-                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-                .collect(),
-            ..Entry::default()
-        }
-    }
-
-    #[test]
-    fn journal_rows_are_described_and_link_to_the_rollout_by_name() {
-        let rows = [
-            row("rollout.released", &[("started", "1024")]),
-            row("rollout.finished", &[("name", "patch"), ("state", "failed")]),
-            row("node.attached", &[]),
-        ];
-        assert_eq!(
-            event(&rows[0]),
-            Some(("idle", "1,024 targets started".to_owned()))
-        );
-        assert_eq!(event(&rows[1]), Some(("bad", "rollout failed".to_owned())));
-        assert_eq!(event(&rows[2]), None);
-        let shown = of_event(&rows, &rows[0]);
-        assert!(
-            matches!(&shown, Span::Link(_, to, name) if to.starts_with("rollouts/01J") && name == "patch")
-        );
-    }
 }

@@ -1,11 +1,12 @@
 //! Full-text search of the journal, and of the output of jobs and runs.
 
-use palyra_proto::journal::v1::{ListRowsResponse, SearchResponse};
+use palyra_proto::journal::v1::SearchResponse;
 
-use super::journal::{place, subject, who};
+use super::journal::{place, sentence_cell, when};
 use crate::list::List;
 use crate::params::Params;
-use crate::view::{Page, link, quiet, row, strong, text, time};
+use crate::sentences::Names;
+use crate::view::{Page, quiet, row, strong, text, time};
 use crate::visit::{Result, Visit};
 
 static SEARCH: List = List {
@@ -13,13 +14,7 @@ static SEARCH: List = List {
     title: "Search",
     call: "JournalService/Search",
     command: "palyra search WORDS",
-    columns: &[
-        ("When", ""),
-        ("Who~", ""),
-        ("What", ""),
-        ("Subject", ""),
-        ("Text", ""),
-    ],
+    columns: &[("When", ""), ("What happened", ""), ("Who~", ""), ("Text", "")],
     boxes: &[("text", "Words in the journal and in output")],
     sort: "",
     has_states: false,
@@ -50,24 +45,18 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         ],
         _ => Vec::new(),
     };
-    let rows = found.map(|found| {
-        let names = ListRowsResponse {
-            names: found.names,
-            ..ListRowsResponse::default()
-        };
-        let rows = found.hits.into_iter().map(|hit| {
-            let entry = hit.row.unwrap_or_default();
-            let at = place(entry.cursor);
-            row![at;
-                [time(entry.at_ms)],
-                [who(&names, &entry)],
-                [link(format!("journal/{at}"), &entry.action)],
-                [subject(&names, &entry)],
-                [text(&hit.excerpt), text(entry.detail.get("reason").map_or("", String::as_str))],
-            ]
-        });
-        (rows.collect(), found.page)
-    });
+    let rows = match found {
+        Ok(found) => {
+            let entries = Vec::from_iter(found.hits.iter().map(|hit| hit.row.clone().unwrap_or_default()));
+            let names = Names::of(visit, &entries, [found.names, found.titles]).await;
+            let rows = entries.iter().zip(&found.hits).map(|(entry, hit)| {
+                let sentence = sentence_cell(&names, entry);
+                row![place(entry.cursor); [when(entry)], sentence, [names.actor(entry)], [text(&hit.excerpt)]]
+            });
+            Ok((rows.collect(), found.page))
+        }
+        Err(failure) => Err(failure),
+    };
     let page = SEARCH.page(visit, view, rows)?;
     let sections = page
         .sections

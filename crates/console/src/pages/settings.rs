@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::navigation::GROUPS;
 use crate::params::Params;
 use crate::settings::{DENSITIES, THEMES};
 use crate::view::{Body, Button, Field, Form, Page, Section, text};
@@ -44,6 +45,8 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         pattern: String::new(),
         edits: false,
     };
+    let areas = GROUPS.iter().flat_map(|(_, areas)| *areas);
+    let letters = Vec::from_iter(areas.map(|(_, name, key)| format!("{key}\u{a0}{name}")));
     let keys = [
         ("/", "search"),
         ("j, k", "next and previous row; Enter opens it"),
@@ -52,9 +55,9 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         ("p", "pause and resume live updates"),
         (
             "g, then a letter",
-            "go to the page that starts with that letter; b for labels, e for browsers, f for search, g for budgets, \
-             h for the journal, u for rollouts",
+            &format!("go to a page: {}", letters.join(", ")),
         ),
+        ("m", "move to the navigation; the arrow keys move in it"),
         ("?", "this page"),
     ];
     let keys = Section::facts("Keyboard", keys.map(|(key, does)| (key, vec![text(does)])).into());

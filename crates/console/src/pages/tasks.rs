@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApprovalsResponse};
 use palyra_proto::common::v1::PageInfo;
-use palyra_proto::journal::v1::Row as Entry;
 use palyra_proto::model::v1::ListProvidersResponse;
 use palyra_proto::task::v1::{GetTaskResponse, ListTasksResponse, ReadTapeResponse, TaskInfo};
 use palyra_state::Id;
@@ -18,10 +17,10 @@ use crate::actions::{editor, request_sections, table as action};
 use crate::list::List;
 use crate::params::Params;
 use crate::view::{
-    Body, Button, Line, Page, Row, Section, Span, item, link, mono, quiet, row, state, text, time, tone,
+    Body, Button, Line, Page, Row, Section, Span, item, link, mono, quiet, row, state, text, time,
 };
 use crate::visit::{Result, Visit};
-use crate::words::{count, excerpt, short, spaced};
+use crate::words::{count, excerpt, short};
 
 static TASKS: List = List {
     path: "tasks",
@@ -286,49 +285,4 @@ pub(super) async fn of_approvals(visit: &Visit<'_>, approvals: &[ApprovalInfo]) 
         }
     }
     links
-}
-
-/// Links a journal row about another record to its task. The row names the task, or one of `rows` records that the
-/// task started this job, run or approval.
-pub(super) fn of_row(rows: &[Entry], entry: &Entry) -> Span {
-    let started =
-        |row: &&Entry| row.action == "task.recorded" && row.detail.get("work") == Some(&entry.subject);
-    let task = entry
-        .detail
-        .get("task")
-        .or_else(|| rows.iter().find(started).map(|row| &row.subject));
-    task.filter(|id| Id::parse(id).is_some())
-        .map_or(Span::Nothing, |id| {
-            link(format!("tasks/{id}"), &format!("in task {}", short(id)))
-        })
-}
-
-/// Describes a journal row of a task or a model call in words, with its colour class.
-pub(super) fn event(entry: &Entry) -> Option<(&'static str, String)> {
-    let detail = |name: &str| entry.detail.get(name).map_or("", String::as_str);
-    Some(match (entry.action.as_str(), detail("kind")) {
-        ("task.accepted", _) => ("busy", format!("task started with {}", detail("model"))),
-        ("task.finished", _) => (tone(detail("state")), format!("task {}", spaced(detail("state")))),
-        ("task.recorded", "approval") => ("warn", "task asked for an approval".to_owned()),
-        ("task.recorded", "model_error") => ("warn", "task's model call failed".to_owned()),
-        ("task.recorded", kind) => {
-            let words = match kind {
-                "instructions" | "prompt" => format!("task received its {kind}"),
-                "continued" => "task continues a conversation".to_owned(),
-                "scheduled" => "task was started by its schedule".to_owned(),
-                "claimed" => "task was taken up by a replica".to_owned(),
-                "model_call" => "task asked the model".to_owned(),
-                "model_answer" => "task received the model's answer".to_owned(),
-                "job" | "run" => format!("task started a {kind}"),
-                "tool_result" => "task received a tool's result".to_owned(),
-                other => format!("task recorded {}", spaced(other)),
-            };
-            ("idle", words)
-        }
-        ("model.called", _) => {
-            let tokens = count(detail("tokens").parse().ok()?, "token");
-            ("idle", format!("model {} used {tokens}", detail("model")))
-        }
-        _ => return None,
-    })
 }

@@ -7,6 +7,7 @@
 mod directory;
 pub(crate) mod journal;
 pub(crate) mod kinds;
+mod notable;
 mod order;
 mod query;
 mod summary;
@@ -109,6 +110,7 @@ impl Found {
 /// Runs this replica's list queries, and owns its device directory.
 pub(crate) struct Lists {
     directory: Arc<Mutex<Directory>>,
+    pub(crate) notable: Arc<Mutex<notable::Newest>>,
     turns: Arc<Semaphore>,
 }
 
@@ -116,6 +118,7 @@ impl Default for Lists {
     fn default() -> Lists {
         Lists {
             directory: Arc::default(),
+            notable: Arc::default(),
             turns: Arc::new(Semaphore::new(SEARCHES)),
         }
     }

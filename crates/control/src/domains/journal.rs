@@ -93,11 +93,13 @@ impl Control {
     ) -> Result<wire::ListRowsResponse, Error> {
         let sees_all = matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer);
         let (view, info) = self.read(request.read).await?;
-        let search = move || lists::journal::search(&view, &request, !sees_all);
+        let notable = self.lists().notable.clone();
+        let search = move || lists::journal::search(&view, &request, !sees_all, &notable);
         let found = self.lists().in_turn(search).await?;
         let mut rows: Vec<wire::Row> = found.rows.into_iter().map(events::wire::row).collect();
         Ok(wire::ListRowsResponse {
             names: events::wire::add_names(&self.replica().view(), &mut rows),
+            titles: events::wire::titles(&self.replica().view(), &rows),
             rows,
             filters_applied: true,
             page: Some(found.page),

@@ -14,7 +14,7 @@ use crate::base::error::Error;
 use crate::base::pages::{next_page, page_size};
 use crate::components::lists::journal::cursor;
 use crate::control::handle::Handle;
-use crate::domains::events::wire::add_names;
+use crate::domains::events::wire::{add_names, titles};
 
 /// The maximum number of search hits per page. It is low because each hit's excerpt may need a job result to be read.
 const HITS_MAX: usize = 100;
@@ -69,6 +69,10 @@ pub(crate) async fn search_record(
         }),
         read: Some(read),
         names,
+        titles: titles(
+            &handle.view(),
+            found.hits.iter().filter_map(|hit| hit.row.as_ref()),
+        ),
         ..found
     })
 }

@@ -110,6 +110,36 @@ async fn trimmed_journal_reports_a_gap_but_still_returns_older_audit_rows() {
 }
 
 #[tokio::test]
+async fn notable_rows_leave_out_routine_ones_and_include_new_changes() {
+    let cluster = Cluster::found().await;
+    let (control, admin) = (&cluster.control, cluster.operator());
+    let shop = cluster.node("shop").await;
+    let newest = async |states: &[&str]| {
+        let query = palyra_proto::common::v1::Query {
+            states: states.iter().map(|state| (*state).to_owned()).collect(),
+            descending: true,
+            ..Default::default()
+        };
+        let request = wire::ListRowsRequest {
+            query: Some(query),
+            ..Default::default()
+        };
+        control.list_rows(&admin, request).await.unwrap()
+    };
+    for name in ["anna", "bob"] {
+        add(&cluster, name, "viewer").await;
+        control.invoke(&admin, shop.invoke("echo", "{}")).await.unwrap();
+        let notable = newest(&["notable"]).await.rows;
+        assert_eq!(notable[0].subject, name);
+        assert_eq!(notable.last().unwrap().action, "cluster.genesis");
+        assert_eq!(notable.iter().filter(|row| row.subject == "anna").count(), 1);
+        assert!(notable.iter().all(|row| !row.action.starts_with("dispatch.")));
+    }
+    let jobs = newest(&["dispatch.submitted"]).await;
+    assert_eq!(jobs.titles[&jobs.rows[0].subject], "echo");
+}
+
+#[tokio::test]
 async fn journal_filtered_by_node_name_includes_the_nodes_jobs() {
     let cluster = Cluster::found().await;
     let (control, admin) = (&cluster.control, cluster.operator());

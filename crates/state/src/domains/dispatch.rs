@@ -8,6 +8,7 @@
 mod attempts;
 mod bulk;
 mod mediation;
+mod outcomes;
 mod rollout;
 mod rules;
 mod slots;
@@ -16,6 +17,7 @@ mod submit;
 
 pub use attempts::{ANY_FAILURE, Attempt, CancelAsked, Late, Mediation, Priority, Retry, SESSION_LOST};
 pub(crate) use bulk::{GONE, cancel_all, on_attach, on_gone, on_paired_again, on_restore};
+pub use outcomes::Outcomes;
 pub(crate) use rollout::{WITHDRAWN, open_for_rollout, takes_rollout_job};
 pub(crate) use rules::{apply, cancel_open, check_result, complete};
 pub(crate) use slots::fill;
@@ -244,6 +246,9 @@ pub struct Totals {
     /// A lower bound on when any stored dispatch finished. Pruning starts its search for the oldest dispatch here.
     #[prost(uint64, tag = "5")]
     pub finished_oldest: u64,
+    /// How all jobs have ended, including those of rollouts. From feature level 5.
+    #[prost(message, optional, tag = "6")]
+    pub outcomes: Option<Outcomes>,
 }
 
 /// Submits a dispatch, which is assigned to the node's live session or queued. Actor: operator. Reply: `Submitted`.

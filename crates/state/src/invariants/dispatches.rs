@@ -48,6 +48,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     );
     let totals = Totals {
         finished_oldest: known.finished_oldest,
+        outcomes: known.outcomes,
         ..expected.totals
     };
     findings.equal(

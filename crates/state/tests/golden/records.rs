@@ -382,6 +382,7 @@ fn dispatch_records(all: &mut BTreeMap<String, Vec<u8>>) {
         finished: 3,
         finished_bytes: 4,
         finished_oldest: 0,
+        outcomes: None,
     };
     add(all, "record.dispatch_totals", &totals);
     let totals = dispatch::Totals {

@@ -169,12 +169,12 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     browser.click(".chip[href$=succeeded]");
     browser.sees(&format!("tbody tr:first-child[data-key='{follow_up}']"), "disks");
     desk.go("", "Overview");
-    browser.sees("#s-recent-changes", "task cancelled");
+    browser.sees("#s-recent-changes", "was cancelled");
     // A late journal row can move the link between finding it and a click with the pointer.
     browser.run("document.querySelector('#s-recent-changes [href*=\"/tasks/\"]').click()");
     browser.sees("h1", "/slow");
     desk.open(1, "journal");
-    browser.until("/approval.opened\\t.*in task/.test(document.body.innerText)");
+    browser.until("/needs approval.*in task/.test(document.body.innerText)");
     allow_schedule(&desk);
 
     desk.sign_in(1, "viewer");

@@ -27,7 +27,7 @@ fn walk(desk: &Console, look: impl Fn(&str)) {
                 part
             }
         });
-        let kind = if page.is_empty() {
+        let kind = if page.is_empty() || page.starts_with('?') {
             "overview".to_owned()
         } else {
             Vec::from_iter(parts).join("-")
@@ -115,6 +115,7 @@ pub(crate) fn markup_in_user_text_is_escaped() {
     desk.hands.ask(&[
         "rollout", "start", "say", "--node", "a", "--yes", "--input", &input,
     ]);
+    desk.configure_everything("a", "say", &long);
     desk.hands.ask(&["node", "cordon", "a", "--reason", &long]);
     desk.hands.ask(&["node", "rename", "a", MARKUP]);
 
@@ -191,6 +192,7 @@ pub(crate) fn axe_finds_no_violations_in_either_theme() {
             r#"{"level":"ERROR"}"#,
         ]);
     }
+    desk.configure_everything("db-brno-1", "echo", "asked for by the auditors");
     machines.pop().unwrap().stop();
     desk.hands
         .ask(&["node", "cordon", "till-brno-2", "--reason", "disk swap"]);
@@ -240,7 +242,7 @@ pub(crate) fn large_fleet_page_stays_within_size_budget() {
         ("rollouts/wide", 3),
         ("nodes?selector=!spare&text=1&sort=changed", 1),
         ("nodes", 1),
-        ("", 8),
+        ("", 10),
     ] {
         desk.open(1, page);
         desk.browser.sees("#areas", "50,000");
@@ -250,7 +252,7 @@ pub(crate) fn large_fleet_page_stays_within_size_budget() {
             "const [page] = performance.getEntriesByType('navigation');
              return { sent: page.encodedBodySize, html: page.decodedBodySize, server_ms: page.serverTiming[0].duration,
                       calls: Number(page.serverTiming[1].description),
-                      rows: document.querySelectorAll('tbody tr').length,
+                      rows: document.querySelectorAll('#s-list tbody tr').length,
                       paint_ms: performance.getEntriesByName('first-contentful-paint')[0].startTime }",
         );
         println!("50,000 nodes, /console/{page}: {cost}");

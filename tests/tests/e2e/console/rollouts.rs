@@ -147,6 +147,16 @@ fn start(desk: &Console, size: usize) {
     assert_eq!(opened, json!([here, here]));
 }
 
+/// Opens the menu at phone width, and moves from Nodes to Devices. U+E015 is the down arrow key, and U+E007 is Enter.
+fn use_navigation_by_keyboard(desk: &Console) {
+    desk.browser.emulate(390, "light");
+    desk.browser.press("body", "m");
+    desk.browser.press("#areas a:focus", "\u{e015}");
+    desk.browser.press("#areas a:focus", "\u{e007}");
+    desk.browser.sees("h1", "Devices");
+    desk.browser.emulate(1440, "light");
+}
+
 /// With `PALYRA_SCREENSHOTS` the fleet has 300 nodes, and `rollout-1440-light.png` is the picture in the manual.
 pub(crate) fn rollout_is_started_followed_and_controlled() {
     let Some(desk) = Console::new(1, true) else { return };
@@ -166,7 +176,7 @@ pub(crate) fn rollout_is_started_followed_and_controlled() {
     squares(".running", size / 12);
     browser.sees("#s-progress", "Running wave 3 of 4");
     browser.sees("#s-results", "/boot has 12 MiB free");
-    browser.sees("#s-journal", "wave 2 passed");
+    browser.sees("#s-journal", "The rollout firmware-4.2 passed wave 2");
     assert_eq!(browser.run("return window.sameDocument"), true);
     look(&desk, "rollout");
 
@@ -189,7 +199,16 @@ pub(crate) fn rollout_is_started_followed_and_controlled() {
     look(&desk, "rollout-paused");
     desk.go("", "Overview");
     browser.sees("#s-needs-attention", "firmware-4.2 is paused");
+    let paused = "admin paused the rollout firmware-4.2 · disks are full";
+    browser.sees("#s-recent-changes", paused);
+    browser.sees("#s-jobs-in-24-hours header", "failed");
     look(&desk, "rollout-overview");
+    browser.sees("#s-fleet-by-label .tiles", "oslo");
+    browser.click("#s-fleet-by-label .chip[href*='by=role']");
+    browser.sees("#s-fleet-by-label .tiles", &format!("{offline} offline"));
+    browser.click("#s-fleet-by-label .down");
+    browser.sees("#filters", &format!("{offline} of {offline}"));
+    use_navigation_by_keyboard(&desk);
     desk.go("rollouts", "Rollouts");
     browser.until("document.querySelectorAll('tbody tr').length == 1");
     look(&desk, "rollout-list");

@@ -144,6 +144,11 @@ impl Entry {
         self.trust == Some(DeviceStatus::Trusted)
     }
 
+    /// Returns `None` for a device that has not registered as a node.
+    pub(super) fn is_online(&self) -> Option<bool> {
+        self.status.map(|status| status == NodeStatus::Online)
+    }
+
     fn bytes(&self) -> usize {
         size_of::<Entry>() + self.text.len() + size_of_val(&*self.labels)
     }

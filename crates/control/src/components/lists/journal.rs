@@ -5,17 +5,19 @@
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 
-use palyra_proto::common::v1::PageInfo;
+use palyra_proto::common::v1::{PageInfo, Query};
 use palyra_proto::journal::v1::ListRowsRequest;
 use palyra_state::journal::{self, audience};
 use palyra_state::{Cursor, Id, Read, Row, identity, limits, tables};
 
 use super::directory::go_on;
+use super::notable::{Newest, is_notable};
 use super::order::{Field, Order};
 use super::query::{Words, at_most, created, no_labels, quoted, values};
 use crate::base::error::Error;
 use crate::base::limits::PAGE_BYTES;
 use crate::base::pages::page_size;
+use crate::base::sync::Mutex;
 
 /// One page of rows.
 pub(crate) struct Rows {
@@ -40,21 +42,14 @@ pub(crate) fn is_about(row: &Row, subjects: &BTreeSet<String>) -> bool {
 }
 
 /// Returns the page of rows that a request asks for. Set `redacted` for a viewer.
-pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool) -> Result<Rows, Error> {
+pub(crate) fn search(
+    view: &dyn Read,
+    request: &ListRowsRequest,
+    redacted: bool,
+    notable: &Mutex<Newest>,
+) -> Result<Rows, Error> {
     let query = request.query.clone().unwrap_or_default();
-    if !query.selector.trim().is_empty() {
-        return Err(no_labels("rows of the journal"));
-    }
-    if !matches!(
-        Order::parse(&query.sort, false)?.field,
-        Field::Id | Field::Created
-    ) {
-        return Err(Error::invalid(
-            "sort",
-            "the journal is sorted by time only",
-            "leave it out",
-        ));
-    }
+    check_query(&query)?;
     let (words, actions) = (Words::parse(&query.text)?, Actions::parse(&query.states)?);
     check_prefixes(&request.action_prefix)?;
     let subjects = names(view, "subject", &request.subject)?;
@@ -67,7 +62,7 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
         ..PageInfo::default()
     };
     let start = after.filter(|_| !query.counts);
-    scan(view, created(&query), start, query.descending, &mut |value| {
+    let mut visit = |value: &[u8]| {
         let mut row = tables::JOURNAL.decode(value);
         if redacted {
             row = audience::for_viewer(&row);
@@ -97,7 +92,13 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
             }
         }
         go_on(query.counts || page.next.is_empty())
-    });
+    };
+    let is_newest = query.descending && after.is_none() && !query.counts && query.since_ms == 0;
+    if actions.only_notable && is_newest && query.until_ms == 0 {
+        scan_notable(view, notable, &mut visit);
+    } else {
+        scan(view, created(&query), start, query.descending, &mut visit);
+    }
     // When a descending page is full, the search has gone back only as far as the page's last row.
     let is_short = query.descending && !query.counts && !page.next.is_empty();
     let reach = match rows.last() {
@@ -109,6 +110,24 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
         rows,
         page,
     })
+}
+
+/// Refuses the parts of a query that the journal does not have.
+fn check_query(query: &Query) -> Result<(), Error> {
+    if !query.selector.trim().is_empty() {
+        return Err(no_labels("rows of the journal"));
+    }
+    if !matches!(
+        Order::parse(&query.sort, false)?.field,
+        Field::Id | Field::Created
+    ) {
+        return Err(Error::invalid(
+            "sort",
+            "the journal is sorted by time only",
+            "leave it out",
+        ));
+    }
+    Ok(())
 }
 
 /// The texts of a row that are searched.
@@ -123,12 +142,17 @@ fn texts(row: &Row) -> impl Iterator<Item = &str> {
 struct Actions<'a> {
     wanted: Vec<&'a str>,
     excluded: Vec<&'a str>,
+    only_notable: bool,
 }
 
 impl Actions<'_> {
     fn parse(states: &[String]) -> Result<Actions<'_>, Error> {
-        let (mut wanted, mut excluded) = (Vec::new(), Vec::new());
+        let (mut wanted, mut excluded, mut only_notable) = (Vec::new(), Vec::new(), false);
         for word in values("states", states)? {
+            if word == "notable" {
+                only_notable = true;
+                continue;
+            }
             let action = word.strip_prefix('!').unwrap_or(word);
             if word != "all" && audience::audience(action).is_none() {
                 let next = "name whole actions, such as node.attached, or use action_prefix";
@@ -144,12 +168,16 @@ impl Actions<'_> {
                 excluded.push(action)
             }
         }
-        Ok(Actions { wanted, excluded })
+        Ok(Actions {
+            wanted,
+            excluded,
+            only_notable,
+        })
     }
 
     fn wants(&self, action: &str) -> bool {
         let named = self.wanted.is_empty() || self.wanted.contains(&"all") || self.wanted.contains(&action);
-        named && !self.excluded.contains(&action)
+        named && !self.excluded.contains(&action) && (!self.only_notable || is_notable(action))
     }
 }
 
@@ -230,6 +258,20 @@ fn scan(
     } else {
         let from = from.max([after.unwrap_or_default(), vec![0]].concat());
         view.scan(&from, &to, &mut |_, value| visit(value));
+    }
+}
+
+/// Visits the encoded rows, newest first. It skips the routine rows between the newest notable ones.
+fn scan_notable(view: &dyn Read, notable: &Mutex<Newest>, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) {
+    let (newest, has_older) = notable.lock().refresh(view);
+    // A row is missing if it was trimmed, or is newer than this view.
+    let stored = |at: &Cursor| view.get(&tables::JOURNAL.key((at.index, at.ordinal)));
+    let read = newest
+        .iter()
+        .filter_map(stored)
+        .try_for_each(|value| visit(&value));
+    if read.is_continue() && has_older {
+        scan(view, 0..u64::MAX, newest.last().copied(), true, visit);
     }
 }
 

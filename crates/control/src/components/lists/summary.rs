@@ -34,8 +34,8 @@ pub(crate) struct Summary {
 
 #[derive(Default)]
 struct Values {
-    /// For each value: the number of devices that have it, and how many of them have it as an operator label.
-    counts: BTreeMap<String, (u64, u64)>,
+    /// The counts of each value, without its name and value.
+    counts: BTreeMap<String, LabelCount>,
     /// The number of devices with a value that did not fit.
     others: u64,
 }
@@ -60,23 +60,23 @@ impl Summary {
         self.nodes += 1;
         if !self.of_facts {
             for (name, value, by_operator) in entry.labels() {
-                self.count(name, value, by_operator);
+                self.count(entry, name, value, by_operator);
             }
             return;
         }
         for (name, value) in nodes::facts(view, entry.id) {
             let prefixed = format!("{}{name}", facts::PREFIX);
             if name != facts::ADDRESS {
-                self.count(&prefixed, &value, false);
+                self.count(entry, &prefixed, &value, false);
             } else if !self.is_viewer {
                 for address in value.split(' ') {
-                    self.count(&prefixed, address, false);
+                    self.count(entry, &prefixed, address, false);
                 }
             }
         }
     }
 
-    fn count(&mut self, name: &str, value: &str, by_operator: bool) {
+    fn count(&mut self, entry: &Entry, name: &str, value: &str, by_operator: bool) {
         if !self.name.is_empty() && self.name != name {
             return;
         }
@@ -85,9 +85,11 @@ impl Summary {
             return;
         };
         match slot(&mut values.counts, value, VALUES) {
-            Some((nodes, by_operators)) => {
-                *nodes += 1;
-                *by_operators += u64::from(by_operator);
+            Some(count) => {
+                count.nodes += 1;
+                count.set_by_operators += u64::from(by_operator);
+                count.online += u64::from(entry.is_online() == Some(true));
+                count.offline += u64::from(entry.is_online() == Some(false));
             }
             None => values.others += 1,
         }
@@ -102,15 +104,14 @@ impl Summary {
         let shown = if self.name.is_empty() { SHOWN } else { VALUES };
         for (name, values) in self.names {
             let mut counts = Vec::from_iter(values.counts);
-            counts.sort_by_key(|(_, (nodes, _))| std::cmp::Reverse(*nodes));
-            let hidden = counts.iter().skip(shown).map(|(_, (nodes, _))| nodes);
+            counts.sort_by_key(|(_, count)| std::cmp::Reverse(count.nodes));
+            let hidden = counts.iter().skip(shown).map(|(_, count)| count.nodes);
             let others = values.others + hidden.sum::<u64>();
-            for (value, (nodes, set_by_operators)) in counts.into_iter().take(shown) {
+            for (value, count) in counts.into_iter().take(shown) {
                 response.labels.push(LabelCount {
                     name: name.clone(),
                     value,
-                    nodes,
-                    set_by_operators,
+                    ..count
                 });
             }
             if others > 0 {

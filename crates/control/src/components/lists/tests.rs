@@ -277,7 +277,7 @@ fn journal_search_matches_only_what_caller_may_see() {
             }),
             ..ListRowsRequest::default()
         };
-        let found = journal::search(&state, &request, redacted).unwrap();
+        let found = journal::search(&state, &request, redacted, &Default::default()).unwrap();
         let indexes: Vec<u64> = found.rows.iter().map(|row| row.index).collect();
         format!(
             "{indexes:?} {:?} {} {}",

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::stream;
 use palyra_proto::journal::v1 as wire;
 use palyra_proto::journal::v1::stream_events_response::Body;
-use palyra_state::{Digest, Id, Read, Row, identity};
+use palyra_state::{Digest, Id, Read, Row, cluster, dispatch, identity, rollouts, runs};
 
 use super::{Event, Events, EventsRequest};
 use crate::base::caller::Answers;
@@ -109,4 +109,27 @@ pub(crate) fn add_names<'a>(
         .into_iter()
         .filter_map(|(id, name)| Some((id.to_string(), name?)))
         .collect()
+}
+
+/// Returns the names of the rollouts, jobs and runs that the rows are about, and of all replicas. For operators only.
+pub(crate) fn titles<'a>(
+    view: &dyn Read,
+    rows: impl IntoIterator<Item = &'a wire::Row>,
+) -> BTreeMap<String, String> {
+    let replicas = cluster::replicas(view).into_iter();
+    let mut titles = BTreeMap::from_iter(replicas.map(|it| (format!("replica/{}", it.id), it.name)));
+    for row in rows {
+        let text = row.detail.get("run").unwrap_or(&row.subject);
+        let Some(id) = Id::parse(text).filter(|_| !titles.contains_key(text)) else {
+            continue;
+        };
+        let title = match row.action.split('.').next() {
+            Some("rollout") => rollouts::rollout(view, id).map(|it| it.name),
+            Some("dispatch") => dispatch::dispatch(view, id).map(|it| it.capability),
+            Some("run" | "lease" | "grant") => runs::run(view, id).map(|it| it.tool),
+            _ => None,
+        };
+        titles.extend(title.map(|title| (text.clone(), title)));
+    }
+    titles
 }

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Dispatch, QueueLength, State, Totals, dispatch, totals};
+use super::{Dispatch, QueueLength, State, Totals, dispatch, outcomes, totals};
 use crate::ids::Id;
 use crate::read::Read;
 use crate::rights::{self, Kind};
@@ -146,6 +146,12 @@ pub(super) fn update(txn: &mut Txn<'_>, before: &Dispatch, changed: &Dispatch) {
         txn.delete(&tables::DISPATCHES, before.id);
         txn.delete(&tables::QUEUES, (before.device_id, before.id));
         txn.delete(&tables::DEADLINES, (before.deadline_at, before.id));
+        // A check is not a job of its own, and neither is a job that was taken back before its node got it.
+        if changed.attempt > 0 && before.rollout.is_some_and(|of| !of.is_check) {
+            let mut sums = totals(txn);
+            outcomes::count(txn, &mut sums, changed);
+            txn.put(&tables::DISPATCH_TOTALS, (), &sums);
+        }
         return leave(txn, before);
     }
     txn.put(&tables::DISPATCHES, changed.id, changed);
@@ -230,6 +236,7 @@ fn close(txn: &mut Txn<'_>, ended: &Dispatch) {
     sums.open_bytes = sums.open_bytes.saturating_sub(u64::from(ended.payload_size));
     sums.finished += 1;
     sums.finished_bytes += size(ended);
+    outcomes::count(txn, &mut sums, ended);
     txn.put(&tables::DISPATCH_TOTALS, (), &sums);
 }
 
