@@ -178,6 +178,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports schedules that are overdue or ahead of the cluster's clock.
           runbook: docs/alerts/PalyraSchedulesLate.md
+      - alert: PalyraReceiversFailing
+        expr: palyra_receivers_failing + palyra_receivers_suspended > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports receivers that do not get their messages.
+          runbook: docs/alerts/PalyraReceiversFailing.md
       - alert: PalyraApprovalsWaiting
         expr: palyra_approval_oldest_age_seconds > 900
         labels: {severity: warning}

@@ -197,6 +197,20 @@ tests:
               runbook: docs/alerts/PalyraEmbeddingFailing.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_receivers_failing{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_receivers_suspended{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_receivers_failing{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_receivers_suspended{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraReceiversFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports receivers that do not get their messages.
+              runbook: docs/alerts/PalyraReceiversFailing.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_nodes_mcp_failing{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_nodes_mcp_failing{job="palyra",instance="good"}', values: 0+0x90}
     alert_rule_test:

@@ -4,8 +4,12 @@
 //! functions that take a [`Handle`](crate::control::handle::Handle), as `search` and `models::upkeep` do. Then
 //! register it in this file: its module, its calls in `handlers!`, and its loop in [`Control::run_extras`].
 
+mod config;
+mod dry_run;
+mod history;
 pub(crate) mod memory;
 pub(crate) mod models;
+pub(crate) mod notify;
 pub(crate) mod schedules;
 pub(crate) mod search;
 mod tasks;
@@ -15,11 +19,15 @@ use std::sync::OnceLock;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
+use palyra_proto::config::v1 as sets;
+use palyra_proto::history::v1::{GetHistoryRequest, GetHistoryResponse};
 use palyra_proto::mcp::v1::{CallMcpRequest, CallMcpResponse};
+use palyra_proto::notify::v1 as receivers;
 use palyra_proto::{journal::v1 as journal, memory::v1 as items, model::v1 as model};
 
 use self::memory::recall;
 use self::models::budgets;
+use self::notify::calls as notifications;
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
 use crate::control::Control;
@@ -47,12 +55,24 @@ handlers! {
     budgets::remove_project(model::RemoveSettingRequest) -> model::SettingChange;
     budgets::set_budget(model::SetBudgetRequest) -> model::SettingChange;
     budgets::set_project(model::SetProjectRequest) -> model::SettingChange;
+    config::apply_config(sets::ApplyConfigRequest) -> sets::ApplyConfigResponse;
+    config::export_config(sets::ExportConfigRequest) -> sets::ExportConfigResponse;
+    config::list_config_sets(sets::ListConfigSetsRequest) -> sets::ListConfigSetsResponse;
+    history::get_history(GetHistoryRequest) -> GetHistoryResponse;
     memory::forget(items::ForgetRequest) -> items::MemoryChange;
     memory::get_memory(items::GetMemoryRequest) -> items::GetMemoryResponse;
     memory::list_memory(items::ListMemoryRequest) -> items::ListMemoryResponse;
     memory::memory_status(items::GetMemoryStatusRequest) -> items::MemoryStatus;
     memory::remember(items::RememberRequest) -> items::MemoryChange;
     memory::set_memory_model(items::SetMemoryModelRequest) -> items::MemoryChange;
+    notifications::create_receiver(receivers::CreateReceiverRequest) -> receivers::ReceiverChange;
+    notifications::get_receiver(receivers::GetReceiverRequest) -> receivers::GetReceiverResponse;
+    notifications::list_receivers(receivers::ListReceiversRequest) -> receivers::ListReceiversResponse;
+    notifications::pause_receiver(receivers::ReceiverRequest) -> receivers::ReceiverChange;
+    notifications::remove_receiver(receivers::ReceiverRequest) -> receivers::ReceiverChange;
+    notifications::resume_receiver(receivers::ReceiverRequest) -> receivers::ReceiverChange;
+    notifications::rotate_receiver_secret(receivers::RotateReceiverSecretRequest) -> receivers::ReceiverChange;
+    notifications::test_receiver(receivers::ReceiverRequest) -> receivers::TestReceiverResponse;
     recall::recall(items::RecallRequest) -> items::RecallResponse;
     search::search_record(journal::SearchRequest) -> journal::SearchResponse;
 }
@@ -64,6 +84,8 @@ impl Control {
             Box::pin(self.clone().run_schedules()),
             Box::pin(models::upkeep::run(self.handle())),
             Box::pin(self.clone().run_tasks()),
+            Box::pin(history::run(self.handle())),
+            Box::pin(self.clone().run_notifications()),
             Box::pin(memory::sweep(self.handle())),
             Box::pin(memory::index::cache::run(self.handle())),
             Box::pin(memory::embedding::backfill::run(self.handle())),
@@ -79,6 +101,14 @@ impl Control {
     #[must_use]
     pub fn indexed_memory_items(&self) -> u64 {
         memory::index::cache::indexed_items(&self.handle())
+    }
+
+    /// Runs only the watcher and the sender of notifications.
+    pub async fn run_notifications(self) {
+        tokio::join!(
+            Box::pin(notify::watch::run(self.handle())),
+            Box::pin(notify::deliver::run(self.handle())),
+        );
     }
 
     /// Runs only the background loop that deletes memory items, for the simulator.

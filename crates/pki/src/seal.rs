@@ -61,6 +61,8 @@ pub enum Purpose {
     Predecessor,
     /// The secret key for the backup store; no context.
     StoreKey,
+    /// The URL or a secret of a receiver of notifications; context: the receiver's name.
+    Receiver,
 }
 
 impl Purpose {
@@ -81,6 +83,7 @@ impl Purpose {
             Self::LeaseSeed => "lease-seed",
             Self::Predecessor => "predecessor",
             Self::StoreKey => "store-key",
+            Self::Receiver => "receiver",
         }
     }
 }

@@ -4,8 +4,11 @@
 //! and its tables into `machine/tables.rs`, which keep the tags unique. Its limits, error codes, journal actions and
 //! invariants stay in its own files.
 
+pub mod config;
+pub mod history;
 pub mod memory;
 pub mod models;
+pub mod notify;
 pub mod schedules;
 pub mod tasks;
 
@@ -22,6 +25,9 @@ pub(crate) const EXTRAS: &[Extra] = &[
     models::hooks::EXTRA,
     tasks::hooks::EXTRA,
     memory::hooks::EXTRA,
+    notify::hooks::EXTRA,
+    config::hooks::EXTRA,
+    history::EXTRA,
     crate::bundles::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
 ];
@@ -31,12 +37,18 @@ pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
     schedules::needs_level_5(command) || tasks::needs_level_5(command) || models::needs_level_5(command)
 }
 
+/// Stops a record of one of these features whose operator has lost the right to it, and returns its description.
+pub(crate) fn stop(txn: &mut Txn<'_>, kind: crate::rights::Kind, id: &str, reason: &str) -> Option<String> {
+    (kind == crate::rights::Kind::Receiver).then(|| notify::suspend(txn, id, reason))?
+}
+
 /// The warnings of these features for the cluster status, each as `CODE: problem; next step`.
 pub fn feature_warnings(r: &dyn Read) -> impl Iterator<Item = String> + use<> {
     let (code, problem) = ("E2320", memory::totals(r).problem);
     (!problem.is_empty())
         .then(|| format!("{code}: memory {problem}"))
         .into_iter()
+        .chain(notify::warnings(r))
 }
 
 /// The data and hooks that a feature registers, so that the core can use the feature without depending on it.

@@ -67,6 +67,10 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
             set_schedule(world, by);
             return "tick".to_owned();
         }
+        Kind::Receiver => {
+            world.accept(by, kit::notify::set("ops"));
+            return "ops".to_owned();
+        }
         Kind::Grant => "ME approvals.create_grant grant=it run=run tool=sum approval=asked",
         Kind::Job => "ME dispatch.submit id=it device=n0 capability=echo timeout=86400000",
         Kind::Run => {
@@ -114,6 +118,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
         Kind::EnrolmentKey => pairing::key(state, id).unwrap().status(now) == pairing::KeyStatus::Active,
         Kind::PairingRequest => !pairing::pending(state, now).is_empty(),
         Kind::Schedule => tick(world).paused.is_empty(),
+        Kind::Receiver => kit::notify::ops(world).is_active(),
         Kind::Grant => grant_status(id) == GrantState::Pending,
         Kind::Job => !dispatch::dispatch(state, id).unwrap().state().is_terminal(),
         Kind::Run => !runs::run(state, id).unwrap().state().is_terminal(),
@@ -315,7 +320,7 @@ fn demoting_an_admin_stops_only_the_work_that_needs_the_admin_role() {
         let mut world = base.clone();
         make(&mut world, "ann", kind);
         run(&mut world, "root access.set_role name=ann role=operator");
-        let needs_admin = matches!(kind, Kind::JoinToken | Kind::Occurrence);
+        let needs_admin = matches!(kind, Kind::JoinToken | Kind::Occurrence | Kind::Receiver);
         assert_eq!(is_live(&mut world, kind), !needs_admin, "{kind:?}");
     }
     // Under an access policy, demotion stops jobs too, because the policy may have allowed them only to admins.

@@ -126,6 +126,8 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
             kit::blobs::upload(name, &world.index.to_string(), size).into()
         }
         Pool::Bundles => kit::bundles::uploaded(world, who, &format!("b{}@1", world.index), "a").into(),
+        Pool::Receivers => kit::notify::set(&format!("r{}", world.index)).into(),
+        Pool::ConfigObjects => kit::config::label_new_node(world),
         Pool::EnrolmentKeys => kit::keys::create(world, &format!("key-{}", world.index)).into(),
         Pool::PairingCodes => commands::mint(world, &format!("code-{}", world.index), "ticket").into(),
     }
@@ -144,7 +146,8 @@ fn fill(world: &mut World, who: &Actor, pool: Pool) -> (usize, String) {
 
 #[test]
 fn operator_and_its_tokens_share_one_quota_for_each_resource() {
-    for pool in Pool::ALL {
+    // Only admins have receivers, so `notify.rs` tests their share.
+    for pool in Pool::ALL.into_iter().filter(|pool| *pool != Pool::Receivers) {
         let mut world = cluster(5);
         world.accept(operator("root"), share("ann", 1));
         world.accept(operator("ann"), commands::create_token("ci", limits::DAY));

@@ -241,6 +241,8 @@ pub const FACTS_BURST: u64 = 4;
 pub const FACTS_INTERVAL: u64 = 15 * MINUTE;
 /// The maximum number of versions of all bundles in the cluster. The record of each has at most 20 KiB.
 pub const BUNDLE_VERSIONS: u64 = 2_000;
+/// The maximum number of receivers of notifications. The leader reads the journal once for each.
+pub const RECEIVERS: u64 = 32;
 /// The maximum number of bundles that a node reports, besides its other facts.
 pub const BUNDLE_FACTS: usize = 64;
 /// How often a node may report a change of its bundles in a row: enough to install all of them on a new machine.

@@ -51,6 +51,7 @@ fn typed(matches: &ArgMatches) -> Vec<Typed> {
             kind,
             Kind::Context
                 | Kind::Operator
+                | Kind::Receiver
                 | Kind::Schedule
                 | Kind::Secret
                 | Kind::Token

@@ -35,6 +35,7 @@ pub(crate) enum Kind {
     Node,
     Operator,
     Pairing,
+    Receiver,
     Replica,
     Rollout,
     Run,
@@ -58,6 +59,7 @@ impl Kind {
             ("journal", "actor") | ("token", "operator") | ("policy", "principal") => Kind::Operator,
             ("token", "name") if verb != "create" => Kind::Token,
             ("schedule", "name") if verb != "create" => Kind::Schedule,
+            ("notify", "name") if verb != "create" => Kind::Receiver,
             ("secret", "name") => Kind::Secret,
             ("journal", "subject") => Kind::Device,
             // Jobs that wait for consent are listed by the node itself, so the cluster cannot look them up.
@@ -250,6 +252,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
         ),
         Kind::Code
         | Kind::Operator
+        | Kind::Receiver
         | Kind::Schedule
         | Kind::Secret
         | Kind::Session
@@ -287,6 +290,10 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
             sessions
                 .map(|one| known(one.id, String::new(), one.operator))
                 .collect()
+        }
+        Kind::Receiver => {
+            let all = client.list_receivers(Default::default()).await?.receivers;
+            all.into_iter().map(|one| named(one.name, &one.state)).collect()
         }
         Kind::Schedule => {
             let all = client.list_schedules(Default::default()).await?.schedules;

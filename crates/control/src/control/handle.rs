@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_proto::common::v1::{ReadInfo, ReadOptions};
+use palyra_proto::common::v1::{ReadInfo, ReadOptions, WriteInfo};
+use palyra_proto::enrolment::v1::{CreateKeyRequest, CreateKeyResponse};
 use palyra_replica::{Feed, View};
 use palyra_state::{Command, Cursor, Id, Read};
 
@@ -65,6 +66,91 @@ impl Handle {
         self.0.read(options).await
     }
 
+    /// Seals a secret under the current KEK.
+    pub(crate) fn seal(
+        &self,
+        purpose: palyra_pki::Purpose,
+        context: &[u8],
+        secret: &[u8],
+    ) -> Result<Vec<u8>, Error> {
+        let kek = self.0.kek()?;
+        Ok(kek.seal(purpose, context, secret, &mut palyra_platform::fill_random)?)
+    }
+
+    /// Unseals a blob that was sealed under the current KEK or an earlier one.
+    pub(crate) fn open_sealed(
+        &self,
+        purpose: palyra_pki::Purpose,
+        context: &[u8],
+        blob: &[u8],
+    ) -> Result<zeroize::Zeroizing<Vec<u8>>, Error> {
+        self.0.open_sealed(purpose, context, blob)
+    }
+
+    /// Returns the reply that a caller's command would get as the entry after `view`. Proposes nothing.
+    pub(crate) fn preview(
+        &self,
+        view: &View,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<palyra_state::Reply, Error> {
+        self.0.check_level(&command)?;
+        let next = palyra_state::Position {
+            term: 0,
+            index: view.index() + 1,
+        };
+        let envelope = palyra_state::Envelope {
+            request_id: self.0.fresh_id(),
+            actor: caller.actor(),
+            command,
+        };
+        Ok(palyra_state::dry_run(view, next, self.now_ms(view), &envelope).reply?)
+    }
+
+    /// Fails if the cluster's feature level does not allow the command, after waiting for a pending increase.
+    pub(crate) async fn require_level(&self, command: &Command) -> Result<(), Error> {
+        if self.0.check_level(command).is_ok() {
+            return Ok(());
+        }
+        self.0.await_level(command).await
+    }
+
+    /// Returns the write of an earlier attempt of this request, or fails as `command` would in the entry after `view`.
+    pub(crate) fn earlier_write(
+        &self,
+        view: &View,
+        caller: &Caller,
+        request_id: &str,
+        command: Command,
+    ) -> Result<Option<WriteInfo>, Error> {
+        let envelope = palyra_state::Envelope::new(self.0.request_id(request_id)?, caller.actor(), command);
+        let next = palyra_state::Position {
+            term: 0,
+            index: view.index() + 1,
+        };
+        let tried = palyra_state::dry_run(view, next, self.now_ms(view), &envelope);
+        tried.reply?;
+        Ok(tried.duplicate.then(|| WriteInfo {
+            index: view.index(),
+            served_by: self.0.replica_id(),
+            duplicate: true,
+            unchanged: false,
+        }))
+    }
+
+    /// Generates an enrolment key. Returns the command that stores it, and the key's text.
+    pub(crate) fn prepare_key(
+        &self,
+        request: &CreateKeyRequest,
+    ) -> Result<(palyra_state::pairing::CreateKey, zeroize::Zeroizing<String>), Error> {
+        self.0.prepare_key(request)
+    }
+
+    /// Returns a new enrolment key with its text and its install command, if the key was stored.
+    pub(crate) async fn created_key(&self, key_id: Id, text: &str) -> Option<CreateKeyResponse> {
+        self.0.created_key(key_id, text).await
+    }
+
     /// Returns a view of this replica's state, which may be stale.
     pub(crate) fn view(&self) -> View {
         self.0.replica().view()
@@ -77,7 +163,6 @@ impl Handle {
     }
 
     /// Returns a new ULID.
-    #[expect(dead_code, reason = "for new domains")]
     pub(crate) fn fresh_id(&self) -> Id {
         self.0.fresh_id()
     }
@@ -100,6 +185,22 @@ impl Handle {
     /// Whether this replica is the leader and in contact with a quorum.
     pub(crate) fn acts_as_leader(&self) -> bool {
         self.0.acts_as_leader()
+    }
+
+    /// Returns the access policy of `view`. It may parse the policy, so it may block.
+    pub(crate) fn evaluator(&self, view: &dyn Read) -> Arc<crate::components::evaluator::Evaluator> {
+        self.0.policies().evaluator(view)
+    }
+
+    /// Returns this replica's Raft status.
+    pub(crate) fn raft_status(&self) -> palyra_replica::Status {
+        self.0.replica().status()
+    }
+
+    /// Returns the configured lifetime of a replica's certificate; 0 if no process is attached.
+    pub(crate) fn replica_validity_ms(&self) -> u64 {
+        let process = self.0.process().get().and_then(std::sync::Weak::upgrade);
+        process.map_or(0, |it| it.vitals().certificate_life_ms)
     }
 
     /// Sleeps for `duration`. Returns false, at once, if this replica stops.

@@ -3,6 +3,7 @@
 
 use palyra_control::Control;
 use palyra_replica::Replica;
+use palyra_state::notify::State;
 
 use super::Page;
 
@@ -16,6 +17,8 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         memory.items - memory.embedded
     };
     let (blobs, copies) = (replica.look(palyra_state::blobs::totals), control.blob_report());
+    let receivers = palyra_state::notify::receivers(&replica.view());
+    let in_state = |state| receivers.iter().filter(|it| it.state() == state).count() as u64;
     #[rustfmt::skip]
     let gauges = [
         ("schedules", "Schedules, including paused ones.", work.schedules),
@@ -32,6 +35,10 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("approvals_pending", "Pending approvals of pairings, grants and schedules.", pending),
         ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),
         ("jobs_awaiting_mediation", "Jobs that wait for consent at their node.", work.jobs_awaiting_mediation),
+        ("receivers", "Receivers of notifications, including paused ones.", receivers.len() as u64),
+        ("receivers_failing", "Receivers whose oldest message cannot be delivered.", in_state(State::Failing)),
+        ("receivers_suspended", "Receivers whose owner lost the right to them.", in_state(State::Suspended)),
+        ("receiver_messages_unsent", "Messages in all outboxes.", receivers.iter().map(|it| it.unsent()).sum()),
         ("blobs", "Blobs that the cluster has records of.", blobs.blobs),
         ("blobs_size_bytes", "Size of all blobs that the cluster has records of.", blobs.stored_bytes),
         ("blobs_lacking", "Recorded blobs whose bytes this replica lacks.", copies.lacking),

@@ -65,6 +65,12 @@ pub enum Pool {
     /// Versions of bundles.
     #[strum(serialize = "bundle_versions")]
     Bundles = 25,
+    /// Receivers of notifications. The size of each is limited.
+    #[strum(serialize = "receivers")]
+    Receivers = 26,
+    /// The objects that configuration sets created. Each label counts as one.
+    #[strum(serialize = "config_objects")]
+    ConfigObjects = 27,
 }
 
 named!(Pool);
@@ -91,6 +97,8 @@ impl Pool {
             Pool::EnrolmentKeys => pairing::KEYS_HELD,
             Pool::MemoryBytes => limits::MEMORY_BYTES,
             Pool::Bundles => limits::BUNDLE_VERSIONS,
+            Pool::ConfigObjects => crate::ownership::OWNED_MAX,
+            Pool::Receivers => limits::RECEIVERS,
             Pool::BlobBytes => crate::blobs::QUOTA_BYTES,
             Pool::BlobReferences => crate::blobs::QUOTA_REFERENCES,
         }
@@ -124,6 +132,8 @@ impl Pool {
             Pool::PairingCodes => pairing::open_codes(r, now).len() as u64,
             Pool::EnrolmentKeys => pairing::keys(r).iter().filter(|it| it.is_held(now)).count() as u64,
             Pool::Bundles => tables::BUNDLES.suffixes(r, (), usize::MAX).len() as u64,
+            Pool::Receivers => tables::RECEIVERS.suffixes(r, (), usize::MAX).len() as u64,
+            Pool::ConfigObjects => crate::ownership::total(r),
             Pool::MemoryBytes => tables::MEMORY_TOTALS.get(r, ()).unwrap_or_default().weight,
             Pool::BlobBytes => crate::blobs::totals(r).charged_bytes,
             Pool::BlobReferences => crate::blobs::totals(r).references,
@@ -141,6 +151,10 @@ impl Pool {
             Pool::EnrolmentKeys => {
                 let is_own = |it: &&pairing::EnrolmentKey| it.owner == operator && it.is_held(now);
                 pairing::keys(r).iter().filter(is_own).count() as u64
+            }
+            Pool::Receivers => {
+                let all = tables::RECEIVERS.list(r, (), usize::MAX);
+                all.iter().filter(|it| it.owner == operator).count() as u64
             }
             Pool::PairingCodes => {
                 let open = pairing::open_codes(r, now);
@@ -313,6 +327,7 @@ pub(crate) fn tally(r: &dyn Read) -> BTreeMap<(Pool, String), u64> {
     add(r, &tables::SCHEDULES, &mut sums);
     add(r, &tables::MEMORY_ITEMS, &mut sums);
     add(r, &tables::BUNDLES, &mut sums);
+    add(r, &tables::OWNED, &mut sums);
     add(r, &tables::BLOB_CHARGES, &mut sums);
     sums
 }

@@ -402,4 +402,23 @@ commands! {
         1 Push(_) "bundles.push" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
         2 Remove(_) "bundles.remove" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
     }
+    32 Notify notify {
+        1 Set(command) "notify.set" 5 Always, Need::Role(Role::Admin),
+            crate::notify::Format::is_valid(command.spec.format);
+        2 Remove(_) "notify.remove" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        3 SetPaused(_) "notify.set_paused" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        4 RotateSecret(_) "notify.rotate_secret" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        5 Enqueue(command) "notify.enqueue" 5 Never, Need::Replica,
+            command.messages.iter().all(crate::notify::Message::is_known);
+        6 Acknowledge(_) "notify.acknowledge" 5 Never, Need::Replica, NO_ENUMS;
+        7 ReportFailure(_) "notify.report_failure" 5 Never, Need::Replica, NO_ENUMS;
+    }
+    33 Config config {
+        // Each step also needs the role of its own command.
+        1 Apply(command) "config.apply" 5 Always, Need::Role(Role::Operator), command.is_known();
+    }
+    34 History history {
+        // Not deduplicated, because a period gets at most one sample.
+        1 Record(_) "history.record" 5 Never, Need::Replica, NO_ENUMS;
+    }
 }

@@ -82,6 +82,8 @@ replies! {
     Reported(crate::rollouts::Reported) = 50,
     /// A memory item was stored.
     MemoryStored(MemoryStored) = 63,
+    /// A receiver's settings or secret were set, or were unchanged.
+    ReceiverSet(ReceiverSet) = 72,
 }
 
 impl Reply {
@@ -455,6 +457,20 @@ pub struct TaskStarted {
     /// The task's id, from the original request if this is a retry.
     #[prost(message, required, tag = "1")]
     pub task_id: Id,
+}
+
+/// The reply to setting a receiver of notifications, or its secret.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct ReceiverSet {
+    /// Whether the receiver is new.
+    #[prost(bool, tag = "1")]
+    pub created: bool,
+    /// Whether anything changed.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+    /// The receiver's `secret_index` if this request set the secret; otherwise 0.
+    #[prost(uint64, tag = "3")]
+    pub secret_index: u64,
 }
 
 /// The reply to storing a memory item.

@@ -257,6 +257,14 @@ tables! {
     0x9A SCHEDULE_TOTALS "schedule_totals": schedules::Totals;
     /// Unpaused schedules by (wall time up to which their occurrences are handled, name).
     0x9B SCHEDULES_SETTLED "schedules_settled": Present;
+    /// Receivers of notifications, by name.
+    0x9C RECEIVERS "receivers": crate::notify::Receiver;
+    /// The names of receivers, by serial.
+    0x9D RECEIVER_SERIALS "receiver_serials": String;
+    /// Unsent messages by (receiver's serial, sequence number).
+    0x9E RECEIVER_OUTBOXES "receiver_outboxes": crate::notify::Message;
+    /// The conditions that were reported to receivers, by (receiver's serial, key).
+    0x9F RECEIVER_MEMOS "receiver_memos": Bytes;
     /// Providers of models by name.
     0xA0 PROVIDERS "providers": models::Provider;
     /// Projects by name.
@@ -285,6 +293,8 @@ tables! {
     0xB0 ORIGINS "origins": crate::rights::Origin;
     /// The records in [`ORIGINS`], by (operator, kind, id).
     0xB1 ORIGINS_OF "origins_of": Present;
+    /// The highest serial that a receiver has had.
+    0xB2 RECEIVER_LAST_SERIAL "receiver_last_serial": u64;
     /// The run that an approval is about, by approval id.
     0xB8 APPROVAL_RUNS "approval_runs": runs::StartRun;
     /// The sizes of the large runs in [`APPROVAL_RUNS`], by (requester, approval id).
@@ -293,6 +303,12 @@ tables! {
     0xBC JOURNAL_RETENTION "journal_retention": journal::Retention;
     /// The ledger of each class of journal rows, by the number of the class.
     0xBD JOURNAL_LEDGERS "journal_ledgers": journal::Ledger;
+    /// The objects that configuration sets created, by (kind, name).
+    0xBE OWNED "owned": crate::ownership::Owned;
+    /// The number of rows in [`OWNED`].
+    0xBF OWNED_TOTAL "owned_total": u64;
+    /// The samples of the day of history, by period modulo the number of periods.
+    0xC2 HISTORY "history": crate::history::Sample;
     /// The amount of each pool that each operator holds, by (pool, operator).
     0xC4 SHARES "shares": shares::Holding;
     /// The limits that an admin has set.
@@ -475,7 +491,7 @@ impl<V: prost::Message + Default> Table<V> {
     }
 
     /// A view of this table that decodes only the fields that `P` declares.
-    pub(crate) const fn parts<P: prost::Message + Default>(&self) -> Table<P> {
+    pub const fn parts<P: prost::Message + Default>(&self) -> Table<P> {
         Table::new(self.tag, self.name)
     }
 

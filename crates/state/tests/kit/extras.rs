@@ -2,9 +2,12 @@
 
 pub mod blobs;
 pub mod bundles;
+pub mod config;
+pub mod history;
 pub mod keys;
 pub mod memory;
 pub mod models;
+pub mod notify;
 pub mod rollouts;
 pub mod schedules;
 pub mod tasks;
@@ -24,6 +27,9 @@ pub const EXTRAS: &[Extra] = &[
     memory::EXTRA,
     blobs::EXTRA,
     bundles::EXTRA,
+    config::EXTRA,
+    notify::EXTRA,
+    history::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

@@ -242,6 +242,7 @@ fn sealed_for(view: &dyn Read, cluster_id: &str, place: &SealedRecord) -> (Purpo
         },
         SealedRecord::EnrolmentKey(id) => (Purpose::EnrolmentKey, id.to_string().into()),
         SealedRecord::Secret(name) => (Purpose::DataKey, name.clone().into()),
+        SealedRecord::Receiver(name) => (Purpose::Receiver, name.clone().into()),
         SealedRecord::StoreKey(()) => (Purpose::StoreKey, Vec::new()),
         SealedRecord::Seed(()) => (Purpose::LeaseSeed, Vec::new()),
     }

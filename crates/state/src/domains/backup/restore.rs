@@ -191,6 +191,15 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
             schedule.target
         ));
     }
+    let receivers = tables::RECEIVERS.list(r, (), usize::MAX).into_iter();
+    let active = Vec::from_iter(receivers.filter(|it| it.is_active()).map(|it| it.name));
+    if !active.is_empty() {
+        all.push(format!(
+            "the new cluster sends messages to its receivers ({}) as soon as it starts; in a drill, run \
+             palyra notify pause NAME in its context",
+            active.join(", ")
+        ));
+    }
     all
 }
 

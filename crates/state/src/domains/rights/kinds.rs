@@ -47,6 +47,8 @@ pub enum Kind {
     Rollout = 10,
     /// An enrolment key that is not revoked. Even an expired key can be extended.
     EnrolmentKey = 11,
+    /// A receiver of notifications, or an audit export.
+    Receiver = 12,
 }
 
 named!(Kind);
@@ -66,6 +68,7 @@ impl Kind {
             Kind::Task => ("failed", Role::Operator),
             Kind::Decision => ("withdrawn", Role::Operator),
             Kind::Rollout => ("cancelled", Role::Operator),
+            Kind::Receiver => ("paused", Role::Admin),
         }
     }
 
@@ -141,6 +144,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             })
             .collect(),
         Kind::EnrolmentKey => open_keys(r),
+        Kind::Receiver => open_receivers(r),
         Kind::PairingRequest => (tables::PAIRINGS_PENDING.list(r, (), ALL).iter())
             .filter_map(|it| approvals::approval(r, it.pairing_id))
             .map(|it| Open::new(it.id, &it.requested_by, it.requested_at, true))
@@ -199,6 +203,12 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
 fn open_keys(r: &dyn Read) -> Vec<Open> {
     let keys = pairing::keys(r).into_iter().filter(|it| it.revoked_at == 0);
     keys.map(|it| Open::new(it.id, &it.owner, it.created_at, true))
+        .collect()
+}
+
+fn open_receivers(r: &dyn Read) -> Vec<Open> {
+    let all = tables::RECEIVERS.list(r, (), usize::MAX).into_iter();
+    all.map(|it| Open::new(&it.name, &it.owner, it.set_at, it.is_active()))
         .collect()
 }
 
@@ -261,6 +271,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
                 .or(was_waiting.then(String::new))
         }
         Kind::Rollout => crate::rollouts::stop_for(txn, id?, reason),
+        Kind::Receiver => crate::extras::stop(txn, kind, name, reason),
         Kind::Task => tasks::fail(txn, id?, reason),
         Kind::Decision => match name.strip_prefix(APPROVED_RUN) {
             None => approvals::void(txn, id?, reason),

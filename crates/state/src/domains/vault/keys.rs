@@ -128,7 +128,7 @@ pub struct Resealed {
     #[prost(bytes = "bytes", tag = "2")]
     pub after: Bytes,
     /// The record that holds the blob.
-    #[prost(oneof = "SealedRecord", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "SealedRecord", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub place: Option<SealedRecord>,
 }
 
@@ -156,6 +156,9 @@ pub enum SealedRecord {
     /// An enrolment key.
     #[prost(message, tag = "9")]
     EnrolmentKey(Id),
+    /// The URL or a secret of a receiver, by its name.
+    #[prost(string, tag = "10")]
+    Receiver(String),
 }
 
 /// The cluster's KEKs.
@@ -185,6 +188,11 @@ pub fn sealed(r: &dyn Read) -> Vec<(SealedRecord, Bytes)> {
     }
     for key in pairing::keys(r) {
         all.push((SealedRecord::EnrolmentKey(key.id), key.sealed));
+    }
+    for mut receiver in tables::RECEIVERS.list(r, (), usize::MAX) {
+        let place = SealedRecord::Receiver(receiver.name.clone());
+        let blobs = receiver.sealed_mut().into_iter();
+        all.extend(blobs.map(|blob| (place.clone(), blob.clone())));
     }
     for secret in super::secrets(r) {
         for version in secret.versions {

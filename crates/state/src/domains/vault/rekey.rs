@@ -160,6 +160,9 @@ pub(super) fn reseal(txn: &mut Txn<'_>, command: &Reseal) -> Result<(), Reject> 
                     .flat_map(|one| [&mut one.s3_secret_sealed, &mut one.s3_token_sealed])
                     .collect()
             }),
+            Some(SealedRecord::Receiver(name)) => {
+                swap(txn, &tables::RECEIVERS, name.as_str(), blob, |it| it.sealed_mut())
+            }
             Some(SealedRecord::Seed(())) => swap(txn, &KEKS, (), blob, |it| vec![&mut it.seed_sealed]),
             None => false,
         });

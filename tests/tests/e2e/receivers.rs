@@ -1,0 +1,215 @@
+//! `palyra notify` on real processes: settings, refusals, secrets, health, rights, a rekey and a restore.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
+
+use palyra_pki::WebhookSecret;
+use palyra_tests::lab::{Lab, wait_for};
+
+/// The secret part of the receiver's URL.
+const PATH: &str = "canary7path";
+
+/// One request that the [`Hook`] got.
+#[derive(Clone)]
+struct Request {
+    head: String,
+    body: String,
+}
+
+impl Request {
+    fn header(&self, name: &str) -> &str {
+        let value = |line| str::strip_prefix(line, name)?.strip_prefix(": ");
+        self.head.lines().find_map(value).unwrap()
+    }
+
+    fn is_signed_by(&self, secret: &str) -> bool {
+        let (id, at) = (self.header("webhook-id"), self.header("webhook-timestamp"));
+        let secret = WebhookSecret::parse(secret).unwrap();
+        let signature = secret.sign(id, at.parse().unwrap(), self.body.as_bytes());
+        self.header("webhook-signature")
+            .split(' ')
+            .any(|one| one == signature)
+    }
+}
+
+/// A receiver that answers with `status`, and quotes the request's path as many web frameworks do.
+#[derive(Default)]
+struct Hook {
+    url: String,
+    status: AtomicU16,
+    requests: Mutex<Vec<Request>>,
+}
+
+impl Hook {
+    fn start() -> Arc<Hook> {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let hook = Arc::new(Hook {
+            url: format!("http://{}/{PATH}", listener.local_addr().unwrap()),
+            status: 200.into(),
+            ..Hook::default()
+        });
+        let served = hook.clone();
+        std::thread::spawn(move || {
+            listener
+                .incoming()
+                .flatten()
+                .for_each(|it| drop(served.serve(&it)))
+        });
+        hook
+    }
+
+    fn serve(&self, mut stream: &TcpStream) -> std::io::Result<()> {
+        let (mut reader, mut head) = (BufReader::new(stream), String::new());
+        while reader.read_line(&mut head)? > 2 {}
+        let mut request = Request {
+            head,
+            body: String::new(),
+        };
+        if request.head.ends_with("\r\n\r\n") {
+            let length = request.header("content-length").parse().unwrap();
+            reader.take(length).read_to_string(&mut request.body)?;
+            self.requests.lock().unwrap().push(request);
+        }
+        let (status, body) = (self.status.load(Ordering::SeqCst), format!("seen /{PATH}"));
+        let head = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length");
+        write!(stream, "{head}: {}\r\n\r\n{body}", body.len())
+    }
+
+    /// The newest request whose body contains `text`.
+    fn last(&self, text: &str) -> Option<Request> {
+        let requests = self.requests.lock().unwrap();
+        requests.iter().rfind(|it| it.body.contains(text)).cloned()
+    }
+}
+
+fn lab() -> Lab {
+    let lab = Lab::new(1);
+    lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(5));
+    lab
+}
+
+pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
+    let (lab, hook) = (lab(), Hook::start());
+    let url = &hook.url;
+    let local = format!("--url {url} --loopback");
+    lab.run(format!("notify create ops {local} --dry-run"))
+        .exits(0, "dry run");
+    assert_eq!(lab.ok("notify ls -o name"), "");
+
+    // The URL as Notepad saves it.
+    lab.sh(format!(r"printf '\xef\xbb\xbf{url}\r\n' > url.txt")).ok();
+    let options = "--loopback --on Node-Offline,rollouts -l site=brno --offline-after 90s --alive-every 1h";
+    let created = lab.json(format!("notify create Ops --url-file url.txt {options}"));
+    let secret = created["secret"].as_str().unwrap();
+    let spec = &lab.json("notify get ops")["receiver"]["spec"];
+    assert_eq!(
+        spec["events"],
+        serde_json::json!(["cluster.alive", "node.offline", "rollout.*"])
+    );
+    assert_eq!(spec["selector"], "site=brno");
+    assert_eq!(
+        [&spec["offline_after_ms"], &spec["alive_every_ms"]],
+        [90_000, 3_600_000]
+    );
+
+    let rows = lab.ok("journal ls --action receiver.set -o jsonl");
+    lab.sh(format!("echo {secret} > secret.txt")).ok();
+    for given in ["", "--url - < url.txt", "--secret-file secret.txt"] {
+        let again = lab.json(format!("notify create ops --replace {options} {given}"));
+        assert_eq!(
+            [&again["outcome"], &again["secret"]],
+            ["unchanged", ""],
+            "{given}"
+        );
+    }
+    assert_eq!(lab.ok("journal ls --action receiver.set -o jsonl"), rows);
+
+    lab.add_viewer("vic");
+    lab.ok("notify ls --context vic");
+    lab.run("notify test ops --context vic").exits(3, "admin");
+    lab.run(format!("notify create ops {local}")).exits(11, "E2701");
+    lab.run("notify get opz").exits(8, "E2700");
+    // Dry runs, so that nothing is sent even if a check is missing.
+    for (options, message) in [
+        (format!("--url {url}"), "--loopback"),
+        (format!("--url ftp://127.0.0.1/{PATH} --loopback"), "scheme"),
+        (format!("--url '{url} x' --loopback"), "percent-encoding"),
+        (format!("{local} --on node.ofline"), "node.offline"),
+        (format!("{local} --on node.online"), "only after node.offline"),
+        (format!("{local} --on ''"), "empty"),
+        (format!("{local} --on backup.failing -l a=b"), "about nodes"),
+        (format!("{local} --on backup --offline-after 1m"), "not among"),
+        (format!("{local} --format journal --on all"), "audit export"),
+        (format!("{local} --format teams"), "slack, discord"),
+        (format!("{local} --alive-every 31d"), "31d"),
+        (format!("{local} --console-url console"), "https://"),
+        (format!("{local} --secret-file url.txt"), "whsec_"),
+        (format!("{local} --ca url.txt"), "no certificate"),
+        ("--url - --secret-file -".to_owned(), "only one"),
+        ("--url - < /dev/null".to_owned(), "standard input is empty"),
+        ("--replace".to_owned(), "missing"),
+    ] {
+        let refused = lab.run(format!("notify create other --dry-run {options}"));
+        refused.exits(2, message);
+        assert!(!refused.has(PATH), "{refused}");
+    }
+}
+
+pub(crate) fn secrets_survive_rotation_a_rekey_and_a_restore_and_never_show() {
+    let (mut lab, hook) = (lab(), Hook::start());
+    let create = format!("notify create ops --url {} --loopback --on backup", hook.url);
+    let key = format!("--request-id {}", palyra_client::new_ulid());
+    let first = lab.field(format!("{create} {key}"), "secret");
+    assert_eq!(lab.field(format!("{create} {key}"), "secret"), first);
+    let second = lab.field("notify rotate ops", "secret");
+    lab.ok("vault rekey begin");
+    lab.retry("vault rekey advance");
+    lab.repeat("journal ls --action vault.resealed", |rows| {
+        rows.has("vault.resealed")
+    });
+    lab.restore_from_backup();
+    lab.retry("notify test ops");
+    let test = hook.last("receiver.test").unwrap();
+    assert!(test.head.contains(PATH) && test.is_signed_by(&first) && test.is_signed_by(&second));
+
+    let third = lab.field("notify rotate ops --overlap 0s", "secret");
+    let shown = "palyra notify test ops; palyra notify get ops -o json; palyra journal ls -o json; \
+                 palyra debug bundle b.tar.gz; tar xzOf b.tar.gz";
+    let shown = lab.sh(shown).ok() + &lab.log(1);
+    lab.ok("notify rm ops");
+    let last = hook.last("receiver.removed").unwrap();
+    assert!(last.is_signed_by(&third) && !last.is_signed_by(&second));
+    for secret in [PATH, &first[6..], &second[6..], &third[6..]] {
+        assert!(!shown.contains(secret), "{secret}");
+        assert_eq!(lab.sh(format!("grep -rlF -e '{secret}' r1/")).code, 1, "{secret}");
+    }
+}
+
+pub(crate) fn failing_or_suspended_receiver_shows_everywhere_until_it_is_fixed() {
+    let (lab, hook) = (lab(), Hook::start());
+    let metrics = || lab.sh(format!("curl -s 127.0.0.1:{}/metrics", lab.port(1, 5)));
+    hook.status.store(500, Ordering::SeqCst);
+    lab.ok("operator add ann --role admin --out ann.json");
+    lab.ok("context add ann --credential ann.json");
+    let options = format!("--url {} --loopback --alive-every 1s", hook.url);
+    lab.ok(format!("notify create ops {options} --context ann"));
+    lab.run("notify test ops").exits(14, "500");
+    lab.repeat("notify ls", |list| list.has("ops*failing"))
+        .exits(0, "ops: *500*palyra notify test ops");
+    for command in ["cluster status", "doctor"] {
+        let outcome = lab.run(command);
+        assert!(outcome.has("receiver ops is failing"), "{outcome}");
+    }
+    metrics().exits(0, "palyra_receivers_failing 1");
+
+    lab.run("operator remove ann --yes").exits(0, "paused*receiver ops");
+    assert!(lab.run("cluster status").has("E2711*ann"));
+    metrics().exits(0, "palyra_receivers_suspended 1");
+    hook.status.store(200, Ordering::SeqCst);
+    lab.ok("notify resume ops");
+    lab.until("notify get ops", |now| now["receiver"]["state"] == "active");
+    wait_for("the sign of life", || hook.last("cluster.alive").is_some());
+    assert!(!lab.run("cluster status").has("E271"));
+}
