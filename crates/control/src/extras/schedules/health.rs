@@ -61,11 +61,17 @@ pub(crate) struct Checker<'a> {
 
 impl Control {
     pub(crate) fn checker<'a>(&self, view: &'a dyn Read, evaluator: &'a Evaluator) -> Checker<'a> {
+        Checker::new(view, evaluator, self.now_ms(view), self.wall_time_estimate())
+    }
+}
+
+impl<'a> Checker<'a> {
+    pub(crate) fn new(view: &'a dyn Read, evaluator: &'a Evaluator, now: u64, wall_ms: u64) -> Checker<'a> {
         Checker {
             view,
             evaluator,
-            now: self.now_ms(view),
-            wall_ms: self.wall_time_estimate(),
+            now,
+            wall_ms,
             workers: BTreeMap::new(),
         }
     }

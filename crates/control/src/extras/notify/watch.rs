@@ -1,0 +1,302 @@
+//! The watcher: the leader's loop that turns journal rows and the state into each receiver's messages.
+//!
+//! [`Watcher::pass`] makes all decisions from a view and [`Inputs`], and returns [`Enqueue`] commands. The watcher's
+//! memory is only a cache of the journal, the state and the memo: it is dropped after a leader change, a failed
+//! proposal or a change of the receiver, and the next pass rebuilds it. So no event is lost or sent twice.
+//!
+//! The work of a pass is bounded, and depends on what has changed, not on the size of the fleet. Without receivers a
+//! pass is one read, and an idle cluster proposes nothing but the sign of life.
+
+mod batch;
+mod checks;
+mod conditions;
+mod presence;
+mod rows;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use palyra_platform as platform;
+use palyra_state::labels::Selector;
+use palyra_state::limits::{MINUTE, SECOND};
+use palyra_state::notify::{self, Body, Enqueue, Format, Message, Receiver};
+use palyra_state::{Cursor, Read, cluster, journal};
+
+use self::batch::Batch;
+use self::checks::ScheduleRound;
+use self::conditions::{Findings, Tracker};
+use self::presence::Presence;
+use self::rows::{Page, Rows};
+use super::events::{CLUSTER_ALIVE, NODE_ONLINE};
+use super::format::link;
+use crate::base::convert::millis;
+use crate::control::background::{PAUSE_MIN, log_failure};
+use crate::control::handle::Handle;
+use crate::extras::schedules::health::Checker;
+
+/// The time between passes, unless work is left over.
+const PASS: Duration = Duration::from_millis(500);
+
+/// The facts that a pass needs besides the state. Times are in milliseconds.
+#[derive(Clone, Debug, Default)]
+pub struct Inputs {
+    /// The log time.
+    pub now: u64,
+    /// The id of this replica.
+    pub leader: u64,
+    /// How long this replica has been the leader.
+    pub leading_for_ms: u64,
+    /// The time since each other replica last answered this leader. It lacks those that never did.
+    pub silent_ms: BTreeMap<u64, u64>,
+    /// The configured lifetime of a replica's certificate; 0 if it is unknown.
+    pub replica_validity_ms: u64,
+}
+
+/// The watcher's memory of one receiver.
+struct Watch {
+    /// The receiver's revision once the last command from this memory is applied.
+    revision: u64,
+    selector: Selector,
+    rows: Rows,
+    presence: Presence,
+    trackers: [Tracker; 5],
+}
+
+/// Decides which messages each receiver gets.
+#[derive(Default)]
+pub struct Watcher {
+    watches: BTreeMap<u64, Watch>,
+    schedules: ScheduleRound,
+    /// When the certificates are checked next, and the last findings.
+    certificates: (u64, Findings),
+    is_behind: bool,
+}
+
+impl Watcher {
+    /// Returns at most one command for each receiver. Before the next pass, the caller must have each command applied,
+    /// or call [`Watcher::forget`].
+    pub fn pass(&mut self, view: &dyn Read, inputs: &Inputs) -> Vec<Enqueue> {
+        let all = notify::receivers(view);
+        let mut before = std::mem::take(&mut self.watches);
+        let (mut pages, mut commands) = (BTreeMap::new(), Vec::new());
+        self.is_behind = false;
+        for it in all
+            .iter()
+            .filter(|it| it.is_active() && it.spec.format() != Format::Journal)
+        {
+            let known = before
+                .remove(&it.serial)
+                .filter(|watch| watch.revision == it.revision);
+            let mut watch = known.unwrap_or_else(|| Watch {
+                revision: it.revision,
+                // Only a valid selector is stored. The empty one does not parse, and means all nodes.
+                selector: Selector::parse(&it.spec.selector).unwrap_or_default(),
+                rows: Rows::new(it.cursor),
+                presence: Presence::default(),
+                trackers: Default::default(),
+            });
+            let mut batch = Batch {
+                view,
+                receiver: it,
+                now: inputs.now,
+                memo: Vec::new(),
+                events: Vec::new(),
+            };
+            // Conditions go first, so that a lost replica is reported before its consequences.
+            self.check_conditions(&mut watch, &mut batch, &all, inputs);
+            self.is_behind |= watch.follow_journal(&mut batch, &mut pages);
+            sign_of_life(&mut batch, inputs);
+            if let Some(cursor) = watch.rows.cursor(&batch) {
+                commands.push(command(batch, cursor, inputs.leader));
+                watch.revision += 1;
+            }
+            self.watches.insert(it.serial, watch);
+        }
+        for it in all.iter().filter(|it| it.is_active() && it.spec.format() == Format::Journal) {
+            let batch = palyra_audit::next_batch(view, it, inputs.now);
+            self.is_behind |= batch.is_some();
+            commands.extend(batch);
+        }
+        commands
+    }
+
+    /// Drops the memory of a receiver whose command had no effect, or an unknown one.
+    pub fn forget(&mut self, serial: u64) {
+        self.watches.remove(&serial);
+    }
+
+    /// Whether the last pass left work that is already due.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    fn check_conditions(
+        &mut self,
+        watch: &mut Watch,
+        batch: &mut Batch<'_>,
+        all: &[Receiver],
+        inputs: &Inputs,
+    ) {
+        let (view, it, now) = (batch.view, batch.receiver, batch.now);
+        let [replicas, backups, receivers, certificates, schedules] = &mut watch.trackers;
+        if conditions::REPLICAS.is_wanted(&it.spec.events) {
+            // A restart for an upgrade takes less than this.
+            let patience = checks::patience(it, 30 * SECOND);
+            replicas.step(
+                batch,
+                &conditions::REPLICAS,
+                &checks::replicas(view, inputs, patience),
+            );
+        }
+        if conditions::BACKUPS.is_wanted(&it.spec.events) {
+            backups.step(batch, &conditions::BACKUPS, &checks::backups(view, now));
+        }
+        if conditions::RECEIVERS.is_wanted(&it.spec.events) {
+            receivers.step(batch, &conditions::RECEIVERS, &checks::receivers(all, it, now));
+        }
+        if conditions::CERTIFICATES.is_wanted(&it.spec.events) {
+            if now >= self.certificates.0 {
+                self.certificates = (now + MINUTE, checks::certificates(view, inputs));
+            }
+            certificates.step(batch, &conditions::CERTIFICATES, &self.certificates.1);
+        }
+        if let Some(findings) = &self.schedules.findings
+            && conditions::SCHEDULES.is_wanted(&it.spec.events)
+        {
+            schedules.step(batch, &conditions::SCHEDULES, findings);
+        }
+    }
+
+    /// Continues the round over the schedules, if a receiver needs it.
+    fn check_schedules(&mut self, handle: &Handle, view: &dyn Read, now: u64) {
+        if !self.schedules.is_due(now) {
+            return;
+        }
+        let is_wanted = |it: &Receiver| it.is_active() && conditions::SCHEDULES.is_wanted(&it.spec.events);
+        if notify::receivers(view).iter().any(is_wanted) {
+            let evaluator = handle.evaluator(view);
+            let mut checker = Checker::new(view, &evaluator, now, handle.wall_time_estimate());
+            self.schedules.step(view, &mut checker, now);
+        } else {
+            self.schedules = ScheduleRound::default();
+        }
+    }
+}
+
+impl Watch {
+    /// Reads the next page of the journal, sends the digests that are ready, and returns whether more work is due.
+    fn follow_journal(&mut self, batch: &mut Batch<'_>, pages: &mut BTreeMap<Cursor, Page>) -> bool {
+        let (view, after) = (batch.view, self.rows.read);
+        let page = pages.entry(after).or_insert_with(|| Page::read(view, after));
+        self.rows.take(batch, &self.selector, page);
+        let wants_nodes = batch.wants(NODE_ONLINE);
+        if journal::complete_after(view) > after {
+            self.presence = Presence::default();
+        } else if wants_nodes {
+            page.nodes.iter().for_each(|id| self.presence.touch(*id));
+        }
+        self.rows.send(batch);
+        !page.is_last() || (wants_nodes && self.presence.step(batch, &self.selector))
+    }
+}
+
+/// Adds the sign of life when it is due. It waits for an empty outbox, because a late one would prove nothing.
+fn sign_of_life(batch: &mut Batch<'_>, inputs: &Inputs) {
+    let (it, every) = (batch.receiver, batch.receiver.spec.alive_every_ms);
+    if every == 0 || it.unsent() > 0 {
+        return;
+    }
+    let mut sent = batch.sent(CLUSTER_ALIVE);
+    if batch.now >= sent.until.max(it.created_at).saturating_add(every) {
+        sent.until = batch.now;
+        batch.set_sent(CLUSTER_ALIVE, sent);
+        batch
+            .events
+            .push(checks::alive(batch.view, inputs, every).alone(CLUSTER_ALIVE));
+    }
+}
+
+fn command(batch: Batch<'_>, cursor: Cursor, leader: u64) -> Enqueue {
+    // The default link is stored with the message, so that the body is the same whichever replica sends it.
+    let addresses = cluster::replica(batch.view, leader).unwrap_or_default().addresses;
+    let host = if addresses.public.is_empty() {
+        addresses.http.clone()
+    } else {
+        addresses.public
+    };
+    let has_default = batch.receiver.spec.console_url.is_empty() && !addresses.http.is_empty();
+    let messages = batch.events.into_iter().map(|mut event| {
+        if has_default {
+            event.path = link(&format!("https://{host}"), &event.path).unwrap_or_default();
+        }
+        Message {
+            body: Some(Body::Event(event)),
+            ..Message::default()
+        }
+    });
+    Enqueue {
+        serial: batch.receiver.serial,
+        revision: batch.receiver.revision,
+        cursor,
+        memo: batch.memo,
+        messages: messages.collect(),
+    }
+}
+
+/// Runs the watcher whenever this replica is the leader, until it stops.
+pub(crate) async fn run(handle: Handle) {
+    // The Raft term, when this replica was first seen leading in it, and the watcher.
+    let mut leading: Option<(u64, platform::Instant, Watcher)> = None;
+    let mut validity_ms = 0;
+    while handle
+        .pause(if leading.as_ref().is_some_and(|it| it.2.is_behind) {
+            PAUSE_MIN
+        } else {
+            PASS
+        })
+        .await
+    {
+        let before = leading.take();
+        if !handle.acts_as_leader() || notify::receivers(&handle.view()).is_empty() {
+            continue;
+        }
+        let status = handle.raft_status();
+        let before = before.filter(|(term, ..)| *term == status.term);
+        let (term, since, mut watcher) =
+            before.unwrap_or_else(|| (status.term, platform::now(), Watcher::default()));
+        let silent = status
+            .peers
+            .iter()
+            .filter_map(|peer| Some((peer.id, millis(peer.silent_for?))));
+        if validity_ms == 0 {
+            validity_ms = handle.replica_validity_ms();
+        }
+        let view = handle.view();
+        let inputs = Inputs {
+            now: handle.now_ms(&view),
+            leader: status.id,
+            leading_for_ms: millis(since.elapsed()),
+            silent_ms: silent.collect(),
+            replica_validity_ms: validity_ms,
+        };
+        let own = handle.clone();
+        let pass = platform::blocking(move || {
+            watcher.check_schedules(&own, &view, inputs.now);
+            let commands = watcher.pass(&view, &inputs);
+            (watcher, commands)
+        });
+        let (mut watcher, commands) = pass.await;
+        let serials: Vec<u64> = commands.iter().map(|command| command.serial).collect();
+        let outcomes = join_all(commands.into_iter().map(|command| handle.as_system(command))).await;
+        for (serial, outcome) in serials.into_iter().zip(outcomes) {
+            if !matches!(outcome, Ok(1)) {
+                watcher.forget(serial);
+                watcher.is_behind = false;
+            }
+            log_failure("notifications", outcome);
+        }
+        leading = Some((term, since, watcher));
+    }
+}

@@ -1,0 +1,318 @@
+//! The checks of replicas, schedules, backups, certificates and receivers, and the content of the sign of life.
+
+use palyra_state::cluster::{self, ReplicaStatus};
+use palyra_state::limits::{DAY, MINUTE, SECOND};
+use palyra_state::notify::{Receiver, Severity};
+use palyra_state::schedules::{self, Schedule};
+use palyra_state::{Read, access, backup, ca, nodes, rollouts};
+
+use super::Inputs;
+use super::batch::{Report, span};
+use super::conditions::{Finding, Findings};
+use crate::extras::notify::format::timestamp;
+use crate::extras::schedules::health::Checker;
+
+/// A replica that answered the leader within this time is up.
+const ANSWERED: u64 = 2 * SECOND;
+/// The number of schedules that one pass checks. A check may evaluate the access policy.
+const SCHEDULES: usize = 200;
+/// The time between two rounds over all schedules.
+const SCHEDULE_PAUSE: u64 = 3 * SECOND;
+
+/// How long a fault may last before it is reported: `usual`, or less for a receiver that waits less for nodes.
+pub(super) fn patience(it: &Receiver, usual: u64) -> u64 {
+    match it.spec.offline_after_ms {
+        0 => usual,
+        asked => asked.clamp(5 * SECOND, usual),
+    }
+}
+
+/// Checks the voters. `patience` is the silence after which one is lost.
+pub(super) fn replicas(view: &dyn Read, inputs: &Inputs, patience: u64) -> Findings {
+    let (voters, up) = voters(view, inputs);
+    let summary = match up.saturating_sub(voters.len() / 2 + 1) {
+        0 => format!(
+            "{up} of {} replicas answer; losing another one stops the cluster",
+            voters.len()
+        ),
+        _ => format!("{up} of {} replicas answer", voters.len()),
+    };
+    let check = |(it, silent): (cluster::Replica, Option<u64>)| {
+        let (id, name) = (it.id.to_string(), &it.name);
+        let report =
+            |severity, what| Report::new(severity, format!("Replica {name} is {what}"), &id, name, &summary);
+        let finding = if silent.is_some_and(|ms| ms <= ANSWERED) {
+            Finding::Fine(report(Severity::Info, "back").see("/cluster".to_owned(), String::new()))
+        } else if silent.unwrap_or(u64::MAX).min(inputs.leading_for_ms) >= patience {
+            let next = "palyra cluster status".to_owned();
+            Finding::Problem(report(Severity::Critical, "lost").see("/cluster".to_owned(), next))
+        } else {
+            Finding::Unknown
+        };
+        (id, finding)
+    };
+    voters.into_iter().map(check).collect()
+}
+
+/// The voters with their silence, and how many of them are up.
+fn voters(view: &dyn Read, inputs: &Inputs) -> (Vec<(cluster::Replica, Option<u64>)>, usize) {
+    let mut voters = Vec::new();
+    for it in cluster::replicas(view)
+        .into_iter()
+        .filter(|it| it.status() == ReplicaStatus::Voter)
+    {
+        let silent = (it.id == inputs.leader)
+            .then_some(0)
+            .or(inputs.silent_ms.get(&it.id).copied());
+        voters.push((it, silent));
+    }
+    let up = voters
+        .iter()
+        .filter(|(_, silent)| silent.is_some_and(|ms| ms <= ANSWERED))
+        .count();
+    (voters, up)
+}
+
+pub(super) fn backups(view: &dyn Read, now: u64) -> Findings {
+    let known = backup::backups(view);
+    let Some(due) = known.next_at() else {
+        return Findings::new();
+    };
+    let newest = known
+        .newest
+        .as_ref()
+        .map_or("there is no backup yet".to_owned(), |it| {
+            format!(
+                "the newest backup is {} old",
+                span(now.saturating_sub(it.taken_at))
+            )
+        });
+    let report = |severity, title: &str, summary: &str| {
+        Report::new(severity, title.to_owned(), "", "scheduled backup", summary)
+            .see("/backups".to_owned(), "palyra backup status".to_owned())
+    };
+    let finding = if let Some(step) = known.failed_at() {
+        let (severity, title) = match step {
+            backup::Step::Write => (Severity::Critical, "The scheduled backup failed"),
+            _ => (
+                Severity::Warning,
+                "The scheduled backup is stored, but a later step failed",
+            ),
+        };
+        Finding::Problem(
+            report(severity, title, &format!("{}; {newest}", known.failure)).with("step", step.as_str()),
+        )
+    } else if known.scheduled_at == 0 {
+        Finding::Unknown
+    } else if now > due + 15 * MINUTE {
+        Finding::Problem(report(
+            Severity::Critical,
+            "The scheduled backup is overdue",
+            &newest,
+        ))
+    } else {
+        Finding::Fine(report(
+            Severity::Info,
+            "The scheduled backup works again",
+            &newest,
+        ))
+    };
+    Findings::from([("schedule".to_owned(), finding)])
+}
+
+/// Checks the receivers other than `me`. A minute of failures is forgiven, because the sender retries.
+pub(super) fn receivers(all: &[Receiver], me: &Receiver, now: u64) -> Findings {
+    let patience = patience(me, MINUTE);
+    let check = |it: &Receiver| {
+        let name = &it.name;
+        let report = |severity, what, summary: &str| {
+            Report::new(severity, format!("Receiver {name} {what}"), name, name, summary)
+                .see("/notifications".to_owned(), "palyra notify ls".to_owned())
+        };
+        let finding = if it.is_suspended {
+            Finding::Problem(report(Severity::Warning, "was paused", &it.paused))
+        } else if !it.is_active() {
+            Finding::Unknown
+        } else if it.health.failure.is_empty() {
+            Finding::Fine(report(Severity::Info, "works again", ""))
+        } else if now >= it.health.failing_since + patience {
+            Finding::Problem(report(Severity::Warning, "is failing", &it.health.failure))
+        } else {
+            Finding::Unknown
+        };
+        (it.serial.to_string(), finding)
+    };
+    all.iter()
+        .filter(|it| it.serial != me.serial)
+        .map(check)
+        .collect()
+}
+
+/// Finds the certificates whose renewal is late. The key changes at 30 days, 7 days and 1 day, which repeats the event.
+pub(super) fn certificates(view: &dyn Read, inputs: &Inputs) -> Findings {
+    let (mut findings, now) = (Findings::new(), inputs.now);
+    let mut check = |key: String, what: String, not_after: u64, warn: u64, next: String| {
+        let left = not_after.saturating_sub(now);
+        if not_after == 0 || left > warn {
+            return;
+        }
+        let stage = [1, 7, 30]
+            .into_iter()
+            .find(|days| left <= days * DAY)
+            .unwrap_or(0);
+        let severity = if left <= 7 * DAY {
+            Severity::Critical
+        } else {
+            Severity::Warning
+        };
+        let when = if left == 0 {
+            "has expired".to_owned()
+        } else {
+            format!("expires in {}", span(left))
+        };
+        let report = Report::new(severity, format!("The {what} {when}"), &key, &what, &when);
+        let report = report
+            .with("not_after", &timestamp(not_after))
+            .see("/security".to_owned(), next);
+        findings.insert(format!("{key}/{not_after}/{stage}"), Finding::Problem(report));
+    };
+    // The end of a CA's certificate, and the last quarter of its lifetime, up to `most`.
+    let validity = |der: &[u8], most: u64| {
+        let it = palyra_pki::ca::describe(der).ok()?;
+        Some((
+            it.not_after_ms,
+            (it.not_after_ms.saturating_sub(it.not_before_ms) / 4).min(most),
+        ))
+    };
+    let issuing = ca::ca(view).issuing;
+    if let Some((end, warn)) = ca::root(view, issuing).and_then(|it| validity(&it.der, 365 * DAY)) {
+        check(
+            "root".to_owned(),
+            "root CA".to_owned(),
+            end,
+            warn,
+            "palyra ca rotate root begin".to_owned(),
+        );
+    }
+    for it in cluster::replicas(view)
+        .into_iter()
+        .filter(cluster::Replica::is_member)
+    {
+        let (id, name) = (it.id, &it.name);
+        let authority = ca::active_authority(view, id);
+        if let Some((end, warn)) = authority.and_then(|it| validity(&it.under(issuing)?.der, 30 * DAY)) {
+            let next = format!("palyra ca rotate authority --replica {name} --reason expiry");
+            check(
+                format!("authority/{id}"),
+                format!("intermediate CA of {name}"),
+                end,
+                warn,
+                next,
+            );
+        }
+        // A replica renews its certificate halfway through the lifetime.
+        let (what, warn) = (
+            format!("certificate of replica {name}"),
+            inputs.replica_validity_ms / 4,
+        );
+        check(
+            format!("replica/{id}"),
+            what,
+            it.certificate_not_after,
+            warn,
+            "palyra doctor".to_owned(),
+        );
+    }
+    if let Some(it) = access::last_admin_certificate(view, now) {
+        let (name, warn) = (&it.subject, it.not_after.saturating_sub(it.issued_at) / 3);
+        let next = format!("as {name}: palyra operator renew");
+        check(
+            "admin".to_owned(),
+            format!("last admin certificate ({name})"),
+            it.not_after,
+            warn,
+            next,
+        );
+    }
+    findings
+}
+
+pub(super) fn alive(view: &dyn Read, inputs: &Inputs, every_ms: u64) -> Report {
+    let ((voters, up), fleet) = (voters(view, inputs), nodes::totals(view));
+    let summary = format!(
+        "{up} of {} replicas answer, and {} of {} nodes are online. The next sign of life is due in {}.",
+        voters.len(),
+        fleet.online,
+        fleet.nodes,
+        palyra_state::duration(every_ms)
+    );
+    let name = cluster::cluster(view)
+        .map(|it| it.trust_domain)
+        .unwrap_or_default();
+    let id = backup::cluster_id(view).unwrap_or_default().to_string();
+    Report::new(
+        Severity::Info,
+        format!("Cluster {name} is alive"),
+        &id,
+        &name,
+        &summary,
+    )
+    .with("nodes", &fleet.nodes.to_string())
+    .with("nodes_online", &fleet.online.to_string())
+    .with("next_by", &timestamp(inputs.now + every_ms))
+    .see("/".to_owned(), String::new())
+}
+
+/// A check of all schedules that is spread over several passes.
+#[derive(Default)]
+pub(super) struct ScheduleRound {
+    /// The result of the last complete round; `None` before there is one.
+    pub(super) findings: Option<Findings>,
+    partial: Findings,
+    next_at: u64,
+}
+
+impl ScheduleRound {
+    pub(super) fn is_due(&self, now: u64) -> bool {
+        now >= self.next_at
+    }
+
+    pub(super) fn step(&mut self, view: &dyn Read, checker: &mut Checker<'_>, now: u64) {
+        let after = self.partial.keys().next_back().map_or("", String::as_str);
+        let page = schedules::schedules(view, after, SCHEDULES);
+        for it in &page {
+            self.partial.insert(it.name.clone(), schedule(view, checker, it));
+        }
+        if page.len() < SCHEDULES {
+            (self.findings, self.next_at) = (Some(std::mem::take(&mut self.partial)), now + SCHEDULE_PAUSE);
+        }
+    }
+}
+
+fn schedule(view: &dyn Read, checker: &mut Checker<'_>, it: &Schedule) -> Finding {
+    let (health, name) = (checker.health(it), &it.name);
+    let report = |severity, what: &str| {
+        Report::new(
+            severity,
+            format!("Schedule {name} {what}"),
+            name,
+            name,
+            &health.problem,
+        )
+        .with("state", health.state)
+        .see(format!("/schedules/{name}"), health.fix.clone())
+    };
+    // A waiting approval and a paused rollout have their own events. A new leader catches up on overdue schedules.
+    let has_own_event = || {
+        let current = it.current.and_then(|id| rollouts::rollout(view, id));
+        health.state == "unapproved" || current.is_some_and(|it| it.state() == rollouts::State::Paused)
+    };
+    match health.state {
+        "active" if it.failures == 0 => Finding::Fine(report(Severity::Info, "has recovered")),
+        "overdue" => Finding::Unknown,
+        _ if health.problem.is_empty() || has_own_event() => Finding::Unknown,
+        "paused" => Finding::Problem(report(Severity::Warning, "was paused")),
+        "failing" => Finding::Problem(report(Severity::Warning, "is failing")),
+        _ => Finding::Problem(report(Severity::Warning, "is blocked")),
+    }
+}
