@@ -14,6 +14,7 @@ pub mod identity;
 pub mod journal;
 pub mod labels;
 pub mod nodes;
+pub mod ownership;
 pub mod pairing;
 pub mod policy;
 pub mod rights;

@@ -357,6 +357,16 @@ pub(crate) fn device_label(view: &dyn Read, id: Id) -> String {
         .unwrap_or_else(|| id.to_string())
 }
 
+/// Returns a device's name if that resolves to this device, and otherwise its id.
+pub(crate) fn name_or_id(view: &dyn Read, id: Id) -> String {
+    let name = device_name(view, id);
+    if node(view, &name) == Ok(id) {
+        name
+    } else {
+        id.to_string()
+    }
+}
+
 /// Replaces the device's id in `text` with its name, if the name is unambiguous and safe to paste into a shell.
 pub(crate) fn with_device_name(view: &dyn Read, id: Id, text: &str) -> String {
     let name = device_label(view, id);

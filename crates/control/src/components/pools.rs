@@ -297,10 +297,25 @@ impl Pools {
     /// Counts one write against the rate limit, or returns the milliseconds to wait. Changing the rate refills the
     /// bucket.
     pub(crate) fn pace(&self, holder: &Holder, write: Write, rate: Rate, now_ms: u64) -> Result<(), u64> {
+        self.pace_many(holder, write, rate, now_ms, 1)
+    }
+
+    /// Like [`Pools::pace`], for `count` writes, of which it counts all or none.
+    pub(crate) fn pace_many(
+        &self,
+        holder: &Holder,
+        write: Write,
+        rate: Rate,
+        now_ms: u64,
+        count: usize,
+    ) -> Result<(), u64> {
         self.with_paces(holder, now_ms, |paces| {
             let bucket = &mut paces.buckets[write as usize];
             let full_at_us = if bucket.0 == rate { bucket.1 } else { 0 };
-            *bucket = (rate, rate.take(full_at_us, now_ms)?);
+            *bucket = (
+                rate,
+                (0..count).try_fold(full_at_us, |at, _| rate.take(at, now_ms))?,
+            );
             Ok(())
         })
     }

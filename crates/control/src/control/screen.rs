@@ -89,6 +89,7 @@ impl Control {
                     index,
                     served_by: self.replica_id(),
                     duplicate: true,
+                    unchanged: false,
                 },
                 receipt: Receipt {
                     index,
@@ -121,7 +122,7 @@ impl Control {
     }
 
     /// Applies the command to a new view as the next entry. Returns the view's index and the outcome.
-    fn dry_run(&self, envelope: &Envelope) -> (u64, Applied) {
+    pub(crate) fn dry_run(&self, envelope: &Envelope) -> (u64, Applied) {
         let view = self.replica().view();
         let next = Position {
             term: 0,
@@ -165,8 +166,14 @@ impl Control {
         let Some(rate) = self.replica().look(|state| rate_of(state, &holder, write)) else {
             return Ok(());
         };
+        // A configuration counts as the changes in it, which each have a row before its own.
+        let count = if name == "config.apply" {
+            rows.len().max(2) - 1
+        } else {
+            1
+        };
         self.pools()
-            .pace(&holder, write, rate, self.replica().log_ms())
+            .pace_many(&holder, write, rate, self.replica().log_ms(), count)
             .map_err(|wait_ms| {
                 self.pools().count_refusal("write_rate");
                 let setting = if write == Write::Credential {

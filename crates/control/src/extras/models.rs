@@ -6,7 +6,7 @@
 pub(super) mod budgets;
 pub(crate) mod in_flight;
 mod output;
-mod providers;
+pub(super) mod providers;
 mod relay;
 mod settings;
 pub(super) mod upkeep;

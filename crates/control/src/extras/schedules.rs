@@ -2,6 +2,7 @@
 
 pub(crate) mod health;
 mod info;
+pub(super) mod request;
 mod rollouts;
 mod scheduler;
 mod tasks;
@@ -12,15 +13,14 @@ use palyra_calendar::Expression;
 use palyra_platform as platform;
 use palyra_proto::common::v1::PageInfo;
 use palyra_proto::schedule::v1 as wire;
-use palyra_state::schedules::{self, Overlap, Schedule, Spec, Target};
-use palyra_state::{Code, Command, Id, Read, Reject, limits};
+use palyra_state::schedules::{self, Overlap, Schedule};
+use palyra_state::{Code, Command, Read, Reject, limits};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{next_page, page_size};
 use crate::control::{Control, Written};
 use crate::domains::work::policy::enforce::Governed;
-use crate::domains::work::workers::runs::start_of;
 
 type Change = Result<wire::ScheduleChange, Error>;
 
@@ -37,17 +37,16 @@ fn known(view: &dyn Read, typed: &str) -> Result<Schedule, Error> {
         .ok_or_else(|| Reject::new(Code::NoSuchSchedule, [&shown]).into())
 }
 
-/// Parses a schedule expression. Uses a blocking thread, because detecting an expression that never fires is slow.
-async fn parse_expression(text: String, zone: String) -> Result<Expression, Error> {
-    palyra_calendar::zone(&zone).map_err(|cause| {
+/// Parses a schedule expression. It needs a blocking thread, because detecting an expression that never fires is slow.
+fn expression_of(text: &str, zone: &str) -> Result<Expression, Error> {
+    palyra_calendar::zone(zone).map_err(|cause| {
         Error::invalid(
             "zone",
             cause,
             "try it: palyra schedule next @daily --zone Europe/Prague",
         )
     })?;
-    let parsed = platform::blocking(move || Expression::parse(&text, &zone)).await;
-    parsed.map_err(|cause| {
+    Expression::parse(text, zone).map_err(|cause| {
         Error::invalid(
             "rhythm",
             cause,
@@ -73,74 +72,16 @@ impl Control {
     /// Creates or replaces a schedule that runs as the caller. A bad expression, zone or target is [`Error::Invalid`].
     pub async fn create_schedule(&self, caller: &Caller, request: wire::CreateScheduleRequest) -> Change {
         let request_id = self.request_id(&request.request_id)?;
-        let rhythm = parse_expression(request.rhythm, request.zone).await?;
-        let overlap = parse_overlap(&request.overlap)?;
-        let mut spec = Spec {
-            rhythm: rhythm.text().to_owned(),
-            zone: rhythm.zone_name().to_owned(),
-            overlap: overlap.into(),
-            start_within: if request.start_within_ms == 0 {
-                limits::HOUR
-            } else {
-                request.start_within_ms
-            },
-            pause_after: request.pause_after,
-            ..Spec::default()
-        };
-        match (request.job, request.run, request.rollout, request.task) {
-            (Some(job), None, None, None) => spec.target = Some(Target::Job(self.submit_of(&job).await?)),
-            (None, Some(run), None, None) => spec.target = Some(Target::Run(start_of(run, Id::ZERO)?)),
-            (None, None, Some(asked), None) => {
-                self.barrier().await?;
-                let (rhythm, wall_ms) = (rhythm.clone(), self.wall_time_estimate());
-                let start = self.evaluate(move |view, _| rollouts::template(view, &asked, &rhythm, wall_ms));
-                spec.rollout = Some(Box::new(start.await?));
-            }
-            (None, None, None, Some(task)) if task.after.is_empty() => {
-                spec.task = Some(Box::new(Box::pin(self.task_of(task)).await?));
-            }
-            (None, None, None, Some(_)) => {
-                let next = "give the task memory, so that it can recall earlier occurrences";
-                return Err(Error::invalid(
-                    "after",
-                    "a schedule's task cannot continue a task",
-                    next,
-                ));
-            }
-            _ => {
-                let cause = "a schedule has a job, a run, a rollout or a task";
-                return Err(Error::invalid("job", cause, "give one of them"));
-            }
-        }
-        let (name, wall_ms) = (name_of(&request.name), self.measure_wall_time().await?);
-        let (old_next_at, old_missed) = if request.replace {
-            self.due_occurrences(&name, wall_ms).await?
-        } else {
-            (0, 0)
-        };
-        let set = schedules::Set {
-            name: name.clone(),
-            spec,
-            replace: request.replace,
-            old_next_at,
-            old_missed,
-            wall_ms,
-            next_at: rhythm.next_after(wall_ms).unwrap_or(0),
-        };
+        self.barrier().await?;
+        let wall_ms = self.measure_wall_time().await?;
+        let prepared = self.evaluate(move |view, _| {
+            let set = request::set_of(view, request, wall_ms)?;
+            request::check_nodes(view, &set.spec).map(|()| set)
+        });
+        let set = Box::pin(prepared).await?;
+        let name = set.name.clone();
         let written = Box::pin(self.propose_governed(request_id, caller.actor(), set)).await?;
         self.schedule_after(&name, written).await
-    }
-
-    /// Returns a schedule's first due occurrence and how many more are due, or zeros if none is due.
-    async fn due_occurrences(&self, name: &str, wall_ms: u64) -> Result<(u64, u64), Error> {
-        self.barrier().await?;
-        let found = schedules::schedule(&self.replica().view(), name);
-        let count = move || {
-            let it = found.filter(|it| it.paused.is_empty() && it.next_at <= wall_ms)?;
-            let rhythm = Expression::parse(&it.spec.rhythm, &it.spec.zone).ok()?;
-            Some((it.next_at, rhythm.newest(it.next_at, wall_ms).1))
-        };
-        Ok(platform::blocking(count).await.unwrap_or_default())
     }
 
     async fn schedule_after(&self, name: &str, written: Written) -> Change {
@@ -182,7 +123,8 @@ impl Control {
     async fn with_expression(&self, name: &str) -> Result<(Schedule, Expression), Error> {
         self.barrier().await?;
         let it = known(&self.replica().view(), name)?;
-        let rhythm = parse_expression(it.spec.rhythm.clone(), it.spec.zone.clone()).await?;
+        let (text, zone) = (it.spec.rhythm.clone(), it.spec.zone.clone());
+        let rhythm = platform::blocking(move || expression_of(&text, &zone)).await?;
         Ok((it, rhythm))
     }
 

@@ -22,12 +22,14 @@ use palyra_state::tasks::{self, Kind, State, Task, Tool};
 use palyra_state::{Code, Id, Read, Reject, Reply, cluster, nodes, tables, workers};
 use serde_json::Value;
 
+pub(super) use self::request::task_of;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
 use crate::base::viewer::is_viewer;
 use crate::control::{Control, Written, bounded_wait};
+use crate::domains::work::dispatch::stored_submit;
 use crate::domains::work::workers::runs::start_of;
 
 /// The maximum number of characters in a task's title.
@@ -135,82 +137,6 @@ impl Control {
         }
     }
 
-    async fn tool_of(&self, given: wire::TaskTool) -> Result<Tool, Error> {
-        if !given.schema.is_empty()
-            && !serde_json::from_str(&given.schema).is_ok_and(|schema: Value| schema.is_object())
-        {
-            return Err(Error::invalid(
-                "schema",
-                "it is not a JSON object",
-                "give a JSON Schema of the tool's input",
-            ));
-        }
-        if !given.schema.is_empty() {
-            crate::base::json::check("schema", given.schema.as_bytes())?;
-        }
-        let (name, description, target) = match (given.job, given.run) {
-            (Some(job), None) if job.deliver_within_ms != 0 => return Err(cannot_wait()),
-            (Some(job), None) => {
-                let job = self
-                    .submit_of(&InvokeRequest {
-                        payload: "{}".into(),
-                        ..job
-                    })
-                    .await?;
-                let view = self.replica().view();
-                let (node, capability) = (selector::device_name(&view, job.device_id), &job.capability);
-                let offered = nodes::node(&view, job.device_id).unwrap_or_default().capabilities;
-                let about = offered
-                    .into_iter()
-                    .find(|one| one.name == *capability)
-                    .unwrap_or_default()
-                    .description;
-                (
-                    format!("{node}_{capability}"),
-                    format!("Runs {capability} on the machine {node}. {about}"),
-                    Target::Job(job),
-                )
-            }
-            (None, Some(run)) => {
-                if workers::policy(&self.read(None).await?.0)
-                    .is_none_or(|policy| policy.capability(&run.tool).is_none())
-                {
-                    return Err(Error::invalid(
-                        "tools",
-                        "the worker policy lacks one of them",
-                        "see what workers offer: palyra worker ls",
-                    ));
-                }
-                let description = format!("Runs {} once a person has approved.", run.tool);
-                (
-                    run.tool.clone(),
-                    description,
-                    Target::Run(start_of(run, Id::ZERO)?),
-                )
-            }
-            _ => {
-                return Err(Error::invalid(
-                    "tools",
-                    "each has either a job or a run",
-                    "give one of them",
-                ));
-            }
-        };
-        let (description, schema) =
-            schema::inherit(&self.replica().view(), &target, description, given.schema);
-        Ok(Tool {
-            name: agent::function_name(&name),
-            description,
-            schema,
-            target: Some(target),
-        })
-    }
-
-    /// Builds the command for a request, without the task's id and driver.
-    pub(crate) async fn task_of(&self, given: wire::StartTaskRequest) -> Result<tasks::Start, Error> {
-        request::task_of(&self.handle(), given, |tool| self.tool_of(tool)).await
-    }
-
     /// Creates a task, to be executed by this replica. Fails if the model or a tool is invalid, or a limit is reached.
     pub async fn start_task(
         &self,
@@ -218,10 +144,12 @@ impl Control {
         request: wire::StartTaskRequest,
     ) -> Result<wire::TaskChange, Error> {
         let request_id = self.request_id(&request.request_id)?;
+        self.barrier().await?;
+        let asked = task_of(&self.replica().view(), request)?;
         let start = tasks::Start {
             task_id: self.fresh_id(),
             driver: self.replica_id(),
-            ..self.task_of(request).await?
+            ..asked
         };
         let written = Box::pin(self.propose_governed(request_id, caller.actor(), start)).await?;
         let Reply::TaskStarted(started) = written.reply else {
@@ -345,4 +273,72 @@ impl Control {
             read: Some(self.read_info(view.index())),
         })
     }
+}
+
+fn tool_of(view: &dyn Read, given: wire::TaskTool) -> Result<Tool, Error> {
+    if !given.schema.is_empty()
+        && !serde_json::from_str(&given.schema).is_ok_and(|schema: Value| schema.is_object())
+    {
+        return Err(Error::invalid(
+            "schema",
+            "it is not a JSON object",
+            "give a JSON Schema of the tool's input",
+        ));
+    }
+    if !given.schema.is_empty() {
+        crate::base::json::check("schema", given.schema.as_bytes())?;
+    }
+    let (name, description, target) = match (given.job, given.run) {
+        (Some(job), None) if job.deliver_within_ms != 0 => return Err(cannot_wait()),
+        (Some(job), None) => {
+            let job = stored_submit(
+                view,
+                &InvokeRequest {
+                    payload: "{}".into(),
+                    ..job
+                },
+            )?;
+            let (node, capability) = (selector::device_name(view, job.device_id), &job.capability);
+            let offered = nodes::node(view, job.device_id).unwrap_or_default().capabilities;
+            let about = offered
+                .into_iter()
+                .find(|one| one.name == *capability)
+                .unwrap_or_default()
+                .description;
+            (
+                format!("{node}_{capability}"),
+                format!("Runs {capability} on the machine {node}. {about}"),
+                Target::Job(job),
+            )
+        }
+        (None, Some(run)) => {
+            if workers::policy(view).is_none_or(|policy| policy.capability(&run.tool).is_none()) {
+                return Err(Error::invalid(
+                    "tools",
+                    "the worker policy lacks one of them",
+                    "see what workers offer: palyra worker ls",
+                ));
+            }
+            let description = format!("Runs {} once a person has approved.", run.tool);
+            (
+                run.tool.clone(),
+                description,
+                Target::Run(start_of(run, Id::ZERO)?),
+            )
+        }
+        _ => {
+            return Err(Error::invalid(
+                "tools",
+                "each has either a job or a run",
+                "give one of them",
+            ));
+        }
+    };
+    let (description, schema) = schema::inherit(view, &target, description, given.schema);
+    Ok(Tool {
+        name: agent::function_name(&name),
+        description,
+        schema,
+        target: Some(target),
+    })
 }

@@ -7,12 +7,18 @@ mod approvals;
 mod authorities;
 mod beginning;
 mod certificates;
+mod config;
+mod config_support;
 mod depth;
 mod dispatching;
 mod events;
+mod formats;
 mod hands;
 mod hostile;
 mod journal;
+#[allow(clippy::disallowed_types)]
+#[path = "../../../state/tests/kit/mod.rs"]
+mod kit;
 mod levels;
 mod liveness;
 mod members;
@@ -39,4 +45,6 @@ mod support;
 mod tasks;
 mod tokens;
 mod viewers;
+mod watcher;
+mod watcher_support;
 mod workers;

@@ -41,6 +41,14 @@ pub struct Policy {
     pub set_by: String,
 }
 
+impl Policy {
+    /// Whether the policy has no rule and no limit, as before it was first set.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        self.allowlist == Allowlist::default()
+    }
+}
+
 /// A device that is trusted as a proxy.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Proxy {

@@ -42,7 +42,7 @@ pub(crate) fn admit(r: &dyn Read, now: u64, envelope: &Envelope) -> Result<bool,
 }
 
 /// Checks that an authenticated actor is authorised for the command.
-fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
+pub(crate) fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
     let actor = &envelope.actor;
     let refused = || Err(Reject::new(Code::NotAllowed, [actor, &envelope.command.name()]));
     match (envelope.command.need(), actor) {
@@ -89,7 +89,7 @@ fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
     }
 }
 
-fn has_role(r: &dyn Read, name: &str, shown: Fingerprint, needed: Role) -> Result<(), Reject> {
+pub(crate) fn has_role(r: &dyn Read, name: &str, shown: Fingerprint, needed: Role) -> Result<(), Reject> {
     let role = access::operator(r, name).map_or(Role::Viewer, |operator| operator.role());
     let role = access::role_with(r, role, shown);
     if role >= needed {

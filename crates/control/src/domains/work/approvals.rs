@@ -400,17 +400,7 @@ impl Control {
     ) -> Result<wire::SetApprovalPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let asked = request.policy.unwrap_or_default();
-        // Below feature level 5 these settings do not exist and are off, so omit "off" from the command.
-        let has_level = self.replica().look(cluster::has_level_5);
-        let policy = Policy {
-            forbid_unbound: asked.forbid_unbound.filter(|forbids| *forbids || has_level),
-            rollouts_above: asked.rollouts_above.filter(|limit| *limit >= 0 || has_level),
-            four_eyes: asked.four_eyes,
-            timeout: asked.timeout_ms,
-            max_timebox: asked.max_timebox_ms,
-            set_at: 0,
-            set_by: String::new(),
-        };
+        let policy = policy_of(&asked, self.replica().look(cluster::has_level_5));
         let written = self
             .write(request_id, caller.actor(), SetPolicy { policy })
             .await?;
@@ -418,6 +408,20 @@ impl Control {
             policy: Some(policy_info(records::policy(&self.replica().view()))),
             write: Some(written.info),
         })
+    }
+}
+
+/// Builds the approval policy that a caller asks for. `has_level` says whether the cluster has feature level 5.
+pub(crate) fn policy_of(asked: &wire::ApprovalPolicy, has_level: bool) -> Policy {
+    Policy {
+        // Below feature level 5 these settings do not exist and are off, so omit "off" from the command.
+        forbid_unbound: asked.forbid_unbound.filter(|forbids| *forbids || has_level),
+        rollouts_above: asked.rollouts_above.filter(|limit| *limit >= 0 || has_level),
+        four_eyes: asked.four_eyes,
+        timeout: asked.timeout_ms,
+        max_timebox: asked.max_timebox_ms,
+        set_at: 0,
+        set_by: String::new(),
     }
 }
 

@@ -111,34 +111,13 @@ impl Control {
         })
     }
 
-    /// Builds the submit command that a schedule or task stores. The caller fills in the dispatch id.
-    pub(crate) async fn submit_of(&self, request: &wire::InvokeRequest) -> Result<Submit, Error> {
-        files::refuse_stored(&request.files)?;
-        self.submit_with(request, Vec::new()).await
-    }
-
     async fn submit_with(&self, request: &wire::InvokeRequest, files: Vec<File>) -> Result<Submit, Error> {
-        check_size(request.payload.len())?;
-        crate::base::json::check("payload", &request.payload)?;
-        let priority = Priority::parse(&request.priority).ok_or_else(|| bad_priority(&request.priority))?;
-        let device_id = self.resolve_node(&request.device_id).await?;
-        let timeout_ms = match request.timeout_ms {
-            0 => own_timeout(&self.replica().view(), device_id, &request.capability, &files),
-            named => named,
-        };
-
-        Ok(Submit {
-            dispatch_id: Id::ZERO,
-            device_id,
-            capability: request.capability.clone(),
-            payload: request.payload.clone(),
-            timeout_ms,
-            priority: priority as i32,
-            max_attempts: request.max_attempts,
-            deliver_within_ms: request.deliver_within_ms,
-            policy_decision: None,
-            files,
-        })
+        let mut submit = submit_without_node(request, files)?;
+        submit.device_id = self.resolve_node(&request.device_id).await?;
+        if submit.timeout_ms == 0 {
+            submit.timeout_ms = own_timeout(&self.replica().view(), &submit);
+        }
+        Ok(submit)
     }
 
     /// Resolves a device id, id prefix or name. Anything but a full id needs a linearizable read.
@@ -379,13 +358,43 @@ impl Control {
     }
 }
 
+/// Validates a request, and builds its command without the job's id and node.
+fn submit_without_node(request: &wire::InvokeRequest, files: Vec<File>) -> Result<Submit, Error> {
+    check_size(request.payload.len())?;
+    crate::base::json::check("payload", &request.payload)?;
+    let priority = Priority::parse(&request.priority).ok_or_else(|| bad_priority(&request.priority))?;
+    Ok(Submit {
+        dispatch_id: Id::ZERO,
+        device_id: Id::ZERO,
+        capability: request.capability.clone(),
+        payload: request.payload.clone(),
+        timeout_ms: request.timeout_ms,
+        priority: priority as i32,
+        max_attempts: request.max_attempts,
+        deliver_within_ms: request.deliver_within_ms,
+        policy_decision: None,
+        files,
+    })
+}
+
+/// Builds the command, without an id, for a job that a schedule or a task stores and starts later.
+pub(crate) fn stored_submit(view: &dyn Read, request: &wire::InvokeRequest) -> Result<Submit, Error> {
+    files::refuse_stored(&request.files)?;
+    let mut submit = submit_without_node(request, Vec::new())?;
+    submit.device_id = selector::node(view, &request.device_id)?;
+    if submit.timeout_ms == 0 {
+        submit.timeout_ms = own_timeout(view, &submit);
+    }
+    Ok(submit)
+}
+
 /// Returns the timeout for a job whose request has none: 0, meaning the default. If the capability's own timeout is
 /// longer than the default, returns it plus a margin, so that the node can report the timeout first. The time
 /// for transferring files counts as part of the capability's timeout.
-fn own_timeout(view: &dyn Read, device_id: Id, capability: &str, inputs: &[File]) -> u64 {
-    let node = palyra_state::nodes::node(view, device_id);
-    let found = node.as_ref().and_then(|node| node.capability(capability));
-    let own = found.map(|found| found.timeout_ms + allowance(found, inputs));
+fn own_timeout(view: &dyn Read, submit: &Submit) -> u64 {
+    let node = palyra_state::nodes::node(view, submit.device_id);
+    let found = node.as_ref().and_then(|node| node.capability(&submit.capability));
+    let own = found.map(|found| found.timeout_ms + allowance(found, &submit.files));
     match own {
         Some(own) if own > limits::DEADLINE => (own + ON_ITS_WAY).min(limits::DEADLINE_MAX),
         _ => 0,

@@ -84,16 +84,16 @@ impl Control {
     ) -> Result<wire::SetAccessPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let command = policy::Set {
-            text: request.text.trim_start_matches('\u{feff}').replace("\r\n", "\n"),
+            text: text_of(&request.text),
             expected_version: request.expected_version,
             reason: request.reason,
         };
         self.barrier().await?;
         let (text, dry_run) = (command.text.clone(), request.dry_run);
         let now = self.replica().look(|state| self.now_ms(state));
-        let checked = self.evaluate(move |view, in_force| {
-            let (policy, warnings) = validate(view, &text)?;
-            Ok(wire::SetAccessPolicyResponse {
+        let evaluated = self.evaluate(move |view, in_force| {
+            let (policy, warnings) = checked(view, &text)?;
+            Ok::<_, Error>(wire::SetAccessPolicyResponse {
                 version: in_force.version,
                 rules: policy.rule_count() as u32,
                 warnings,
@@ -101,10 +101,7 @@ impl Control {
                 write: None,
             })
         });
-        let next = "correct it; `palyra policy schema` shows what rules can name";
-        let mut response = checked
-            .await
-            .map_err(|cause: String| Error::invalid("policy", cause, next))?;
+        let mut response = evaluated.await?;
         if !dry_run {
             let written = self.propose(request_id, caller.actor(), command).await?;
             response.version = self.version_of(&written)?;
@@ -179,6 +176,17 @@ fn version_info(revision: Revision, newest: u64) -> wire::PolicyVersion {
         set_by: revision.set_by,
         reason: revision.reason,
     }
+}
+
+/// Returns a policy's text as it is stored, whichever editor saved it.
+pub(crate) fn text_of(typed: &str) -> String {
+    typed.trim_start_matches('\u{feff}').replace("\r\n", "\n")
+}
+
+/// Like [`validate`], with the error that a caller gets.
+pub(crate) fn checked(view: &dyn Read, text: &str) -> Result<(Policy, Vec<String>), Error> {
+    let next = "correct it; `palyra policy schema` shows what rules can name";
+    validate(view, text).map_err(|cause| Error::invalid("policy", cause, next))
 }
 
 /// Parses a policy and returns it with its warnings. Also checks that the entities that it names exist, because a

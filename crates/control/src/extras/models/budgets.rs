@@ -70,23 +70,41 @@ fn info_of(view: &dyn Read, budget: Budget, wall_ms: u64) -> wire::BudgetInfo {
     }
 }
 
-pub(crate) async fn set_project(
-    handle: &Handle,
-    caller: &Caller,
-    request: wire::SetProjectRequest,
-) -> Change {
+/// Builds the command that sets a project.
+pub(crate) fn project_of(request: &wire::SetProjectRequest) -> models::SetProject {
     let members: BTreeSet<_> = request.members.iter().map(|member| name_of(member)).collect();
     let project = Project {
         name: name_of(&request.name),
         members: Vec::from_iter(members),
     };
-    change_setting(
-        handle,
-        caller,
-        &request.request_id,
-        models::SetProject { project }.into(),
-    )
-    .await
+    models::SetProject { project }
+}
+
+/// Builds the command that sets a budget.
+pub(crate) fn budget_of(request: &wire::SetBudgetRequest) -> Result<models::SetBudget, Error> {
+    let budget = Budget {
+        name: name_of(&request.name),
+        principal: name_of(&request.principal),
+        project: name_of(&request.project),
+        model: request.model.trim().to_owned(),
+        window: window_of(&request.per)?.into(),
+        tokens: request.tokens,
+        requests: request.requests,
+        serial: 0,
+    };
+    let command = models::SetBudget {
+        budget,
+        reset: request.reset,
+    };
+    Ok(command)
+}
+
+pub(crate) async fn set_project(
+    handle: &Handle,
+    caller: &Caller,
+    request: wire::SetProjectRequest,
+) -> Change {
+    change_setting(handle, caller, &request.request_id, project_of(&request).into()).await
 }
 
 pub(crate) async fn remove_project(
@@ -113,20 +131,7 @@ pub(crate) async fn list_projects(
 }
 
 pub(crate) async fn set_budget(handle: &Handle, caller: &Caller, request: wire::SetBudgetRequest) -> Change {
-    let budget = Budget {
-        name: name_of(&request.name),
-        principal: name_of(&request.principal),
-        project: name_of(&request.project),
-        model: request.model.trim().to_owned(),
-        window: window_of(&request.per)?.into(),
-        tokens: request.tokens,
-        requests: request.requests,
-        serial: 0,
-    };
-    let command = models::SetBudget {
-        budget,
-        reset: request.reset,
-    };
+    let command = budget_of(&request)?;
     change_setting(handle, caller, &request.request_id, command.into()).await
 }
 

@@ -3,7 +3,7 @@
 use palyra_proto::model::v1 as wire;
 use palyra_state::allowlist::Target;
 use palyra_state::models::{self, Kind, Offer, Provider};
-use palyra_state::{Command, limits};
+use palyra_state::{Command, Read, limits};
 
 use super::settings;
 use super::upstream::clearance;
@@ -109,55 +109,86 @@ pub(super) async fn remove_setting(
     change_setting(handle, caller, &request.request_id, command.into()).await
 }
 
+/// Builds the command that sets a provider. Fails with [`Error::Invalid`] for an unusable URL, secret or setting.
+pub(crate) fn provider_of(
+    view: &dyn Read,
+    request: wire::SetProviderRequest,
+) -> Result<models::SetProvider, Error> {
+    let offer = |typed: &String| {
+        let (name, upstream) = typed.split_once('=').unwrap_or((typed, typed));
+        Offer {
+            name: name.trim().to_owned(),
+            upstream: upstream.trim().to_owned(),
+        }
+    };
+    let (url, query) = split_query(&request.url)?;
+    let provider = Provider {
+        settings: settings::checked(&request.settings.unwrap_or_default(), query)?,
+        name: name_of(&request.name),
+        url: base_url(url, request.loopback)?,
+        models: request.models.iter().map(offer).collect(),
+        secret: request.secret.trim().to_owned(),
+        priority: request.priority,
+        step: if request.step == 0 { STEP } else { request.step },
+        loopback: request.loopback,
+        timeout_ms: match request.timeout_ms {
+            0 => TIMEOUT,
+            asked @ ..=limits::HOUR => asked,
+            _ => {
+                return Err(Error::invalid(
+                    "timeout_ms",
+                    "it is more than an hour",
+                    "give a shorter one",
+                ));
+            }
+        },
+    };
+    // Check that the secrets exist, so that an API key pasted as a secret's name never enters the Raft log.
+    let is_unknown = provider
+        .secrets()
+        .any(|name| palyra_state::vault::secret(view, name).is_none());
+    if is_unknown {
+        let next = "store the key first, for the tool provider.NAME: palyra secret set --help";
+        return Err(Error::invalid("secret", "the vault has none of this name", next));
+    }
+    Ok(models::SetProvider { provider })
+}
+
+/// Converts a provider to its wire form.
+pub(crate) fn info_of(view: &dyn Read, it: Provider) -> wire::ProviderInfo {
+    let typed = |Offer { name, upstream }| {
+        if name == upstream {
+            name
+        } else {
+            format!("{name}={upstream}")
+        }
+    };
+    wire::ProviderInfo {
+        problem: clearance(view, &it)
+            .err()
+            .filter(|_| !it.url.is_empty())
+            .unwrap_or_default(),
+        name: it.name,
+        url: format!(
+            "{}{}",
+            if it.url.is_empty() { TEST } else { &it.url },
+            it.settings.as_ref().map_or("", |settings| &settings.query)
+        ),
+        settings: Some(settings::to_wire(it.settings.unwrap_or_default())),
+        models: it.models.into_iter().map(typed).collect(),
+        secret: it.secret,
+        priority: it.priority,
+        step: it.step,
+        loopback: it.loopback,
+        timeout_ms: it.timeout_ms,
+    }
+}
+
 impl Control {
     /// Creates or replaces a provider. Fails with [`Error::Invalid`] for an unusable URL, secret or setting.
     pub async fn set_provider(&self, caller: &Caller, request: wire::SetProviderRequest) -> Change {
-        let offer = |typed: &String| {
-            let (name, upstream) = typed.split_once('=').unwrap_or((typed, typed));
-            Offer {
-                name: name.trim().to_owned(),
-                upstream: upstream.trim().to_owned(),
-            }
-        };
-        let (url, query) = split_query(&request.url)?;
-        let provider = Provider {
-            settings: settings::checked(&request.settings.unwrap_or_default(), query)?,
-            name: name_of(&request.name),
-            url: base_url(url, request.loopback)?,
-            models: request.models.iter().map(offer).collect(),
-            secret: request.secret.trim().to_owned(),
-            priority: request.priority,
-            step: if request.step == 0 { STEP } else { request.step },
-            loopback: request.loopback,
-            timeout_ms: match request.timeout_ms {
-                0 => TIMEOUT,
-                asked @ ..=limits::HOUR => asked,
-                _ => {
-                    return Err(Error::invalid(
-                        "timeout_ms",
-                        "it is more than an hour",
-                        "give a shorter one",
-                    ));
-                }
-            },
-        };
-        // Check that the secrets exist, so that an API key pasted as a secret's name never enters the Raft log.
-        let view = self.read(None).await?.0;
-        let is_unknown = provider
-            .secrets()
-            .any(|name| palyra_state::vault::secret(&view, name).is_none());
-        drop(view);
-        if is_unknown {
-            let next = "store the key first, for the tool provider.NAME: palyra secret set --help";
-            return Err(Error::invalid("secret", "the vault has none of this name", next));
-        }
-        change_setting(
-            &self.handle(),
-            caller,
-            &request.request_id,
-            models::SetProvider { provider }.into(),
-        )
-        .await
+        let command = provider_of(&self.read(None).await?.0, request.clone())?;
+        change_setting(&self.handle(), caller, &request.request_id, command.into()).await
     }
 
     pub(crate) async fn remove_provider(
@@ -175,32 +206,7 @@ impl Control {
         request: wire::ListSettingsRequest,
     ) -> Result<wire::ListProvidersResponse, Error> {
         let (view, read) = self.read(request.read).await?;
-        let typed = |Offer { name, upstream }| {
-            if name == upstream {
-                name
-            } else {
-                format!("{name}={upstream}")
-            }
-        };
-        let info = |it: Provider| wire::ProviderInfo {
-            problem: clearance(&view, &it)
-                .err()
-                .filter(|_| !it.url.is_empty())
-                .unwrap_or_default(),
-            name: it.name,
-            url: format!(
-                "{}{}",
-                if it.url.is_empty() { TEST } else { &it.url },
-                it.settings.as_ref().map_or("", |settings| &settings.query)
-            ),
-            settings: Some(settings::to_wire(it.settings.unwrap_or_default())),
-            models: it.models.into_iter().map(typed).collect(),
-            secret: it.secret,
-            priority: it.priority,
-            step: it.step,
-            loopback: it.loopback,
-            timeout_ms: it.timeout_ms,
-        };
+        let info = |it| info_of(&view, it);
         Ok(wire::ListProvidersResponse {
             providers: models::providers(&view).into_iter().map(info).collect(),
             read: Some(read),

@@ -8,7 +8,7 @@ use palyra_state::schedules::Schedule;
 use palyra_state::{Read, approvals, duration};
 
 use crate::base::error::Error;
-use crate::domains::work::rollouts::{preview, spec, window};
+use crate::domains::work::rollouts::{spec, window};
 
 /// How many of a new schedule's occurrences are checked against its rollout's pace.
 const CHECKED: usize = 16;
@@ -33,9 +33,6 @@ pub(super) fn template(
     let occurrences: Vec<u64> = rhythm.after(wall_ms).take(CHECKED + 1).collect();
     for (at, next) in occurrences.iter().zip(occurrences.iter().skip(1)) {
         check_pace(&start.pace, *at, start.pace.until_ms.min(next - at))?;
-    }
-    if !start.follows {
-        preview::check_nodes(view, &start)?;
     }
     Ok(start)
 }

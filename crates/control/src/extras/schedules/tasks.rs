@@ -59,35 +59,41 @@ fn tool_info(view: &dyn Read, tool: &Tool) -> TaskTool {
         ..TaskTool::default()
     };
     match &tool.target {
-        Some(Target::Job(job)) => {
-            info.job = Some(InvokeRequest {
-                device_id: device_label(view, job.device_id),
-                capability: job.capability.clone(),
-                timeout_ms: job.timeout_ms,
-                priority: job.priority().as_str().to_owned(),
-                max_attempts: job.max_attempts,
-                ..InvokeRequest::default()
-            });
-        }
-        Some(Target::Run(run)) => {
-            info.run = Some(StartRequest {
-                tool: run.tool.clone(),
-                scope: run.scope.clone().map(convert::scope),
-                limits: run.limits.map(convert::limits),
-                effect: run.effect().as_str().to_owned(),
-                max_attempts: run.max_attempts,
-                ttl_ms: run.ttl_ms,
-                timeout_ms: run.timeout_ms,
-                min_evidence: run.min_evidence().as_str().to_owned(),
-                min_isolation: run.min_isolation().as_str().to_owned(),
-                prefer_local: run.prefer_local,
-                labels: run.labels.clone(),
-                ..StartRequest::default()
-            });
-        }
+        Some(Target::Job(job)) => info.job = Some(job_info(view, job)),
+        Some(Target::Run(run)) => info.run = Some(run_info(run)),
         None => {}
     }
     info
+}
+
+/// The settings of a stored job, without its payload and its time to wait.
+pub(super) fn job_info(view: &dyn Read, job: &palyra_state::dispatch::Submit) -> InvokeRequest {
+    InvokeRequest {
+        device_id: device_label(view, job.device_id),
+        capability: job.capability.clone(),
+        timeout_ms: job.timeout_ms,
+        priority: job.priority().as_str().to_owned(),
+        max_attempts: job.max_attempts,
+        ..InvokeRequest::default()
+    }
+}
+
+/// The settings of a stored run, without its parameters.
+pub(super) fn run_info(run: &palyra_state::runs::StartRun) -> StartRequest {
+    StartRequest {
+        tool: run.tool.clone(),
+        scope: run.scope.clone().map(convert::scope),
+        limits: run.limits.map(convert::limits),
+        effect: run.effect().as_str().to_owned(),
+        max_attempts: run.max_attempts,
+        ttl_ms: run.ttl_ms,
+        timeout_ms: run.timeout_ms,
+        min_evidence: run.min_evidence().as_str().to_owned(),
+        min_isolation: run.min_isolation().as_str().to_owned(),
+        prefer_local: run.prefer_local,
+        labels: run.labels.clone(),
+        ..StartRequest::default()
+    }
 }
 
 /// Removes the prompt and the instructions of a schedule's task.

@@ -2,23 +2,18 @@
 
 use palyra_proto::task::v1 as wire;
 use palyra_state::schedules::Target;
-use palyra_state::tasks::{self, Kind, Memory, Spec, Start, Tool};
+use palyra_state::tasks::{self, Kind, Memory, Spec, Start};
 use palyra_state::{Code, Read, Reject, limits, workers};
 
-use super::{history, known};
+use super::{history, known, tool_of};
 use crate::base::error::Error;
 use crate::base::selector;
-use crate::control::handle::Handle;
 
 /// The default limit on model calls in one task.
 const TURNS: u32 = 20;
 
 /// Builds the command for a request, without the task's id and driver.
-pub(super) async fn task_of<F: Future<Output = Result<Tool, Error>>>(
-    handle: &Handle,
-    request: wire::StartTaskRequest,
-    tool_of: impl Fn(wire::TaskTool) -> F,
-) -> Result<Start, Error> {
+pub(crate) fn task_of(view: &dyn Read, request: wire::StartTaskRequest) -> Result<Start, Error> {
     if request.tools.len() > limits::TASK_TOOLS {
         let counts: [&dyn std::fmt::Display; 3] =
             [&"the list of tools", &request.tools.len(), &limits::TASK_TOOLS];
@@ -52,11 +47,11 @@ pub(super) async fn task_of<F: Future<Output = Result<Tool, Error>>>(
                     "give `memory` once, as a tool of its own",
                 ));
             }
-            (None, ..) => start.spec.tools.push(tool_of(tool).await?),
+            (None, ..) => start.spec.tools.push(tool_of(view, tool)?),
         }
     }
     if !request.after.is_empty() {
-        inherit(&handle.read(None).await?.0, request.after.trim(), &mut start)?;
+        inherit(view, request.after.trim(), &mut start)?;
     }
     fill(&mut start.spec.max_turns, TURNS);
     fill(&mut start.timeout_ms, limits::HOUR);

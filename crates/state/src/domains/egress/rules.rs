@@ -10,7 +10,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{PolicySet, Reply};
 use crate::tables::{EGRESS_POLICY, EGRESS_PROXIES};
 use crate::txn::Txn;
-use crate::{check, limits, runs, vault, workers};
+use crate::{check, limits, ownership, runs, vault, workers};
 
 /// The maximum number of proxies. Kept small because each worker attestation reads them all.
 const PROXIES: usize = 32;
@@ -69,6 +69,9 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
                 set_by,
             },
         );
+        if policy(txn).is_blank() {
+            ownership::release(txn, ownership::Kind::Egress, "");
+        }
         txn.emit("egress.policy_set", version, detail);
     }
     Ok(Reply::PolicySet(PolicySet { version }))

@@ -9,6 +9,7 @@ use super::{
     device_of_key,
 };
 use crate::ids::{Fingerprint, Id};
+use crate::ownership;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Reply, Revoked};
@@ -103,6 +104,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, command: &RemoveDevice) -> Result<Reply,
     forget_expired(txn);
     insert(txn, &known, &command.reason);
     txn.delete(&tables::DEVICES, id);
+    ownership::release_labels(txn, id, known.labels.keys());
     rename(txn, id, &known.name, "");
     nodes::forget(txn, id);
     workers::forget(txn, id);

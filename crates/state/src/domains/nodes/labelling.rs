@@ -14,7 +14,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, cluster, identity, limits, policy, runs, tables};
+use crate::{check, cluster, identity, limits, ownership, policy, runs, tables};
 
 /// Sets and removes operator labels of a device, which need not have registered. Changes nothing if the labels are
 /// already as requested. Actor: an operator, or an admin while an access policy is in force. Reply: `Done`.
@@ -74,6 +74,7 @@ pub(super) fn label(txn: &mut Txn<'_>, command: &Label) -> Result<Reply, Reject>
         return Ok(Reply::done());
     }
     txn.put(&tables::DEVICES, id, &device);
+    ownership::release_labels(txn, id, command.remove.iter());
     let detail = [
         ("labels", differences(&device.labels, &before)),
         ("before", differences(&before, &device.labels)),

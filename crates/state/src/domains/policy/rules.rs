@@ -15,7 +15,7 @@ use crate::reply::{PolicySet, Reply};
 use crate::runs::{self, Run, StartRun};
 use crate::tables::{POLICY_HEAD, POLICY_PERMITS, POLICY_VERSIONS};
 use crate::txn::Txn;
-use crate::{check, limits};
+use crate::{check, limits, ownership};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -79,6 +79,7 @@ fn replace(txn: &mut Txn<'_>, text: &str, expected: Option<u64>, reason: &str) -
             [("sha256", digest), ("reason", new.reason)],
         );
     } else {
+        ownership::release(txn, ownership::Kind::AccessPolicy, "");
         txn.emit("policy.removed", version, [("reason", new.reason)]);
     }
     Ok(Reply::PolicySet(PolicySet { version }))

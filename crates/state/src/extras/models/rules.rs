@@ -9,7 +9,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::tables::{BUDGET_USAGE, BUDGETS, PROJECTS, PROVIDERS, Table, Text};
 use crate::txn::Txn;
-use crate::{access, check, limits, tasks};
+use crate::{access, check, cluster, limits, ownership, tasks};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -55,6 +55,16 @@ fn store<V: prost::Message + Default>(
     )
 }
 
+/// Whether the table already has this record. Below feature level 5, setting it again still writes a journal row.
+fn is_stored<V: prost::Message + Default + PartialEq>(
+    txn: &Txn<'_>,
+    table: &Table<V>,
+    name: &str,
+    record: &V,
+) -> bool {
+    cluster::has_level_5(txn) && table.get(txn, name).as_ref() == Some(record)
+}
+
 fn check_settings(settings: &Settings) -> Result<(), Reject> {
     for (what, list) in [
         ("the list of omitted fields", &settings.omit),
@@ -94,6 +104,9 @@ fn set_provider(txn: &mut Txn<'_>, provider: &Provider) -> Result<(), Reject> {
         check::filled("a model's name", name, limits::MODEL_NAME)?;
     }
     provider.settings.iter().try_for_each(check_settings)?;
+    if is_stored(txn, &PROVIDERS, &provider.name, provider) {
+        return Ok(());
+    }
     store(txn, &PROVIDERS, &provider.name, provider, limits::PROVIDERS)?;
     let names: Vec<_> = provider.models.iter().map(|offer| offer.name.as_str()).collect();
     let secrets: Vec<_> = provider.secrets().map(String::as_str).collect();
@@ -129,6 +142,11 @@ fn set_project(txn: &mut Txn<'_>, project: &Project) -> Result<(), Reject> {
         .members
         .iter()
         .try_for_each(|member| check_principal(txn, member))?;
+    // Setting a project again also readmits the members that were barred from its memory.
+    let memory = crate::memory::scope(txn, &format!("project:{}", project.name));
+    if is_stored(txn, &PROJECTS, &project.name, project) && memory.is_none_or(|it| it.barred.is_empty()) {
+        return Ok(());
+    }
     crate::memory::on_members_change(txn, &project.name, &project.members);
     store(txn, &PROJECTS, &project.name, project, limits::PROJECTS)?;
     crate::memory::on_project_set(txn, &project.name);
@@ -188,6 +206,9 @@ fn set_budget(txn: &mut Txn<'_>, command: &SetBudget) -> Result<(), Reject> {
         serial: kept.unwrap_or(txn.index),
         ..given.clone()
     };
+    if !command.reset && is_stored(txn, &BUDGETS, name, &budget) {
+        return Ok(());
+    }
     store(txn, &BUDGETS, name, &budget, limits::BUDGETS)?;
     if kept.is_none() {
         forget_usages(txn, name);
@@ -226,6 +247,7 @@ fn remove(txn: &mut Txn<'_>, command: &Remove) -> Result<(), Reject> {
     let action = match command.kind() {
         Kind::Provider if PROVIDERS.has(txn, name) => {
             txn.delete(&PROVIDERS, name);
+            ownership::release(txn, ownership::Kind::Provider, name);
             "provider.removed"
         }
         Kind::Project if PROJECTS.has(txn, name) => {
@@ -237,11 +259,13 @@ fn remove(txn: &mut Txn<'_>, command: &Remove) -> Result<(), Reject> {
             }
             crate::memory::on_members_change(txn, name, &[]);
             txn.delete(&PROJECTS, name);
+            ownership::release(txn, ownership::Kind::Project, name);
             "project.removed"
         }
         Kind::Budget if BUDGETS.has(txn, name) => {
             forget_usages(txn, name);
             txn.delete(&BUDGETS, name);
+            ownership::release(txn, ownership::Kind::Budget, name);
             "budget.removed"
         }
         kind => return Err(unknown(kind.as_str(), name)),

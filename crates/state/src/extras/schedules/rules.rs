@@ -15,7 +15,7 @@ use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};
 use crate::tables::SCHEDULE_TOTALS;
 use crate::txn::Txn;
-use crate::{Command, approvals, check, limits, rollouts, tasks};
+use crate::{Command, approvals, check, limits, ownership, rollouts, tasks};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     let changed = match action {
@@ -384,6 +384,7 @@ fn remove(txn: &mut Txn<'_>, command: &Remove) -> Result<Reply, Reject> {
     fire::drop_waiting(txn, &mut it, "the schedule was removed");
     approvals::end_of_schedule(txn, it.approval_id, "its schedule was removed");
     put(txn, &it.name, None);
+    ownership::release(txn, ownership::Kind::Schedule, &it.name);
     txn.emit("schedule.removed", &it.name, [("reason", command.reason.clone())]);
     count(txn, -1).map(|()| Reply::done())
 }

@@ -13,6 +13,7 @@ use palyra_state::pairing::{
     self as records, CreateKey, EnrolmentKey, ExtendKey, KeyStatus, RevokeKey, SweepKeys,
 };
 use palyra_state::{Code, Command, Id, Read, Reject, identity};
+use zeroize::Zeroizing;
 
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
@@ -34,6 +35,21 @@ impl Control {
         caller: &Caller,
         request: wire::CreateKeyRequest,
     ) -> Result<wire::CreateKeyResponse, Error> {
+        let (command, text) = self.prepare_key(&request)?;
+        let (key_id, request_id) = (command.key_id, self.request_id(&request.request_id)?);
+        let write = Some(self.write(request_id, caller.actor(), command).await?.info);
+        let Some(created) = self.created_key(key_id, &text).await else {
+            let what = format!("enrolment key {}", request.name);
+            return Err(Refusal::ShownOnce { what }.into());
+        };
+        Ok(wire::CreateKeyResponse { write, ..created })
+    }
+
+    /// Generates an enrolment key. Returns the command that stores it, and the key's text.
+    pub(crate) fn prepare_key(
+        &self,
+        request: &wire::CreateKeyRequest,
+    ) -> Result<(CreateKey, Zeroizing<String>), Error> {
         let internal = |error: &dyn std::fmt::Display| Error::Internal(format!("enrolment key: {error}"));
         let (key_id, rng) = (self.fresh_id(), &mut platform::fill_random);
         let (file, server) = KeyFile::generate(
@@ -58,19 +74,21 @@ impl Control {
             approve: request.approve,
             ephemeral_ms: request.ephemeral_ms,
         };
-        let (key, write) = self
-            .write_key(caller, &request.request_id, key_id, command)
-            .await?;
-        let Some(key) = key else {
-            let what = format!("enrolment key {}", request.name);
-            return Err(Refusal::ShownOnce { what }.into());
+        Ok((command, text))
+    }
+
+    /// Returns a new key with its text and its install command, if the key was stored.
+    pub(crate) async fn created_key(&self, key_id: Id, text: &str) -> Option<wire::CreateKeyResponse> {
+        let key = {
+            let view = self.replica().view();
+            key_info(&view, records::key(&view, key_id)?, self.now_ms(&view))
         };
         // `echo` is built into the shell, so the key appears in no process list.
-        let (install, install_warning) = self.install_line(&key.name, &format!("echo {}", *text)).await;
-        Ok(wire::CreateKeyResponse {
-            text: text.to_string(),
+        let (install, install_warning) = self.install_line(&key.name, &format!("echo {text}")).await;
+        Some(wire::CreateKeyResponse {
+            text: text.to_owned(),
             key: Some(key),
-            write,
+            write: None,
             install,
             install_warning,
         })

@@ -95,7 +95,7 @@ fn change_info(Change { field, before, after }: Change) -> wire::PolicyChange {
     wire::PolicyChange { field, before, after }
 }
 
-fn policy_info(policy: Policy) -> wire::FleetPolicy {
+pub(crate) fn policy_info(policy: Policy) -> wire::FleetPolicy {
     let hex = |digests: &[Digest]| digests.iter().map(ToString::to_string).collect();
     let keys = |keys: Vec<TrustedKey>| {
         let key = |key: TrustedKey| wire::TrustedKey {
@@ -148,7 +148,7 @@ fn schema_of(tool: &wire::TrustedCapability) -> Result<String, Error> {
     })
 }
 
-fn policy_of(policy: wire::FleetPolicy) -> Result<Policy, Error> {
+pub(crate) fn policy_of(policy: wire::FleetPolicy) -> Result<Policy, Error> {
     let digests = |field: &'static str, texts: Vec<String>| -> Result<Vec<Digest>, Error> {
         let digest = |text: String| {
             Digest::parse(&text).ok_or_else(|| {

@@ -15,7 +15,7 @@ use crate::reply::Reply;
 use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};
 use crate::txn::Txn;
-use crate::{approvals, check, identity, limits, tables};
+use crate::{approvals, check, identity, limits, ownership, tables};
 
 pub(crate) fn create(txn: &mut Txn<'_>, command: &CreateKey) -> Result<Reply, Reject> {
     let (id, name) = (command.key_id, &command.name);
@@ -139,6 +139,7 @@ fn make_room(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
     if let Some(old) = old {
         txn.delete(&tables::ENROLMENT_KEYS, old.id);
         rights::release(txn, Kind::EnrolmentKey, old.id);
+        ownership::release(txn, ownership::Kind::EnrolmentKey, &old.name);
     }
     Ok(())
 }
@@ -213,6 +214,7 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, command: &RevokeKey) -> Result<Reply, Re
     found.revokes_devices = command.devices;
     txn.put(&tables::ENROLMENT_KEYS, found.id, &found);
     rights::release(txn, Kind::EnrolmentKey, found.id);
+    ownership::release(txn, ownership::Kind::EnrolmentKey, &found.name);
     let devices = if command.devices { found.devices } else { 0 };
     let detail = [
         ("reason", command.reason.clone()),

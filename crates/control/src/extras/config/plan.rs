@@ -1,0 +1,412 @@
+//! Makes the plan for a request, by applying each object to a draft of the state in the order of their dependencies.
+//!
+//! Planning continues after a problem, so that one response has all of them.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use palyra_proto::config::v1 as wire;
+use palyra_proto::config::v1::object::Spec;
+use palyra_state::config::{self, Draft, Step};
+use palyra_state::ownership::{self, Kind};
+use palyra_state::{Actor, Code, Digest, Id, Read, Reject};
+use prost::Message as _;
+
+use super::export::current;
+use super::object_name;
+use super::prepare::{self, Context, FollowUp, Prepared};
+use crate::base::error::Error;
+use crate::base::refusals::with_names;
+use crate::base::{convert, selector};
+use crate::control::handle::Handle;
+
+/// The fields that the state machine's refusals mean by their first argument.
+const FIELDS: [(&str, &str); 16] = [
+    ("--ephemeral", "ephemeral_ms"),
+    ("--ttl", "ttl_ms"),
+    ("--uses", "uses"),
+    ("a label", "labels"),
+    ("a model's name", "models"),
+    ("model", "model"),
+    ("project", "project"),
+    ("the list of members", "members"),
+    ("the list of models", "models"),
+    ("the longest validity", "max_timebox_ms"),
+    ("the name", "name"),
+    ("the policy", "text"),
+    ("the recovery window", "recovery_ms"),
+    ("the time to start within", "start_within_ms"),
+    ("the timeout", "timeout_ms"),
+    ("the URL", "url"),
+];
+
+/// The outcome of planning.
+pub(super) struct Plan {
+    /// The response of a dry run.
+    pub(super) response: wire::ApplyConfigResponse,
+    /// The steps of the log entry.
+    pub(super) steps: Vec<Step>,
+    /// For each of the response's changes, the work that follows it.
+    pub(super) follow_ups: Vec<Option<FollowUp>>,
+}
+
+/// An object as the state knows it.
+struct Subject {
+    kind: Kind,
+    /// The object's name; for labels, the device id.
+    name: String,
+    /// The names of the labels.
+    labels: Vec<String>,
+}
+
+impl Subject {
+    /// The names of the object's ownership records.
+    fn parts(&self) -> Vec<String> {
+        match Id::parse(&self.name).filter(|_| self.kind == Kind::Labels) {
+            Some(id) => self
+                .labels
+                .iter()
+                .map(|label| ownership::label_name(id, label))
+                .collect(),
+            None => vec![self.name.clone()],
+        }
+    }
+
+    fn current(&self, view: &dyn Read) -> Option<wire::Object> {
+        current(view, self.kind, &self.name, &self.labels)
+    }
+}
+
+/// Why an object cannot be applied, and the position of the object that it repeats.
+type Failure = (Error, Option<u32>);
+
+struct Planner<'a> {
+    context: Context<'a>,
+    draft: Draft<'a>,
+    request: &'a wire::ApplyConfigRequest,
+    /// The ownership names that the request has, each with its object's position.
+    declared: BTreeMap<(Kind, String), u32>,
+    changes: Vec<(wire::Change, Option<FollowUp>)>,
+    problems: Vec<wire::Problem>,
+    steps: Vec<Step>,
+}
+
+/// The order in which objects are applied. An object may depend on those with a lower rank.
+fn rank(spec: &Spec) -> u8 {
+    match spec {
+        Spec::AccessPolicy(_) => 0,
+        Spec::WorkerPolicy(_) | Spec::DevicePolicy(_) | Spec::Egress(_) => 1,
+        // The four-eyes rule refuses a new key that approves, but a cluster may have one from before the rule.
+        Spec::ApprovalPolicy(it) if it.four_eyes => 4,
+        Spec::ApprovalPolicy(_) => 2,
+        Spec::EnrolmentKey(_) => 3,
+        Spec::Provider(_) | Spec::Project(_) | Spec::Labels(_) => 5,
+        Spec::Budget(_) => 6,
+        Spec::Schedule(_) | Spec::Receiver(_) => 7,
+    }
+}
+
+/// Plans a request whose set has a valid name. It may block.
+pub(super) fn make(
+    handle: &Handle,
+    view: &dyn Read,
+    actor: &Actor,
+    mut request: wire::ApplyConfigRequest,
+    wall_ms: u64,
+) -> Plan {
+    let mut objects: Vec<_> = (0u32..).zip(std::mem::take(&mut request.objects)).collect();
+    // The order of the request must not change the plan, or its digest.
+    objects.sort_by_cached_key(|(_, object)| {
+        object
+            .spec
+            .as_ref()
+            .map(|spec| (rank(spec), prepare::subject(spec)))
+    });
+    let now = handle.now_ms(view);
+    let mut planner = Planner {
+        context: Context {
+            handle,
+            actor,
+            reason: format!("configuration set {}", request.set),
+            now,
+            wall_ms,
+            evaluator: OnceCell::new(),
+        },
+        draft: Draft::new(view, now, actor),
+        request: &request,
+        declared: BTreeMap::new(),
+        changes: Vec::new(),
+        problems: Vec::new(),
+        steps: Vec::new(),
+    };
+    for (index, object) in objects {
+        planner.object(index, object);
+    }
+    // After a problem, the draft lacks changes that a removal may depend on.
+    let prunable = if planner.problems.is_empty() {
+        planner.prune()
+    } else {
+        Vec::new()
+    };
+    planner.finish(prunable)
+}
+
+impl Planner<'_> {
+    fn object(&mut self, index: u32, object: wire::Object) {
+        let mut change = wire::Change {
+            index: Some(index),
+            ..wire::Change::default()
+        };
+        let Some(spec) = object.spec else {
+            let next = "set one of the object's fields; a newer kind needs a newer cluster";
+            let error = Error::invalid("kind", "it is missing or unknown", next);
+            return self.conclude(change, Err((error, None)));
+        };
+        let (kind, name) = prepare::subject(&spec);
+        (change.kind, change.name) = (kind.as_str().to_owned(), name.clone());
+        let outcome = self.declare(index, kind, name, &spec).and_then(|subject| {
+            self.set(&subject, spec, &mut change)
+                .map_err(|error| (error, None))
+        });
+        self.conclude(change, outcome);
+    }
+
+    /// Notes that the request has this object, which keeps it from being pruned. Fails if it has it twice.
+    fn declare(&mut self, index: u32, kind: Kind, name: String, spec: &Spec) -> Result<Subject, Failure> {
+        let mut subject = Subject {
+            kind,
+            name,
+            labels: Vec::new(),
+        };
+        if let Spec::Labels(it) = spec {
+            let device_id = prepare::node_of(&self.draft, &it.node).map_err(|error| (error, None))?;
+            subject.name = device_id.to_string();
+            subject.labels = it.labels.keys().map(|label| label.trim().to_owned()).collect();
+        }
+        for part in subject.parts() {
+            let twice = || Reject::new(Code::ObjectTwice, [&config::describe(kind, &part)]).into();
+            if let Some(first) = self
+                .declared
+                .insert((kind, part.clone()), index)
+                .filter(|it| *it != index)
+            {
+                return Err((twice(), Some(first)));
+            }
+        }
+        Ok(subject)
+    }
+
+    fn set(
+        &mut self,
+        subject: &Subject,
+        spec: Spec,
+        change: &mut wire::Change,
+    ) -> Result<Option<FollowUp>, Error> {
+        let (kind, mut release) = (subject.kind, Vec::new());
+        let owners = subject.parts().into_iter();
+        let owners = owners.filter_map(|part| ownership::owned(&self.draft, kind, &part));
+        for owned in owners.filter(|owned| owned.set != self.request.set) {
+            let object = config::describe(kind, &object_name(&self.draft, &owned).name);
+            if !self.request.adopt {
+                return Err(Reject::new(Code::ObjectOwned, [&object, &owned.set]).into());
+            }
+            change.warnings.push(format!(
+                "{object} leaves the set {}, and no set will prune it",
+                owned.set
+            ));
+            release.push(owned.name);
+        }
+        let prepared = self.context.set(&self.draft, &subject.name, spec)?;
+        let follow_up = self.attempt(subject, prepared, release, false, change)?;
+        let warnings = prepare::warnings(&self.draft, kind, &subject.name, self.context.now);
+        change.warnings.extend(warnings);
+        Ok(follow_up)
+    }
+
+    /// Applies a command to the draft, and adds it to the plan if it changes the object. Describes that in `change`.
+    fn attempt(
+        &mut self,
+        subject: &Subject,
+        prepared: Prepared,
+        release: Vec<String>,
+        prunes: bool,
+        change: &mut wire::Change,
+    ) -> Result<Option<FollowUp>, Error> {
+        let mut step = Step {
+            kind: subject.kind.into(),
+            name: subject.name.clone(),
+            expected: config::version(&self.draft, subject.kind, &subject.name),
+            prunes,
+            release,
+            change: prepared.change,
+        };
+        change.warnings.extend(prepared.warnings);
+        let (before, set) = (subject.current(&self.draft), self.request.set.as_str());
+        let differs = |after: &dyn Read, has_news: bool| {
+            let after = has_news.then(|| subject.current(after))?;
+            // Setting an equal schedule or project also changes its owner, or readmits members to its memory.
+            let is_exact = !matches!(subject.kind, Kind::Schedule | Kind::Project);
+            (is_exact || after != before || !prepared.hidden.is_empty()).then_some(after)
+        };
+        if let Some(after) = self.draft.attempt(set, &step, differs)? {
+            let action = match (&before, prunes) {
+                (_, true) => "remove",
+                (None, false) => "create",
+                (Some(_), false) => "update",
+            };
+            action.clone_into(&mut change.action);
+            (change.before, change.after, change.hidden) = (before, after, prepared.hidden);
+            self.steps.push(step);
+            return Ok(prepared.follow_up);
+        }
+        if step.release.is_empty() {
+            "unchanged".clone_into(&mut change.action);
+        } else {
+            (step.change, step.prunes) = (None, false);
+            self.draft.attempt(set, &step, |_, _| Some(()))?;
+            "release".clone_into(&mut change.action);
+            (change.before, change.after) = (before.clone(), before);
+            self.steps.push(step);
+        }
+        Ok(None)
+    }
+
+    /// Plans the removal of what the set created and the request lacks. Without `prune`, only returns their names.
+    fn prune(&mut self) -> Vec<wire::ObjectName> {
+        let mut lacking = ownership::all_owned(&self.draft);
+        lacking.retain(|it| {
+            it.set == self.request.set && !self.declared.contains_key(&(it.kind(), it.name.clone()))
+        });
+        if !self.request.prune {
+            return lacking.iter().map(|it| object_name(&self.draft, it)).collect();
+        }
+        let mut subjects = BTreeMap::<(Kind, String), Vec<String>>::new();
+        for owned in &lacking {
+            let name = owned
+                .label()
+                .map_or_else(|| owned.name.clone(), |(id, _)| id.to_string());
+            let labels = subjects.entry((owned.kind(), name)).or_default();
+            labels.extend(owned.label().map(|(_, label)| label.to_owned()));
+        }
+        // In reverse, so that a budget goes before its project.
+        for ((kind, name), labels) in subjects.into_iter().rev() {
+            let device_id = Id::parse(&name).filter(|_| kind == Kind::Labels);
+            let mut change = wire::Change {
+                kind: kind.as_str().to_owned(),
+                name: device_id.map_or_else(|| name.clone(), |id| selector::name_or_id(&self.draft, id)),
+                ..wire::Change::default()
+            };
+            let prepared = self.context.prune(&self.draft, kind, &name, &labels);
+            let subject = Subject { kind, name, labels };
+            let release = if prepared.change.is_none() {
+                subject.parts()
+            } else {
+                Vec::new()
+            };
+            let outcome = self.attempt(&subject, prepared, release, true, &mut change);
+            self.conclude(change, outcome.map_err(|error| (error, None)));
+        }
+        Vec::new()
+    }
+
+    /// Adds a change to the plan, or its problem.
+    fn conclude(&mut self, mut change: wire::Change, outcome: Result<Option<FollowUp>, Failure>) {
+        match outcome {
+            Ok(follow_up) => self.changes.push((change, follow_up)),
+            Err((Error::Rejected(reject), _))
+                if reject.kind() == Code::ConfigNodeMissing && self.request.skip_missing_nodes =>
+            {
+                "skipped".clone_into(&mut change.action);
+                change.warnings = vec![reject.message()];
+                self.changes.push((change, None));
+            }
+            Err((error, other_index)) => {
+                let field = field_of(&error, &change.kind);
+                let error = match error {
+                    Error::Rejected(reject) => with_names(&self.draft, reject).into(),
+                    other => other,
+                };
+                self.problems.push(wire::Problem {
+                    index: change.index,
+                    kind: change.kind,
+                    name: convert::cut(&change.name),
+                    field,
+                    error: Some(convert::detail(&error, 0)),
+                    other_index,
+                });
+            }
+        }
+    }
+
+    fn finish(mut self, prunable: Vec<wire::ObjectName>) -> Plan {
+        let mut response = wire::ApplyConfigResponse {
+            set: self.request.set.clone(),
+            ..wire::ApplyConfigResponse::default()
+        };
+        if self.problems.is_empty() {
+            (response.digest, response.prunable) = (self.digest(), prunable);
+        } else {
+            self.problems
+                .sort_by_key(|problem| problem.index.unwrap_or(u32::MAX));
+            (self.steps, self.changes) = Default::default();
+        }
+        self.changes
+            .sort_by_key(|(change, _)| change.index.unwrap_or(u32::MAX));
+        let (changes, follow_ups) = self.changes.into_iter().unzip();
+        (response.changes, response.problems) = (changes, self.problems);
+        Plan {
+            response,
+            steps: self.steps,
+            follow_ups,
+        }
+    }
+
+    /// Hashes what the plan shows of each change, and the versions that it starts from. Commands are left out, because
+    /// they hold the time and new keys. So are warnings, whose counts move.
+    fn digest(&self) -> String {
+        let mut bytes = self.request.set.encode_length_delimited_to_vec();
+        let changes = self.changes.iter().map(|(change, _)| change);
+        for change in changes.filter(|it| it.before.is_some() || it.after.is_some()) {
+            let shown = wire::Change {
+                index: None,
+                warnings: Vec::new(),
+                ..change.clone()
+            };
+            bytes.extend(shown.encode_length_delimited_to_vec());
+        }
+        for step in &self.steps {
+            bytes.extend(step.expected.to_bytes());
+            bytes.extend(step.release.join("\n").encode_length_delimited_to_vec());
+        }
+        Digest::of(&bytes).to_string()
+    }
+}
+
+/// The field of an object of this kind that an error is about; empty if it is unknown.
+fn field_of(error: &Error, kind: &str) -> String {
+    let reject = match error {
+        Error::Invalid { field: "policy", .. } => return "text".to_owned(),
+        Error::Invalid { field, .. } => return (*field).to_owned(),
+        Error::Rejected(reject) => reject,
+        _ => return String::new(),
+    };
+    let argument = |at: usize| reject.args.get(at).map_or("", String::as_str);
+    match (reject.kind(), kind) {
+        (Code::KeyCannotChange, _) if ["ttl", "ephemeral"].contains(&argument(1)) => {
+            return format!("{}_ms", argument(1));
+        }
+        (Code::KeyCannotChange, _) => argument(1),
+        (Code::ConfigNodeMissing, "labels") => "node",
+        (Code::ConfigNodeMissing, _) if argument(0).contains("no node matches") => "selector",
+        (Code::ConfigNodeMissing, _) => "device_id",
+        (Code::BadKeyName, _) => "name",
+        (Code::NoSuchCapability, _) => "capability",
+        (Code::NotConfigured, "project") => "members",
+        (Code::NotConfigured, "budget") if argument(0) == "operator" => "principal",
+        _ => FIELDS
+            .iter()
+            .find(|(told, _)| *told == argument(0))
+            .map_or("", |(_, field)| field),
+    }
+    .to_owned()
+}

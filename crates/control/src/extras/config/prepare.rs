@@ -1,0 +1,430 @@
+//! Builds the command that sets or prunes one object, with the functions that the single calls use.
+
+use std::cell::OnceCell;
+
+use bytes::Bytes;
+use palyra_policy::Policy;
+use palyra_proto::config::v1::object::Spec;
+use palyra_proto::enrolment::v1::CreateKeyRequest;
+use palyra_proto::notify::v1::CreateReceiverRequest;
+use palyra_proto::schedule::v1::CreateScheduleRequest;
+use palyra_proto::transcode;
+use palyra_state::config::{Change, live_key};
+use palyra_state::identity::{self, DeviceStatus};
+use palyra_state::ownership::Kind;
+use palyra_state::pairing::{self, KeyStatus};
+use palyra_state::policy::{self, Principal};
+use palyra_state::schedules::{self, Target};
+use palyra_state::{
+    Actor, Code, Id, Read, Reject, approvals, duration, egress, limits, models, nodes, notify, tables,
+    workers,
+};
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use super::name_of;
+use crate::base::error::Error;
+use crate::base::{labels, selector};
+use crate::components::evaluator::Evaluator;
+use crate::control::handle::Handle;
+use crate::domains::work;
+use crate::domains::work::policy::enforce::Governed as _;
+use crate::domains::work::rollouts::selection::selected;
+use crate::extras::models::{budgets, providers};
+use crate::extras::notify::{settings, unseal};
+use crate::extras::schedules::request::{check_nodes, set_of};
+
+/// Work that follows a change once it is written.
+pub(super) enum FollowUp {
+    /// Returns the text of a new enrolment key.
+    ShowKey(Id, Zeroizing<String>),
+    /// Returns the signing secret that was generated for a new receiver.
+    ShowSecret(Zeroizing<String>),
+    /// Tells a removed receiver so.
+    AnnounceRemoval(Box<notify::Receiver>),
+}
+
+/// The command for one object, with what its plan should say.
+#[derive(Default)]
+pub(super) struct Prepared {
+    /// `None` if the object needs no command.
+    pub(super) change: Option<Change>,
+    pub(super) warnings: Vec<String>,
+    /// The changes that the object's exported form does not show.
+    pub(super) hidden: Vec<String>,
+    pub(super) follow_up: Option<FollowUp>,
+}
+
+impl From<Change> for Prepared {
+    fn from(change: Change) -> Prepared {
+        Prepared {
+            change: Some(change),
+            ..Prepared::default()
+        }
+    }
+}
+
+/// An object's kind, and its name as it is stored. For labels, that is the node as it was given.
+pub(super) fn subject(spec: &Spec) -> (Kind, String) {
+    match spec {
+        Spec::AccessPolicy(_) => (Kind::AccessPolicy, String::new()),
+        Spec::WorkerPolicy(_) => (Kind::WorkerPolicy, String::new()),
+        Spec::ApprovalPolicy(_) => (Kind::ApprovalPolicy, String::new()),
+        Spec::DevicePolicy(_) => (Kind::DevicePolicy, String::new()),
+        Spec::Egress(_) => (Kind::Egress, String::new()),
+        Spec::Provider(it) => (Kind::Provider, name_of(&it.name)),
+        Spec::Project(it) => (Kind::Project, name_of(&it.name)),
+        Spec::Budget(it) => (Kind::Budget, name_of(&it.name)),
+        Spec::EnrolmentKey(it) => (Kind::EnrolmentKey, name_of(&it.name)),
+        Spec::Labels(it) => (Kind::Labels, it.node.trim().to_owned()),
+        Spec::Schedule(it) => (Kind::Schedule, name_of(&it.name)),
+        Spec::Receiver(it) => (Kind::Receiver, name_of(&it.name)),
+    }
+}
+
+/// Resolves a trusted device's whole name or id. A prefix is refused, because its meaning changes as nodes join.
+pub(super) fn node_of(view: &dyn Read, given: &str) -> Result<Id, Error> {
+    let given = given.trim();
+    if given.is_empty() {
+        return Err(Error::invalid("node", "it is missing", "give the name of a node"));
+    }
+    let is_name = || !identity::devices_by_name(view, given, None, 1).is_empty();
+    let id = (Id::parse(given).is_some() || is_name()).then(|| selector::node(view, given));
+    let cause = match id.transpose()?.and_then(|id| identity::device(view, id)) {
+        Some(device) if device.status() == DeviceStatus::Trusted => return Ok(device.id),
+        Some(_) => format!("node {given:?} is revoked"),
+        None => format!("the cluster has no node {given:?}"),
+    };
+    Err(Reject::new(Code::ConfigNodeMissing, [&cause]).into())
+}
+
+/// What the commands of one plan have in common.
+pub(super) struct Context<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) actor: &'a Actor,
+    /// The reason that each command gives in the journal.
+    pub(super) reason: String,
+    /// The log time.
+    pub(super) now: u64,
+    /// The cluster wall time, if the plan has schedules.
+    pub(super) wall_ms: u64,
+    /// The access policy that schedules must pass. It may exist only in the plan, so it must not enter the cache.
+    pub(super) evaluator: OnceCell<Evaluator>,
+}
+
+impl Context<'_> {
+    /// Builds the command that makes the object `name` equal to `spec`.
+    pub(super) fn set(&self, view: &dyn Read, name: &str, spec: Spec) -> Result<Prepared, Error> {
+        let (reason, mut warnings) = (self.reason.clone(), Vec::new());
+        let change = match spec {
+            Spec::AccessPolicy(it) => {
+                let text = work::policy::text_of(&it.text);
+                warnings = work::policy::checked(view, &text)?.1;
+                Change::SetAccessPolicy(policy::Set {
+                    text,
+                    expected_version: None,
+                    reason,
+                })
+            }
+            Spec::WorkerPolicy(it) => {
+                let policy = workers::normal(view, &work::workers::policy::policy_of(it)?)?;
+                let unmet = workers::unmet(view, self.now, &policy);
+                warnings
+                    .extend((unmet > 0).then(|| format!("workers that do not meet this policy: {unmet}")));
+                Change::SetWorkerPolicy(workers::SetPolicy {
+                    policy,
+                    expected_version: workers::policy(view).map_or(0, |it| it.version),
+                    reason,
+                })
+            }
+            Spec::ApprovalPolicy(mut it) => {
+                // The single call keeps what is left out, but an object is complete.
+                it.forbid_unbound = it.forbid_unbound.or(Some(false));
+                it.rollouts_above = it.rollouts_above.or(Some(-1));
+                if it.timeout_ms == 0 {
+                    it.timeout_ms = limits::APPROVAL_TIMEOUT;
+                }
+                let policy = work::approvals::policy_of(&it, true);
+                Change::SetApprovalPolicy(approvals::SetPolicy { policy })
+            }
+            Spec::DevicePolicy(it) => Change::SetDevicePolicy(identity::SetPolicy {
+                recovery_ms: it.recovery_ms,
+            }),
+            Spec::Egress(it) => Change::SetEgress(egress::SetPolicy {
+                allowlist: transcode(&it),
+                expected_version: None,
+                reason,
+            }),
+            Spec::Provider(it) => Change::SetProvider(providers::provider_of(view, it)?),
+            Spec::Project(it) => Change::SetProject(budgets::project_of(&it)),
+            Spec::Budget(it) if it.reset => {
+                let next = "leave it out, and reset the usage once: palyra budget set --help";
+                return Err(Error::invalid("reset", "each apply would reset the usage", next));
+            }
+            Spec::Budget(it) => Change::SetBudget(budgets::budget_of(&it)?),
+            Spec::EnrolmentKey(it) => return self.key(view, name, it),
+            Spec::Labels(it) => Change::Label(nodes::Label {
+                device_id: node_of(view, name)?,
+                set: labels::trimmed("labels", &it.labels)?,
+                remove: Vec::new(),
+                reason,
+            }),
+            Spec::Schedule(it) => return self.schedule(view, it),
+            Spec::Receiver(it) => return self.receiver(view, it),
+        };
+        Ok(Prepared {
+            warnings,
+            ..change.into()
+        })
+    }
+
+    /// Creates a key, or extends it. Its other settings are fixed, because machines were admitted under them.
+    fn key(&self, view: &dyn Read, name: &str, mut asked: CreateKeyRequest) -> Result<Prepared, Error> {
+        let Some(key) = live_key(view, name) else {
+            name.clone_into(&mut asked.name);
+            let (create, text) = self.handle.prepare_key(&asked)?;
+            let warning = "a key of this name was revoked; this creates another, with a new secret";
+            return Ok(Prepared {
+                warnings: Vec::from_iter(pairing::key_by_name(view, name).map(|_| warning.to_owned())),
+                follow_up: Some(FollowUp::ShowKey(create.key_id, text)),
+                ..Change::CreateKey(create).into()
+            });
+        };
+        let (lifetime, fixed) = (
+            key.expires_at - key.created_at,
+            "it is fixed when the key is created",
+        );
+        let shorter = format!(
+            "the key has {} from its creation, which cannot be shortened",
+            duration(lifetime)
+        );
+        let expired = "the key would still be expired, because the time counts from its creation";
+        let ttl_ms = if asked.ttl_ms == lifetime { 0 } else { asked.ttl_ms };
+        let refusals = [
+            (
+                "labels",
+                labels::trimmed("labels", &asked.labels)? != key.labels,
+                fixed,
+            ),
+            ("approve", asked.approve != key.approve, fixed),
+            ("ephemeral_ms", asked.ephemeral_ms != key.ephemeral_ms, fixed),
+            ("uses", asked.uses == 0, "a key has at least one use"),
+            ("ttl_ms", ttl_ms != 0 && ttl_ms < lifetime, shorter.as_str()),
+            (
+                "ttl_ms",
+                ttl_ms != 0 && key.created_at.saturating_add(ttl_ms) <= self.now,
+                expired,
+            ),
+        ];
+        if let Some((field, _, cause)) = refusals.into_iter().find(|(_, applies, _)| *applies) {
+            let setting = field.trim_end_matches("_ms");
+            return Err(Reject::new(Code::KeyCannotChange, [&name, &setting, &cause]).into());
+        }
+        let extend = pairing::ExtendKey {
+            key_id: key.id,
+            uses: asked.uses,
+            ttl_ms,
+        };
+        let changes = ttl_ms != 0 || asked.uses != key.uses;
+        let warning = "the key was suspended by a restore, and this change resumes it";
+        Ok(Prepared {
+            change: changes.then_some(Change::ExtendKey(extend)),
+            warnings: Vec::from_iter((changes && key.suspended).then(|| warning.to_owned())),
+            ..Prepared::default()
+        })
+    }
+
+    fn schedule(&self, view: &dyn Read, mut asked: CreateScheduleRequest) -> Result<Prepared, Error> {
+        let tools = asked.task.iter_mut().flat_map(|task| &mut task.tools);
+        for job in tools.filter_map(|tool| tool.job.as_mut()).chain(&mut asked.job) {
+            job.device_id = node_of(view, &job.device_id)?.to_string();
+        }
+        asked.replace = true;
+        let (mut set, mut hidden) = (set_of(view, asked, self.wall_ms)?, Vec::new());
+        if let Some(mut stored) = schedules::schedule(view, &set.name) {
+            if let (Some(input), Some(old)) = (input_of(&mut set.spec), input_of(&mut stored.spec))
+                && is_same_json(input, old)
+            {
+                *input = old.clone();
+            }
+            // Setting a schedule makes the caller its owner. That is a change only if it cannot run as its present one.
+            if stored.owner_problem(view, self.now).is_some() {
+                hidden.push("owner".to_owned());
+            } else if stored.spec == set.spec {
+                return Ok(Prepared::default());
+            }
+        }
+        if let Some(start) = set.spec.rollout.as_ref().filter(|start| !start.follows)
+            && selected(view, &start.selection).next().is_none()
+        {
+            let cause = match start.selection.selector.as_str() {
+                "" => "the cluster has no nodes".to_owned(),
+                selector => format!("no node matches {selector:?}"),
+            };
+            return Err(Reject::new(Code::ConfigNodeMissing, [&cause]).into());
+        }
+        check_nodes(view, &set.spec)?;
+        let head = policy::head(view);
+        if let Some(principal) = Principal::of(view, self.actor).filter(|_| head.in_force) {
+            let evaluator = self.evaluator.get_or_init(|| {
+                let text = policy::revision(view, head.version).unwrap_or_default().text;
+                Evaluator::new(head.version, Some(Policy::parse(&text)))
+            });
+            set.judge(view, evaluator, principal);
+        }
+        Ok(Prepared {
+            warnings: Vec::from_iter(palyra_calendar::notes(&set.spec.rhythm, &set.spec.zone)),
+            hidden,
+            ..Change::SetSchedule(set).into()
+        })
+    }
+
+    fn receiver(&self, view: &dyn Read, mut asked: CreateReceiverRequest) -> Result<Prepared, Error> {
+        if asked.dry_run {
+            let next = "set it on the whole request";
+            return Err(Error::invalid("dry_run", "it has no effect on one object", next));
+        }
+        asked.replace = true;
+        let prepared = settings::set_command(self.handle, view, &asked)?;
+        let set = prepared.set;
+        let exists = notify::receiver(view, &set.name).is_some();
+        let s3_keys = set.spec.s3.clone().unwrap_or_default().keys_sealed;
+        let sealed = [
+            ("url", &set.spec.url_sealed),
+            ("secret", &set.secret_sealed),
+            ("s3_secret_key", &s3_keys),
+        ];
+        let replaced = sealed
+            .into_iter()
+            .filter(|(_, sealed)| exists && !sealed.is_empty());
+        let hidden = replaced.map(|(field, _)| field.to_owned()).collect();
+        let generated =
+            (prepared.has_generated_secret).then(|| unseal(self.handle, &set.name, &set.secret_sealed));
+        Ok(Prepared {
+            hidden,
+            warnings: prepared.notes,
+            follow_up: generated.transpose()?.map(FollowUp::ShowSecret),
+            change: Some(Change::SetReceiver(set)),
+        })
+    }
+
+    /// Builds the command that prunes an object, or these labels of the device `name`.
+    pub(super) fn prune(&self, view: &dyn Read, kind: Kind, name: &str, labels: &[String]) -> Prepared {
+        let (name, reason, mut prepared) = (name.to_owned(), self.reason.clone(), Prepared::default());
+        let setting = |kind: models::Kind, name| {
+            let kind = kind.into();
+            Some(Change::RemoveSetting(models::Remove { kind, name }))
+        };
+        let mut warn = |warning: &str| prepared.warnings.push(warning.to_owned());
+        let expected_version = None;
+        let change = match kind {
+            Kind::AccessPolicy => {
+                warn("without an access policy, roles alone decide who may run what");
+                Some(Change::RemoveAccessPolicy(policy::Remove {
+                    expected_version,
+                    reason,
+                }))
+            }
+            Kind::WorkerPolicy | Kind::ApprovalPolicy | Kind::DevicePolicy => {
+                warn("this policy cannot be removed, so it keeps its settings");
+                None
+            }
+            Kind::Egress => {
+                warn("without egress rules, tools and providers can reach no host");
+                Some(Change::SetEgress(egress::SetPolicy {
+                    reason,
+                    ..egress::SetPolicy::default()
+                }))
+            }
+            Kind::Provider => setting(models::Kind::Provider, name),
+            Kind::Project => setting(models::Kind::Project, name),
+            Kind::Budget => setting(models::Kind::Budget, name),
+            Kind::EnrolmentKey => live_key(view, &name).map(|key| {
+                let (key_id, devices) = (key.id, false);
+                warn(&format!(
+                    "the key is revoked; devices that stay: {}; waiting machines that are rejected: {}",
+                    key.devices, key.pending
+                ));
+                Change::RevokeKey(pairing::RevokeKey {
+                    key_id,
+                    devices,
+                    reason,
+                })
+            }),
+            Kind::Labels => Id::parse(&name).map(|device_id| {
+                Change::Label(nodes::Label {
+                    device_id,
+                    remove: labels.to_vec(),
+                    reason,
+                    ..nodes::Label::default()
+                })
+            }),
+            Kind::Schedule => Some(Change::RemoveSchedule(schedules::Remove { name, reason })),
+            Kind::Receiver => notify::receiver(view, &name).map(|it| {
+                if it.unsent() > 0 {
+                    warn(&format!("unsent messages are dropped: {}", it.unsent()));
+                }
+                prepared.follow_up = Some(FollowUp::AnnounceRemoval(Box::new(it)));
+                Change::RemoveReceiver(notify::Remove { name, reason })
+            }),
+        };
+        Prepared { change, ..prepared }
+    }
+}
+
+/// The JSON text that a schedule's program gets.
+fn input_of(spec: &mut schedules::Spec) -> Option<&mut Bytes> {
+    match (&mut spec.target, &mut spec.rollout) {
+        (Some(Target::Job(job)), _) => Some(&mut job.payload),
+        (Some(Target::Run(run)), _) => Some(&mut run.params),
+        (None, rollout) => rollout.as_mut().map(|start| &mut start.input),
+    }
+}
+
+/// Whether two texts are the same JSON value. A file format keeps neither its spacing nor the order of its keys.
+fn is_same_json(one: &[u8], other: &[u8]) -> bool {
+    let parse = |text: &[u8]| serde_json::from_slice::<Value>(text).ok();
+    parse(one).is_some_and(|one| Some(one) == parse(other))
+}
+
+/// Says why an object, as it is in `view`, will not work as its author may expect.
+pub(super) fn warnings(view: &dyn Read, kind: Kind, name: &str, now: u64) -> Vec<String> {
+    let mut found = Vec::new();
+    match kind {
+        Kind::Egress => found = egress::policy(view).allowlist.warnings(),
+        Kind::Provider => {
+            let problem = tables::PROVIDERS
+                .get(view, name)
+                .map(|it| providers::info_of(view, it).problem);
+            found.extend(problem.filter(|problem| !problem.is_empty()));
+        }
+        Kind::EnrolmentKey => found.extend(live_key(view, name).and_then(|key| {
+            Some(match key.status(now) {
+                KeyStatus::Expired => {
+                    "the key has expired; raise its ttl, which counts from its creation".to_owned()
+                }
+                KeyStatus::UsedUp => "the key is used up; raise its uses".to_owned(),
+                KeyStatus::Suspended => Reject::new(Code::KeySuspended, [&name]).to_string(),
+                KeyStatus::Active | KeyStatus::Revoked => return None,
+            })
+        })),
+        Kind::Schedule => {
+            let it = schedules::schedule(view, name).unwrap_or_default();
+            if !it.paused.is_empty() {
+                found.push(format!(
+                    "the schedule stays paused: palyra schedule resume {name}"
+                ));
+            }
+            let approval = it.approval_id.and_then(|id| approvals::approval(view, id));
+            if approval.is_some_and(|it| it.state() == approvals::ApprovalState::Pending) {
+                found.push("the schedule waits for an approval: palyra approval ls".to_owned());
+            }
+            let token = it.expiring_token(view);
+            found.extend(
+                token.map(|token| format!("the schedule stops when the token {} expires", token.name)),
+            );
+        }
+        _ => {}
+    }
+    found
+}

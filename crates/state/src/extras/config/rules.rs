@@ -1,0 +1,188 @@
+//! Applies the steps of a configuration, in a log entry or on a [`Draft`].
+
+use bytes::Bytes;
+
+use super::{Action, Change, STEPS, Step, describe, version};
+use crate::access::Role;
+use crate::actor::Actor;
+use crate::command::Envelope;
+use crate::ids::{Digest, Id};
+use crate::ownership::{self, Kind};
+use crate::read::{Read, Visit};
+use crate::reject::{Code, Reject};
+use crate::reply::Reply;
+use crate::txn::Txn;
+use crate::{admit, check, meta, nodes, pairing};
+
+/// Checks the name of a configuration set.
+///
+/// # Errors
+/// [`Code::BadSetName`].
+pub fn check_set_name(set: &str) -> Result<(), Reject> {
+    if check::is_short_name(set) {
+        return Ok(());
+    }
+    Err(Reject::new(Code::BadSetName, [&check::quoted(set)]))
+}
+
+pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
+    let Action::Apply(command) = action;
+    check_set_name(&command.set)?;
+    check::count("the list of changes", command.steps.len(), STEPS)?;
+    let (actor, mut changed, mut pruned, mut released) = (txn.actor, 0, 0, 0);
+    for step in &command.steps {
+        // Some commands decide by whether their transaction has events, so each step gets its own.
+        let (has_news, given_up) = txn.nested(actor, |txn| {
+            run(txn, &command.set, step).map(|given_up| (txn.has_news(), given_up))
+        })?;
+        changed += usize::from(has_news && !step.prunes);
+        pruned += usize::from(has_news && step.prunes);
+        released += given_up;
+    }
+    if changed + pruned + released > 0 {
+        let detail = [
+            ("changed", changed.to_string()),
+            ("pruned", pruned.to_string()),
+            ("released", released.to_string()),
+        ];
+        txn.emit("config.applied", &command.set, detail);
+    }
+    Ok(Reply::done())
+}
+
+/// Runs one step. Returns the number of ownership records that it released.
+fn run(txn: &mut Txn<'_>, set: &str, step: &Step) -> Result<usize, Reject> {
+    let (kind, name) = (step.kind(), step.name.as_str());
+    let outdated = |name: &str| Reject::new(Code::PlanOutdated, [&describe(kind, name)]);
+    if version(txn, kind, name) != step.expected {
+        return Err(outdated(name));
+    }
+    let released = release(txn, step)?;
+    let Some(change) = &step.change else {
+        return Ok(released);
+    };
+    let envelope = Envelope::new(txn.request_id, txn.actor.clone(), command_of(txn, change));
+    admit::may(txn, &envelope)?;
+    let touched = parts(txn, step);
+    for (part, _) in &touched {
+        match ownership::owned(txn, kind, part) {
+            Some(owned) if owned.set != set => {
+                return Err(Reject::new(
+                    Code::ObjectOwned,
+                    [&describe(kind, part), &owned.set],
+                ));
+            }
+            None if step.prunes => return Err(outdated(part)),
+            _ => {}
+        }
+    }
+    envelope
+        .command
+        .apply(txn)
+        .map_err(|reject| match reject.kind() {
+            Code::VerdictStale => Reject::new(Code::PlanOutdated, [&"the access policy or a node"]),
+            _ => reject,
+        })?;
+    for ((part, existed), (_, exists)) in touched.iter().zip(parts(txn, step)) {
+        if exists && !existed {
+            ownership::record(txn, set, kind, part)?;
+        }
+    }
+    Ok(released)
+}
+
+/// Deletes the step's ownership records, if the actor has the role that changes such objects. Returns their number.
+fn release(txn: &mut Txn<'_>, step: &Step) -> Result<usize, Reject> {
+    let (kind, mut count) = (step.kind(), 0);
+    for name in &step.release {
+        let is_for_operators = matches!(kind, Kind::EnrolmentKey | Kind::Labels | Kind::Schedule);
+        if let (false, Actor::Operator { name, fingerprint }) = (is_for_operators, txn.actor) {
+            admit::has_role(txn, name, *fingerprint, Role::Admin)?;
+        }
+        count += usize::from(ownership::owned(txn, kind, name).is_some());
+        ownership::release(txn, kind, name);
+    }
+    Ok(count)
+}
+
+fn command_of(txn: &Txn<'_>, change: &Change) -> crate::Command {
+    match change {
+        // Only apply knows the entry's time, and the key's lifetime must come out exactly as it was asked for.
+        Change::ExtendKey(extend) if extend.ttl_ms != 0 => {
+            let created_at = pairing::key(txn, extend.key_id).map_or(0, |key| key.created_at);
+            let left = created_at.saturating_add(extend.ttl_ms).saturating_sub(txn.now);
+            pairing::ExtendKey {
+                ttl_ms: left.max(1),
+                ..*extend
+            }
+            .into()
+        }
+        _ => change.command(),
+    }
+}
+
+/// The ownership names of what the step touches, each with whether it exists.
+fn parts(r: &dyn Read, step: &Step) -> Vec<(String, bool)> {
+    let Some(Change::Label(label)) = &step.change else {
+        let exists = version(r, step.kind(), &step.name) != Digest::ZERO;
+        return vec![(step.name.clone(), exists)];
+    };
+    let present = nodes::operator_labels(r, label.device_id);
+    let part = |name: &String| {
+        (
+            ownership::label_name(label.device_id, name),
+            present.contains_key(name),
+        )
+    };
+    label.set.keys().chain(&label.remove).map(part).collect()
+}
+
+/// The state as it would be after some steps. It writes nothing to the view below it.
+pub struct Draft<'a>(Txn<'a>);
+
+impl<'a> Draft<'a> {
+    /// Starts a draft of the entry that would follow `base`, at the log time `now`.
+    #[must_use]
+    pub fn new(base: &'a dyn Read, now: u64, actor: &'a Actor) -> Draft<'a> {
+        let meta = meta::meta(base);
+        Draft(Txn::new(
+            base,
+            meta.index + 1,
+            meta.clock.max(now),
+            actor,
+            Id::ZERO,
+        ))
+    }
+
+    /// Runs a step, and passes the resulting state and whether the step changed it to `keep`. The draft keeps the
+    /// step's writes only if `keep` returns a value.
+    ///
+    /// # Errors
+    /// The step's rejection, which leaves the draft as it was.
+    pub fn attempt<T>(
+        &mut self,
+        set: &str,
+        step: &Step,
+        keep: impl FnOnce(&dyn Read, bool) -> Option<T>,
+    ) -> Result<Option<T>, Reject> {
+        let kept = self.0.nested(self.0.actor, |txn| {
+            run(txn, set, step).map_err(Some)?;
+            keep(&*txn, txn.has_news()).ok_or(None)
+        });
+        kept.map(Some).or_else(|reject| reject.map_or(Ok(None), Err))
+    }
+}
+
+impl Read for Draft<'_> {
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.0.get(key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        self.0.scan(from, to, visit);
+    }
+
+    fn scan_rev(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        self.0.scan_rev(from, to, visit);
+    }
+}
