@@ -5,6 +5,7 @@
 pub(crate) mod admins;
 pub(crate) mod bearer;
 pub(crate) mod bulk;
+pub(crate) mod dry_run;
 pub(crate) mod files;
 pub(crate) mod global;
 pub(crate) mod input;
@@ -17,6 +18,7 @@ pub(crate) mod preflight;
 pub(crate) mod progress;
 pub(crate) mod registry;
 pub(crate) mod reports;
+pub(crate) mod s3;
 pub(crate) mod search;
 pub(crate) mod session;
 pub(crate) mod signals;

@@ -7,6 +7,7 @@ pub(crate) mod background;
 pub(crate) mod handle;
 mod level;
 mod screen;
+pub(crate) mod settings;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -82,7 +83,7 @@ pub(crate) struct WeakControl(Weak<Inner>);
 
 impl WeakControl {
     pub(crate) fn upgrade(&self) -> Option<Control> {
-        self.0.upgrade().map(|inner| Control { inner })
+        self.0.upgrade().map(|inner| Control { inner, planned: None })
     }
 }
 
@@ -90,6 +91,8 @@ impl WeakControl {
 #[derive(Clone)]
 pub struct Control {
     inner: Arc<Inner>,
+    /// Set during a dry run: see [`Control::without_proposals`].
+    planned: Option<settings::Planned>,
 }
 
 struct Inner {
@@ -218,6 +221,7 @@ impl Control {
     ) -> Control {
         let (limits, timings) = (config.limits, config.timings);
         Control {
+            planned: None,
             inner: Arc::new(Inner {
                 config,
                 replica,
@@ -404,12 +408,15 @@ impl Control {
         if self.disk().refuses(&envelope.command) {
             return Err(Refusal::DiskFull.into());
         }
+        if let Some(planned) = &self.planned {
+            return Err(Box::pin(self.plan_instead(&envelope, planned)).await);
+        }
         if self.needs_screening(&envelope)
             && let Some(repeated) = Box::pin(self.screen(&envelope)).await?
         {
             return Ok(repeated);
         }
-        let actor = envelope.actor.clone();
+        let (actor, name) = (envelope.actor.clone(), envelope.command.name());
         let committed = self
             .replica()
             .propose(envelope)
@@ -428,6 +435,9 @@ impl Control {
             index: committed.index,
             served_by: self.replica_id(),
             duplicate: committed.duplicate,
+            unchanged: settings::is_setting(name)
+                && !committed.duplicate
+                && Box::pin(self.wrote_no_row(committed.index)).await,
         };
         Ok(Written {
             index: committed.index,

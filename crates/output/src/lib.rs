@@ -111,6 +111,17 @@ pub struct Source {
     /// Whether the request was deduplicated, so that this is the response to its first attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub duplicate: Option<bool>,
+    /// Whether the command found its settings already set, and so changed nothing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
+}
+
+impl Source {
+    /// Marks the result as that of a command that found its settings already set.
+    #[must_use]
+    pub fn unchanged_if(self, unchanged: bool) -> Source {
+        Source { unchanged, ..self }
+    }
 }
 
 /// For serde's `skip_serializing_if`.
@@ -126,6 +137,7 @@ impl From<Option<ReadInfo>> for Source {
             age_ms: Some(read.age_ms),
             served_by: read.served_by,
             duplicate: None,
+            unchanged: false,
         }
     }
 }
@@ -138,6 +150,7 @@ impl From<Option<WriteInfo>> for Source {
             age_ms: None,
             served_by: write.served_by,
             duplicate: Some(write.duplicate),
+            unchanged: write.unchanged,
         }
     }
 }
@@ -249,7 +262,10 @@ impl Out {
     /// Prints one record. The table formats show `facts`, one label and value per line.
     pub fn one<T: Serialize>(self, item: &T, source: Source, facts: &[(&str, String)]) -> Result {
         if self.format.is_table() {
-            self.write(&table::facts(facts))?;
+            let unchanged = source
+                .unchanged
+                .then(|| ("unchanged", "this was already set".to_owned()));
+            self.write(&table::facts(&[facts, unchanged.as_slice()].concat()))?;
             self.age_note(source);
             return Ok(());
         }
@@ -545,6 +561,7 @@ mod tests {
             index: 9,
             served_by: 1,
             duplicate: true,
+            unchanged: false,
         });
         let text = out(Format::Json)
             .render(&One {

@@ -115,7 +115,7 @@ fn keep_arguments(cluster: &Cluster, pid: &str) {
 fn set_and_approve(cluster: &Cluster, canary: &str) {
     let binding = format!("--host {HOST} --header X-Key:{{}} --tool bot");
     assert_eq!(set(cluster, &binding, canary), 0);
-    assert_eq!(set(cluster, "", canary), 11, "no version was named");
+    assert_eq!(set(cluster, "", "another"), 11, "no version was named");
     assert_eq!(set(cluster, "--version 1", &format!("{canary}\nmore")), 2);
     assert_eq!(palyra(cluster, &format!("secret set git {canary}")).code, 2);
     assert_eq!(set(cluster, "--version 1", "another"), 0);

@@ -52,6 +52,7 @@ const GROUPS: &[(&str, &[&str])] = &[(
 /// A replicated control plane for a fleet of machines: enrol them, monitor them and run work on them.
 #[derive(Debug, Parser)]
 #[command(name = "palyra", version, about, after_help = overview(), disable_help_subcommand = true)]
+#[command(mut_subcommands = with_yes)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -123,6 +124,30 @@ pub(crate) fn tree() -> Tree {
     );
     root.help_template(template)
         .after_help(format!("{FOOTER}\n{DEFAULTS}"))
+}
+
+/// Lets every `set` and `rm` verb accept `--yes` and `-y`, so that a script need not know which of them ask.
+fn with_yes(command: Tree) -> Tree {
+    if command.has_subcommands() {
+        return command.mut_subcommands(with_yes);
+    }
+    if !matches!(command.get_name(), "set" | "rm" | "remove") {
+        return command;
+    }
+    if command.get_arguments().any(|arg| arg.get_long() == Some("yes")) {
+        return command.mut_args(|arg| {
+            if arg.get_long() == Some("yes") {
+                arg.short('y')
+            } else {
+                arg
+            }
+        });
+    }
+    let yes = Arg::new("yes")
+        .long("yes")
+        .short('y')
+        .action(clap::ArgAction::SetTrue);
+    command.arg(yes.help("Has no effect, because this command asks for no confirmation"))
 }
 
 fn with_footer(command: Tree) -> Tree {

@@ -12,6 +12,7 @@ use palyra_client::Class;
 use palyra_client::context::{read_text, write_setting};
 use serde::Serialize;
 
+use crate::shared::dry_run::DryRun;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::clock::{set_zone, zone_named};
@@ -96,6 +97,8 @@ pub(crate) enum Verb {
         key: Key,
         /// The setting's new value
         value: String,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
     /// Reset a setting to its default
     #[command(after_help = "Example:\n  palyra config unset output")]
@@ -279,10 +282,24 @@ pub(crate) fn run(global: &Global, verb: Verb) -> Result {
             return out.list(&items, Source::default());
         }
         Verb::Describe { key } => key,
-        Verb::Set { key, value } => {
+        Verb::Set { key, value, dry_run } => {
             let value = key
                 .check(&value)
                 .map_err(|problem| Failure::usage(problem, "palyra config ls"))?;
+            let unchanged = Settings::load(&path()?).get(key) == Some(value.as_str());
+            if unchanged || dry_run.is_on {
+                let remark = if unchanged {
+                    "unchanged"
+                } else {
+                    "dry run; nothing was changed"
+                };
+                let text = format!("{} = {value:?} # {remark}\n", key.name());
+                let shown = serde_json::json!({
+                    "name": key.name(), "value": value, "set": true, "about": key.about(),
+                    "dry_run": dry_run.is_on, "unchanged": unchanged,
+                });
+                return out.plain(&shown, &text);
+            }
             write(key, Some(&value))?;
             key
         }

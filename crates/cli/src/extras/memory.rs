@@ -10,6 +10,7 @@ use palyra_proto::memory::v1::{self as wire, MemoryHit, MemoryItem};
 use palyra_state::Id;
 
 use crate::extras::model::printable;
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::hint::quoted;
@@ -74,6 +75,8 @@ pub(crate) enum Verb {
         /// Use no model, so that recall goes by words only
         #[arg(long, visible_aliases = ["unset", "off"], conflicts_with = "model")]
         none: bool,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
 }
 
@@ -239,7 +242,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 global.out().write(&format!("\n{}", indented(&it.text)))?;
             }
         }
-        Verb::Model { model, none } if none || model.is_some() => {
+        Verb::Model { model, none, dry_run } if none || model.is_some() => {
             if model.as_ref().is_some_and(|model| model.trim().is_empty()) {
                 return Err(Failure::usage(
                     "the model is empty",
@@ -250,10 +253,14 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 request_id: global.request_id(),
                 model: model.unwrap_or_default(),
             };
-            client.set_memory_model(request).await?;
-            status(global, client).await?;
+            if dry_run.is_on {
+                dry_run::show(global, client, Change::MemoryModel(request)).await?;
+            } else {
+                let write = client.set_memory_model(request).await?.write;
+                status(global, client, write.is_some_and(|write| write.unchanged)).await?;
+            }
         }
-        Verb::Status | Verb::Model { .. } => status(global, client).await?,
+        Verb::Status | Verb::Model { .. } => status(global, client, false).await?,
     }
     session.close().await;
     Ok(())
@@ -367,7 +374,7 @@ async fn remove(global: &Global, client: &Client, options: Rm) -> Result {
     global.out().message(&change, change.write.into(), &facts)
 }
 
-async fn status(global: &Global, client: &Client) -> Result {
+async fn status(global: &Global, client: &Client, unchanged: bool) -> Result {
     let it = client.memory_status().await?;
     let (model, embedded) = match it.model.as_str() {
         "" => ("none; recall goes by words only", String::new()),
@@ -386,5 +393,7 @@ async fn status(global: &Global, client: &Client) -> Result {
             it.scopes.iter().map(line).collect::<Vec<_>>().join("\n"),
         ),
     ];
-    global.out().message(&it, it.read.into(), &facts)
+    global
+        .out()
+        .message(&it, Source::from(it.read).unchanged_if(unchanged), &facts)
 }

@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use palyra_client::Client;
 use palyra_proto::schedule::v1 as wire;
 
+use crate::shared::dry_run::{self, Change};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::clock;
@@ -145,7 +146,13 @@ async fn ask(global: &Global, client: &Client, verb: Verb) -> Result {
                 &[("removed", name)],
             );
         }
-        Verb::Create(options) => options.run(global, client).await?,
+        Verb::Create(options) => {
+            let (is_dry_run, request) = (options.dry_run.is_on, options.checked(global, client).await?);
+            if is_dry_run {
+                return dry_run::show(global, client, Change::Schedule(request)).await;
+            }
+            client.create_schedule(request).await?
+        }
         Verb::Run(named) => client.run_schedule(request(named)).await?,
         Verb::Pause(named) => client.pause_schedule(request(named)).await?,
         Verb::Resume { named, rewind } => client.resume_schedule(named.resume(global, rewind)).await?,

@@ -10,11 +10,12 @@ use palyra_proto::blob::v1::{self as wire, BlobInfo};
 use palyra_proto::common::v1::Page;
 use palyra_state::blobs::{BATCH, size_text};
 
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, text};
 use crate::shared::output::time::{Moment, millis, parse_limit};
-use crate::shared::output::{Format, confirm, note};
+use crate::shared::output::{Format, Source, confirm, note};
 use crate::shared::pages::Limit;
 use crate::shared::values::parse_size;
 
@@ -101,6 +102,8 @@ pub(crate) struct Quota {
     /// How long later uploads of operators last, from 1s to 30d
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     upload_ttl: Option<Duration>,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 fn parse_quota(typed: &str) -> std::result::Result<u64, &'static str> {
@@ -249,6 +252,7 @@ async fn remove(global: &Global, client: &Client, options: Rm) -> Result {
 
 async fn quota(global: &Global, client: &Client, options: Quota) -> Result {
     let ttl = options.upload_ttl.map(|ttl| millis(ttl).max(1));
+    let mut unchanged = false;
     if options.bytes.or(options.references).or(ttl).is_some() {
         let request = wire::SetBlobQuotaRequest {
             request_id: global.request_id(),
@@ -256,7 +260,11 @@ async fn quota(global: &Global, client: &Client, options: Quota) -> Result {
             references: options.references.unwrap_or(0),
             upload_ttl_ms: ttl.unwrap_or(0),
         };
-        client.set_blob_quota(request).await?;
+        if options.dry_run.is_on {
+            return dry_run::show(global, client, Change::BlobQuota(request)).await;
+        }
+        let write = client.set_blob_quota(request).await?.write;
+        unchanged = write.is_some_and(|write| write.unchanged);
     }
     let page = Page {
         after: String::new(),
@@ -279,5 +287,7 @@ async fn quota(global: &Global, client: &Client, options: Quota) -> Result {
         ),
         ("upload ttl", palyra_state::duration(it.upload_ttl_ms)),
     ];
-    global.out().message(&it, answer.read.into(), &facts)
+    global
+        .out()
+        .message(&it, Source::from(answer.read).unchanged_if(unchanged), &facts)
 }

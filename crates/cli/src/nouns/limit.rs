@@ -4,6 +4,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use palyra_proto::limit::v1::{LimitInfo, PoolInfo, Rate, SetLimitRequest};
 use serde::Serialize;
 
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, or_dash};
@@ -52,6 +53,8 @@ pub(crate) struct Set {
     /// The maximum rate of other changes, such as pairing or renaming devices. Default: 50000/h (admins: no limit)
     #[arg(long, group = "setting", value_name = "RATE", value_parser = parse_rate)]
     changes: Option<Rate>,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 fn parse_rate(typed: &str) -> std::result::Result<Rate, String> {
@@ -135,11 +138,15 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 credentials: set.credentials.or(known.credentials),
                 changes: set.changes.or(known.changes),
             };
-            let answer = client.set_limit(request(global, limit.clone())).await?;
-            let view = LimitView::from(limit);
-            let names = ["principal", "jobs", "share", "credentials", "changes"];
-            let facts: Vec<_> = names.into_iter().zip(view.cells(0)).collect();
-            out.one(&view, answer.write.into(), &facts)?;
+            if set.dry_run.is_on {
+                dry_run::show(global, client, Change::Limit(request(global, limit))).await?;
+            } else {
+                let answer = client.set_limit(request(global, limit.clone())).await?;
+                let view = LimitView::from(limit);
+                let names = ["principal", "jobs", "share", "credentials", "changes"];
+                let facts: Vec<_> = names.into_iter().zip(view.cells(0)).collect();
+                out.one(&view, answer.write.into(), &facts)?;
+            }
         }
         Verb::Rm { principal } => {
             let limit = LimitInfo {

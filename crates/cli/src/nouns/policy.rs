@@ -179,12 +179,15 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
             confirm(&effect, "palyra policy set -f FILE --yes")?;
         }
     }
+    let text = request.text.replace("\r\n", "\n");
     let answer = client.set_access_policy(request).await?;
     for warning in &answer.warnings {
         note(&format!("warning: {warning}"));
     }
     let source = if args.dry_run {
-        Source::default()
+        let current = client.get_access_policy(Default::default()).await.ok();
+        let current = current.and_then(|answer| answer.policy);
+        Source::default().unchanged_if(current.is_some_and(|policy| policy.text == text))
     } else {
         answer.write.into()
     };

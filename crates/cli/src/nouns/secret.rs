@@ -13,6 +13,7 @@ use palyra_host::text;
 use palyra_proto::vault::v1 as wire;
 use serde_json::json;
 
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::{Source, ask_hidden, confirm};
@@ -99,6 +100,8 @@ pub(crate) struct Set {
     /// The reason, recorded in the journal
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 /// A version of a secret.
@@ -188,6 +191,9 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
         plain: args.plain,
         reason: args.reason,
     };
+    if args.dry_run.is_on {
+        return dry_run::show(global, client, Change::Secret(request)).await;
+    }
     let answer = client.set_secret(request).await?;
     tell(global, &args.name, answer.version, "active", answer.write.into())
 }

@@ -320,7 +320,7 @@ impl AccessService for Service {
         let write = WriteInfo {
             index: HEAD,
             served_by: self.id,
-            duplicate: false,
+            ..WriteInfo::default()
         };
         Ok(Response::new(RemoveOperatorResponse {
             write: Some(write),

@@ -7,6 +7,7 @@ use palyra_proto::model::v1::{BudgetInfo, SetBudgetRequest, WindowUsage};
 use serde::Serialize;
 
 use super::{removal, show_change};
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::Record;
@@ -67,6 +68,8 @@ pub(crate) struct Set {
     /// Reset the budget's current usage to zero
     #[arg(long)]
     reset: bool,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 impl Set {
@@ -215,10 +218,13 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let known = all
                 .into_iter()
                 .find(|one| one.name.eq_ignore_ascii_case(name.trim()));
-            let change = client
-                .set_budget(set.request(global.request_id(), known.unwrap_or_default()))
-                .await?;
-            show_change(global, "budget", &name, change)?;
+            let is_dry_run = set.dry_run.is_on;
+            let request = set.request(global.request_id(), known.unwrap_or_default());
+            if is_dry_run {
+                dry_run::show(global, client, Change::Budget(request)).await?;
+            } else {
+                show_change(global, "budget", &name, client.set_budget(request).await?)?;
+            }
         }
         Verb::Rm { name } => show_change(
             global,

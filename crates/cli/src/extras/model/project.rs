@@ -4,6 +4,7 @@ use clap::Subcommand;
 use palyra_proto::model::v1::{ProjectInfo, SetProjectRequest};
 
 use super::{removal, show_change};
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, text};
@@ -27,6 +28,8 @@ pub(crate) enum Verb {
             value_delimiter = ','
         )]
         members: Vec<String>,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
     /// List projects
     #[command(visible_alias = "list", after_help = "Example:\n  palyra project ls")]
@@ -48,13 +51,21 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let client = &session.client;
     match verb {
-        Verb::Set { name, members } => {
+        Verb::Set {
+            name,
+            members,
+            dry_run,
+        } => {
             let request = SetProjectRequest {
                 request_id: global.request_id(),
                 name: name.clone(),
                 members,
             };
-            show_change(global, "project", &name, client.set_project(request).await?)?;
+            if dry_run.is_on {
+                dry_run::show(global, client, Change::Project(request)).await?;
+            } else {
+                show_change(global, "project", &name, client.set_project(request).await?)?;
+            }
         }
         Verb::Rm { name } => show_change(
             global,

@@ -8,6 +8,7 @@ use palyra_proto::model::v1 as wire;
 use serde::Serialize;
 
 use super::{removal, show_change};
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, text, wide};
@@ -59,6 +60,8 @@ pub(crate) struct Set {
     /// How many response tokens a call reserves from its budgets at a time. Raise this if the model hides its reasoning
     #[arg(long, value_name = "TOKENS", default_value_t = 512)]
     step: u32,
+    #[command(flatten)]
+    dry_run: DryRun,
     #[command(flatten)]
     settings: Settings,
 }
@@ -230,6 +233,9 @@ async fn set(global: &Global, client: &Client, it: Set) -> Result {
         timeout_ms: millis(it.idle_timeout),
         step: it.step,
     };
+    if it.dry_run.is_on {
+        return dry_run::show(global, client, Change::Provider(request)).await;
+    }
     show_change(global, "provider", &it.name, client.set_provider(request).await?)?;
     let all = client.list_providers().await.unwrap_or_default().providers;
     all.iter()

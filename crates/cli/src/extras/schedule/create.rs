@@ -7,7 +7,7 @@ use palyra_client::Client;
 use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::run::v1::StartRequest;
-use palyra_proto::schedule::v1::{CreateScheduleRequest, ScheduleChange};
+use palyra_proto::schedule::v1::CreateScheduleRequest;
 use palyra_proto::task::v1::StartTaskRequest;
 use palyra_state::labels::Selector;
 
@@ -16,6 +16,7 @@ use crate::nouns::approval::require_binding;
 use crate::nouns::rollout::start::selector;
 use crate::nouns::run::placement::{self, Placement};
 use crate::nouns::run::terms::{labels, limits, params, scope};
+use crate::shared::dry_run::DryRun;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::time::{millis, parse_limit};
@@ -96,14 +97,16 @@ pub(crate) struct Create {
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
+    pub(super) dry_run: DryRun,
+    #[command(flatten)]
     pace: PaceArgs,
     #[command(flatten)]
     settings: Settings,
 }
 
 impl Create {
-    /// Creates the schedule, unless the cluster is too old to know one of its options.
-    pub(super) async fn run(mut self, global: &Global, client: &Client) -> Result<ScheduleChange> {
+    /// Builds the request, unless the cluster is too old to know one of its options.
+    pub(super) async fn checked(mut self, global: &Global, client: &Client) -> Result<CreateScheduleRequest> {
         self.check()?;
         let task = match self.task.take() {
             None => None,
@@ -133,7 +136,7 @@ impl Create {
         if let Some(run) = &request.run {
             placement::check(client, run).await?;
         }
-        Ok(client.create_schedule(request).await?)
+        Ok(request)
     }
 
     /// Refuses options that have no effect on the kind of work that was chosen.

@@ -13,11 +13,12 @@ use palyra_proto::node::v1::{
 };
 use serde::Serialize;
 
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
 use crate::shared::labels::{Labels, nodes};
-use crate::shared::output::note;
 use crate::shared::output::time::{Moment, millis, parse_duration, parse_limit, span};
+use crate::shared::output::{Source, note};
 use crate::shared::pages::ALL;
 use crate::shared::values::required_reason;
 
@@ -65,6 +66,8 @@ pub(crate) struct Policy {
     /// How long after expiry a device may still renew its certificate, at most one year. Use 0 to forbid late renewal
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     recovery: Option<Duration>,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 #[derive(Serialize)]
@@ -257,12 +260,17 @@ struct PolicyView {
 
 /// Shows or sets the cluster's certificate policy.
 pub(crate) async fn policy(global: &Global, client: &Client, policy: Policy) -> Result {
+    let mut unchanged = false;
     if let Some(recovery) = policy.recovery {
         let request = SetCertificatePolicyRequest {
             request_id: global.request_id(),
             recovery_ms: millis(recovery),
         };
-        client.set_certificate_policy(request).await?;
+        if policy.dry_run.is_on {
+            return dry_run::show(global, client, Change::CertificatePolicy(request)).await;
+        }
+        let write = client.set_certificate_policy(request).await?.write;
+        unchanged = write.is_some_and(|write| write.unchanged);
     }
     let answer = client.certificate_policy().await?;
     let found = answer.policy.unwrap_or_default();
@@ -286,7 +294,9 @@ pub(crate) async fn policy(global: &Global, client: &Client, policy: Policy) -> 
         set_at: Moment(found.set_at_ms),
         set_by: found.set_by,
     };
-    global.out().one(&view, answer.read.into(), &facts)
+    global
+        .out()
+        .one(&view, Source::from(answer.read).unchanged_if(unchanged), &facts)
 }
 
 /// Describes a rotation in one line.

@@ -139,12 +139,7 @@ pub(super) fn add_url(list: &mut Allowlist, url: &str, private: Option<&str>) ->
         None | Some("") => {}
         Some(range) => list.allow_private.push(range.to_owned()),
     }
-    if broken_rule(list) == Some("hosts") {
-        list.hosts.push(host.to_owned());
-    }
-    list.schemes.push(target.scheme.clone());
-    list.ports.push(target.port.into());
-    list.judge_target(&target).map(drop).map_err(|denial| {
+    list.add(&target).map_err(|denial| {
         let next = match denial.rule {
             "allow_private" => "to allow this private address too: palyra egress allow URL --private",
             _ => "no policy can allow this address; give the server a public or private one",
@@ -198,7 +193,7 @@ async fn edit(
         ("removes", removed.join(" ")),
     ];
     let view = json!({"version": version, "dry_run": change.dry_run, "added": added, "removed": removed});
-    global.out().one(&view, source, &facts)
+    global.out().one(&view, source.unchanged_if(after == before), &facts)
 }
 
 #[cfg(test)]

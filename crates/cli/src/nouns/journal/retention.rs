@@ -8,6 +8,7 @@ use palyra_proto::journal::v1::{Retention, SetRetentionRequest};
 use palyra_state::limits::{JOURNAL_AGE_RANGE, JOURNAL_ROWS_RANGE};
 use serde::Serialize;
 
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::confirm;
@@ -45,6 +46,8 @@ pub(crate) struct Set {
     /// Do not ask for confirmation when a lower setting will delete rows
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 fn parse_age(text: &str) -> std::result::Result<Duration, String> {
@@ -146,6 +149,9 @@ pub(super) async fn run(global: &Global, client: &Client, verb: Option<Verb>) ->
         routine_rows: set.routine_rows.unwrap_or(0),
         automatic_rows: set.automatic_rows.unwrap_or(0),
     };
+    if set.dry_run.is_on {
+        return dry_run::show(global, client, Change::Retention(request)).await;
+    }
     let is_lower = (1..before.max_age_ms).contains(&request.max_age_ms)
         || (1..before.routine_rows).contains(&request.routine_rows)
         || (1..before.automatic_rows).contains(&request.automatic_rows);

@@ -393,7 +393,8 @@ fn print(global: &Global, answer: SetPolicyResponse, before: u64, dry_run: bool)
         ),
         ("workers", quarantines(view.affected, words)),
     ];
-    global.out().one(&view, answer.write.into(), &facts)
+    let source = Source::from(answer.write).unchanged_if(view.changes.is_empty());
+    global.out().one(&view, source, &facts)
 }
 
 #[cfg(test)]

@@ -10,9 +10,10 @@ mod tests;
 use palyra_pki::seal::SealError;
 use palyra_pki::{Kek, Purpose};
 use palyra_platform as platform;
+use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::vault::v1 as wire;
 use palyra_state::vault::{self, Secret, SetSecret, Version};
-use palyra_state::{Code, Id, Read, Reject, Reply, limits};
+use palyra_state::{Code, Digest, Envelope, Id, Read, Reject, Reply, cluster, limits};
 use zeroize::Zeroizing;
 
 use crate::base::caller::Caller;
@@ -59,7 +60,11 @@ impl Control {
         let request_id = self.request_id(&request.request_id)?;
         // Catch up with the leader first, so that after a rekey the value is never encrypted with the old key.
         self.barrier().await?;
+        let value = Zeroizing::new(request.value.clone());
         let command = seal(&self.kek()?, request)?;
+        if let Some(response) = self.already_set(request_id, caller, &command, input::value(&value)?) {
+            return Ok(response);
+        }
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::SecretSet(set) = written.reply else {
             return Err(self.unexpected_reply("vault.set_secret"));
@@ -67,6 +72,41 @@ impl Control {
         Ok(wire::SetSecretResponse {
             version: set.version,
             write: Some(written.info),
+        })
+    }
+
+    /// The response to a request whose value and scope are those of the current version. Apply cannot notice this,
+    /// because each sealing of a value gives other bytes.
+    fn already_set(
+        &self,
+        id: Id,
+        caller: &Caller,
+        command: &SetSecret,
+        value: &str,
+    ) -> Option<wire::SetSecretResponse> {
+        let view = self.replica().view();
+        let secret = vault::secret(&view, &command.name).filter(|_| cluster::has_level_5(&view))?;
+        let (current, stored) = (secret.live()?, self.open_secret(&view, &secret).ok()?.value);
+        // Compare digests, so that the time taken reveals nothing about the stored value.
+        let is_same = Digest::of(&stored) == Digest::of(value.as_bytes())
+            && command.binding.completed(Some(current)) == current.binding
+            && command.replaces <= secret.current;
+        if !is_same {
+            return None;
+        }
+        // A retry gets its first response, and a request that apply refuses for another reason gets that refusal.
+        let (index, tried) = self.dry_run(&Envelope::new(id, caller.actor(), command.clone()));
+        let is_refused = tried
+            .reply
+            .is_err_and(|reject| reject.kind() != Code::SecretChanged);
+        (!tried.duplicate && !is_refused).then(|| wire::SetSecretResponse {
+            version: secret.current,
+            write: Some(WriteInfo {
+                index,
+                served_by: self.replica_id(),
+                duplicate: false,
+                unchanged: true,
+            }),
         })
     }
 

@@ -112,6 +112,7 @@ impl Control {
                 index: read.index,
                 served_by: read.served_by,
                 duplicate: true,
+                unchanged: false,
             };
             return Ok(self.rollout_change(&view, id, write));
         }

@@ -33,7 +33,7 @@ fn set(txn: &mut Txn<'_>, command: &SetSecret) -> Result<Reply, Reject> {
         check::bytes("the sealed secret", blob, limits::SEALED_MAX)?;
     }
     let mut record = replaced(txn, command)?;
-    let binding = completed(&command.binding, record.version(record.current));
+    let binding = command.binding.completed(record.version(record.current));
     check_binding(&binding)?;
     let number = record.versions.last().map_or(0, |newest| newest.number) + 1;
     say(txn, "secret.set", &record.name, number, &binding, &command.reason);
@@ -80,20 +80,24 @@ fn replaced(txn: &Txn<'_>, command: &SetSecret) -> Result<Secret, Reject> {
     }
 }
 
-fn completed(given: &SecretScope, replaced: Option<&Version>) -> SecretScope {
-    let mut binding = replaced.map(|it| it.binding.clone()).unwrap_or_default();
-    binding.plain = given.plain || (binding.plain && given.hosts.is_empty());
-    if !given.hosts.is_empty() {
-        binding.hosts.clone_from(&given.hosts);
+impl SecretScope {
+    /// This scope, with its omitted parts taken from the version that it replaces.
+    #[must_use]
+    pub fn completed(&self, replaced: Option<&Version>) -> SecretScope {
+        let mut binding = replaced.map(|it| it.binding.clone()).unwrap_or_default();
+        binding.plain = self.plain || (binding.plain && self.hosts.is_empty());
+        if !self.hosts.is_empty() {
+            binding.hosts.clone_from(&self.hosts);
+        }
+        if !self.header.is_empty() {
+            binding.header.clone_from(&self.header);
+            binding.template.clone_from(&self.template);
+        }
+        if !self.tools.is_empty() {
+            binding.tools.clone_from(&self.tools);
+        }
+        binding
     }
-    if !given.header.is_empty() {
-        binding.header.clone_from(&given.header);
-        binding.template.clone_from(&given.template);
-    }
-    if !given.tools.is_empty() {
-        binding.tools.clone_from(&given.tools);
-    }
-    binding
 }
 
 fn check_binding(binding: &SecretScope) -> Result<(), Reject> {
