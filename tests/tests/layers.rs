@@ -23,8 +23,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-policy", &[]),
     ("palyra-platform", &["palyra-fault"]),
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
-    ("palyra-console", &["palyra-host", "palyra-proto", "palyra-state"]),
+    (
+        "palyra-console",
+        &["palyra-calendar", "palyra-host", "palyra-proto", "palyra-state"],
+    ),
     ("palyra-egress", &["palyra-fault", "palyra-types", "palyra-pki"]),
+    ("palyra-audit", &["palyra-state"]),
     ("palyra-backup", &["palyra-pki"]),
     ("palyra-bundle", &["palyra-fault", "palyra-host"]),
     ("palyra-calendar", &["palyra-host"]),
@@ -46,6 +50,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-control",
         &[
+            "palyra-audit",
             "palyra-bundle",
             "palyra-openai",
             "palyra-calendar",
@@ -130,6 +135,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-audit",
             "palyra-bundle",
             "palyra-agent",
             "palyra-output",

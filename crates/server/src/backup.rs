@@ -5,7 +5,7 @@ mod copy;
 mod found;
 mod offline;
 mod recovery;
-mod s3;
+pub(crate) mod s3;
 mod save;
 mod schedule;
 mod store;

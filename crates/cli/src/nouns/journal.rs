@@ -1,5 +1,6 @@
 //! `palyra journal`: reads and verifies the journal, the record of every accepted action.
 
+mod export;
 mod filter;
 pub(crate) mod retention;
 pub(crate) mod search;
@@ -60,14 +61,17 @@ pub(crate) enum Verb {
         #[arg(value_parser = parse_cursor)]
         cursor: Cursor,
     },
-    /// Verify the journal's hash chain, on a replica or in a data directory. Exits with code 14 if it is broken
+    /// Verify the journal's hash chain: on a replica, in a data directory, or in an export. Exits with 14 if it is broken
     #[command(
-        after_help = "Example:\n  palyra journal verify\n  palyra journal verify --data-dir /backup/r1"
+        after_help = "Example:\n  palyra journal verify\n  palyra journal verify --data-dir /backup/r1\n  \
+        palyra journal verify audit/"
     )]
     Verify {
         /// Verify offline, in the data directory of a stopped replica or a copy of it
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
+        #[command(flatten)]
+        export: export::Export,
     },
     /// Show or change how many journal rows are kept, and for how long
     #[command(
@@ -134,10 +138,14 @@ pub(crate) async fn run(global: &Global, journal: Journal) -> Result {
         ));
     }
     match journal.verb.unwrap_or(Verb::Tail(journal.tail)) {
+        Verb::Verify { export, .. } if !export.paths.is_empty() => {
+            return export::verify(global.out(), export);
+        }
         Verb::Verify {
             data_dir: Some(data_dir),
+            ..
         } => return verify_folder(global.out(), data_dir).await,
-        Verb::Verify { data_dir: None } => {
+        Verb::Verify { data_dir: None, .. } => {
             let session = global.open()?;
             let answer = session.client.verify_journal(VerifyRequest::default()).await?;
             let source = Source::from(answer.read);

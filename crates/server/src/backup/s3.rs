@@ -20,6 +20,8 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use http::uri::Authority;
 use http::{Method, Request, Response, StatusCode, Uri, header};
+use palyra_control::ReceiverRoute;
+use palyra_state::allowlist::Target;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zeroize::Zeroizing;
@@ -78,6 +80,8 @@ pub(crate) struct Bucket {
     secret_key: Zeroizing<String>,
     session_token: Zeroizing<String>,
     attempts: u32,
+    /// The rules that the store's addresses must pass; `None` allows any address.
+    route: Option<ReceiverRoute>,
 }
 
 /// The query parameters of a request, before percent-encoding.
@@ -174,12 +178,19 @@ impl Bucket {
             secret_key: Zeroizing::new(secret_key.to_owned()),
             session_token: Zeroizing::new(session_token.to_owned()),
             attempts: ATTEMPTS,
+            route: None,
         })
     }
 
     /// Limits the total retry backoff to about three seconds, for interactive use.
     pub(crate) fn hurry(&mut self) {
         self.attempts = 4;
+    }
+
+    /// Stores an object with one attempt, and connects only to addresses that `route` allows.
+    pub(crate) async fn put_once(mut self, route: ReceiverRoute, key: &str, bytes: Bytes) -> Result<()> {
+        (self.attempts, self.route) = (1, Some(route));
+        self.put_whole(&self.path(key)?, bytes).await
     }
 
     /// Stores an object with one request.
@@ -383,13 +394,26 @@ impl Bucket {
     async fn attempt(&self, call: &Call<'_>) -> Result<Response<Body>, Fault> {
         let limit = TIMEOUT + Duration::from_secs(call.body.len() as u64 / SLOWEST_RATE);
         let request = self.signed(call, jiff::Timestamp::now())?;
-        let answer = within(limit, self.client.send(request)).await?;
+        let answer = within(limit, self.transmit(request)).await?;
         if answer.status().is_success() {
             return Ok(answer);
         }
         let (head, body) = answer.into_parts();
         let xml = text(Response::new(body), TIMEOUT).await.unwrap_or_default();
         Err(Fault::of(head.status, &head.headers, xml.body()))
+    }
+
+    async fn transmit(&self, request: Request<Bytes>) -> Result<Response<Body>> {
+        let Some(route) = &self.route else {
+            return self.client.send(request).await;
+        };
+        // The host changes if the store names another region.
+        let (scheme, host) = self.host();
+        let target =
+            Target::from_url(&format!("{scheme}://{host}")).map_err(|denial| anyhow!(denial.message))?;
+        let addresses =
+            crate::providers::resolve(&target, route.allowlist.as_ref(), &route.listeners).await?;
+        self.client.send_to(&addresses, request).await
     }
 
     fn signed(&self, call: &Call<'_>, now: jiff::Timestamp) -> Result<Request<Bytes>> {

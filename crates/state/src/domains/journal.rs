@@ -16,7 +16,7 @@ mod streams;
 pub use chain::{Broken, Summary, row_hash, verify, verify_all};
 pub use class::Class;
 pub(crate) use downtime::off_between;
-pub use retention::{Ledger, Retention, complete_after_for, is_trim_due, ledger, retention};
+pub use retention::{Ledger, Retention, complete_after_for, extend, is_trim_due, ledger, retention};
 pub(crate) use rules::apply;
 pub use rules::{Denial, RecordDenials, SetRetention, Trim};
 pub use streams::{CloseStream, OpenStream, Stream};

@@ -92,11 +92,11 @@ pub(crate) fn scheduled_backups_check_their_target_and_prune_old_files() {
 }
 
 /// `curl` with the keys of the test's S3 server.
-const S3_CURL: &str = "curl -sf --max-time 30 --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 \
+pub(crate) const S3_CURL: &str = "curl -sf --max-time 30 --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 \
     --user palyra:palyra-secret -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'";
 
 /// Returns the path of SeaweedFS. Installs it only if `PALYRA_INSTALL_TOOLS` is 1.
-fn find_seaweedfs(lab: &Lab) -> Option<String> {
+pub(crate) fn find_seaweedfs(lab: &Lab) -> Option<String> {
     let prefix = lab.sh(r#"echo "${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/seaweedfs""#);
     let prefix = prefix.ok();
     let find = || lab.sh(format!("PATH=$PATH:'{prefix}/bin' command -v weed"));
@@ -109,7 +109,7 @@ fn find_seaweedfs(lab: &Lab) -> Option<String> {
 }
 
 /// Starts SeaweedFS on loopback with the bucket `backups`, and returns its URL.
-fn start_s3(lab: &mut Lab, weed: &str) -> String {
+pub(crate) fn start_s3(lab: &mut Lab, weed: &str) -> String {
     let keys = r#"{"identities": [{"name": "palyra", "actions": ["Admin", "Read", "Write", "List"],
         "credentials": [{"accessKey": "palyra", "secretKey": "palyra-secret"}]}]}"#;
     lab.sh(format!("mkdir s3; echo '{keys}' >s3/keys.json")).ok();

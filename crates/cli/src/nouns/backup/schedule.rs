@@ -16,6 +16,7 @@ use crate::shared::failure::{Failure, PROBLEMS, Result};
 use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::output::time::{Moment, millis, parse_limit, span};
+use crate::shared::s3::{self, S3Options};
 
 /// The polling interval while waiting for the first backup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
@@ -39,27 +40,11 @@ pub(crate) struct Schedule {
     /// The time between automatic test restores. Use 0s to disable them
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = palyra_host::duration::parse)]
     trial_every: Duration,
-    /// The URL of the S3-compatible store. Default: AWS S3
-    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
-    s3_endpoint: Option<String>,
-    /// The bucket's region. Default: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1
-    #[arg(long, value_name = "REGION", env = "AWS_REGION")]
-    s3_region: Option<String>,
-    /// Put the bucket into the host name (BUCKET.HOST) instead of the path
-    #[arg(long)]
-    s3_virtual_host: bool,
+    #[command(flatten)]
+    s3: S3Options,
     /// A PEM file with an extra certificate to trust: a private CA, or the S3 server's self-signed certificate
     #[arg(long, value_name = "FILE")]
     s3_ca: Option<PathBuf>,
-    /// The S3 access key id
-    #[arg(long, value_name = "ID", env = "AWS_ACCESS_KEY_ID")]
-    s3_access_key: Option<String>,
-    /// A file with the S3 secret access key, or - for standard input. Default: AWS_SECRET_ACCESS_KEY
-    #[arg(long, value_name = "FILE")]
-    s3_secret_file: Option<PathBuf>,
-    /// A file with the session token of temporary credentials. Default: AWS_SESSION_TOKEN
-    #[arg(long, value_name = "FILE")]
-    s3_session_token_file: Option<PathBuf>,
     /// Change the schedule without first testing that the new destination is writable
     #[arg(long)]
     force: bool,
@@ -82,13 +67,11 @@ impl Schedule {
         request_id: String,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<wire::SetBackupScheduleRequest> {
-        let variable = |name| variable(name).filter(|value| !value.is_empty());
         let mut schedule = wire::BackupSchedule {
             every_ms: millis(self.every),
             target: self.to.unwrap_or_default(),
             keep: self.keep,
             trial_every_ms: millis(self.trial_every),
-            s3_virtual_host: self.s3_virtual_host,
             ..Default::default()
         };
         if let Some(path) = &self.s3_ca {
@@ -100,35 +83,22 @@ impl Schedule {
                 found.ok_or_else(|| Failure::usage(message, "give the CA's certificate to --s3-ca"))?;
             schedule.s3_ca = palyra_pki::layout::certificates_to_pem(&found);
         }
-        crate::shared::preflight::forbid_core_dumps();
-        let mut token = self.s3_session_token_file.as_deref().map(read).transpose()?;
-        let mut secret = None;
-        if schedule.target.trim().to_ascii_lowercase().starts_with("s3://") {
-            secret = self.s3_secret_file.as_deref().map(read).transpose()?;
-            // Use `AWS_SESSION_TOKEN` only with the access key from the environment, since the two belong together.
-            if secret.is_none() || self.s3_access_key == variable("AWS_ACCESS_KEY_ID") {
-                token = token.or(variable("AWS_SESSION_TOKEN"));
-            } else if token.is_none() && variable("AWS_SESSION_TOKEN").is_some() {
-                note("AWS_SESSION_TOKEN is ignored with another access key; see --s3-session-token-file");
-            }
-            secret = secret
-                .or(variable("AWS_SECRET_ACCESS_KEY"))
-                .filter(|secret| !secret.is_empty());
+        let is_bucket = s3::is_bucket(&schedule.target);
+        let store = self.s3.read(is_bucket, variable)?;
+        if is_bucket && (store.access_key.is_empty() || store.secret_key.is_empty()) {
             let next = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-            let key = self.s3_access_key.filter(|_| secret.is_some());
-            schedule.s3_access_key =
-                key.ok_or_else(|| Failure::usage("a bucket needs an access key and its secret", next))?;
-            let region = self.s3_region.filter(|region| !region.is_empty());
-            schedule.s3_region = region
-                .or(variable("AWS_DEFAULT_REGION"))
-                .unwrap_or("us-east-1".to_owned());
-            schedule.s3_endpoint = self.s3_endpoint.unwrap_or_default();
+            return Err(Failure::usage(
+                "a bucket needs an access key and its secret",
+                next,
+            ));
         }
+        (schedule.s3_endpoint, schedule.s3_region) = (store.endpoint, store.region);
+        (schedule.s3_access_key, schedule.s3_virtual_host) = (store.access_key, store.virtual_host);
         Ok(wire::SetBackupScheduleRequest {
             request_id,
             schedule: Some(schedule),
-            s3_secret_key: secret.unwrap_or_default(),
-            s3_session_token: token.unwrap_or_default(),
+            s3_secret_key: store.secret_key,
+            s3_session_token: store.session_token,
             force: self.force,
         })
     }
@@ -293,10 +263,8 @@ mod tests {
     fn s3_region_and_session_token_are_read_from_the_environment() {
         let command = Schedule::augment_args(clap::Command::new("schedule"));
         let matches = command.get_matches_from(["schedule", "--to", "s3://b", "--s3-access-key", "key"]);
-        let options = Schedule {
-            s3_region: None,
-            ..Schedule::from_arg_matches(&matches).unwrap()
-        };
+        let mut options = Schedule::from_arg_matches(&matches).unwrap();
+        options.s3.s3_region = None;
         let request = options
             .request(String::new(), |name| Some(name.to_owned()))
             .unwrap();

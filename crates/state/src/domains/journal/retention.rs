@@ -100,7 +100,8 @@ impl Ledger {
 }
 
 /// Extends a class's chain hash with one more row.
-pub(super) fn extend(chain: Digest, row_hash: Digest) -> Digest {
+#[must_use]
+pub fn extend(chain: Digest, row_hash: Digest) -> Digest {
     Digest::of([chain.to_bytes(), row_hash.to_bytes()].as_flattened())
 }
 
