@@ -127,7 +127,11 @@ pub(crate) fn guide_applies_changes_and_prunes() {
     );
     lab.run("apply -f config --dry-run").exits(0, "1 to update");
     assert_eq!(lab.run("diff -f config | true").code, 14);
-    lab.sh(&steps[2]).exits(0, "tokens: \"80M\"");
+    let exported = lab.sh(&steps[2]);
+    exported.exits(0, "tokens: \"80M\"");
+    assert!(!exported.has("warning"), "{exported}");
+    lab.run("apply -f cluster.toml")
+        .exits(11, "created by the configuration set main");
 
     lab.ok("budget set mine --tokens 5 --per day");
     lab.ok("apply -f - --set other <<<'budgets: { theirs: { tokens: 5, per: day } }'");
@@ -159,11 +163,11 @@ pub(crate) fn all_problems_name_file_and_line_and_nothing_is_written() {
     for verb in ["apply", "diff"] {
         let outcome = lab.run(format!("{verb} -f a.toml -f b.yaml"));
         for line in [
-            "a.toml:7: budgets.a: `per`: *fortnight",
+            "a.toml:7: budgets.a: `per`: it is",
             "a.toml:10: budgets.b: *did you mean `tokens`?",
             "b.yaml:2: labels.ghost: *no node",
-            "b.yaml:*: access_policy: ",
-            "b.yaml:*: egress: *example.com",
+            "b.yaml:4: access_policy: ",
+            "b.yaml:6: egress: *example.com",
             "5 problems",
         ] {
             outcome.exits(2, line);

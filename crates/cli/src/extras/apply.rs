@@ -192,8 +192,15 @@ fn refusal(out: Out, files: &mut Files, answer: ApplyConfigResponse) -> Failure 
             continue;
         }
         exit.get_or_insert(Class::parse(&error.class).exit_code());
-        let field = origin.and_then(|origin| origin.lines.get(found.field.as_str()));
-        let mut message = field.map_or(String::new(), |(key, _)| format!("`{key}`: ")) + &error.message;
+        let field = origin.and_then(|origin| {
+            let is_quoted = |(key, _): &&(&str, usize)| error.message.contains(&format!("`{key}`"));
+            (origin.lines.get(found.field.as_str())).or_else(|| origin.lines.values().find(is_quoted))
+        });
+        // The cluster names the field of its message, which may differ from the key in the file.
+        let mut message = match (field, error.message.strip_prefix(&format!("{}: ", found.field))) {
+            (Some((key, _)), Some(cause)) => format!("`{key}`: {cause}"),
+            _ => error.message,
+        };
         if let Some(first) = files.origin(found.other_index) {
             message += &format!("; see {}:{}", first.file, first.line);
         }
@@ -217,11 +224,20 @@ fn show(out: Out, files: &Files, plan: &ApplyConfigResponse) -> Result {
     Ok(())
 }
 
-pub(crate) async fn diff(global: &Global, input: Input) -> Result {
+pub(crate) async fn diff(global: &Global, mut input: Input) -> Result {
     let (out, mut files) = (global.out(), input.load(global).await?);
+    // Without the name of a set, only settings are compared, so that an export of several sets shows no drift.
+    let ignores_sets = files.set.is_empty() && !input.adopt;
+    input.adopt |= ignores_sets;
     let session = global.open()?;
-    let plan = input.plan(out, &session.client, &mut files).await?;
+    let mut plan = input.plan(out, &session.client, &mut files).await?;
     session.close().await;
+    for change in plan.changes.iter_mut().filter(|_| ignores_sets) {
+        change.warnings.retain(|text| !text.contains(" leaves the set "));
+        if change.action == "release" {
+            "unchanged".clone_into(&mut change.action);
+        }
+    }
     let shown = show(out, &files, &plan)
         .and_then(|()| out.plain(&report::view(&files, &plan)?, &report::summary(&plan, false)));
     match shown {
