@@ -35,6 +35,7 @@ pub mod seal;
 pub mod ticket;
 pub mod tls;
 pub mod transcript;
+mod webhook;
 
 pub use address::{Address, AddressError};
 pub use ca::{Authority, CaError, IssuedCert, Root};
@@ -50,6 +51,7 @@ pub use recovery::Recovery;
 pub use seal::{Kek, Purpose};
 pub use ticket::{JoinToken, Ticket};
 pub use transcript::{Method, Transcript};
+pub use webhook::WebhookSecret;
 
 #[cfg(test)]
 mod testing;

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::{HeaderValue, Request, Uri, header};
 use palyra_control::{ProviderClient, ProviderRequest, Upstream};
+use palyra_state::allowlist::{Allowlist, Target};
 use tokio::net::lookup_host;
 
 use crate::outbound::{Client, Trust};
@@ -23,13 +24,18 @@ pub(crate) fn client() -> ProviderClient {
     Box::new(|call| Box::pin(async { send(call).await.map_err(|error| format!("{error:#}")) }))
 }
 
-async fn judge(call: &ProviderRequest, addresses: &[SocketAddr]) -> Result<()> {
-    let (host, port) = (&call.target.host, call.target.port);
+async fn judge(
+    target: &Target,
+    allowlist: Option<&Allowlist>,
+    listeners: &[String],
+    addresses: &[SocketAddr],
+) -> Result<()> {
+    let (host, port) = (&target.host, target.port);
     let answers: Vec<_> = addresses
         .iter()
         .map(|address| address.ip().to_canonical())
         .collect();
-    match &call.allowlist {
+    match allowlist {
         Some(policy) => policy
             .judge_answers(host, &answers)
             .map_err(|denial| anyhow!("{}: {}", denial.code, denial.message))?,
@@ -38,31 +44,36 @@ async fn judge(call: &ProviderRequest, addresses: &[SocketAddr]) -> Result<()> {
             "{host} is not on loopback"
         ),
     }
-    for listener in call
-        .listeners
+    for listener in listeners
         .iter()
         .filter(|listener| listener.ends_with(&format!(":{port}")))
     {
         let mut own = lookup_host(listener).await.into_iter().flatten();
-        let is_own = call.allowlist.is_none() || own.any(|own| answers.contains(&own.ip().to_canonical()));
+        let is_own = allowlist.is_none() || own.any(|own| answers.contains(&own.ip().to_canonical()));
         ensure!(!is_own, "{host}:{port} is a listener of the cluster");
     }
     Ok(())
 }
 
-/// Resolves the model provider's host name. Fails unless the egress policy allows all of its addresses.
-async fn resolve(call: &ProviderRequest) -> Result<Vec<SocketAddr>> {
-    let host = &call.target.host;
-    let found = lookup_host((host.as_str(), call.target.port)).await;
+/// Resolves a host name. Fails unless `allowlist` allows all of its addresses, and none is one of the cluster's
+/// `listeners`. Without an allowlist, only loopback is allowed.
+pub(crate) async fn resolve(
+    target: &Target,
+    allowlist: Option<&Allowlist>,
+    listeners: &[String],
+) -> Result<Vec<SocketAddr>> {
+    let host = &target.host;
+    let found = lookup_host((host.as_str(), target.port)).await;
     let addresses: Vec<_> = found
         .with_context(|| format!("{host} cannot be resolved"))?
         .collect();
-    judge(call, &addresses).await?;
+    judge(target, allowlist, listeners, &addresses).await?;
     Ok(addresses)
 }
 
 async fn send(call: ProviderRequest) -> Result<Upstream> {
-    let (uri, addresses): (Uri, _) = (call.url.parse()?, resolve(&call).await?);
+    let uri: Uri = call.url.parse()?;
+    let addresses = resolve(&call.target, call.allowlist.as_ref(), &call.listeners).await?;
     let client = CLIENT.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     let mut request = Request::post(uri).header(header::CONTENT_TYPE, palyra_openai::JSON);
     for (name, value) in &call.headers {
@@ -91,8 +102,6 @@ async fn send(call: ProviderRequest) -> Result<Upstream> {
 
 #[cfg(test)]
 mod tests {
-    use palyra_state::allowlist::{Allowlist, Target};
-
     use super::*;
 
     #[tokio::test]
@@ -108,15 +117,9 @@ mod tests {
             (Some(&policy), "127.0.0.1:80", "E1305"),
             (None, "10.1.0.2:80", "not on loopback"),
         ] {
-            let call = ProviderRequest {
-                target: Target::from_url("http://models.test").unwrap(),
-                url: String::new(),
-                allowlist: allowlist.cloned(),
-                listeners: vec!["10.1.0.1:80".to_owned()],
-                headers: Vec::new(),
-                body: String::new(),
-            };
-            match judge(&call, &[address.parse().unwrap()]).await {
+            let target = Target::from_url("http://models.test").unwrap();
+            let listeners = ["10.1.0.1:80".to_owned()];
+            match judge(&target, allowlist, &listeners, &[address.parse().unwrap()]).await {
                 Ok(()) => assert_eq!(refusal, ""),
                 Err(error) => assert!(
                     !refusal.is_empty() && error.to_string().contains(refusal),

@@ -3,12 +3,13 @@
 //! A workload's main clients run in every seed. A mix always includes register clients, which show at the end that the
 //! cluster is serving.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_control::{Control, Timings};
 use palyra_platform as platform;
 
-use crate::{chance, provider};
+use crate::{chance, provider, receivers};
 
 /// The client workload of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -39,6 +40,8 @@ pub(crate) enum Workload {
     Key,
     /// Rollouts on nodes that fail, hang and disconnect; operators pause, resume, retry and cancel them
     Rollout,
+    /// Notifications go through 20 leader changes to unreliable receivers; every 20th seed has an outage of an hour
+    Notify,
     /// A mix of workloads, chosen by the seed
     #[default]
     Mix,
@@ -74,9 +77,19 @@ pub(crate) struct Load {
     pub(crate) rollouts: bool,
     /// Whether machines enrol with keys.
     pub(crate) keys: bool,
+    /// Whether replicas send notifications to the simulated receivers.
+    pub(crate) notify: bool,
 }
 
 impl Load {
+    /// Two register clients, and nothing else.
+    fn calm() -> Load {
+        Load {
+            clients: 2,
+            ..Load::default()
+        }
+    }
+
     /// Starts the background loops of a replica that only some workloads need.
     pub(crate) fn start_loops(self, control: &Control) {
         if self.schedules || self.tasks {
@@ -84,6 +97,10 @@ impl Load {
         }
         if self.keys {
             drop(platform::spawn(control.clone().sweep_memory()));
+        }
+        if self.notify {
+            control.notify_with(Arc::new(receivers::Transport));
+            drop(platform::spawn(control.clone().run_notifications()));
         }
         if self.tasks {
             control.call_providers_with(provider::client());
@@ -101,10 +118,7 @@ impl Workload {
 
     /// Returns the workload's clients. For a mix, the seed chooses them.
     pub(crate) fn draw(self) -> Load {
-        let calm = Load {
-            clients: 2,
-            ..Load::default()
-        };
+        let calm = Load::calm();
         match self {
             Workload::Registry => Load { clients: 6, ..calm },
             Workload::Pairing => Load { doors: 3, ..calm },
@@ -159,6 +173,11 @@ impl Workload {
                 rollouts: true,
                 ..calm
             },
+            Workload::Notify => Load {
+                nodes: 1,
+                notify: true,
+                ..calm
+            },
             Workload::Mix => mix(),
         }
     }
@@ -207,6 +226,7 @@ fn mix() -> Load {
         tasks: false,
         rollouts: false,
         keys: false,
+        notify: false,
     }
 }
 
@@ -236,6 +256,7 @@ mod tests {
                 Workload::Failover => assert!(load.steady > 0),
                 Workload::Schedule => assert!(load.schedules && load.nodes > 0),
                 Workload::Key => assert!(load.keys),
+                Workload::Notify => assert!(load.notify && load.nodes > 0),
                 Workload::Task => assert!(load.tasks && load.nodes > 0),
                 Workload::Rollout => assert!(load.rollouts && load.nodes > 1),
                 Workload::Registry | Workload::Mix => {}

@@ -29,6 +29,7 @@ mod load;
 mod memory;
 mod nemesis;
 mod notes;
+mod notify;
 mod oracle;
 mod papers;
 mod planted;
@@ -36,6 +37,7 @@ mod provider;
 mod raft;
 mod reach;
 mod readers;
+mod receivers;
 mod recorder;
 mod revocation;
 mod rollouts;
@@ -154,7 +156,7 @@ fn main() -> ExitCode {
         Err(error) => return usage(&format!("--only: {error}")),
     };
     fork::warm_up();
-    if args.workload == Workload::Schedule {
+    if matches!(args.workload, Workload::Schedule | Workload::Notify) {
         fork::allow_long_seeds();
     }
     let case = |seed| case_of(&args, only.clone(), seed);

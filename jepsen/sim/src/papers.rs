@@ -113,6 +113,15 @@ impl Papers {
         sealed.expect(SOUND)
     }
 
+    /// Seals the URL or the secret of the receiver `name`.
+    pub(crate) fn seal_for(&self, name: &str, text: &str) -> bytes::Bytes {
+        let rng = &mut platform::fill_random;
+        let sealed = STOCK
+            .kek
+            .seal(Purpose::Receiver, name.as_bytes(), text.as_bytes(), rng);
+        sealed.expect(SOUND).into()
+    }
+
     fn stored(&self, replica: u64) -> Arc<Stored> {
         let stocked = usize::try_from(replica - 1)
             .ok()

@@ -66,6 +66,7 @@ fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
         Workload::Journal => &[PAIRING, DISPATCHES, WATCH],
         Workload::Schedule => &[&["slot-fired", "slot-queued", "slot-skipped", "firing-repeated"]],
         Workload::Task => &[TASKS],
+        Workload::Notify => &[&["webhook-repeated-to-flaky", "webhook-replaced"]],
         Workload::Rollout => &[ROLLOUTS],
         Workload::Watch => &[WATCH],
         Workload::Mix => &[PAIRING, REVOCATION, LEASES, DISPATCHES, WATCH],
@@ -186,7 +187,7 @@ impl Reached {
         // These workloads have no register clients, so they cannot reach the code paths in `NEEDED` and `RARE`.
         let has_clients = !matches!(
             workload,
-            Workload::Key | Workload::Schedule | Workload::Task | Workload::Rollout
+            Workload::Key | Workload::Schedule | Workload::Task | Workload::Rollout | Workload::Notify
         );
         let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED

@@ -42,6 +42,8 @@ pub(crate) struct Setup {
     /// Each replica's clock and timer drift, in parts per thousand. Positive is fast.
     pub(crate) drift: BTreeMap<u64, i64>,
     pub(crate) plan: Plan,
+    /// How long a receiver of the workload `notify` is down.
+    pub(crate) outage: Duration,
 }
 
 /// The highest replica id in a run.
@@ -100,12 +102,16 @@ impl Setup {
             points,
             drift,
             plan,
+            outage: Duration::from_secs(if case.seed.is_multiple_of(20) { 3_600 } else { 60 }),
         }
         .suited_to(case.workload)
     }
 
-    /// Adapts the setup for schedules, which need at least three replicas, no drift, and room for megabytes of state.
+    /// Gives three replicas to the workloads that change the leader. Schedules also need no drift, and a large state.
     fn suited_to(mut self, workload: Workload) -> Setup {
+        if workload == Workload::Notify {
+            self.replicas = self.replicas.max(3);
+        }
         if workload == Workload::Schedule {
             self.replicas = self.replicas.max(3);
             self.drift.clear();

@@ -102,6 +102,18 @@ const fn task(
     }
 }
 
+/// Defines a simulated mutant that needs the `notify` workload, which `mix` does not include.
+const fn notify(
+    named: (&'static str, &'static str),
+    breaks: &'static str,
+    checks: &'static [&'static str],
+) -> Mutant {
+    Mutant {
+        options: &["--workload", "notify"],
+        ..sim(named, breaks, ("notify", "kill"), checks)
+    }
+}
+
 /// Defines a simulated mutant that needs the `rollout` workload, which `mix` does not include.
 const fn rollout(
     named: (&'static str, &'static str),
@@ -450,6 +462,16 @@ const OWN: &[Mutant] = &[
             &["key.exact-uses"],
         )
     },
+    notify(
+        ("W1", "acknowledged-before-sent"),
+        "The leader removes a message from the outbox before the receiver has accepted it",
+        &["notify.complete"],
+    ),
+    notify(
+        ("W2", "message-id-of-leader"),
+        "A new leader repeats a message under another id",
+        &["notify.same-id"],
+    ),
     rollout(
         ("P25", "rollout-once-retried"),
         "A retry starts a `once` target that has already run",
