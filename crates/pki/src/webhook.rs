@@ -50,3 +50,29 @@ impl WebhookSecret {
         format!("v1,{}", STANDARD.encode(tag))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signature_equals_that_of_the_reference_library() {
+        let secret = WebhookSecret::parse("whsec_AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB").unwrap();
+        let expected = "v1,xw1cY1xdoqrK+MlQLDPbSB5pvSIi6K4Pe82bh9fr3YM=";
+        assert_eq!(secret.sign("msg_1", 1_700_000_000, b"{}"), expected);
+    }
+
+    #[test]
+    fn secret_of_an_allowed_size_is_read_in_every_spelling() {
+        for size in 0..100_u8 {
+            let key: Vec<u8> = (0..size).map(|at| at.wrapping_mul(size)).collect();
+            let bare = STANDARD.encode(&key);
+            let text = format!("{PREFIX}{bare}");
+            let saved = format!("\u{feff}{text}\r\n");
+            for typed in [text.as_str(), saved.as_str(), bare.trim_end_matches('=')] {
+                let read = WebhookSecret::parse(typed).map(|it| it.to_text().to_string());
+                assert_eq!(read, KEY_BYTES.contains(&key.len()).then(|| text.clone()));
+            }
+        }
+    }
+}

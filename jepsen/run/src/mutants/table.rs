@@ -472,6 +472,11 @@ const OWN: &[Mutant] = &[
         "A new leader repeats a message under another id",
         &["notify.same-id"],
     ),
+    notify(
+        ("W3", "one-receiver-at-a-time"),
+        "A receiver that is down delays the others",
+        &["notify.independent"],
+    ),
     rollout(
         ("P25", "rollout-once-retried"),
         "A retry starts a `once` target that has already run",

@@ -77,6 +77,11 @@ impl Drop for Running {
 /// Keeps a task running for each active receiver with unsent messages, while this replica is the leader.
 pub(crate) async fn run(handle: Handle) {
     let mut tasks = BTreeMap::new();
+    let at_once = if palyra_fault::planted("one-receiver-at-a-time") {
+        1
+    } else {
+        usize::MAX
+    };
     while handle.pause(LOOK).await {
         if !handle.acts_as_leader() {
             tasks.clear();
@@ -87,6 +92,7 @@ pub(crate) async fn run(handle: Handle) {
             .iter()
             .filter(|it| it.is_active() && it.unsent() > 0)
             .map(|it| (it.serial, it.set_at))
+            .take(at_once)
             .collect();
         tasks.retain(|key, task: &mut Running| waiting.contains(key) && !task.0.is_finished());
         for key in waiting {
