@@ -144,6 +144,7 @@ pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
         (format!("{local} --format journal --on all"), "audit export"),
         (format!("{local} --format teams"), "slack, discord"),
         (format!("{local} --alive-every 31d"), "31d"),
+        (format!("{local} --on alive --alive-every off"), "turned off"),
         (format!("{local} --console-url console"), "https://"),
         (format!("{local} --secret-file url.txt"), "whsec_"),
         (format!("{local} --ca url.txt"), "no certificate"),
@@ -204,7 +205,8 @@ pub(crate) fn failing_or_suspended_receiver_shows_everywhere_until_it_is_fixed()
     }
     metrics().exits(0, "palyra_receivers_failing 1");
 
-    lab.run("operator remove ann --yes").exits(0, "paused*receiver ops");
+    lab.run("operator remove ann --yes")
+        .exits(0, "paused*receiver ops");
     assert!(lab.run("cluster status").has("E2711*ann"));
     metrics().exits(0, "palyra_receivers_suspended 1");
     hook.status.store(200, Ordering::SeqCst);

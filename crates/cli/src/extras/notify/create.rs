@@ -19,8 +19,9 @@ use crate::shared::output::time::millis;
 use crate::shared::s3::{self, S3Options};
 
 pub(super) const HELP: &str = "Events:
-  By default: node.offline, schedule.failing, rollout.paused, approval.waiting, worker.quarantined, backup.failing,
-  certificate.expiring, replica.lost, receiver.failing and cluster.alive. The end of a reported problem is sent too.
+  By default: node.offline, schedule.failing, rollout.paused, approval.waiting, worker.quarantined,
+  backup.failing, certificate.expiring, replica.lost, receiver.failing and cluster.alive.
+  The end of a reported problem, such as node.online, is sent too.
   On request: job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.
 
 Example:

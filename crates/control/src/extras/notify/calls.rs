@@ -70,8 +70,10 @@ fn after(handle: &Handle, name: &str, written: Written, shows_secret: bool) -> w
         Reply::ReceiverSet(set) if shows_secret => set.secret_index,
         _ => 0,
     };
-    let secret = (found.as_ref().filter(|it| it.secret_index == set_at && it.spec.s3.is_none()))
-        .and_then(|it| unseal(handle, name, &it.secret_sealed).ok());
+    let secret = (found
+        .as_ref()
+        .filter(|it| it.secret_index == set_at && it.spec.s3.is_none()))
+    .and_then(|it| unseal(handle, name, &it.secret_sealed).ok());
     wire::ReceiverChange {
         receiver: found.map(|it| info(&view, &it, handle.now_ms(&view))),
         outcome: outcome_of(&written.reply),
@@ -107,9 +109,9 @@ pub(crate) async fn create_receiver(
         });
     }
     drop(view);
+    // Not `has_generated_secret`: a retry finds the receiver that its first attempt created, and so generates nothing.
+    let shows_secret = request.secret.trim().is_empty() && set.spec.s3.is_none();
     let written = handle.write(caller, &request.request_id, set).await?;
-    // A retry finds the receiver that its first attempt created, and so generates nothing.
-    let shows_secret = prepared.has_generated_secret || request.secret.trim().is_empty();
     Ok(wire::ReceiverChange {
         notes,
         ..after(handle, &name, written, shows_secret)
@@ -122,6 +124,10 @@ pub(crate) async fn rotate_receiver_secret(
     request: wire::RotateReceiverSecretRequest,
 ) -> Change {
     let name = name_of(&request.name);
+    if notify::receiver(&handle.view(), &name).is_some_and(|it| it.spec.s3.is_some()) {
+        let next = "to change its keys, create the export again with --replace";
+        return Err(Error::invalid("name", "objects in a bucket are not signed", next));
+    }
     let command = notify::RotateSecret {
         secret_sealed: seal(handle, &name, &secret_of(&request.secret)?)?,
         name: name.clone(),

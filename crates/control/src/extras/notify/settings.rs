@@ -241,6 +241,13 @@ fn subscribe(spec: &mut Spec, asked: &wire::ReceiverSpec) -> Result<(), Error> {
     if events::wants(&spec.events, CLUSTER_ALIVE) {
         spec.alive_every_ms = time_of("alive_every_ms", asked.alive_every_ms, ALIVE_EVERY)?;
     }
+    if spec.events == [CLUSTER_ALIVE] && spec.alive_every_ms == 0 {
+        let (cause, next) = (
+            "the only event is turned off",
+            "give an interval, or add another event",
+        );
+        return Err(Error::invalid("alive_every_ms", cause, next));
+    }
     spec.console_url = console_url_of(&asked.console_url)?;
     Ok(())
 }
