@@ -208,6 +208,15 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::blobs_sweep("blobs.sweep")]
 #[bench::bundles_push("bundles.push")]
 #[bench::bundles_remove("bundles.remove")]
+#[bench::notify_set("notify.set")]
+#[bench::notify_remove("notify.remove")]
+#[bench::notify_set_paused("notify.set_paused")]
+#[bench::notify_rotate_secret("notify.rotate_secret")]
+#[bench::notify_enqueue("notify.enqueue")]
+#[bench::notify_acknowledge("notify.acknowledge")]
+#[bench::notify_report_failure("notify.report_failure")]
+#[bench::config_apply("config.apply")]
+#[bench::history_record("history.record")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());
