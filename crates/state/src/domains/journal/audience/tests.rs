@@ -22,7 +22,7 @@ fn row(action: &str, actor: &str, subject: &str, detail: &[(&str, &str)]) -> Row
     }
 }
 
-/// The string literals of the form `domain.action` in this crate's sources, other than names of commands and capabilities.
+/// The string literals of the form `domain.action` in this crate, other than names of commands and capabilities.
 fn written() -> Vec<String> {
     fn collect(folder: &std::path::Path, found: &mut Vec<String>) {
         #[allow(clippy::disallowed_methods)]
