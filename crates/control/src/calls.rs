@@ -4,6 +4,8 @@
 //! without a quorum), `stream` (server streaming) or `duplex` (bidirectional streaming). Every route authenticates and
 //! authorises the caller before it looks at the request.
 
+mod dry_run;
+
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;

@@ -5,7 +5,6 @@
 //! register it in this file: its module, its calls in `handlers!`, and its loop in [`Control::run_extras`].
 
 mod config;
-mod dry_run;
 mod history;
 pub(crate) mod memory;
 pub(crate) mod models;

@@ -25,6 +25,22 @@ fn used(world: &World) -> (u64, u64) {
 }
 
 #[test]
+fn repeated_setting_writes_a_journal_row_only_below_feature_level_5() {
+    let mut world = limited(|_| {});
+    for (level, rows) in [(4, 1), (5, 0)] {
+        if level == 5 {
+            world.raise_level(level);
+        }
+        let written = [
+            world.accept(operator("root"), command("set_provider", 0)),
+            world.accept(operator("root"), project("p", "ann")),
+            world.accept(operator("root"), budget(|_| {})),
+        ];
+        assert_eq!(written.map(|applied| applied.rows.len()), [rows; 3]);
+    }
+}
+
+#[test]
 fn model_provider_settings_require_feature_level_5_and_have_size_limits() {
     let (mut world, mut set) = (limited(|_| {}), provider_with_settings());
     world.refuse("E0115", operator("root"), set.clone());

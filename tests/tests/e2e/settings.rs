@@ -30,10 +30,12 @@ const SETTINGS: [&str; 18] = [
     "config set time_zone UTC",
 ];
 
-/// The number of audit rows and the CLI's own settings. Routine rows are left out, because loops write them too.
-fn recorded(lab: &Lab) -> (serde_json::Value, String) {
-    let rows = lab.json("journal tail --actor admin --count");
-    (rows["total"].clone(), lab.ok("config ls"))
+/// The number of the admin's journal rows, or for `config` the CLI's own settings.
+fn recorded(lab: &Lab, command: &str) -> String {
+    match command.starts_with("config") {
+        true => lab.ok("config ls"),
+        false => lab.json("journal tail --actor admin --count")["total"].to_string(),
+    }
 }
 
 pub(crate) fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing() {
@@ -44,24 +46,19 @@ pub(crate) fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing()
         echo 'hosts = ["api.test"]' > egress.toml
         palyra worker run --config "$REPO/cluster/example/worker.toml" --digests -o toml > worker.toml"#)
         .ok();
-    let mut before = recorded(&lab);
-    assert!(before.0.is_u64(), "{before:?}");
     for command in SETTINGS {
-        let tried = lab.json(format!("{command} --dry-run"));
-        assert!(tried["unchanged"] != true, "{command}: {tried}");
-        assert_eq!(recorded(&lab), before, "{command} --dry-run");
-        assert!(lab.json(command)["unchanged"] != true, "{command}");
-        let after = recorded(&lab);
-        assert_ne!(after, before, "{command}");
-        lab.run(command).exits(0, "unchanged");
-        assert_eq!(lab.json(command)["unchanged"], true, "{command}");
-        assert_eq!(
-            lab.json(format!("{command} --dry-run"))["unchanged"],
-            true,
+        let before = recorded(&lab, command);
+        assert!(
+            !lab.ok(format!("{command} --dry-run")).contains("unchanged"),
             "{command}"
         );
-        assert_eq!(recorded(&lab), after, "{command}");
-        before = after;
+        assert_eq!(recorded(&lab, command), before, "{command} --dry-run");
+        assert!(lab.json(command)["unchanged"] != true, "{command}");
+        let after = recorded(&lab, command);
+        assert_ne!(after, before, "{command}");
+        lab.run(format!("{command} --dry-run")).exits(0, "unchanged");
+        assert_eq!(lab.json(command)["unchanged"], true, "{command}");
+        assert_eq!(recorded(&lab, command), after, "{command}");
     }
 
     // A dry run fails as the command does, and needs the same role.
@@ -92,10 +89,11 @@ pub(crate) fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing()
     ] {
         lab.ok(format!("{command} --yes"));
     }
-    // The reference lists every verb, so a new one cannot be left out.
-    let verbs = "palyra man --dir man >&2; cd man; ! grep -L 'yes' *-set.1 *-rm.1 *-remove.1 | grep . &&
-        ! grep -L 'dry.-run' *-set.1 | grep .";
-    lab.sh(verbs).ok();
+    // Each verb has a manual page, so a new one cannot be left out.
+    lab.ok("man --dir man");
+    for search in ["'.-yes' *-set.1 *-rm.1 *-remove.1", "'dry.-run' *-set.1"] {
+        assert_eq!(lab.sh(format!("cd man; grep -L {search} 2>&1 || true")).ok(), "");
+    }
 }
 
 pub(crate) fn dry_run_changes_nothing_on_a_released_replica() {

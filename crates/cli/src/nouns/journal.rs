@@ -61,7 +61,7 @@ pub(crate) enum Verb {
         #[arg(value_parser = parse_cursor)]
         cursor: Cursor,
     },
-    /// Verify the journal's hash chain: on a replica, in a data directory, or in an export. Exits with 14 if it is broken
+    /// Verify the journal's hash chain on a replica, in a data directory or in an export. Exits with 14 if it is broken
     #[command(
         after_help = "Example:\n  palyra journal verify\n  palyra journal verify --data-dir /backup/r1\n  \
         palyra journal verify audit/"
