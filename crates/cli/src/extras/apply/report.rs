@@ -12,6 +12,8 @@ use crate::shared::output::{Out, note};
 
 /// The most problems that are printed as text. JSON has all.
 const SHOWN_MAX: usize = 100;
+/// The most skipped objects, and the most prunable ones, that are named on standard error.
+const NAMED_MAX: usize = 10;
 
 /// Each action that writes, with its sign, and its word in a summary before and after it is done.
 const ACTIONS: [(&str, char, &str, &str); 4] = [
@@ -115,7 +117,13 @@ pub(super) fn plan(files: &Files, answer: &ApplyConfigResponse, has_color: bool)
 
 /// Prints the cluster's warnings, and the secrets that were not supplied, on standard error.
 pub(super) fn warnings(files: &Files, answer: &ApplyConfigResponse) {
+    let mut skipped = 0;
     for change in &answer.changes {
+        skipped += usize::from(change.action == "skipped");
+        // A whole fleet may be missing. The summary counts the rest.
+        if change.action == "skipped" && skipped > NAMED_MAX {
+            continue;
+        }
         let name = title(&change.kind, &change.name);
         for warning in &change.warnings {
             note(&format!("warning: {name}: {warning}"));
@@ -143,7 +151,7 @@ pub(super) fn warnings(files: &Files, answer: &ApplyConfigResponse) {
             answer
                 .prunable
                 .iter()
-                .take(10)
+                .take(NAMED_MAX)
                 .map(|it| title(&it.kind, &it.name)),
         );
         let more = match answer.prunable.len() - names.len() {
