@@ -114,6 +114,11 @@ impl Action {
         self.button(visit, target).when(visit.role > Role::Viewer)
     }
 
+    /// Like [`Action::offer`], for a form that starts with the given values.
+    pub(crate) fn offer_with(&self, visit: &Visit<'_>, given: &Params) -> Span {
+        Span::Button(self.control(visit, given)).when(visit.role > Role::Viewer)
+    }
+
     /// Returns a button that opens this action's form with the given values.
     pub(crate) fn control(&self, visit: &Visit<'_>, given: &Params) -> Button {
         let needed = visit.calls.role_for(self.call);
@@ -273,6 +278,10 @@ impl Action {
 
     /// The pattern of the equivalent command. Only `palyra node label` takes several targets at once.
     fn pattern(&self, request: &Params) -> String {
+        if matches!(self.target, Target::Bundle) {
+            // `fill` replaces one placeholder in each word.
+            return self.command.replace("{version}", &quoted(request.get("version")));
+        }
         if self.changes_labels() || request.only(&["ids"]).pairs().count() < 2 {
             return self.command.to_owned();
         }

@@ -1,23 +1,35 @@
 //! Routes a console URL to the function that builds its page.
 
 mod approvals;
+mod backups;
+mod blobs;
 pub(crate) mod browsers;
 mod bundles;
 mod cluster;
+mod diagnosis;
+pub(crate) mod egress;
 mod files;
+mod grants;
 mod jobs;
 mod journal;
 mod keys;
 mod labels;
+mod limits;
 mod memory;
 pub(crate) mod models;
 mod node;
 mod nodes;
-mod overview;
+mod notifications;
+pub(crate) mod overview;
+pub(crate) mod parts;
+pub(crate) mod policy;
 mod rollouts;
 mod runs;
+mod schedules;
 mod search;
+mod secrets;
 mod security;
+mod sets;
 mod settings;
 pub(crate) mod tasks;
 mod workers;
@@ -31,7 +43,7 @@ use crate::visit::{Failure, Result, Visit, refusal};
 pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> {
     let path = path.trim_end_matches('/');
     let mut page = match path.split_once('/').unwrap_or((path, "")) {
-        ("", "") => overview::page(visit).await,
+        ("", "") => overview::page(visit, view).await,
         ("nodes", "") => nodes::nodes(visit, view).await,
         ("devices", "") => nodes::devices(visit, view).await,
         ("nodes" | "devices", id) => node::page(visit, id).await,
@@ -57,6 +69,23 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("providers", "") => models::providers(visit).await,
         ("budgets", "") => models::budgets(visit).await,
         ("budgets", name) => models::budget(visit, name).await,
+        ("schedules", "") => schedules::list(visit, view).await,
+        ("schedules", name) => schedules::one(visit, name).await,
+        ("grants", "") => grants::page(visit, view).await,
+        ("blobs", "") => blobs::list(visit, view).await,
+        ("blobs", digest) => blobs::one(visit, digest).await,
+        ("egress", "") => egress::page(visit, view).await,
+        ("secrets", "") => secrets::list(visit).await,
+        ("secrets", name) => secrets::one(visit, name).await,
+        ("backups", "") => backups::page(visit, view).await,
+        ("policy", "") => policy::page(visit, view).await,
+        ("policy", "schema") => policy::schema(visit).await,
+        ("limits", "") => limits::page(visit).await,
+        ("notifications", "") => notifications::list(visit).await,
+        ("notifications", name) => notifications::one(visit, name).await,
+        ("sets", "") => sets::list(visit).await,
+        ("sets", name) => sets::one(visit, name, view).await,
+        ("diagnosis", "") => diagnosis::page(visit).await,
         ("cluster", "") => cluster::page(visit).await,
         ("security", "") => security::page(visit).await,
         ("journal", "") => journal::list(visit, view).await,

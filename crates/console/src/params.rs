@@ -43,6 +43,12 @@ impl Params {
         self
     }
 
+    /// Returns a copy of a form's values that may be put into a URL: without the fields that hold a secret.
+    #[must_use]
+    pub fn without_secrets(&self) -> Params {
+        self.without(&["secret_url"])
+    }
+
     pub(crate) fn has(&self, name: &str) -> bool {
         !self.get(name).is_empty()
     }

@@ -3,9 +3,11 @@
 use crate::actions::editor::Editor;
 use crate::actions::rollout::Plan;
 use crate::charts::{Bar, Diagram, Qr};
+use crate::day::Chart;
 use crate::history::History;
 use crate::list::Filters;
 use crate::pages::browsers::Screen;
+use crate::pages::overview::by_label::Breakdown;
 use crate::pages::tasks::Decision;
 use crate::pages::tasks::tape::Turn;
 use crate::params::Params;
@@ -136,6 +138,8 @@ pub(crate) enum Body {
     Tape(Vec<Turn>),
     Decision(Box<Decision>),
     Histories(Vec<History>),
+    Day(Box<Chart>),
+    Breakdown(Breakdown),
     Progress(Box<Progress>),
     Grid(Grid),
     Groups(Vec<Group>),
@@ -271,6 +275,8 @@ pub(crate) enum Span {
     /// A status badge: colour class and text.
     State(&'static str, String),
     Time(u64),
+    /// A time that links to a URL relative to the console's root.
+    TimeLink(u64, String),
     Countdown(u64),
     Bar(Bar),
     Button(Button),
@@ -353,7 +359,8 @@ pub(crate) fn state(word: &str) -> Span {
 pub(crate) fn tone(state: &str) -> &'static str {
     match state {
         "online" | "succeeded" | "trusted" | "active" | "available" | "allowed" | "approved"
-        | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" | "ready" => "good",
+        | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" | "ready"
+        | "attested" | "stored" => "good",
         "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" | "selecting" => "busy",
         "suspect"
         | "pending"
@@ -368,9 +375,14 @@ pub(crate) fn tone(state: &str) -> &'static str {
         | "paused"
         | "awaiting_approval"
         | "stopping"
+        | "unapproved"
+        | "overdue"
+        | "ahead"
+        | "degraded"
+        | "unattested"
         | "ending" => "warn",
         "offline" | "failed" | "timed_out" | "session_lost" | "revoked" | "quarantined" | "unreachable"
-        | "refused" | "rejected" | "denied" | "false" | "broken" => "bad",
+        | "refused" | "rejected" | "denied" | "false" | "broken" | "failing" | "blocked" | "missing" => "bad",
         _ => "idle",
     }
 }

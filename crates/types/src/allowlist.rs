@@ -146,6 +146,19 @@ impl Allowlist {
         Ok(listed)
     }
 
+    /// Adds the scheme and port of `target`, and its host unless an entry covers it. The result is not canonical.
+    ///
+    /// # Errors
+    /// The allowlist still denies the target, because of its address.
+    pub fn add(&mut self, target: &Target) -> Result<(), Denial> {
+        if (self.judge_host(&target.host).err()).is_some_and(|denial| denial.rule == "hosts") {
+            self.hosts.push(target.host.as_str().to_owned());
+        }
+        self.schemes.push(target.scheme.clone());
+        self.ports.push(target.port.into());
+        self.judge_target(target).map(drop)
+    }
+
     /// Checks a host, regardless of scheme and port.
     ///
     /// # Errors

@@ -1,16 +1,21 @@
-//! Forms whose choices and initial values come from the cluster: tasks, providers, budgets and projects.
+//! Forms whose choices and initial values come from the cluster: tasks, models, rules and receivers.
 //!
 //! Each kind has a function that builds its [`Editor`] from the typed values, and one that builds its API request. A
 //! form that is shown again keeps everything that the user typed or chose, even if the cluster cannot be read.
 
+mod egress;
 mod models;
+mod policy;
+mod receiver;
+mod review;
 mod task;
 
 pub(crate) use task::follow_up;
 
 use super::table::{
-    ADD_BUDGET, ADD_PROJECT, ADD_PROVIDER, CONTINUE_TASK, EDIT_BUDGET, EDIT_PROJECT, EDIT_PROVIDER,
-    START_TASK,
+    ADD_BUDGET, ADD_EXPORT, ADD_PROJECT, ADD_PROVIDER, ADD_RECEIVER, ALLOW_EGRESS, CONTINUE_TASK,
+    EDIT_BUDGET, EDIT_EGRESS, EDIT_POLICY, EDIT_PROJECT, EDIT_PROVIDER, EXPLAIN_POLICY, START_TASK,
+    TEST_EGRESS,
 };
 use super::{Action, Outcome};
 use crate::pages;
@@ -19,7 +24,7 @@ use crate::view::{Body, Button, Page, Section};
 use crate::visit::{Failure, Result, Visit, refusal};
 use crate::words::visible;
 
-static ACTIONS: [&Action; 8] = [
+static ACTIONS: [&Action; 15] = [
     &START_TASK,
     &CONTINUE_TASK,
     &ADD_PROVIDER,
@@ -28,6 +33,13 @@ static ACTIONS: [&Action; 8] = [
     &EDIT_BUDGET,
     &ADD_PROJECT,
     &EDIT_PROJECT,
+    &EDIT_POLICY,
+    &EXPLAIN_POLICY,
+    &EDIT_EGRESS,
+    &ALLOW_EGRESS,
+    &TEST_EGRESS,
+    &ADD_RECEIVER,
+    &ADD_EXPORT,
 ];
 
 /// A form, with the controls that are always visible and those under "More options".
@@ -184,6 +196,11 @@ async fn form(visit: &Visit<'_>, action: &Action, given: &Params, request_id: &s
     let mut editor = match action.name {
         "start-task" => task::start(visit, given).await?,
         "continue-task" => follow_up(visit, given.get("after"), given),
+        "edit-policy" => policy::editor(visit, action, given).await?,
+        "explain-policy" => policy::question(visit, action, given),
+        "edit-egress" | "allow-egress" => egress::editor(visit, action, given).await?,
+        "test-egress" => egress::question(visit, action, given),
+        "add-receiver" | "add-export" => receiver::editor(visit, action, given),
         _ => models::editor(visit, action, given).await?,
     };
     editor.hidden = editor.hidden.with("request_id", request_id);
@@ -195,20 +212,28 @@ async fn form(visit: &Visit<'_>, action: &Action, given: &Params, request_id: &s
     if action.name == START_TASK.name && !editor.values.has("model") && !is_typed(given) {
         sections.push(pages::models::no_provider(visit));
     }
-    sections.push(Section::new("Plan", Body::Editor(Box::new(editor))).command(action.command));
+    let command = super::fill(
+        action.command,
+        &given
+            .clone()
+            .and("url", if given.has("url") { "" } else { "URL" }),
+    );
+    sections.push(Section::new("Plan", Body::Editor(Box::new(editor))).command(&command));
     Ok(Page::new(action.area(), title.trim_end(), Vec::new(), sections).still())
 }
 
 pub(super) async fn submit(visit: &Visit<'_>, action: &Action, given: &Params) -> Result<Outcome> {
-    if given.has("find") {
+    if given.has("find") || given.has("edit") {
         return Ok(Outcome::Page(page(visit, action, given).await?));
     }
     let saved = match action.area() {
-        "tasks" => task::save(visit, action, given).await,
-        _ => models::save(visit, action, given).await,
+        "tasks" => task::save(visit, action, given).await.map(Outcome::Redirect),
+        "policy" | "egress" => review::submit(visit, action, given).await,
+        "notifications" => receiver::save(visit, action, given).await,
+        _ => models::save(visit, action, given).await.map(Outcome::Redirect),
     };
     let failure = match saved {
-        Ok(to) => return Ok(Outcome::Redirect(to)),
+        Ok(outcome) => return Ok(outcome),
         Err(failure) => failure,
     };
     let request_id = if failure.unknown || failure.retryable {

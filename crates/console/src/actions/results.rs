@@ -5,14 +5,16 @@ use palyra_proto::access::v1::{CreateTokenResponse, RemoveOperatorResponse, Stop
 use palyra_proto::bulk::v1::{BulkResponse, BulkResult};
 use palyra_proto::dispatch::v1::InvokeResponse;
 use palyra_proto::enrolment::v1::CreateKeyResponse;
+use palyra_proto::notify::v1::{ReceiverChange, TestReceiverResponse};
 use palyra_proto::pairing::v1::{CodeInfo, MintPinResponse, MintTicketResponse};
 
 use super::{Action, Outcome};
 use crate::charts::Qr;
+use crate::pages::parts::{attention, problem};
 use crate::params::Params;
 use crate::view::{Body, Page, Section, Span, item, link, mono, quiet, row, state, text, time, tone};
 use crate::visit::{Result, Visit, decode};
-use crate::words::{count, grouped, quoted, short, spaced};
+use crate::words::{count, duration, grouped, quoted, short, spaced};
 
 pub(super) enum Then {
     Back,
@@ -23,6 +25,10 @@ pub(super) enum Then {
     Ticket,
     Key,
     Token,
+    /// Shows a receiver's new signing secret and the warnings about the change. Without either, redirects like `Back`.
+    Receiver,
+    /// Shows a receiver's answer to a test message.
+    Tested,
     /// Lists the work that a removal or revocation stopped. If nothing was stopped, redirects like `Back`.
     Stopped,
     /// Lists the outcome for each target of a bulk action.
@@ -78,6 +84,11 @@ impl Then {
                 ];
                 vec![Section::new("Token", Body::Secret(made.secret, None)).aside(ends)]
             }
+            Then::Receiver => match receiver(decode(answer)?) {
+                sections if sections.is_empty() => return back(&action.back(given)),
+                sections => sections,
+            },
+            Then::Tested => vec![tested(&decode(answer)?, given.get("name"))],
             Then::Stopped => {
                 // Any removal or revocation response can be decoded as this type, because they all have the same
                 // fields.
@@ -99,6 +110,51 @@ impl Then {
             Page::new(action.area(), action.label, Vec::new(), sections).still(),
         ))
     }
+}
+
+fn receiver(change: ReceiverChange) -> Vec<Section> {
+    let mut sections = Vec::from_iter(attention(change.notes.iter().map(|it| problem("warn", it, ""))));
+    if !change.secret.is_empty() {
+        let about = text("Shown once. The receiver verifies signatures with it; chat services need none.");
+        sections.push(Section::new("Signing secret", Body::Secret(change.secret, None)).aside(vec![about]));
+    }
+    if !sections.is_empty() {
+        let next = match change.receiver {
+            Some(it) => vec![
+                text("Send a test message from the page of"),
+                item("notifications", &it.name, &it.name),
+            ],
+            None => vec![
+                text("The receiver is removed."),
+                link("notifications", "Back to Notifications"),
+            ],
+        };
+        sections.push(Section::note("Next", "busy", next));
+    }
+    sections
+}
+
+fn tested(it: &TestReceiverResponse, name: &str) -> Section {
+    let (tone, outcome) = if it.delivered {
+        ("good", "delivered")
+    } else {
+        ("bad", "not delivered")
+    };
+    let facts = vec![
+        ("Receiver", vec![item("notifications", name, name)]),
+        ("Outcome", vec![Span::State(tone, outcome.to_owned())]),
+        (
+            "HTTP status",
+            vec![text(it.status.to_string()).when(it.status != 0)],
+        ),
+        (
+            if it.status == 0 { "Cause" } else { "Answer" },
+            vec![mono(&it.answer)],
+        ),
+        ("Took", vec![text(duration(it.took_ms))]),
+        ("Message id", vec![mono(&it.message_id)]),
+    ];
+    Section::facts("Result", facts)
 }
 
 fn stopped(answer: &RemoveOperatorResponse) -> Section {

@@ -104,6 +104,44 @@ const SCOPE: Input = Input::Choice(
     ],
 );
 
+const BACKUP_EVERY: Input = Input::Choice(
+    "every_ms",
+    "Every",
+    &[
+        ("3600000", "hour"),
+        ("900000", "15 minutes"),
+        ("21600000", "6 hours"),
+        ("86400000", "day"),
+    ],
+);
+const BACKUP_TRIAL: Input = Input::Choice(
+    "trial_every_ms",
+    "Trial restore",
+    &[
+        ("86400000", "every day"),
+        ("604800000", "every week"),
+        ("0", "never"),
+    ],
+);
+const BACKUP_TARGET: Input =
+    Input::Required("target", "Directory, which must exist on every replica's machine");
+const BACKUP_KEEP: Input = Input::Required("keep", "Number of backups to keep (0: all)");
+const LOG_LEVEL: Input = Input::Choice(
+    "level",
+    "Level",
+    &[
+        ("debug", "debug"),
+        ("info", "info"),
+        ("warn", "warn"),
+        ("trace", "trace"),
+    ],
+);
+const LOG_LEVEL_TTL: Input = Input::Choice(
+    "ttl_ms",
+    "For",
+    &[("600000", "10 minutes"), ("3600000", "an hour")],
+);
+
 macro_rules! actions {
     ($($constant:ident $name:literal $label:literal $call:literal, $target:expr, $damage:ident, $inputs:tt,
         $consequence:literal $command:literal => $then:ident $back:literal;)*) => {
@@ -325,6 +363,127 @@ actions! {
         Target::Named("name"), Lasting, [],
         "Its members' calls no longer count towards it. Remove the project's budgets first."
         "palyra project rm {name}" => Back "budgets";
+    RUN_SCHEDULE "run-schedule" "Run now" "ScheduleService/RunSchedule",
+        Target::Named("name"), None, [REASON],
+        "Starts the schedule's work once, as soon as any earlier work of it has finished."
+        "palyra schedule run {name} --reason {reason}" => Back "schedules/{}";
+    PAUSE_SCHEDULE "pause-schedule" "Pause" "ScheduleService/PauseSchedule",
+        Target::Named("name"), None, [REASON],
+        "No occurrence starts until its owner or an admin resumes the schedule. Work in progress continues."
+        "palyra schedule pause {name} --reason {reason}" => Back "schedules/{}";
+    RESUME_SCHEDULE "resume-schedule" "Resume" "ScheduleService/ResumeSchedule",
+        Target::Named("name"), None, [REASON],
+        "The schedule continues at its next occurrence. Missed occurrences do not run."
+        "palyra schedule resume {name} --reason {reason}" => Admitted "schedules/{}";
+    REMOVE_SCHEDULE "remove-schedule" "Remove" "ScheduleService/RemoveSchedule",
+        Target::Named("name"), Lasting, [REASON],
+        "Deletes the schedule and its list of occurrences. Work in progress continues."
+        "palyra schedule rm {name} --reason {reason}" => Back "schedules";
+    REVOKE_GRANT "revoke-grant" "Revoke grant" "GrantService/Revoke",
+        Target::Grant, Some, [WHY],
+        "The grant can no longer start a run, and its approval is withdrawn if it still waits."
+        "palyra grant revoke {id} --reason {reason}" => Back "grants";
+    REMOVE_BLOB "remove-blob" "Remove upload" "BlobService/RemoveBlob",
+        Target::Named("digest"), Some, [],
+        "Removes your upload. The replicas delete the bytes when nothing else keeps them."
+        "palyra blob rm {digest}" => Back "blobs";
+    REMOVE_BUNDLE "remove-bundle" "Remove" "BundleService/RemoveBundle",
+        Target::Bundle, Some, [Input::Given("version")],
+        "The cluster deletes this version's files, and a schedule that installs it fails. Nodes keep what they have."
+        "palyra bundle rm {name}@{version}" => Back "bundles";
+    TEST_EGRESS "test-egress" "Test a URL" "EgressService/GetEgressPolicy",
+        Target::None, None, [],
+        "Checks a URL against the rules, and sends nothing. A proxy also checks the addresses that a name resolves to."
+        "palyra egress test {url}" => Back "egress";
+    ALLOW_EGRESS "allow-egress" "Allow a URL" "EgressService/SetEgressPolicy",
+        Target::None, None, [],
+        "Every tool can reach the allowed hosts, on every allowed port and scheme. Running tools can too."
+        "palyra egress allow {url} --reason {reason}" => Back "egress";
+    EDIT_EGRESS "edit-egress" "Edit rules" "EgressService/SetEgressPolicy",
+        Target::None, None, [],
+        "Every tool can reach the allowed hosts, on every allowed port and scheme. Changes apply to running tools too."
+        "palyra egress policy set -f egress.toml" => Back "egress";
+    REMOVE_PROXY "remove-proxy" "Stop trusting" "EgressService/RemoveProxy",
+        Target::Named("name"), Lasting, [],
+        "The proxy gets no more secrets, and workers stop using it. Trusting it again needs the command line."
+        "palyra egress remove {name}" => Back "egress";
+    USE_SECRET "use-secret" "Use again" "SecretService/UseSecretVersion",
+        Target::Named("name"), None, [Input::Given("version"), REASON],
+        "Activates this version of the secret, with its hosts, header and tools."
+        "palyra secret use {name} --version {version} --reason {reason}" => Back "secrets/{}";
+    REMOVE_SECRET "remove-secret" "Remove" "SecretService/RemoveSecret",
+        Target::Named("name"), Lasting, [REASON],
+        "Deletes the secret with all its versions. Copies stay in earlier backups."
+        "palyra secret rm {name} --reason {reason}" => Back "secrets";
+    BEGIN_REKEY "begin-rekey" "Begin a rotation" "VaultService/BeginRekey",
+        Target::None, None, [REASON],
+        "Generates a new key encryption key, which every replica stores next to the old one."
+        "palyra vault rekey begin --reason {reason}" => Back "secrets";
+    ADVANCE_REKEY "advance-rekey" "Use the new key" "VaultService/AdvanceRekey",
+        Target::None, Some, [REASON],
+        "Encrypts everything with the new key, and retires the old one. Later backups need an export of the new key."
+        "palyra vault rekey advance --reason {reason}" => Back "secrets";
+    ABORT_REKEY "abort-rekey" "Cancel the rotation" "VaultService/AbortRekey",
+        Target::None, None, [REASON],
+        "Discards the new key. The old key stays in use."
+        "palyra vault rekey abort --reason {reason}" => Back "secrets";
+    SCHEDULE_BACKUPS "schedule-backups" "Set the schedule" "BackupService/SetBackupSchedule",
+        Target::None, None, [BACKUP_TARGET, BACKUP_EVERY, BACKUP_KEEP, BACKUP_TRIAL],
+        "Replaces the schedule. The first backup is due at once. For an S3 bucket, use the command line."
+        "palyra backup schedule --to {target} --every {every_ms}ms --keep {keep} --trial-every {trial_every_ms}ms"
+        => Back "backups";
+    STOP_BACKUPS "stop-backups" "Stop backups" "BackupService/RemoveBackupSchedule",
+        Target::None, Some, [],
+        "No more backups are taken until a schedule is set again. Existing backup files are kept."
+        "palyra backup schedule --off" => Back "backups";
+    EDIT_POLICY "edit-policy" "Edit the policy" "PolicyService/SetAccessPolicy",
+        Target::None, None, [],
+        "The policy applies to new jobs and runs of everyone, including admins. It never blocks changing the policy."
+        "palyra policy set -f policy.cedar --expect-version {expected_version}" => Back "policy";
+    EXPLAIN_POLICY "explain-policy" "Explain a request" "PolicyService/ExplainPolicy",
+        Target::None, None, [],
+        "Shows whether the policy in force allows a request, and by which rule. Nothing runs."
+        "palyra policy explain --help" => Back "policy";
+    REMOVE_POLICY "remove-policy" "Remove the policy" "PolicyService/RemoveAccessPolicy",
+        Target::None, Some, [Input::Given("expected_version"), WHY],
+        "Roles alone decide: every operator may use every capability and tool. The text stays in the list of versions."
+        "palyra policy remove --expect-version {expected_version} --reason {reason}" => Back "policy";
+    REMOVE_LIMIT "remove-limit" "Reset" "LimitService/SetLimit",
+        Target::Named("principal"), None, [],
+        "Removes these limits, so that the defaults apply."
+        "palyra limit rm {principal}" => Back "limits";
+    ADD_RECEIVER "add-receiver" "Add a receiver" "NotifyService/CreateReceiver",
+        Target::None, None, [],
+        "The leader sends a signed message to this URL for each event, in order and at least once."
+        "palyra notify create --help" => Receiver "notifications";
+    ADD_EXPORT "add-export" "Add an export" "NotifyService/CreateReceiver",
+        Target::None, None, [],
+        "The leader sends the journal's rows to this URL, in batches. For an S3 bucket, use the command line."
+        "palyra notify create --help" => Receiver "notifications";
+    TEST_RECEIVER "test-receiver" "Test" "NotifyService/TestReceiver",
+        Target::Named("name"), None, [],
+        "The replica that serves this page sends one test message now, and shows the answer."
+        "palyra notify test {name}" => Tested "notifications/{}";
+    PAUSE_RECEIVER "pause-receiver" "Pause" "NotifyService/PauseReceiver",
+        Target::Named("name"), None, [REASON],
+        "Nothing is sent until you resume it. It keeps its place in the journal and its unsent messages."
+        "palyra notify pause {name} --reason {reason}" => Back "notifications/{}";
+    RESUME_RECEIVER "resume-receiver" "Resume" "NotifyService/ResumeReceiver",
+        Target::Named("name"), None, [REASON],
+        "Sending continues where it stopped. You become the receiver's owner."
+        "palyra notify resume {name} --reason {reason}" => Admitted "notifications/{}";
+    ROTATE_RECEIVER "rotate-receiver" "Rotate secret" "NotifyService/RotateReceiverSecret",
+        Target::Named("name"), None, [],
+        "Generates a new signing secret. For 24 hours, each request also has a signature of the old one."
+        "palyra notify rotate {name}" => Receiver "notifications/{}";
+    REMOVE_RECEIVER "remove-receiver" "Remove" "NotifyService/RemoveReceiver",
+        Target::Named("name"), Lasting, [REASON],
+        "Deletes the receiver with its URL, its secret and its unsent messages."
+        "palyra notify rm {name} --reason {reason}" => Receiver "notifications";
+    SET_LOG_LEVEL "set-log-level" "Change the log level" "DebugService/SetLogLevel",
+        Target::None, None, [LOG_LEVEL, LOG_LEVEL_TTL],
+        "All replicas log at this level, and then return to their configured level."
+        "palyra debug log-level {level} --for {ttl_ms}ms" => Back "diagnosis";
     TRANSFER "transfer" "Make leader" "ClusterService/TransferLeader",
         Target::Replica("to"), None, [],
         "Writes pause briefly. Nodes stay connected."

@@ -1,7 +1,7 @@
 //! Looks up the [`Target`] of an action, so that the form can show it before the user confirms.
 
 use palyra_host::schema::{self, Parameter};
-use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse};
+use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, GetGrantResponse};
 use palyra_proto::bulk::v1::BulkResponse;
 use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::memory::v1::GetMemoryResponse;
@@ -32,6 +32,9 @@ pub(super) enum Target {
     Approval,
     Rollout,
     MemoryItem,
+    Grant,
+    /// A version of a bundle. The fields `name` and `version` identify it.
+    Bundle,
     /// A replica. The string names the request field that holds its id.
     Replica(&'static str),
     /// The selected rows of a list, or all rows that match its filters. The string is the singular noun for a row.
@@ -115,8 +118,9 @@ impl Target {
             Target::None => "",
             Target::Named(field) | Target::Replica(field) => field,
             Target::Device | Target::Capability => "device_id",
-            Target::Worker | Target::Pairing | Target::Approval | Target::MemoryItem => "id",
+            Target::Worker | Target::Pairing | Target::Approval | Target::MemoryItem | Target::Grant => "id",
             Target::Rollout => "rollout",
+            Target::Bundle => "name",
             Target::Selection(_) => "ids",
         }
     }
@@ -158,6 +162,11 @@ impl Target {
             Target::Rollout => rollout(visit, given).await,
             Target::Approval => approval(visit, given).await,
             Target::MemoryItem => memory_item(visit, given).await,
+            Target::Bundle => {
+                let label = format!("{key}@{}", given.get("version"));
+                Ok(Found::new(&label, "", given.clone(), Vec::new()))
+            }
+            Target::Grant => grant(visit, given).await,
             Target::Selection(noun) => selection(visit, action, noun, given).await,
         }
     }
@@ -381,6 +390,17 @@ async fn memory_item(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     let name = format!("item {} of {}", short(&item.id), item.scope);
     let sections = vec![Section::text("Text", &item.text)];
     Ok(Found::new(&name, &item.id, given.with("id", &item.id), sections))
+}
+
+async fn grant(visit: &Visit<'_>, given: &Params) -> Result<Found> {
+    let found: GetGrantResponse = visit.ask("GrantService/Get", given.only(&["id"])).await?;
+    let it = found.grant.unwrap_or_default();
+    let facts = vec![
+        ("State", vec![state(&it.state)]),
+        ("Requested", vec![time(it.created_at_ms), actor(&it.requested_by)]),
+    ];
+    let (name, sections) = (format!("for {}", it.tool), vec![Section::facts("Grant", facts)]);
+    Ok(Found::new(&name, &it.id, given.with("id", &it.id), sections))
 }
 
 async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Params) -> Result<Found> {

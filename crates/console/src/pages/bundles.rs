@@ -2,10 +2,14 @@
 
 use palyra_proto::bundle::v1::{GetBundleResponse, ListBundlesResponse};
 use palyra_proto::node::v1::NodeInfo;
+use palyra_state::access::Role;
 use palyra_state::bundles::{AGENT, INSTALL, UPGRADE};
 use palyra_state::facts;
 
+use super::blobs::blob_link;
 use super::labels::tag;
+use super::parts::paging;
+use crate::actions::table as action;
 use crate::params::Params;
 use crate::view::{Line, Page, Section, Span, actor, link, mono, quiet, row, text, time};
 use crate::visit::{Result, Visit};
@@ -58,8 +62,6 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
             [time(it.pushed_at_ms), actor(&it.pushed_by), quiet("not in the cluster").when(!is_pushed)],
         ]
     });
-    let next = found.page.unwrap_or_default().next;
-    let more = link(Params::of("after", &next).at("bundles"), "Next page");
     let headings = [
         "Bundle",
         "Version",
@@ -73,10 +75,30 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         name => format!("palyra bundle ls {}", quoted(name)),
     };
     let table = Section::table("Versions", &headings, rows.collect())
-        .aside(vec![more.when(!next.is_empty())])
-        .command(&command);
+        .aside(paging("bundles", view, found.page.as_ref()))
+        .command(&command)
+        .or_first_step(
+            "There are no versions yet. A bundle is a signed package of programs that nodes install as capabilities.",
+            "palyra bundle pack --help",
+        );
     // The page does not refresh itself, because counting reads the facts of every node.
-    Ok(Page::new("bundles", "Bundles", Vec::new(), vec![table]).still())
+    let name = view.get("name");
+    let input = serde_json::json!({ "name": name }).to_string();
+    let is_installed = !["", AGENT].contains(&name) && found.bundles.iter().any(|it| it.nodes > 0);
+    let installed = format!("{}{}", facts::PREFIX, facts::bundle(name));
+    let head =
+        [("Roll back", "bundle.rollback"), ("Uninstall", "bundle.remove")].map(|(label, capability)| {
+            let form = Params::of("selector", &installed).and("capability", capability);
+            rollout(visit, label, form.and("input", &input)).when(is_installed)
+        });
+    let title = if name.is_empty() { "Bundles" } else { name };
+    Ok(Page::new("bundles", title, head.into(), vec![table]).still())
+}
+
+/// A button that opens the form of a rollout, with these values.
+fn rollout(visit: &Visit<'_>, label: &'static str, form: Params) -> Span {
+    let form = form.and("scope", "selector");
+    action::START_ROLLOUT.offer_with(visit, &form).labelled(label)
 }
 
 async fn one(visit: &Visit<'_>, view: &Params) -> Result<Page> {
@@ -98,8 +120,9 @@ async fn one(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         ("Pushed", vec![time(it.pushed_at_ms), actor(&it.pushed_by)]),
         ("Owner", vec![text(owner)]),
     ];
-    let rows = (it.archives.iter())
-        .map(|one| row![one.platform; [text(&one.platform)], [text(size(one.size))], [mono(&one.digest)]]);
+    let rows = (it.archives.iter()).map(
+        |one| row![one.platform; [text(&one.platform)], [text(size(one.size))], [blob_link(&one.digest)]],
+    );
     let (capability, command) = match it.name.as_str() {
         AGENT => (
             UPGRADE,
@@ -107,15 +130,20 @@ async fn one(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         ),
         _ => (INSTALL, format!("palyra bundle install {label} --all --dry-run")),
     };
-    let form = Params::of("scope", "selector")
-        .and("capability", capability)
+    let form = Params::of("capability", capability)
         .and("input", String::from_utf8_lossy(&it.install_input))
         .and("timeout", "1h");
     let sections = vec![
         Section::facts("Version", facts).command(&command),
         Section::table("Archives", &["Platform", "Size", "SHA-256~"], rows.collect()),
     ];
-    let head = vec![link(form.at("do/start-rollout"), "Install with a rollout")];
+    let is_foreign = visit.role < Role::Admin && it.owner != visit.operator;
+    let remove =
+        action::REMOVE_BUNDLE.offer_with(visit, &Params::of("name", &it.name).and("version", &it.version));
+    let head = vec![
+        rollout(visit, "Install with a rollout", form),
+        remove.off_if(is_foreign, "only its owner or an admin may"),
+    ];
     Ok(Page::new("bundles", &label, head, sections))
 }
 

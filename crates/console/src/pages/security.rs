@@ -1,11 +1,10 @@
-//! The security page: operators, their tokens and sessions, secrets, and certificate authorities.
+//! The security page: operators, their tokens and sessions, and certificate authorities.
 
 use palyra_proto::access::v1::{
     ListOperatorsResponse, ListSessionsResponse, ListTokensResponse, SessionInfo, WhoAmIResponse,
 };
 use palyra_proto::ca::v1::StatusResponse;
 use palyra_proto::cluster::v1::ListJoinTokensResponse;
-use palyra_proto::vault::v1::ListSecretsResponse;
 use palyra_state::access::Role;
 
 use crate::actions::table as action;
@@ -29,7 +28,6 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         operators(visit, &own).await?,
         tokens(visit).await?,
         sessions(visit, &own).await?,
-        secrets(visit).await?,
         roots(&ca),
         rotation(visit, &ca, &own),
         authorities(visit, &ca),
@@ -40,7 +38,10 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     Ok(Page::new(
         "security",
         "Security",
-        vec![link("devices?states=revoked", "Revoked devices")],
+        vec![
+            link("devices?states=revoked", "Revoked devices"),
+            link("secrets", "Secrets"),
+        ],
         sections,
     ))
 }
@@ -161,23 +162,6 @@ async fn join_tokens(visit: &Visit<'_>) -> Result<Option<Section>> {
     let columns = &["Replica", "State", "Created by~", "Expires~", "Action"];
     let section = Section::table("Join tokens", columns, rows.collect());
     Ok((!found.tokens.is_empty()).then(|| section.command("palyra cluster join-token ls")))
-}
-
-async fn secrets(visit: &Visit<'_>) -> Result<Section> {
-    let found: ListSecretsResponse = visit.get("SecretService/ListSecrets").await?;
-    let rows = found.secrets.into_iter().map(|secret| {
-        let current = secret.current.unwrap_or_default();
-        row![secret.name;
-            [strong(&secret.name), quiet(format!("version {}", current.version))],
-            [state(&current.status)],
-            [text(current.hosts.join(", "))],
-            [text(current.tools.join(", "))],
-            [time(current.set_at_ms)],
-            [time(secret.last_used_at_ms)],
-        ]
-    });
-    let columns = &["Name", "State", "Hosts~", "Tools~", "Set~", "Last used~"];
-    Ok(Section::table("Secrets", columns, rows.collect()).command("palyra secret ls"))
 }
 
 fn roots(ca: &StatusResponse) -> Section {

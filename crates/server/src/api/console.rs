@@ -142,7 +142,7 @@ async fn submit(State(api): State<Arc<Api>>, request: Request) -> Result<Respons
     let visitor = match visitor {
         Ok(visitor) => visitor,
         // After sign-in, return to the form with the values that the user typed.
-        Err(error) => return Ok(api.signed_out(&parts, &error, &given.at(path))),
+        Err(error) => return Ok(api.signed_out(&parts, &error, &given.without_secrets().at(path))),
     };
     let visit = visitor.visit();
     Ok(
