@@ -182,10 +182,7 @@ impl Names {
             let title = self.stored.get(id).map_or(short(id), String::as_str);
             line.push(link(format!("tasks/{id}"), &format!("in task {title}")));
         }
-        // A reason is either an identifier from the cluster or an operator's text.
-        let reason = excerpt(detail(entry, "reason"), VALUE_MAX);
-        let is_identifier = reason.chars().all(|c| c.is_ascii_lowercase() || c == '_');
-        line.push(because(if is_identifier { spaced(&reason) } else { reason }));
+        line.push(because(reason(entry)));
         line.retain(|span| !matches!(span, Span::Nothing));
         match colour {
             "state" => (tone(detail(entry, "state")), line),
@@ -244,6 +241,23 @@ impl Names {
             "text" => text(excerpt(value, VALUE_MAX)),
             _ => mono(format!("{{{placeholder}}}")),
         }
+    }
+}
+
+/// The row's reason, which is an identifier from the cluster or an operator's text.
+fn reason(entry: &Entry) -> String {
+    let whole = detail(entry, "reason");
+    // Rollouts and schedules store `paused by anna: TEXT`, and their sentences already name the operator.
+    let (head, rest) = whole.split_once(": ").unwrap_or((whole, ""));
+    let named = head.rsplit_once("by ").map(|(_, name)| plain_actor(name));
+    let is_repeated = named == Some(plain_actor(&entry.actor))
+        && (entry.action.starts_with("rollout.") || entry.action.starts_with("schedule."));
+    if is_repeated {
+        excerpt(rest, VALUE_MAX)
+    } else if whole.chars().all(|c| c.is_ascii_lowercase() || c == '_') {
+        excerpt(&spaced(whole), VALUE_MAX)
+    } else {
+        excerpt(whole, VALUE_MAX)
     }
 }
 

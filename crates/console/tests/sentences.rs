@@ -77,7 +77,11 @@ fn every_journal_action_has_a_sentence() {
 #[test]
 fn sentence_names_the_operator_and_links_to_the_object() {
     let rows = vec![
-        row("operator/anna", "rollout.paused", "reason=disk_a is <full>"),
+        row(
+            "operator/anna",
+            "rollout.paused",
+            "reason=paused by anna: disk_a is <full>",
+        ),
         row(&format!("node/{DEVICE}"), "rollout.paused", ""),
         row("system", "rollout.released", "started=1024"),
         row("system", "rollout.finished", "state=failed"),

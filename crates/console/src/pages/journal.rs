@@ -98,7 +98,11 @@ pub(super) async fn matching(
 
 /// Lists the newest changes without routine rows. A series of like rows, such as enrolments, becomes one sentence.
 pub(super) async fn recent(visit: &Visit<'_>) -> Result<Section> {
-    let (found, names) = fetch(visit, newest(RECENT).and("states", "notable")).await?;
+    let (mut found, names) = fetch(visit, newest(RECENT).and("states", "notable")).await?;
+    let is_full = found.rows.len() == RECENT as usize;
+    // The approval of a pairing repeats the pairing's own row.
+    let is_repeated = |entry: &Entry| entry.detail.get("subject").is_some_and(|kind| kind == "pairing");
+    found.rows.retain(|entry| !is_repeated(entry));
     let kind = |entry: &Entry| {
         let operator = entry.actor.strip_prefix("operator/").map(str::to_owned);
         (entry.action.clone(), operator, entry.detail.get("state").cloned())
@@ -111,7 +115,7 @@ pub(super) async fn recent(visit: &Visit<'_>) -> Result<Section> {
             notes.extend(series.iter().map(|entry| note(&names, entry)));
             continue;
         }
-        let is_cut = left == 0 && found.rows.len() == RECENT as usize;
+        let is_cut = left == 0 && is_full;
         let more = format!(
             "and {}{} more like it",
             if is_cut { "at least " } else { "" },

@@ -35,8 +35,9 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         });
     }
     let mut status: StatusResponse = visit.get("ClusterService/Status").await?;
-    // Paused rollouts are listed below with their links, so leave out the warning about them.
-    status.warnings.retain(|warning| !warning.starts_with("E2050"));
+    // Paused rollouts and waiting approvals are listed below with their links, so leave out the warnings about them.
+    let is_listed = |warning: &str| warning.starts_with("E2050") || warning.starts_with("E1531");
+    status.warnings.retain(|warning| !is_listed(warning));
     let workers: GetFleetResponse = visit.get("WorkerService/GetFleet").await?;
     let recent = newest(NAMED)
         .and("states", "awaiting_local_mediation")
@@ -184,7 +185,7 @@ fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetF
             nodes,
         ),
         figure(
-            "Jobs in the last hour",
+            "Single jobs in the last hour",
             "jobs",
             jobs.values().sum(),
             format!("with {} open", grouped(fleet.open_dispatches)),

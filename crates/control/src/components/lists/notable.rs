@@ -17,8 +17,8 @@ const KEPT: usize = 256;
 const STEPS: &str = "access.session_opened access.sign_in_created backup.exported backup.saved backup.verified \
     blob.released blob.stored ca.authority_certified ca.authority_retired ca.crl_published ca.replica_ready \
     cluster.replica_allocated cluster.replica_certificate cluster.replica_level cluster.replica_staleness \
-    identity.operator_certificate_renewed pairing.code_expired pairing.completed rollout.begun task.recorded \
-    vault.kek_stored vault.kek_switched vault.resealed";
+    identity.operator_certificate_renewed pairing.code_expired pairing.code_minted pairing.completed \
+    pairing.proved rollout.begun vault.kek_stored vault.kek_switched vault.resealed";
 
 pub(super) fn is_notable(action: &str) -> bool {
     match Class::of(action) {
