@@ -78,4 +78,8 @@ pub use domains::work::dispatch::Completion;
 pub use domains::work::workers::browsers::{Screenshotter, port_of as browser_port};
 pub use extras::McpServer;
 pub use extras::models::in_flight::{ProviderClient, ProviderRequest, Upstream};
+pub use extras::notify::deliver::transport::{
+    ReceiverObject, ReceiverRequest, ReceiverResponse, ReceiverRoute, ReceiverTransport,
+};
+pub use extras::notify::{events as event_types, format as event_format, watch as event_watch};
 pub use extras::search::{Search, Searcher};

@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use palyra_platform as platform;
 use palyra_state::labels::Selector;
-use palyra_state::limits::{MINUTE, SECOND};
+use palyra_state::limits::SECOND;
 use palyra_state::notify::{self, Body, Enqueue, Format, Message, Receiver};
 use palyra_state::{Cursor, Read, cluster, journal};
 
@@ -113,7 +113,10 @@ impl Watcher {
             }
             self.watches.insert(it.serial, watch);
         }
-        for it in all.iter().filter(|it| it.is_active() && it.spec.format() == Format::Journal) {
+        for it in all
+            .iter()
+            .filter(|it| it.is_active() && it.spec.format() == Format::Journal)
+        {
             let batch = palyra_audit::next_batch(view, it, inputs.now);
             self.is_behind |= batch.is_some();
             commands.extend(batch);
@@ -158,7 +161,7 @@ impl Watcher {
         }
         if conditions::CERTIFICATES.is_wanted(&it.spec.events) {
             if now >= self.certificates.0 {
-                self.certificates = (now + MINUTE, checks::certificates(view, inputs));
+                self.certificates = (now + 10 * SECOND, checks::certificates(view, inputs));
             }
             certificates.step(batch, &conditions::CERTIFICATES, &self.certificates.1);
         }

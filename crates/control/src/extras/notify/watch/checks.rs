@@ -126,8 +126,10 @@ pub(super) fn receivers(all: &[Receiver], me: &Receiver, now: u64) -> Findings {
     let check = |it: &Receiver| {
         let name = &it.name;
         let report = |severity, what, summary: &str| {
-            Report::new(severity, format!("Receiver {name} {what}"), name, name, summary)
-                .see("/notifications".to_owned(), "palyra notify ls".to_owned())
+            Report::new(severity, format!("Receiver {name} {what}"), name, name, summary).see(
+                format!("/notifications/{name}"),
+                format!("palyra notify get {name}"),
+            )
         };
         let finding = if it.is_suspended {
             Finding::Problem(report(Severity::Warning, "was paused", &it.paused))
