@@ -152,7 +152,36 @@ fn step(world: &mut World, chance: u8) {
     world.run(actor, command);
 }
 
+/// The fields that only audit exports use.
+fn export_samples(all: &mut Samples) {
+    let s3 = notify::S3 {
+        endpoint: "https://store.test".to_owned(),
+        region: "eu-west-1".to_owned(),
+        virtual_host: true,
+        keys_sealed: Bytes::from_static(b"sealed keys"),
+    };
+    let spec = Spec {
+        s3: Some(s3),
+        starts_now: true,
+        ..Spec::default()
+    };
+    add(all, "receiver_spec.export", &spec);
+    let [before, after] = [b"one", b"two"].map(|text| Digest::of(text));
+    let class = "audit".to_owned();
+    let range = RowRange {
+        after_hash: before,
+        last_hash: after,
+        rows: 2,
+        chains: vec![notify::ClassChain { class, before, after }],
+        cluster: palyra_state::Id::from_key(b"cluster"),
+        is_first: true,
+        ..RowRange::default()
+    };
+    add(all, "receiver_message.chains", &range);
+}
+
 fn samples(all: &mut Samples) {
+    export_samples(all);
     let mut world = World::born();
     world.raise_level(5);
     let verbs = "set enqueue acknowledge report_failure rotate_secret set_paused";
