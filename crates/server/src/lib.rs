@@ -38,6 +38,7 @@ mod ports;
 mod providers;
 mod public;
 mod quic;
+mod receivers;
 mod recover;
 mod registration;
 mod search;

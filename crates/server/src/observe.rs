@@ -3,6 +3,7 @@
 //! Nothing here waits for a quorum, and no request waits for a trace collector.
 
 mod calls;
+mod deliveries;
 mod histogram;
 mod journal;
 mod links;
@@ -222,6 +223,7 @@ impl Process for Observer {
         calls::write(&mut page);
         pools::write(&mut page, &self.control);
         streams::write(&mut page, &self.control);
+        deliveries::write(&mut page, &self.control);
         transfers::write(&mut page, &self.control);
         links::write(&mut page, &self.control);
         public::write(&mut page);

@@ -216,6 +216,7 @@ fn background_tasks(
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
     let backing_up = Box::pin(backup::serve(config, &control, &replica));
     control.call_providers_with(crate::providers::client());
+    control.notify_with(Arc::new(crate::receivers::Http::default()));
     let extras = Box::pin(control.clone().run_extras());
     let indexing = crate::search::serve(dir, &config.search, &control, replica.clone());
     let telling = registration::log_raft_changes(replica);
