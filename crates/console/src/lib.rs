@@ -8,6 +8,7 @@
 
 mod actions;
 mod charts;
+mod day;
 mod history;
 mod list;
 mod navigation;
@@ -15,6 +16,7 @@ mod pages;
 mod params;
 mod progress;
 mod render;
+mod sentences;
 mod settings;
 mod view;
 mod visit;
