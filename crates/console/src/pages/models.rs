@@ -229,7 +229,7 @@ async fn projects(visit: &Visit<'_>) -> Result<Section> {
         let line = vec![text(
             "None yet. Add a project to give a group of operators and tokens a budget of its own.",
         )];
-        return Ok(Section::note("Projects", "idle", line));
+        return Ok(Section::note("Projects", "idle", line).command("palyra project set --help"));
     }
     let rows = found.projects.iter().map(|it| {
         row![it.name;
