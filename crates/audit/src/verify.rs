@@ -354,7 +354,10 @@ impl<'a> Check<'a> {
         };
         let message = match previous {
             Some(_) => format!("{absent}: the rows after {after} up to {}", header.after),
-            None => format!("{absent}: the rows up to {}", header.after),
+            None => format!(
+                "{absent}: the rows up to {0}; if they have expired, add --after {0}",
+                header.after
+            ),
         };
         self.found(Kind::Missing, place, Some((after, header.after)), message);
         self.chains.retain(|(export, _), _| *export != header.export);

@@ -95,6 +95,10 @@ pub(crate) fn http_export_survives_a_failover_and_is_verified_offline() {
         lab.sh(format!("rm -rf copy; cp -r audit copy; {damage}")).ok();
         verify(&lab, "copy").exits(14, report);
     }
+    // The report about expired files names the cursor from which the rest is intact.
+    lab.sh("rm -r copy; cp -r audit copy; rm copy/*_1.jsonl").ok();
+    let after = "$(palyra journal verify copy | grep -o -e '--after [0-9.]*')";
+    verify(&lab, &format!("copy {after}")).exits(0, "intact");
     lab.sh("mkdir empty; gzip windows.txt").ok();
     verify(&lab, "empty").exits(8, "found no batch");
     verify(&lab, "windows.txt.gz").exits(2, "compressed");
