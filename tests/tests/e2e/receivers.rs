@@ -103,6 +103,7 @@ pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
     let options = "--loopback --on Node-Offline,rollouts -l site=brno --offline-after 90s --alive-every 1h";
     let created = lab.json(format!("notify create Ops --url-file url.txt {options}"));
     let secret = created["secret"].as_str().unwrap();
+    assert!(created["notes"].to_string().contains("no node matches site=brno"));
     let spec = &lab.json("notify get ops")["receiver"]["spec"];
     assert_eq!(
         spec["events"],
@@ -126,6 +127,13 @@ pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
     }
     assert_eq!(lab.ok("journal ls --action receiver.set -o jsonl"), rows);
 
+    // A kept URL keeps its format, and an audit export stays one.
+    for (format, url) in [("ntfy", "--loopback"), ("journal", local.as_str())] {
+        lab.ok(format!("notify create {format} {local} --format {format}"));
+        lab.run(format!("notify create {format} --replace {url}"))
+            .exits(0, "unchanged");
+    }
+
     lab.add_viewer("vic");
     lab.ok("notify ls --context vic");
     lab.run("notify test ops --context vic").exits(3, "admin");
@@ -139,6 +147,8 @@ pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
         (format!("{local} --on node.ofline"), "node.offline"),
         (format!("{local} --on node.online"), "only after node.offline"),
         (format!("{local} --on ''"), "empty"),
+        (format!("{local} --offline-after never"), "not a duration"),
+        ("--url url.txt".to_owned(), "--url-file"),
         (format!("{local} --on backup.failing -l a=b"), "about nodes"),
         (format!("{local} --on backup --offline-after 1m"), "not among"),
         (format!("{local} --format journal --on all"), "audit export"),

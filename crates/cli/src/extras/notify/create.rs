@@ -51,7 +51,7 @@ pub(crate) struct Create {
     #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
     labels: Vec<Selector>,
     /// How long a node must be offline before it is reported. Default: 5m
-    #[arg(long, value_name = "DURATION", value_parser = parse_time)]
+    #[arg(long, value_name = "DURATION", value_parser = palyra_host::duration::parse)]
     offline_after: Option<Duration>,
     /// The interval of the sign of life (cluster.alive), or `off`. Default: 24h
     #[arg(long, value_name = "DURATION", value_parser = parse_time)]
@@ -71,7 +71,8 @@ pub(crate) struct Create {
     /// A file with the signing secret (whsec_...), or - for standard input. Default: generate one, and show it once
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Overwrite the settings of a receiver with this name. It keeps its URL and secret unless you give new ones
+    /// Overwrite the settings of a receiver with this name. It keeps its URL, with its format, and its secret unless
+    /// you give new ones
     #[arg(long)]
     replace: bool,
     /// Check the options and show the result, but change nothing
@@ -134,6 +135,9 @@ impl Create {
         if ["slack", "discord", "ntfy"].contains(&it.spec.unwrap_or_default().format.as_str()) {
             change.secret.clear();
         }
+        if is_dry_run && global.output.is_table() && change.outcome != "unchanged" {
+            change.outcome.insert_str(0, "would be ");
+        }
         view::change(global, &change)?;
         if is_dry_run {
             note("this was a dry run: nothing has changed");
@@ -156,6 +160,14 @@ impl Create {
         if self.url.iter().chain(&self.on).any(is_blank) {
             let cause = "--url or --on is empty";
             return Err(Failure::usage(cause, "give a value, or leave the option out"));
+        }
+        if self
+            .url
+            .as_deref()
+            .is_some_and(|url| url != "-" && Path::new(url).is_file())
+        {
+            let cause = "--url names a file";
+            return Err(Failure::usage(cause, "give the file to --url-file"));
         }
         let url = match url_file {
             Some(_) => read_secret(url_file)?,

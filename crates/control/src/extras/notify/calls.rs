@@ -5,6 +5,7 @@
 use palyra_proto::notify::v1 as wire;
 use palyra_state::notify::{self, Body, Event, Problem, Receiver, ReceiverSet};
 use palyra_state::reply::Counted;
+use palyra_state::rollouts::Selection;
 use palyra_state::{Code, Read, Reject, Reply, limits};
 
 use super::settings::{name_of, secret_of, set_command, to_request};
@@ -13,6 +14,7 @@ use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::control::Written;
 use crate::control::handle::Handle;
+use crate::domains::work::rollouts::selection::selected;
 
 type Change = Result<wire::ReceiverChange, Error>;
 
@@ -83,14 +85,38 @@ fn after(handle: &Handle, name: &str, written: Written, shows_secret: bool) -> w
     }
 }
 
+/// Gives a request without a format the stored one, if it keeps the URL or replaces an audit export.
+fn keep_format(view: &dyn Read, request: &mut wire::CreateReceiverRequest) {
+    let spec = request.spec.get_or_insert_default();
+    if request.replace
+        && spec.format.trim().is_empty()
+        && let Some(it) = notify::receiver(view, &name_of(&request.name))
+        && (request.url.trim().is_empty() || it.spec.format() == notify::Format::Journal)
+    {
+        it.spec.format().as_str().clone_into(&mut spec.format);
+    }
+}
+
+/// Warns about a selector that matches no node, because a misspelt label would silence the receiver.
+fn selector_note(view: &dyn Read, selector: &str) -> Option<String> {
+    let selection = Selection {
+        selector: selector.to_owned(),
+        ..Selection::default()
+    };
+    let is_unmatched = !selector.is_empty() && selected(view, &selection).next().is_none();
+    is_unmatched.then(|| format!("no node matches {selector} yet; to see all labels: palyra node labels"))
+}
+
 pub(crate) async fn create_receiver(
     handle: &Handle,
     caller: &Caller,
-    request: wire::CreateReceiverRequest,
+    mut request: wire::CreateReceiverRequest,
 ) -> Change {
     let view = handle.read(None).await?.0;
+    keep_format(&view, &mut request);
     let prepared = set_command(handle, &view, &request)?;
-    let (set, notes) = (prepared.set, prepared.notes);
+    let (set, mut notes) = (prepared.set, prepared.notes);
+    notes.extend(selector_note(&view, &set.spec.selector));
     let name = set.name.clone();
     if request.dry_run {
         let stored = notify::receiver(&view, &name);
