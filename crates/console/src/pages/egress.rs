@@ -150,7 +150,7 @@ fn drafts(visit: &Visit<'_>, list: &Allowlist, refused: &[Entry]) -> Option<Sect
     }
     let about = match newest_first.len() {
         0 => return None,
-        ..=DRAFTS => "From the refusals below.".to_owned(),
+        1..=DRAFTS => "From the refusals below.".to_owned(),
         all => format!("The newest {DRAFTS} of {all} from the refusals below."),
     };
     let note = |(url, mut tools): (String, Vec<&str>)| {

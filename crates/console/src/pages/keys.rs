@@ -137,7 +137,16 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str, view: &Params) -> Result<
             more.when(!next.is_empty()),
         ])
         .command(&format!("{command} --devices"));
-    let head = vec![
+    let head = buttons(visit, &key);
+    let sections = warnings(std::slice::from_ref(&key))
+        .into_iter()
+        .chain([Section::facts("Key", facts).command(&command), devices]);
+    Ok(Page::new("keys", &key.name, head, sections.collect()))
+}
+
+fn buttons(visit: &Visit<'_>, key: &KeyInfo) -> Vec<Span> {
+    let is_revoked = key.revoked_at_ms != 0;
+    vec![
         action::EXTEND_KEY
             .button(visit, &key.name)
             .off_if(is_revoked, "the key is revoked"),
@@ -147,9 +156,5 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str, view: &Params) -> Result<
         action::REVOKE_KEY_DEVICES
             .button(visit, &key.name)
             .off_if(key.devices == 0, "the key has no trusted device"),
-    ];
-    let sections = warnings(std::slice::from_ref(&key))
-        .into_iter()
-        .chain([Section::facts("Key", facts).command(&command), devices]);
-    Ok(Page::new("keys", &key.name, head, sections.collect()))
+    ]
 }

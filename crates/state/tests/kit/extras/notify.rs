@@ -68,7 +68,6 @@ pub fn event(title: &str) -> Message {
         path: "/nodes/1".to_owned(),
         count: 2,
         items: vec![item],
-        ..Event::default()
     };
     Message {
         body: Some(Body::Event(event)),

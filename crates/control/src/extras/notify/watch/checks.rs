@@ -150,6 +150,26 @@ pub(super) fn receivers(all: &[Receiver], me: &Receiver, now: u64) -> Findings {
         .collect()
 }
 
+/// The end of a CA's certificate, and the last quarter of its lifetime, up to `most`.
+fn validity(der: &[u8], most: u64) -> Option<(u64, u64)> {
+    let it = palyra_pki::ca::describe(der).ok()?;
+    let lifetime = it.not_after_ms.saturating_sub(it.not_before_ms);
+    Some((it.not_after_ms, (lifetime / 4).min(most)))
+}
+
+fn expiry(key: &str, what: &str, left: u64) -> Report {
+    let severity = if left <= 7 * DAY {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    };
+    let when = match left {
+        0 => "has expired".to_owned(),
+        _ => format!("expires in {}", span(left)),
+    };
+    Report::new(severity, format!("The {what} {when}"), key, what, &when)
+}
+
 /// Finds the certificates whose renewal is late. The key changes at 30 days, 7 days and 1 day, which repeats the event.
 pub(super) fn certificates(view: &dyn Read, inputs: &Inputs) -> Findings {
     let (mut findings, now) = (Findings::new(), inputs.now);
@@ -162,29 +182,10 @@ pub(super) fn certificates(view: &dyn Read, inputs: &Inputs) -> Findings {
             .into_iter()
             .find(|days| left <= days * DAY)
             .unwrap_or(0);
-        let severity = if left <= 7 * DAY {
-            Severity::Critical
-        } else {
-            Severity::Warning
-        };
-        let when = if left == 0 {
-            "has expired".to_owned()
-        } else {
-            format!("expires in {}", span(left))
-        };
-        let report = Report::new(severity, format!("The {what} {when}"), &key, &what, &when);
-        let report = report
+        let report = expiry(&key, &what, left)
             .with("not_after", &timestamp(not_after))
             .see("/security".to_owned(), next);
         findings.insert(format!("{key}/{not_after}/{stage}"), Finding::Problem(report));
-    };
-    // The end of a CA's certificate, and the last quarter of its lifetime, up to `most`.
-    let validity = |der: &[u8], most: u64| {
-        let it = palyra_pki::ca::describe(der).ok()?;
-        Some((
-            it.not_after_ms,
-            (it.not_after_ms.saturating_sub(it.not_before_ms) / 4).min(most),
-        ))
     };
     let issuing = ca::ca(view).issuing;
     if let Some((end, warn)) = ca::root(view, issuing).and_then(|it| validity(&it.der, 365 * DAY)) {
