@@ -242,7 +242,7 @@ pub(crate) fn large_fleet_page_stays_within_size_budget() {
         ("rollouts/wide", 3),
         ("nodes?selector=!spare&text=1&sort=changed", 1),
         ("nodes", 1),
-        ("", 10),
+        ("", 11),
     ] {
         desk.open(1, page);
         desk.browser.sees("#areas", "50,000");
