@@ -151,6 +151,19 @@ def test_settings_are_read_as_people_save_them(tmp_path):
         assert client.access.who_am_i()["operator"]["role"] == "admin"
 
 
+def test_wrong_arguments_are_explained(client):
+    with pytest.raises(ValueError, match="HOST:PORT"):
+        palyra.Client("127.0.0.1:x")
+    with pytest.raises(ValueError, match="idempotency_key"):
+        client.invoke("web-1", "echo", idempotency_key="č")
+    for content in ("text", Path("file"), io.StringIO("text")):
+        with pytest.raises(TypeError, match="'rb'"):
+            client.blob.put_content("0" * 64, content)
+    host, port = ENDPOINTS[0].split(":")
+    with pytest.raises(palyra.Unreachable, match="port of the HTTP API"):
+        palyra.Client(f"{host}:{int(port) + 1}", retry_for=0).access.who_am_i()
+
+
 def test_trust_fails_closed(tmp_path, monkeypatch):
     with pytest.raises(ValueError, match="https://HOST:PORT"):
         palyra.Client(f"http://{ENDPOINTS[0]}")

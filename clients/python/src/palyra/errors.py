@@ -51,4 +51,5 @@ class JobFailed(Error):
 
     def __str__(self) -> str:
         job = self.job
-        return f"job {job['id']} on {job['device_name']} ended as {job['state']}: {job['error_message']}"
+        cause = f": {job['error_message']}" if job["error_message"] else ""
+        return f"job {job['id']} on {job['device_name']} ended as {job['state']}{cause}"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import json
 import random
+import re
 import ssl
 import time
 import uuid
@@ -62,7 +63,8 @@ def origin(endpoint: str) -> str:
     """The URL for `HOST`, `HOST:PORT` or `https://HOST[:PORT]`."""
     has_scheme = "://" in endpoint
     url = urlsplit(endpoint if has_scheme else f"https://{endpoint}")
-    if url.scheme != "https" or not url.hostname or url.path.strip("/") or url.username or url.query:
+    is_address = re.fullmatch(r"(\[[^]]+\]|[^:@]+)(:[0-9]{1,5})?", url.netloc)
+    if url.scheme != "https" or not is_address or url.path.strip("/") or url.query:
         raise ValueError(f"{endpoint!r} is not the address of a replica; write HOST:PORT or https://HOST:PORT")
     return f"https://{url.netloc}" + ("" if url.port or has_scheme else f":{DEFAULT_PORT}")
 
@@ -126,6 +128,12 @@ class Transport:
         headers = {"Authorization": f"Bearer {self._token}", **given(request.header)}
         if KEY in request.header:
             headers.setdefault(KEY, str(uuid.uuid4()))
+            if not isinstance(key := headers[KEY], str) or not (key.isascii() and key.isprintable()):
+                raise ValueError(f"idempotency_key must be a text of printable ASCII characters, not {key!r}")
+        content: object = request.content
+        is_file = hasattr(content, "seek") and not isinstance(content, io.TextIOBase)
+        if not (content is None or isinstance(content, bytes) or is_file):
+            raise TypeError(f"content must be bytes or a file from open(PATH, 'rb'), not {type(content).__name__}")
         writes = request.verb != "GET"
         # An upload is named by its digest, so repeating it is harmless too.
         repeatable = not writes or KEY in headers or request.content is not None
@@ -176,6 +184,8 @@ class Transport:
         except HTTPError as cause:
             untrusted = isinstance(cause, SSLError) and "CERTIFICATE_VERIFY_FAILED" in str(cause)
             hint = "; set PALYRA_CACERT to a file with the output of `palyra ca export`" if untrusted else ""
+            if isinstance(cause, SSLError) and re.search("no application protocol|WRONG_VERSION_NUMBER", str(cause)):
+                hint = f"; use the port of the HTTP API, which is {DEFAULT_PORT} by default"
             error = Unreachable(f"no answer from {url}: {cause}{hint}")
             error.__cause__ = cause
             error.unknown = not untrusted and not isinstance(cause, (ConnectTimeoutError, ProxyError))
