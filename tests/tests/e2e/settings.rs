@@ -57,7 +57,8 @@ pub(crate) fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing()
         let after = recorded(&lab, command);
         assert_ne!(after, before, "{command}");
         lab.run(format!("{command} --dry-run")).exits(0, "unchanged");
-        assert_eq!(lab.json(command)["unchanged"], true, "{command}");
+        let again = format!("{} --yes", command.trim_end_matches(" --yes"));
+        assert_eq!(lab.json(again)["unchanged"], true, "{command}");
         assert_eq!(recorded(&lab, command), after, "{command}");
     }
 

@@ -126,15 +126,21 @@ pub(crate) fn tree() -> Tree {
         .after_help(format!("{FOOTER}\n{DEFAULTS}"))
 }
 
-/// Lets every `set` and `rm` verb accept `--yes` and `-y`, so that a script need not know which of them ask.
+/// Lets every verb that sets or removes accept `--yes` and `-y`, so that a script need not know which of them ask.
 fn with_yes(command: Tree) -> Tree {
     if command.has_subcommands() {
         return command.mut_subcommands(with_yes);
     }
-    if !matches!(command.get_name(), "set" | "rm" | "remove") {
+    let has = |long| command.get_arguments().any(|arg| arg.get_long() == Some(long));
+    let accepts = match command.get_name() {
+        "set" | "rm" | "remove" | "policy" | "quota" | "model" => true,
+        "create" => has("replace"),
+        _ => false,
+    };
+    if !accepts {
         return command;
     }
-    if command.get_arguments().any(|arg| arg.get_long() == Some("yes")) {
+    if has("yes") {
         return command.mut_args(|arg| {
             if arg.get_long() == Some("yes") {
                 arg.short('y')
