@@ -176,6 +176,21 @@ pub(crate) fn all_problems_name_file_and_line_and_nothing_is_written() {
     write(&lab, "a.toml", toml.split("[budgets.b]").next().unwrap());
     lab.run("apply -f a.toml").exits(2, "a.toml:7: ");
     assert_eq!(lab.ok("provider ls -o name"), "");
+
+    // The budget's project is in the file, so only the project's own problem is reported.
+    let toml = "[projects.p]\nmembers = 'ghost'\n[budgets.b]\nproject = 'p'\ntokens = 1\nper = 'day'\n";
+    write(&lab, "a.toml", toml);
+    lab.run("apply -f a.toml").exits(8, "has 1 problem");
+    write(&lab, "a.toml", toml.replace("project = 'p'", "project = 'q'"));
+    lab.run("apply -f a.toml").exits(8, "has 2 problems");
+
+    let token = lab.ok("token create --name ci --role operator -o name");
+    let limited = lab.sh(format!("PALYRA_TOKEN={token} palyra diff -f a.toml"));
+    limited.exits(3, "projects.p: the token ci of admin has the role operator");
+    assert!(!limited.has("fix the files"), "{limited}");
+
+    write(&lab, "a.toml", r#"access_policy.file = "C:\Users\policy.cedar""#);
+    lab.run("apply -f a.toml").exits(2, "a.toml:1: *single quotes");
 }
 
 pub(crate) fn secrets_are_referenced_and_never_printed() {
@@ -187,6 +202,12 @@ pub(crate) fn secrets_are_referenced_and_never_printed() {
         .exits(14, "url.txt is missing*needed to create it");
     lab.run("apply -f a.toml")
         .exits(2, "a.toml:5: notifications.ops: `url`: url.txt is missing");
+    lab.run("apply -f a.toml").exits(2, "next: supply the secret");
+    lab.run(format!(
+        "notify create ops --url {} --loopback --dry-run --yes",
+        hook(&lab)
+    ))
+    .exits(0, "would be created");
     write(&lab, "url.txt", &encodings(&format!("{}\n", hook(&lab)))[3]);
     lab.sh("mkdir taken; echo old > taken/tills.key").ok();
     lab.run("apply -f a.toml --secrets-dir taken")

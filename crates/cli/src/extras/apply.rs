@@ -308,7 +308,11 @@ fn require_secrets(out: Out, files: &Files, plan: &ApplyConfigResponse) -> Resul
     let (mut all, created) = (Vec::new(), plan.changes.iter().filter(|it| it.action == "create"));
     for origin in created.filter_map(|change| files.origin(change.index)) {
         for it in &origin.missing {
-            all.push(origin.problem(it.line, format!("`{}`: {}", it.field.key, it.cause)));
+            all.push(Problem {
+                next: "supply the secret there, and apply again; it is needed to create the object"
+                    .to_owned(),
+                ..origin.problem(it.line, format!("`{}`: {}", it.field.key, it.cause))
+            });
         }
     }
     if all.is_empty() {
@@ -380,6 +384,9 @@ fn check(out: Out, files: Files) -> Result {
     }
     if out.format.is_table() {
         let count = files.objects.len();
+        note(
+            "only the form was checked; `palyra apply -f FILE --dry-run` also checks rules, names and limits",
+        );
         return out.write(&format!("no mistakes found; objects: {count}\n"));
     }
     out.write(&render(out.format, &files.set, &files.objects)?)

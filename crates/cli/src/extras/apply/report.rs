@@ -55,6 +55,9 @@ pub(super) fn problems(out: Out, mut all: Vec<Problem>, exit: u8) -> Failure {
         count => format!("the configuration has {count} problems; nothing was changed"),
     };
     let next = match all.len() {
+        ..=SHOWN_MAX if all.iter().all(|it| !it.next.is_empty()) => {
+            "follow the next step of each problem".to_owned()
+        }
         ..=SHOWN_MAX => "fix the files; docs/reference/apply.md lists the keys".to_owned(),
         _ => format!("the first {SHOWN_MAX} are shown; -o json has all"),
     };
@@ -108,7 +111,12 @@ pub(super) fn plan(files: &Files, answer: &ApplyConfigResponse, has_color: bool)
             }
         }
         for hidden in &change.hidden {
-            text += &paint('~', format!("    ~ {hidden} (not shown)"));
+            let how = if hidden == "owner" {
+                "becomes you"
+            } else {
+                "not shown"
+            };
+            text += &paint('~', format!("    ~ {hidden} ({how})"));
         }
         text.push('\n');
     }

@@ -98,9 +98,11 @@ pub(super) fn toml(text: &str) -> Result<Vec<Node>, Vec<Mistake>> {
     let mut mistakes = BTreeMap::new();
     for error in &errors {
         let offset = error.span().map_or(0, |span| span.start);
-        mistakes
-            .entry(lines.at(offset))
-            .or_insert_with(|| lines.mistake(offset, &format!("invalid TOML: {}", error.message())));
+        let mut message = format!("invalid TOML: {}", error.message());
+        if message.contains("unicode") || message.contains("escape") {
+            message += "; put a value that has a backslash in single quotes";
+        }
+        (mistakes.entry(lines.at(offset))).or_insert_with(|| lines.mistake(offset, &message));
     }
     if !mistakes.is_empty() {
         return Err(mistakes.into_values().collect());

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use palyra_proto::config::v1 as wire;
 use palyra_proto::config::v1::object::Spec;
 use palyra_state::config::{self, Draft, Step};
+use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::ownership::{self, Kind};
-use palyra_state::{Actor, Code, Digest, Id, Read, Reject};
+use palyra_state::{Actor, Code, Digest, Id, Read, Reject, limits};
 use prost::Message as _;
 
 use super::export::current;
@@ -179,9 +180,12 @@ impl Planner<'_> {
             labels: Vec::new(),
         };
         if let Spec::Labels(it) = spec {
-            let device_id = prepare::node_of(&self.draft, &it.node).map_err(|error| (error, None))?;
-            subject.name = device_id.to_string();
             subject.labels = it.labels.keys().map(|label| label.trim().to_owned()).collect();
+            let found = prepare::node_of(&self.draft, &it.node);
+            if found.is_err() {
+                self.declare_revoked(index, it.node.trim(), &subject.labels);
+            }
+            subject.name = found.map_err(|error| (error, None))?.to_string();
         }
         for part in subject.parts() {
             let twice = || Reject::new(Code::ObjectTwice, [&config::describe(kind, &part)]).into();
@@ -194,6 +198,18 @@ impl Planner<'_> {
             }
         }
         Ok(subject)
+    }
+
+    /// Keeps the labels of a skipped, revoked device from being pruned. They apply again if it pairs again.
+    fn declare_revoked(&mut self, index: u32, node: &str, labels: &[String]) {
+        let mut devices = identity::devices_by_name(&self.draft, node, None, limits::PAGE_MAX);
+        devices.extend(Id::parse(node).and_then(|id| identity::device(&self.draft, id)));
+        for device in devices.iter().filter(|it| it.status() == DeviceStatus::Revoked) {
+            for label in labels {
+                let part = ownership::label_name(device.id, label);
+                self.declared.insert((Kind::Labels, part), index);
+            }
+        }
     }
 
     fn set(
@@ -320,10 +336,14 @@ impl Planner<'_> {
                 change.warnings = vec![reject.message()];
                 self.changes.push((change, None));
             }
+            Err((Error::Rejected(reject), _)) if self.lacks_refused_project(&reject) => {}
             Err((error, other_index)) => {
                 let field = field_of(&error, &change.kind);
                 let error = match error {
-                    Error::Rejected(reject) => with_names(&self.draft, reject).into(),
+                    Error::Rejected(reject) => {
+                        let reject = reject.naming_credential(&self.draft, self.context.actor.credential());
+                        with_names(&self.draft, reject).into()
+                    }
                     other => other,
                 };
                 self.problems.push(wire::Problem {
@@ -336,6 +356,15 @@ impl Planner<'_> {
                 });
             }
         }
+    }
+
+    /// Whether a project is missing only because the request's own project has a problem, which is already reported.
+    fn lacks_refused_project(&self, reject: &Reject) -> bool {
+        let (Code::NotConfigured, [kind, name]) = (reject.kind(), reject.args.as_slice()) else {
+            return false;
+        };
+        let is_named = |it: &wire::Problem| it.kind == *kind && it.name == name.trim_matches('"');
+        kind == "project" && self.problems.iter().any(is_named)
     }
 
     fn finish(mut self, prunable: Vec<wire::ObjectName>) -> Plan {
