@@ -142,6 +142,11 @@ impl RowLine {
         }
     }
 
+    /// Whether the row records that an audit export was created or changed.
+    pub(crate) fn sets_export(&self) -> bool {
+        self.action == "receiver.set" && self.detail.get("format").is_some_and(|it| it == "journal")
+    }
+
     /// Returns the row's time in milliseconds if its fields match its hash.
     pub(crate) fn checked_time(self) -> Option<u64> {
         let row = Row {

@@ -99,6 +99,8 @@ struct Link {
 struct Lines {
     first_place: Place,
     rows: BTreeMap<Position, Link>,
+    /// The rows that set an export. Unlike a header's `export`, they are part of the hash chain.
+    exports: Vec<Position>,
     duplicates: u64,
     headers: BTreeMap<(u64, u64), (Header, Place)>,
     gaps: BTreeMap<(u64, u64), Vec<Gap>>,
@@ -185,6 +187,7 @@ impl Verifier {
         });
         let lines = self.lines_of(&row.cluster, place);
         let (cursor, prev_hash, hash) = (row.cursor, row.prev_hash.0, row.hash.0);
+        lines.exports.extend(row.sets_export().then_some(cursor));
         let at_ms = row.checked_time();
         if at_ms.is_none() {
             let message = format!("row {cursor} was altered: its contents do not match its hash");
@@ -390,7 +393,7 @@ impl<'a> Check<'a> {
                     None => format!("the rows after {after} up to {cursor} are missing or were replaced"),
                 };
                 self.found(Kind::Missing, here, Some((after, cursor)), message);
-            } else if cursor.index <= header.export {
+            } else if (lines.exports.iter()).any(|set| cursor <= *set && set.index <= header.export) {
                 let next = lines
                     .rows
                     .range(cursor..)
@@ -403,8 +406,14 @@ impl<'a> Check<'a> {
         }
         let is_linked = self.report.findings.len() == before;
         if let Some((after, through)) = trimmed {
-            let message =
-                format!("the cluster trimmed rows between {after} and {through} before it sent them");
+            let message = if through.index <= header.export {
+                format!(
+                    "rows between {after} and {through} are absent, and no later row creates the export; \
+                     if it is still sending older rows, verify again later"
+                )
+            } else {
+                format!("the cluster trimmed rows between {after} and {through} before it sent them")
+            };
             self.found(Kind::Trimmed, place, trimmed, message);
         }
         let lost = gaps.iter().map(|gap| gap.lost).max().unwrap_or(0);

@@ -75,6 +75,9 @@ impl World {
             prev_hash: self.last.hash,
             ..Row::default()
         };
+        if action == "receiver.set" {
+            row.detail.insert("format".to_owned(), "journal".to_owned());
+        }
         row.hash = row_hash(&row);
         let class = Class::of(action);
         let mut ledger = journal::ledger(&self.state, class).unwrap_or_default();
@@ -313,6 +316,28 @@ fn removed_line_is_found_even_among_trimmed_rows() {
         let found = found.unwrap_or_else(|| panic!("seed {seed}: {removed}"));
         assert!(kind == "batch" || (found.file == name && found.after < cursor && cursor <= found.through));
     }
+}
+
+#[test]
+fn removed_row_cannot_pass_as_older_than_the_export() {
+    let mut world = World::new(1);
+    world.create_export();
+    for action in ["secret.set", "dispatch.submitted", "secret.set"] {
+        world.append(action, "");
+    }
+    let message = world.commit().unwrap();
+    world.send(&message);
+    let lines = world.files.values_mut().next().unwrap();
+    let mut header = parsed(&lines[0]);
+    header["export"] = json!(1_000);
+    let gap = json!({
+        "type": "gap", "cluster": header["cluster"], "export": 1_000, "batch": 1,
+        "after": header["after"], "through": header["last"], "lost": 1,
+    });
+    assert_eq!(parsed(&lines[3])["class"], "routine");
+    (lines[0], lines[3]) = (header.to_string(), gap.to_string());
+    let kinds = Vec::from_iter(verify(&world.files).findings.iter().map(|it| it.kind));
+    assert_eq!(kinds, [Kind::Trimmed]);
 }
 
 #[test]

@@ -69,6 +69,33 @@ fn each_step_needs_the_role_of_its_own_command() {
 }
 
 #[test]
+fn operator_takes_only_own_keys_and_schedules_out_of_a_set() {
+    let too_low = palyra_state::Code::RoleTooLow.to_string();
+    for creator in ["root", "ann"] {
+        let mut world = cluster();
+        let tick = Change::SetSchedule(kit::schedules::set(&mut world, "n1"));
+        let steps = vec![
+            key(&mut world, "k"),
+            planned(&world, Kind::Schedule, "tick", tick),
+        ];
+        world.accept(operator(creator), apply("git", steps.clone()));
+        for step in steps {
+            let release = Step {
+                expected: palyra_state::config::version(&world.state, step.kind(), &step.name),
+                release: vec![step.name.clone()],
+                change: None,
+                ..step
+            };
+            if creator == "root" {
+                world.refuse(&too_low, operator("ann"), apply("hers", vec![release.clone()]));
+            }
+            world.accept(operator(creator), apply("other", vec![release]));
+        }
+        assert!(owned(&world).is_empty());
+    }
+}
+
+#[test]
 fn step_is_refused_if_its_object_changed_after_planning() {
     let mut world = cluster();
     let node = world.id("n1");

@@ -329,6 +329,25 @@ async fn missing_node_is_a_problem_unless_it_is_skipped() {
 }
 
 #[tokio::test]
+async fn skipped_labels_of_a_revoked_node_are_not_pruned() {
+    let (cluster, node) = cluster().await;
+    apply(&cluster, &[labels("web-1", "zone=restricted,rack=7")]).await;
+    let revoke = identity::RevokeDevice {
+        device_id: node.device_id,
+        reason: "lost".to_owned(),
+    };
+    propose(&cluster.replica, cluster.root(), revoke).await;
+    let mut request = request_of(&[labels("web-1", "zone=restricted")]);
+    (request.prune, request.dry_run, request.skip_missing_nodes) = (true, true, true);
+    let shown = send(&cluster, request.clone()).await;
+    assert_eq!(shown.changes[0].action, "skipped");
+    (request.dry_run, request.expected_digest) = (false, shown.digest);
+    send(&cluster, request).await;
+    let left = nodes::operator_labels(&cluster.replica.view(), node.device_id);
+    assert_eq!(left, map("zone=restricted"));
+}
+
+#[tokio::test]
 async fn equal_schedule_changes_its_owner_only_if_that_owner_lost_its_rights() {
     let (cluster, _) = cluster().await;
     let ci = token(&cluster, "ci", "operator").await;

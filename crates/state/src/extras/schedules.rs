@@ -18,7 +18,7 @@ mod store;
 pub(crate) use fire::{on_end, on_restore};
 pub use health::count;
 pub(crate) use rights::{drop_occurrence, occurrence_id, requested, suspend};
-pub(crate) use rules::apply;
+pub(crate) use rules::{apply, owned};
 pub use store::{ahead, due, next_due, overdue, schedule, schedules};
 
 use crate::actor::Actor;

@@ -150,7 +150,9 @@ pub(crate) async fn rotate_receiver_secret(
     request: wire::RotateReceiverSecretRequest,
 ) -> Change {
     let name = name_of(&request.name);
-    if notify::receiver(&handle.view(), &name).is_some_and(|it| it.spec.s3.is_some()) {
+    // Catch up with the leader first, so that after a rekey the secret is never sealed with the old key.
+    let found = notify::receiver(&handle.read(None).await?.0, &name);
+    if found.is_some_and(|it| it.spec.s3.is_some()) {
         let next = "to change its keys, create the export again with --replace";
         return Err(Error::invalid("name", "objects in a bucket are not signed", next));
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Action, Change, STEPS, Step, describe, version};
+use super::{Action, Change, STEPS, Step, describe, live_key, version};
 use crate::access::Role;
 use crate::actor::Actor;
 use crate::command::Envelope;
@@ -12,7 +12,7 @@ use crate::read::{Read, Visit};
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{admit, check, meta, nodes, pairing};
+use crate::{admit, check, meta, nodes, pairing, policy, schedules};
 
 /// Checks the name of a configuration set.
 ///
@@ -91,13 +91,25 @@ fn run(txn: &mut Txn<'_>, set: &str, step: &Step) -> Result<usize, Reject> {
     Ok(released)
 }
 
-/// Deletes the step's ownership records, if the actor has the role that changes such objects. Returns their number.
+/// Deletes the step's ownership records, if the actor may change their objects. Returns their number.
 fn release(txn: &mut Txn<'_>, step: &Step) -> Result<usize, Reject> {
     let (kind, mut count) = (step.kind(), 0);
     for name in &step.release {
-        let is_for_operators = matches!(kind, Kind::EnrolmentKey | Kind::Labels | Kind::Schedule);
-        if let (false, Actor::Operator { name, fingerprint }) = (is_for_operators, txn.actor) {
-            admit::has_role(txn, name, *fingerprint, Role::Admin)?;
+        if let Actor::Operator {
+            name: operator,
+            fingerprint,
+        } = txn.actor
+        {
+            // An unchanged object has no command that would check this.
+            let may_change = match kind {
+                Kind::EnrolmentKey => live_key(txn, name).is_some_and(|key| key.owner == *operator),
+                Kind::Labels => policy::check_rename(txn).is_ok(),
+                Kind::Schedule => schedules::owned(txn, name, "").is_ok(),
+                _ => false,
+            };
+            if !may_change {
+                admit::has_role(txn, operator, *fingerprint, Role::Admin)?;
+            }
         }
         count += usize::from(ownership::owned(txn, kind, name).is_some());
         ownership::release(txn, kind, name);

@@ -39,7 +39,7 @@ fn known(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
 }
 
 /// Returns the schedule if the caller is an admin, or is its owner with at least the schedule's rights.
-fn owned(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
+pub(crate) fn owned(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
     let (found, (who, token)) = (known(txn, name, reason)?, caller(txn)?);
     // If the schedule's own token is not valid any more, another token of the same owner may manage it.
     let has_rights = token.is_none() || token == found.token || fire::check_owner(txn, &found).is_err();
