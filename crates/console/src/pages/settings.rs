@@ -53,10 +53,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         ("x", "select the row"),
         ("arrow keys", "move in the grid of a rollout's targets"),
         ("p", "pause and resume live updates"),
-        (
-            "g, then a key",
-            &format!("go to a page: {}", letters.join(", ")),
-        ),
+        ("g, then a key", &format!("go to a page: {}", letters.join(", "))),
         ("m", "move to the navigation; the arrow keys move in it"),
         ("?", "this page"),
     ];

@@ -193,7 +193,9 @@ async fn edit(
         ("removes", removed.join(" ")),
     ];
     let view = json!({"version": version, "dry_run": change.dry_run, "added": added, "removed": removed});
-    global.out().one(&view, source.unchanged_if(after == before), &facts)
+    global
+        .out()
+        .one(&view, source.unchanged_if(after == before), &facts)
 }
 
 #[cfg(test)]

@@ -143,7 +143,10 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<ReceiverSet, Reject> {
     let changed = |is_changed: bool| if is_changed { "changed" } else { "" }.to_owned();
     let detail = [
         ("address", spec.address.clone()),
-        ("endpoint", spec.s3.as_ref().map(|s3| s3.endpoint.clone()).unwrap_or_default()),
+        (
+            "endpoint",
+            spec.s3.as_ref().map(|s3| s3.endpoint.clone()).unwrap_or_default(),
+        ),
         ("format", spec.format().as_str().to_owned()),
         ("events", spec.events.join(",")),
         ("selector", spec.selector.clone()),

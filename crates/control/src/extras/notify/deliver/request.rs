@@ -128,7 +128,8 @@ pub(super) async fn send(
     let transport = handle.local::<Sender>().transport.get().cloned();
     let transport = transport.ok_or_else(|| "this replica is still starting".to_owned())?;
     if let Some(s3) = &it.spec.s3 {
-        let stored = platform::timeout(timeout, transport.put(export::object(handle, it, s3, message)?)).await;
+        let stored =
+            platform::timeout(timeout, transport.put(export::object(handle, it, s3, message)?)).await;
         stored.map_err(|_| format!("no response within {} s", timeout.as_secs()))??;
         return Ok((200, String::new()));
     }
