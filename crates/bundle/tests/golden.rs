@@ -7,7 +7,7 @@ use palyra_bundle::{Bundle, Store, Trust};
 
 #[test]
 fn format_1_installs_and_its_state_file_opens() {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let golden = Path::new("tests/golden");
     let trust = Trust::read(&golden.join("trusted-keys.toml")).unwrap();
     let bundle = Bundle::open(&golden.join("hello.bundle")).unwrap();
     let (verified, dir) = (trust.verify(bundle.head()).unwrap(), tempfile::tempdir().unwrap());

@@ -18,17 +18,17 @@ use crate::shared::output::note;
 use crate::shared::output::time::millis;
 use crate::shared::s3::{self, S3Options};
 
-pub(super) const HELP: &str = "Events:
-  By default: node.offline, schedule.failing, rollout.paused, approval.waiting, worker.quarantined,
-  backup.failing, certificate.expiring, replica.lost, receiver.failing and cluster.alive.
-  The end of a reported problem, such as node.online, is sent too.
-  On request: job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.
-
-Example:
+pub(super) const HELP: &str = "Example:
   palyra notify create ops --url-file slack-url.txt
   palyra notify create shops --url https://ntfy.sh/our-shops --on node.offline -l role=till --offline-after 10m
   palyra notify create pager --url https://pager.corp.example/hook --allow-private 10.1.0.0/16 --ca corp-ca.pem
-  palyra notify create archive --url s3://audit/palyra --s3-region eu-west-1";
+  palyra notify create archive --url s3://audit/palyra --s3-region eu-west-1
+
+Events:
+  By default: node.offline, schedule.failing, rollout.paused, approval.waiting, worker.quarantined,
+  backup.failing, certificate.expiring, replica.lost, receiver.failing and cluster.alive.
+  The end of a reported problem, such as node.online, is sent too.
+  On request: job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.";
 
 /// The options of `palyra notify create`.
 #[derive(Debug, Args)]
