@@ -418,7 +418,10 @@ pub(super) fn use_of(reason: &str, before: &str) -> String {
 
 fn renew_operator(txn: &mut Txn<'_>, command: &RenewOperatorCertificate) -> Result<Reply, Reject> {
     let name = command.name.as_str();
-    access::active(txn, name)?;
+    // No release proposes this command for such a person, so the check needs no feature level.
+    if access::active(txn, name)?.company.is_some() {
+        return Err(check::invalid("the operator", &"they use the company sign-in"));
+    }
     let fingerprint = record_unused(txn, CertificateKind::Operator, name, &command.certificate, 0)?;
     txn.emit(
         "identity.operator_certificate_renewed",
