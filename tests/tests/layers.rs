@@ -138,6 +138,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "palyra-audit",
             "palyra-bundle",
             "palyra-agent",
+            "palyra-json",
             "palyra-output",
             "palyra-openai",
             "palyra-calendar",

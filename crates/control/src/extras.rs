@@ -14,7 +14,7 @@ pub(crate) mod search;
 mod tasks;
 
 use std::future::{Ready, ready};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
@@ -27,6 +27,7 @@ use palyra_proto::{journal::v1 as journal, memory::v1 as items, model::v1 as mod
 use self::memory::recall;
 use self::models::budgets;
 use self::notify::calls as notifications;
+use self::notify::deliver::transport::ReceiverTransport;
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
 use crate::control::Control;
@@ -108,6 +109,17 @@ impl Control {
             Box::pin(notify::watch::run(self.handle())),
             Box::pin(notify::deliver::run(self.handle())),
         );
+    }
+
+    /// Installs the transport to the receivers of notifications. Later calls have no effect.
+    pub fn notify_with(&self, transport: Arc<dyn ReceiverTransport>) {
+        notify::deliver::install(&self.handle(), transport);
+    }
+
+    /// Returns the number of this replica's attempts to deliver a message, by outcome.
+    #[must_use]
+    pub fn delivery_attempts(&self) -> [(&'static str, u64); 3] {
+        notify::deliver::attempts(&self.handle())
     }
 
     /// Runs only the background loop that deletes memory items, for the simulator.

@@ -23,7 +23,6 @@ use self::retry::Retries;
 use self::transport::ReceiverTransport;
 use crate::base::convert::millis;
 use crate::base::error::Error;
-use crate::control::Control;
 use crate::control::background::log_failure;
 use crate::control::handle::Handle;
 
@@ -46,23 +45,18 @@ struct Sender {
     replaced: AtomicU64,
 }
 
-impl Control {
-    /// Installs the transport to the receivers of notifications. Later calls have no effect.
-    pub fn notify_with(&self, transport: Arc<dyn ReceiverTransport>) {
-        let _ = self.handle().local::<Sender>().transport.set(transport);
-    }
+pub(crate) fn install(handle: &Handle, transport: Arc<dyn ReceiverTransport>) {
+    let _ = handle.local::<Sender>().transport.set(transport);
+}
 
-    /// Returns the number of this replica's attempts to deliver a message, by outcome.
-    #[must_use]
-    pub fn delivery_attempts(&self) -> [(&'static str, u64); 3] {
-        let sender = self.handle().local::<Sender>();
-        [
-            ("delivered", &sender.delivered),
-            ("failed", &sender.failed),
-            ("replaced", &sender.replaced),
-        ]
-        .map(|(outcome, count)| (outcome, count.load(Ordering::Relaxed)))
-    }
+pub(crate) fn attempts(handle: &Handle) -> [(&'static str, u64); 3] {
+    let sender = handle.local::<Sender>();
+    [
+        ("delivered", &sender.delivered),
+        ("failed", &sender.failed),
+        ("replaced", &sender.replaced),
+    ]
+    .map(|(outcome, count)| (outcome, count.load(Ordering::Relaxed)))
 }
 
 /// A receiver's task, which is cancelled when this is dropped.
