@@ -169,7 +169,8 @@ pub(crate) fn s3_export_continues_after_a_rekey_and_a_restore() {
     create("palyra-secret", "--loopback --replace").exits(0, "unchanged");
     lab.run("notify create archive --replace").exits(2, "s3_endpoint");
     lab.run("notify rotate archive").exits(2, "not signed");
-    lab.ok("notify test archive");
+    // SeaweedFS creates its volumes at the first write, which can take longer than a test message may.
+    lab.retry("notify test archive");
     lab.ok("export > all.toml; palyra diff -f all.toml; grep -q ARCHIVE_S3_SECRET_KEY all.toml");
     let fetch = format!(
         "for key in $({S3_CURL} {url}/backups | grep -o '<Key>[^<]*' | cut -c6-); do
