@@ -197,7 +197,7 @@ async fn outage(cluster: &Rc<Cluster>) {
             }
         }
     }
-    // Three attempts that time out take a minute, and each leader counts anew. A digest may also wait a minute.
+    // Three timeouts take a minute, and a new leader restarts the count. A digest may also wait a minute.
     let end = platform::now() + Duration::from_secs(150);
     while receiver(cluster, FLAKY).await.health.failure.is_empty() {
         if platform::now() > end {

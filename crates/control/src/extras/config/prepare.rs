@@ -98,7 +98,7 @@ pub(super) fn node_of(view: &dyn Read, given: &str) -> Result<Id, Error> {
     Err(Reject::new(Code::ConfigNodeMissing, [&cause]).into())
 }
 
-/// What the commands of one plan have in common.
+/// The inputs that all commands of one plan share.
 pub(super) struct Context<'a> {
     pub(super) handle: &'a Handle,
     pub(super) actor: &'a Actor,
