@@ -84,6 +84,17 @@ pub enum Class {
 
 named!(Class);
 
+/// The lists whose [`Code::TooMany`] counts the cluster's records, so that a smaller request does not help.
+const CLUSTER_LISTS: [&str; 7] = [
+    "budgets",
+    "objects in sets",
+    "projects",
+    "providers",
+    "proxies",
+    "receivers",
+    "schedules",
+];
+
 impl Reject {
     /// Creates a refusal. Each argument is truncated to `limits::REJECT_ARG` bytes and has its control characters
     /// replaced, because even invalid input is stored and printed.
@@ -133,6 +144,10 @@ impl Reject {
     /// The suggested next step, often a command to run.
     #[must_use]
     pub fn next(&self) -> String {
+        let list = self.args.first().and_then(|arg| arg.strip_prefix("the list of "));
+        if self.number == Code::TooMany.0 && list.is_some_and(|list| CLUSTER_LISTS.contains(&list)) {
+            return "remove some that are not needed; this limit is for the whole cluster".to_owned();
+        }
         self.fill(self.displayed().map_or(self.text().2, |[_, next]| next))
     }
 
