@@ -172,6 +172,12 @@ impl Control {
         } else {
             1
         };
+        // The bucket never holds more than `rate.count`, so waiting would not help.
+        if count > 1 && count > rate.count as usize {
+            self.pools().count_refusal("write_rate");
+            let what = format!("changes, {holder} has a rate limit of {rate}");
+            return Err(Reject::new(Code::PlanTooLarge, [&count, &what, &rate.count]).into());
+        }
         self.pools()
             .pace_many(&holder, write, rate, self.replica().log_ms(), count)
             .map_err(|wait_ms| {

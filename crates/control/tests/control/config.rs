@@ -1,6 +1,5 @@
 //! Tests of declarative configuration: apply, its dry run, prune and export.
 
-use palyra_control::Error;
 use palyra_proto::access::v1::RevokeTokenRequest;
 use palyra_proto::config::v1::object::Spec;
 use palyra_proto::config::v1::{ApplyConfigRequest, ExportConfigRequest};
@@ -407,7 +406,7 @@ async fn plan_beyond_a_limit_is_refused_whole() {
     let limit = request!(SetLimitRequest, principal = "*", changes = changes);
     cluster.control.set_limit(&admin, limit).await.unwrap();
     let refused = cluster.control.apply_config(&ci, request_of(&large[..4])).await;
-    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
+    assert_eq!(refused.unwrap_err().code(), "E2804");
     assert!(export(&cluster).await.is_empty());
     cluster
         .control
