@@ -4,7 +4,7 @@ use palyra_state::access::Role;
 use palyra_state::config::{Change, STEPS, Step};
 use palyra_state::ownership::{self, Kind};
 use palyra_state::{
-    Actor, Envelope, Id, decode, egress, identity, limits, models, pairing, policy, schedules,
+    Actor, Envelope, Id, decode, egress, identity, limits, models, notify, pairing, policy, schedules,
 };
 
 use crate::kit::config::{
@@ -169,6 +169,48 @@ fn removal_by_hand_ends_the_ownership_of_every_kind() {
     };
     world.accept(root(), remove);
     assert!(owned(&world).is_empty());
+}
+
+#[test]
+fn step_resumes_a_suspended_receiver_only_if_it_was_planned_on_that_state() {
+    let mut world = cluster();
+    let step = |world: &World| {
+        let set = notify::Set {
+            replace: true,
+            ..kit::notify::set("ops")
+        };
+        apply(
+            "git",
+            vec![planned(world, Kind::Receiver, "ops", Change::SetReceiver(set))],
+        )
+    };
+    world.accept(root(), commands::add_operator("bob", Role::Admin));
+    world.accept(operator("bob"), step(&world));
+    let planned_earlier = step(&world);
+    let (actor, demote, _) = crate::script::parse(&mut world, "root access.set_role name=bob role=operator");
+    world.accept(actor, demote);
+    world.refuse("E2803", root(), planned_earlier);
+    world.accept(root(), step(&world));
+    let it = kit::notify::ops(&world);
+    assert_eq!((it.state(), it.owner.as_str()), (notify::State::Active, "root"));
+
+    world.accept(root(), kit::notify::command(&world, "set_paused"));
+    world.accept(root(), step(&world));
+    assert_eq!(kit::notify::ops(&world).state(), notify::State::Paused);
+}
+
+#[test]
+fn limit_of_the_cluster_does_not_advise_a_smaller_request() {
+    let mut world = cluster();
+    let named = |number: usize| {
+        let name = format!("b{number}");
+        let set = kit::models::budget(|it| it.name.clone_from(&name));
+        planned(&world, Kind::Budget, &name, Change::SetBudget(set))
+    };
+    let (budgets, steps) = (Vec::from_iter((0..257).map(named)), vec![named(0); STEPS + 1]);
+    let [budgets, steps] = [budgets, steps].map(|it| world.run(root(), apply("git", it)).reply.unwrap_err());
+    assert!(budgets.next().ends_with("for the whole cluster"), "{budgets}");
+    assert_eq!(steps.next(), "send fewer in one request");
 }
 
 #[test]

@@ -97,7 +97,10 @@ pub(crate) fn export_applied_to_a_fresh_cluster_leaves_an_empty_diff() {
     new.run("diff -f all.yaml")
         .exits(14, "+ create notifications.audit");
     new.sh(format!("{secrets}palyra apply -f all.yaml")).ok();
-    new.ok("export -f all.toml");
+    write(&new, "all.toml", "# mine");
+    new.run("export -f all.toml").exits(11, "all.toml already exists");
+    assert_eq!(new.sh("cat all.toml").ok(), "# mine");
+    new.ok("export -f all.toml --overwrite");
     assert_eq!(new.sh("cat all.toml").ok() + "\n", toml);
     assert_ne!(is_valid(&[&new.path().join("all.toml")]), Some(false));
 
@@ -110,6 +113,15 @@ pub(crate) fn export_applied_to_a_fresh_cluster_leaves_an_empty_diff() {
     old.run("diff -f all.toml").exits(0, "set default: 18 unchanged");
     (new.sh(format!("{secrets}palyra apply -f all.toml"))).exits(0, "set default: 18 unchanged");
     assert_eq!(rows(&new), before);
+
+    // Every kind can be compared with the role operator, also where the access policy denies that role its work.
+    let token = new.ok("token create --name nightly --role operator -o name");
+    let limited = |line: &str| new.sh(format!("{secrets}PALYRA_TOKEN={token} palyra {line}"));
+    limited("diff -f all.toml").exits(0, "set default: 18 unchanged");
+    new.sh("palyra budget set fair --requests 9; palyra node label web-1 ring=2")
+        .ok();
+    limited("diff -f all.toml").exits(14, "2 to update, 16 unchanged");
+    limited("apply -f all.toml --dry-run").exits(3, "budgets.fair: *this needs admin");
 }
 
 pub(crate) fn guide_applies_changes_and_prunes() {
@@ -189,6 +201,24 @@ pub(crate) fn all_problems_name_file_and_line_and_nothing_is_written() {
     limited.exits(3, "projects.p: the token ci of admin has the role operator");
     assert!(!limited.has("fix the files"), "{limited}");
 
+    // An operator's apply passes over an admin's object that is unchanged.
+    let provider = "[providers.fine]\nurl = 'test'\nmodels = 'echo'\n";
+    write(&lab, "a.toml", provider);
+    lab.ok("apply -f a.toml");
+    lab.ok("limit set '*' --changes 2/d");
+    let apply_keys = |count: usize| {
+        let keys = (0..count).map(|number| format!("[enrolment_keys.k{number}]\nuses = 1\n"));
+        write(&lab, "a.toml", String::from_iter(keys) + provider);
+        lab.sh(format!("PALYRA_TOKEN={token} palyra apply -f a.toml"))
+    };
+    let refused = apply_keys(3);
+    assert!(
+        refused.has("has 3 changes*rate limit of 2/d*at most 2"),
+        "{refused}"
+    );
+    assert!(refused.code != 0 && !refused.has("try again"), "{refused}");
+    apply_keys(2).exits(0, "2 created, 1 unchanged");
+
     write(&lab, "a.toml", r#"access_policy.file = "C:\Users\policy.cedar""#);
     lab.run("apply -f a.toml").exits(2, "a.toml:1: *single quotes");
 }
@@ -198,8 +228,9 @@ pub(crate) fn secrets_are_referenced_and_never_printed() {
     let toml =
         "[enrolment_keys.tills]\nuses = 3\n[notifications.ops]\nloopback = true\nurl.file = 'url.txt'\n";
     write(&lab, "a.toml", toml);
-    lab.run("diff -f a.toml")
-        .exits(14, "url.txt is missing*needed to create it");
+    let incomplete = lab.run("diff -f a.toml");
+    incomplete.exits(14, "url.txt is missing*needed to create it");
+    assert!(!incomplete.has("address"), "{incomplete}");
     lab.run("apply -f a.toml")
         .exits(2, "a.toml:5: notifications.ops: `url`: url.txt is missing");
     lab.run("apply -f a.toml").exits(2, "next: supply the secret");
@@ -235,4 +266,42 @@ pub(crate) fn secrets_are_referenced_and_never_printed() {
     lab.sh("rm url.txt; palyra apply -f a.toml")
         .exits(0, "keeps its value");
     (lab.run("apply -f - <<<'enrolment_keys: { more: { uses: 1 } }'")).exits(0, "shown only once: ");
+}
+
+pub(crate) fn receiver_shows_its_address_and_is_resumed_after_its_token_is_revoked() {
+    let lab = new_lab();
+    let [first, second, nightly] = [("first", "admin"), ("second", "admin"), ("nightly", "operator")]
+        .map(|(name, role)| lab.ok(format!("token create --name {name} --role {role} -o name")));
+    let run = |token: &str, url: &str, verb: &str| {
+        lab.sh(format!("HOOK={url} PALYRA_TOKEN={token} palyra {verb} -f a.toml"))
+    };
+    write(
+        &lab,
+        "a.toml",
+        "[notifications.ops]\nloopback = true\nurl.env = 'HOOK'\n",
+    );
+    let (url, other) = (hook(&lab), hook(&lab).replace("127.0.0.1", "localhost"));
+    run(&first, &url, "apply").exits(0, "+ address: http://127.0.0.1:");
+    let moved = run(&first, &other, "diff");
+    moved.exits(14, "~ address: http://127.0.0.1:* -> http://localhost:");
+    assert!(!moved.has("hunter2"), "{moved}");
+
+    // An operator cannot tell a right guess from a wrong one, and its apply does not claim success.
+    let [right, wrong] = [url.clone(), format!("{url}-guess")].map(|url| run(&nightly, &url, "diff -o json"));
+    right.exits(0, "not compared, because that needs the role admin");
+    assert_eq!(right.json(), wrong.json());
+    run(&nightly, &other, "apply").exits(3, "this needs admin");
+
+    lab.ok("token revoke first");
+    for (token, url) in [(&second, url.as_str()), (&second, ""), (&nightly, "")] {
+        run(token, url, "diff").exits(14, "~ suspended (resumes)");
+    }
+    run(&second, "", "apply").exits(2, "needed to resume the suspended receiver");
+    let resumed = run(&second, &url, "apply");
+    resumed.exits(0, "1 updated");
+    assert!(!resumed.has("stays paused"), "{resumed}");
+    run(&second, &url, "diff").exits(0, "1 unchanged");
+    // The new token owns the receiver now.
+    lab.ok("token revoke second");
+    run(&nightly, "", "diff").exits(14, "~ suspended (resumes)");
 }

@@ -166,6 +166,7 @@ const TESTS: &[Test] = tests! {
     own apply::guide_applies_changes_and_prunes;
     own apply::all_problems_name_file_and_line_and_nothing_is_written;
     own apply::secrets_are_referenced_and_never_printed;
+    own apply::receiver_shows_its_address_and_is_resumed_after_its_token_is_revoked;
     own apply_files::schema_and_reference_are_current;
     own apply_files::spellings_of_one_configuration_give_the_same_objects;
     own apply_files::mistakes_get_their_line_and_cause;

@@ -78,6 +78,9 @@ pub(crate) struct Export {
     /// Write to this file instead of standard output. Its extension selects the format: .toml, .yaml or .json
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Replace the file if it exists
+    #[arg(long, requires = "file")]
+    overwrite: bool,
     /// Export only the objects that this configuration set created
     #[arg(long, value_name = "NAME", value_parser = NonEmpty::new())]
     set: Option<String>,
@@ -150,15 +153,15 @@ impl Input {
                 }
             }
         }
-        Ok(client.apply_config(request).await?)
-    }
-
-    async fn plan(&self, out: Out, client: &Client, files: &mut Files) -> Result<ApplyConfigResponse> {
-        let answer = self.dry_run(client, files).await?;
-        if answer.problems.is_empty() {
-            return Ok(answer);
+        let mut answer = client.apply_config(request).await?;
+        for change in answer.changes.iter_mut().filter(|it| it.action == "create") {
+            let lacks_url = |origin: &Origin| origin.missing.iter().any(|it| it.field.key == "url");
+            if files.origin(change.index).is_some_and(lacks_url) {
+                // The address is that of the stand-in.
+                change.hidden.clear();
+            }
         }
-        Err(refusal(out, files, answer))
+        Ok(answer)
     }
 }
 
@@ -230,8 +233,12 @@ pub(crate) async fn diff(global: &Global, mut input: Input) -> Result {
     let ignores_sets = files.set.is_empty() && !input.adopt;
     input.adopt |= ignores_sets;
     let session = global.open()?;
-    let mut plan = input.plan(out, &session.client, &mut files).await?;
+    let mut plan = input.dry_run(&session.client, &files).await?;
     session.close().await;
+    // The cluster also returns the changes if its problems would stop only an apply, as a role that is too low does.
+    if plan.changes.is_empty() && !plan.problems.is_empty() {
+        return Err(refusal(out, &mut files, plan));
+    }
     for change in plan.changes.iter_mut().filter(|_| ignores_sets) {
         change.warnings.retain(|text| !text.contains(" leaves the set "));
         if change.action == "release" {
@@ -256,7 +263,10 @@ pub(crate) async fn apply(global: &Global, it: Apply) -> Result {
     }
     let mut files = it.input.load(global).await?;
     let session = global.open()?;
-    let plan = it.input.plan(out, &session.client, &mut files).await?;
+    let plan = it.input.dry_run(&session.client, &files).await?;
+    if !plan.problems.is_empty() {
+        return Err(refusal(out, &mut files, plan));
+    }
     if !it.dry_run {
         require_secrets(out, &files, &plan)?;
     }
@@ -415,6 +425,11 @@ fn render(format: Format, set: &str, objects: &[Object]) -> Result<String> {
 
 pub(crate) async fn export(global: &Global, it: Export) -> Result {
     let path = it.file.filter(|path| path != Path::new("-"));
+    if let Some(path) = path.as_deref().filter(|path| path.is_file() && !it.overwrite) {
+        let message = format!("{} already exists", path.display());
+        let next = "choose another --file, or use --overwrite to replace the file";
+        return Err(Failure::local(Class::Conflict, message, next));
+    }
     let extension = path.as_deref().and_then(Path::extension).unwrap_or_default();
     let format = match extension.to_ascii_lowercase().to_str() {
         Some("toml") => Format::Toml,

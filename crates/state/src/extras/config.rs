@@ -73,7 +73,8 @@ pub struct Step {
 
 macro_rules! changes {
     ($($tag:tt $variant:ident $domain:ident::$command:ident;)*) => {
-        /// A command that a step may run. The `ttl_ms` of `ExtendKey` counts from the key's creation here.
+        /// A command that a step may run. The `ttl_ms` of `ExtendKey` counts from the key's creation here, and
+        /// `SetReceiver` also resumes a suspended receiver.
         #[derive(Clone, PartialEq, prost::Oneof)]
         #[allow(clippy::large_enum_variant, reason = "the number of steps is limited")]
         pub enum Change {
@@ -121,8 +122,8 @@ pub fn live_key(r: &dyn Read, name: &str) -> Option<pairing::EnrolmentKey> {
     pairing::key_by_name(r, name).filter(|key| key.revoked_at == 0)
 }
 
-/// A digest that changes whenever an operator changes the object, but not when it is merely used. It is zero if the
-/// object does not exist, or is a policy that was never set.
+/// A digest that changes whenever an operator changes the object or a receiver is suspended, but not when the object is
+/// merely used. It is zero if the object does not exist, or is a policy that was never set.
 #[must_use]
 pub fn version(r: &dyn Read, kind: Kind, name: &str) -> Digest {
     let number = |number: u64| number.to_be_bytes().to_vec();
@@ -151,7 +152,9 @@ pub fn version(r: &dyn Read, kind: Kind, name: &str) -> Digest {
         }),
         Kind::Schedule => schedules::schedule(r, name).map(|it| number(it.revision)),
         Kind::Receiver => notify::receiver(r, name).map(|it| {
-            let numbers = [it.serial, it.secret_index].map(number).concat();
+            let numbers = [it.serial, it.secret_index, it.is_suspended.into()]
+                .map(number)
+                .concat();
             [numbers, it.spec.encode_to_vec()].concat()
         }),
     };

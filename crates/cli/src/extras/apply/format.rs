@@ -347,13 +347,6 @@ const RECEIVER: &[Field] = fields! {
     ca => "spec.ca": Text, "The certificate of a private CA, as PEM.";
     ca_file => "spec.ca": File, "A file that has that certificate.";
     start => "spec.start": Word(&["oldest", "now"]), "The first row of an audit export.";
-    s3_endpoint => "spec.s3_endpoint": Text, "For the address s3://BUCKET/PREFIX: the store, if it is not AWS S3.";
-    s3_region => "spec.s3_region": Text, "The bucket's region.";
-    s3_virtual_host => "spec.s3_virtual_host": Flag, "Put the bucket into the host name instead of the path.";
-    s3_access_key: Secret, "The access key id.";
-    s3_secret_key: Secret, "The secret access key.";
-    s3_session_token: Secret, "The session token of temporary credentials.";
-    start => "spec.start": Word(&["oldest", "now"]), "The first row of an audit export.";
     s3_endpoint => "spec.s3_endpoint": Text, "For the address s3://BUCKET/PREFIX: the store. Without it, AWS S3.";
     s3_region => "spec.s3_region": Text, "The bucket's region. Without it, us-east-1.";
     s3_virtual_host => "spec.s3_virtual_host": Flag, "Put the bucket into the host name instead of the path.";

@@ -111,12 +111,13 @@ pub(super) fn plan(files: &Files, answer: &ApplyConfigResponse, has_color: bool)
             }
         }
         for hidden in &change.hidden {
-            let how = if hidden == "owner" {
-                "becomes you"
-            } else {
-                "not shown"
+            let how = match hidden.as_str() {
+                "owner" => "(lost its rights; the caller of apply takes over)",
+                "suspended" => "(resumes)",
+                address if address.starts_with("address: ") => "",
+                _ => "(not shown)",
             };
-            text += &paint('~', format!("    ~ {hidden} ({how})"));
+            text += &paint(sign, format!("    {sign} {hidden} {how}"));
         }
         text.push('\n');
     }

@@ -1,16 +1,19 @@
 //! Makes the plan for a request, by applying each object to a draft of the state in the order of their dependencies.
 //!
-//! Planning continues after a problem, so that one response has all of them.
+//! Planning continues after a problem, so that one response has all of them. An obstacle is a problem that stops only
+//! the write, such as a role that is too low for a change. A dry run with only obstacles also returns its changes, so
+//! that an operator can look for drift. Invariant: a plan with a problem of either kind has no steps and no digest.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use palyra_proto::config::v1 as wire;
 use palyra_proto::config::v1::object::Spec;
+use palyra_state::access::{self, OperatorStatus, Role};
 use palyra_state::config::{self, Draft, Step};
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::ownership::{self, Kind};
-use palyra_state::{Actor, Code, Digest, Id, Read, Reject, limits};
+use palyra_state::{Actor, Class, Code, Digest, Fingerprint, Id, Read, Reject, limits};
 use prost::Message as _;
 
 use super::export::current;
@@ -89,6 +92,9 @@ struct Planner<'a> {
     declared: BTreeMap<(Kind, String), u32>,
     changes: Vec<(wire::Change, Option<FollowUp>)>,
     problems: Vec<wire::Problem>,
+    obstacles: Vec<wire::Problem>,
+    /// An admin, as whom the draft runs the steps that are denied to the caller.
+    admin: OnceCell<Option<Actor>>,
     steps: Vec<Step>,
 }
 
@@ -105,6 +111,23 @@ fn rank(spec: &Spec) -> u8 {
         Spec::Budget(_) => 6,
         Spec::Schedule(_) | Spec::Receiver(_) => 7,
     }
+}
+
+fn is_admin(view: &dyn Read, actor: &Actor) -> bool {
+    let Actor::Operator { name, fingerprint } = actor else {
+        return false;
+    };
+    access::operator(view, name)
+        .is_some_and(|it| access::role_with(view, it.role(), *fingerprint) == Role::Admin)
+}
+
+fn any_admin(view: &dyn Read) -> Option<Actor> {
+    let mut operators = access::operators(view).into_iter();
+    let admin = operators.find(|it| it.role() == Role::Admin && it.status() == OperatorStatus::Active)?;
+    Some(Actor::Operator {
+        name: admin.name,
+        fingerprint: Fingerprint::ZERO,
+    })
 }
 
 /// Plans a request whose set has a valid name. It may block.
@@ -128,6 +151,7 @@ pub(super) fn make(
         context: Context {
             handle,
             actor,
+            is_admin: is_admin(view, actor),
             reason: format!("configuration set {}", request.set),
             now,
             wall_ms,
@@ -138,6 +162,8 @@ pub(super) fn make(
         declared: BTreeMap::new(),
         changes: Vec::new(),
         problems: Vec::new(),
+        obstacles: Vec::new(),
+        admin: OnceCell::new(),
         steps: Vec::new(),
     };
     for (index, object) in objects {
@@ -257,14 +283,17 @@ impl Planner<'_> {
             change: prepared.change,
         };
         change.warnings.extend(prepared.warnings);
-        let (before, set) = (subject.current(&self.draft), self.request.set.as_str());
+        if let Some(error) = prepared.obstacle {
+            self.obstacles.push(self.problem(change, (error, None)));
+        }
+        let before = subject.current(&self.draft);
         let differs = |after: &dyn Read, has_news: bool| {
             let after = has_news.then(|| subject.current(after))?;
             // Setting an equal schedule or project also changes its owner, or readmits members to its memory.
             let is_exact = !matches!(subject.kind, Kind::Schedule | Kind::Project);
             (is_exact || after != before || !prepared.hidden.is_empty()).then_some(after)
         };
-        if let Some(after) = self.draft.attempt(set, &step, differs)? {
+        if let Some(after) = self.run(&step, change, differs)? {
             let action = match (&before, prunes) {
                 (_, true) => "remove",
                 (None, false) => "create",
@@ -279,12 +308,36 @@ impl Planner<'_> {
             "unchanged".clone_into(&mut change.action);
         } else {
             (step.change, step.prunes) = (None, false);
-            self.draft.attempt(set, &step, |_, _| Some(()))?;
+            self.run(&step, change, |_, _| Some(()))?;
             "release".clone_into(&mut change.action);
             (change.before, change.after) = (before.clone(), before);
             self.steps.push(step);
         }
         Ok(None)
+    }
+
+    /// Runs a step on the draft as the caller. A denied step runs again as an admin, to find out whether it changes
+    /// anything. If it does, the denial is an obstacle. The caller learns only what an export shows.
+    fn run<T>(
+        &mut self,
+        step: &Step,
+        change: &wire::Change,
+        keep: impl Fn(&dyn Read, bool) -> Option<T>,
+    ) -> Result<Option<T>, Reject> {
+        let set = self.request.set.as_str();
+        let denial = match self.draft.attempt(self.context.actor, set, step, &keep) {
+            Err(reject) if reject.class() == Class::Denied => reject,
+            other => return other,
+        };
+        let admin = self.admin.get_or_init(|| any_admin(&self.draft)).as_ref();
+        let Some(Ok(kept)) = admin.map(|admin| self.draft.attempt(admin, set, step, &keep)) else {
+            return Err(denial);
+        };
+        // A receiver may differ in the secrets that were not compared, so an apply must not report it as unchanged.
+        if kept.is_some() || step.kind() == Kind::Receiver {
+            self.obstacles.push(self.problem(change, (denial.into(), None)));
+        }
+        Ok(kept)
     }
 
     /// Plans the removal of what the set created and the request lacks. Without `prune`, only returns their names.
@@ -337,24 +390,26 @@ impl Planner<'_> {
                 self.changes.push((change, None));
             }
             Err((Error::Rejected(reject), _)) if self.lacks_refused_project(&reject) => {}
-            Err((error, other_index)) => {
-                let field = field_of(&error, &change.kind);
-                let error = match error {
-                    Error::Rejected(reject) => {
-                        let reject = reject.naming_credential(&self.draft, self.context.actor.credential());
-                        with_names(&self.draft, reject).into()
-                    }
-                    other => other,
-                };
-                self.problems.push(wire::Problem {
-                    index: change.index,
-                    kind: change.kind,
-                    name: convert::cut(&change.name),
-                    field,
-                    error: Some(convert::detail(&error, 0)),
-                    other_index,
-                });
+            Err(failure) => self.problems.push(self.problem(&change, failure)),
+        }
+    }
+
+    fn problem(&self, change: &wire::Change, (error, other_index): Failure) -> wire::Problem {
+        let field = field_of(&error, &change.kind);
+        let error = match error {
+            Error::Rejected(reject) => {
+                let reject = reject.naming_credential(&self.draft, self.context.actor.credential());
+                with_names(&self.draft, reject).into()
             }
+            other => other,
+        };
+        wire::Problem {
+            index: change.index,
+            kind: change.kind.clone(),
+            name: convert::cut(&change.name),
+            field,
+            error: Some(convert::detail(&error, 0)),
+            other_index,
         }
     }
 
@@ -372,12 +427,20 @@ impl Planner<'_> {
             set: self.request.set.clone(),
             ..wire::ApplyConfigResponse::default()
         };
+        if self.problems.is_empty() && (self.obstacles.is_empty() || self.request.dry_run) {
+            response.prunable = prunable;
+        } else {
+            self.changes.clear();
+        }
+        self.problems.append(&mut self.obstacles);
         if self.problems.is_empty() {
-            (response.digest, response.prunable) = (self.digest(), prunable);
+            response.digest = self.digest();
         } else {
             self.problems
                 .sort_by_key(|problem| problem.index.unwrap_or(u32::MAX));
-            (self.steps, self.changes) = Default::default();
+            // A step that is denied twice, with its command and as a release alone, is one problem.
+            self.problems.dedup();
+            self.steps.clear();
         }
         self.changes
             .sort_by_key(|(change, _)| change.index.unwrap_or(u32::MAX));

@@ -53,6 +53,8 @@ pub(super) struct Prepared {
     /// The changes that the object's exported form does not show.
     pub(super) hidden: Vec<String>,
     pub(super) follow_up: Option<FollowUp>,
+    /// Why the change cannot be applied, although a dry run can show it.
+    pub(super) obstacle: Option<Error>,
 }
 
 impl From<Change> for Prepared {
@@ -102,6 +104,8 @@ pub(super) fn node_of(view: &dyn Read, given: &str) -> Result<Id, Error> {
 pub(super) struct Context<'a> {
     pub(super) handle: &'a Handle,
     pub(super) actor: &'a Actor,
+    /// Whether the actor's credential has the role admin.
+    pub(super) is_admin: bool,
     /// The reason that each command gives in the journal.
     pub(super) reason: String,
     /// The log time.
@@ -285,9 +289,13 @@ impl Context<'_> {
             return Err(Error::invalid("dry_run", "it has no effect on one object", next));
         }
         asked.replace = true;
+        let stored = notify::receiver(view, &name_of(&asked.name));
+        // A comparison would confirm a guess to a caller who may not replace these values.
+        let is_uncompared = stored.is_some() && !self.is_admin && clear_secrets(&mut asked);
         let prepared = settings::set_command(self.handle, view, &asked)?;
-        let set = prepared.set;
-        let exists = notify::receiver(view, &set.name).is_some();
+        let (set, mut warnings) = (prepared.set, prepared.notes);
+        let uncompared = "the URL and the secrets are not compared, because that needs the role admin";
+        warnings.extend(is_uncompared.then(|| uncompared.to_owned()));
         let s3_keys = set.spec.s3.clone().unwrap_or_default().keys_sealed;
         let sealed = [
             ("url", &set.spec.url_sealed),
@@ -296,13 +304,31 @@ impl Context<'_> {
         ];
         let replaced = sealed
             .into_iter()
-            .filter(|(_, sealed)| exists && !sealed.is_empty());
-        let hidden = replaced.map(|(field, _)| field.to_owned()).collect();
+            .filter(|(_, sealed)| stored.is_some() && !sealed.is_empty());
+        let mut hidden = Vec::from_iter(replaced.map(|(field, _)| field.to_owned()));
+        let is_suspended = stored.as_ref().is_some_and(|it| it.is_suspended);
+        let address = &set.spec.address;
+        match stored.as_ref().map(|it| &it.spec.address) {
+            Some(old) if old != address => hidden.push(format!("address: {old} -> {address}")),
+            Some(_) if !is_suspended => {}
+            _ => hidden.push(format!("address: {address}")),
+        }
+        if is_suspended {
+            hidden.extend(["owner", "suspended"].map(str::to_owned));
+            warnings.retain(|text| !text.contains("stays paused"));
+        }
+        // The stored URL was chosen by an owner who has since lost the right to it.
+        let obstacle = (is_suspended && self.is_admin && asked.url.trim().is_empty()).then(|| {
+            let name = &set.name;
+            let next = format!("supply the URL, or check {address} and run `palyra notify resume {name}`");
+            Error::invalid("url", "it is needed to resume the suspended receiver", next)
+        });
         let generated =
             (prepared.has_generated_secret).then(|| unseal(self.handle, &set.name, &set.secret_sealed));
         Ok(Prepared {
             hidden,
-            warnings: prepared.notes,
+            warnings,
+            obstacle,
             follow_up: generated.transpose()?.map(FollowUp::ShowSecret),
             change: Some(Change::SetReceiver(set)),
         })
@@ -370,6 +396,18 @@ impl Context<'_> {
         };
         Prepared { change, ..prepared }
     }
+}
+
+/// Removes the values that the cluster stores sealed. Returns whether there were any.
+fn clear_secrets(it: &mut CreateReceiverRequest) -> bool {
+    let secrets = [
+        &mut it.url,
+        &mut it.secret,
+        &mut it.s3_access_key,
+        &mut it.s3_secret_key,
+        &mut it.s3_session_token,
+    ];
+    secrets.map(std::mem::take).iter().any(|text| !text.is_empty())
 }
 
 /// The JSON text that a schedule's program gets.

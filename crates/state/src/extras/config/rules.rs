@@ -12,7 +12,7 @@ use crate::read::{Read, Visit};
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{admit, check, meta, nodes, pairing, policy, schedules};
+use crate::{admit, check, meta, nodes, notify, pairing, policy, schedules};
 
 /// Checks the name of a configuration set.
 ///
@@ -83,12 +83,28 @@ fn run(txn: &mut Txn<'_>, set: &str, step: &Step) -> Result<usize, Reject> {
             Code::VerdictStale => Reject::new(Code::PlanOutdated, [&"the access policy or a node"]),
             _ => reject,
         })?;
+    if let Change::SetReceiver(command) = change {
+        resume_suspended(txn, set, &command.name)?;
+    }
     for ((part, existed), (_, exists)) in touched.iter().zip(parts(txn, step)) {
         if exists && !existed {
             ownership::record(txn, set, kind, part)?;
         }
     }
     Ok(released)
+}
+
+/// Makes the actor the owner of a receiver whose owner has lost the right to it, and resumes it.
+fn resume_suspended(txn: &mut Txn<'_>, set: &str, name: &str) -> Result<(), Reject> {
+    if notify::receiver(txn, name).is_some_and(|it| it.is_suspended) {
+        let resume = notify::SetPaused {
+            name: name.to_owned(),
+            paused: false,
+            reason: format!("configuration set {set}"),
+        };
+        crate::Command::from(resume).apply(txn)?;
+    }
+    Ok(())
 }
 
 /// Deletes the step's ownership records, if the actor may change their objects. Returns their number.
@@ -166,18 +182,19 @@ impl<'a> Draft<'a> {
         ))
     }
 
-    /// Runs a step, and passes the resulting state and whether the step changed it to `keep`. The draft keeps the
-    /// step's writes only if `keep` returns a value.
+    /// Runs a step as `actor`, and passes the resulting state and whether the step changed it to `keep`. The draft
+    /// keeps the step's writes only if `keep` returns a value.
     ///
     /// # Errors
     /// The step's rejection, which leaves the draft as it was.
     pub fn attempt<T>(
         &mut self,
+        actor: &Actor,
         set: &str,
         step: &Step,
         keep: impl FnOnce(&dyn Read, bool) -> Option<T>,
     ) -> Result<Option<T>, Reject> {
-        let kept = self.0.nested(self.0.actor, |txn| {
+        let kept = self.0.nested(actor, |txn| {
             run(txn, set, step).map_err(Some)?;
             keep(&*txn, txn.has_news()).ok_or(None)
         });
