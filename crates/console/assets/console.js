@@ -184,7 +184,7 @@ function followVisibility() {
 
 function pause() {
   live.paused = !live.paused;
-  write(byId("pause"), live.paused ? "Resume updates" : "Pause updates");
+  write(byId("pause").firstChild, live.paused ? "Resume" : "Pause");
   show();
   tell();
 }

@@ -104,19 +104,20 @@ pub async fn submit(visit: &Visit<'_>, name: &str, given: &Params) -> Result<Out
 }
 
 impl Action {
-    /// Returns a button that opens this action's form for one target.
+    /// Returns a button that opens this action's form for one target, if the action [is offered](Action::is_offered).
     pub(crate) fn button(&self, visit: &Visit<'_>, target: impl std::fmt::Display) -> Span {
-        Span::Button(self.control(visit, &Params::of(self.target.field(), target)))
+        self.button_with(visit, &Params::of(self.target.field(), target))
     }
 
-    /// Like [`Action::button`], but viewers get no button instead of a disabled one.
-    pub(crate) fn offer(&self, visit: &Visit<'_>, target: impl std::fmt::Display) -> Span {
-        self.button(visit, target).when(visit.role > Role::Viewer)
+    /// Like [`Action::button`], for a form that starts with the given values.
+    pub(crate) fn button_with(&self, visit: &Visit<'_>, given: &Params) -> Span {
+        Span::Button(self.control(visit, given)).when(self.is_offered(visit))
     }
 
-    /// Like [`Action::offer`], for a form that starts with the given values.
-    pub(crate) fn offer_with(&self, visit: &Visit<'_>, given: &Params) -> Span {
-        Span::Button(self.control(visit, given)).when(visit.role > Role::Viewer)
+    /// Whether pages show this action. Viewers see only those that they may use. Operators see an admin's actions as
+    /// disabled buttons, which name the required role.
+    pub(crate) fn is_offered(&self, visit: &Visit<'_>) -> bool {
+        visit.role > Role::Viewer || visit.calls.role_for(self.call) == Role::Viewer
     }
 
     /// Returns a button that opens this action's form with the given values.

@@ -126,15 +126,12 @@ impl List {
             actions: self
                 .actions
                 .iter()
+                .filter(|action| action.is_offered(visit))
                 .map(|action| action.control(visit, &Params::default()))
                 .collect(),
             problem,
         };
-        let table = Table {
-            columns: self.columns(&first, &request),
-            rows,
-            filters: Some(filters),
-        };
+        let table = Table::new(self.columns(&first, &request), rows, Some(filters));
         let section = Section::new("List", Body::Table(Box::new(table)))
             .aside(vec![shown])
             .command(&self.command(&request));

@@ -95,14 +95,7 @@ impl Section {
     /// Builds a small table without filters. Columns whose heading ends in `~` are hidden on narrow screens.
     pub(crate) fn table(title: &'static str, headings: &[&'static str], rows: Vec<Row>) -> Section {
         let columns = headings.iter().map(|heading| Column::new(heading)).collect();
-        Section::new(
-            title,
-            Body::Table(Box::new(Table {
-                columns,
-                rows,
-                filters: None,
-            })),
-        )
+        Section::new(title, Body::Table(Box::new(Table::new(columns, rows, None))))
     }
 
     pub(crate) fn aside(self, aside: Line) -> Section {
@@ -179,6 +172,18 @@ pub(crate) struct Table {
 }
 
 impl Table {
+    /// Builds a table. A last column of actions is left out if no row has one, as for a viewer.
+    pub(crate) fn new(mut columns: Vec<Column>, rows: Vec<Row>, filters: Option<Filters>) -> Table {
+        let mut last_cells = rows.iter().filter_map(|row| row.cells.last()).flatten();
+        let is_blank = last_cells.all(|span| matches!(span, Span::Nothing));
+        columns.pop_if(|last| is_blank && matches!(last.heading, "Action" | "Actions"));
+        Table {
+            columns,
+            rows,
+            filters,
+        }
+    }
+
     pub(crate) fn selects(&self) -> bool {
         self.filters
             .as_ref()

@@ -36,6 +36,8 @@ pub struct Visit<'a> {
     pub settings: Settings,
     /// The name of the replica that serves this request.
     pub replica: String,
+    /// The id and name of every replica.
+    pub replica_names: Vec<(u64, String)>,
     /// The enrolment address of the serving replica.
     pub enrol_addr: String,
     /// Whether the serving replica is in contact with a quorum.

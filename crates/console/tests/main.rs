@@ -47,6 +47,7 @@ impl Api {
             role: Role::Admin,
             settings: Settings::read(&Params::default()),
             replica: "r1".to_owned(),
+            replica_names: Vec::new(),
             enrol_addr: String::new(),
             has_quorum: true,
             fleet: Default::default(),

@@ -33,9 +33,9 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let head = vec![
         Span::State("bad", "failing".to_owned()).when(!status.failure.is_empty()),
         // The console never accepts the keys of a bucket.
-        guarded(action::SCHEDULE_BACKUPS.offer_with(visit, &it.map(form_values).unwrap_or_default()))
+        guarded(action::SCHEDULE_BACKUPS.button_with(visit, &it.map(form_values).unwrap_or_default()))
             .when(it.is_none_or(|it| !it.target.starts_with("s3://"))),
-        guarded(action::STOP_BACKUPS.offer(visit, "")).when(it.is_some()),
+        guarded(action::STOP_BACKUPS.button(visit, "")).when(it.is_some()),
     ];
     Ok(Page::new("backups", "Backups", head, sections))
 }

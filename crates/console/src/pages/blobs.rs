@@ -122,7 +122,7 @@ pub(super) async fn one(visit: &Visit<'_>, digest: &str) -> Result<Page> {
     let is_own = holders.any(|holder| holder.kind == "upload" && holder.id == visit.operator);
     let head = vec![
         state(&it.state),
-        action::REMOVE_BLOB.offer(visit, &it.digest).when(is_own),
+        action::REMOVE_BLOB.button(visit, &it.digest).when(is_own),
     ];
     Ok(Page::new(
         "blobs",

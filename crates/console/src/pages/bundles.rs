@@ -98,7 +98,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
 /// A button that opens the form of a rollout, with these values.
 fn rollout(visit: &Visit<'_>, label: &'static str, form: Params) -> Span {
     let form = form.and("scope", "selector");
-    action::START_ROLLOUT.offer_with(visit, &form).labelled(label)
+    action::START_ROLLOUT.button_with(visit, &form).labelled(label)
 }
 
 async fn one(visit: &Visit<'_>, view: &Params) -> Result<Page> {
@@ -139,7 +139,7 @@ async fn one(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     ];
     let is_foreign = visit.role < Role::Admin && it.owner != visit.operator;
     let remove =
-        action::REMOVE_BUNDLE.offer_with(visit, &Params::of("name", &it.name).and("version", &it.version));
+        action::REMOVE_BUNDLE.button_with(visit, &Params::of("name", &it.name).and("version", &it.version));
     let head = vec![
         rollout(visit, "Install with a rollout", form),
         remove.off_if(is_foreign, "only its owner or an admin may"),

@@ -4,8 +4,9 @@ use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 
 use crate::actions::table as action;
 use crate::charts::Diagram;
+use crate::params::Params;
 use crate::view::{
-    Body, Note, Page, Row, Section, because, mono, number, quiet, row, state, strong, text, time,
+    Body, Note, Page, Row, Section, Span, because, link, mono, number, quiet, row, state, strong, text, time,
 };
 use crate::visit::{Result, Visit};
 use crate::words::{duration, grouped, size};
@@ -162,5 +163,35 @@ fn warning_note(warning: &str) -> Note {
     let coded = warning.split_once(": ").filter(|(code, _)| !code.contains(' '));
     let (code, rest) = coded.unwrap_or(("", warning));
     let (problem, next) = rest.rsplit_once("; ").unwrap_or((rest, ""));
-    Note::new("warn", vec![text(problem), because(next)], vec![mono(code)])
+    let line = vec![
+        text(problem),
+        because(next),
+        page_of(next).unwrap_or(Span::Nothing),
+    ];
+    Note::new("warn", line, vec![mono(code)])
+}
+
+/// Links to the page that corresponds to the command in a warning's next step, with the command's filters.
+fn page_of(next: &str) -> Option<Span> {
+    let words = Vec::from_iter(next.rsplit_once("palyra ")?.1.split([' ', '`']));
+    let (path, label) = match words[..] {
+        ["notify", _, name, ..] => return Some(link(format!("notifications/{name}"), "Show receiver")),
+        ["schedule", ..] => ("schedules", "Show schedules"),
+        ["backup" | "vault", ..] => ("backups", "Show backups"),
+        ["rollout", ..] => ("rollouts", "Show rollouts"),
+        ["node", ..] => ("nodes", "Show nodes"),
+        ["approval", ..] => ("approvals", "Show approvals"),
+        ["pairing", ..] => ("keys", "Show keys"),
+        ["blob", ..] => ("blobs", "Show blobs"),
+        ["operator", ..] => ("security", "Show operators"),
+        _ => return None,
+    };
+    let filters = words
+        .windows(2)
+        .fold(Params::default(), |filters, pair| match pair {
+            ["--state" | "--status", states] => filters.and("states", states),
+            ["-l", selector] => filters.and("selector", selector),
+            _ => filters,
+        });
+    Some(link(filters.at(path), label))
 }

@@ -56,7 +56,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
             .aside(vec![further])
             .command("palyra doctor"),
         Section::table("Processes", &headings, reports.iter().map(process).collect())
-            .aside(vec![action::SET_LOG_LEVEL.offer(visit, "")])
+            .aside(vec![action::SET_LOG_LEVEL.button(visit, "")])
             .command("palyra debug log-level"),
         calls(&reports),
     ];

@@ -36,8 +36,8 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     sections.push(refusals(&refused, view));
     let head = vec![
         action::TEST_EGRESS.button(visit, ""),
-        action::ALLOW_EGRESS.offer(visit, ""),
-        action::EDIT_EGRESS.offer(visit, ""),
+        action::ALLOW_EGRESS.button(visit, ""),
+        action::EDIT_EGRESS.button(visit, ""),
     ];
     Ok(Page::new("egress", "Egress", head, sections))
 }
@@ -79,7 +79,7 @@ async fn proxies(visit: &Visit<'_>) -> Result<Section> {
             [mono(&it.address)],
             [mono(it.build.get(..12).unwrap_or_default())],
             [time(it.attested_until_ms)],
-            [action::REMOVE_PROXY.offer(visit, &it.name)],
+            [action::REMOVE_PROXY.button(visit, &it.name)],
         ]
     });
     let headings = [
@@ -158,7 +158,7 @@ fn drafts(visit: &Visit<'_>, list: &Allowlist, refused: &[Entry]) -> Option<Sect
         tools.sort_unstable();
         tools.dedup();
         let line = vec![mono(&url), because(format!("{times} of {}", tools.join(", ")))];
-        let allow = action::ALLOW_EGRESS.offer_with(visit, &Params::of("url", url));
+        let allow = action::ALLOW_EGRESS.button_with(visit, &Params::of("url", url));
         Note::new("warn", line, vec![allow.labelled("Review")])
     };
     let notes = newest_first.into_iter().take(DRAFTS).map(note).collect();

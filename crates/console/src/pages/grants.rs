@@ -44,7 +44,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
             [time(it.created_at_ms)],
             [time(it.expires_at_ms).when(is_open)],
             [mono(short(&it.id))],
-            [action::REVOKE_GRANT.offer(visit, &it.id).when(is_open)],
+            [action::REVOKE_GRANT.button(visit, &it.id).when(is_open)],
         ]
     };
     let first = first_step(

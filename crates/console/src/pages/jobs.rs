@@ -9,8 +9,8 @@ use crate::actions::table as action;
 use crate::list::{List, TEXT_AND_LABELS, newest};
 use crate::params::Params;
 use crate::view::{
-    Button, Line, Page, Row, Section, Span, actor, because, item, link, mono, number, quiet, row, state,
-    strong, text, time,
+    Line, Page, Row, Section, Span, actor, because, item, link, mono, number, quiet, row, state, strong,
+    text, time,
 };
 use crate::visit::{Result, Visit};
 use crate::words::{count, duration, json};
@@ -113,16 +113,13 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str) -> Result<Page> {
     let again = Params::of("device_id", &job.device_id)
         .and("capability", &job.capability)
         .and("payload", payload);
-    let again = Button {
-        label: "Run again",
-        ..action::INVOKE.control(visit, &again)
-    };
+    let again = action::INVOKE.button_with(visit, &again).labelled("Run again");
     let head = vec![
         state(&job.state),
         action::CANCEL_JOBS
             .button(visit, id)
             .when(is_open && job.state != "cancelling"),
-        Span::Button(again).when(!is_open),
+        again.when(!is_open),
     ];
     Ok(Page {
         restless: is_open,

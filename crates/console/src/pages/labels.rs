@@ -72,7 +72,7 @@ fn count_row(visit: &Visit<'_>, one: &LabelCount, is_fact: bool) -> Row {
         (set, claimed) => format!("operators on {set}, the nodes on {claimed}"),
     };
     let selection = Params::of("selector", selector(&one.name, &one.value));
-    let change = Span::Button(action::LABEL.control(visit, &selection));
+    let change = action::LABEL.button_with(visit, &selection);
     row![key; [mono(&one.name)], [value], [number(one.nodes)], [number(one.offline)], [quiet(source)], [change]]
 }
 

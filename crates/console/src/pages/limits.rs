@@ -48,7 +48,11 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         } else {
             &it.principal
         };
-        limit_row(it, strong(name), action::REMOVE_LIMIT.offer(visit, &it.principal))
+        limit_row(
+            it,
+            strong(name),
+            action::REMOVE_LIMIT.button(visit, &it.principal),
+        )
     });
     let defaults = LimitInfo {
         principal: String::new(),

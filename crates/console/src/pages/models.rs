@@ -30,23 +30,9 @@ pub(crate) fn no_provider(visit: &Visit<'_>) -> Section {
         _ => "Ask an admin to add a provider.",
     };
     let line = vec![text("Tasks and model calls need a provider."), text(next)];
-    let note = Note::new("warn", line, vec![action::ADD_PROVIDER.offer(visit, "")]);
+    let note = Note::new("warn", line, vec![action::ADD_PROVIDER.button(visit, "")]);
     Section::new("No provider yet", Body::Notes(vec![note]))
         .command("palyra provider set trial --url test --model echo")
-}
-
-/// Shortens a button's label for a table row.
-fn labelled(label: &'static str, span: Span) -> Span {
-    match span {
-        Span::Button(button) => Span::Button(Button { label, ..button }),
-        other => other,
-    }
-}
-
-/// The headings of a table, with a last column for buttons unless the user is a viewer.
-fn with_actions(visit: &Visit<'_>, headings: &[&'static str]) -> Vec<&'static str> {
-    let actions = (visit.role > Role::Viewer).then_some("Actions");
-    headings.iter().copied().chain(actions).collect()
 }
 
 pub(super) async fn providers(visit: &Visit<'_>) -> Result<Page> {
@@ -73,15 +59,20 @@ pub(super) async fn providers(visit: &Visit<'_>) -> Result<Page> {
             Vec::from_iter([&it.secret].into_iter().chain(extra).map(mono)),
             [number(it.priority)],
             [
-                labelled("Edit", action::EDIT_PROVIDER.offer(visit, &it.name)),
-                labelled("Remove", action::REMOVE_PROVIDER.offer(visit, &it.name)),
+                action::EDIT_PROVIDER.button(visit, &it.name).labelled("Edit"),
+                action::REMOVE_PROVIDER.button(visit, &it.name).labelled("Remove"),
             ],
         ]
     });
-    let headings = with_actions(
-        visit,
-        &["Name", "Status", "URL~", "Offers~", "Secret~", "Priority~"],
-    );
+    let headings = [
+        "Name",
+        "Status",
+        "URL~",
+        "Offers~",
+        "Secret~",
+        "Priority~",
+        "Actions",
+    ];
     let blocked = found.providers.iter().filter(|it| !it.problem.is_empty());
     let notes = Vec::from_iter(blocked.map(|it| {
         let line = vec![strong(&it.name), text("cannot be called:"), text(&it.problem)];
@@ -91,7 +82,7 @@ pub(super) async fn providers(visit: &Visit<'_>) -> Result<Page> {
         Vec::from_iter((!notes.is_empty()).then(|| Section::new("Needs attention", Body::Notes(notes))));
     sections.push(Section::table("Providers", &headings, rows.collect()).command("palyra provider ls"));
     sections.push(models(visit, &found.providers));
-    let head = vec![action::ADD_PROVIDER.offer(visit, "")];
+    let head = vec![action::ADD_PROVIDER.button(visit, "")];
     Ok(Page::new("providers", "Providers", head, sections))
 }
 
@@ -112,13 +103,10 @@ fn models(visit: &Visit<'_>, providers: &[ProviderInfo]) -> Section {
             style: "",
             ..action::START_TASK.control(visit, &Params::of("model", name))
         };
-        row![at; [strong(name)], [text(sources.join(", then "))], [Span::Button(start)]]
+        let start = Span::Button(start).when(action::START_TASK.is_offered(visit));
+        row![at; [strong(name)], [text(sources.join(", then "))], [start]]
     });
-    Section::table(
-        "Models",
-        &with_actions(visit, &["Model", "Served by"]),
-        rows.collect(),
-    )
+    Section::table("Models", &["Model", "Served by", "Actions"], rows.collect())
 }
 
 fn scope(budget: &BudgetInfo) -> Span {
@@ -217,8 +205,8 @@ pub(super) async fn budgets(visit: &Visit<'_>) -> Result<Page> {
     }
     sections.push(projects(visit).await?);
     let head = vec![
-        action::ADD_BUDGET.offer(visit, ""),
-        action::ADD_PROJECT.offer(visit, ""),
+        action::ADD_BUDGET.button(visit, ""),
+        action::ADD_PROJECT.button(visit, ""),
     ];
     Ok(Page::new("budgets", "Budgets", head, sections))
 }
@@ -236,12 +224,12 @@ async fn projects(visit: &Visit<'_>) -> Result<Section> {
             [strong(&it.name)],
             [text(excerpt(&it.members.join(", "), 200))],
             [
-                labelled("Edit", action::EDIT_PROJECT.offer(visit, &it.name)),
-                labelled("Remove", action::REMOVE_PROJECT.offer(visit, &it.name)),
+                action::EDIT_PROJECT.button(visit, &it.name).labelled("Edit"),
+                action::REMOVE_PROJECT.button(visit, &it.name).labelled("Remove"),
             ],
         ]
     });
-    let headings = with_actions(visit, &["Project", "Members"]);
+    let headings = ["Project", "Members", "Actions"];
     Ok(Section::table("Projects", &headings, rows.collect()).command("palyra project ls"))
 }
 
@@ -272,8 +260,8 @@ pub(super) async fn budget(visit: &Visit<'_>, name: &str) -> Result<Page> {
     ];
     let head = vec![
         status(it),
-        action::EDIT_BUDGET.offer(visit, &it.name),
-        action::REMOVE_BUDGET.offer(visit, &it.name),
+        action::EDIT_BUDGET.button(visit, &it.name),
+        action::REMOVE_BUDGET.button(visit, &it.name),
     ];
     Ok(Page::new("budgets", &it.name, head, sections))
 }

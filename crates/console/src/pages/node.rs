@@ -54,7 +54,7 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
     } else {
         revocation(visit, &device).await?
     }];
-    sections.extend([facts(&device, &node), certificates(&device)]);
+    sections.extend([facts(visit, &device, &node), certificates(&device)]);
     sections.extend([labels::of_machine(&device, &node), labels::facts_of(&node)]);
     sections.extend(super::bundles::of_node(&node));
     sections.extend(trusted.then(|| capabilities(visit, &node)));
@@ -191,7 +191,7 @@ async fn revocation(visit: &Visit<'_>, device: &DeviceInfo) -> Result<Section> {
         .command(&format!("palyra device revocation {}", device.id)))
 }
 
-fn facts(device: &DeviceInfo, node: &NodeInfo) -> Section {
+fn facts(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section {
     let slots = format!(
         "{} of {} in use, {} waiting",
         node.bound_dispatches, node.max_concurrency, node.waiting_dispatches
@@ -211,7 +211,10 @@ fn facts(device: &DeviceInfo, node: &NodeInfo) -> Section {
     let facts = vec![
         (
             "Connected to",
-            vec![text(nodes::connection(node)), quiet(&node.transport_fallback)],
+            vec![
+                text(nodes::connection(visit, node)),
+                quiet(&node.transport_fallback),
+            ],
         ),
         ("Link", reported([text(&link.kind), quiet(timing)])),
         (
@@ -246,7 +249,8 @@ fn certificates(device: &DeviceInfo) -> Section {
 fn capabilities(visit: &Visit<'_>, node: &NodeInfo) -> Section {
     let rows = node.capabilities.iter().map(|one| {
         let given = Params::of("device_id", &node.device_id).and("capability", &one.name);
-        let run = Span::Button(action::INVOKE.control(visit, &given))
+        let run = action::INVOKE
+            .button_with(visit, &given)
             .off_if(node.cordon.is_some(), "the node is cordoned")
             .off_if(node.status == "gone", "the node is gone");
         row![one.name; [strong(&one.name)], [quiet(&one.description)], [text(&one.effect)], [run]]

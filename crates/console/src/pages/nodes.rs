@@ -60,10 +60,11 @@ pub(super) async fn nodes(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let found = visit
         .ask::<ListNodesResponse>(NODES.call, NODES.request(view))
         .await;
+    let row = |node: &NodeInfo| node_row(visit, node);
     let page = NODES.page(
         visit,
         view,
-        found.map(|found| (found.nodes.iter().map(node_row).collect(), found.page)),
+        found.map(|found| (found.nodes.iter().map(row).collect(), found.page)),
     )?;
     Ok(Page {
         head: vec![action::MINT_PIN.button(visit, "")],
@@ -82,7 +83,7 @@ pub(super) async fn devices(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     )
 }
 
-fn node_row(node: &NodeInfo) -> Row {
+fn node_row(visit: &Visit<'_>, node: &NodeInfo) -> Row {
     let why = match &node.cordon {
         Some(cordon) => because(format!("cordoned: {}", cordon.reason).trim_end_matches(": ")),
         None => because(absence(&node.status_reason)).when(node.status != "online"),
@@ -93,7 +94,7 @@ fn node_row(node: &NodeInfo) -> Row {
         [time(node.status_since_ms)],
         labels(node, LABELS),
         [number(node.open_dispatches)],
-        [quiet(connection(node))],
+        [quiet(connection(visit, node))],
         std::iter::once(quiet(&node.agent_version)).chain(super::bundles::tags(node)).collect::<Line>(),
     ]
 }
@@ -124,9 +125,11 @@ fn labels(node: &NodeInfo, most: usize) -> Line {
         .collect()
 }
 
-pub(super) fn connection(node: &NodeInfo) -> String {
-    match node.session_replica {
-        0 => String::new(),
-        replica => format!("replica {replica}, {}", node.transport),
-    }
+/// Names the replica that holds the node's session, and the transport. Empty if the node has no session.
+pub(super) fn connection(visit: &Visit<'_>, node: &NodeInfo) -> String {
+    let holder = visit
+        .replica_names
+        .iter()
+        .find(|(id, _)| *id == node.session_replica);
+    holder.map_or_else(String::new, |(_, name)| format!("{name} over {}", node.transport))
 }

@@ -42,7 +42,7 @@ fn table<'a>(visit: &Visit<'_>, title: &'static str, all: impl Iterator<Item = &
             [mono(&it.address), quiet(format).when(!is_export(it))],
             backlog(it),
             [time(it.delivered_at_ms), quiet("never").when(it.delivered_at_ms == 0)],
-            [action::TEST_RECEIVER.offer(visit, &it.name)],
+            [action::TEST_RECEIVER.button(visit, &it.name)],
         ]
     };
     let headings = [
@@ -64,14 +64,14 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page> {
     let mut sections = Vec::from_iter(attention(all.iter().filter_map(problem)));
     sections.extend([
         table(visit, "Receivers", all.iter().filter(|it| !is_export(it)))
-            .aside(vec![action::ADD_RECEIVER.offer(visit, "")])
+            .aside(vec![action::ADD_RECEIVER.button(visit, "")])
             .or_first_step(
                 "Nobody is notified yet. A receiver gets a message when, for example, a node goes offline or an \
                  approval waits. It can be Slack, Discord, ntfy or any HTTP server.",
                 "palyra notify create ops --url URL",
             ),
         table(visit, "Audit exports", all.iter().filter(|it| is_export(it)))
-            .aside(vec![action::ADD_EXPORT.offer(visit, "")])
+            .aside(vec![action::ADD_EXPORT.button(visit, "")])
             .or_first_step(
                 "The journal is not exported. An export sends every row with its hash chain to an HTTP server or \
                  an S3 bucket.",
@@ -148,11 +148,11 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
     let is_stopped = ["paused", "suspended"].contains(&it.state.as_str());
     let head = vec![
         state(&it.state),
-        action::TEST_RECEIVER.offer(visit, &it.name),
-        action::PAUSE_RECEIVER.offer(visit, &it.name).when(!is_stopped),
-        action::RESUME_RECEIVER.offer(visit, &it.name).when(is_stopped),
-        action::ROTATE_RECEIVER.offer(visit, &it.name),
-        action::REMOVE_RECEIVER.offer(visit, &it.name),
+        action::TEST_RECEIVER.button(visit, &it.name),
+        action::PAUSE_RECEIVER.button(visit, &it.name).when(!is_stopped),
+        action::RESUME_RECEIVER.button(visit, &it.name).when(is_stopped),
+        action::ROTATE_RECEIVER.button(visit, &it.name),
+        action::REMOVE_RECEIVER.button(visit, &it.name),
     ];
     Ok(Page::new("notifications", &it.name, head, sections))
 }

@@ -39,8 +39,8 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let newest = Params::of("expected_version", all.first().map_or(0, |it| it.version));
     let head = vec![
         action::EXPLAIN_POLICY.button(visit, ""),
-        action::EDIT_POLICY.offer_with(visit, &view.only(&["version"])),
-        action::REMOVE_POLICY.offer_with(visit, &newest).when(is_active),
+        action::EDIT_POLICY.button_with(visit, &view.only(&["version"])),
+        action::REMOVE_POLICY.button_with(visit, &newest).when(is_active),
         link("policy/schema", "Schema"),
     ];
     let mut sections = vec![match shown {

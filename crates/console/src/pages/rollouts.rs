@@ -61,7 +61,7 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         ..action::START_ROLLOUT.control(visit, &Params::of("scope", "selector"))
     };
     Ok(Page {
-        head: vec![Span::Button(start)],
+        head: vec![Span::Button(start).when(action::START_ROLLOUT.is_offered(visit))],
         ..page
     })
 }

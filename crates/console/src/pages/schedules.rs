@@ -1,6 +1,9 @@
 //! The list of schedules, and the page of one schedule with its coming and recent occurrences.
 
 use palyra_calendar::Expression;
+use palyra_proto::dispatch::v1::GetResponse;
+use palyra_proto::rollout::v1::GetRolloutResponse;
+use palyra_proto::run::v1::GetRunResponse;
 use palyra_proto::schedule::v1::{GetScheduleResponse, ListSchedulesResponse, ScheduleInfo, SlotInfo};
 use palyra_state::access::Role;
 
@@ -12,10 +15,12 @@ use crate::view::{
     Line, Note, Page, Row, Section, Span, because, item, link, mono, quiet, row, state, text, time,
 };
 use crate::visit::{Result, Visit};
-use crate::words::{count, duration, grouped, json, quoted};
+use crate::words::{count, duration, excerpt, grouped, json, quoted};
 
 /// The number of coming occurrences that a schedule's page shows.
 const COMING: usize = 8;
+/// The longest cause that the history shows, in characters. The page of the work shows all of it.
+const CAUSE_MAX: usize = 200;
 const STATES: [&str; 7] = [
     "active",
     "paused",
@@ -93,7 +98,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
     let trouble = (!it.problem.is_empty()).then(|| problem("bad", &it.problem, &format!("· {}", it.fix)));
     let notes = it.notes.iter().map(|note| problem("warn", note, ""));
     let mut sections = Vec::from_iter(attention(trouble.into_iter().chain(notes)));
-    sections.extend([settings(&it), coming(&it), recent(&it)]);
+    sections.extend([settings(&it), coming(&it), recent(visit, &it).await]);
     if !["", "{}", "null"].contains(&it.input.as_str()) {
         sections.push(Section::text("Input", &json(it.input.as_bytes())));
     }
@@ -102,13 +107,13 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
     }
     let is_foreign = visit.role < Role::Admin && it.owner != visit.operator;
     let owners = |action: &Action| {
-        (action.offer(visit, &it.name)).off_if(is_foreign, "only its owner or an admin may")
+        (action.button(visit, &it.name)).off_if(is_foreign, "only its owner or an admin may")
     };
     let is_paused = it.state == "paused" || it.next_at_ms == 0;
     let head = vec![
         state(&it.state),
         owners(&action::RUN_SCHEDULE),
-        action::PAUSE_SCHEDULE.offer(visit, &it.name).when(!is_paused),
+        action::PAUSE_SCHEDULE.button(visit, &it.name).when(!is_paused),
         owners(&action::RESUME_SCHEDULE).when(is_paused || it.state == "unapproved"),
         owners(&action::REMOVE_SCHEDULE),
     ];
@@ -176,18 +181,49 @@ fn coming(it: &ScheduleInfo) -> Section {
         .half()
 }
 
-fn recent(it: &ScheduleInfo) -> Section {
-    let work = |slot: &SlotInfo| item(&format!("{}s", it.kind), &slot.work_id, &slot.rollout);
-    // A manual start may have the same time as another occurrence.
-    let rows = it.slots.iter().rev().map(|slot| {
-        row![format!("{}-{}", slot.at_ms, slot.work_id);
+/// Returns why an occurrence was skipped, or why its work did not succeed. A schedule stores only the outcome of its
+/// work, so the cause is unknown once that work has been deleted. A task's cause is on its tape.
+async fn cause(visit: &Visit<'_>, kind: &str, slot: &SlotInfo) -> Option<String> {
+    let id = Params::of("id", &slot.work_id);
+    match (slot.outcome.as_str(), kind) {
+        ("skipped", _) => Some(slot.reason.clone()),
+        ("started" | "succeeded", _) => None,
+        (_, "job") => {
+            let found: GetResponse = visit.ask("DispatchService/Get", id).await.ok()?;
+            Some(excerpt(&found.dispatch?.error_message, CAUSE_MAX))
+        }
+        (_, "run") => {
+            let found: GetRunResponse = visit.ask("RunService/Get", id).await.ok()?;
+            Some(excerpt(&found.run?.error_message, CAUSE_MAX))
+        }
+        (_, "rollout") => {
+            let id = Params::of("rollout", &slot.work_id);
+            let found: GetRolloutResponse = visit.ask("RolloutService/GetRollout", id).await.ok()?;
+            Some(excerpt(&found.rollout?.reason, CAUSE_MAX))
+        }
+        _ => None,
+    }
+}
+
+async fn recent(visit: &Visit<'_>, it: &ScheduleInfo) -> Section {
+    let mut rows = Vec::new();
+    for slot in it.slots.iter().rev() {
+        let work = match slot.rollout.as_str() {
+            "" => link(
+                format!("{}s/{}", it.kind, slot.work_id),
+                &format!("Show {}", it.kind),
+            ),
+            name => item("rollouts", &slot.work_id, name),
+        };
+        // A manual start may have the same time as another occurrence.
+        rows.push(row![format!("{}-{}", slot.at_ms, slot.work_id);
             [time(slot.at_ms)],
             [state(&slot.outcome)],
-            [work(slot), wrapped(&slot.reason)],
-        ]
-    });
+            [wrapped(&cause(visit, &it.kind, slot).await.unwrap_or_default()), work.when(!slot.work_id.is_empty())],
+        ]);
+    }
     let all = Params::of("action_prefix", "schedule.").and("subject", &it.name);
-    Section::table("History", &["Due", "Outcome", "Work or reason"], rows.collect())
+    Section::table("History", &["Due", "Outcome", "Details"], rows)
         .aside(vec![link(all.at("journal"), "All rows")])
         .or_first_step(
             "The schedule has not been due yet.",

@@ -76,9 +76,9 @@ async fn vault(visit: &Visit<'_>) -> Result<Section> {
         ("Cannot be decrypted", vec![unreadable.when(it.unreadable > 0)]),
     ];
     let buttons = vec![
-        action::BEGIN_REKEY.offer(visit, "").when(it.phase == "idle"),
-        action::ABORT_REKEY.offer(visit, "").when(is_distributing),
-        action::ADVANCE_REKEY.offer(visit, "").when(is_distributing),
+        action::BEGIN_REKEY.button(visit, "").when(it.phase == "idle"),
+        action::ABORT_REKEY.button(visit, "").when(is_distributing),
+        action::ADVANCE_REKEY.button(visit, "").when(is_distributing),
     ];
     Ok(Section::facts("Vault", facts)
         .aside(buttons)
@@ -118,7 +118,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
             [state(&one.status)],
             [text(one.hosts.join(", "))],
             [time(one.set_at_ms), actor(&one.set_by)],
-            [action::USE_SECRET.offer_with(visit, &given).when(one.status == "superseded")],
+            [action::USE_SECRET.button_with(visit, &given).when(one.status == "superseded")],
         ]
     };
     let rows = found.versions.iter().map(row).collect();
@@ -133,7 +133,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
     Ok(Page::new(
         "secrets",
         &it.name,
-        vec![action::REMOVE_SECRET.offer(visit, &it.name)],
+        vec![action::REMOVE_SECRET.button(visit, &it.name)],
         sections,
     ))
 }

@@ -104,13 +104,14 @@ async fn tokens(visit: &Visit<'_>) -> Result<Section> {
     let found: ListTokensResponse = visit.get("TokenService/ListTokens").await?;
     let rows = found.tokens.iter().map(|token| {
         let given = Params::of("name", &token.name).and("operator", &token.operator);
+        let revoke = action::REVOKE_TOKEN.button_with(visit, &given);
         row![given;
             [strong(&token.name)],
             [text(&token.operator)],
             [text(&token.role), quiet("cannot approve").when(token.no_approve)],
             [time(token.last_used_at_ms)],
             [time(token.expires_at_ms)],
-            [Span::Button(action::REVOKE_TOKEN.control(visit, &given)).off_if(visit.role < Role::Admin, NOT_YOURS)],
+            [revoke.off_if(visit.role < Role::Admin, NOT_YOURS).when(visit.role > Role::Viewer)],
         ]
     });
     let section = Section::table(
@@ -127,13 +128,14 @@ async fn sessions(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
     let found: ListSessionsResponse = visit.get("SessionService/ListSessions").await?;
     let rows = found.sessions.iter().map(|session| {
         let is_own = session.id == own.id;
+        let revoke = action::REVOKE_SESSION.button(visit, &session.id);
         row![session.id;
             [strong(&session.operator), quiet("this one").when(is_own)],
             [mono(&session.source), quiet("not signed in yet").when(session.status == "pending")],
             [text(&session.role), quiet("cannot approve").when(session.no_approve)],
             [time(session.last_used_at_ms)],
             [time(session.expires_at_ms)],
-            [action::REVOKE_SESSION.button(visit, &session.id).off_if(!is_own && visit.role < Role::Admin, NOT_YOURS)],
+            [revoke.off_if(!is_own && visit.role < Role::Admin, NOT_YOURS).when(is_own || visit.role > Role::Viewer)],
         ]
     });
     Ok(Section::table(

@@ -72,7 +72,7 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
                 .into();
         }
     }
-    page.head = vec![action::START_TASK.offer(visit, "")];
+    page.head = vec![action::START_TASK.button(visit, "")];
     if is_empty && !view.has("states") && !view.has("after") {
         let providers: ListProvidersResponse = visit.get("ModelService/ListProviders").await?;
         let next = match visit.role {
@@ -182,7 +182,7 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str, view: &Params) -> Result<Pa
     }
     sections.push(facts(&task));
     let mut head = status(&task);
-    head.push(action::CANCEL_TASK.offer(visit, &task.id).when(is_open));
+    head.push(action::CANCEL_TASK.button(visit, &task.id).when(is_open));
     let title = match task.title.as_str() {
         "" => format!("Task {}", short(&task.id)),
         title => excerpt(title, 60),

@@ -143,10 +143,8 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     desk.palyra(&format!("approval decide {pending} --deny --reason enough"));
     browser.sees("#head", "succeeded");
     browser.sees("#s-tape", "enough");
-    // The browser's scroll anchoring may follow the title by a few pixels when the header's buttons change.
-    let kept = "return [window.kept, Math.abs(scrollY - 40) < 10,
-                        document.querySelectorAll('.tape [open], .decision').length]";
-    assert_eq!(browser.run(kept), json!([true, true, 1]));
+    let kept = "return [window.kept, scrollY, document.querySelectorAll('.tape [open], .decision').length]";
+    assert_eq!(browser.run(kept), json!([true, 40, 1]));
     desk.inspect("task-finished");
     browser.press("[name=prompt]", "disks?");
     browser.click("#submit:enabled");

@@ -105,7 +105,10 @@ pub(crate) fn every_noun_has_a_page_or_a_reason() {
 
 pub(crate) fn schedules_rules_and_receivers_are_managed() {
     let mut lab = Lab::new(1);
-    lab.add_node("till");
+    let jam = "[[capability]]\nname = 'jam'\nprogram = '/bin/false'\neffect = 'once'";
+    lab.sh(format!("echo \"{jam}\" >offered.toml")).ok();
+    lab.pair("till", "node run --capabilities offered.toml");
+    lab.await_job_on("till");
     lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(5));
     let admin = Session::new(&lab, "admin", "--issue-credentials");
     lab.ok("schedule create night --cron '30 2 * * *' --zone Asia/Tokyo --node till --capability echo");
@@ -121,29 +124,21 @@ pub(crate) fn schedules_rules_and_receivers_are_managed() {
     assert!(!paused.contains("02:30 JST") && !paused.contains("do/pause-schedule"));
     admin.sees("schedules?states=active", &[], "Nothing matches");
 
+    admin.sees("journal", &[], "An occurrence of the schedule");
+    admin.sees("nodes/till", &[], ">r1 over ");
+    failed_schedule_shows_its_cause(&lab, &admin);
     egress_changes_only_as_previewed(&lab, &admin);
     receiver_is_added_and_tested(&lab, &admin);
     let target = lab.sh("mkdir kept; realpath kept").ok();
     admin.does("schedule-backups", &[("target", &target), ("keep", "3")]);
     lab.until("backup status", |status| !status["newest"].is_null());
     admin.sees("backups", &[], ">verified<");
+    // The key that decrypts the backup has not been exported.
+    admin.sees("", &[], ">Show backups<");
     lab.set_access_policy("permit");
 
     let viewer = Session::new(&lab, "viewer", "");
-    for page in
-        "schedules/night egress backups policy notifications notifications/ops secrets limits diagnosis"
-            .split(' ')
-    {
-        let html = viewer.send(page, &[]);
-        let actions = html.split("/console/do/").skip(1);
-        let offered = Vec::from_iter(
-            actions.filter(|it| !it.starts_with("test-egress") && !it.starts_with("explain-")),
-        );
-        assert!(
-            offered.is_empty() && !html.contains("aria-disabled") && !html.contains("s-refused"),
-            "{html}"
-        );
-    }
+    viewer_sees_no_forbidden_action(&viewer);
     viewer.sees("do/resume-schedule", &[night], "s-refused");
     viewer.sees(
         "do/explain-policy",
@@ -165,6 +160,34 @@ pub(crate) fn schedules_rules_and_receivers_are_managed() {
         "Remove",
     );
     assert_eq!(lab.ok("schedule ls -o name") + &lab.ok("notify ls -o name"), "");
+}
+
+fn failed_schedule_shows_its_cause(lab: &Lab, admin: &Session<'_>) {
+    lab.ok("schedule create jammed --every 300d --node till --capability jam --pause-after 1");
+    admin.does("run-schedule", &[("name", "jammed")]);
+    lab.until("schedule get jammed", |it| it["state"] == "paused");
+    admin.sees("schedules/jammed", &[], "exit code 1");
+    admin.sees("", &[], "href=\"/console/schedules?states=paused\"");
+    admin.does("remove-schedule", &[("name", "jammed"), ("confirm", "jammed")]);
+}
+
+fn viewer_sees_no_forbidden_action(viewer: &Session<'_>) {
+    let allowed = ["test-egress", "explain-", "create-token", "revoke-session"];
+    let pages = BTreeSet::from_iter(PAGES.iter().map(|(_, page)| *page));
+    for page in pages
+        .into_iter()
+        .chain(["", "nodes/till", "schedules/night", "notifications/ops"])
+    {
+        let html = viewer.send(page, &[]);
+        let mut actions = html.split("/console/do/").skip(1);
+        let forbidden = actions.find(|it| !allowed.iter().any(|name| it.starts_with(name)));
+        assert_eq!(forbidden, None, "{page}");
+        assert!(
+            !html.contains("aria-disabled") && !html.contains("s-refused"),
+            "{html}"
+        );
+    }
+    assert!(!viewer.send("nodes/till", &[]).contains(">Action<"));
 }
 
 fn egress_changes_only_as_previewed(lab: &Lab, admin: &Session<'_>) {

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use palyra_tests::browser::Browser;
-use palyra_tests::cluster::binary;
+use palyra_tests::cluster::{binary, block};
 use palyra_tests::hands::text;
 use serde_json::json;
 
+use super::rollouts::start_fleet;
 use super::{Console, example};
 
 pub(super) const MARKUP: &str = "\"'><i id=injected>&amp;\u{202e}שלום";
@@ -137,16 +138,35 @@ pub(crate) fn markup_in_user_text_is_escaped() {
     walk(&desk, |kind| fits(&desk.browser, kind));
 }
 
+/// The directory for screenshots, if they are wanted.
+pub(super) fn screenshots() -> Option<PathBuf> {
+    std::env::var_os("PALYRA_SCREENSHOTS").map(PathBuf::from)
+}
+
+/// Saves a screenshot of each of the page's first three screens, if screenshots are wanted.
+pub(super) fn photograph(browser: &Browser, name: &str) {
+    let Some(directory) = screenshots() else { return };
+    let before = browser.run("return scrollY");
+    for screen in 0..3 {
+        let is_last = browser.run(&format!(
+            "scrollTo(0, {screen} * innerHeight);
+             return scrollY + innerHeight >= document.documentElement.scrollHeight - 40"
+        ));
+        browser.screenshot(&directory.join(format!("{name}-{screen}.png")));
+        if is_last == true {
+            break;
+        }
+    }
+    browser.run(&format!("scrollTo(0, {before})"));
+}
+
 /// Checks the open page in both themes and two widths, with the source of axe-core in `axe`.
 pub(super) fn look(desk: &Console, axe: &str, kind: &str) {
     desk.browser.run(axe);
     for (width, theme) in [(390, "light"), (390, "dark"), (1440, "dark"), (1440, "light")] {
         desk.browser.emulate(width, theme);
         fits(&desk.browser, kind);
-        if let Some(folder) = std::env::var_os("PALYRA_SCREENSHOTS").map(PathBuf::from) {
-            desk.browser
-                .screenshot(&folder.join(format!("{kind}-{width}-{theme}.png")));
-        }
+        photograph(&desk.browser, &format!("{kind}-{width}-{theme}"));
         if width == 1440 {
             let found = desk
                 .browser
@@ -156,7 +176,8 @@ pub(super) fn look(desk: &Console, axe: &str, kind: &str) {
     }
 }
 
-/// `PALYRA_AXE` is the path of `axe.min.js`. If `PALYRA_SCREENSHOTS` names a directory, screenshots are saved there.
+/// `PALYRA_AXE` is the path of `axe.min.js`. If `PALYRA_SCREENSHOTS` names a directory, the fleet gets 300
+/// simulated nodes, and screenshots are saved there.
 pub(crate) fn axe_finds_no_violations_in_either_theme() {
     let Some(axe) = std::env::var_os("PALYRA_AXE").and_then(|file| std::fs::read_to_string(file).ok()) else {
         return palyra_tests::runner::skip("axe-core is not installed");
@@ -191,6 +212,9 @@ pub(crate) fn axe_finds_no_violations_in_either_theme() {
             "--input",
             r#"{"level":"ERROR"}"#,
         ]);
+    }
+    if screenshots().is_some() {
+        block(start_fleet(&desk.cluster, "kiosk", 300));
     }
     desk.configure_everything("db-brno-1", "echo", "asked for by the auditors");
     machines.pop().unwrap().stop();

@@ -1,6 +1,5 @@
 //! Starts a rollout in the console, follows it live, and controls it. The nodes are simulated.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::Console;
-use super::pages::fits;
+use super::pages::{fits, photograph, screenshots};
 
 const CAPABILITY: &str = "firmware.update";
 const SITES: [&str; 5] = ["brno", "linz", "oslo", "graz", "lyon"];
@@ -64,12 +63,12 @@ async fn serve(number: usize, mut session: Session, gate: Arc<Semaphore>) {
 }
 
 /// Starts simulated nodes. Each job needs a permit of the returned gate to finish, so the test sets the rollout's pace.
-async fn start_fleet(cluster: &Cluster, size: usize) -> Arc<Semaphore> {
+pub(super) async fn start_fleet(cluster: &Cluster, role: &str, size: usize) -> Arc<Semaphore> {
     let gate = Arc::new(Semaphore::new(0));
     let mut pairer = Pairer::new(cluster.client(), cluster.enrol_addr(1), Arc::default());
     for number in 0..size {
         let site = SITES[number % SITES.len()];
-        let name = format!("till-{site}-{}", number / SITES.len() + 1);
+        let name = format!("{role}-{site}-{}", number / SITES.len() + 1);
         let credential = pairer.pair(&name).await.unwrap();
         let trust = SharedTrust::new(credential.trust().unwrap());
         let node = Identity::load(&credential, &trust, PROFILE).unwrap();
@@ -78,7 +77,7 @@ async fn start_fleet(cluster: &Cluster, size: usize) -> Arc<Semaphore> {
             .await
             .unwrap();
         let mut request = node.registration(vec![capability(CAPABILITY, "idempotent", 900_000, 1)]);
-        request.labels = [("role", "till"), ("site", site)]
+        request.labels = [("role", role), ("site", site)]
             .map(|(k, v)| (k.to_owned(), v.to_owned()))
             .into();
         node.register(&connection, request).await.unwrap();
@@ -90,19 +89,12 @@ async fn start_fleet(cluster: &Cluster, size: usize) -> Arc<Semaphore> {
     gate
 }
 
-fn screenshots() -> Option<PathBuf> {
-    std::env::var_os("PALYRA_SCREENSHOTS").map(PathBuf::from)
-}
-
 /// Checks the open page in both themes and two widths, with axe-core if it is installed.
 fn look(desk: &Console, kind: &str) {
     let axe = std::env::var_os("PALYRA_AXE").and_then(|file| std::fs::read_to_string(file).ok());
     for (width, theme) in [(390, "dark"), (1440, "dark"), (1440, "light")] {
         desk.browser.emulate(width, theme);
-        if let Some(folder) = screenshots() {
-            desk.browser
-                .screenshot(&folder.join(format!("{kind}-{width}-{theme}.png")));
-        }
+        photograph(&desk.browser, &format!("{kind}-{width}-{theme}"));
         fits(&desk.browser, kind);
         if let Some(axe) = axe.as_ref().filter(|_| width == 1440) {
             desk.browser.run(axe);
@@ -150,6 +142,8 @@ fn start(desk: &Console, size: usize) {
 /// Opens the menu at phone width, and moves from Nodes to Devices. U+E015 is the down arrow key, and U+E007 is Enter.
 fn use_navigation_by_keyboard(desk: &Console) {
     desk.browser.emulate(390, "light");
+    desk.browser.sees("#fresh", "live from");
+    desk.browser.until("fresh.scrollWidth == fresh.clientWidth");
     desk.browser.press("body", "m");
     desk.browser.press("#areas a:focus", "\u{e015}");
     desk.browser.press("#areas a:focus", "\u{e007}");
@@ -157,11 +151,11 @@ fn use_navigation_by_keyboard(desk: &Console) {
     desk.browser.emulate(1440, "light");
 }
 
-/// With `PALYRA_SCREENSHOTS` the fleet has 300 nodes, and `rollout-1440-light.png` is the picture in the manual.
+/// With `PALYRA_SCREENSHOTS` the fleet has 300 nodes.
 pub(crate) fn rollout_is_started_followed_and_controlled() {
     let Some(desk) = Console::new(1, true) else { return };
     let size = if screenshots().is_some() { 300 } else { 40 };
-    let (gate, browser) = (block(start_fleet(&desk.cluster, size)), &desk.browser);
+    let (gate, browser) = (block(start_fleet(&desk.cluster, "till", size)), &desk.browser);
     let squares = |state: &str, count: usize| {
         browser.until(&format!(
             "document.querySelectorAll('#grid {state}').length == {count}"
@@ -226,5 +220,6 @@ pub(crate) fn rollout_is_started_followed_and_controlled() {
     browser.click(".account button");
     desk.sign_in(1, "viewer");
     desk.open(1, "rollouts/firmware-4.2");
-    browser.until("document.querySelector('#head [aria-disabled]') && !document.querySelector('#head a')");
+    browser.sees("h1", "firmware-4.2");
+    browser.until("!document.querySelector('#head :is(a, button)')");
 }

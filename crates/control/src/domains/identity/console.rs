@@ -30,6 +30,8 @@ pub struct Standing {
     pub has_quorum: bool,
     /// The other members that serve HTTP: id and address.
     pub others: Vec<(u64, String)>,
+    /// The id and name of every replica, including removed ones.
+    pub names: Vec<(u64, String)>,
     /// Fleet-wide counts. The approval count includes every kind of approval.
     pub fleet: FleetCounts,
     /// The current log time, which timestamps and deadlines in records use.
@@ -47,9 +49,9 @@ impl Control {
     #[must_use]
     pub fn standing(&self) -> Standing {
         let view = self.replica().view();
-        let members = cluster::replicas(&view)
-            .into_iter()
-            .filter(cluster::Replica::is_member);
+        let replicas = cluster::replicas(&view);
+        let names = replicas.iter().map(|it| (it.id, it.name.clone())).collect();
+        let members = replicas.into_iter().filter(cluster::Replica::is_member);
         let others =
             members.filter(|other| other.id != self.replica_id() && !other.addresses.http.is_empty());
         let own = cluster::replica(&view, self.replica_id()).unwrap_or_default();
@@ -61,6 +63,7 @@ impl Control {
             },
             has_quorum: self.hears_quorum(),
             others: others.map(|other| (other.id, other.addresses.http)).collect(),
+            names,
             fleet: crate::domains::cluster::status::fleet(&view),
             now_ms: self.now_ms(&view),
         }

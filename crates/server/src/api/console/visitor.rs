@@ -42,7 +42,7 @@ impl Visitor {
         })
     }
 
-    /// Builds the context for a page. The role only disables buttons; each call is authorised separately.
+    /// Builds the context for a page. The role only hides or disables buttons; each call is authorised separately.
     pub(super) fn visit(&self) -> Visit<'_> {
         let (control, identity) = (&self.api.control, &self.principal.identity);
         let role = match control.admit_operator_local(identity) {
@@ -57,6 +57,7 @@ impl Visitor {
             role,
             settings: self.settings.clone(),
             replica: standing.name,
+            replica_names: standing.names,
             enrol_addr: standing.enrol_addr,
             has_quorum: standing.has_quorum,
             fleet: standing.fleet,
