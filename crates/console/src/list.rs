@@ -55,6 +55,8 @@ pub(crate) struct Filters {
     pub(crate) pages: Vec<Chip>,
     pub(crate) actions: Vec<Button>,
     pub(crate) problem: String,
+    /// The text that replaces a table without rows.
+    pub(crate) empty: &'static str,
 }
 
 #[derive(Debug)]
@@ -112,6 +114,7 @@ impl List {
             grouped(info.total)
         ))
         .when(self.has_states);
+        let is_filtered = view.has("states") || self.boxes.iter().any(|(name, _)| view.has(name));
         let filters = Filters {
             path: self.path,
             boxes: self
@@ -130,6 +133,7 @@ impl List {
                 .map(|action| action.control(visit, &Params::default()))
                 .collect(),
             problem,
+            empty: if is_filtered { "Nothing matches." } else { "None." },
         };
         let table = Table::new(self.columns(&first, &request), rows, Some(filters));
         let section = Section::new("List", Body::Table(Box::new(table)))

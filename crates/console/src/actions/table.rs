@@ -367,7 +367,7 @@ actions! {
         Target::Named("name"), None, [REASON],
         "Starts the schedule's work once, as soon as any earlier work of it has finished."
         "palyra schedule run {name} --reason {reason}" => Back "schedules/{}";
-    PAUSE_SCHEDULE "pause-schedule" "Pause" "ScheduleService/PauseSchedule",
+    PAUSE_SCHEDULE "pause-schedule" "Pause schedule" "ScheduleService/PauseSchedule",
         Target::Named("name"), None, [REASON],
         "No occurrence starts until its owner or an admin resumes the schedule. Work in progress continues."
         "palyra schedule pause {name} --reason {reason}" => Back "schedules/{}";
@@ -464,7 +464,7 @@ actions! {
         Target::Named("name"), None, [],
         "The replica that serves this page sends one test message now, and shows the answer."
         "palyra notify test {name}" => Tested "notifications/{}";
-    PAUSE_RECEIVER "pause-receiver" "Pause" "NotifyService/PauseReceiver",
+    PAUSE_RECEIVER "pause-receiver" "Pause delivery" "NotifyService/PauseReceiver",
         Target::Named("name"), None, [REASON],
         "Nothing is sent until you resume it. It keeps its place in the journal and its unsent messages."
         "palyra notify pause {name} --reason {reason}" => Back "notifications/{}";

@@ -165,8 +165,8 @@ fn warning_note(warning: &str) -> Note {
     let (problem, next) = rest.rsplit_once("; ").unwrap_or((rest, ""));
     let line = vec![
         text(problem),
-        because(next),
         page_of(next).unwrap_or(Span::Nothing),
+        because(next),
     ];
     Note::new("warn", line, vec![mono(code)])
 }

@@ -143,7 +143,10 @@ fn settings(it: &ScheduleInfo) -> Section {
         ("Starts", vec![text(&it.target)]),
         ("Node", vec![item("nodes", &it.device_id, &it.device_name)]),
         ("When", expression(it)),
-        ("Paused", vec![text(&it.pause_reason)]),
+        (
+            "Paused",
+            vec![text(it.pause_reason.replacen("by operator/", "by ", 1))],
+        ),
         (
             "Approval",
             vec![link("approvals", "needed").when(it.state == "unapproved")],

@@ -6,7 +6,7 @@ use super::journal::{place, sentence_cell, when};
 use crate::list::List;
 use crate::params::Params;
 use crate::sentences::Names;
-use crate::view::{Page, quiet, row, strong, text, time};
+use crate::view::{Body, Page, quiet, row, strong, text, time};
 use crate::visit::{Result, Visit};
 
 static SEARCH: List = List {
@@ -57,11 +57,15 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         }
         Err(failure) => Err(failure),
     };
-    let page = SEARCH.page(visit, view, rows)?;
-    let sections = page
-        .sections
-        .into_iter()
-        .map(|section| section.command(SEARCH.command))
-        .collect();
+    let mut sections = SEARCH.page(visit, view, rows)?.sections;
+    for section in &mut sections {
+        SEARCH.command.clone_into(&mut section.command);
+        if let Body::Table(table) = &mut section.body
+            && let Some(filters) = &mut table.filters
+            && view.get("text").trim().is_empty()
+        {
+            filters.empty = "Enter words to search the journal and the output of jobs and runs.";
+        }
+    }
     Ok(Page::new(SEARCH.path, SEARCH.title, head, sections).still())
 }

@@ -42,7 +42,7 @@ static LEASES: List = List {
         ("Run", "name"),
         ("Worker~", "node"),
         ("State", "state"),
-        ("Fence~", ""),
+        ("Fencing token~", ""),
         ("Granted~", "created"),
         ("Ends~", ""),
         ("Action", ""),

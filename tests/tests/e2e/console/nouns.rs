@@ -123,6 +123,8 @@ pub(crate) fn schedules_rules_and_receivers_are_managed() {
     let paused = admin.sees("schedules/night", &[], "i&#62;stocktaking");
     assert!(!paused.contains("02:30 JST") && !paused.contains("do/pause-schedule"));
     admin.sees("schedules?states=active", &[], "Nothing matches");
+    admin.sees("rollouts", &[], ">None.<");
+    admin.sees("search", &[], "Enter words");
 
     admin.sees("journal", &[], "An occurrence of the schedule");
     admin.sees("nodes/till", &[], ">r1 over ");
