@@ -247,7 +247,7 @@ function press(event) {
 }
 
 async function click({ target }) {
-  if (target.id === "pause") pause();
+  if (target.closest("#pause")) pause();
   if (target.id === "tick-all") for (const tick of all("tbody input")) tick.checked = target.checked;
   if (target.matches("[data-copy]")) {
     await navigator.clipboard.writeText(target.previousElementSibling.textContent);
