@@ -30,6 +30,9 @@ const LIMIT: Duration = Duration::from_secs(180);
 /// The environment variable that names the directory in which parallel runners claim tests.
 const CLAIMS: &str = "PALYRA_TESTS_CLAIMS";
 
+/// The environment variable that tells a parallel runner its number and the number of runners, as `1/4`.
+const PART: &str = "PALYRA_TESTS_PART";
+
 /// The name of the running test.
 static CURRENT: Mutex<&str> = Mutex::new("");
 
@@ -88,7 +91,11 @@ pub fn share(tests: &[Test], copies: usize) -> i32 {
     let claims = tempfile::tempdir().unwrap();
     let this = std::env::current_exe().unwrap();
     let copies: Vec<_> = (0..copies)
-        .map(|_| Command::new(&this).env(CLAIMS, claims.path()).spawn().unwrap())
+        .map(|copy| {
+            let mut command = Command::new(&this);
+            command.env(CLAIMS, claims.path());
+            command.env(PART, format!("{copy}/{copies}")).spawn().unwrap()
+        })
         .collect();
     let codes = copies
         .into_iter()
@@ -97,9 +104,19 @@ pub fn share(tests: &[Test], copies: usize) -> i32 {
     codes.fold(0, i32::max)
 }
 
-/// Claims a test for this process. Returns false if a parallel runner has claimed it.
-fn claim(name: &str) -> bool {
-    std::env::var_os(CLAIMS).is_none_or(|claims| File::create_new(Path::new(&claims).join(name)).is_ok())
+/// Claims the test at `index` for this process. Returns false if it is a parallel runner's.
+///
+/// Tests that share a cluster are dealt out by index, so that each has the same predecessors in every run. The others
+/// go to the first runner that reaches them.
+fn claim(index: usize, test: &Test) -> bool {
+    let (Some(claims), Ok(part)) = (std::env::var_os(CLAIMS), std::env::var(PART)) else {
+        return true;
+    };
+    let (copy, copies) = part.split_once('/').unwrap();
+    match test.body {
+        Body::Shared(_) => Ok(index % copies.parse::<usize>().unwrap()) == copy.parse(),
+        Body::Own(_) => File::create_new(Path::new(&claims).join(test.name)).is_ok(),
+    }
 }
 
 /// Returns the tests that the command-line arguments select.
@@ -148,7 +165,7 @@ fn execute(tests: &[&Test]) -> i32 {
         .unwrap();
     let (begun, mut shared) = (Instant::now(), None);
     let (mut failed, mut passed) = (Vec::new(), 0);
-    for test in tests.iter().filter(|test| claim(test.name)) {
+    for (_, test) in tests.iter().enumerate().filter(|(at, test)| claim(*at, test)) {
         *CURRENT.lock().unwrap() = test.name;
         let body = match test.body {
             Body::Shared(body) => body(shared.get_or_insert_with(|| Cluster::bootstrap(3))),

@@ -297,7 +297,7 @@ pub(crate) async fn run_logs_can_be_followed(cluster: &mut Cluster) {
 
 /// The warden kills the tool before the run's deadline, which must not make the run count as lost.
 pub(crate) async fn run_past_its_deadline_is_timed_out(cluster: &mut Cluster) {
-    let worker = working(cluster, "slow", 1).await;
+    let worker = working(cluster, "overdue", 1).await;
     let request = StartRequest {
         run_id: cluster.granted("csv.sum").await.run_id,
         tool: "csv.sum".to_owned(),
