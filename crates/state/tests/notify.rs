@@ -243,6 +243,19 @@ fn suspended_receiver_continues_where_it_stopped_for_the_admin_who_resumes_it() 
 }
 
 #[test]
+fn receiver_belongs_to_the_admin_who_chose_its_url() {
+    let mut world = with_ops();
+    world.accept(operator("root"), commands::add_operator("ann", Role::Admin));
+    let mut change = again();
+    change.spec.selector.clear();
+    world.accept(operator("ann"), change.clone());
+    assert_eq!(ops(&world).owner, "root");
+    change.spec.url_sealed = [&ops(&world).spec.url_sealed[..], b"new"].concat().into();
+    world.accept(operator("ann"), change);
+    assert_eq!(ops(&world).owner, "ann");
+}
+
+#[test]
 fn both_secrets_sign_until_the_overlap_ends() {
     let mut world = with_ops();
     by_root(&mut world, "rotate_secret");

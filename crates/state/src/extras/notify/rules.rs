@@ -154,8 +154,12 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<ReceiverSet, Reject> {
         ("url", changed(is_url_new)),
         ("secret", changed(has_secret && !created)),
     ];
-    it.spec = spec;
-    take_over(txn, &mut it)?;
+    // The owner answers for where the messages go, so another admin's change of the events does not replace them.
+    let endpoint = |spec: &Spec| spec.s3.as_ref().map(|s3| s3.endpoint.clone());
+    if created || is_url_new || it.is_suspended || endpoint(&it.spec) != endpoint(&spec) {
+        take_over(txn, &mut it)?;
+    }
+    (it.spec, it.set_at) = (spec, txn.now);
     store(txn, &mut it);
     txn.emit("receiver.set", &it.name, detail);
     Ok(ReceiverSet {
