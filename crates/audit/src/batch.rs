@@ -56,7 +56,8 @@ pub fn next_batch(view: &dyn Read, it: &Receiver, now: u64) -> Option<Enqueue> {
     let mut memo = Vec::from_iter(chains.iter().map(|it| remember(&it.class, &it.after.to_bytes())));
     memo.push(remember(LAST_HASH, &last.hash.to_bytes()));
     memo.extend(is_first.then(|| remember(CLUSTER, &cluster.to_bytes())));
-    let start = if it.cursor == Cursor::default() {
+    // An export that starts now begins with the rows of its creation. If they were trimmed, zero marks the gap.
+    let start = if it.cursor == Cursor::default() || first.at_ms > it.created_at {
         Digest::ZERO
     } else {
         first.prev_hash

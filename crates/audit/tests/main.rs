@@ -276,6 +276,26 @@ fn trimming_is_reported_exactly_when_an_unsent_row_was_lost() {
 }
 
 #[test]
+fn export_that_starts_now_reports_rows_trimmed_before_its_first_batch() {
+    for (is_trimmed, expected) in [(false, vec![]), (true, vec![Kind::Trimmed])] {
+        let mut world = World::new(1);
+        world.append("secret.set", "");
+        world.export.cursor = world.last.cursor();
+        world.create_export();
+        world.export.created_at = world.last.at_ms;
+        let created = JOURNAL.key((world.last.index, 0u32));
+        world.append("dispatch.submitted", "");
+        if is_trimmed {
+            world.state.absorb(&[(created, None)].into());
+        }
+        let message = world.commit().unwrap();
+        world.send(&message);
+        let kinds = Vec::from_iter(verify(&world.files).findings.iter().map(|it| it.kind));
+        assert_eq!(kinds, expected);
+    }
+}
+
+#[test]
 fn removed_batch_is_named_with_its_range_unless_it_was_the_last() {
     for seed in 0..SEEDS {
         let (World { mut files, .. }, mut dice) = exported(seed, false);
