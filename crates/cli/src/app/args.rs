@@ -133,7 +133,7 @@ fn with_yes(command: Tree) -> Tree {
     }
     let has = |long| command.get_arguments().any(|arg| arg.get_long() == Some(long));
     let accepts = match command.get_name() {
-        "set" | "rm" | "remove" | "policy" | "quota" | "model" => true,
+        "set" | "rm" | "remove" | "revoke" | "policy" | "quota" | "model" => true,
         "create" => has("replace"),
         _ => false,
     };

@@ -125,11 +125,26 @@ fn read_ca(path: &Path) -> Result<String> {
     Ok(layout::certificates_to_pem(&found))
 }
 
+/// Replaces the API's field at the start of a refusal with the option that sets it.
+fn with_option(mut error: palyra_client::Error) -> palyra_client::Error {
+    if let ("E1014", Some((field, cause))) = (error.code.as_str(), error.message.split_once(": ")) {
+        let option = match field {
+            "events" => "on",
+            "selector" => "label",
+            "secret" => "secret-file",
+            "s3_secret_key" => "s3-secret-file",
+            field => field.trim_end_matches("_ms"),
+        };
+        error.message = format!("--{}: {cause}", option.replace('_', "-"));
+    }
+    error
+}
+
 impl Create {
     pub(super) async fn run(self, global: &Global, client: &Client) -> Result {
         let request = self.request(global.request_id())?;
         let is_dry_run = request.dry_run;
-        let mut change = client.create_receiver(request).await?;
+        let mut change = client.create_receiver(request).await.map_err(with_option)?;
         let it = change.receiver.clone().unwrap_or_default();
         // Chat services check no signature, so their secret would only be one more thing to keep out of logs.
         if ["slack", "discord", "ntfy"].contains(&it.spec.unwrap_or_default().format.as_str()) {
