@@ -167,7 +167,8 @@ pub(crate) fn s3_export_continues_after_a_rekey_and_a_restore() {
     lab.repeat("notify get archive", |now| now.has("SignatureDoesNotMatch"));
     create("palyra-secret", "--loopback --replace").exits(0, "updated");
     create("palyra-secret", "--loopback --replace").exits(0, "unchanged");
-    lab.run("notify create archive --replace").exits(2, "--s3-endpoint");
+    lab.run("notify create archive --replace")
+        .exits(2, "--s3-endpoint");
     lab.run("notify rotate archive").exits(2, "not signed");
     // SeaweedFS creates its volumes at the first write, which can take longer than a test message may.
     lab.retry("notify test archive");
