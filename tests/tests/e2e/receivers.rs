@@ -150,10 +150,7 @@ pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
         (format!("{local} --offline-after never"), "not a duration"),
         ("--url url.txt".to_owned(), "--url-file"),
         (format!("{local} --on backup.failing -l a=b"), "about nodes"),
-        (
-            format!("{local} --on backup --offline-after 1m"),
-            "--offline-after:",
-        ),
+        (format!("{local} --on backup --offline-after 1m"), "-after: node"),
         (format!("{local} --format journal --on all"), "audit export"),
         (format!("{local} --format teams"), "slack, discord"),
         (format!("{local} --alive-every 31d"), "31d"),
