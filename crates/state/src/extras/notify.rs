@@ -179,7 +179,7 @@ pub struct Receiver {
     /// The log index of the entry that set the secret.
     #[prost(uint64, tag = "7")]
     pub secret_index: u64,
-    /// The admin who last changed or resumed the receiver. It pauses if that admin loses the role.
+    /// The admin who gave the URL or last resumed the receiver. It pauses if that admin loses the role.
     #[prost(string, tag = "8")]
     pub owner: String,
     /// When the receiver was created.
