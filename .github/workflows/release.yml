@@ -85,7 +85,7 @@ jobs:
       - name: The static agents keep their budgets, pair and run jobs
         run: |
           sudo apt-get update && sudo apt-get install -y qemu-user rpm
-          sudo PALYRA_BIN=/usr/bin ./tests/agent | tee agent.log
+          sudo PALYRA_BIN=/usr/bin ./tests/suites/agent/test.sh | tee agent.log
           if grep '^skipped' agent.log; then exit 1; fi
         shell: bash
       - run: sudo apt-get install -y busybox-static && PALYRA_BIN=/usr/bin ./packaging/image

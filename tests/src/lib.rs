@@ -1,4 +1,4 @@
-//! Support code for the end-to-end tests in `tests/tests`: clusters of real processes, and the runner that shares them.
+//! Support code for the end-to-end tests in `tests/e2e` and `tests/released`: clusters of real processes, and the runner that shares them.
 //!
 //! The product never depends on this crate.
 #![allow(clippy::unwrap_used)]

@@ -1,4 +1,4 @@
-//! Tests the program `palyra-wasm` with components in the text format. `tests/wasm` tests it inside a worker.
+//! Tests the program `palyra-wasm` with components in the text format. `tests/suites/wasm` tests it inside a worker.
 
 #![allow(clippy::unwrap_used)]
 

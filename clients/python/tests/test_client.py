@@ -1,4 +1,4 @@
-"""Tests the installed package against the three replicas and the node web-1 that tests/python starts."""
+"""Tests the installed package against the three replicas and the node web-1 that tests/suites/python starts."""
 
 import hashlib
 import io

@@ -1,4 +1,4 @@
-//! Renders pages from prepared API responses. The tests in a browser are in `tests/tests/e2e/console`.
+//! Renders pages from prepared API responses. The tests in a browser are in `tests/e2e/console`.
 #![allow(clippy::unwrap_used)]
 
 mod overview;

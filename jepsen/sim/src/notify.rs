@@ -87,7 +87,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
             CHECKS.iter().for_each(|check| cluster.world.reach(check));
         }
     }
-    // `tests/notify` verifies these lines of the trace with another implementation of Standard Webhooks.
+    // `tests/suites/notify` verifies these lines of the trace with another implementation of Standard Webhooks.
     for it in receivers::requests().iter() {
         let line = json!({"receiver": it.receiver, "secret": *secret, "at_ms": it.at_ms, "headers": it.headers,
             "body": it.body, "accepted": it.is_accepted});

@@ -1,4 +1,4 @@
-//! The subset of the OTLP protobuf messages needed to export spans. `tests/observe` checks them with OpenTelemetry's
+//! The subset of the OTLP protobuf messages needed to export spans. `tests/suites/observe` checks them with OpenTelemetry's
 //! decoder.
 //!
 //! A list that always has one item is declared as a single field, which protobuf encodes the same way.

@@ -1,4 +1,4 @@
-//! Tests `http.fetch` against a scripted proxy. `tests/egress` runs it in the sandbox, behind the real one.
+//! Tests `http.fetch` against a scripted proxy. `tests/suites/egress` runs it in the sandbox, behind the real one.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
