@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod layers;
+mod links;
 mod modules;
 mod mutants;
 
@@ -169,29 +170,6 @@ fn error_codes_and_error_pages_match() {
     // The state machine's codes (E0xxx) are numbers in the source. Its own tests check their pages.
     let unused = pages.difference(&used).filter(|code| !code.starts_with("E0"));
     problems.extend(unused.map(|c| format!("docs/errors/{c}.md: nothing answers with this code")));
-    report(problems);
-}
-
-#[test]
-fn markdown_links_point_to_existing_files() {
-    let root = root();
-    let mut problems = Vec::new();
-    for (path, text) in files(&[".md"]) {
-        let folder = root.join(&path).parent().unwrap().to_path_buf();
-        for (at, _) in text.match_indices("](") {
-            let target: String = text[at + 2..].chars().take_while(|c| *c != ')').collect();
-            let file = target.split('#').next().unwrap_or_default();
-            if file.is_empty() || file.contains("://") {
-                continue;
-            }
-            if !folder.join(file).exists() {
-                problems.push(format!(
-                    "{}: links to {file}, which does not exist",
-                    path.display()
-                ));
-            }
-        }
-    }
     report(problems);
 }
 
