@@ -1,4 +1,5 @@
-//! The commands of the extra features, which are built on the core: schedules, browsers, models and tasks.
+//! The commands of the extra features, which are built on the core: schedules, browsers, notifications, configuration
+//! files, models, tasks, memory and MCP.
 //!
 //! To add a top-level command, add its module and its entry to this file. Extras may import `shared` and `nouns`.
 

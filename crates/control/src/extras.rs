@@ -1,4 +1,5 @@
-//! Optional domains, built on the core: model calls, tasks, schedules and search.
+//! Optional domains, built on the core: model calls, tasks, memory, schedules, search, notifications, configuration
+//! sets and the day of history.
 //!
 //! The core must not import from here, which the layers test checks. To add a domain, write its calls and its loop as
 //! functions that take a [`Handle`](crate::control::handle::Handle), as `search` and `models::upkeep` do. Then

@@ -1,4 +1,5 @@
-//! Features built on the core domains: language models, memory, schedules and tasks. The crate root re-exports them.
+//! Features built on the core domains: language models, memory, schedules, tasks, notifications, configuration sets
+//! and the day of history. The crate root re-exports them.
 //!
 //! To add one, declare its module here and add its [`Extra`] to [`EXTRAS`]. Its commands go into `machine/commands.rs`
 //! and its tables into `machine/tables.rs`, which keep the tags unique. Its limits, error codes, journal actions and
