@@ -135,7 +135,7 @@ pub fn address(host: &str, base_port: u16, offset: u16) -> String {
 pub fn render_config(new: &NewConfig<'_>) -> String {
     format!(
         "# One replica of a Palyra cluster. `palyrad check-config --config FILE` checks this file;\n\
-         # docs/operations.md explains every key.\n\
+         # docs/reference/configuration.md explains every key.\n\
          \n\
          [replica]\n\
          id = {id}\n\

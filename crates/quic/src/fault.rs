@@ -84,9 +84,9 @@ impl Fault {
     #[must_use]
     pub fn next(&self) -> &'static str {
         match self {
-            Fault::FrameTooLong { .. } => "split the message into parts, see docs/protocol/quic.md",
+            Fault::FrameTooLong { .. } => "split the message into parts, see docs/design/protocol/quic.md",
             Fault::Malformed { .. } => {
-                "send frames as docs/protocol/quic.md describes, using this release's proto files"
+                "send frames as docs/design/protocol/quic.md describes, using this release's proto files"
             }
             Fault::UnknownMethod { .. } | Fault::WrongVersion { .. } => {
                 "compare `palyra version` with the replica's in `palyra cluster status`, or use gRPC"

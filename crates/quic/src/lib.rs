@@ -7,7 +7,7 @@
 //!
 //! [`tunnel`] is the WebSocket that carries a node's TLS where neither QUIC nor TCP gets through.
 //!
-//! `docs/protocol/quic.md` specifies the protocol for other languages, with the same constants.
+//! `docs/design/protocol/quic.md` specifies the protocol for other languages, with the same constants.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod close;

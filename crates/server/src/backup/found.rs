@@ -242,7 +242,7 @@ fn config_text(
         }
     }
     Ok(format!(
-        "# One replica of a Palyra cluster; docs/operations.md explains every key.\n\n{config}"
+        "# One replica of a Palyra cluster; docs/reference/configuration.md explains every key.\n\n{config}"
     ))
 }
 

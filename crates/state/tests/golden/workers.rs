@@ -76,7 +76,7 @@ fn policy() -> Policy {
     }
 }
 
-/// The statement of `docs/protocol/attestation.md`.
+/// The statement of `docs/design/protocol/attestation.md`.
 pub(super) fn statement() -> Statement {
     Statement {
         cluster_id: bytes(16),

@@ -227,7 +227,7 @@ fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {
     let (version, level) = (*versions.first()?, facts.status.feature_level);
     let (own, own_level) = (env!("CARGO_PKG_VERSION"), palyra_state::limits::FEATURE_LEVEL);
     let evidence = format!("{version} at feature level {level}");
-    let fix = "install the same release everywhere: docs/operations.md#upgrades";
+    let fix = "install the same release everywhere: docs/guides/upgrade.md";
     if versions.len() > 1 {
         let each: Vec<String> = facts
             .reachable()
@@ -352,7 +352,7 @@ fn clock(facts: &Facts, found: &mut Findings) -> Option<String> {
             Warning,
             "",
             evidence,
-            "set the clocks, stop all replicas, start them: docs/operations.md#clocks",
+            "set the clocks, stop all replicas, start them: docs/reference/health.md#clocks",
         );
     }
     Some(format!(
