@@ -1,12 +1,12 @@
-//! Checks the imports between the modules of `control` and `state`, by reading their source text.
+//! Checks the imports between the modules of `control`, `server` and `state`, by reading their source text.
 //!
-//! The layers of `control` import only downwards, the core of both crates does not use the extras, and new extras in
-//! `control` use `Handle` instead of `Control`. The lists of exceptions may only shrink.
+//! The layers of `control` and `server` import only downwards, the core of `control` and `state` does not use the
+//! extras, and new extras in `control` use `Handle` instead of `Control`. The lists of exceptions may only shrink.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The layers of `control`, lowest first.
-const LAYERS: [&str; 7] = [
+const CONTROL_LAYERS: &[&str] = &[
     "base",
     "components",
     "control",
@@ -14,6 +14,17 @@ const LAYERS: [&str; 7] = [
     "extras",
     "loops",
     "calls",
+];
+
+/// The layers of `server`, lowest first.
+const SERVER_LAYERS: &[&str] = &[
+    "base",
+    "net",
+    "data_dir",
+    "services",
+    "telemetry",
+    "handlers",
+    "app",
 ];
 
 /// Files that list every domain, and so may name any extra.
@@ -107,26 +118,117 @@ fn assert_frozen(found: &BTreeSet<String>, frozen: &[&str], rule: &str) {
     );
 }
 
-#[test]
-fn control_layers_import_only_downwards() {
-    let layer = |name: &str| LAYERS.iter().position(|layer| *layer == name);
-    let mut seen = BTreeSet::new();
-    for (path, code) in sources("control") {
+/// Follows the path or `{…}` group at the start of `text` from a module `depth` levels below the crate's root, and
+/// returns the names that it takes from the root. A glob or an alias of the root returns `*`.
+fn names_from_root(text: &str, depth: usize) -> Vec<&str> {
+    let text = text.trim_start();
+    if text.starts_with('{') {
+        let (mut names, mut open) = (Vec::new(), 0);
+        for (at, mark) in text.match_indices(['{', ',', '}']) {
+            open += i32::from(mark == "{") - i32::from(mark == "}");
+            match (open, mark) {
+                (0, _) => break,
+                (1, "{" | ",") => names.extend(names_from_root(&text[at + 1..], depth)),
+                _ => {}
+            }
+        }
+        return names;
+    }
+    let word = words(text).next().unwrap();
+    let depth = match word {
+        "crate" => 0,
+        "super" => depth.saturating_sub(1),
+        "self" => depth,
+        _ if depth > 0 || text.starts_with('}') => return Vec::new(),
+        "" => return vec!["*"],
+        name => return vec![name],
+    };
+    let rest = &text[word.len()..];
+    match rest.strip_prefix("::") {
+        Some(rest) => names_from_root(rest, depth),
+        None if depth == 0 && rest.starts_with(" as ") => vec!["*"],
+        None => Vec::new(),
+    }
+}
+
+/// Returns the names that the file at `path` takes from its crate's root, through `crate` or `super`.
+fn root_imports<'a>(path: &str, code: &'a str) -> BTreeSet<&'a str> {
+    let (_, module) = path.trim_end_matches("/mod.rs").split_once("/src/").unwrap();
+    let (mut found, mut start) = (BTreeSet::new(), 0);
+    // The closing line of each open inline module. rustfmt indents it like the opening line.
+    let mut inline = Vec::new();
+    for line in code.split('\n') {
+        if line.ends_with(" {") && words(line).any(|word| word == "mod") {
+            inline.push(format!("{}}}", " ".repeat(line.len() - line.trim_start().len())));
+        }
+        inline.pop_if(|end| end == line);
+        let depth = module.split('/').count() + inline.len();
+        for (at, _) in line.match_indices("crate").chain(line.match_indices("super")) {
+            if words(&line[..at]).last() == Some("") {
+                found.extend(names_from_root(&code[start + at..], depth));
+            }
+        }
+        start += line.len() + 1;
+    }
+    found
+}
+
+/// Returns each import of a crate that names neither its own layer nor a lower one, as (file, imported name).
+fn upward_imports(name: &str, layers: &[&str]) -> Vec<(String, String)> {
+    let layer = |name: &str| layers.iter().position(|layer| *layer == name);
+    let (mut upward, mut seen) = (Vec::new(), BTreeSet::new());
+    for (path, code) in sources(name)
+        .into_iter()
+        .filter(|(path, _)| path.ends_with(".rs"))
+    {
         let top = words_after(&path, "src/").next().unwrap();
         let Some(own) = layer(top) else {
-            assert_eq!(top, "lib", "{path} is in no layer");
+            assert!(matches!(top, "lib" | "main"), "{path} is in no layer");
             continue;
         };
         seen.insert(own);
-        // `core_does_not_use_extras` checks the imports from `domains` to `extras`, against its list of exceptions.
-        for used in words_after(&code, "crate::").filter(|used| (top, *used) != ("domains", "extras")) {
-            assert!(
-                layer(used).is_some_and(|it| it <= own),
-                "{path} imports crate::{used}"
-            );
+        for used in root_imports(&path, &code) {
+            if layer(used).is_none_or(|it| it > own) {
+                upward.push((path.clone(), used.to_owned()));
+            }
         }
     }
-    assert_eq!(seen.len(), LAYERS.len(), "a layer has no file");
+    assert_eq!(seen.len(), layers.len(), "a layer of {name} has no file");
+    upward
+}
+
+#[test]
+fn control_layers_import_only_downwards() {
+    let mut upward = upward_imports("control", CONTROL_LAYERS);
+    // `core_does_not_use_extras` checks the imports from `domains` to `extras`, against its list of exceptions.
+    upward.retain(|(path, used)| !(path.starts_with("control/src/domains") && used == "extras"));
+    assert_eq!(upward, [], "move the item to a lower layer");
+}
+
+#[test]
+fn server_layers_import_only_downwards() {
+    let upward = upward_imports("server", SERVER_LAYERS);
+    assert_eq!(upward, [], "move the item to a lower layer");
+}
+
+#[test]
+fn root_imports_are_found_in_groups_and_through_super() {
+    let cases: [(&str, &str, &[&str]); 10] = [
+        ("a/b.rs", "let x = crate::c::d();", &["c"]),
+        ("a/b.rs", "use crate::{\n    c::{d, e},\n    f,\n};", &["c", "f"]),
+        ("a/b.rs", "use super::super::c;", &["c"]),
+        ("a/b.rs", "use self::super::{d, super::{c, e}};", &["c", "e"]),
+        ("a/b/mod.rs", "use super::super::c;", &["c"]),
+        ("a/b/c.rs", "use super::super::d;\npub(crate) fn e() {}", &[]),
+        ("a.rs", "mod tests {\n    use super::b;\n}\nuse super::c;", &["c"]),
+        ("a.rs", "use super::*;", &["*"]),
+        ("a.rs", "use crate as root;", &["*"]),
+        ("a.rs", "use other_crate::b;", &[]),
+    ];
+    for (file, code, expected) in cases {
+        let found = root_imports(&format!("x/src/{file}"), code);
+        assert_eq!(Vec::from_iter(found), expected, "{file}: {code}");
+    }
 }
 
 #[test]

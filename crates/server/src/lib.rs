@@ -4,50 +4,23 @@
 //! are made in `control` and `state`; Raft and the database are in `replica` and `storage`. Callers are identified
 //! before a handler runs, each listener serves only its own roles and services, and one misbehaving connection does not
 //! affect the others.
+//!
+//! Each layer imports only from those listed before it:
+//! - `base`: configuration, logging and errors.
+//! - `net`: sockets, TLS, listeners and the outbound HTTP client.
+//! - `data_dir`: the replica's lock, keys and certificates on disk.
+//! - `services`: backups, blobs, the search index and other background work.
+//! - `telemetry`: health checks, metrics and traces.
+//! - `handlers`: the gRPC, QUIC, HTTP and MCP APIs.
+//! - `app`: the command line, startup and shutdown.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod api;
-mod backup;
-mod blobs;
-mod cli;
-mod config;
-mod convert;
-mod crl;
-mod devtools;
-mod dial;
-mod exit;
-mod expired_ca;
-mod files;
-mod grpc;
-mod health;
-mod http;
-mod inbound_limit;
-mod join;
-mod kek;
-mod key_store;
-mod listener;
-mod logging;
-mod mcp;
-mod metered;
-mod nodeplane;
-mod observe;
-mod offline;
-mod open_files;
-mod outbound;
-mod ports;
-mod providers;
-mod public;
-mod quic;
-mod receivers;
-mod recover;
-mod registration;
-mod search;
-mod serve;
-mod startup;
-mod status;
-mod streams;
-mod systemd;
-mod tls;
-mod watermark;
+mod app;
+mod base;
+mod data_dir;
+mod handlers;
+mod net;
+mod services;
+mod telemetry;
 
-pub use cli::main;
+pub use app::cli::main;

@@ -1,0 +1,108 @@
+//! Backs up this replica's database, and creates new clusters from backups or surviving data directories.
+
+mod blobs;
+mod copy;
+mod found;
+mod offline;
+mod recovery;
+pub(crate) mod s3;
+mod save;
+mod schedule;
+mod store;
+
+use palyra_control::Control;
+use palyra_replica::Replica;
+use palyra_state::backup;
+
+use crate::base::config::Config;
+
+pub(crate) use offline::answer;
+pub(crate) use recovery::refuse_fenced;
+
+/// The subdirectory of the data directory that holds checkpoints and test restores.
+const SCRATCH: &str = "backup.tmp";
+
+/// Enables backup requests, and returns the task that runs scheduled backups.
+pub(crate) fn serve(
+    config: &Config,
+    control: &Control,
+    replica: &Replica,
+) -> impl Future<Output = ()> + Send + use<> {
+    let scratch = config.replica.data_dir.join(SCRATCH);
+    // Remove checkpoints left by a crash, because they prevent deleted table files from freeing disk space.
+    let _ = std::fs::remove_dir_all(&scratch);
+    control.write_backups_with(Box::new(save::Host::new(
+        scratch.clone(),
+        !config.kek.command.is_empty(),
+    )));
+    schedule::Runner::new(scratch, control.clone(), replica.clone()).run()
+}
+
+/// Returns the name, help text and value of each backup gauge.
+pub(crate) fn gauges(control: &Control, replica: &Replica) -> [(&'static str, &'static str, u64); 5] {
+    let view = replica.view();
+    let known = backup::backups(&view);
+    [
+        (
+            "backup_kek_unexported",
+            "1 if the KEK needed to restore new backups has not been exported and kek.command is not set.",
+            control.is_kek_unexported(&view).into(),
+        ),
+        (
+            "backup_last_success_timestamp_seconds",
+            "Unix time of the newest backup, or 0 if there is none.",
+            known.newest.map_or(0, |newest| newest.taken_at / 1_000),
+        ),
+        (
+            "backup_last_trial_timestamp_seconds",
+            "Unix time of the last successful test restore, or 0 if there is none.",
+            known.tried_at / 1_000,
+        ),
+        (
+            "backup_interval_seconds",
+            "Interval between scheduled backups, or 0 if there is no schedule.",
+            known.schedule.map_or(0, |schedule| schedule.every / 1_000),
+        ),
+        (
+            "backup_failing",
+            "1 if the last scheduled backup failed.",
+            u64::from(!known.failure.is_empty()),
+        ),
+    ]
+}
+
+/// A stub backup writer for tests whose database has no files.
+#[cfg(test)]
+pub(crate) struct EmptyBackups;
+
+#[cfg(test)]
+impl palyra_control::BackupWriter for EmptyBackups {
+    fn check_room(&self) -> Result<(), palyra_control::Error> {
+        Ok(())
+    }
+
+    fn write(
+        &self,
+        _: Replica,
+        _: palyra_pki::Keyring,
+    ) -> Result<palyra_control::Answers<palyra_proto::backup::v1::SaveBackupResponse>, palyra_control::Error>
+    {
+        Ok(Box::pin(futures::stream::iter([Ok(Default::default())])))
+    }
+
+    fn check_target(&self, _: &backup::Schedule, _: &palyra_pki::Keyring) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn probe(
+        &self,
+        _: backup::Schedule,
+        _: palyra_pki::Keyring,
+    ) -> futures::future::BoxFuture<'static, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn has_kek_command(&self) -> bool {
+        false
+    }
+}

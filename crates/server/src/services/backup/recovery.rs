@@ -1,0 +1,360 @@
+//! Creates a new cluster from the surviving data directories of a cluster that has lost its majority.
+//!
+//! The old directories stay locked from inspection until they are fenced, and are fenced before the new replica can
+//! start. Their logs and states are not changed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use palyra_backup::offline::{Folder, Restored, Survey, Target};
+use palyra_pki::{Keyring, layout};
+use palyra_replica::offline::{self, Reach};
+use palyra_state::cluster;
+
+use super::copy::{self, Database};
+use super::found::{Founded, NewDataDir};
+use crate::base::config::Config;
+use crate::base::exit::{Code, Failure, engine_failure, open_failure};
+use crate::data_dir::files::{self, DataDirLock};
+use crate::data_dir::kek::KekStore;
+
+/// The marker file that stops an old data directory from starting after a recovery. It contains the new cluster's id.
+const FENCED: &str = "fenced";
+
+/// Fails if this data directory must not be used, because its cluster was replaced by a recovery.
+pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
+    let path = dir.join(FENCED);
+    if !path.exists() {
+        return Ok(());
+    }
+    let successor = String::from_utf8_lossy(&files::read(&path)?).trim().to_owned();
+    let message = format!(
+        "{} is fenced: its cluster was recovered as {successor}; join that cluster with an empty directory; only if \
+         the recovery was interrupted, delete its new directory and {}, and repeat it",
+        dir.display(),
+        path.display()
+    );
+    Err(Failure::new(Code::Fenced, message))
+}
+
+/// A locked data directory of the lost cluster.
+struct Survivor {
+    shown: Folder,
+    config: Config,
+    usable: Option<Usable>,
+    _lock: DataDirLock,
+}
+
+struct Usable {
+    database: Database,
+    reach: Reach,
+    names: BTreeMap<u64, String>,
+}
+
+impl Usable {
+    fn open(config: &Config, shown: &mut Folder) -> Result<Usable, Failure> {
+        let db = config.replica.data_dir.join(layout::DB);
+        if !db.join("CURRENT").exists() {
+            return Err(Failure::new(Code::Absent, "it has no database"));
+        }
+        let database = Database::open(&db)?;
+        database.verify()?;
+        let owner = palyra_replica::identity(&database.0).map_err(|error| open_failure(&error))?;
+        if let Some(index) = palyra_replica::diverged_at(&database.0).map_err(|error| open_failure(&error))? {
+            return Err(Failure::new(
+                Code::Diverged,
+                format!("its state differs from the majority's at index {index}"),
+            ));
+        }
+        let own = &config.replica;
+        if owner.is_none_or(|owner| {
+            owner.replica_id != own.id || owner.cluster_id.to_string() != own.present_id()
+        }) {
+            return Err(Failure::new(
+                Code::Foreign,
+                "its database belongs to another replica",
+            ));
+        }
+        let view = database.view()?;
+        shown.feature_level = copy::cluster_of(&view)?.feature_level;
+        let reach = offline::reach(&database.0).map_err(|error| open_failure(&error))?;
+        let names = cluster::replicas(&view)
+            .into_iter()
+            .map(|one| (one.id, one.name))
+            .collect();
+        let usable = Usable {
+            database,
+            reach,
+            names,
+        };
+        let Reach {
+            last,
+            last_at_ms,
+            vote,
+            ..
+        } = usable.reach;
+        (shown.term, shown.last_index) = (last.term, last.index);
+        (shown.vote_term, shown.vote) = (vote.0, usable.name(vote.1));
+        shown.last_at_ms = last_at_ms.max(palyra_state::clock(&view));
+        shown.applied_index = view.index();
+        shown.state_hash = palyra_state::state_hash(&view).to_string();
+        Ok(usable)
+    }
+
+    fn name(&self, id: u64) -> String {
+        self.names.get(&id).cloned().unwrap_or_else(|| id.to_string())
+    }
+}
+
+/// Locks and opens the data directories. The best one to recover from is returned first.
+fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
+    let mut all: Vec<Survivor> = Vec::new();
+    for path in paths.iter().collect::<BTreeSet<_>>() {
+        if !path.join(layout::CONFIG).exists() {
+            let message = format!(
+                "{} has no {}; give only data directories of replicas",
+                path.display(),
+                layout::CONFIG
+            );
+            return Err(Failure::new(Code::Precondition, message));
+        }
+        let mut config = Config::load(&path.join(layout::CONFIG))?;
+        // In a copied directory, the configuration may still point to the original's path.
+        if path.join(layout::TLS_DIR).exists() {
+            config.replica.data_dir.clone_from(path);
+        }
+        if let Some(other) = all
+            .iter()
+            .find(|one| one.config.replica.present_id() != config.replica.present_id())
+        {
+            let (one, other) = (path.display(), other.shown.path.display());
+            return Err(Failure::new(
+                Code::Foreign,
+                format!(
+                    "{one} and {other} belong to different clusters; give directories of one cluster only"
+                ),
+            ));
+        }
+        let lock = DataDirLock::claim(&config.replica.data_dir).map_err(|error| match error.code() {
+            Code::InUse | Code::Absent => error.into(),
+            _ => unexamined(path, &error.into()),
+        })?;
+        refuse_fenced(&config.replica.data_dir)?;
+        let mut shown = Folder {
+            path: path.clone(),
+            replica: config.replica.name.clone(),
+            ..Folder::default()
+        };
+        let usable = match Usable::open(&config, &mut shown) {
+            Ok(usable) => Some(usable),
+            Err(failure) if is_unusable(&failure) => {
+                shown.problem = cause_of(&failure);
+                None
+            }
+            Err(failure) => return Err(unexamined(path, &failure)),
+        };
+        all.push(Survivor {
+            shown,
+            config,
+            usable,
+            _lock: lock,
+        });
+    }
+    all.sort_by_key(|one| Reverse(one.usable.as_ref().map(|usable| usable.reach.last)));
+    Ok(all)
+}
+
+/// Returns whether the failure shows that the directory's content is unusable. After other failures, such as a full
+/// disk, skipping the directory could lose the newest writes.
+fn is_unusable(failure: &Failure) -> bool {
+    failure.is_damage()
+        || matches!(failure.code(), Code::Absent | Code::Diverged | Code::Foreign)
+        || failure.cause().contains("No such file or directory")
+}
+
+/// Builds the error for a directory that could not be examined but may be intact.
+fn unexamined(path: &Path, failure: &Failure) -> Failure {
+    if matches!(failure.code(), Code::Unsupported | Code::InUse) {
+        return failure.clone();
+    }
+    let message = format!(
+        "{} could not be examined, and may be intact: {}; free space on its disk, or copy the directory to a disk \
+         that this user can write to, and run the command again",
+        path.display(),
+        failure.cause()
+    );
+    Failure::new(failure.code(), message)
+}
+
+/// Returns a failure's cause without its advice, which assumes that the cluster still has a majority.
+fn cause_of(failure: &Failure) -> String {
+    failure
+        .to_string()
+        .split("; ")
+        .next()
+        .unwrap_or_default()
+        .to_owned()
+}
+
+fn best(all: &[Survivor]) -> Result<&Usable, Failure> {
+    all.first()
+        .and_then(|first| first.usable.as_ref())
+        .ok_or_else(|| {
+            let problems: Vec<_> = all
+                .iter()
+                .map(|one| format!("{}: {}", one.shown.replica, one.shown.problem))
+                .collect();
+            let message = format!(
+                "no data directory is usable ({}); see palyra backup restore --help",
+                problems.join(". ")
+            );
+            Failure::new(Code::Damaged, message)
+        })
+}
+
+/// Assesses possible data loss. An acknowledged write can be lost only if a majority of the voters is missing.
+fn judge(all: &[Survivor]) -> Result<Survey, Failure> {
+    let best = best(all)?;
+    let usable = || {
+        all.iter()
+            .filter_map(|one| Some((one.config.replica.id, one.usable.as_ref()?)))
+    };
+    let present: BTreeSet<u64> = usable().map(|(id, _)| id).collect();
+    let sets = || best.reach.voters.iter();
+    let missing: BTreeSet<_> = sets().flat_map(|voters| voters.difference(&present)).collect();
+    let reported = usable().map(|(_, one)| one.reach.reported).max().unwrap_or(0);
+    Ok(Survey {
+        cluster_id: all[0].config.replica.present_id().to_owned(),
+        folders: all.iter().map(|one| one.shown.clone()).collect(),
+        missing: missing.into_iter().map(|id| best.name(*id)).collect(),
+        has_majority: sets().all(|voters| voters.intersection(&present).count() > voters.len() / 2),
+        may_lose_writes: reported > best.reach.last.index
+            || sets().any(|voters| voters.difference(&present).count() > voters.len() / 2),
+        known_lost_entries: reported.saturating_sub(best.reach.last.index),
+    })
+}
+
+pub(super) fn survey(paths: &[PathBuf]) -> Result<Survey, Failure> {
+    judge(&open_all(paths)?)
+}
+
+/// Creates the new cluster, unless the directories have changed since the operator confirmed the inspection report.
+pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<Restored, Failure> {
+    let dir = target
+        .data_dir
+        .as_ref()
+        .ok_or_else(|| Failure::new(Code::Usage, "give --data-dir"))?;
+    let folder = NewDataDir::make(dir)?;
+    let all = open_all(
+        &told
+            .folders
+            .iter()
+            .map(|one| one.path.clone())
+            .collect::<Vec<_>>(),
+    )?;
+    if judge(&all)? != *told {
+        return Err(Failure::new(
+            Code::Precondition,
+            "the data directories have changed since they were examined; run the command again",
+        ));
+    }
+    let ring = keks_of(&all, given)?;
+    let db = dir.join(layout::DB);
+    best(&all)?.database.0.checkpoint(&db).map_err(engine_failure)?;
+    std::fs::set_permissions(&db, std::fs::Permissions::from_mode(0o700)).map_err(anyhow::Error::from)?;
+    let database = Database::open(&db)?;
+    offline::replay(&database.0).map_err(|error| open_failure(&error))?;
+    let from = &all[0].shown;
+    let founded = Founded::on(
+        database,
+        &ring,
+        target,
+        Some(&from.path),
+        format!("folder of {}", from.replica),
+        None,
+    )?;
+    let fences: Vec<_> = all
+        .iter()
+        .map(|one| one.config.replica.data_dir.join(FENCED))
+        .collect();
+    let successor = format!("{}\n", founded.report.cluster_id);
+    let fenced = fences
+        .iter()
+        .try_for_each(|fence| files::replace(fence, successor.as_bytes(), 0o644));
+    fenced
+        .map_err(Failure::from)
+        .and_then(|()| folder.complete(founded))
+        .inspect_err(|_| {
+            for fence in &fences {
+                let _ = files::remove(fence);
+            }
+        })
+}
+
+/// Collects the KEKs from all directories, because during a rekey the chosen directory may lack the key that it needs.
+fn keks_of(all: &[Survivor], mut ring: Keyring) -> Result<Keyring, Failure> {
+    let mut problem = None;
+    for one in all {
+        match KekStore::load(&one.config) {
+            Ok(store) => store.ring().keys().iter().for_each(|kek| ring.add(kek)),
+            Err(error) => problem = Some(error),
+        }
+    }
+    match problem {
+        Some(error) if ring.keys().is_empty() => Err(Failure::new(
+            Code::Precondition,
+            format!("{}; give the key with --kek FILE", cause_of(&error.into())),
+        )),
+        _ => Ok(ring),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_storage::EngineError;
+
+    use super::*;
+
+    #[test]
+    fn recovery_skips_a_data_directory_only_if_it_is_damaged() {
+        let (folder, during) = (|| PathBuf::from("r1/db"), "opening the database");
+        let io = |cause: &str| EngineError::Io {
+            folder: folder(),
+            during,
+            cause: cause.to_owned(),
+        };
+        for (error, expected) in [
+            (
+                EngineError::Full {
+                    folder: folder(),
+                    during,
+                },
+                false,
+            ),
+            (EngineError::Locked { folder: folder() }, false),
+            (
+                EngineError::Future {
+                    folder: folder(),
+                    found: 2,
+                    known: 1,
+                },
+                false,
+            ),
+            (io("Read-only file system"), false),
+            (io("Permission denied"), false),
+            (io("Too many open files"), false),
+            (io("000012.sst: No such file or directory"), true),
+            (
+                EngineError::Corrupt {
+                    folder: folder(),
+                    cause: "checksum".to_owned(),
+                },
+                true,
+            ),
+        ] {
+            assert_eq!(is_unusable(&engine_failure(error.clone())), expected, "{error}");
+        }
+    }
+}

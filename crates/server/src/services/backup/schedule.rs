@@ -1,0 +1,338 @@
+//! [`Runner`] runs scheduled backups on the leader: it stores a backup, test-restores it, and prunes old backups.
+//!
+//! A stored backup is kept unless its test restore (a "trial") finds damage. Old backups are pruned only after the new
+//! one is stored and has passed any trial that is due. A failed trial or prune is retried without a new backup.
+
+#[cfg(test)]
+mod tests;
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use palyra_backup::offline::Target;
+use palyra_backup::{Manifest, Reader};
+use palyra_control::Control;
+use palyra_host::files::{Folder, Mode, Replacement};
+use palyra_pki::Keyring;
+use palyra_replica::Replica;
+use palyra_state::backup::{self, Backup, Backups, RETRY, Record, Step};
+use palyra_state::{cluster, limits};
+use tokio::task::spawn_blocking;
+
+use super::copy::{self, Scratch};
+use super::offline;
+use super::save::Checkpoint;
+use super::store::{self, Retention, Store};
+use crate::base::exit::Failure;
+
+/// How often the runner checks whether a backup is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before retrying when a backup's outcome could not be recorded, since the backup is then still due.
+const UNRECORDED: Duration = Duration::from_secs(30);
+
+/// The step that failed, and why.
+type Failed = (Step, anyhow::Error);
+
+/// A backup file that has been written to the store.
+#[derive(Clone)]
+struct Stored {
+    manifest: Manifest,
+    backup: Backup,
+}
+
+/// A stored backup whose test restore or pruning failed. It is kept only in memory, so after a leader change the step
+/// is not retried until the next scheduled backup.
+#[derive(Clone)]
+struct Unfinished {
+    stored: Stored,
+    step: Step,
+    failed_at: u64,
+    /// Identifies the scheduled run that stored the backup, by [`Backups::revision`] and [`Backups::scheduled_at`].
+    run: (u64, u64),
+}
+
+/// Runs the backup schedule while this replica is the leader.
+pub(super) struct Runner {
+    scratch: PathBuf,
+    control: Control,
+    replica: Replica,
+    unfinished: Option<Unfinished>,
+    /// The time at which this replica last transferred leadership because it lacked disk space.
+    handed_over_at: u64,
+}
+
+impl Runner {
+    pub(super) fn new(scratch: PathBuf, control: Control, replica: Replica) -> Runner {
+        Runner {
+            scratch,
+            control,
+            replica,
+            unfinished: None,
+            handed_over_at: 0,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            Box::pin(self.tick(self.replica.log_ms())).await;
+        }
+    }
+
+    fn known(&self) -> Backups {
+        self.replica.look(|state| backup::backups(state))
+    }
+
+    /// If work is due, returns the backup state and the unfinished backup to retry (`None` if a new backup is due).
+    fn due(&self, now: u64) -> Option<(Backups, Option<Unfinished>)> {
+        let known = self.replica.leads().then(|| self.known())?;
+        let run = (known.revision, known.scheduled_at);
+        let Some(unfinished) = self.unfinished.as_ref().filter(|it| it.run == run) else {
+            return (known.next_at()? <= now).then_some((known, None));
+        };
+        // Start a new backup after a full interval. Below feature level 5, the state cannot record a retry.
+        if known.scheduled_at + known.schedule.as_ref()?.every <= now {
+            return Some((known, None));
+        }
+        let is_due = known.failed_at() == Some(unfinished.step) && unfinished.failed_at + RETRY <= now;
+        is_due.then(|| (known, Some(unfinished.clone())))
+    }
+
+    /// Does the work that is due at `now`, and records its outcome.
+    async fn tick(&mut self, now: u64) {
+        if self.due(now).is_none() {
+            return;
+        }
+        // Check again after the read barrier: the previous leader may already have done this run.
+        let (Ok(ring), Some((known, retried))) = (self.control.prepare_backup().await, self.due(now)) else {
+            return;
+        };
+        if retried.is_none() && self.hands_over(&known, now).await {
+            return;
+        }
+        let mut record = Record {
+            revision: known.revision,
+            is_retry: retried.is_some(),
+            ..Record::default()
+        };
+        let mut stored = retried.as_ref().map(|it| it.stored.clone());
+        let tries = match &retried {
+            Some(retried) => retried.step == Step::Trial,
+            None => known.is_trial_due(now),
+        };
+        let outcome = match Run::open(self, known, ring).await {
+            Ok(run) => run.complete(&mut stored, tries, &mut record.tried).await,
+            Err(error) => Err((retried.as_ref().map_or(Step::Write, |it| it.step), error)),
+        };
+        let step = outcome.as_ref().err().map(|failed| failed.0);
+        if let Err((step, error)) = outcome {
+            let text = format!("on {}: {error:#}", own_name(&self.replica)).replace(char::is_control, " ");
+            text[..text.floor_char_boundary(limits::BACKUP_TEXT_MAX)].clone_into(&mut record.failure);
+            record.set_failed_step(step);
+            tracing::warn!(
+                step = step.as_str(),
+                cause = record.failure,
+                "the scheduled backup has failed"
+            );
+        }
+        let stored = stored.filter(|_| step != Some(Step::Write));
+        record.backup = stored.as_ref().map(|stored| stored.backup.clone());
+        let revision = record.revision;
+        let is_news = retried.is_none_or(|it| Some(it.step) != step);
+        if is_news && let Err(error) = self.control.record_scheduled_backup(record).await {
+            tracing::warn!(%error, "cannot record the outcome of the scheduled backup");
+            return tokio::time::sleep(UNRECORDED).await;
+        }
+        self.unfinished = stored.zip(step).map(|(stored, step)| Unfinished {
+            stored,
+            step,
+            failed_at: now.max(self.replica.log_ms()),
+            run: (revision, self.known().scheduled_at),
+        });
+    }
+
+    /// Transfers leadership if this replica lacks disk space for the backup. Does so at most once per [`RETRY`], so
+    /// that replicas with wrong estimates of each other's disks do not keep passing leadership around.
+    async fn hands_over(&mut self, known: &Backups, now: u64) -> bool {
+        let uploads = known.schedule.as_ref().is_some_and(|it| it.bucket().is_some());
+        let size = known.newest.as_ref().filter(|_| uploads).map_or(0, |it| it.size);
+        if copy::check_room(&self.scratch, size).is_ok() || now < self.handed_over_at + RETRY {
+            return false;
+        }
+        self.handed_over_at = now;
+        tracing::warn!("not enough disk space for the scheduled backup; trying to transfer leadership");
+        self.control.hand_over_for_backup(size).await
+    }
+}
+
+fn own_name(replica: &Replica) -> String {
+    cluster::replica(&replica.view(), replica.id())
+        .unwrap_or_default()
+        .name
+}
+
+/// One scheduled backup run, or a retry of its remaining steps.
+struct Run {
+    replica: Replica,
+    known: Backups,
+    ring: Keyring,
+    store: Store,
+    retention: Retention,
+    scratch: Scratch,
+}
+
+impl Run {
+    async fn open(runner: &Runner, known: Backups, ring: Keyring) -> Result<Run> {
+        let schedule = known.schedule.clone().unwrap_or_default();
+        let is_unexported = runner.control.is_kek_unexported(&runner.replica.view());
+        Ok(Run {
+            replica: runner.replica.clone(),
+            store: Store::open(&schedule, &ring).await?,
+            retention: Retention {
+                cluster_id: runner.control.present_id().to_string(),
+                keep: schedule.keep as usize,
+                spare_before: if is_unexported { known.unexported_since } else { 0 },
+            },
+            scratch: Scratch::within(&runner.scratch)?,
+            known,
+            ring,
+        })
+    }
+
+    /// Stores a new backup unless `stored` holds one, test-restores it if `tries` is set, and prunes old backups.
+    async fn complete(
+        &self,
+        stored: &mut Option<Stored>,
+        tries: bool,
+        tried: &mut bool,
+    ) -> Result<(), Failed> {
+        let stored = match stored {
+            Some(stored) => stored,
+            None => stored.insert(self.store_new().await.map_err(|error| (Step::Write, error))?),
+        };
+        if tries {
+            self.try_stored(stored).await?;
+            *tried = true;
+        }
+        match self.store.prune(&self.retention).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err((Step::Prune, error.context("older files were not deleted"))),
+        }
+    }
+
+    async fn store_new(&self) -> Result<Stored> {
+        let stored = self.write().await;
+        // If the store is full on a schedule's first run, prune, so that lowering `keep` frees space. Later runs must
+        // not, because the old files may be the only ones that passed a test restore.
+        let is_first_run = self.known.scheduled_at == 0 && self.known.failure.is_empty();
+        if stored.as_ref().is_err_and(|error| self.store.is_full(error))
+            && is_first_run
+            && let Ok(count @ 1..) = self.store.prune(&self.retention).await
+        {
+            tracing::warn!(
+                count,
+                "the store was full: older backups were deleted to make room"
+            );
+            return self.write().await;
+        }
+        stored
+    }
+
+    async fn write(&self) -> Result<Stored> {
+        let dir = self.store.folder(&self.scratch.0);
+        let (scratch, to) = (self.scratch.0.clone(), dir.to_owned());
+        let (replica, ring, own_id) = (self.replica.clone(), self.ring.clone(), self.replica.id());
+        let (manifest, size) =
+            spawn_blocking(move || write(Checkpoint::take(&scratch, replica, &ring)?, &to, own_id)).await??;
+        let name = store::name_of(&manifest);
+        self.store.put(&name, &dir.join(&name)).await?;
+        let machine = match self.store {
+            Store::Directory(_) => own_name(&self.replica) + ":",
+            Store::Bucket(..) => String::new(),
+        };
+        let target = self
+            .known
+            .schedule
+            .as_ref()
+            .map_or("", |it| it.target.trim_end_matches('/'));
+        let location = format!("{machine}{target}/{name}");
+        tracing::info!(location, size, "a backup is stored");
+        let backup = Backup {
+            index: manifest.index,
+            taken_at: manifest.taken_at_ms,
+            location,
+            size,
+        };
+        Ok(Stored { manifest, backup })
+    }
+
+    async fn try_stored(&self, stored: &Stored) -> Result<(), Failed> {
+        let untried = |error: anyhow::Error| (Step::Trial, error.context("the trial restore could not run"));
+        let (name, size, scratch) = (
+            store::name_of(&stored.manifest),
+            stored.backup.size,
+            &self.scratch.0,
+        );
+        let file = self.store.get(&name, size, scratch).await.map_err(untried)?;
+        let is_download = matches!(self.store, Store::Bucket(..));
+        if is_download && !file.metadata().is_ok_and(|found| found.len() == size) {
+            // A proxy's error page or a truncated transfer does not mean that the stored file is damaged.
+            return Err(untried(anyhow!(
+                "the download of {name} does not have {size} bytes"
+            )));
+        }
+        // The local copy of the backup. It exists only if this run uploaded it.
+        let original = scratch.join(&name);
+        let inputs = (file.clone(), original.clone(), self.ring.clone(), scratch.clone());
+        let verdict = spawn_blocking(move || trial(&inputs.0, &inputs.1, &inputs.2, &inputs.3)).await;
+        let damage = match verdict.map_err(|error| untried(error.into()))? {
+            Ok(()) => return Ok(()),
+            Err(failure) if failure.is_damage() => anyhow!(failure).context("the trial restore"),
+            Err(failure) => return Err(untried(failure.into())),
+        };
+        let copy = if original.exists() { original } else { file };
+        let aside = store::untried_name(&stored.manifest, self.replica.id());
+        if let Err(cause) = self.store.set_aside(&name, &copy, &aside).await {
+            return Err((
+                Step::Write,
+                anyhow!("{damage:#}; {name} was not set aside: {cause:#}"),
+            ));
+        }
+        Err((Step::Write, damage))
+    }
+}
+
+/// Test-restores `file`. Deletes `original` first to free space, but only if `file` is verified as complete.
+fn trial(file: &Path, original: &Path, ring: &Keyring, scratch: &Path) -> Result<(), Failure> {
+    let refused = |error| copy::refused(file, &error);
+    let open = || {
+        File::open(file)
+            .map_err(Into::into)
+            .and_then(Reader::new)
+            .map_err(refused)
+    };
+    if original.exists() {
+        open()?.verify(&mut |_| {}).map_err(refused)?;
+        let _ = std::fs::remove_file(original);
+    }
+    offline::trial(file, open()?, ring, &Target::default(), scratch, &mut |_| {}).map(drop)
+}
+
+fn write(checkpoint: Checkpoint, folder: &Path, own_id: u64) -> Result<(Manifest, u64)> {
+    let (manifest, size) = (checkpoint.manifest.clone(), checkpoint.size());
+    copy::check_room(folder, size)?;
+    let path = folder.join(store::name_of(&manifest));
+    // The temporary file has a fixed name, so the next run cleans up after an interrupted run.
+    let untried = folder.join(store::untried_name(&manifest, own_id));
+    let written = Replacement::begin(&untried, Mode::Secret, Folder::Data).and_then(|new| {
+        checkpoint.write(&mut |piece| new.file().write_all(&piece))?;
+        new.commit()?;
+        std::fs::rename(&untried, &path)?;
+        File::open(folder)?.sync_all()
+    });
+    written.map_err(|error| store::unusable(folder, &error))?;
+    Ok((manifest, size))
+}
