@@ -272,6 +272,27 @@ fn follower_acknowledges_a_snapshot_only_after_its_entries_are_durable() {
     });
 }
 
+/// A stalled leader may send its old entry with the commit position of a later term, in which the entry was replaced.
+#[test]
+fn follower_ignores_a_commit_from_a_later_leader_than_the_sender() {
+    run(31, || async {
+        let world = World::bootstrapped(2).await;
+        let fake = FakeLeader::of(&world).await;
+        world.bus.isolate(fake.leader);
+        let follower = &world.replicas[&fake.follower];
+        let index = fake.last + 1;
+        for (commit_term, is_applied) in [(fake.term + 2, false), (fake.term, true)] {
+            let mut request = wire::AppendRequest::decode(fake.append(&[index], Some(index))).unwrap();
+            request.leader_commit.as_mut().unwrap().term = commit_term;
+            let bodies = stream::iter([Ok(request.encode_to_vec().into())]).boxed();
+            let mut answers = follower.peer_service().handle_append(fake.leader, bodies);
+            answers.next().await.unwrap().unwrap();
+            let applied = follower.wait_applied(index, Duration::from_millis(200)).await;
+            assert_eq!(applied, is_applied, "the commit's term is {commit_term}");
+        }
+    });
+}
+
 #[test]
 fn follower_rejects_entries_with_non_consecutive_indexes() {
     run(27, || async {

@@ -21,7 +21,7 @@ use wire::{request, response};
 
 use crate::MutexExt;
 use crate::net::links::Links;
-use crate::net::network::own_commit;
+use crate::net::network::{own_commit, valid_commit};
 use crate::net::peer::{Bodies, PeerError, Refusal};
 use crate::raft::core::Core;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
@@ -403,7 +403,7 @@ fn decode_append(links: &Links, from: u64, body: Bytes) -> Result<Append, PeerEr
     links.check(from, message.origin.as_ref())?;
     let vote: Vote = codec::need_vote(message.vote.as_ref())?;
     Links::check_vote(from, &vote)?;
-    let leader_commit = codec::to_maybe_log_id(message.leader_commit.as_ref());
+    let leader_commit = valid_commit(&vote, codec::to_maybe_log_id(message.leader_commit.as_ref()));
     let claim = Claim {
         commit: own_commit(&vote, leader_commit.as_ref()),
         age_ms: message.quorum_age_ms,
