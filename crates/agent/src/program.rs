@@ -24,7 +24,8 @@ Example:
 
 /// The agent of a Palyra node: pairs this machine with a cluster, and runs its jobs.
 #[derive(Debug, Parser)]
-#[command(name = "palyra-agent", version, after_help = FIRST_STEPS, disable_help_subcommand = true)]
+#[command(name = "palyra-agent", version = palyra_version::FULL)]
+#[command(after_help = FIRST_STEPS, disable_help_subcommand = true)]
 struct Line {
     #[command(subcommand)]
     verb: OwnVerb,

@@ -55,7 +55,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let client = cluster.client()?;
     let has_blobs = || async {
         ensure!(
-            client.status().await?.feature_level >= 5,
+            palyra_state::Feature::JobFiles.is_in(client.status().await?.feature_level),
             "the feature level is below 5"
         );
         Ok(())

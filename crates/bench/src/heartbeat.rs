@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use palyra_client::Connection;
 use palyra_testkit::Cluster;
 use tokio::time::{Instant, sleep};
@@ -15,7 +15,7 @@ use crate::Keep;
 use crate::report::Report;
 use crate::sim::session::Session;
 use crate::versus::drive::Client;
-use crate::versus::etcd::Etcd;
+use crate::versus::etcd::{Etcd, KeepAlive};
 use crate::versus::field::{Field, Peer};
 use crate::versus::{Shape, Target, tell_all};
 
@@ -118,28 +118,16 @@ async fn sessions(field: &Field, count: u32) -> Result<Vec<Session>> {
     Ok(nodes)
 }
 
-/// An etcd lease with its keep-alive stream.
-struct Lease {
-    keeper: etcd_client::LeaseKeeper,
-    answers: etcd_client::LeaseKeepAliveStream,
-}
-
-impl Client for Lease {
+impl Client for KeepAlive {
     async fn once(&mut self) -> Result<()> {
-        self.keeper.keep_alive().await?;
-        let answer = self.answers.message().await?;
-        ensure!(answer.is_some_and(|answer| answer.ttl() > 0), "the lease is gone");
-        Ok(())
+        self.renew().await
     }
 }
 
-async fn leases(etcd: &Etcd, count: u32) -> Result<Vec<Lease>> {
+async fn leases(etcd: &Etcd, count: u32) -> Result<Vec<KeepAlive>> {
     let mut leases = Vec::new();
     for number in 1..=count {
-        let mut client = etcd.client(u16::try_from(number)?).await?.lease_client();
-        let id = client.grant(TTL, None).await?.id();
-        let (keeper, answers) = client.keep_alive(id).await?;
-        leases.push(Lease { keeper, answers });
+        leases.push(etcd.client(u16::try_from(number)?).await?.lease(TTL).await?);
     }
     Ok(leases)
 }

@@ -5,6 +5,7 @@
 mod args;
 mod complete;
 mod context;
+mod explain;
 mod login;
 mod settings;
 mod short_ids;
@@ -102,6 +103,7 @@ async fn run(cli: Cli) -> Result {
         Command::Logout => login::logout(&global).await,
         Command::Whoami => nouns::operator::whoami(&global).await,
         Command::Version => version::version(&global).await,
+        Command::Explain { code } => explain::explain(&global, &code),
         Command::Completion { shell } => complete::script(&global, shell),
         Command::Man { dir } => args::man::write(&global, &dir),
     }

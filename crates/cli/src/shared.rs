@@ -6,6 +6,7 @@ pub(crate) mod admins;
 pub(crate) mod bearer;
 pub(crate) mod bulk;
 pub(crate) mod dry_run;
+pub(crate) mod features;
 pub(crate) mod files;
 pub(crate) mod global;
 pub(crate) mod input;

@@ -506,3 +506,25 @@ fn error_messages_shorten_and_sanitise_the_input_that_they_quote() {
         );
     }
 }
+
+#[test]
+fn explain_prints_the_page_that_an_error_cites() {
+    let home = Home::new();
+    let failed = home.palyra(&["node", "ls"]);
+    assert!(failed.err.contains("ref: palyra explain E9010"), "{}", failed.err);
+    for spelling in [
+        "E9010",
+        "e9010",
+        "9010",
+        " error[E9010]:\r",
+        "docs/errors/E9010.md",
+    ] {
+        let explained = home.palyra(&["explain", spelling]);
+        assert_eq!(explained.code, 0, "{spelling}: {}", explained.err);
+        assert_eq!(explained.out, include_str!("../../../docs/errors/E9010.md"));
+    }
+    let page: Value = serde_json::from_str(&home.palyra(&["explain", "n101", "-o", "json"]).out).unwrap();
+    assert_eq!(page["code"], "N0101");
+    assert_eq!(home.palyra(&["explain", "E8999"]).code, 8);
+    assert_eq!(home.palyra(&["explain", "README"]).code, 2);
+}

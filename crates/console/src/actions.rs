@@ -10,9 +10,9 @@ pub(crate) mod rollout;
 pub(crate) mod table;
 mod targets;
 
-use palyra_state::Id;
-use palyra_state::access::Role;
-use palyra_state::labels::Changes;
+use palyra_types::Id;
+use palyra_types::Role;
+use palyra_types::labels::Changes;
 
 use crate::pages;
 use crate::params::Params;

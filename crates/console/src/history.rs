@@ -1,7 +1,7 @@
 //! Computes the column chart of a budget's use over time. The template draws it as SVG, and repeats it as a table.
 
 use palyra_proto::model::v1::{BudgetInfo, WindowUsage};
-use palyra_state::models::EACH;
+use palyra_types::names::EACH;
 
 use crate::settings::Settings;
 use crate::visit::Visit;

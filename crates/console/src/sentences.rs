@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use futures::future::join_all;
 use palyra_proto::journal::v1::Row as Entry;
 use palyra_proto::task::v1::GetTaskResponse;
-use palyra_state::Id;
+use palyra_types::Id;
 
 use crate::params::Params;
 use crate::view::{Line, Span, because, item, link, mono, strong, text, tone};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use palyra_proto::cluster::v1::FleetCounts;
 use palyra_proto::common::v1::ErrorDetail;
-use palyra_state::access::Role;
+use palyra_types::Role;
 
 use crate::params::Params;
 use crate::settings::Settings;

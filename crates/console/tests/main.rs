@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use palyra_console::{Calls, Failure, Params, Settings, Visit};
-use palyra_state::access::Role;
+use palyra_types::Role;
 
 /// The response to each call. Any other call gets an empty message.
 #[derive(Default)]

@@ -35,7 +35,7 @@ const DISCORD_EPOCH_MS: u64 = 1_420_070_400_000;
 
 /// Starts Palyra tasks from Discord, and shows approvals there
 #[derive(Parser)]
-#[command(name = "palyra-discord", version)]
+#[command(name = "palyra-discord", version = palyra_version::FULL)]
 struct Options {
     /// The configuration file
     #[arg(

@@ -111,7 +111,7 @@ pub(crate) fn text(denial: &Denial, target: Option<&Target>) -> String {
         next,
     ) = (denial, next(denial, target));
     format!(
-        "error[{code}]: egress proxy: {message}\n  rule: {rule}\n  next: {next}\n  ref: docs/errors/{code}.md\n"
+        "error[{code}]: egress proxy: {message}\n  rule: {rule}\n  next: {next}\n  ref: palyra explain {code}\n"
     )
 }
 

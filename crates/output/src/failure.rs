@@ -148,7 +148,7 @@ impl Report {
             reference.push(format!("replica {}", self.trail.served_by));
         }
         if self.code.starts_with('E') {
-            reference.push(format!("docs/errors/{}.md", self.code));
+            reference.push(format!("palyra explain {}", self.code));
         }
         if !reference.is_empty() {
             text += &format!("  ref: {}\n", reference.join(", "));
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(
             report.to_text(),
             "error[E0403]: node web-1 is unknown\n  next: palyra node ls\n  \
-             ref: replica 2, docs/errors/E0403.md\n"
+             ref: replica 2, palyra explain E0403\n"
         );
         assert_eq!(report.exit, 8);
     }

@@ -34,7 +34,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use palyra_platform as platform;
 use palyra_platform::trace::{Kind, Span};
-use palyra_state::{Cursor, Envelope, Read};
+use palyra_state::{Cursor, Envelope, Feature, Read};
 use palyra_storage::Engine;
 use tokio::sync::watch;
 
@@ -123,6 +123,12 @@ impl Replica {
     #[must_use]
     pub fn id(&self) -> u64 {
         self.core.me()
+    }
+
+    /// Whether the cluster has `feature`, as far as this replica has applied the log.
+    #[must_use]
+    pub fn has(&self, feature: Feature) -> bool {
+        self.look(|state| palyra_state::cluster::has(state, feature))
     }
 
     /// The server side of the peer protocol.

@@ -12,7 +12,6 @@ pub mod egress;
 pub mod files;
 pub mod identity;
 pub mod journal;
-pub mod labels;
 pub mod nodes;
 pub mod ownership;
 pub mod pairing;

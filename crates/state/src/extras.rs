@@ -33,9 +33,11 @@ pub(crate) const EXTRAS: &[Extra] = &[
     crate::blobs::hooks::EXTRA,
 ];
 
-/// Whether a command of one of these features sets a field that a replica below feature level 5 would ignore.
-pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
-    schedules::needs_level_5(command) || tasks::needs_level_5(command) || models::needs_level_5(command)
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    schedules::field_level(command)
+        .max(tasks::field_level(command))
+        .max(models::field_level(command))
 }
 
 /// Stops a record of one of these features whose operator has lost the right to it, and returns its description.

@@ -7,6 +7,9 @@
 //! `machine/` holds the machinery, `domains/` the core domains such as [`cluster`] and [`dispatch`], and `extras/` the
 //! domains that build on them. Each domain has queries that work on any [`Read`].
 
+#[macro_use(named)]
+extern crate palyra_types;
+
 #[macro_use]
 mod machine;
 
@@ -23,8 +26,10 @@ pub use machine::command::{Command, Envelope, Undecodable, decode};
 pub use machine::dedup::{Answer, Requester, Seen, accepted_keys};
 pub use machine::meta::{Meta, clock, meta, state_hash};
 pub use machine::read::{MemRead, Read, Visit, Writes};
-pub use machine::reject::{Class, Code, Reject, duration};
+pub use machine::reject::{Class, Code, Reject};
 pub use machine::reply::{Accepted, Reply};
 pub use machine::*;
 use palyra_types as ids;
-pub use palyra_types::{Checksum, Digest, Fingerprint, Id, allowlist, facts, limits};
+pub use palyra_types::{
+    Checksum, Digest, Feature, Fingerprint, Id, allowlist, duration, facts, labels, limits,
+};

@@ -1,8 +1,5 @@
 //! The machinery that every domain uses: commands, [`apply`](apply::apply), transactions, tables, replies and refusals.
 
-#[macro_use]
-mod named;
-
 pub(crate) mod actor;
 pub(crate) mod admit;
 pub(crate) mod apply;

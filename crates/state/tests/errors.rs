@@ -53,6 +53,7 @@ const INTRODUCTION: &str = "# Error codes
 
 Every error has a code, and each code has a page that explains the cause and what to do. Programs can rely on the code
 and on its class; the wording may change. On a page, `…` stands for a name or value in the message.
+`palyra explain CODE` prints a page.
 ";
 
 #[test]

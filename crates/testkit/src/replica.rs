@@ -2,7 +2,10 @@
 
 use std::net::TcpListener;
 use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
 use palyra_client::{Client, ConnectOptions, Contexts, Endpoints};
@@ -26,16 +29,43 @@ pub fn merge(into: &mut Settings, from: &Settings) {
     }
 }
 
-/// Finds `count` consecutive loopback ports in `range` that are free now, and returns the first. The search starts at
-/// an offset derived from the process id, so that concurrent test programs rarely choose the same ports.
+/// Consecutive loopback ports that no other test on this machine takes until this value is dropped, even while nothing
+/// listens on them.
+pub struct Ports {
+    /// The first port.
+    pub base: u16,
+    /// A socket with an abstract name. Like the ports, it belongs to the network namespace and closes with the process.
+    _lock: UnixListener,
+}
+
+impl Ports {
+    /// Reserves ports for up to nine replicas, below the kernel's ephemeral range.
+    pub fn for_cluster() -> Result<Ports> {
+        Ports::reserve(12_000..28_000, 90)
+    }
+
+    /// Reserves `count` ports in `range` that are free now. Each search starts at another offset, so that a port is not
+    /// used again while a process of an earlier test may still dial it.
+    fn reserve(range: Range<u16>, count: u16) -> Result<Ports> {
+        static SEARCHES: AtomicU32 = AtomicU32::new(0);
+        let blocks = (range.end - range.start) / count;
+        let offset = std::process::id() + SEARCHES.fetch_add(1, Ordering::Relaxed);
+        let first = u16::try_from(offset % u32::from(blocks))?;
+        let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
+        let take = |base: u16| {
+            let name = SocketAddr::from_abstract_name(format!("palyra-test-ports-{base}")).ok()?;
+            let _lock = UnixListener::bind_addr(&name).ok()?;
+            (base..base + count).all(is_free).then_some(Ports { base, _lock })
+        };
+        (0..blocks)
+            .find_map(|step| take(range.start + (first + step * 7) % blocks * count))
+            .with_context(|| format!("no {count} consecutive ports are free in {range:?}"))
+    }
+}
+
+/// Finds `count` consecutive loopback ports in `range` that are free now, and returns the first.
 pub fn free_ports(range: Range<u16>, count: u16) -> Result<u16> {
-    let blocks = (range.end - range.start) / count;
-    let first = u16::try_from(std::process::id() % u32::from(blocks))?;
-    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    (0..blocks)
-        .map(|step| range.start + (first + step * 7) % blocks * count)
-        .find(|base| (*base..base + count).all(is_free))
-        .with_context(|| format!("no {count} consecutive ports are free in {range:?}"))
+    Ok(Ports::reserve(range, count)?.base)
 }
 
 /// Where the replicas of a cluster listen.
@@ -51,7 +81,7 @@ pub enum Network {
 impl Network {
     /// Chooses free loopback ports for up to nine replicas, below the kernel's ephemeral range.
     pub fn loopback() -> Result<Network> {
-        free_ports(12_000..28_000, 90).map(Network::Loopback)
+        Ok(Network::Loopback(Ports::for_cluster()?.base))
     }
 
     /// Describes replica `id` with the data directory `dir`. Ids start at 1.

@@ -1,14 +1,28 @@
-//! Values that the control plane and the nodes share: identifiers, limits and the egress allowlist.
+//! Values that the control plane and its clients share: identifiers, limits, roles, selectors and feature gates.
 //!
-//! Node programs use this crate so that they need not depend on the state machine. `palyra-state` re-exports all of it
-//! and uses it during apply, so it must be deterministic too: no clock, no randomness and no I/O.
+//! Node programs, the CLI and the console take them from here instead of from the state machine. `palyra-state`
+//! re-exports them and uses them during apply, so they must be deterministic too: no clock, no randomness and no I/O.
 
 pub mod allowlist;
+mod duration;
 pub mod egress;
 pub mod facts;
+mod feature;
 pub mod files;
 mod ids;
+mod isolation;
+pub mod journal;
+pub mod labels;
 pub mod limits;
+mod named;
+pub mod names;
+mod rate;
+mod role;
 pub mod schemas;
 
+pub use duration::duration;
+pub use feature::Feature;
 pub use ids::{Checksum, Digest, Fingerprint, Id};
+pub use isolation::Isolation;
+pub use rate::Rate;
+pub use role::Role;

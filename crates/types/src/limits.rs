@@ -3,6 +3,8 @@
 //! Times are in milliseconds and sizes in bytes, unless the name says otherwise. Replicas that disagree on a limit
 //! diverge, so changing one needs a new feature level.
 
+pub mod rollouts;
+
 /// One second in milliseconds.
 pub const SECOND: u64 = 1_000;
 /// One minute in milliseconds.
@@ -14,6 +16,8 @@ pub const DAY: u64 = 24 * HOUR;
 
 /// The highest feature level that this binary supports. It must not serve a cluster at a higher level.
 pub const FEATURE_LEVEL: u32 = 5;
+/// The highest feature level of a release. What apply writes at this level or below must never change.
+pub const RELEASED_FEATURE_LEVEL: u32 = 5;
 /// The feature level of every new cluster, whichever binary bootstraps it. Lower levels were never released, and this
 /// binary must not serve them.
 pub const FIRST_FEATURE_LEVEL: u32 = 3;
@@ -484,7 +488,7 @@ pub const PAGE: usize = 500;
 pub const PAGE_MAX: usize = 1_000;
 
 const _: () = {
-    assert!(FIRST_FEATURE_LEVEL <= FEATURE_LEVEL);
+    assert!(FIRST_FEATURE_LEVEL <= RELEASED_FEATURE_LEVEL && RELEASED_FEATURE_LEVEL <= FEATURE_LEVEL);
     // A stored reply must be kept for longer than any delay that a client may be told to wait before retrying.
     assert!(DEDUP_WINDOW >= 2 * FAILURE_WINDOW);
     assert!(DEDUP_PER_ACTOR < DEDUP_MAX);

@@ -112,7 +112,7 @@ impl Attestation {
             .binding
             .clone()
             .and_then(|binding| statement::statement(shared, provider, challenge, binding));
-        (shared.claims.has_level_5).store(challenge.isolation, std::sync::atomic::Ordering::Relaxed);
+        (shared.claims.are_accepted).store(challenge.isolation, std::sync::atomic::Ordering::Relaxed);
         // Replicas may have moved. The next statement uses the result.
         shared.claims.locate(&shared.uplink, false);
         let signed = made.and_then(|statement| {

@@ -27,7 +27,7 @@ pub(crate) struct Claims {
     confined: Mutex<BTreeMap<String, bool>>,
     local: Arc<AtomicBool>,
     /// Whether the last challenge accepted these claims, which a cluster does from feature level 5.
-    pub(crate) has_level_5: AtomicBool,
+    pub(crate) are_accepted: AtomicBool,
 }
 
 impl Claims {

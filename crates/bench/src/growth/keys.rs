@@ -1,10 +1,9 @@
 //! Fills etcd with one key per registered Palyra node, so that the growth benchmark can compare the two.
 
-use anyhow::{Result, anyhow};
-use etcd_client::{KvClient, Txn, TxnOp};
+use anyhow::Result;
 use tokio::task::JoinSet;
 
-use crate::versus::etcd::Etcd;
+use crate::versus::etcd::{Client, Etcd};
 
 /// Concurrent writers, and keys per transaction (etcd allows at most 128).
 const WRITERS: u64 = 8;
@@ -19,7 +18,7 @@ pub(crate) fn key(number: u64) -> String {
 pub(crate) async fn fill(etcd: &Etcd, first: u64, end: u64, bytes: usize) -> Result<()> {
     let mut running = JoinSet::new();
     for writer in 0..WRITERS {
-        let client = etcd.client(u16::try_from(writer)? + 1).await?.kv_client();
+        let client = etcd.client(u16::try_from(writer)? + 1).await?;
         running.spawn(fill_part(client, first + writer * BATCH, end, bytes));
     }
     while let Some(done) = running.join_next().await {
@@ -28,14 +27,12 @@ pub(crate) async fn fill(etcd: &Etcd, first: u64, end: u64, bytes: usize) -> Res
     Ok(())
 }
 
-async fn fill_part(mut client: KvClient, mut from: u64, end: u64, bytes: usize) -> Result<()> {
+async fn fill_part(mut client: Client, mut from: u64, end: u64, bytes: usize) -> Result<()> {
     while from < end {
-        let puts =
-            (from..end.min(from + BATCH)).map(|number| TxnOp::put(key(number), value(number, bytes), None));
-        let done = client.txn(Txn::new().and_then(puts.collect::<Vec<_>>())).await?;
-        if !done.succeeded() {
-            return Err(anyhow!("etcd did not take keys from {from} on"));
-        }
+        let numbers = from..end.min(from + BATCH);
+        client
+            .put_all(numbers.map(|number| (key(number), value(number, bytes))))
+            .await?;
         from += WRITERS * BATCH;
     }
     Ok(())

@@ -342,7 +342,7 @@ async fn peer(args: &Args, sizes: &[Size], report: &mut Report) -> Result<Vec<Us
         let mut putters = Vec::new();
         for number in 0..u64::try_from(grown::WRITERS)? {
             putters.push(Putter {
-                client: etcd.client(u16::try_from(number)? + 1).await?.kv_client(),
+                client: etcd.client(u16::try_from(number)? + 1).await?,
                 key: keys::key(number),
                 bytes,
                 turn: 0,

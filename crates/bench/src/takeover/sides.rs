@@ -83,7 +83,7 @@ impl System for Etcd {
 
     async fn writer(&self, member: u16) -> Result<Putter> {
         Ok(Putter {
-            client: self.client(member).await?.kv_client(),
+            client: self.client(member).await?,
             key: format!("takeover/{member}"),
             bytes: BYTES,
             turn: 0,

@@ -3,19 +3,22 @@
 //! All connections use mutual TLS with P-256, like Palyra's. Only the listen and trust settings differ from etcd's
 //! defaults. The members exit with this process, even if it is killed.
 
+mod client;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
 use palyra_testkit::process::Watchdog;
 use palyra_testkit::replica::free_ports;
 use palyra_testkit::{Process, retry, write_file};
 use tokio::process::Command;
 use tokio::time::Instant;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 
 use super::papers::Papers;
+pub(crate) use client::{Client, KeepAlive};
 
 /// Timeout for three new members to elect a leader.
 const READY: Duration = Duration::from_secs(60);
@@ -124,8 +127,9 @@ impl Etcd {
 
     /// Returns the current leader.
     pub(crate) async fn leader(&self) -> Result<u16> {
-        for (member, id) in self.ids().await? {
-            if self.client(member).await?.status().await?.leader() == id {
+        for &member in self.members.keys() {
+            let (own, leader) = self.client(member).await?.ids().await?;
+            if own == leader {
                 return Ok(member);
             }
         }
@@ -134,21 +138,8 @@ impl Etcd {
 
     /// Transfers leadership to another member.
     pub(crate) async fn move_leader(&self, from: u16, to: u16) -> Result<()> {
-        let id = self.ids().await?.get(&to).copied().context("no such member")?;
-        self.client(from).await?.move_leader(id).await?;
-        Ok(())
-    }
-
-    /// Returns etcd's member ids, by member number.
-    async fn ids(&self) -> Result<BTreeMap<u16, u64>> {
-        let mut running = self.members.keys();
-        let any = running.next().context("no member of etcd runs")?;
-        let listed = self.client(*any).await?.member_list().await?;
-        let number = |name: &str| name.strip_prefix('m').and_then(|number| number.parse().ok());
-        let named = listed.members().iter();
-        Ok(named
-            .filter_map(|member| Some((number(member.name())?, member.id())))
-            .collect())
+        let (id, _) = self.client(to).await?.ids().await?;
+        self.client(from).await?.move_leader(id).await
     }
 
     /// Waits until every member accepts writes.
@@ -162,22 +153,22 @@ impl Etcd {
     }
 
     async fn try_put(&self, member: u16) -> Result<()> {
-        let mut client = self.client(member).await?;
-        client.put("ready", "", None).await?;
-        Ok(())
+        self.client(member)
+            .await?
+            .put("ready".to_owned(), String::new())
+            .await
     }
 
     /// Opens a new connection to member `number`. Numbers above 3 wrap around.
     pub(crate) async fn client(&self, number: u16) -> Result<Client> {
         let member = number.saturating_sub(1) % MEMBERS + 1;
         let read = |name: &str| std::fs::read(self.file(name));
-        let tls = TlsOptions::new()
+        let tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(read("ca.pem")?))
             .identity(Identity::from_pem(read("own.pem")?, read("own.key")?));
-        let options = ConnectOptions::new()
-            .with_tls(tls)
-            .with_timeout(Duration::from_secs(15));
-        Ok(Client::connect([self.client_url(member)], Some(options)).await?)
+        let endpoint = Channel::from_shared(self.client_url(member))?.tls_config(tls)?;
+        let channel = endpoint.timeout(Duration::from_secs(15)).connect().await?;
+        Ok(Client(tonic::client::Grpc::new(channel)))
     }
 
     /// Kills all members.

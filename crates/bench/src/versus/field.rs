@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use etcd_client::KvClient;
 use palyra_client::{ConnectOptions, Connection, connect};
 use palyra_testkit::{Cluster, Identity, Settings};
 use rustls::ClientConfig;
@@ -167,9 +166,9 @@ impl Field {
         let members = self.at.members(etcd.leader().await?);
         let mut open = Vec::new();
         for member in members.iter().cycle().take(usize::try_from(connections)?) {
-            open.push(etcd.client(*member).await?.kv_client());
+            open.push(etcd.client(*member).await?);
         }
-        let putter = |(number, client): (u32, &KvClient)| Putter {
+        let putter = |(number, client): (u32, &super::etcd::Client)| Putter {
             client: client.clone(),
             key: format!("nodes/{number:016}"),
             bytes,

@@ -179,7 +179,7 @@ impl Client for Reader {
 #[derive(Clone)]
 pub(crate) struct Putter {
     /// The etcd connection.
-    pub(crate) client: etcd_client::KvClient,
+    pub(crate) client: super::etcd::Client,
     /// The key.
     pub(crate) key: String,
     /// Size of the value, in bytes.
@@ -192,8 +192,7 @@ impl Client for Putter {
     async fn once(&mut self) -> Result<()> {
         self.turn += 1;
         let value = format!("{:0>1$}", self.turn, self.bytes);
-        self.client.put(self.key.as_str(), value, None).await?;
-        Ok(())
+        self.client.put(self.key.clone(), value).await
     }
 }
 
@@ -201,7 +200,7 @@ impl Client for Putter {
 #[derive(Clone)]
 pub(crate) struct Getter {
     /// The etcd connection.
-    pub(crate) client: etcd_client::KvClient,
+    pub(crate) client: super::etcd::Client,
     /// The key.
     pub(crate) key: String,
     /// The read consistency. etcd calls a local read "serializable".
@@ -210,13 +209,9 @@ pub(crate) struct Getter {
 
 impl Client for Getter {
     async fn once(&mut self) -> Result<()> {
-        let mut options = etcd_client::GetOptions::new();
-        if self.consistency == Consistency::Local {
-            options = options.with_serializable();
-        }
-        let answer = self.client.get(self.key.as_str(), Some(options)).await?;
-        ensure!(answer.kvs().len() == 1, "the key is not there");
-        Ok(())
+        self.client
+            .get(self.key.clone(), self.consistency == Consistency::Local)
+            .await
     }
 }
 

@@ -43,6 +43,7 @@ const GROUPS: &[(&str, &[&str])] = &[(
         "config",
         "whoami",
         "version",
+        "explain",
         "options",
         "completion",
         "man",
@@ -51,8 +52,8 @@ const GROUPS: &[(&str, &[&str])] = &[(
 
 /// A replicated control plane for a fleet of machines: enrol them, monitor them and run work on them.
 #[derive(Debug, Parser)]
-#[command(name = "palyra", version, about, after_help = overview(), disable_help_subcommand = true)]
-#[command(mut_subcommands = with_yes)]
+#[command(name = "palyra", version = palyra_version::FULL, about, after_help = overview())]
+#[command(disable_help_subcommand = true, mut_subcommands = with_yes)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -86,6 +87,12 @@ pub(crate) enum Command {
     /// Show the versions of this program and of the replicas
     #[command(after_help = "Example:\n  palyra version -o json")]
     Version,
+    /// Show the cause of an error code, and what to do about it
+    #[command(after_help = "Example:\n  palyra explain E0304")]
+    Explain {
+        /// The code from an error message or a warning, such as E0304
+        code: String,
+    },
     /// Show the global options and the exit codes
     #[command(after_help = "Example:\n  palyra options")]
     Options,

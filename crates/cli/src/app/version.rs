@@ -16,6 +16,7 @@ const ASK: Duration = Duration::from_secs(2);
 #[derive(Serialize)]
 struct Versions {
     version: &'static str,
+    commit: &'static str,
     replicas: Vec<ReplicaVersion>,
 }
 
@@ -50,6 +51,7 @@ pub(crate) async fn version(global: &Global) -> Result {
     }
     let versions = Versions {
         version: env!("CARGO_PKG_VERSION"),
+        commit: palyra_version::COMMIT,
         replicas,
     };
     let mut text = format!("palyra {}\n", versions.version);

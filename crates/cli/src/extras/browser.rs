@@ -11,7 +11,7 @@ use palyra_client::{Class, Client, wall_ms};
 use palyra_proto::browser::v1::{
     BrowserInfo, CloseBrowserRequest, CreateBrowserRequest, GetBrowserRequest, ListBrowsersRequest,
 };
-use palyra_state::labels::Selector;
+use palyra_types::labels::Selector;
 
 use crate::nouns::egress::test::warn_if_refused;
 use crate::nouns::run::placement::Placement;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, Subcommand};
 use palyra_client::{Client, wall_ms};
 use palyra_proto::memory::v1::{self as wire, MemoryHit, MemoryItem};
-use palyra_state::Id;
+use palyra_types::Id;
 
 use crate::extras::model::printable;
 use crate::shared::dry_run::{self, Change, DryRun};

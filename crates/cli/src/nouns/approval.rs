@@ -6,14 +6,16 @@ pub(crate) mod view;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use palyra_client::{Class, Client};
+use palyra_client::Client;
 use palyra_proto::approval::v1::{
     ApprovalInfo, DecideRequest, GetApprovalRequest, ListApprovalsRequest, WithdrawRequest,
 };
+use palyra_types::Feature;
 use tokio::time::Instant;
 
 use crate::nouns::pairing;
 use crate::shared::failure::{Failure, Result, UNKNOWN};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::time::{millis, parse_limit};
 use crate::shared::output::{Out, Source, confirm, interactive, note, table};
@@ -305,18 +307,8 @@ pub(crate) async fn require_binding(client: &Client, option: &str) -> Result {
         .forbid_unbound
     {
         Some(_) => Ok(()),
-        None => Err(too_old(option)),
+        None => Err(features::too_old(Feature::BoundApprovals, option)),
     }
-}
-
-/// The error for an option that the cluster does not know.
-pub(crate) fn too_old(option: &str) -> Failure {
-    let message = format!("{option} needs feature level 5, and this cluster runs an older version");
-    Failure::local(
-        Class::Precondition,
-        message,
-        "upgrade all replicas; see `palyra cluster status`",
-    )
 }
 
 /// Maps the state of an approval or grant to the exit code.

@@ -285,7 +285,7 @@ async fn quota(global: &Global, client: &Client, options: Quota) -> Result {
             "references",
             format!("{} of {}", it.references, it.quota_references),
         ),
-        ("upload ttl", palyra_state::duration(it.upload_ttl_ms)),
+        ("upload ttl", palyra_types::duration(it.upload_ttl_ms)),
     ];
     global
         .out()

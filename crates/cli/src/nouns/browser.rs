@@ -7,10 +7,12 @@ use palyra_client::{Class, Client, wall_ms};
 use palyra_proto::access::v1::{
     CreateSignInRequest, CreateSignInResponse, ListSessionsRequest, RevokeSessionRequest, SessionInfo,
 };
+use palyra_types::Feature;
 use serde::Serialize;
 
 use crate::nouns::token::Role;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
@@ -72,7 +74,7 @@ impl Create {
         let answer = client.create_sign_in(request).await?;
         if self.no_approve && !answer.session.as_ref().is_some_and(|session| session.no_approve) {
             // An older replica ignored `--no-approve`. Do not show the secret; it expires within a minute.
-            return Err(crate::nouns::approval::too_old("--no-approve"));
+            return Err(features::too_old(Feature::BoundApprovals, "--no-approve"));
         }
         Ok(answer)
     }

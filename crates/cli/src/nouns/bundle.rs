@@ -9,7 +9,7 @@ use palyra_bundle::Version;
 use palyra_client::{Class, Client};
 use palyra_proto::bundle::v1::{BundleInfo, GetBundleRequest, ListBundlesRequest, RemoveBundleRequest};
 use palyra_proto::schedule::v1::{GetScheduleRequest, ListSchedulesRequest};
-use palyra_state::bundles::{AGENT, INSTALL, UPGRADE};
+use palyra_types::names::{AGENT, INSTALL, UPGRADE};
 
 use crate::nouns::rollout::start::RolloutArgs;
 use crate::shared::failure::{Failure, Result};

@@ -1,6 +1,6 @@
 //! `palyra egress`: controls which hosts the tools on workers may connect to.
 //!
-//! The egress decision itself is made in `palyra_state::allowlist`.
+//! The egress decision itself is made in `palyra_types::allowlist`.
 
 mod add;
 pub(crate) mod file;

@@ -80,7 +80,7 @@ fn parse_percent(typed: &str) -> std::result::Result<u32, &'static str> {
 }
 
 fn shown(Rate { count, per_ms }: Rate) -> String {
-    palyra_state::shares::Rate { count, per_ms }.to_string()
+    palyra_types::Rate { count, per_ms }.to_string()
 }
 
 view! {

@@ -115,7 +115,7 @@ pub(crate) struct Add {
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     ttl: Option<std::time::Duration>,
     /// Write the cluster's public addresses into the credential, for an operator who cannot reach the replicas' own
-    /// ports. That operator needs a CLI of this release or later
+    /// ports. That operator needs a CLI of release 0.3 or later
     #[arg(long)]
     public: bool,
 }

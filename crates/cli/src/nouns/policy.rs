@@ -20,7 +20,7 @@ use crate::shared::output::{Source, confirm, note};
 use view::{SetView, VersionView};
 
 /// The maximum policy file size. It exceeds the replica's limit on the text, since UTF-16 and CRLF add bytes.
-const FILE_MAX: u64 = 4 * palyra_state::limits::POLICY_TEXT as u64;
+const FILE_MAX: u64 = 4 * palyra_types::limits::POLICY_TEXT as u64;
 
 /// The subcommands of `palyra policy`.
 #[derive(Debug, Subcommand)]

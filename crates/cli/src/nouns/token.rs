@@ -5,10 +5,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use palyra_client::{Class, Client, wall_ms};
 use palyra_proto::access::v1::{CreateTokenRequest, ListTokensRequest, RevokeTokenRequest, TokenInfo};
+use palyra_types::Feature;
 use serde::Serialize;
 
-use crate::nouns::approval::{require_binding, too_old};
+use crate::nouns::approval::require_binding;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, yes_no};
 use crate::shared::output::time::{Moment, millis, parse_limit};
@@ -111,7 +113,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let view = TokenView::from(answer.token.unwrap_or_default());
             if create.no_approve && !view.no_approve {
                 // After a failover, an older replica ignored `--no-approve`. Do not print the secret of that token.
-                return Err(too_old("--no-approve"));
+                return Err(features::too_old(Feature::BoundApprovals, "--no-approve"));
             }
             let facts = [
                 ("token", answer.secret.clone()),

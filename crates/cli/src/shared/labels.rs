@@ -7,7 +7,7 @@ pub(crate) use palyra_agent::labels::{GivenLabels, parse_given};
 use palyra_client::Client;
 use palyra_proto::common::v1::Query;
 use palyra_proto::node::v1::{ListNodesRequest, NodeInfo};
-use palyra_state::labels::Selector;
+use palyra_types::labels::Selector;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::output::Source;

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use palyra_host::schema::Parameter;
 use palyra_proto::node::v1::{ListNodesResponse, NodeInfo};
 use palyra_proto::rollout::v1::{PreviewRolloutResponse, RolloutChange};
-use palyra_state::rollouts::limits::NAMED_NODES;
+use palyra_types::limits::rollouts::NAMED_NODES;
 
 use super::input::{self, InputField};
 use super::table::START_ROLLOUT;

@@ -2,9 +2,9 @@
 
 use palyra_proto::bundle::v1::{GetBundleResponse, ListBundlesResponse};
 use palyra_proto::node::v1::NodeInfo;
-use palyra_state::access::Role;
-use palyra_state::bundles::{AGENT, INSTALL, UPGRADE};
-use palyra_state::facts;
+use palyra_types::Role;
+use palyra_types::facts;
+use palyra_types::names::{AGENT, INSTALL, UPGRADE};
 
 use super::blobs::blob_link;
 use super::labels::tag;

@@ -3,7 +3,7 @@
 use palyra_proto::egress::v1::{GetEgressPolicyResponse, ListProxiesResponse};
 use palyra_proto::journal::v1::{ListRowsResponse, Row as Entry};
 use palyra_proto::transcode;
-use palyra_state::allowlist::{Allowlist, Target};
+use palyra_types::allowlist::{Allowlist, Target};
 
 use super::parts::{attention, first_step, history, paging, problem, tags, wrapped};
 use crate::actions::table as action;

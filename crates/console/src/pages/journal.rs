@@ -1,7 +1,7 @@
 //! The journal pages: the list of rows, hash chain verification, and the proof of a single row.
 
 use palyra_proto::journal::v1::{Cursor, ListRowsResponse, Row as Entry, VerifyResponse};
-use palyra_state::{Digest, Id};
+use palyra_types::{Digest, Id};
 
 use crate::list::{List, newest};
 use crate::params::Params;
@@ -282,7 +282,7 @@ fn check(one: &[u8], other: &[u8], claim: Line) -> Note {
 
 fn hash_of(entry: &Entry) -> [u8; 32] {
     let cursor = entry.cursor.unwrap_or_default();
-    let row = palyra_state::Row {
+    let row = palyra_types::journal::Row {
         index: cursor.index,
         ordinal: cursor.ordinal,
         at_ms: entry.at_ms,
@@ -294,5 +294,5 @@ fn hash_of(entry: &Entry) -> [u8; 32] {
         prev_hash: Digest::from_slice(&entry.prev_hash).unwrap_or_default(),
         hash: Digest::ZERO,
     };
-    palyra_state::journal::row_hash(&row).to_bytes()
+    palyra_types::journal::row_hash(&row).to_bytes()
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use palyra_proto::label::v1::{LabelCount, ListLabelsResponse};
 use palyra_proto::node::v1::{DeviceInfo, NodeInfo};
-use palyra_state::facts::{ADDRESS, PREFIX};
-use palyra_state::labels::Selector;
+use palyra_types::facts::{ADDRESS, PREFIX};
+use palyra_types::labels::Selector;
 
 use crate::actions::table as action;
 use crate::params::Params;

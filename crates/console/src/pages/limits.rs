@@ -1,7 +1,6 @@
 //! The limits page: the rate limits and shares that were set, their defaults, and the usage of each pool.
 
 use palyra_proto::limit::v1::{LimitInfo, ListLimitsResponse, PoolInfo, Rate};
-use palyra_state::shares;
 
 use super::parts::usage;
 use crate::actions::table as action;
@@ -17,7 +16,7 @@ fn limit_row(it: &LimitInfo, name: Span, action: Span) -> Row {
     });
     let rate = |rate: Option<Rate>| {
         rate.map_or(unset.clone(), |Rate { count, per_ms }| {
-            text(shares::Rate { count, per_ms }.to_string())
+            text(palyra_types::Rate { count, per_ms }.to_string())
         })
     };
     row![it.principal;

@@ -3,8 +3,8 @@
 use palyra_proto::model::v1::{
     BudgetInfo, ListBudgetsResponse, ListProjectsResponse, ListProvidersResponse, ProviderInfo, UsageInfo,
 };
-use palyra_state::access::Role;
-use palyra_state::models::EACH;
+use palyra_types::Role;
+use palyra_types::names::EACH;
 
 use super::journal;
 use crate::actions::table as action;

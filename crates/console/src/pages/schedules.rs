@@ -5,7 +5,7 @@ use palyra_proto::dispatch::v1::GetResponse;
 use palyra_proto::rollout::v1::GetRolloutResponse;
 use palyra_proto::run::v1::GetRunResponse;
 use palyra_proto::schedule::v1::{GetScheduleResponse, ListSchedulesResponse, ScheduleInfo, SlotInfo};
-use palyra_state::access::Role;
+use palyra_types::Role;
 
 use super::parts::{attention, first_step, problem, wrapped};
 use crate::actions::{Action, table as action};

@@ -5,7 +5,7 @@ use palyra_proto::access::v1::{
 };
 use palyra_proto::ca::v1::StatusResponse;
 use palyra_proto::cluster::v1::ListJoinTokensResponse;
-use palyra_state::access::Role;
+use palyra_types::Role;
 
 use crate::actions::table as action;
 use crate::params::Params;

@@ -8,8 +8,8 @@ use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApproval
 use palyra_proto::common::v1::PageInfo;
 use palyra_proto::model::v1::ListProvidersResponse;
 use palyra_proto::task::v1::{GetTaskResponse, ListTasksResponse, ReadTapeResponse, TaskInfo};
-use palyra_state::Id;
-use palyra_state::access::Role;
+use palyra_types::Id;
+use palyra_types::Role;
 
 use super::jobs::took;
 use super::{approvals, journal, models};

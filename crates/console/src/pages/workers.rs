@@ -2,7 +2,7 @@
 
 use palyra_proto::run::v1::{LeaseInfo, ListLeasesResponse};
 use palyra_proto::worker::v1::{GetWorkerResponse, HoldInfo, ListWorkersResponse, WorkerInfo};
-use palyra_state::workers::Isolation;
+use palyra_types::Isolation;
 
 use super::{journal, runs};
 use crate::actions::table as action;

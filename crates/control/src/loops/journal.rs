@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palyra_platform as platform;
-use palyra_state::cluster;
+use palyra_state::Feature;
 use palyra_state::journal::{self, RecordDenials, Trim};
 
 use crate::base::error::Error;
@@ -37,7 +37,7 @@ impl Control {
     async fn record_denials(&self, is_new_window: bool) {
         let denials = self.denials().take(is_new_window);
         // Below feature level 5, denied calls are only counted and not written to the journal.
-        if denials.is_empty() || !self.replica().look(cluster::has_level_5) {
+        if denials.is_empty() || !self.replica().has(Feature::JournalDetails) {
             return;
         }
         let command = RecordDenials {

@@ -13,7 +13,7 @@ use palyra_proto::access::v1::{CreateTokenRequest, RemoveOperatorRequest, Revoke
 use palyra_proto::dispatch::v1::{InvokeRequest, WaitRequest};
 use palyra_proto::limit::v1::{ListLimitsRequest, Rate, SetLimitRequest};
 use palyra_state::access::{CompanyIdentity, CompanySignIn, Role, TokenKind, token_key};
-use palyra_state::{Actor, Envelope};
+use palyra_state::{Actor, Envelope, Feature};
 use prost::Message;
 
 use crate::levels::upgrade;
@@ -199,7 +199,10 @@ async fn lagging_replica_does_not_reject_a_write_based_on_stale_state() {
             .await
             .unwrap();
     }
-    until(&three.replica, |view| palyra_state::cluster::has_level_5(view)).await;
+    until(&three.replica, |view| {
+        palyra_state::cluster::has(view, Feature::Shares)
+    })
+    .await;
     let viewer = caller(&one, &add(&one, "vera", "viewer").await);
     for name in ["a", "b", "c"] {
         one.control

@@ -21,7 +21,7 @@ use crate::services::recover;
 
 /// Runs one replica of a Palyra cluster.
 #[derive(Debug, Parser)]
-#[command(name = "palyrad", version, about, disable_help_subcommand = true)]
+#[command(name = "palyrad", version = palyra_version::FULL, about, disable_help_subcommand = true)]
 struct Command {
     #[command(subcommand)]
     verb: Verb,

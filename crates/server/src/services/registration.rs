@@ -131,7 +131,7 @@ async fn sync_addresses(
     );
     let mut wanted = wanted.clone();
     // Older replicas do not store the public address, so it is announced once the cluster has reached level 5.
-    if level < 5 {
+    if !palyra_state::Feature::PublicAddress.is_in(level) {
         wanted.public.clear();
     }
     let is_known = me.addresses == wanted

@@ -22,27 +22,13 @@ pub use tokens::{
 };
 pub(crate) use tokens::{check_issuer, revoke_children};
 
+pub use palyra_types::Role;
+
 pub use crate::commands::access::{Action, Command};
 use crate::identity::NewCertificate;
 use crate::read::Read;
 pub use crate::shares::SetLimit;
 use crate::tables;
-
-/// An operator's role. Roles are ordered, and each role includes the permissions of the lower ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
-#[repr(i32)]
-#[derive(strum::IntoStaticStr, strum::VariantArray)]
-#[strum(serialize_all = "snake_case")]
-pub enum Role {
-    /// Has read-only access.
-    Viewer = 0,
-    /// Has a viewer's access, and can pair nodes, submit jobs and revoke devices.
-    Operator = 1,
-    /// Has an operator's access, and can manage operators and replicas.
-    Admin = 2,
-}
-
-named!(Role);
 
 /// Whether an operator has access to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]

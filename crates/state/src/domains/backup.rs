@@ -13,6 +13,7 @@ pub(crate) use rules::{apply, make_due, on_kek_exported, on_rekey};
 
 use bytes::Bytes;
 
+use crate::Feature;
 pub use crate::commands::backup::{Action, Command};
 use crate::limits::MINUTE;
 use crate::read::Read;
@@ -199,18 +200,18 @@ pub struct Record {
     pub is_retry: bool,
 }
 
-/// Whether a command sets a field that replicas below feature level 5 would drop.
-pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
     let crate::Command::Backup(command) = command else {
-        return false;
+        return 0;
     };
-    match &command.action {
+    Feature::BackupOptions.level_if(match &command.action {
         Some(Action::SetSchedule(SetSchedule { schedule: Some(it) })) => {
             it.s3_virtual_host || !it.s3_token_sealed.is_empty() || !it.s3_ca.is_empty()
         }
         Some(Action::Record(record)) => record.failed_step != 0 || record.is_retry,
         _ => false,
-    }
+    })
 }
 
 /// The backup schedule and status.

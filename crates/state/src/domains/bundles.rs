@@ -17,12 +17,7 @@ use crate::ids::Digest;
 use crate::read::Read;
 use crate::tables::{BUNDLE_OWNERS, BUNDLES, Text};
 
-/// The bundle that contains the agent. Only admins push it, because every machine would run it.
-pub const AGENT: &str = "palyra-agent";
-/// The capability that installs a bundle.
-pub const INSTALL: &str = "bundle.install";
-/// The capability that installs the bundle [`AGENT`].
-pub const UPGRADE: &str = "agent.upgrade";
+pub use palyra_types::names::{AGENT, INSTALL, UPGRADE};
 
 /// The maximum number of versions of one name, so that all of them fit into one response.
 pub const VERSIONS: usize = 200;

@@ -15,7 +15,7 @@ use crate::identity::NewCertificate;
 use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::{limits, tables};
+use crate::{Feature, limits, tables};
 
 /// The cluster's identity. There is one such record.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -371,16 +371,16 @@ struct Level {
 }
 
 /// The cluster's feature level. A rule introduced at a level applies once the cluster reaches that level.
-pub(crate) fn level(r: &dyn Read) -> u32 {
+fn level(r: &dyn Read) -> u32 {
     let born = tables::CLUSTER.part::<Level>(r, ());
     born.map_or(limits::FIRST_FEATURE_LEVEL, |born| born.feature_level)
 }
 
-/// Whether the cluster is at feature level 5 or higher. Until then, this replica must write exactly the same bytes as a
-/// level 4 replica, or their state hashes would differ during an upgrade.
+/// Whether the cluster's feature level includes `feature`. Until it does, this replica must write exactly the same
+/// bytes as a replica without the feature, or their state hashes would differ during an upgrade.
 #[must_use]
-pub fn has_level_5(r: &dyn Read) -> bool {
-    level(r) >= 5
+pub fn has(r: &dyn Read, feature: Feature) -> bool {
+    feature.is_in(level(r))
 }
 
 /// Rejects a command that needs a higher feature level than the cluster has, because older replicas would halt on it.

@@ -27,7 +27,7 @@ pub use store::{
     queue_length, result,
 };
 pub(crate) use store::{forget_finished, waiting_key};
-pub(crate) use submit::{draft, needs_level_5};
+pub(crate) use submit::{draft, field_level};
 
 pub use crate::commands::dispatch::{Action, Command};
 use crate::ids::Id;

@@ -21,8 +21,6 @@ use crate::{tables, workers};
 
 /// The cause recorded when an egress violation quarantines a worker. The worker's other leases may still finish.
 pub(crate) const QUARANTINE_CAUSE: &str = "egress_violation";
-/// The feature level that introduced proxies.
-pub(crate) const LEVEL: u32 = 4;
 
 /// The egress policy of all proxies.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -8,7 +8,7 @@
 mod rules;
 
 pub use rules::accepts_output;
-pub(crate) use rules::{forget, forget_target, hold_inputs, needs_level_5, on_end, open, open_target};
+pub(crate) use rules::{field_level, forget, forget_target, hold_inputs, on_end, open, open_target};
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

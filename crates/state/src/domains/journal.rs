@@ -13,9 +13,10 @@ mod retention;
 mod rules;
 mod streams;
 
-pub use chain::{Broken, Summary, row_hash, verify, verify_all};
+pub use chain::{Broken, Summary, verify, verify_all};
 pub use class::Class;
 pub(crate) use downtime::off_between;
+pub use palyra_types::journal::{Cursor, Row, row_hash};
 pub use retention::{Ledger, Retention, complete_after_for, extend, is_trim_due, ledger, retention};
 pub(crate) use rules::apply;
 pub use rules::{Denial, RecordDenials, SetRetention, Trim};
@@ -23,79 +24,16 @@ pub use streams::{CloseStream, OpenStream, Stream};
 
 pub use crate::commands::journal::{Action, Command};
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use crate::Feature;
 use crate::check::cut;
-use crate::ids::{Digest, Id};
+use crate::ids::Digest;
 use crate::limits;
 use crate::meta::{Meta, meta};
 use crate::read::Read;
 use crate::tables;
 use crate::txn::Txn;
-
-/// Position in the journal and in the feed: the same on every replica.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
-pub struct Cursor {
-    /// Log index of the entry.
-    #[prost(uint64, tag = "1")]
-    pub index: u64,
-    /// The row's position within the entry, from 0.
-    #[prost(uint32, tag = "2")]
-    pub ordinal: u32,
-}
-
-/// One event in the journal.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Row {
-    /// Log index of the entry.
-    #[prost(uint64, tag = "1")]
-    pub index: u64,
-    /// The row's position within the entry, from 0.
-    #[prost(uint32, tag = "2")]
-    pub ordinal: u32,
-    /// The state machine's clock at the event, in milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub at_ms: u64,
-    /// The command's actor, in the `Display` form of `Actor`.
-    #[prost(string, tag = "4")]
-    pub actor: String,
-    /// The kind of event, such as `pairing.approved`.
-    #[prost(string, tag = "5")]
-    pub action: String,
-    /// The id or name of the object that the event is about.
-    #[prost(string, tag = "6")]
-    pub subject: String,
-    /// The id of the request that caused the event.
-    #[prost(message, required, tag = "7")]
-    pub request_id: Id,
-    /// Named details: at most `limits::DETAILS`, each value at most `limits::DETAIL_VALUE` bytes.
-    #[prost(btree_map = "string, string", tag = "8")]
-    pub detail: BTreeMap<String, String>,
-    /// The hash of the previous row; zero for the first.
-    #[prost(message, required, tag = "9")]
-    pub prev_hash: Digest,
-    /// Hash of this row.
-    #[prost(message, required, tag = "10")]
-    pub hash: Digest,
-}
-
-impl Row {
-    /// The row's position in the journal.
-    #[must_use]
-    pub fn cursor(&self) -> Cursor {
-        Cursor {
-            index: self.index,
-            ordinal: self.ordinal,
-        }
-    }
-
-    /// The value of the named detail; empty if the row has none.
-    #[must_use]
-    pub fn detail(&self, name: &str) -> &str {
-        self.detail.get(name).map_or("", String::as_str)
-    }
-}
 
 /// The detail keys that name objects related to a row's subject, such as a job's node or a lease's run.
 pub const RELATED: [&str; 9] = [
@@ -116,7 +54,7 @@ pub fn has_prefix(action: &str, prefixes: &str) -> bool {
 /// The `message` detail for the final row of a job or run. Below feature level 5 it is empty, and so omitted.
 pub(crate) fn failure_message(r: &dyn Read, message: Option<&String>) -> String {
     message
-        .filter(|_| crate::cluster::has_level_5(r))
+        .filter(|_| crate::cluster::has(r, Feature::JournalDetails))
         .cloned()
         .unwrap_or_default()
 }
@@ -291,7 +229,10 @@ fn read_after<P: prost::Message + Default>(r: &dyn Read, after: Cursor, limit: u
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
+    use crate::Id;
     use crate::actor::Actor;
     use crate::read::MemRead;
 

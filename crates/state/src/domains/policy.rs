@@ -15,9 +15,6 @@ pub use subjects::{Principal, Resource, Target};
 use crate::read::Read;
 use crate::{dispatch, runs, tables};
 
-/// The feature level that introduced policy decisions.
-pub(crate) const LEVEL: u32 = 4;
-
 /// The policy's current version. Every dispatch reads this record, so the policy text is stored separately.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Head {
@@ -133,7 +130,7 @@ pub fn history(r: &dyn Read) -> Vec<Revision> {
     tables::POLICY_VERSIONS.list(r, (), usize::MAX)
 }
 
-/// Whether a command carries a policy decision, which a replica below [`LEVEL`] would ignore.
+/// Whether a command carries a policy decision, which a replica without that feature would ignore.
 pub(crate) fn has_policy_decision(command: &crate::Command) -> bool {
     match command {
         crate::Command::Dispatch(dispatch::Command {

@@ -23,7 +23,7 @@ use crate::read::Read;
 use crate::reply::Reply;
 use crate::tables::{ORIGINS, ORIGINS_OF, Text};
 use crate::txn::Txn;
-use crate::{approvals, cluster, limits};
+use crate::{Feature, approvals, cluster, limits};
 
 /// The id prefix of a [`Kind::Decision`] record that links an open run to its approver. The run's id follows it.
 const APPROVED_RUN: &str = "run/";
@@ -109,7 +109,7 @@ fn store(txn: &mut Txn<'_>, kind: Kind, id: &str, origin: &Origin) {
 
 /// Records a new record's origin: the actor, or the origin set by [`act_for`].
 pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
-    if !cluster::has_level_5(txn) {
+    if !cluster::has(txn, Feature::RecordOrigins) {
         return;
     }
     let (operator, credentials) = match (&txn.origin, txn.actor) {
@@ -159,7 +159,7 @@ pub(crate) fn release(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
 
 /// Stops every record that depends on a lost right, and returns a reply that lists them.
 pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -> Reply {
-    if !cluster::has_level_5(txn) {
+    if !cluster::has(txn, Feature::RecordOrigins) {
         return Reply::done();
     }
     let valid: Vec<u64> = identity::certificates_of(txn, CertificateKind::Operator, operator)

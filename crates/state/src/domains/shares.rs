@@ -21,7 +21,7 @@ use crate::reject::{Code, Reject};
 use crate::runs::{self, Run};
 use crate::schedules::Schedule;
 use crate::txn::Txn;
-use crate::{cluster, limits, pairing, tables, tasks};
+use crate::{Feature, cluster, limits, pairing, tables, tasks};
 
 /// A bounded pool in the replicated state. The numbers are part of stored keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray)]
@@ -212,7 +212,7 @@ pub(crate) fn check(txn: &Txn<'_>, pool: Pool, more: u64) -> Result<(), Reject> 
     let Actor::Operator { name, fingerprint } = txn.actor else {
         return Ok(());
     };
-    if !cluster::has_level_5(txn) {
+    if !cluster::has(txn, Feature::Shares) {
         return Ok(());
     }
     let held = pool.held(txn, name, txn.now);
@@ -287,7 +287,7 @@ pub(crate) fn track<T: Pooled>(txn: &mut Txn<'_>, before: Option<&T>, after: Opt
         || before.into_iter().flat_map(T::takes),
         || after.into_iter().flat_map(T::takes),
     );
-    if before().eq(after()) || !cluster::has_level_5(txn) {
+    if before().eq(after()) || !cluster::has(txn, Feature::Shares) {
         return;
     }
     let changes = before()

@@ -19,7 +19,7 @@ pub(crate) use events::{
     fail, forget, free_slot, note_clean, note_stopping, note_unclean, on_attach, on_cordon, on_detach,
     on_paired_again, on_revoked, reconciled, take_slot,
 };
-pub(crate) use isolation::{ask_for_claims, needs_level_5};
+pub(crate) use isolation::{ask_for_claims, field_level};
 pub(crate) use rules::{apply, hold_back};
 pub(crate) use store::{due_at, ready_place, slots_of};
 pub(crate) use verify::verifies;

@@ -12,7 +12,7 @@ use crate::reject::Reject;
 use crate::reply::Reply;
 use crate::tables::HISTORY;
 use crate::txn::Txn;
-use crate::{cluster, limits, nodes};
+use crate::{Feature, cluster, limits, nodes};
 
 /// The length of a period in milliseconds. An idle cluster writes one log entry in each.
 pub const PERIOD: u64 = 300 * limits::SECOND;
@@ -88,7 +88,7 @@ fn take_sample(r: &dyn Read, at: u64) -> Sample {
 #[must_use]
 pub fn is_due(r: &dyn Read, now: u64) -> bool {
     let is_old = cluster::cluster(r).is_some_and(|it| now >= it.created_at + PERIOD);
-    is_old && cluster::has_level_5(r) && !is_recorded(r, now)
+    is_old && cluster::has(r, Feature::History) && !is_recorded(r, now)
 }
 
 /// The start of the oldest period that is kept at `now`.
@@ -102,7 +102,7 @@ pub fn since(now: u64) -> u64 {
 #[must_use]
 pub fn day(r: &dyn Read, now: u64) -> Vec<(Sample, Outcomes)> {
     let mut samples = HISTORY.list(r, (), usize::MAX);
-    if samples.is_empty() && cluster::has_level_5(r) {
+    if samples.is_empty() && cluster::has(r, Feature::History) {
         samples.push(take_sample(r, now));
     }
     samples.retain(|sample| sample.at >= since(now));

@@ -18,13 +18,13 @@ pub use history::{WindowUsage, history};
 pub(crate) use rules::{apply, check_model};
 pub use window::Window;
 
+use crate::Feature;
 use crate::ids::Id;
 use crate::limits;
 use crate::read::Read;
 use crate::tables::{BUDGET_USAGE, BUDGETS, MODEL_CALLS_DUE, PROJECTS, PROVIDERS, Text};
 
-/// The [`Budget::principal`] that gives each operator an allowance of their own.
-pub const EACH: &str = "*";
+pub use palyra_types::names::EACH;
 
 /// A model of a provider.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -105,15 +105,15 @@ impl Provider {
     }
 }
 
-/// Whether the command sets a provider with [`Settings`], or names a [`Reserve::payer`].
-pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
     let crate::Command::Models(command) = command else {
-        return false;
+        return 0;
     };
     match &command.action {
-        Some(Action::SetProvider(set)) => set.provider.settings.is_some(),
-        Some(Action::Reserve(reserve)) => !reserve.payer.is_empty(),
-        _ => false,
+        Some(Action::SetProvider(set)) => Feature::ProviderSettings.level_if(set.provider.settings.is_some()),
+        Some(Action::Reserve(reserve)) => Feature::ModelPayers.level_if(!reserve.payer.is_empty()),
+        _ => 0,
     }
 }
 

@@ -21,6 +21,7 @@ pub(crate) use rights::{drop_occurrence, occurrence_id, requested, suspend};
 pub(crate) use rules::{apply, owned};
 pub use store::{ahead, due, next_due, overdue, schedule, schedules};
 
+use crate::Feature;
 use crate::actor::Actor;
 pub use crate::commands::schedules::{Action, Command};
 use crate::dispatch::Submit;
@@ -370,22 +371,28 @@ pub struct Backfill {
     pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
-/// Whether a command sets a field that a replica below feature level 5 would ignore.
-pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
     let crate::Command::Schedules(Command { action: Some(action) }) = command else {
-        return false;
+        return 0;
     };
     match action {
         Action::Resume(Resume { policy_decision, .. })
         | Action::Trigger(Trigger { policy_decision, .. })
-        | Action::Backfill(Backfill { policy_decision, .. }) => policy_decision.is_some(),
-        Action::Set(Set { spec, .. }) => {
-            spec.rollout.is_some()
-                || spec.task.is_some()
-                || matches!(&spec.target, Some(Target::Job(job)) if job.deliver_within_ms != 0)
-                || matches!(&spec.target, Some(Target::Run(run)) if run.needs_level_5())
+        | Action::Backfill(Backfill { policy_decision, .. }) => {
+            Feature::ScheduleCallerPolicy.level_if(policy_decision.is_some())
         }
-        _ => false,
+        Action::Set(Set { spec, .. }) => {
+            let of_target = match &spec.target {
+                Some(Target::Job(job)) => Feature::DeferredJobs.level_if(job.deliver_within_ms != 0),
+                Some(Target::Run(run)) => run.field_level(),
+                None => 0,
+            };
+            of_target.max(
+                Feature::ScheduledRolloutsAndTasks.level_if(spec.rollout.is_some() || spec.task.is_some()),
+            )
+        }
+        _ => 0,
     }
 }
 

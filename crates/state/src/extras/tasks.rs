@@ -23,7 +23,7 @@ use crate::policy::PolicyDecision;
 use crate::read::Read;
 use crate::schedules::Target;
 use crate::tables::{TASK_HISTORIES, TASK_SPECS, TASKS, TASKS_OPEN};
-use crate::{access, limits};
+use crate::{Feature, access, limits};
 
 /// The maximum size of the conversation that a task takes over. It is about 32,000 tokens, which most models can read.
 pub const HISTORY_BYTES: usize = 128 * 1024;
@@ -227,20 +227,26 @@ pub struct Start {
     pub history: Option<Box<History>>,
 }
 
-/// Whether a command sets a field that a replica below feature level 5 would ignore.
-pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
     let crate::Command::Tasks(Command { action: Some(action) }) = command else {
-        return false;
+        return 0;
     };
     match action {
         Action::Start(Start { spec, history, .. }) => {
-            let mut tools = spec.tools.iter();
-            history.is_some()
-                || spec.memory.is_some()
-                || tools.any(|tool| matches!(&tool.target, Some(Target::Run(run)) if run.needs_level_5()))
+            let own = Feature::TaskFollowUps
+                .level_if(history.is_some())
+                .max(Feature::Memory.level_if(spec.memory.is_some()));
+            let of_tools = spec.tools.iter().map(|tool| match &tool.target {
+                Some(Target::Run(run)) => run.field_level(),
+                _ => 0,
+            });
+            of_tools.fold(own, u32::max)
         }
-        Action::Append(step) => step.memory.is_some() || step.kind > Kind::TimedOut as i32,
-        _ => false,
+        Action::Append(step) => {
+            Feature::Memory.level_if(step.memory.is_some() || step.kind > Kind::TimedOut as i32)
+        }
+        _ => 0,
     }
 }
 
@@ -332,7 +338,7 @@ impl Task {
             || self.bytes + 2 * limits::TAPE_TEXT as u64 > limits::TAPE_BYTES;
         let cause = access::owner::loss_of_rights(r, &self.owner, self.token, self.created_at, now);
         // If the task's token has expired, let the current job or run finish. A revocation stops the task immediately.
-        let waits = || crate::cluster::has_level_5(r) && self.has_open_work(r);
+        let waits = || crate::cluster::has(r, Feature::TaskOutlivesToken) && self.has_open_work(r);
         cause
             .filter(|cause| *cause != access::owner::TOKEN_ENDED || !waits())
             .or(is_full.then_some("its tape is full"))

@@ -7,7 +7,7 @@ use crate::access::{self, OperatorStatus, Role};
 use crate::cluster::{self, ReplicaStatus};
 use crate::identity::{CertificateKind, CertificateStatus, certificates_of};
 use crate::read::Read;
-use crate::{limits, tables};
+use crate::{Feature, limits, tables};
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let Some(born) = cluster::cluster(r) else {
@@ -98,7 +98,7 @@ fn operators(r: &dyn Read, findings: &mut Findings) {
         );
     }
     // From feature level 5, admin recovery may exceed the operator limit, so only company sign-in users are counted.
-    let count = if crate::cluster::has_level_5(r) {
+    let count = if crate::cluster::has(r, Feature::SeparateOperatorLimits) {
         access::places(r).people
     } else {
         operators.len()

@@ -7,12 +7,15 @@ use crate::identity::{CertificateKind, CertificateStatus, certificates_of};
 use crate::read::Read;
 use crate::rights::{self, Kind, Origin, credential_id};
 use crate::tables::{ORIGINS, ORIGINS_OF, Text};
-use crate::{cluster, meta};
+use crate::{Feature, cluster, meta};
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     const LISTED: &str = "origins belong to open records";
     let mut found = std::collections::BTreeSet::new();
-    for kind in Kind::ALL.into_iter().filter(|_| cluster::has_level_5(r)) {
+    for kind in Kind::ALL
+        .into_iter()
+        .filter(|_| cluster::has(r, Feature::RecordOrigins))
+    {
         for it in rights::open(r, kind, meta::clock(r)) {
             let shown = || format!("{} {}", kind.as_str(), it.id);
             let Some(origin) = rights::origin(r, kind, &it.id) else {

@@ -2,11 +2,11 @@
 
 use super::{Findings, all, keys};
 use crate::read::Read;
-use crate::{cluster, shares, tables};
+use crate::{Feature, cluster, shares, tables};
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let mut should = shares::tally(r);
-    if !cluster::has_level_5(r) {
+    if !cluster::has(r, Feature::Shares) {
         should.clear();
     }
     let rule = "shares count what each operator holds";

@@ -10,7 +10,7 @@ use crate::actor::{Actor, WireActor};
 pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
-use crate::{access, approvals, backup, limits, policy};
+use crate::{Feature, access, approvals, backup, limits, policy};
 
 /// A command together with its actor and request id: the payload of a log entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -118,22 +118,20 @@ impl Command {
     /// command or any field that it sets.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if crate::extras::needs_level_5(self)
-            || backup::needs_level_5(self)
-            || self.binds_or_limits_approvals()
-            || crate::dispatch::needs_level_5(self)
-            || crate::files::needs_level_5(self)
-            || crate::workers::needs_level_5(self)
-        {
-            return 5;
-        }
-        if policy::has_policy_decision(self) {
-            return policy::LEVEL;
-        }
-        self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level)
+        let of_fields = [
+            crate::extras::field_level(self),
+            backup::field_level(self),
+            crate::dispatch::field_level(self),
+            crate::files::field_level(self),
+            crate::workers::field_level(self),
+            Feature::BoundApprovals.level_if(self.binds_or_limits_approvals()),
+            Feature::PolicyDecisions.level_if(policy::has_policy_decision(self)),
+        ];
+        let own = self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level);
+        of_fields.into_iter().fold(own, u32::max)
     }
 
-    /// Whether the command sets an approval-related field that a replica at feature level 4 would ignore.
+    /// Whether the command sets an approval-related field that an older replica would ignore.
     fn binds_or_limits_approvals(&self) -> bool {
         match self {
             Command::Approvals(command) => match &command.action {

@@ -21,12 +21,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{Accepted, Reply};
 use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
 use crate::txn::Txn;
-use crate::{cluster, limits};
-
-/// The feature level from which replies to replicas' periodic commands are not stored, so they cannot evict others.
-const ASKED: u32 = 4;
-/// The feature level from which a request id may be an idempotency key.
-const KEYS: u32 = 4;
+use crate::{Feature, cluster, limits};
 
 /// The stored outcome of a request.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -82,7 +77,8 @@ fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
     match envelope.command.row().map(|row| row.remembered) {
         Some(Remembered::Never) => false,
         Some(Remembered::Asked) => {
-            matches!(envelope.actor, Actor::Operator { .. }) || cluster::level(r) < ASKED
+            matches!(envelope.actor, Actor::Operator { .. })
+                || !cluster::has(r, Feature::UnstoredPeriodicReplies)
         }
         Some(Remembered::Always) | None => true,
     }
@@ -136,7 +132,7 @@ pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Look
         }
         return Lookup::Decided(seen.into_answer());
     }
-    if id.is_key() && cluster::level(txn) >= KEYS {
+    if id.is_key() && cluster::has(txn, Feature::IdempotencyKeys) {
         return Lookup::New;
     }
     let floor = REQUESTERS.get(txn, requester).unwrap_or_default().floor;

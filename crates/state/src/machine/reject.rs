@@ -29,8 +29,8 @@ use time::macros::format_description;
 
 use crate::check::cut;
 use crate::ids::Fingerprint;
-use crate::limits;
 use crate::read::Read;
+use crate::{duration, limits};
 
 /// The refusals of the core domains. Each extra domain declares its own.
 const CORE: &[&[Refusal]] = &[
@@ -232,23 +232,6 @@ fn date(ms: &str) -> String {
         .and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
     let date = moment.and_then(|moment| moment.format(form).ok());
     date.unwrap_or_else(|| ms.to_owned())
-}
-
-/// Formats milliseconds in the largest exact unit, as people type them: `90s`, `48h`, `30d`.
-#[must_use]
-pub fn duration(ms: u64) -> String {
-    // One or two days are more often typed in hours.
-    let days = (ms > 2 * limits::DAY).then_some((limits::DAY, "d"));
-    let units = days
-        .into_iter()
-        .chain([(limits::HOUR, "h"), (60_000, "m"), (1_000, "s")]);
-    let exact = units
-        .filter(|(unit, _)| ms >= *unit)
-        .find(|(unit, _)| ms.is_multiple_of(*unit));
-    exact.map_or_else(
-        || format!("{ms}ms"),
-        |(unit, name)| format!("{}{name}", ms / unit),
-    )
 }
 
 fn shown(arg: &str) -> String {

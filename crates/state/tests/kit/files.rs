@@ -4,7 +4,7 @@ use palyra_state::blobs::{CommitBlob, Holder};
 use palyra_state::dispatch::{self, Complete, Dispatch, Submit};
 use palyra_state::files::{Declared, File, FileSpec, JobFiles, Outputs};
 use palyra_state::nodes::{Capability, Register};
-use palyra_state::{Id, approvals, cluster, rollouts};
+use palyra_state::{Feature, Id, approvals, cluster, rollouts};
 
 use super::blobs::digest;
 use super::samples::{Samples, add, id};
@@ -57,7 +57,7 @@ pub fn outputs(files: &[File]) -> Option<Box<Outputs>> {
 
 /// Sometimes lets a node declare an output, or upload one for each of its jobs. The history's other steps end the jobs.
 pub fn step(world: &mut World, chance: u8) {
-    if !(64..112).contains(&chance) || !cluster::has_level_5(&world.state) {
+    if !(64..112).contains(&chance) || !cluster::has(&world.state, Feature::JobFiles) {
         return;
     }
     let name = format!("n{}", chance % 4);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palyra_state::labels::Changes;
 use palyra_state::nodes::{self, Facts, Label, ReportFacts};
-use palyra_state::{Id, cluster, identity, policy};
+use palyra_state::{Feature, Id, cluster, identity, policy};
 
 use super::samples::{Samples, add, add_command, id};
 use super::{World, operator};
@@ -34,7 +34,7 @@ pub fn report(device_id: Id, facts: &str) -> ReportFacts {
 
 /// Sometimes labels a node or reports its facts, depending on a random number.
 pub fn step(world: &mut World, chance: u8) {
-    if chance >= 32 || !cluster::has_level_5(&world.state) {
+    if chance >= 32 || !cluster::has(&world.state, Feature::FactSelectors) {
         return;
     }
     let name = format!("n{}", chance % 4);

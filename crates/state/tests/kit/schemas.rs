@@ -2,7 +2,7 @@
 
 use palyra_state::schemas::{self, ReportSchemas, Schema, SchemaSet};
 use palyra_state::workers::TrustedCapability;
-use palyra_state::{Digest, Id, cluster};
+use palyra_state::{Digest, Feature, Id, cluster};
 
 use super::samples::{Samples, add, add_command, id};
 use super::{World, commands};
@@ -26,7 +26,7 @@ pub fn report(device_id: Id, pairs: &[(&str, &str)]) -> ReportSchemas {
 /// Sometimes reports a node's schemas or drops a capability, depending on a random number. Nodes and the worker policy
 /// choose from the same few schemas.
 pub fn step(world: &mut World, chance: u8) {
-    if !(32..64).contains(&chance) || !cluster::has_level_5(&world.state) {
+    if !(32..64).contains(&chance) || !cluster::has(&world.state, Feature::InputSchemas) {
         return;
     }
     let name = format!("n{}", chance % 4);

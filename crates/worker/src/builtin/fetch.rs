@@ -221,8 +221,8 @@ fn refusal(response: &Response<Incoming>, url: &Url, is_redirect: bool) -> Optio
             "refused",
             format!("To allow it: palyra egress allow {site} --private=RANGE"),
         ),
-        "dns" | "upstream" => ("could not reach", format!("See docs/errors/{code}.md")),
-        _ => ("refused", format!("See docs/errors/{code}.md")),
+        "dns" | "upstream" => ("could not reach", format!("See `palyra explain {code}`")),
+        _ => ("refused", format!("See `palyra explain {code}`")),
     };
     // The reason phrase has the form `Forbidden (CODE: cause)`.
     let reason = response.extensions().get::<ReasonPhrase>();

@@ -31,7 +31,7 @@ impl Task {
         let most = match self
             .shared
             .claims
-            .has_level_5
+            .are_accepted
             .load(std::sync::atomic::Ordering::Relaxed)
         {
             true => palyra_types::limits::RUN_SANDBOX,

@@ -96,7 +96,7 @@ impl Task {
             };
             sent.insert(entry.digest.clone(), entry.stored);
         }
-        if self.shared.claims.has_level_5.load(Ordering::Relaxed) {
+        if self.shared.claims.are_accepted.load(Ordering::Relaxed) {
             self.send_blobs(&out, &mut manifest, bounds).await;
         }
         Ok(manifest)

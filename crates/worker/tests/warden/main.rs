@@ -1,7 +1,7 @@
 //! Tests real wardens and sandboxes against misbehaving tools.
 //!
-//! The test executable also acts as the warden, so it has its own `main`. An argument selects the tests whose names
-//! contain it. A test that needs a feature this machine lacks prints that it was skipped.
+//! The test executable also acts as the warden, so it has its own `main`. A test that needs a feature this machine
+//! lacks prints that it was skipped.
 #![allow(clippy::unwrap_used)]
 
 /// Lists test functions with their names.
@@ -19,6 +19,8 @@ mod seccomp;
 
 use std::process::ExitCode;
 
+use libtest_mimic::{Arguments, Trial};
+
 type Test = (&'static str, fn());
 
 fn main() -> ExitCode {
@@ -32,45 +34,22 @@ fn main() -> ExitCode {
         ["supervise", spec] => return lifetime::supervise(spec),
         _ => {}
     }
-    let filter = words.iter().find(|word| !word.starts_with('-'));
-    let all: Vec<Test> = [
+    let all = [
         escape::TESTS,
         limits::TESTS,
         lifetime::TESTS,
         machines::TESTS,
         seccomp::TESTS,
         builtin::TESTS,
-    ]
-    .concat();
-    let chosen: Vec<Test> = all
-        .into_iter()
-        .filter(|(name, _)| filter.is_none_or(|part| name.contains(part)))
-        .collect();
-    if words.contains(&"--list") {
-        chosen.iter().for_each(|(name, _)| println!("{name}: test"));
-        return ExitCode::SUCCESS;
-    }
-    // No test is marked as ignored.
-    if words.contains(&"--ignored") {
-        return ExitCode::SUCCESS;
-    }
-    let mut failed = Vec::new();
-    for (name, test) in &chosen {
-        let passed = std::panic::catch_unwind(test).is_ok();
-        println!("test {name} ... {}", if passed { "ok" } else { "FAILED" });
-        if !passed {
-            failed.push(*name);
-        }
-    }
-    println!(
-        "\ntest result: {}. {} passed; {} failed",
-        if failed.is_empty() { "ok" } else { "FAILED" },
-        chosen.len() - failed.len(),
-        failed.len()
-    );
-    if failed.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    ];
+    let trials = all.concat().into_iter().map(|(name, test)| {
+        Trial::test(name, move || {
+            test();
+            Ok(())
+        })
+    });
+    let mut arguments = Arguments::from_args();
+    // Some tests exhaust a limit of this user, or count the processes that remain.
+    arguments.test_threads = Some(1);
+    libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use palyra_host::schema::{InputSchema, compact};
 use palyra_host::{count, text};
-use palyra_state::allowlist::PRIVATE_RANGES;
+use palyra_types::allowlist::PRIVATE_RANGES;
 use serde_json::{Value, json};
 
 use super::format::{Field, Form, Kind};
@@ -121,7 +121,7 @@ fn word(form: Form, text: &str) -> Parsed<Value> {
     Ok(match form {
         Form::Word(_) => text.to_ascii_lowercase().into(),
         Form::Flag => flag(text)?.into(),
-        Form::Each => flag(text)?.then_some(palyra_state::models::EACH).into(),
+        Form::Each => flag(text)?.then_some(palyra_types::names::EACH).into(),
         Form::Either(no, yes) if is(no) || is(yes) => is(yes).into(),
         Form::Either(no, yes) => return Err(format!("{text:?} is not {no} or {yes}")),
         Form::Number => number(text, 0)?.into(),

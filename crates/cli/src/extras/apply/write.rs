@@ -4,8 +4,8 @@
 
 use palyra_host::size::UNITS;
 use palyra_proto::config::v1::Object;
-use palyra_state::allowlist::PRIVATE_RANGES;
-use palyra_state::duration;
+use palyra_types::allowlist::PRIVATE_RANGES;
+use palyra_types::duration;
 use serde_json::{Value, json};
 
 use super::format::{self, Field, Form, KINDS, Kind};
@@ -117,7 +117,7 @@ fn value(field: &Field, stored: &mut Value) -> Option<Value> {
         Form::Private if *stored == json!(PRIVATE_RANGES) => true.into(),
         Form::Cron if text.starts_with("@every ") => return None,
         Form::Every => text.strip_prefix("@every ")?.into(),
-        Form::Each => (text == palyra_state::models::EACH).then_some(true)?.into(),
+        Form::Each => (text == palyra_types::names::EACH).then_some(true)?.into(),
         Form::Json if text == field.default => return None,
         Form::Json | Form::Schema => match serde_json::from_str::<Value>(text) {
             Ok(parsed)

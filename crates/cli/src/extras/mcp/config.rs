@@ -12,11 +12,13 @@ use palyra_client::context::write_setting;
 use palyra_client::{ApiTrust, Class, Client, ConnectOptions, Endpoints, Token, wall_ms};
 use palyra_proto::access::v1::CreateTokenRequest;
 use palyra_proto::node::v1::GetNodeRequest;
+use palyra_types::Feature;
 use serde_json::{Value, json};
 
-use crate::nouns::approval::{require_binding, too_old};
+use crate::nouns::approval::require_binding;
 use crate::shared::bearer::{parse_endpoints, read_authorities};
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{note, pretty};
@@ -235,7 +237,7 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
         })?;
     let token = created.token.unwrap_or_default();
     if !token.no_approve {
-        return Err(too_old("palyra mcp config"));
+        return Err(features::too_old(Feature::BoundApprovals, "palyra mcp config"));
     }
     let ca = try_token(&created.secret, &endpoints, &file).await?;
     let server = match options.transport {

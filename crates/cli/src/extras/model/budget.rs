@@ -75,7 +75,7 @@ pub(crate) struct Set {
 impl Set {
     /// Builds the request. Omitted options come from `known`, so that raising a limit keeps the budget's filters.
     fn request(self, request_id: String, known: BudgetInfo) -> SetBudgetRequest {
-        let each = self.each.then(|| palyra_state::models::EACH.to_owned());
+        let each = self.each.then(|| palyra_types::names::EACH.to_owned());
         SetBudgetRequest {
             request_id,
             name: self.name,
@@ -144,7 +144,7 @@ impl UsageView {
     fn scope(&self) -> String {
         let mut scope = match self.principal.as_str() {
             "" => "everybody",
-            palyra_state::models::EACH => "each",
+            palyra_types::names::EACH => "each",
             one => one,
         }
         .to_owned();

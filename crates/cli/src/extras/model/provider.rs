@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use palyra_client::{Class, Client};
+use palyra_client::Client;
 use palyra_proto::model::v1 as wire;
+use palyra_types::Feature;
 use serde::Serialize;
 
 use super::{removal, show_change};
 use crate::shared::dry_run::{self, Change, DryRun};
-use crate::shared::failure::{Failure, Result};
+use crate::shared::failure::Result;
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::table::{Field, column, text, wide};
 use crate::shared::output::time::{millis, parse_limit, span};
@@ -190,23 +192,6 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-/// Fails if the cluster is too old for provider settings, because an old replica would silently drop them.
-async fn require_settings(client: &Client) -> Result {
-    let status = client.status().await?;
-    // Check each replica's level too, because the cluster's level rises only shortly after all replicas are upgraded.
-    if status.feature_level >= 5 || status.replicas.iter().all(|replica| replica.feature_level >= 5) {
-        return Ok(());
-    }
-    Err(Failure::local(
-        Class::Precondition,
-        format!(
-            "a provider's settings need feature level 5, and the cluster has {}",
-            status.feature_level
-        ),
-        "upgrade every replica first: palyra cluster upgrade status",
-    ))
-}
-
 async fn set(global: &Global, client: &Client, it: Set) -> Result {
     let mut secrets = it.secrets.into_iter();
     let secret = secrets.next().unwrap_or_default();
@@ -219,7 +204,7 @@ async fn set(global: &Global, client: &Client, it: Set) -> Result {
         extra_secrets: secrets.collect(),
     };
     if settings != wire::ProviderSettings::default() || it.url.contains("?api-version=") {
-        require_settings(client).await?;
+        features::require(client, Feature::ProviderSettings, "a provider with settings").await?;
     }
     let request = wire::SetProviderRequest {
         request_id: global.request_id(),

@@ -19,7 +19,7 @@ use futures::stream::{self, StreamExt as _};
 use palyra_client::{Class, Client};
 use palyra_openai::ApiError;
 use palyra_openai::front::{self, Pieces};
-use palyra_state::Digest;
+use palyra_types::Digest;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 

@@ -8,7 +8,7 @@ use palyra_client::Client;
 use palyra_host::text;
 use palyra_pki::layout;
 use palyra_proto::notify::v1 as wire;
-use palyra_state::labels::Selector;
+use palyra_types::labels::Selector;
 
 use super::view;
 use crate::nouns::rollout::start::selector;

@@ -9,7 +9,8 @@ use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::run::v1::StartRequest;
 use palyra_proto::schedule::v1::CreateScheduleRequest;
 use palyra_proto::task::v1::StartTaskRequest;
-use palyra_state::labels::Selector;
+use palyra_types::Feature;
+use palyra_types::labels::Selector;
 
 use crate::extras::task::start::{Settings, Work};
 use crate::nouns::approval::require_binding;
@@ -18,6 +19,7 @@ use crate::nouns::run::placement::{self, Placement};
 use crate::nouns::run::terms::{labels, limits, params, scope};
 use crate::shared::dry_run::DryRun;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::time::{millis, parse_limit};
 use crate::shared::pace::PaceArgs;
@@ -111,7 +113,12 @@ impl Create {
         let task = match self.task.take() {
             None => None,
             Some(prompt) => {
-                placement::require_level_5(client, "a schedule with --task").await?;
+                features::require(
+                    client,
+                    Feature::ScheduledRolloutsAndTasks,
+                    "a schedule with --task",
+                )
+                .await?;
                 let work = Work {
                     capabilities: &self.capability,
                     tools: &self.tool,

@@ -8,11 +8,13 @@ use palyra_client::Client;
 use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::run::v1::StartRequest;
 use palyra_proto::task::v1::{MemoryTool, StartTaskRequest, TaskTool};
+use palyra_types::Feature;
 
 use crate::extras::model::read_prompt;
-use crate::nouns::run::placement::{self, Placement, require_level_5};
+use crate::nouns::run::placement::{self, Placement};
 use crate::nouns::run::terms::{limits, params, scope};
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::output::time::{millis, parse_limit};
@@ -179,7 +181,7 @@ impl Settings {
                     format!("write {option}={prompt}, and give a prompt"),
                 ));
             }
-            require_level_5(client, option).await?;
+            features::require(client, Feature::Memory, option).await?;
             tools.push(TaskTool {
                 memory: Some(MemoryTool { scope, read_only }),
                 ..TaskTool::default()
@@ -211,7 +213,7 @@ pub(super) async fn run(global: &Global, client: &Client, it: Start) -> Result {
                 "omit it, or name the tools again with --capability or --tool",
             ));
         }
-        require_level_5(client, "--after").await?;
+        features::require(client, Feature::TaskFollowUps, "--after").await?;
     }
     let work = Work {
         capabilities: &it.capabilities,

@@ -5,7 +5,8 @@ use std::path::Path;
 use palyra_client::Client;
 use palyra_openai::{items, text};
 use palyra_proto::task::v1::{ReadTapeRequest, TapeEntry};
-use palyra_state::{limits, tasks};
+use palyra_state::tasks;
+use palyra_types::limits;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use palyra_client::{Client, wall_ms};
 use palyra_proto::approval::v1::{ApprovalPolicy, SetApprovalPolicyRequest};
+use palyra_types::Feature;
 use serde::Serialize;
 
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, millis, parse_duration, parse_limit, span};
 use crate::shared::output::view;
@@ -170,10 +172,13 @@ pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
     };
     let forbid_unbound = set.unbound_grants.map(|rule| rule == Unbound::Forbid);
     if forbid_unbound == Some(true) && before.forbid_unbound.is_none() {
-        return Err(super::too_old("--unbound-grants forbid"));
+        return Err(features::too_old(
+            Feature::BoundApprovals,
+            "--unbound-grants forbid",
+        ));
     }
     if set.rollouts_above.is_some_and(|limit| limit >= 0) && before.rollouts_above.is_none() {
-        return Err(super::too_old("--rollouts-above"));
+        return Err(features::too_old(Feature::BoundApprovals, "--rollouts-above"));
     }
     let policy = ApprovalPolicy {
         forbid_unbound,

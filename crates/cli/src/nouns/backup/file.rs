@@ -15,6 +15,7 @@ use palyra_backup::{Contents, Error, Manifest, Progress, Reader, size_text};
 use palyra_client::{Class, Client, wall_ms};
 use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_proto::backup::v1::{BackupInfo, RecordBackupRequest};
+use palyra_types::Feature;
 use serde_json::{Value, json};
 
 use super::offline;
@@ -30,8 +31,6 @@ const RECORDING: Duration = Duration::from_secs(10);
 const PIECES_PER_SYNC: usize = 64;
 /// The placeholder shown as the location of a backup that was read from or written to a pipe.
 const STREAM: &str = "(stream)";
-/// The lowest feature level at which the key encryption key can be exported.
-const EXPORT_LEVEL: u32 = 4;
 
 fn refused(path: &Path, error: &Error) -> Failure {
     let (code, exit) = match error {
@@ -126,9 +125,9 @@ pub(super) async fn save(global: &Global, path: &Path) -> Result {
         false => interruptible(Box::pin(save_to_file(&session.client, path))).await?,
     };
     found.record(&session.client, false).await;
-    let next = match found.manifest.feature_level {
-        EXPORT_LEVEL.. => "a restore needs the key too: palyra vault kek export --out kek.key",
-        _ => "a restore needs the key too: copy kek.key from a replica's data directory",
+    let next = match Feature::KekExport.is_in(found.manifest.feature_level) {
+        true => "a restore needs the key too: palyra vault kek export --out kek.key",
+        false => "a restore needs the key too: copy kek.key from a replica's data directory",
     };
     if streams {
         let place = place_text(found.manifest.index, found.manifest.taken_at_ms);

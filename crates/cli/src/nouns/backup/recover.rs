@@ -116,7 +116,7 @@ fn survey_text(survey: &Survey) -> String {
     lines.push(("ended", ENDED.to_owned()));
     let level = usable
         .first()
-        .and_then(|best| level_note(best.feature_level, palyra_state::limits::FEATURE_LEVEL));
+        .and_then(|best| level_note(best.feature_level, palyra_types::limits::FEATURE_LEVEL));
     lines.extend(level.map(|note| ("note", note)));
     if survey.has_majority {
         lines.push((

@@ -9,6 +9,7 @@ use palyra_backup::size_text;
 use palyra_client::{Class, Client, wall_ms};
 use palyra_host::text;
 use palyra_proto::backup::v1 as wire;
+use palyra_types::Feature;
 use serde_json::{Value, json};
 
 use super::file::place_text;
@@ -21,7 +22,7 @@ use crate::shared::s3::{self, S3Options};
 /// The polling interval while waiting for the first backup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 /// The feature level that introduced S3 session tokens, `--s3-ca` and `--s3-virtual-host`.
-const OPTIONS_LEVEL: u32 = 5;
+const OPTIONS_LEVEL: u32 = Feature::BackupOptions.level();
 /// The error code for a failed test write to the backup destination.
 const TARGET_FAILED: &str = "E1402";
 

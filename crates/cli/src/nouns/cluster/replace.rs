@@ -10,7 +10,7 @@ use std::time::Duration;
 use palyra_client::{Class, Client, Error, new_ulid, wall_ms};
 use palyra_pki::{Address, layout};
 use palyra_proto::cluster::v1::{RemoveReplicaRequest, RemovedReplica, ReplicaStatus, StatusResponse};
-use palyra_state::limits::{JOIN_TOKEN_TTL_MAX, JOIN_TOKEN_TTL_MIN};
+use palyra_types::limits::{JOIN_TOKEN_TTL_MAX, JOIN_TOKEN_TTL_MIN};
 use serde::Serialize;
 
 use super::quorum::{advice, majority, present};

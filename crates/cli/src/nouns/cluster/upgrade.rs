@@ -5,7 +5,7 @@
 
 use palyra_client::{Client, ConnectOptions, Endpoints};
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
-use palyra_state::limits::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
+use palyra_types::limits::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
 use serde::Serialize;
 
 use super::quorum::{majority, takes_part};

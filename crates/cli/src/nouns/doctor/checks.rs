@@ -225,7 +225,7 @@ fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {
         .map(|replica| replica.version.as_str())
         .collect();
     let (version, level) = (*versions.first()?, facts.status.feature_level);
-    let (own, own_level) = (env!("CARGO_PKG_VERSION"), palyra_state::limits::FEATURE_LEVEL);
+    let (own, own_level) = (env!("CARGO_PKG_VERSION"), palyra_types::limits::FEATURE_LEVEL);
     let evidence = format!("{version} at feature level {level}");
     let fix = "install the same release everywhere: docs/guides/upgrade.md";
     if versions.len() > 1 {

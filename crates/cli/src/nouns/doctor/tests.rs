@@ -51,7 +51,7 @@ fn healthy() -> Facts {
             backups: backups(NOW, NOW),
             voters: 3,
             failures_tolerated: 1,
-            feature_level: palyra_state::limits::FEATURE_LEVEL,
+            feature_level: palyra_types::limits::FEATURE_LEVEL,
             replicas: (1..=3).map(replica).collect(),
             ..StatusResponse::default()
         },

@@ -8,7 +8,7 @@ use palyra_agent::agent::join::{self, Role};
 use palyra_client::{Class, Client, new_ulid};
 use palyra_proto::egress::v1 as wire;
 use palyra_proto::transcode;
-use palyra_state::allowlist::Allowlist;
+use palyra_types::allowlist::Allowlist;
 use prost::Message as _;
 
 use super::{policy, proxies};
@@ -226,7 +226,7 @@ async fn find(client: &Client, machine: &Machine) -> Result<Option<wire::ProxyIn
 
 fn check_name(name: &str) -> Result {
     let is_plain = |c: char| c.is_ascii_alphanumeric();
-    let fits = name.len() <= palyra_state::limits::SHORT_NAME_MAX && name.starts_with(is_plain);
+    let fits = name.len() <= palyra_types::limits::SHORT_NAME_MAX && name.starts_with(is_plain);
     if fits && name.chars().all(|c| is_plain(c) || "._-".contains(c)) {
         return Ok(());
     }

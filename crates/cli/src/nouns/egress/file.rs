@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use palyra_host::{duration, text};
-use palyra_state::allowlist::{Allowlist, PRIVATE_RANGES};
+use palyra_types::allowlist::{Allowlist, PRIVATE_RANGES};
 use toml::{Table, Value};
 
 use crate::shared::failure::{Failure, Result};

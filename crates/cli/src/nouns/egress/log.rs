@@ -6,7 +6,7 @@ use clap::Args;
 use palyra_client::Client;
 use palyra_proto::common::v1::{Page, Query};
 use palyra_proto::journal::v1::{ListRowsRequest, Row};
-use palyra_state::allowlist::Target;
+use palyra_types::allowlist::Target;
 use serde::Serialize;
 
 use crate::shared::failure::Result;

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use palyra_client::{Class, Client};
 use palyra_proto::egress::v1 as wire;
 use palyra_proto::transcode;
-use palyra_state::allowlist::Allowlist;
+use palyra_types::allowlist::Allowlist;
 use serde_json::json;
 
 use super::file;

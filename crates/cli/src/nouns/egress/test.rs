@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use palyra_client::Client;
-use palyra_state::allowlist::{Allowlist, Denial, Host, Target, split_url};
+use palyra_types::allowlist::{Allowlist, Denial, Host, Target, split_url};
 use serde::Serialize;
 
 use super::file;

@@ -13,6 +13,7 @@ use palyra_proto::journal::v1::{ListRowsRequest, ListRowsResponse, Row};
 use palyra_proto::pairing::v1::ListCodesRequest;
 use palyra_state::journal::audience::AUDIENCES;
 use palyra_state::journal::{self, RELATED, has_prefix};
+use palyra_types::Feature;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::lookup::{self, Kind, Resource};
@@ -110,8 +111,11 @@ impl Filter {
     /// The action prefixes to send with a feed request. Omits a list of several prefixes below feature level 5, where
     /// it would match nothing.
     pub(super) async fn prefix_for_feeds(&self, client: &Client) -> String {
-        let is_known =
-            !self.action.contains(',') || client.status().await.is_ok_and(|it| it.feature_level >= 5);
+        let is_known = !self.action.contains(',')
+            || client
+                .status()
+                .await
+                .is_ok_and(|it| Feature::JournalPrefixLists.is_in(it.feature_level));
         if is_known {
             self.action.clone()
         } else {

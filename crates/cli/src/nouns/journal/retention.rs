@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use palyra_client::{Client, wall_ms};
 use palyra_proto::journal::v1::{Retention, SetRetentionRequest};
-use palyra_state::limits::{JOURNAL_AGE_RANGE, JOURNAL_ROWS_RANGE};
+use palyra_types::limits::{JOURNAL_AGE_RANGE, JOURNAL_ROWS_RANGE};
 use serde::Serialize;
 
 use crate::shared::dry_run::{self, Change, DryRun};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use palyra_client::Client;
 use palyra_node::capability::{COPIED, FILE_GET, FILE_PUT};
-use palyra_state::labels::Selector;
+use palyra_types::labels::Selector;
 use serde_json::json;
 
 use super::invoke::{self, Invoke};

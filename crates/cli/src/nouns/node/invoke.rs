@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use palyra_client::Client;
 use palyra_proto::dispatch::v1::{DispatchInfo, InvokeRequest};
 use palyra_proto::rollout::v1::RolloutSpec;
-use palyra_state::labels::Selector;
+use palyra_types::labels::Selector;
 use tokio::time::Instant;
 
 use crate::nouns::job::{

@@ -5,7 +5,7 @@ use palyra_client::Client;
 use palyra_proto::bulk::v1::BulkRequest;
 use palyra_proto::label::v1::{LabelCount, ListLabelsRequest};
 use palyra_proto::node::v1::GetNodeRequest;
-use palyra_state::labels::Changes;
+use palyra_types::labels::Changes;
 
 use crate::shared::bulk::{self, Selection};
 use crate::shared::failure::{Failure, Result};
@@ -128,7 +128,7 @@ const FACT_COLUMNS: &[Field<LabelCount>] = &[
 /// Prints how many nodes have each label or fact.
 pub(super) async fn count(client: &Client, out: Out, count: Count) -> Result {
     let name = count.name.unwrap_or_default();
-    let of_facts = count.facts || name.starts_with(palyra_state::facts::PREFIX);
+    let of_facts = count.facts || name.starts_with(palyra_types::facts::PREFIX);
     let request = ListLabelsRequest {
         facts: of_facts,
         name: name.clone(),

@@ -3,7 +3,7 @@
 use clap::Args;
 use palyra_agent::agent::DataDir;
 use palyra_node::capability::RELOAD;
-use palyra_state::labels::Selector;
+use palyra_types::labels::Selector;
 
 use super::invoke::{self, Invoke};
 use crate::shared::failure::Result;

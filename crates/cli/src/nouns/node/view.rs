@@ -326,7 +326,7 @@ impl NodeView {
             ("labels", self.labels_text()),
             ("set by operators", pairs(&self.operator_labels, "", ",")),
             ("overridden", pairs(&self.overridden_labels, "", ",")),
-            ("facts", pairs(&self.facts, palyra_state::facts::PREFIX, "\n")),
+            ("facts", pairs(&self.facts, palyra_types::facts::PREFIX, "\n")),
             ("session", session),
             ("fallback", self.transport_fallback.clone()),
             ("link", self.link.iter().map(LinkView::timing).collect()),

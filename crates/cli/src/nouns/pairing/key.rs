@@ -14,7 +14,7 @@ use palyra_proto::enrolment::v1::{
     CreateKeyRequest, CreateKeyResponse, ExtendKeyRequest, GetKeyRequest, GetKeyResponse, KeyDevice, KeyInfo,
     ListKeysRequest, RevokeKeyRequest,
 };
-use palyra_state::duration;
+use palyra_types::duration;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;

@@ -8,8 +8,8 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use palyra_client::{Class, Client, Error};
 use palyra_proto::rollout::v1::{PreviewRolloutRequest, RolloutSpec, StartRolloutRequest};
-use palyra_state::labels::Selector;
 use palyra_state::rollouts;
+use palyra_types::labels::Selector;
 
 use super::follow::{self, Patience};
 use super::view;

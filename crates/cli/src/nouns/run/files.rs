@@ -13,7 +13,7 @@ use palyra_client::blob::{self, FileRef, Holder, Source, Transfers};
 use palyra_client::{Class, Client, Error};
 use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_proto::run::v1::{Manifest, ManifestEntry, PutArtifactRequest, RunInfo};
-use palyra_state::limits::{ARTIFACT_CHUNK, ARTIFACT_MAX, exceed_the_log};
+use palyra_types::limits::{ARTIFACT_CHUNK, ARTIFACT_MAX, exceed_the_log};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 

@@ -6,10 +6,10 @@ use clap::Args;
 use palyra_client::Client;
 use palyra_proto::run::v1::StartRequest;
 use palyra_proto::worker::v1::{ClaimedCapability, ListWorkersRequest};
-use palyra_state::workers::Isolation;
+use palyra_types::{Feature, Isolation};
 
-use crate::nouns::approval::too_old;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::output::note;
 use crate::shared::pages::ALL;
 
@@ -63,31 +63,16 @@ pub(crate) fn claimed(tool: &ClaimedCapability) -> &'static str {
     Isolation::of_claim(tool.isolation).map_or("unknown", Isolation::as_str)
 }
 
-/// Whether every replica understands feature level 5.
-pub(crate) async fn has_level_5(client: &Client) -> Result<bool> {
-    let status = client.status().await?;
-    // The cluster's level rises shortly after the last replica is upgraded, and the request waits for that.
-    Ok(status.feature_level >= 5 || status.replicas.iter().all(|replica| replica.feature_level >= 5))
-}
-
-/// Fails unless every replica understands feature level 5. `what` names the setting that needs it.
-pub(crate) async fn require_level_5(client: &Client, what: &str) -> Result {
-    if has_level_5(client).await? {
-        return Ok(());
-    }
-    Err(too_old(what))
-}
-
 /// Checks that the cluster can honour a run's options, and warns if no worker offers its isolation.
 pub(crate) async fn check(client: &Client, run: &StartRequest) -> Result {
     if run.min_isolation.is_empty() {
         return if run.prefer_local {
-            require_level_5(client, "--prefer-local").await
+            features::require(client, Feature::Isolation, "--prefer-local").await
         } else {
             Ok(())
         };
     }
-    require_level_5(client, "--isolation").await?;
+    features::require(client, Feature::Isolation, "--isolation").await?;
     if let Some(offered) = offers(client).await {
         warn_unless_offered(&offered, &run.tool, &run.min_isolation);
     }

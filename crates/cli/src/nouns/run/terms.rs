@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_proto::run::v1::{Limits, StartRequest, WorkspaceScope};
-use palyra_state::labels::Selector;
+use palyra_types::labels::Selector;
 
 use super::files;
 use super::placement::Placement;

@@ -12,10 +12,12 @@ use palyra_client::{Class, Client, new_ulid, wall_ms};
 use palyra_proto::worker::v1::{
     FleetPolicy, PolicyChange, SetPolicyRequest, SetPolicyResponse, TrustedCapability, TrustedKey,
 };
+use palyra_types::Feature;
 use serde::Serialize;
 
 use crate::nouns::run::placement;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, span};
 use crate::shared::output::{Format, Source, confirm, note, view};
@@ -253,7 +255,7 @@ pub(super) fn remove_schemas(policy: &mut FleetPolicy) {
 
 /// Removes the input schemas, with a warning, if the cluster is too old to store them. Tools work without them.
 pub(super) async fn fit_schemas(client: &Client, policy: &mut FleetPolicy) -> Result {
-    if has_schemas(policy) && !placement::has_level_5(client).await? {
+    if has_schemas(policy) && !features::has(client, Feature::InputSchemas).await? {
         remove_schemas(policy);
         note(
             "the tools' input schemas are left out; after every replica is upgraded: palyra worker upgrade NAME",
@@ -271,18 +273,18 @@ pub(super) async fn check_settings(client: &Client, policy: &FleetPolicy) -> Res
             .iter()
             .filter(|tool| !tool.min_isolation.is_empty())
     };
-    let setting = if isolated().next().is_some() {
-        "min_isolation"
+    let (feature, setting) = if isolated().next().is_some() {
+        (Feature::Isolation, "min_isolation")
     } else if policy.capabilities.iter().any(|tool| tool.tolerate_refusals) {
-        "tolerate_refusals"
+        (Feature::Isolation, "tolerate_refusals")
     } else if !policy.wit_abi_min.is_empty() || !policy.wit_abi_max.is_empty() {
-        "a range of WIT ABI versions"
+        (Feature::Isolation, "a range of WIT ABI versions")
     } else if has_schemas(policy) {
-        "input_schema"
+        (Feature::InputSchemas, "input_schema")
     } else {
         return Ok(());
     };
-    placement::require_level_5(client, &format!("{setting} in the worker policy")).await?;
+    features::require(client, feature, &format!("{setting} in the worker policy")).await?;
     let offered = placement::offers(client).await.unwrap_or_default();
     for tool in isolated().filter(|tool| offered.iter().any(|it| it.name == tool.name)) {
         placement::warn_unless_offered(&offered, &tool.name, &tool.min_isolation);

@@ -134,7 +134,7 @@ pub(crate) async fn attest(global: &Global, client: &Client, ask: Attest) -> Res
     if let Some(refusal) = &view.refusal {
         facts.push(("refused", refusal.to_text(now)));
         let next = format!(
-            "docs/errors/{}.md, and palyra journal tail --action worker.attestation_refused",
+            "palyra explain {}, and palyra journal tail --action worker.attestation_refused",
             refusal.code
         );
         facts.push(("see", next));
@@ -209,7 +209,7 @@ fn problem(worker: &WorkerInfo, info: &AttestationInfo) -> std::result::Result<(
 }
 
 fn id_text(bytes: &[u8]) -> String {
-    palyra_state::Id::from_slice(bytes).map_or_else(String::new, |id| id.to_string())
+    palyra_types::Id::from_slice(bytes).map_or_else(String::new, |id| id.to_string())
 }
 
 /// Runs `palyra worker egress keygen`.
@@ -301,7 +301,7 @@ pub(crate) async fn bind(global: &Global, ask: Bind) -> Result {
         .one(&view, crate::shared::output::Source::default(), &facts)
 }
 
-async fn worker_id(global: &Global, worker: &str) -> Result<palyra_state::Id> {
+async fn worker_id(global: &Global, worker: &str) -> Result<palyra_types::Id> {
     let mut id = worker.to_ascii_uppercase();
     if !is_ulid(&id) {
         let session = global.open()?;
@@ -313,7 +313,7 @@ async fn worker_id(global: &Global, worker: &str) -> Result<palyra_state::Id> {
         id = answer.device.unwrap_or_default().id;
         session.close().await;
     }
-    palyra_state::Id::parse(&id).ok_or_else(|| {
+    palyra_types::Id::parse(&id).ok_or_else(|| {
         let message = format!("{worker:?} does not identify a device");
         Failure::local(Class::NotFound, message, "palyra device ls")
     })
@@ -325,7 +325,7 @@ mod tests {
     use palyra_pki::attestation::sign_statement;
 
     fn attested(key: &KeyPair) -> WorkerInfo {
-        let id = palyra_state::Id::parse("01ARZ3NDEKTSV4RRFFQ69G5FAV").unwrap();
+        let id = palyra_types::Id::parse("01ARZ3NDEKTSV4RRFFQ69G5FAV").unwrap();
         let statement = Statement {
             worker_id: id.to_bytes().to_vec().into(),
             image: vec![1; 32].into(),

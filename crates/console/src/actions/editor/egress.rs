@@ -1,6 +1,6 @@
 //! The forms that test a URL against the egress rules, allow one URL, and edit the lists of the rules.
 
-use palyra_state::allowlist::{Allowlist, Target};
+use palyra_types::allowlist::{Allowlist, Target};
 
 use super::review::{self, Draft};
 use super::{Editor, Widget, control, invalid, is_typed};

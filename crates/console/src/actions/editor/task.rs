@@ -7,7 +7,7 @@ use palyra_proto::model::v1::{ListProjectsResponse, ListProvidersResponse};
 use palyra_proto::node::v1::{GetNodeResponse, ListNodesResponse, NodeInfo};
 use palyra_proto::task::v1::TaskChange;
 use palyra_proto::worker::v1::GetPolicyResponse;
-use palyra_state::limits::TASK_TOOLS;
+use palyra_types::limits::TASK_TOOLS;
 use serde_json::{Value, json};
 
 use super::{

@@ -4,9 +4,9 @@
 //! filter by state can make the replica scan all targets.
 
 use palyra_proto::rollout::v1::{GetRolloutResponse, RolloutInfo, RolloutSpec};
-use palyra_state::access::Role;
-use palyra_state::duration;
-use palyra_state::rollouts::limits::IN_FLIGHT;
+use palyra_types::Role;
+use palyra_types::duration;
+use palyra_types::limits::rollouts::IN_FLIGHT;
 
 use super::{grid, results, selection};
 use crate::actions::{Action, table as action};

@@ -147,7 +147,7 @@ impl StreamRefusal {
                 format!("upgrade the node's agent, and check that it can open TCP connections to {address}")
             }
             StreamRefusal::NodeRefused { .. } => {
-                "see the page of the node's error code in docs/errors".to_owned()
+                "look up the node's error code: palyra explain CODE".to_owned()
             }
             StreamRefusal::UnknownTicket => "connect to the replica that issued the ticket".to_owned(),
             StreamRefusal::NoCopy { silent: 0, .. } => {

@@ -11,7 +11,7 @@ use palyra_platform as platform;
 use palyra_proto::backup::v1 as wire;
 use palyra_state::access::Role;
 use palyra_state::backup::{self, Backup, Schedule, Step};
-use palyra_state::{Envelope, Id, Position, Read, ca, cluster, limits, vault};
+use palyra_state::{Envelope, Feature, Id, Position, Read, ca, cluster, limits, vault};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::{Error, Refusal};
@@ -54,7 +54,7 @@ impl Control {
 
     /// Commits the outcome of a scheduled backup. Fails with [`Error::Unavailable`] or [`Error::Unknown`].
     pub async fn record_scheduled_backup(&self, mut record: backup::Record) -> Result<(), Error> {
-        if !self.replica().look(|state| cluster::has_level_5(state)) {
+        if !self.replica().has(Feature::BackupOptions) {
             record.failed_step = 0;
         }
         let written = self.propose(self.fresh_id(), self.as_replica(), record).await?;

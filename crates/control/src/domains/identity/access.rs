@@ -4,7 +4,7 @@ use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle};
 use palyra_proto::access::v1 as wire;
 use palyra_state::access::{self, AddOperator, Operator, RecoverAdmin, RemoveOperator};
 use palyra_state::identity::{self, CertificateKind};
-use palyra_state::{Fingerprint, Reply, cluster};
+use palyra_state::{Feature, Fingerprint, Reply, cluster};
 
 use crate::base::caller::Caller;
 use crate::base::convert;
@@ -209,7 +209,10 @@ impl Control {
     /// nothing is stopped, and the count is `None`, so that clients can tell this from a count of 0.
     pub(crate) fn stopped(&self, written: &Written) -> (Vec<wire::StoppedRecord>, Option<u32>) {
         let Reply::Stopped(stopped) = &written.reply else {
-            return (Vec::new(), self.replica().look(cluster::has_level_5).then_some(0));
+            return (
+                Vec::new(),
+                self.replica().has(Feature::RecordOrigins).then_some(0),
+            );
         };
         let records = stopped.records.iter().map(|one| wire::StoppedRecord {
             kind: one.kind().as_str().to_owned(),

@@ -9,7 +9,7 @@ use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::get_nodes_response::Answer;
 use palyra_state::access::Role;
 use palyra_state::nodes::{self as records, Capability, Register};
-use palyra_state::{Code, Id, Reject, Reply, cluster, tables};
+use palyra_state::{Code, Feature, Id, Reject, Reply, tables};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
@@ -64,7 +64,7 @@ pub struct Registered {
 impl Control {
     /// Records a node's registration. The caller must already be admitted as that node.
     pub async fn register(&self, caller: &Caller, registration: Registration) -> Result<Registered, Error> {
-        let stores_files = self.replica().look(cluster::has_level_5);
+        let stores_files = self.replica().has(Feature::JobFiles);
         let (generation, write) = self.record_registration(caller, registration).await?;
         Ok(Registered {
             stores_files,
@@ -84,7 +84,7 @@ impl Control {
             // The node's other capabilities must keep working during an upgrade. Its agent registers again later.
             capability
                 .files
-                .take_if(|_| !self.replica().look(cluster::has_level_5));
+                .take_if(|_| !self.replica().has(Feature::JobFiles));
         }
         let device_id = node_id(caller)?;
         let request_id = self.request_id(&registration.request_id)?;
@@ -102,7 +102,7 @@ impl Control {
         let Reply::Registered(registered) = written.reply else {
             return Err(self.unexpected_reply("nodes.register"));
         };
-        if !registration.schemas.is_empty() && self.replica().look(cluster::has_level_5) {
+        if !registration.schemas.is_empty() && self.replica().has(Feature::InputSchemas) {
             // The node works without its schemas. Its next session shows that they are missing, and it reports them.
             if let Err(error) = self.report_schemas(caller, registration.schemas).await {
                 tracing::debug!(%device_id, %error, "the input schemas of a registration were not stored");

@@ -13,7 +13,7 @@ use palyra_platform as platform;
 use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::vault::v1 as wire;
 use palyra_state::vault::{self, Secret, SetSecret, Version};
-use palyra_state::{Code, Digest, Envelope, Id, Read, Reject, Reply, cluster, limits};
+use palyra_state::{Code, Digest, Envelope, Feature, Id, Read, Reject, Reply, cluster, limits};
 use zeroize::Zeroizing;
 
 use crate::base::caller::Caller;
@@ -85,7 +85,8 @@ impl Control {
         value: &str,
     ) -> Option<wire::SetSecretResponse> {
         let view = self.replica().view();
-        let secret = vault::secret(&view, &command.name).filter(|_| cluster::has_level_5(&view))?;
+        let secret = vault::secret(&view, &command.name)
+            .filter(|_| cluster::has(&view, Feature::IdempotentSettings))?;
         let (current, stored) = (secret.live()?, self.open_secret(&view, &secret).ok()?.value);
         // Compare digests, so that the time taken reveals nothing about the stored value.
         let is_same = Digest::of(&stored) == Digest::of(value.as_bytes())

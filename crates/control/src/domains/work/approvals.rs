@@ -16,7 +16,7 @@ use palyra_state::approvals::{
     self as records, ApprovalState, CreateGrant, Decide, GrantState, Policy, RevokeGrant, Risk, Scope,
     SetPolicy, Subject, Withdraw,
 };
-use palyra_state::{Code, Id, Read, Reject, Reply, cluster, tables};
+use palyra_state::{Code, Feature, Id, Read, Reject, Reply, tables};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -400,7 +400,7 @@ impl Control {
     ) -> Result<wire::SetApprovalPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let asked = request.policy.unwrap_or_default();
-        let policy = policy_of(&asked, self.replica().look(cluster::has_level_5));
+        let policy = policy_of(&asked, self.replica().has(Feature::BoundApprovals));
         let written = self
             .write(request_id, caller.actor(), SetPolicy { policy })
             .await?;

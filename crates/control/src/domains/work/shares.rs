@@ -7,7 +7,7 @@ use palyra_proto::access::v1::{ForgetOperatorRequest, ForgetOperatorResponse};
 use palyra_proto::limit::v1 as wire;
 use palyra_state::access::{self, ForgetOperator, Role};
 use palyra_state::shares::{self, Limit, Pool, Rate, SetLimit};
-use palyra_state::{Read, cluster, limits};
+use palyra_state::{Feature, Read, cluster, limits};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -133,13 +133,15 @@ impl Control {
         };
         let of_cluster = Pool::ALL.map(|pool| {
             let used = pool.used(view, now);
-            let own = holder.filter(|_| cluster::has_level_5(view)).map(|holder| {
-                let held = pool.held(view, &holder.name, now);
-                (
-                    held,
-                    pool.share(view, &holder.name, holder.role, used.saturating_sub(held)),
-                )
-            });
+            let own = holder
+                .filter(|_| cluster::has(view, Feature::Shares))
+                .map(|holder| {
+                    let held = pool.held(view, &holder.name, now);
+                    (
+                        held,
+                        pool.share(view, &holder.name, holder.role, used.saturating_sub(held)),
+                    )
+                });
             info(pool.name(), "cluster", used, pool.capacity(view), own)
         });
         let of_operators = places(view)
@@ -163,7 +165,13 @@ fn places(view: &dyn Read) -> [(&'static str, &'static str, usize); 2] {
         with_certificates,
     } = access::places(view);
     // Below feature level 5, company accounts and certificate operators share one limit.
-    let shared = |others| if cluster::has_level_5(view) { 0 } else { others };
+    let shared = |others| {
+        if cluster::has(view, Feature::SeparateOperatorLimits) {
+            0
+        } else {
+            others
+        }
+    };
     [
         (
             "company_people",

@@ -13,7 +13,7 @@ use palyra_state::rights;
 use palyra_state::runs::StartRun;
 use palyra_state::schedules::{self, Schedule, Target};
 use palyra_state::workers::{self, Lifecycle};
-use palyra_state::{Id, Read, approvals, limits};
+use palyra_state::{Feature, Id, Read, approvals, limits};
 
 use crate::base::selector::{self, device_label};
 use crate::components::evaluator::Evaluator;
@@ -102,7 +102,7 @@ impl Checker<'_> {
     pub(crate) fn health(&mut self, it: &Schedule) -> Health {
         let name = &it.name;
         let (state, (problem, fix)) = if it.is_paused_by_cluster() {
-            let is_revoked = palyra_state::cluster::has_level_5(self.view)
+            let is_revoked = palyra_state::cluster::has(self.view, Feature::RecordOrigins)
                 && rights::origin(self.view, rights::Kind::Schedule, name).is_none();
             let resume = match is_revoked {
                 true => format!(

@@ -11,7 +11,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::tables::{FORGOTTEN, FORGOTTEN_TOTAL, LOCKOUTS, OPERATORS};
 use crate::txn::Txn;
-use crate::{check, cluster, limits, shares};
+use crate::{Feature, check, cluster, limits, shares};
 
 /// Stops counting a removed company user towards the limit; the user stays locked out. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -64,7 +64,7 @@ pub(super) fn check_room(r: &dyn Read, admission: Admission) -> Result<(), Rejec
         with_certificates,
     } = places(r);
     let taken = match admission {
-        _ if !cluster::has_level_5(r) => people + with_certificates,
+        _ if !cluster::has(r, Feature::SeparateOperatorLimits) => people + with_certificates,
         Admission::Company => people,
         Admission::Certificate => with_certificates,
         Admission::Recovery => return Ok(()),

@@ -7,7 +7,7 @@ use super::{operator, token};
 use crate::ids::Fingerprint;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::{cluster, limits, shares};
+use crate::{Feature, cluster, limits, shares};
 
 /// The name of the first delegate (API token or lower-role session) in the credential chain that ends with `shown`.
 fn first_delegate(r: &dyn Read, owner: &str, shown: Fingerprint) -> Option<String> {
@@ -26,7 +26,8 @@ pub fn is_delegated(r: &dyn Read, owner: &str, shown: Fingerprint) -> bool {
 
 /// The token or session whose quota a new child of `parent` counts against; `None` means the operator's own quota.
 pub(super) fn delegate(r: &dyn Read, owner: &str, parent: Option<Fingerprint>) -> Option<String> {
-    let parent = parent.filter(|parent| super::is_token_key(*parent) && cluster::has_level_5(r))?;
+    let parent =
+        parent.filter(|parent| super::is_token_key(*parent) && cluster::has(r, Feature::DelegatedTokens))?;
     first_delegate(r, owner, parent)
 }
 

@@ -1,6 +1,7 @@
 //! Ownership of schedules and tasks. They keep using their owner's rights after the request that created them returns.
 
 use super::{Role, active, check_token, role_with, token};
+use crate::Feature;
 use crate::actor::Actor;
 use crate::ids::Fingerprint;
 use crate::policy::Principal;
@@ -35,7 +36,7 @@ pub(crate) fn caller(txn: &Txn<'_>) -> Result<(Principal, Option<Fingerprint>), 
         return Err(Reject::new(Code::NotAllowed, [txn.actor, &"work in its name"]));
     };
     let is_whole = who.token.is_empty() && active(txn, name)?.role() == who.role();
-    let bound = (!is_whole).then(|| match crate::cluster::has_level_5(txn) {
+    let bound = (!is_whole).then(|| match crate::cluster::has(txn, Feature::DelegatedTokens) {
         true => binding(txn, &who, *fingerprint),
         false => *fingerprint,
     });

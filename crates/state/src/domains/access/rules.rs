@@ -11,7 +11,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::rights::{self, Loss};
 use crate::txn::Txn;
-use crate::{approvals, ca, check, limits, tables};
+use crate::{Feature, approvals, ca, check, limits, tables};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -155,7 +155,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
             ("certificates", certificates.to_string()),
         ],
     );
-    if crate::cluster::has_level_5(txn) {
+    if crate::cluster::has(txn, Feature::Shares) {
         crate::shares::drop_limits(txn, name);
         for extra in crate::extras::EXTRAS {
             (extra.on_operator_removed)(txn, name);
@@ -191,7 +191,7 @@ pub(super) fn change_role(txn: &mut Txn<'_>, mut operator: Operator, after: Role
             ("to", after.as_str().to_owned()),
         ],
     );
-    if after < before && crate::cluster::has_level_5(txn) {
+    if after < before && crate::cluster::has(txn, Feature::RecordOrigins) {
         let reason = format!("operator {name} was demoted to {}", after.as_str());
         return Ok(rights::end(txn, name, Loss::Demotion(after), &reason));
     }

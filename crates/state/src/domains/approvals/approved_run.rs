@@ -12,7 +12,7 @@ use crate::reject::{Code, Reject};
 use crate::runs::StartRun;
 use crate::tables::{APPROVAL_RUNS, APPROVAL_RUNS_LARGE, TASKS, Text};
 use crate::txn::Txn;
-use crate::{cluster, limits};
+use crate::{Feature, cluster, limits};
 
 /// Describes the only run that a grant may start. An omitted option has the same digest as its default.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -169,7 +169,7 @@ pub(super) fn check_run(grant: &Grant, run: &StartRun) -> Result<(), Reject> {
 
 /// Rejects a manual start of a run whose grant belongs to a task.
 pub(crate) fn check_not_of_task(r: &dyn Read, run_id: Id) -> Result<(), Reject> {
-    let grant = super::grant_of_run(r, run_id).filter(|_| cluster::has_level_5(r));
+    let grant = super::grant_of_run(r, run_id).filter(|_| cluster::has(r, Feature::BoundApprovals));
     match grant.and_then(|grant| Some((grant.id, task_of_session(r, &grant.session)?))) {
         Some((grant_id, task_id)) => Err(Reject::new(Code::GrantOfTask, [&grant_id, &task_id])),
         None => Ok(()),

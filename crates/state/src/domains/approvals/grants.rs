@@ -12,7 +12,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{GrantCreated, Reply};
 use crate::runs::StartRun;
 use crate::txn::Txn;
-use crate::{check, limits, runs, vault};
+use crate::{Feature, check, limits, runs, vault};
 
 /// Creates a grant that an operator requested directly. Such a grant must not reuse a task's approvals.
 pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
@@ -291,7 +291,7 @@ fn let_go_of_approval(txn: &mut Txn<'_>, over: &Grant) {
 fn refusal(txn: &Txn<'_>, found: &Grant, status: GrantState) -> Reject {
     let id = found.id;
     let resting_on = approval(txn, found.approval_id);
-    let is_void = found.reason.starts_with(decide::VOID) && crate::cluster::has_level_5(txn);
+    let is_void = found.reason.starts_with(decide::VOID) && crate::cluster::has(txn, Feature::RecordOrigins);
     match status {
         GrantState::Pending | GrantState::Active => {
             Reject::new(Code::GrantPending, [&id, &found.approval_id])

@@ -13,7 +13,7 @@ use crate::reject::{Code, Reject};
 use crate::runs::StartRun;
 use crate::schedules::Schedule;
 use crate::txn::Txn;
-use crate::{check, cluster, limits, vault};
+use crate::{Feature, check, cluster, limits, vault};
 
 pub(crate) fn open_for_schedule(
     txn: &mut Txn<'_>,
@@ -51,7 +51,7 @@ pub(crate) fn open_for_schedule(
         secrets,
         ..Approval::default()
     };
-    if cluster::has_level_5(txn) {
+    if cluster::has(txn, Feature::BoundApprovals) {
         bind(txn, &mut new, &format!("schedule {}", it.name), run)?;
     }
     decide::open(txn, Subject::Schedule, id, new);

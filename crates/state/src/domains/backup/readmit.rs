@@ -10,7 +10,7 @@ use crate::limits::MINUTE;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::txn::Txn;
-use crate::{Command, access, ca, check, cluster, tables};
+use crate::{Command, Feature, access, ca, check, cluster, tables};
 
 /// The clock skew that certificates allow for. They are backdated by this much.
 const SKEW: u64 = 5 * MINUTE;
@@ -113,7 +113,7 @@ pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
     };
     let signed = signed_at(shown.not_before, shown.not_after);
     let is_short_lived = signed < shown.not_before.saturating_add(SKEW);
-    let rounding = if is_short_lived && cluster::has_level_5(r) {
+    let rounding = if is_short_lived && cluster::has(r, Feature::ShortCertificateReadmission) {
         ROUNDING
     } else {
         0

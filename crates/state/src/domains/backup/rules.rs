@@ -5,7 +5,7 @@ use crate::limits::{self, BACKUP_TEXT_MAX};
 use crate::reject::Reject;
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, cluster, tables};
+use crate::{Feature, check, cluster, tables};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -53,7 +53,7 @@ pub(crate) fn on_rekey(txn: &mut Txn<'_>, is_exported: bool) {
     make_due(txn);
     if is_exported {
         on_kek_exported(txn);
-    } else if cluster::has_level_5(txn) {
+    } else if cluster::has(txn, Feature::KekExportWarning) {
         let mut known = backups(txn);
         if known.unexported_since == 0 {
             known.unexported_since = txn.index;

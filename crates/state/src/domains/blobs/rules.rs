@@ -10,10 +10,11 @@ use super::{
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
+use crate::duration;
 use crate::ids::Digest;
 use crate::policy::Principal;
 use crate::read::Read;
-use crate::reject::{Code, Reject, duration};
+use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::shares::Pool;
 use crate::tables::{BLOB_CHARGES, BLOB_REFERENCES, BLOB_TOTALS, BLOBS};

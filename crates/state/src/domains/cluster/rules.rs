@@ -16,7 +16,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{ReplicaAllocated, Reply, TokenMinted};
 use crate::rights::{self, Kind};
 use crate::txn::Txn;
-use crate::{ca, check, limits, tables};
+use crate::{Feature, ca, check, limits, tables};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -130,11 +130,11 @@ pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -
     born.next_replica_id += 1;
     let before = std::mem::replace(&mut born.feature_level, limits::FEATURE_LEVEL);
     txn.put(&tables::CLUSTER, (), &born);
-    crate::shares::count_existing(txn);
-    if before < 5 {
-        rights::adopt(txn);
-        crate::workers::ask_for_claims(txn);
+    // `migrate` counts the shares of an older backup.
+    if Feature::Shares.is_in(before) {
+        crate::shares::count_existing(txn);
     }
+    migrate(txn, before, limits::FEATURE_LEVEL);
     let new = Replica {
         id,
         name: restore.replica_name.clone(),
@@ -431,7 +431,7 @@ fn set_status(txn: &mut Txn<'_>, command: &SetReplicaStatus) -> Result<Reply, Re
 
 fn update_addresses(txn: &mut Txn<'_>, command: &UpdateReplicaAddresses) -> Result<Reply, Reject> {
     let mut addresses = command.addresses.clone();
-    if !super::has_level_5(txn) {
+    if !super::has(txn, Feature::PublicAddress) {
         addresses.public.clear();
     }
     check_addresses(&addresses)?;
@@ -531,12 +531,22 @@ fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, 
         born.cluster_id,
         [("from", before.to_string()), ("to", after.to_string())],
     );
-    if before < 5 && after >= 5 {
+    migrate(txn, before, after);
+    Ok(Reply::done())
+}
+
+/// Brings the stored records up to date with the features that a rise of the level adds.
+fn migrate(txn: &mut Txn<'_>, before: u32, after: u32) {
+    let adds = |feature: Feature| !feature.is_in(before) && feature.is_in(after);
+    if adds(Feature::Shares) {
         crate::shares::count_existing(txn);
+    }
+    if adds(Feature::RecordOrigins) {
         rights::adopt(txn);
+    }
+    if adds(Feature::Isolation) {
         crate::workers::ask_for_claims(txn);
     }
-    Ok(Reply::done())
 }
 
 fn known(r: &dyn Read, id: u64) -> Result<Replica, Reject> {

@@ -1,6 +1,7 @@
 //! [`Outcomes`] counts the jobs that have finished since the cluster reached feature level 5, for the day of history.
 
 use super::{Dispatch, State, Totals};
+use crate::Feature;
 use crate::cluster;
 use crate::read::Read;
 
@@ -32,7 +33,7 @@ impl Outcomes {
 
 /// Counts a finished job. The feature level is read only until the counters exist.
 pub(super) fn count(r: &dyn Read, sums: &mut Totals, ended: &Dispatch) {
-    if sums.outcomes.is_none() && !cluster::has_level_5(r) {
+    if sums.outcomes.is_none() && !cluster::has(r, Feature::History) {
         return;
     }
     let counters = sums.outcomes.get_or_insert_default();

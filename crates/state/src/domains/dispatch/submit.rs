@@ -4,12 +4,13 @@ use super::rules::say_assigned;
 use super::slots::{self, bind, has_room};
 use super::store::{insert, queue_length};
 use super::{Dispatch, Effect, Retry, State, Submit, dispatch, totals};
+use crate::duration;
 use crate::identity::{self, DeviceStatus};
-use crate::reject::{Code, Reject, duration};
+use crate::reject::{Code, Reject};
 use crate::reply::{Reply, Submitted};
 use crate::shares::{self, Pool};
 use crate::txn::Txn;
-use crate::{check, files, limits, nodes, policy};
+use crate::{Feature, check, files, limits, nodes, policy};
 
 pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
     let (id, device_id) = (command.dispatch_id, command.device_id);
@@ -98,12 +99,15 @@ fn check_delivery_time(ms: u64) -> Result<(), Reject> {
     Err(check::invalid("the time to deliver (--until)", &cause))
 }
 
-/// Whether a command sets a field that a replica below feature level 5 would ignore.
-pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
-    let crate::Command::Dispatch(super::Command { action }) = command else {
-        return false;
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    let crate::Command::Dispatch(super::Command {
+        action: Some(super::Action::Submit(submit)),
+    }) = command
+    else {
+        return 0;
     };
-    matches!(action, Some(super::Action::Submit(submit)) if submit.deliver_within_ms != 0)
+    Feature::DeferredJobs.level_if(submit.deliver_within_ms != 0)
 }
 
 /// A queued dispatch of a node's capability, without id, payload and deadline. See [`Submit::max_attempts`].

@@ -11,11 +11,11 @@ use crate::reject::Reject;
 use crate::rollouts::Rollout;
 use crate::tables::{JOB_FILES, TARGET_FILES};
 use crate::txn::Txn;
-use crate::{Command, check, limits};
+use crate::{Command, Feature, check, limits};
 
-/// Whether a command has files, which a replica below feature level 5 would ignore.
-pub(crate) fn needs_level_5(command: &Command) -> bool {
-    match command {
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &Command) -> u32 {
+    Feature::JobFiles.level_if(match command {
         Command::Dispatch(command) => match &command.action {
             Some(dispatch::Action::Submit(submit)) => !submit.files.is_empty(),
             Some(dispatch::Action::Complete(complete)) => complete.outputs.is_some(),
@@ -25,7 +25,7 @@ pub(crate) fn needs_level_5(command: &Command) -> bool {
             action: Some(nodes::Action::Register(register)),
         }) => register.capabilities.iter().any(|it| it.files.is_some()),
         _ => false,
-    }
+    })
 }
 
 /// Gives a job or rollout its references to the inputs that the actor has uploaded.

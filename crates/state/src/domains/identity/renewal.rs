@@ -17,7 +17,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{RenewalOutcome, Renewed, Reply, RotationRequested};
 use crate::txn::Txn;
-use crate::{check, cluster, journal, limits, tables};
+use crate::{Feature, check, cluster, journal, limits, tables};
 
 /// The cluster-wide certificate policy.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -290,17 +290,14 @@ pub(super) fn recover(txn: &mut Txn<'_>, command: &RecoverDevice) -> Result<Repl
     next_certificate(txn, device, &asked)
 }
 
-/// The feature level from which cluster downtime does not count towards the recovery window.
-const OFF_IS_NO_DELAY: u32 = 4;
-
 /// Whether a device whose newest certificate is `shown` may recover now.
 fn check_window(txn: &Txn<'_>, id: Id, shown: &Certificate) -> Result<(), Reject> {
     let window = policy(txn).recovery_ms;
     let is_over = |delay: u64| txn.now >= shown.not_after.saturating_add(window).saturating_add(delay);
     // Extend the window by the cluster's downtime, during which the device could not have recovered.
-    let off = || match cluster::level(txn) {
-        OFF_IS_NO_DELAY.. => journal::off_between(txn, shown.not_after, txn.now),
-        _ => 0,
+    let off = || match cluster::has(txn, Feature::DowntimeExtendsRecovery) {
+        true => journal::off_between(txn, shown.not_after, txn.now),
+        false => 0,
     };
     let cause = if window == 0 {
         "recovery is switched off in this cluster".to_owned()

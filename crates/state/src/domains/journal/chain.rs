@@ -9,39 +9,11 @@ use std::ops::ControlFlow;
 use prost::Message as _;
 
 use super::retention::{extend, is_by_class};
-use super::{Class, Cursor, Row, ledger};
+use super::{Class, Cursor, Row, ledger, row_hash};
 use crate::ids::Digest;
 use crate::meta::meta;
 use crate::read::Read;
 use crate::tables;
-
-/// The typical size in bytes of a row's hash input, used to preallocate the buffer.
-const HASHED: usize = 1024;
-
-/// The SHA-256 of every field of the row except `hash`, each prefixed with its length.
-#[must_use]
-pub fn row_hash(row: &Row) -> Digest {
-    let mut all = Vec::with_capacity(HASHED);
-    all.extend_from_slice(b"palyra journal row\0");
-    let mut field = |bytes: &[u8]| {
-        all.extend_from_slice(&(bytes.len() as u64).to_be_bytes());
-        all.extend_from_slice(bytes);
-    };
-    field(&row.index.to_be_bytes());
-    field(&row.ordinal.to_be_bytes());
-    field(&row.at_ms.to_be_bytes());
-    field(row.actor.as_bytes());
-    field(row.action.as_bytes());
-    field(row.subject.as_bytes());
-    field(&row.request_id.to_bytes());
-    field(&(row.detail.len() as u64).to_be_bytes());
-    for (name, value) in &row.detail {
-        field(name.as_bytes());
-        field(value.as_bytes());
-    }
-    field(&row.prev_hash.to_bytes());
-    Digest::of(&all)
-}
 
 /// The result of verifying a chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use crate::ids::Digest;
 use crate::meta::{Meta, meta};
 use crate::read::Read;
 use crate::txn::Txn;
-use crate::{cluster, limits, tables};
+use crate::{Feature, cluster, limits, tables};
 
 /// Limits on the age and number of journal rows.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -141,7 +141,7 @@ pub fn complete_after_for(r: &dyn Read, prefixes: &str) -> Cursor {
 
 /// Whether the journal is trimmed per retention class. It is not when the fault harness forces a short journal.
 pub(super) fn is_by_class(r: &dyn Read) -> bool {
-    cluster::has_level_5(r) && !palyra_fault::planted("journal-short")
+    cluster::has(r, Feature::JournalClasses) && !palyra_fault::planted("journal-short")
 }
 
 /// The fields of a row that retention reads.

@@ -14,7 +14,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, cluster, identity, limits, ownership, policy, runs, tables};
+use crate::{Feature, check, cluster, identity, limits, ownership, policy, runs, tables};
 
 /// Sets and removes operator labels of a device, which need not have registered. Changes nothing if the labels are
 /// already as requested. Actor: an operator, or an admin while an access policy is in force. Reply: `Done`.
@@ -159,11 +159,12 @@ pub fn has_labels(r: &dyn Read, device_id: Id, required: &BTreeMap<String, Strin
             .iter()
             .all(|(name, value)| present.get(name) == Some(value))
     };
-    let is_fact =
-        |name: &String| name.starts_with(PREFIX) || (name.starts_with(BUNDLE) && cluster::has_level_5(r));
+    let is_fact = |name: &String| {
+        name.starts_with(PREFIX) || (name.starts_with(BUNDLE) && cluster::has(r, Feature::FactSelectors))
+    };
     if !required.keys().any(is_fact) {
         required.is_empty() || has_all(labels(r, device_id))
-    } else if cluster::has_level_5(r) {
+    } else if cluster::has(r, Feature::FactSelectors) {
         Selector::from(required.clone()).matches(&selectable(r, device_id))
     } else {
         // Older replicas take the prefix for part of an ordinary label's name, and apply must agree with them.

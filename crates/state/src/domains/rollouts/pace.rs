@@ -4,8 +4,9 @@ use std::fmt;
 
 use super::{Rollout, State, limits};
 use crate::check;
+use crate::duration;
 use crate::limits::{DEADLINE_MAX, REASON_MAX};
-use crate::reject::{Code, Reject, duration};
+use crate::reject::{Code, Reject};
 
 /// The number of minutes in a day.
 const MINUTES: u32 = 24 * 60;

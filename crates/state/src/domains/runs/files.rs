@@ -9,7 +9,7 @@ use super::{Limits, Manifest, ManifestEntry, Scope};
 use crate::ids::Digest;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::{check, limits};
+use crate::{Feature, check, limits};
 
 /// The scope path that means the whole workspace.
 const EVERYTHING: &str = ".";
@@ -26,7 +26,7 @@ impl Manifest {
 
 /// Validates a manifest against the limits of the cluster's feature level. `kind` is `input` or `output`.
 pub(super) fn check_files(r: &dyn Read, kind: &str, manifest: &Manifest) -> Result<(), Reject> {
-    if manifest.is_large() && crate::cluster::has_level_5(r) {
+    if manifest.is_large() && crate::cluster::has(r, Feature::JobFiles) {
         return check_within(kind, manifest, crate::blobs::SIZE_MAX, u64::MAX);
     }
     check_manifest(kind, manifest)

@@ -19,7 +19,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{LeasesRenewed, Renewal, Reply};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{check, limits, workers};
+use crate::{Feature, check, limits, workers};
 
 /// Returns the lease if it belongs to the calling worker and has this fencing token.
 fn of_actor(txn: &Txn<'_>, id: Id, fence: u64) -> Result<Lease, Reject> {
@@ -269,7 +269,7 @@ fn check_result(r: &dyn crate::Read, command: &Finish) -> Result<(), Reject> {
     for name in command.usage.keys() {
         check::filled("the usage", name, limits::SHORT_NAME_MAX)?;
     }
-    let most = match command.sandbox.len() > limits::RUN_USAGE && crate::cluster::has_level_5(r) {
+    let most = match command.sandbox.len() > limits::RUN_USAGE && crate::cluster::has(r, Feature::Isolation) {
         true => limits::RUN_SANDBOX,
         false => limits::RUN_USAGE,
     };

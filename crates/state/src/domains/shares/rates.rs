@@ -3,7 +3,7 @@
 //! The rate limit is decided in apply, so it is exact however many replicas a caller uses, and it covers the jobs and
 //! runs that schedules and tasks start.
 
-use std::fmt;
+pub use palyra_types::Rate;
 
 use crate::policy::Principal;
 use crate::read::Read;
@@ -15,51 +15,6 @@ use crate::{access, check, limits};
 
 /// The principal name of the default limit, which applies to each operator without its own setting.
 pub const EACH: &str = "*";
-
-/// A rate limit: `count` events per period, with bursts of up to `count`.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Rate {
-    /// The number of events per period; at least 1.
-    #[prost(uint32, tag = "1")]
-    pub count: u32,
-    /// The period in milliseconds, from one second to one day.
-    #[prost(uint64, tag = "2")]
-    pub per_ms: u64,
-}
-
-impl Rate {
-    /// Takes a token from a bucket that is full again at `full_at_us`, and returns the new `full_at_us`.
-    ///
-    /// # Errors
-    /// If the bucket is empty, the milliseconds until it has a token.
-    pub fn take(self, full_at_us: u64, now_ms: u64) -> Result<u64, u64> {
-        let (now, count) = (now_ms * 1_000, u64::from(self.count.max(1)));
-        let interval = self.per_ms * 1_000 / count;
-        let next = full_at_us.max(now) + interval;
-        match (next - now).saturating_sub(interval * count) {
-            0 => Ok(next),
-            early => Err(early.div_ceil(1_000)),
-        }
-    }
-}
-
-impl fmt::Display for Rate {
-    /// Formats the rate in command-line syntax: `100/s`, `120/20m`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [
-            (limits::DAY, "d"),
-            (limits::HOUR, "h"),
-            (limits::MINUTE, "m"),
-            (limits::SECOND, "s"),
-        ];
-        let whole = units.into_iter().find(|(ms, _)| self.per_ms.is_multiple_of(*ms));
-        let (ms, unit) = whole.unwrap_or((1, "ms"));
-        match self.per_ms / ms {
-            1 => write!(f, "{}/{unit}", self.count),
-            several => write!(f, "{}/{several}{unit}", self.count),
-        }
-    }
-}
 
 /// The limits of one principal. An unset field falls back to the limit for all operators ([`EACH`]), then the default.
 #[derive(Clone, PartialEq, Eq, prost::Message)]

@@ -3,38 +3,15 @@
 //! All of this starts at feature level 5. Invariant: a run is leased only to a worker whose attested claim for the tool
 //! meets both the run's minimum and the policy's.
 
+pub use palyra_types::Isolation;
+
 use super::events::change;
 use super::store::{policy, workers};
 use super::{Action, Attested, Policy};
 use crate::read::Read;
 use crate::runs::{self, StartRun};
 use crate::txn::Txn;
-use crate::{Command, limits};
-
-/// How a tool is confined. Each level includes the ones before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
-#[repr(i32)]
-#[derive(strum::IntoStaticStr, strum::VariantArray)]
-#[strum(serialize_all = "snake_case")]
-pub enum Isolation {
-    /// Nothing is claimed or required.
-    #[strum(serialize = "")]
-    None = 0,
-    /// The tool cannot start without the whole process sandbox.
-    Process = 1,
-    /// The tool is a Wasm component inside the process sandbox.
-    Wasm = 2,
-}
-
-named!(Isolation);
-
-impl Isolation {
-    /// The level that a statement claims with this number; `None` if this version does not know the number.
-    #[must_use]
-    pub fn of_claim(number: u32) -> Option<Isolation> {
-        Isolation::try_from(i32::try_from(number).ok()?).ok()
-    }
-}
+use crate::{Command, Feature, approvals, limits};
 
 impl Attested {
     /// The isolation that the worker claims for a tool.
@@ -62,33 +39,39 @@ pub fn tolerates_refusals(r: &dyn Read, tool: &str) -> bool {
 }
 
 impl Policy {
-    /// Whether the policy sets a field that a replica below feature level 5 would ignore.
-    fn needs_level_5(&self) -> bool {
-        let mut tools = self.capabilities.iter();
-        !self.wit_abi_min.is_empty()
+    /// The feature level that the policy's fields need.
+    fn field_level(&self) -> u32 {
+        let tools = || self.capabilities.iter();
+        let isolates = !self.wit_abi_min.is_empty()
             || !self.wit_abi_max.is_empty()
-            || tools.any(|tool| {
-                tool.min_isolation != 0 || tool.tolerate_refusals || !tool.input_schema.is_empty()
-            })
+            || tools().any(|tool| tool.min_isolation != 0 || tool.tolerate_refusals);
+        let has_schemas = tools().any(|tool| !tool.input_schema.is_empty());
+        Feature::Isolation
+            .level_if(isolates)
+            .max(Feature::InputSchemas.level_if(has_schemas))
     }
 }
 
 impl StartRun {
-    /// Whether the run sets an option that a replica below feature level 5 would ignore.
-    pub(crate) fn needs_level_5(&self) -> bool {
-        self.min_isolation != 0 || self.prefer_local
+    /// The feature level that the run's options need.
+    pub(crate) fn field_level(&self) -> u32 {
+        Feature::Isolation.level_if(self.min_isolation != 0 || self.prefer_local)
     }
 }
 
-/// Whether a command sets a field of a run or of the worker policy that a replica below feature level 5 would ignore.
-/// A grant that contains a run needs that level anyway.
-pub(crate) fn needs_level_5(command: &Command) -> bool {
+/// The feature level that the fields of a run or of the worker policy need, because an older replica would ignore them.
+pub(crate) fn field_level(command: &Command) -> u32 {
     match command {
-        Command::Workers(it) => {
-            matches!(&it.action, Some(Action::SetPolicy(set)) if set.policy.needs_level_5())
-        }
-        Command::Runs(it) => matches!(&it.action, Some(runs::Action::StartRun(run)) if run.needs_level_5()),
-        _ => false,
+        Command::Workers(super::Command {
+            action: Some(Action::SetPolicy(set)),
+        }) => set.policy.field_level(),
+        Command::Runs(runs::Command {
+            action: Some(runs::Action::StartRun(run)),
+        }) => run.field_level(),
+        Command::Approvals(approvals::Command {
+            action: Some(approvals::Action::CreateGrant(create)),
+        }) => create.run.as_ref().map_or(0, |run| run.field_level()),
+        _ => 0,
     }
 }
 

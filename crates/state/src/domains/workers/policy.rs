@@ -8,7 +8,7 @@ use super::{Evidence, Isolation, verify};
 use crate::ids::Digest;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::{check, cluster, egress, limits, schemas};
+use crate::{Feature, check, cluster, egress, limits, schemas};
 
 /// The cluster-wide requirements for workers. Without a policy, no worker is admitted.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -393,7 +393,7 @@ fn check_required(r: &dyn Read, policy: &Policy) -> Result<(), Reject> {
     if required.is_empty() {
         return Ok(());
     }
-    if cluster::level(r) >= egress::LEVEL {
+    if cluster::has(r, Feature::EgressProxies) {
         let known = egress::with_proxy_keys(r, policy.clone());
         let names: Vec<&str> = required.split(',').collect();
         once("required_egress", &names)?;

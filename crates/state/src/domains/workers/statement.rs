@@ -72,8 +72,8 @@ pub struct Statement {
 impl Statement {
     /// Decodes a statement as the cluster's feature level defines it. Below level 5 the newer fields are skipped,
     /// whatever their wire type, exactly as an older replica skips them.
-    pub(super) fn decode_at(has_level_5: bool, encoded: &Bytes) -> Option<Statement> {
-        if has_level_5 {
+    pub(super) fn decode_at(has_isolation: bool, encoded: &Bytes) -> Option<Statement> {
+        if has_isolation {
             return Statement::decode(encoded.clone()).ok();
         }
         let known = Level4::decode(encoded.clone()).ok()?.encode_to_vec();

@@ -21,7 +21,7 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::txn::Txn;
-use crate::{check, cluster, identity, limits};
+use crate::{Feature, check, cluster, identity, limits};
 
 /// The result of verifying a valid statement.
 pub(super) struct Passed {
@@ -96,7 +96,7 @@ pub(super) fn is_key(bytes: &[u8]) -> bool {
 pub(super) fn is_over(r: &dyn Read, encoded: &Bytes, nonce: Digest) -> bool {
     let small = encoded.len() <= limits::STATEMENT_MAX;
     small
-        && Statement::decode_at(cluster::has_level_5(r), encoded)
+        && Statement::decode_at(cluster::has(r, Feature::Isolation), encoded)
             .is_some_and(|statement| statement.nonce[..] == nonce.to_bytes())
 }
 
@@ -145,7 +145,8 @@ fn read(r: &dyn Read, id: Id, command: &Attest) -> Result<Statement, Reject> {
     if command.public_key.len() > limits::KEY_MAX || command.signature.len() > limits::KEY_MAX {
         return Err(bad("its key or its signature is too large"));
     }
-    let Some(statement) = Statement::decode_at(cluster::has_level_5(r), &command.statement) else {
+    let Some(statement) = Statement::decode_at(cluster::has(r, Feature::Isolation), &command.statement)
+    else {
         return Err(bad("it is no statement"));
     };
     if statement.encode_to_vec() != command.statement[..] {

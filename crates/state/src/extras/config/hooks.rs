@@ -7,7 +7,7 @@ use crate::journal::Class;
 use crate::journal::audience::operators;
 use crate::read::Read;
 use crate::reject::refusals;
-use crate::{cluster, nodes, ownership};
+use crate::{Feature, cluster, nodes, ownership};
 
 pub(crate) const EXTRA: Extra = Extra {
     refusals: REFUSALS,
@@ -33,7 +33,7 @@ fn invariants(r: &dyn Read, findings: &mut Findings) {
     );
     findings.expect(
         "the objects of sets are bounded, and exist only from feature level 5",
-        count == 0 || (count <= ownership::OWNED_MAX && cluster::has_level_5(r)),
+        count == 0 || (count <= ownership::OWNED_MAX && cluster::has(r, Feature::ConfigurationSets)),
         || format!("{count} objects"),
     );
     for owned in all {

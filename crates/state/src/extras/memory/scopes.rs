@@ -13,7 +13,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::tables::{PROJECTS, TOKENS, TOKENS_OF, Text};
 use crate::txn::Txn;
-use crate::{check, cluster, models};
+use crate::{Feature, check, cluster, models};
 
 /// The kind of access that a caller needs to a scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,10 @@ fn token_named(r: &dyn Read, operator: &str, name: &str) -> Option<(Fingerprint,
 /// Marks the tokens that leave a project, so that losing a membership never widens a token's access. Must be called
 /// before the project is replaced or deleted.
 pub(crate) fn on_members_change(txn: &mut Txn<'_>, project: &str, staying: &[String]) {
-    let Some(before) = PROJECTS.get(txn, project).filter(|_| cluster::has_level_5(txn)) else {
+    let Some(before) = PROJECTS
+        .get(txn, project)
+        .filter(|_| cluster::has(txn, Feature::Memory))
+    else {
         return;
     };
     let leaving = before.members.iter().filter(|member| !staying.contains(member));

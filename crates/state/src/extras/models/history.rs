@@ -9,7 +9,7 @@ use super::{Budget, Usage, usages};
 use crate::read::Read;
 use crate::tables::{BUDGET_HISTORY, Text};
 use crate::txn::Txn;
-use crate::{cluster, limits};
+use crate::{Feature, cluster, limits};
 
 /// The total usage of a budget in one window.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -43,7 +43,7 @@ impl WindowUsage {
 
 /// Adds counts to their window, and deletes the oldest window if the budget then has too many.
 pub(super) fn record(txn: &mut Txn<'_>, budget: &str, mut counts: WindowUsage) {
-    if !cluster::has_level_5(txn) {
+    if !cluster::has(txn, Feature::BudgetHistory) {
         return;
     }
     let key = |until: u64| (Text(budget), until);
@@ -68,7 +68,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, budget: &str) {
 /// the first used window among the last [`limits::BUDGET_WINDOWS`]. It is empty below feature level 5.
 #[must_use]
 pub fn history(r: &dyn Read, budget: &Budget, wall_ms: u64) -> Vec<WindowUsage> {
-    if !cluster::has_level_5(r) {
+    if !cluster::has(r, Feature::BudgetHistory) {
         return Vec::new();
     }
     let (name, window) = (budget.name.as_str(), budget.window());

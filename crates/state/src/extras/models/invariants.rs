@@ -4,7 +4,7 @@ use crate::invariants::{Findings, all, keys};
 use crate::models::{self, Call};
 use crate::read::Read;
 use crate::tables::{self, Text};
-use crate::{cluster, limits};
+use crate::{Feature, cluster, limits};
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let calls = all(r, &tables::MODEL_CALLS);
@@ -20,7 +20,8 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
         windows += past.len();
         findings.expect(
             "a budget's history is bounded, and exists only from feature level 5",
-            past.is_empty() || (past.len() <= limits::BUDGET_WINDOWS && cluster::has_level_5(r)),
+            past.is_empty()
+                || (past.len() <= limits::BUDGET_WINDOWS && cluster::has(r, Feature::BudgetHistory)),
             || format!("{} has {} windows", budget.name, past.len()),
         );
         for usage in models::usages(r, &budget.name) {

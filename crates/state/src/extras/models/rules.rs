@@ -9,7 +9,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::tables::{BUDGET_USAGE, BUDGETS, PROJECTS, PROVIDERS, Table, Text};
 use crate::txn::Txn;
-use crate::{access, check, cluster, limits, ownership, tasks};
+use crate::{Feature, access, check, cluster, limits, ownership, tasks};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -62,7 +62,7 @@ fn is_stored<V: prost::Message + Default + PartialEq>(
     name: &str,
     record: &V,
 ) -> bool {
-    cluster::has_level_5(txn) && table.get(txn, name).as_ref() == Some(record)
+    cluster::has(txn, Feature::IdempotentSettings) && table.get(txn, name).as_ref() == Some(record)
 }
 
 fn check_settings(settings: &Settings) -> Result<(), Reject> {

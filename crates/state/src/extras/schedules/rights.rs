@@ -9,7 +9,7 @@ use crate::read::Read;
 use crate::reject::Reject;
 use crate::rights::{self, Kind};
 use crate::txn::Txn;
-use crate::{approvals, cluster};
+use crate::{Feature, approvals, cluster};
 
 /// The occurrence time of the work in progress, if an operator requested it.
 fn current_requested(it: &Schedule) -> Option<u64> {
@@ -75,7 +75,7 @@ pub(crate) fn drop_occurrence(txn: &mut Txn<'_>, id: &str, reason: &str) -> Opti
 
 /// Whether the owner has lost the right that the schedule was created with.
 pub(super) fn is_suspended(r: &dyn Read, it: &Schedule) -> bool {
-    cluster::has_level_5(r) && rights::origin(r, Kind::Schedule, &it.name).is_none()
+    cluster::has(r, Feature::RecordOrigins) && rights::origin(r, Kind::Schedule, &it.name).is_none()
 }
 
 /// Reactivates a suspended schedule for its owner, if the owner's current credential has enough rights.
@@ -93,7 +93,12 @@ pub(super) fn check_caller(
     it: &Schedule,
     policy_decision: Option<&PolicyDecision>,
 ) -> Result<(), Reject> {
-    let Some(mut target) = it.spec.target.clone().filter(|_| cluster::has_level_5(txn)) else {
+    let Some(mut target) = it
+        .spec
+        .target
+        .clone()
+        .filter(|_| cluster::has(txn, Feature::ScheduleCallerPolicy))
+    else {
         return Ok(());
     };
     *target.policy_decision() = policy_decision.cloned().map(Box::new);

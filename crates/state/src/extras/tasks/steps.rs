@@ -9,7 +9,7 @@ use crate::reject::{Code, Reject};
 use crate::runs::StartRun;
 use crate::schedules::Target;
 use crate::txn::Txn;
-use crate::{Command, check, cluster, limits, rights, runs};
+use crate::{Command, Feature, check, cluster, limits, rights, runs};
 
 /// The maximum length of a function name in the OpenAI API.
 const NAME_MAX: usize = 64;
@@ -125,7 +125,7 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
         approval_id: txn.new_id("approval"),
         run: None,
     };
-    if cluster::has_level_5(txn) {
+    if cluster::has(txn, Feature::BoundApprovals) {
         asked.summary.clear();
         asked.run = Some(Box::new(run_with(run.clone(), id, &command.text)));
     }

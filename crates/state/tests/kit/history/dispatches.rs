@@ -1,7 +1,7 @@
 //! Generates job commands for random test histories.
 
 use bytes::Bytes;
-use palyra_state::{Actor, Command, Id, dispatch, nodes};
+use palyra_state::{Actor, Command, Feature, Id, dispatch, nodes};
 
 use super::{Step, shown};
 use crate::kit::{World, id_at, operator};
@@ -87,7 +87,9 @@ fn submit(world: &World, step: &Step, device_id: Id) -> dispatch::Submit {
         max_attempts: u32::from(step.actor.is_multiple_of(4)),
         policy_decision: None,
         files: Vec::new(),
-        deliver_within_ms: if step.actor % 5 == 2 && palyra_state::cluster::has_level_5(&world.state) {
+        deliver_within_ms: if step.actor % 5 == 2
+            && palyra_state::cluster::has(&world.state, Feature::DeferredJobs)
+        {
             3 * palyra_state::limits::DAY
         } else {
             0

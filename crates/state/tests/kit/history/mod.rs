@@ -13,7 +13,7 @@ mod workers;
 
 use bytes::Bytes;
 use palyra_state::cluster::ReplicaStatus;
-use palyra_state::{Actor, Command, access, ca, cluster, dispatch, identity, nodes, pairing};
+use palyra_state::{Actor, Command, Feature, access, ca, cluster, dispatch, identity, nodes, pairing};
 use proptest::prelude::*;
 
 use self::certificates::{shown, shown_operator};
@@ -481,7 +481,7 @@ fn replica_command(world: &mut World, step: &Step) -> (Actor, Command) {
             let Some(found) = open else {
                 return (root, commands::mint_token(world, &token, &replica_name).into());
             };
-            if step.two == 4 && cluster::has_level_5(&world.state) {
+            if step.two == 4 && cluster::has(&world.state, Feature::RecordOrigins) {
                 let (token_id, reason) = (found.id, "leaked".to_owned());
                 return (root, cluster::RevokeJoinToken { token_id, reason }.into());
             }

@@ -5,7 +5,7 @@ use palyra_state::dispatch::{Effect, Failure};
 use palyra_state::runs::{
     self, HeldState, Lease, LeaseState, Manifest, ManifestEntry, Outcome, Run, RunState,
 };
-use palyra_state::{Actor, Command, Digest, Id, approvals, nodes, workers};
+use palyra_state::{Actor, Command, Digest, Feature, Id, approvals, nodes, workers};
 
 use super::Step;
 use super::certificates::shown;
@@ -225,10 +225,10 @@ fn begin(world: &mut World, step: &Step) -> (Actor, Command) {
     let mine = |grant: &&approvals::Grant| grant.tool == TOOL && grant.requested_by == "root";
     let active = |grant: &&approvals::Grant| grant.state() == approvals::GrantState::Active && mine(grant);
     if let Some(grant) = grants.iter().rfind(active) {
-        let has_level_5 = palyra_state::cluster::has_level_5(&world.state);
+        let has_isolation = palyra_state::cluster::has(&world.state, Feature::Isolation);
         let start = runs::StartRun {
-            min_isolation: i32::from(step.one.saturating_sub(3).min(2)) * i32::from(has_level_5),
-            prefer_local: has_level_5 && step.one == 0,
+            min_isolation: i32::from(step.one.saturating_sub(3).min(2)) * i32::from(has_isolation),
+            prefer_local: has_isolation && step.one == 0,
             run_id: grant.run_id,
             tool: TOOL.to_owned(),
             params: Bytes::from_static(b"{}"),

@@ -1,7 +1,7 @@
 //! Generates worker commands for random test histories.
 
 use bytes::Bytes;
-use palyra_state::{Actor, Command, Id, cluster, identity, nodes, workers};
+use palyra_state::{Actor, Command, Feature, Id, cluster, identity, nodes, workers};
 
 use super::Step;
 use super::certificates::{renewal, shown};
@@ -77,7 +77,7 @@ fn policy(world: &World, step: &Step) -> workers::SetPolicy {
     if step.one == 5 {
         policy.images = vec![attack::digest("other")];
     }
-    if cluster::has_level_5(&world.state) {
+    if cluster::has(&world.state, Feature::Isolation) {
         policy.capabilities[1].min_isolation = i32::from(step.one == 3);
         policy.capabilities[1].tolerate_refusals = step.one == 2;
         if step.one < 3 {
@@ -127,7 +127,7 @@ fn attests(world: &mut World, step: &Step, name: &str) -> (Actor, Command) {
     }
     let at = kit::workers::situation(world, name);
     let mut steps = STEPS[usize::from(step.actor) % STEPS.len()].to_vec();
-    if cluster::has_level_5(&world.state) {
+    if cluster::has(&world.state, Feature::Isolation) {
         steps.push(["isolation lint 1", "isolation lint 2", "local"][usize::from(step.one) % 3]);
     }
     let made = attack::forge(&at, &attack::key(name), &steps);

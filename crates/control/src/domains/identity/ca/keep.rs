@@ -14,7 +14,7 @@ use palyra_replica::View;
 use palyra_state::ca::{
     self, AuthorityStatus, CertifyAuthority, Phase, ReplicaReady, RetireAuthority, RotateAuthority,
 };
-use palyra_state::{Actor, Read, cluster, limits};
+use palyra_state::{Actor, Feature, Read, cluster, limits};
 
 use super::{certificates_of, internal};
 use crate::base::error::Error;
@@ -27,9 +27,6 @@ const LOOK: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_secs(30);
 /// The delay before a failed pass is retried.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The feature level from which each intermediate CA has a unique name. An older leader would cross-sign every
-/// intermediate CA of a replica under the name of that replica's first CA.
-const NAMES_LEVEL: u32 = 4;
 /// How long an intermediate CA is kept after its last certificate has expired, to allow for clock skew.
 const RETIRE_AFTER_MS: u64 = 10 * limits::MINUTE;
 
@@ -284,7 +281,11 @@ impl Control {
     /// Returns the number to put in the name of this replica's new intermediate CA.
     fn number_in_name(&self, number: u32) -> u32 {
         let level = cluster::cluster(&self.replica().view()).map_or(0, |born| born.feature_level);
-        if level < NAMES_LEVEL { 1 } else { number }
+        if Feature::UniqueCaNames.is_in(level) {
+            number
+        } else {
+            1
+        }
     }
 
     fn is_due(&self, view: &dyn Read, active: &ca::Authority) -> bool {

@@ -10,7 +10,9 @@ use palyra_policy::{Action, Decision};
 use palyra_state::dispatch::Submit;
 use palyra_state::policy::{self, Permit, PolicyDecision, Principal, Resource};
 use palyra_state::runs::{self, StartRun};
-use palyra_state::{Actor, Code, Command, Id, Read, approvals, cluster, limits, schedules, tasks, workers};
+use palyra_state::{
+    Actor, Code, Command, Feature, Id, Read, approvals, cluster, limits, schedules, tasks, workers,
+};
 
 use crate::base::error::Error;
 use crate::base::refusals::with_names;
@@ -77,7 +79,8 @@ macro_rules! governed_by_schedule {
     ($($command:ty),*) => {$(
         impl Governed for $command {
             fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
-                let found = schedules::schedule(view, &self.name).filter(|_| cluster::has_level_5(view));
+                let is_checked = cluster::has(view, Feature::ScheduleCallerPolicy);
+                let found = schedules::schedule(view, &self.name).filter(|_| is_checked);
                 self.policy_decision = found.and_then(|it| it.spec.target).and_then(|mut target| {
                     judge_target(&mut target, view, evaluator, principal);
                     target.policy_decision().take()

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use palyra_platform as platform;
 use palyra_state::workers::{self, OpenChallenge, Policy, Worker};
-use palyra_state::{Digest, Id, Read, Reply, cluster, limits};
+use palyra_state::{Digest, Feature, Id, Read, Reply, limits};
 
 use crate::base::error::Error;
 use crate::components::registry::Entry;
@@ -68,15 +68,15 @@ fn is_expiring(id: Id, from: u64, until: u64, now: u64) -> bool {
 impl Control {
     /// Checks this replica's workers for expiring statements and unsent requests, until the replica stops.
     pub(crate) async fn monitor_workers(self) {
-        let mut had_level_5 = false;
+        let mut had_isolation = false;
         while self.pause(LOOK).await {
             if self.check_fresh().is_err() {
                 continue;
             }
             let now = self.now_ms(&self.replica().view());
             // The entry that raises the feature level to 5 asks all admitted workers to attest again.
-            let has_risen = !had_level_5 && self.replica().look(cluster::has_level_5);
-            had_level_5 |= has_risen;
+            let has_risen = !had_isolation && self.replica().has(Feature::Isolation);
+            had_isolation |= has_risen;
             for entry in self.registry().all() {
                 let due = {
                     let worker_state = entry.worker.lock();
@@ -184,7 +184,7 @@ impl Control {
         let Reply::Challenged(opened) = written.reply else {
             return Err(self.unexpected_reply("fleet.open_challenge"));
         };
-        if !self.replica().look(cluster::has_level_5) {
+        if !self.replica().has(Feature::Isolation) {
             // The level may have risen just before this challenge, in an entry that this replica has not applied yet.
             self.applied(written.receipt).await?;
         }
@@ -199,7 +199,7 @@ impl Control {
                 now_ms: opened.now,
                 cluster_id: self.cluster_id(),
                 max_life_ms,
-                isolation: self.replica().look(cluster::has_level_5),
+                isolation: self.replica().has(Feature::Isolation),
             }),
         );
         Ok(())

@@ -2,11 +2,12 @@
 
 use super::rules::{change, check_labels_allowed, known, labels_text};
 use super::{Enrol, EnrolmentKey, KEY_REQUESTS_PENDING, KeyStatus, approves, key, keys, labels_need_admin};
+use crate::duration;
 use crate::identity::{self, CertificateKind, Device, NewCertificate};
 use crate::ids::{Fingerprint, Id};
 use crate::pairing::{Method, Request, RequestStatus, attempts, decide, pending_of, request, totals};
 use crate::read::Read;
-use crate::reject::{Code, Reject, duration};
+use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::rights::{self, Kind};
 use crate::tables::{self, Text};

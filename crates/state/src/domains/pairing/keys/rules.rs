@@ -6,11 +6,12 @@ use super::{
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
+use crate::duration;
 use crate::ids::Id;
 use crate::pairing::{decide, requests::pending_rows};
 use crate::policy::{self, Principal};
 use crate::read::Read;
-use crate::reject::{Code, Reject, duration};
+use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};

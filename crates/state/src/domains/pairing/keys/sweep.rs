@@ -5,11 +5,12 @@
 
 use super::rules::known;
 use super::{EnrolmentKey, KEY_SWEEP_BATCH, key_devices};
+use crate::duration;
 use crate::identity::{self, Device, PurgeDevice, RemoveDevice, RevokeDevice};
 use crate::ids::Id;
 use crate::nodes::{self, NodeStatus};
 use crate::read::Read;
-use crate::reject::{Reject, duration};
+use crate::reject::Reject;
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
 use crate::{Command, backup, check, limits, tables};

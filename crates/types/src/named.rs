@@ -3,6 +3,7 @@
 /// Adds `ALL`, `as_str` and `parse` to an enum that derives `strum::IntoStaticStr` and `strum::VariantArray`.
 ///
 /// The names appear in journal rows and in the API, so a renamed variant needs `#[strum(serialize = "old_name")]`.
+#[macro_export]
 macro_rules! named {
     ($enum:ident) => {
         impl $enum {

@@ -15,7 +15,7 @@
 //! node's addresses is the given address or lies in the given network, and `!=` and `notin` match if none does.
 //!
 //! `bundle.NAME` is short for `fact.bundle.NAME`, the installed version of a bundle. A label may have the same name,
-//! because the first release allowed it, and then the label counts.
+//! because release 0.1 allowed it, and then the label counts.
 
 mod changes;
 
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 
-use palyra_types::facts;
+use crate::facts;
 
 pub use changes::Changes;
 

@@ -1,0 +1,32 @@
+//! Checks that a cluster has a [`Feature`] before a command uses it, because an older replica would drop the option.
+
+use palyra_client::{Class, Client};
+use palyra_types::Feature;
+
+use crate::shared::failure::{Failure, Result};
+
+/// Whether every replica understands `feature`.
+pub(crate) async fn has(client: &Client, feature: Feature) -> Result<bool> {
+    let status = client.status().await?;
+    // The cluster's level rises shortly after the last replica is upgraded, and the request waits for that.
+    let mut replicas = status.replicas.iter();
+    Ok(feature.is_in(status.feature_level) || replicas.all(|replica| feature.is_in(replica.feature_level)))
+}
+
+/// Fails unless every replica understands `feature`. `option` names the setting that needs it.
+pub(crate) async fn require(client: &Client, feature: Feature, option: &str) -> Result {
+    if has(client, feature).await? {
+        return Ok(());
+    }
+    Err(too_old(feature, option))
+}
+
+/// The error for an option that the cluster does not know.
+pub(crate) fn too_old(feature: Feature, option: &str) -> Failure {
+    let level = feature.level();
+    Failure::local(
+        Class::Precondition,
+        format!("{option} needs feature level {level}, and this cluster runs an older version"),
+        "upgrade all replicas; see `palyra cluster status`",
+    )
+}
