@@ -38,7 +38,9 @@ fn private(path: &Path, bytes: &[u8]) {
 }
 
 /// A credential that is copied to two machines works on both until it expires, even with a BOM and CRLF line ends.
-pub(crate) async fn copied_credential_works_on_both_machines(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_credential_works_on_both_machines() {
+    let cluster = &mut Cluster::bootstrap(3);
     let out = cluster.path().join("robot.json");
     let path = out.display().to_string();
     let add = [
@@ -70,8 +72,8 @@ pub(crate) async fn copied_credential_works_on_both_machines(cluster: &mut Clust
     let _ = cluster.palyra(&["operator", "remove", "robot"]).ok();
 }
 
-/// Uses its own cluster, because other tests add admins to the shared one.
-pub(crate) fn removing_last_admin_context_needs_confirmation() {
+#[test]
+fn removing_last_admin_context_needs_confirmation() {
     let cluster = Cluster::bootstrap(1);
     let _ = cluster.palyra(&["whoami"]).ok();
     let refused = cluster.palyra(&["context", "rm", "local"]);
@@ -105,7 +107,8 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 /// After the last admin's credential is lost, access to a replica's data directory is enough to add an admin.
-pub(crate) async fn admin_recover_issues_credential_on_replica_host() {
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_recover_issues_credential_on_replica_host() {
     let mut cluster = Cluster::bootstrap(3);
     cluster
         .becomes("three voters of today's level", |status| {
@@ -188,7 +191,7 @@ fn a_majority_is_needed(cluster: &mut Cluster, folder: &str, out: &Path) {
 /// if those were loosened.
 fn others_are_not_heard(cluster: &Cluster, folder: &str) {
     if !nix::unistd::geteuid().is_root() {
-        palyra_tests::runner::skip("only root can send a request as another user");
+        palyra_tests::skip("only root can send a request as another user");
         return;
     }
     set_mode(cluster.path(), 0o711);

@@ -32,7 +32,9 @@ async fn offers(cluster: &Cluster, device_id: &str, labels: &[(&str, &str)], wit
     .await;
 }
 
-pub(crate) async fn restart_keeps_agent_options(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_keeps_agent_options() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("as-before").await;
     let (device_id, _) = identity(&dir);
     let file = capabilities(cluster).display().to_string();
@@ -84,7 +86,9 @@ pub(crate) async fn restart_keeps_agent_options(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn job_can_restart_its_own_agent(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn job_can_restart_its_own_agent() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("self-restart").await;
     let (device_id, _) = identity(&dir);
     let file = cluster.path().join("self-restart.toml");
@@ -133,7 +137,9 @@ pub(crate) async fn job_can_restart_its_own_agent(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) fn ticket_pairing_uses_given_address(cluster: &mut Cluster) {
+#[test]
+fn ticket_pairing_uses_given_address() {
+    let cluster = &mut Cluster::bootstrap(3);
     let hands = Hands::of(cluster, binary("palyra"), cluster.path().to_path_buf());
     let minted = hands.ask(&["pairing", "ticket", "--name", "named-by-ticket"]);
     let ticket = format!("--ticket={}", minted["ticket"].as_str().unwrap());
@@ -171,7 +177,9 @@ fn known_replicas(dir: &Path) -> Vec<String> {
     known
 }
 
-pub(crate) async fn node_finds_moved_cluster_from_given_address(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_finds_moved_cluster_from_given_address() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("astray").await;
     let (device_id, _) = identity(&dir);
     let known = known_replicas(&dir);

@@ -59,13 +59,15 @@ impl Api<'_> {
 }
 
 /// A token and the root CAs are enough to use the API at any replica, without the CLI.
-pub(crate) async fn http_api_works_with_curl_and_token(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn http_api_works_with_curl_and_token() {
+    let cluster = &mut Cluster::bootstrap(3);
     let there = Command::new("curl")
         .arg("--version")
         .stdout(Stdio::null())
         .status();
     if there.is_err() {
-        palyra_tests::runner::skip("curl is not installed");
+        palyra_tests::skip("curl is not installed");
         return;
     }
     cluster

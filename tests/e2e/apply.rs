@@ -63,7 +63,8 @@ fn rows(lab: &Lab) -> Vec<Value> {
     rows
 }
 
-pub(crate) fn export_applied_to_a_fresh_cluster_leaves_an_empty_diff() {
+#[test]
+fn export_applied_to_a_fresh_cluster_leaves_an_empty_diff() {
     let [old, new] = [(); 2].map(|()| {
         let mut lab = new_lab();
         lab.add_node("web-1");
@@ -124,7 +125,8 @@ pub(crate) fn export_applied_to_a_fresh_cluster_leaves_an_empty_diff() {
     limited("apply -f all.toml --dry-run").exits(3, "budgets.fair: *this needs admin");
 }
 
-pub(crate) fn guide_applies_changes_and_prunes() {
+#[test]
+fn guide_applies_changes_and_prunes() {
     let (lab, steps) = (new_lab(), blocks(GUIDE, "sh"));
     let first = lab.sh(&steps[0]);
     first.exits(0, "set main: 2 created");
@@ -164,7 +166,8 @@ pub(crate) fn guide_applies_changes_and_prunes() {
     assert_eq!(lab.ok("budget ls -o name"), "mine");
 }
 
-pub(crate) fn all_problems_name_file_and_line_and_nothing_is_written() {
+#[test]
+fn all_problems_name_file_and_line_and_nothing_is_written() {
     let lab = new_lab();
     let toml = "[providers.fine]\nurl = 'test'\nmodels = 'echo'\n\n[budgets.a]\ntokens = 1\nper = 'fortnight'\n\n\
                 [budgets.b]\ntokns = 1\n";
@@ -223,7 +226,8 @@ pub(crate) fn all_problems_name_file_and_line_and_nothing_is_written() {
     lab.run("apply -f a.toml").exits(2, "a.toml:1: *single quotes");
 }
 
-pub(crate) fn secrets_are_referenced_and_never_printed() {
+#[test]
+fn secrets_are_referenced_and_never_printed() {
     let lab = new_lab();
     let toml =
         "[enrolment_keys.tills]\nuses = 3\n[notifications.ops]\nloopback = true\nurl.file = 'url.txt'\n";
@@ -268,7 +272,8 @@ pub(crate) fn secrets_are_referenced_and_never_printed() {
     (lab.run("apply -f - <<<'enrolment_keys: { more: { uses: 1 } }'")).exits(0, "shown only once: ");
 }
 
-pub(crate) fn receiver_shows_its_address_and_is_resumed_after_its_token_is_revoked() {
+#[test]
+fn receiver_shows_its_address_and_is_resumed_after_its_token_is_revoked() {
     let lab = new_lab();
     let [first, second, nightly] = [("first", "admin"), ("second", "admin"), ("nightly", "operator")]
         .map(|(name, role)| lab.ok(format!("token create --name {name} --role {role} -o name")));

@@ -130,7 +130,7 @@ pub(crate) fn is_valid(files: &[&Path]) -> Option<bool> {
         command.output().is_ok_and(|ended| ended.status.success())
     };
     if !python("import jsonschema, tomllib") {
-        palyra_tests::runner::skip("validating against the schema needs Python with jsonschema");
+        palyra_tests::skip("validating against the schema needs Python with jsonschema");
         return None;
     }
     Some(python(
@@ -139,7 +139,8 @@ pub(crate) fn is_valid(files: &[&Path]) -> Option<bool> {
     ))
 }
 
-pub(crate) fn schema_and_reference_are_current() {
+#[test]
+fn schema_and_reference_are_current() {
     let dir = Dir::new();
     let text = dir.palyra("export --schema").out;
     expect_file("../docs/apply.schema.json", &text);
@@ -180,7 +181,8 @@ pub(crate) fn schema_and_reference_are_current() {
     }
 }
 
-pub(crate) fn spellings_of_one_configuration_give_the_same_objects() {
+#[test]
+fn spellings_of_one_configuration_give_the_same_objects() {
     let dir = Dir::new();
     let yaml = "x-base: &base { per: Day, tokens: '1,500,000' }\nbudgets:\n  a: { <<: *base, each: yes }\n---\n---\n\
         labels:\n  007: { v: 1.10, country: no, hex: 0x10, on: true, day: 2026-01-02 }\n\
@@ -271,7 +273,8 @@ const MISTAKES: &[(&str, &str, u64, &str)] = &[
     ("yaml", "- a", 1, "needs a table"),
 ];
 
-pub(crate) fn mistakes_get_their_line_and_cause() {
+#[test]
+fn mistakes_get_their_line_and_cause() {
     let dir = Dir::new();
     let levels = (1..30).map(|n| format!("x-{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9)));
     let bomb = format!("x-0: &a0 [x]\n{}", String::from_iter(levels));
@@ -305,7 +308,8 @@ pub(crate) fn mistakes_get_their_line_and_cause() {
     assert!(!json!(problems).to_string().contains("hunter2"));
 }
 
-pub(crate) fn directories_skip_only_hidden_and_foreign_files() {
+#[test]
+fn directories_skip_only_hidden_and_foreign_files() {
     let dir = Dir::new();
     for name in [".hidden.toml", ".git/a.yaml", "a.toml~", "README.md"] {
         dir.write(&format!("config/{name}"), "[not valid");
@@ -369,7 +373,8 @@ impl Random {
     }
 }
 
-pub(crate) fn random_configurations_survive_every_format() {
+#[test]
+fn random_configurations_survive_every_format() {
     let (dir, mut random, mut given) = (Dir::new(), Random(36), json!({}));
     for at in 0..300 {
         given["labels"][format!("{at}{}x", random.text())] = json!({ random.text(): random.text() });
@@ -409,7 +414,8 @@ pub(crate) fn random_configurations_survive_every_format() {
     }
 }
 
-pub(crate) fn damaged_files_never_crash_the_reader() {
+#[test]
+fn damaged_files_never_crash_the_reader() {
     let (dir, mut random) = (Dir::new(), Random(3));
     dir.write("example.toml", example());
     for format in ["toml", "yaml"] {

@@ -60,7 +60,9 @@ fn policy(cluster: &Cluster, more: &[&str]) {
         .ok();
 }
 
-pub(crate) async fn four_eyes_grant_needs_second_operator(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn four_eyes_grant_needs_second_operator() {
+    let cluster = &mut Cluster::bootstrap(3);
     policy(cluster, &["--four-eyes", "on"]);
     let (anna, bob) = (Operator::new(cluster, "anna"), Operator::new(cluster, "bob"));
     let asked = create(&anna, &["--summary", "thumbnails", "--risk", "low"]).ok();
@@ -74,7 +76,7 @@ pub(crate) async fn four_eyes_grant_needs_second_operator(cluster: &mut Cluster)
     let own = anna.palyra(&["approval", "decide", &approval, "--allow"]);
     assert_eq!(own.code, 3, "{}", own.err);
     assert!(
-        own.err.contains("E0913") && own.err.contains("docs/errors/E0913.md"),
+        own.err.contains("E0913") && own.err.contains("palyra explain E0913"),
         "{}",
         own.err
     );
@@ -131,7 +133,9 @@ pub(crate) async fn four_eyes_grant_needs_second_operator(cluster: &mut Cluster)
     policy(cluster, &["--four-eyes", "off"]);
 }
 
-pub(crate) async fn pairing_is_approved_by_second_operator(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn pairing_is_approved_by_second_operator() {
+    let cluster = &mut Cluster::bootstrap(3);
     policy(cluster, &["--four-eyes", "on"]);
     let carl = Operator::new(cluster, "carl");
     let (pin, code) = cluster.mint(1).await;
@@ -181,7 +185,9 @@ pub(crate) async fn pairing_is_approved_by_second_operator(cluster: &mut Cluster
     policy(cluster, &["--four-eyes", "off"]);
 }
 
-pub(crate) fn undecided_approval_expires(cluster: &mut Cluster) {
+#[test]
+fn undecided_approval_expires() {
+    let cluster = &mut Cluster::bootstrap(3);
     policy(cluster, &["--wait-for", "1s"]);
     let dora = Operator::new(cluster, "dora");
     let waited = create(&dora, &["--wait"]);

@@ -441,7 +441,9 @@ async fn after_the_end(cluster: &Cluster, attacker: &mut Attacker) -> Outcome {
 }
 
 /// Runs every attack of the table.
-pub(crate) async fn forged_attestations_are_rejected_over_network(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_attestations_are_rejected_over_network() {
+    let cluster = &mut Cluster::bootstrap(3);
     let mut attacker = Attacker::pair(cluster, "attacker").await;
     let mut table = attack::table();
     // Attacks that need a cluster without a worker policy run first.

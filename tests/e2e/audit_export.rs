@@ -1,7 +1,7 @@
 //! Audit exports on real processes: to the collector of the guide, and to SeaweedFS.
 
 use palyra_tests::lab::{Lab, Outcome, wait_for};
-use palyra_tests::runner::skip;
+use palyra_tests::skip;
 
 use crate::recovery::backups::{S3_CURL, find_seaweedfs, start_s3};
 
@@ -35,7 +35,8 @@ fn export_row(lab: &Lab, name: &str, fetch: &str) {
     wait_for(name, || lab.sh(&has_arrived).code == 0);
 }
 
-pub(crate) fn http_export_survives_a_failover_and_is_verified_offline() {
+#[test]
+fn http_export_survives_a_failover_and_is_verified_offline() {
     let mut lab = Lab::new(3);
     lab.await_feature_level();
     start_collector(&mut lab);
@@ -104,7 +105,9 @@ pub(crate) fn http_export_survives_a_failover_and_is_verified_offline() {
     verify(&lab, "windows.txt.gz").exits(2, "compressed");
 }
 
-pub(crate) fn rows_trimmed_before_they_are_sent_give_a_gap_marker() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn rows_trimmed_before_they_are_sent_give_a_gap_marker() {
     let mut lab = Lab::new(1);
     lab.await_feature_level();
     lab.ok("journal retention set --routine-rows 1000 --yes");
@@ -146,7 +149,9 @@ pub(crate) fn rows_trimmed_before_they_are_sent_give_a_gap_marker() {
     }
 }
 
-pub(crate) fn s3_export_continues_after_a_rekey_and_a_restore() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn s3_export_continues_after_a_rekey_and_a_restore() {
     let mut lab = Lab::new(1);
     let Some(weed) = find_seaweedfs(&lab) else {
         return skip("SeaweedFS is not installed; PALYRA_INSTALL_TOOLS=1 installs it with micromamba");

@@ -63,7 +63,9 @@ async fn comes_back(cluster: &Cluster, dir: &Path, device_id: &str) -> Agent {
     agent
 }
 
-pub(crate) async fn root_ca_rotates_while_nodes_connect_and_disconnect(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn root_ca_rotates_while_nodes_connect_and_disconnect() {
+    let cluster = &mut Cluster::bootstrap(3);
     let before = status(cluster, "the replicas to be ready", replicas_ready).await;
     let (_, steady, _agent) = working_node(cluster, "steady-root").await;
     let (first_dir, first) = stopped_node(cluster, "away-in-distribute").await;
@@ -89,7 +91,6 @@ pub(crate) async fn root_ca_rotates_while_nodes_connect_and_disconnect(cluster: 
     works(cluster, &steady, "issue").await;
     let _first = comes_back(cluster, &first_dir, &first).await;
     let (third_dir, third) = stopped_node(cluster, "paired-in-issue").await;
-    // The list may also contain nodes of other tests.
     status(
         cluster,
         "the node that is away to be the one of them that is missing",
@@ -180,7 +181,9 @@ fn listed(status: &Value) -> Option<u64> {
     one["number"].as_u64()
 }
 
-pub(crate) async fn openssl_verifies_published_crls(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn openssl_verifies_published_crls() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, mut agent) = working_node(cluster, "to-be-listed").await;
     agent.kill();
     let credential = identity(&dir).1;
@@ -218,7 +221,7 @@ pub(crate) async fn openssl_verifies_published_crls(cluster: &mut Cluster) {
         })
     };
     let Ok((good, said)) = verify("list.pem") else {
-        palyra_tests::runner::skip("openssl is not installed, so only the format of the CRLs is checked");
+        palyra_tests::skip("openssl is not installed, so only the format of the CRLs is checked");
         assert_eq!(fetch("crl")[0], 0x30);
         return;
     };
@@ -238,7 +241,9 @@ pub(crate) async fn openssl_verifies_published_crls(cluster: &mut Cluster) {
     assert!(said.contains("revoked"), "{said}");
 }
 
-pub(crate) async fn intermediate_cas_rotate_singly_and_together(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn intermediate_cas_rotate_singly_and_together() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (_, device_id, _agent) = working_node(cluster, "steady-authority").await;
     let numbers = |status: &Value| -> Vec<u64> {
         let all = status["authorities"].as_array().unwrap().iter();

@@ -25,7 +25,8 @@ fn warns(status: &Value, code: &str) -> bool {
     status["warnings"].to_string().contains(code)
 }
 
-pub(crate) fn quota_and_expiry_apply_and_others_do_not_see_an_upload() {
+#[test]
+fn quota_and_expiry_apply_and_others_do_not_see_an_upload() {
     let lab = lab(1);
     for name in ["ann", "bob"] {
         lab.ok(format!("operator add {name} --role operator --out {name}.json"));
@@ -95,7 +96,8 @@ pub(crate) fn quota_and_expiry_apply_and_others_do_not_see_an_upload() {
     lab.until("blob ls", |list| items(list).is_empty());
 }
 
-pub(crate) fn restore_lists_missing_blobs_and_an_upload_or_a_copy_repairs_them() {
+#[test]
+fn restore_lists_missing_blobs_and_an_upload_or_a_copy_repairs_them() {
     let mut lab = lab(1);
     let (first, second) = (file(&lab, "first", 3_000), file(&lab, "second", 2 << 20));
     lab.ok("blob put first");
@@ -135,7 +137,8 @@ pub(crate) fn restore_lists_missing_blobs_and_an_upload_or_a_copy_repairs_them()
     lab.sh("cmp second again").ok();
 }
 
-pub(crate) fn status_names_a_replica_that_cannot_store_a_blob() {
+#[test]
+fn status_names_a_replica_that_cannot_store_a_blob() {
     let mut lab = lab(3);
     lab.kill(3);
     file(&lab, "file", 1_000);

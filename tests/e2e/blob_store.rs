@@ -215,7 +215,8 @@ fn add_operator(lab: &Lab, name: &str, role: &str) -> Credential {
     Credential::from_json(&fs::read_to_string(lab.path().join(format!("{name}.json"))).unwrap()).unwrap()
 }
 
-pub(crate) async fn record_needs_a_majority_and_the_last_copy_keeps_its_replica() {
+#[tokio::test(flavor = "multi_thread")]
+async fn record_needs_a_majority_and_the_last_copy_keeps_its_replica() {
     let mut lab = cluster(3);
     let (admin, file) = (lab.operator(), File::random(&lab, "file", MIB + 5));
     let full = r#"min_free = "1000000GiB""#;
@@ -256,7 +257,8 @@ pub(crate) async fn record_needs_a_majority_and_the_last_copy_keeps_its_replica(
     lab.retry(format!("{removal} --force"));
 }
 
-pub(crate) async fn upload_resumes_at_any_replica_after_kills_and_damage() {
+#[tokio::test(flavor = "multi_thread")]
+async fn upload_resumes_at_any_replica_after_kills_and_damage() {
     let mut lab = cluster(3);
     let (admin, file) = (lab.operator(), File::random(&lab, "file", 12 * MIB + 7));
     lab.kill(3);
@@ -300,7 +302,8 @@ pub(crate) async fn upload_resumes_at_any_replica_after_kills_and_damage() {
     assert_served(&lab, 3, &empty, 0).await;
 }
 
-pub(crate) async fn files_are_repaired_and_collected_but_not_without_a_quorum() {
+#[tokio::test(flavor = "multi_thread")]
+async fn files_are_repaired_and_collected_but_not_without_a_quorum() {
     let mut lab = cluster(3);
     let (admin, file) = (lab.operator(), File::random(&lab, "file", 2 * MIB + 9));
     configure(&mut lab, 1, "collect_after = \"1s\"\nscrub_every = \"1s\"");
@@ -349,7 +352,8 @@ pub(crate) async fn files_are_repaired_and_collected_but_not_without_a_quorum() 
     late.await_on(&lab, &[4]);
 }
 
-pub(crate) async fn digest_gives_no_access_and_revocation_ends_a_transfer() {
+#[tokio::test(flavor = "multi_thread")]
+async fn digest_gives_no_access_and_revocation_ends_a_transfer() {
     let lab = cluster(1);
     let [ann, bob] = ["ann", "bob"].map(|name| add_operator(&lab, name, "operator"));
     let (viewer, file) = (
@@ -410,7 +414,8 @@ pub(crate) async fn digest_gives_no_access_and_revocation_ends_a_transfer() {
     }
 }
 
-pub(crate) fn curl_uploads_and_downloads_ranges() {
+#[test]
+fn curl_uploads_and_downloads_ranges() {
     let lab = cluster(1);
     let (file, other) = (
         File::random(&lab, "file", MIB + 3),

@@ -170,10 +170,11 @@ fn assert_cut(mut socket: Socket) {
     );
 }
 
-pub(crate) async fn session_is_approved_used_through_any_replica_and_closed() {
+#[tokio::test(flavor = "multi_thread")]
+async fn session_is_approved_used_through_any_replica_and_closed() {
     let works = |program, option| Command::new(program).arg(option).output().is_ok();
     if !works("/usr/bin/python3", "-V") || !works("curl", "-V") {
-        return palyra_tests::runner::skip("python3 or curl is not installed");
+        return palyra_tests::skip("python3 or curl is not installed");
     }
     let site = Site::new();
     let early = site.hands.say(&["browser", "open", "--tool", TOOL]);

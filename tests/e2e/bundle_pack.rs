@@ -33,7 +33,8 @@ fn refused(answer: &Answer, exit: i32, words: &str) {
     );
 }
 
-pub(crate) fn example_is_reproducible_and_checks_out_with_tar_and_ssh_keygen() {
+#[test]
+fn example_is_reproducible_and_checks_out_with_tar_and_ssh_keygen() {
     let author = Author::new();
     let pack = r#"
         palyra bundle pack "$REPOSITORY/cluster/example/bundle" --key key --out hello.bundle
@@ -81,7 +82,8 @@ pub(crate) fn example_is_reproducible_and_checks_out_with_tar_and_ssh_keygen() {
     assert_eq!(trusted.field("trusted_by"), "list");
 }
 
-pub(crate) fn second_signature_satisfies_the_list_and_altered_bytes_fail() {
+#[test]
+fn second_signature_satisfies_the_list_and_altered_bytes_fail() {
     let (alice, bob) = (Author::new(), Author::new());
     let file = alice.pack("hello", "1.0", "compress = false", &[("data", b"the content")]);
     let verify = |list: &str| {
@@ -125,7 +127,8 @@ pub(crate) fn second_signature_satisfies_the_list_and_altered_bytes_fail() {
     );
 }
 
-pub(crate) fn key_with_a_passphrase_and_key_in_an_agent_sign() {
+#[test]
+fn key_with_a_passphrase_and_key_in_an_agent_sign() {
     let author = Author::new();
     let pack = r#"palyra bundle pack "$REPOSITORY/cluster/example/bundle" --out"#;
     let script = format!(
@@ -152,7 +155,8 @@ fn capability(program: &str) -> String {
     format!("[[capability]]\nname = \"a\"\nprogram = \"{program}\"\neffect = \"once\"\n")
 }
 
-pub(crate) fn pack_names_the_mistake_and_writes_nothing() {
+#[test]
+fn pack_names_the_mistake_and_writes_nothing() {
     let author = Author::new();
     let tool = "[[tools]]\nname = \"t\"\nauthority = \"a\"\ncommand = [\"./absent\"]\n";
     for (rest, prepare, cause) in [
@@ -212,7 +216,8 @@ pub(crate) fn pack_names_the_mistake_and_writes_nothing() {
     );
 }
 
-pub(crate) fn each_platform_gets_its_own_files() {
+#[test]
+fn each_platform_gets_its_own_files() {
     let platforms = "[platforms]\n\"Linux/ARM64\" = [\"common\", \"arm\"]\n\
                      linux = [\"common\", \"script\"]\nwindows = \"windows\"\n";
     let tool = "[[tools]]\nname = \"t\"\nauthority = \"a\"\ncommand = [\"/bin/true\"]\n";

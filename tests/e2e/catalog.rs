@@ -86,7 +86,8 @@ fn console_shows_versions(lab: &Lab) {
     }
 }
 
-pub(crate) fn guide_installs_updates_and_removes_a_bundle() {
+#[test]
+fn guide_installs_updates_and_removes_a_bundle() {
     let lab = shop(3);
     let run = |heading: &str| lab.sh(format!("PALYRA_TRIAL_KEY={KEY}\n{}", from_guide(heading, "sh")));
     prints(&run("# Ship programs"), &["Hello from", "hello@1.0.0  1 *any"]);
@@ -150,7 +151,8 @@ fn api_refuses_invalid_heads(lab: &mut Lab) {
     }
 }
 
-pub(crate) fn version_is_immutable_gains_signatures_and_is_repaired_by_a_push() {
+#[test]
+fn version_is_immutable_gains_signatures_and_is_repaired_by_a_push() {
     let mut lab = shop(1);
     pack(&lab, "one", KEY, "");
     prints(
@@ -206,7 +208,8 @@ pub(crate) fn version_is_immutable_gains_signatures_and_is_repaired_by_a_push() 
         .exits(0, "hello@1.0.0 *1 *not in the cluster");
 }
 
-pub(crate) fn owners_policy_and_approvers_decide_what_is_pushed_and_installed() {
+#[test]
+fn owners_policy_and_approvers_decide_what_is_pushed_and_installed() {
     let mut lab = shop(1);
     lab.add_node("bare");
     add_operator(&lab, "ann");

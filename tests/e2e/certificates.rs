@@ -54,7 +54,9 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-pub(crate) async fn short_lived_certificates_renew_rotate_and_recover(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn short_lived_certificates_renew_rotate_and_recover() {
+    let cluster = &mut Cluster::bootstrap(3);
     restart(cluster, true);
     let dir = cluster.pair_node("brief").await;
     let (id, first) = identity(&dir);

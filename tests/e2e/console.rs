@@ -155,7 +155,8 @@ impl Console {
 }
 
 /// Follows the steps of `cluster/up --demo`. The killed replica is both the leader and the one that serves the page.
-pub(crate) fn demo_workflow_works_in_browser() {
+#[test]
+fn demo_workflow_works_in_browser() {
     let Some(mut desk) = Console::new(3, true) else {
         return;
     };

@@ -19,7 +19,9 @@ fn token(cluster: &Cluster, name: &str) -> String {
     minted.field("token").as_str().unwrap().to_owned()
 }
 
-pub(crate) async fn outdated_copy_of_replica_cannot_rejoin(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn outdated_copy_of_replica_cannot_rejoin() {
+    let cluster = &mut Cluster::bootstrap(3);
     let [folder, newest, old] = ["", "-newest", "-old"].map(|name| cluster.folder(3) + name);
     cluster.terminate(3);
     copy_folder(folder.as_ref(), old.as_ref());
@@ -47,7 +49,9 @@ pub(crate) async fn outdated_copy_of_replica_cannot_rejoin(cluster: &mut Cluster
     caught_up(cluster).await;
 }
 
-pub(crate) async fn removed_replica_reports_its_removal(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_replica_reports_its_removal() {
+    let cluster = &mut Cluster::bootstrap(3);
     let name = "leaves";
     let joined = cluster.join(&token(cluster, name), name, 5);
     assert_eq!(joined.code, 0, "{}", joined.err);

@@ -36,7 +36,9 @@ fn change_a_byte(db: &Path, text: &str) -> bool {
     false
 }
 
-pub(crate) async fn journal_verify_detects_one_changed_byte(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn journal_verify_detects_one_changed_byte() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (device_id, _) = identity(&cluster.pair_node("remembered").await);
     let reason = "a reason that stands in the journal";
     let _ = cluster
@@ -62,7 +64,9 @@ pub(crate) async fn journal_verify_detects_one_changed_byte(cluster: &mut Cluste
     caught_up(cluster).await;
 }
 
-pub(crate) async fn data_directory_of_newer_release_is_rejected(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn data_directory_of_newer_release_is_rejected() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster.terminate(2);
     let folder = PathBuf::from(cluster.folder(2));
     let format = folder.join("db/FORMAT");
@@ -80,7 +84,9 @@ pub(crate) async fn data_directory_of_newer_release_is_rejected(cluster: &mut Cl
     caught_up(cluster).await;
 }
 
-pub(crate) async fn replica_without_database_cannot_rejoin(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_without_database_cannot_rejoin() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster.terminate(3);
     let folder = PathBuf::from(cluster.folder(3));
     let aside = cluster.path().join("db-aside");
@@ -181,13 +187,15 @@ async fn fills_up(cluster: &Cluster, disk: &SmallDisk, device_id: &str) {
     );
 }
 
-pub(crate) async fn full_disk_stops_only_its_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn full_disk_stops_only_its_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     let folder = PathBuf::from(cluster.folder(3));
     let aside = cluster.path().join("r3-aside");
     cluster.terminate(3);
     std::fs::rename(&folder, &aside).unwrap();
     let Some(disk) = SmallDisk::mount(&folder, "256m") else {
-        palyra_tests::runner::skip("this user cannot mount a tmpfs");
+        palyra_tests::skip("this user cannot mount a tmpfs");
         std::fs::remove_dir(&folder).unwrap();
         std::fs::rename(&aside, &folder).unwrap();
         cluster.start_replica(3);

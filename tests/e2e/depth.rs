@@ -89,7 +89,9 @@ async fn begun(dir: &Path, file: &str, count: usize) {
     .await;
 }
 
-pub(crate) async fn job_output_is_visible_at_every_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn job_output_is_visible_at_every_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = node(cluster, "chatty").await;
     let job = submit(cluster, 1, &device_id, "chats").await;
     for at in 1..=3 {
@@ -131,7 +133,9 @@ pub(crate) async fn job_output_is_visible_at_every_replica(cluster: &mut Cluster
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn temporary_failure_is_retried(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn temporary_failure_is_retried() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = node(cluster, "flaky").await;
     let mut job = request(&device_id, "flaky", "{}");
     job.max_attempts = 2;
@@ -156,7 +160,9 @@ pub(crate) async fn temporary_failure_is_retried(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn concurrency_and_queue_limits_are_enforced(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrency_and_queue_limits_are_enforced() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = node(cluster, "narrow").await;
     let job = |payload: &str, priority: &str| {
         let mut job = request(&device_id, "narrow", payload);
@@ -220,7 +226,9 @@ enum Dies {
     Both,
 }
 
-pub(crate) async fn in_flight_jobs_finish_correctly_after_crashes(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn in_flight_jobs_finish_correctly_after_crashes() {
+    let cluster = &mut Cluster::bootstrap(3);
     for (dies, name) in [
         (Dies::Replica, "flight-r"),
         (Dies::Node, "flight-n"),

@@ -86,7 +86,9 @@ pub(crate) fn page(cluster: &Cluster, id: u64, path: &str) -> String {
     said
 }
 
-pub(crate) async fn temporary_disk_fault_is_not_reported_as_damage(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn temporary_disk_fault_is_not_reported_as_damage() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster.terminate(3);
     let folder = PathBuf::from(cluster.folder(3));
     let aside = cluster.path().join("r3-aside");
@@ -112,7 +114,7 @@ pub(crate) async fn temporary_disk_fault_is_not_reported_as_damage(cluster: &mut
         std::fs::create_dir(&aside).unwrap();
         copy(&folder, &aside);
     } else {
-        palyra_tests::runner::skip("this user cannot mount a disk image");
+        palyra_tests::skip("this user cannot mount a disk image");
     }
     std::fs::remove_dir(&folder).unwrap();
     std::fs::rename(&aside, &folder).unwrap();

@@ -117,7 +117,9 @@ pub(crate) fn lines(path: &Path) -> usize {
     std::fs::read_to_string(path).unwrap_or_default().lines().count()
 }
 
-pub(crate) async fn job_reaches_node_through_any_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn job_reaches_node_through_any_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = working_node(cluster, "worker").await;
     let info = cluster.online(&device_id).await;
     assert!(
@@ -174,7 +176,9 @@ pub(crate) async fn job_reaches_node_through_any_replica(cluster: &mut Cluster) 
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn failed_job_reports_cause(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_job_reports_cause() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (_dir, device_id, _agent) = working_node(cluster, "failing").await;
     for (capability, code, words) in [
         ("fails", "program_failed", "the cause"),
@@ -200,7 +204,9 @@ pub(crate) async fn failed_job_reports_cause(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn invalid_requests_are_rejected_without_side_effects(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_requests_are_rejected_without_side_effects() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = working_node(cluster, "strict").await;
     let client = cluster.client_at(2);
     let refuse = async |request: InvokeRequest| client.invoke(request).await.unwrap_err();
@@ -238,7 +244,9 @@ pub(crate) async fn invalid_requests_are_rejected_without_side_effects(cluster: 
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn mediated_job_waits_for_local_user(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn mediated_job_waits_for_local_user() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = working_node(cluster, "attended").await;
     for (allow, state) in [(true, "succeeded"), (false, "rejected")] {
         let client = cluster.client();
@@ -276,7 +284,9 @@ pub(crate) async fn mediated_job_waits_for_local_user(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn cancelled_job_is_stopped_on_node(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_job_is_stopped_on_node() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = working_node(cluster, "cancelled").await;
     let mut slow = request(&device_id, "slow", "{}");
     slow.wait_ms = 0;
@@ -321,7 +331,9 @@ pub(crate) async fn cancelled_job_is_stopped_on_node(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn once_job_is_not_repeated_after_agent_restart(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn once_job_is_not_repeated_after_agent_restart() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, mut agent) = working_node(cluster, "crashing").await;
     let mut slow = request(&device_id, "slow", "{}");
     (slow.wait_ms, slow.timeout_ms) = (0, 120_000);
@@ -371,7 +383,9 @@ fn a_mistake_changes_nothing(file: &str, node: &dyn Fn(&str, &[&str]) -> Answer)
     );
 }
 
-pub(crate) async fn agent_runs_in_background(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_runs_in_background() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("background").await;
     let (device_id, _) = identity(&dir);
     let folder = dir.display().to_string();

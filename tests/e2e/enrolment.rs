@@ -31,7 +31,8 @@ fn column(list: &Value, field: &str) -> Vec<String> {
         .collect()
 }
 
-pub(crate) fn guide_enrols_a_machine_with_one_command() {
+#[test]
+fn guide_enrols_a_machine_with_one_command() {
     let lab = lab(1);
     let guide = std::fs::read_to_string("../docs/guides/enrolment.md").unwrap();
     let commands = guide
@@ -131,7 +132,8 @@ fn wrong_proofs_are_limited_and_stay_out_of_the_log(lab: &Lab) {
     assert_eq!(lab.json("pairing key get shops")["used"], 3);
 }
 
-pub(crate) fn waiting_machines_are_approved_as_a_selection() {
+#[test]
+fn waiting_machines_are_approved_as_a_selection() {
     let mut lab = lab(1);
     lab.ok("pairing key create vans --uses 3 --label fleet=vans --file vans.key");
     for name in ["a", "b", "c"] {
@@ -252,15 +254,19 @@ fn crowd_enrols_through_a_failover(machines: usize, uses: usize) {
     assert_eq!(column(&lab.json("device ls"), "status"), vec!["revoked"; uses]);
 }
 
-pub(crate) fn use_count_is_exact_when_the_leader_is_killed() {
+#[test]
+fn use_count_is_exact_when_the_leader_is_killed() {
     crowd_enrols_through_a_failover(20, 16);
 }
 
-pub(crate) fn exactly_900_of_1000_machines_enrol_when_the_leader_is_killed() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn exactly_900_of_1000_machines_enrol_when_the_leader_is_killed() {
     crowd_enrols_through_a_failover(1_000, 900);
 }
 
-pub(crate) fn key_survives_root_rotation_rekey_and_restore() {
+#[test]
+fn key_survives_root_rotation_rekey_and_restore() {
     let mut lab = lab(1);
     lab.ok("pairing key create stock --uses 9 --approve --file stock.key");
     lab.ok("ca rotate root begin");
@@ -292,7 +298,9 @@ pub(crate) fn key_survives_root_rotation_rekey_and_restore() {
     lab.ok(enrol("b", "stock.key"));
 }
 
-pub(crate) fn ephemeral_node_is_removed_once_it_is_offline() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn ephemeral_node_is_removed_once_it_is_offline() {
     let mut lab = lab(1);
     lab.ok("pairing key create ci --uses 9 --approve --ephemeral 10s --file ci.key");
     lab.spawn(

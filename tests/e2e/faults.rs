@@ -9,7 +9,9 @@ use palyra_tests::node::{dial, identity, refusal, registration};
 
 use crate::dispatch::{capabilities, invoke, request, working_node};
 
-pub(crate) async fn node_reconnects_after_each_replica_crash(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_reconnects_after_each_replica_crash() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = working_node(cluster, "wanderer").await;
     for round in 1..=3u64 {
         let holder = cluster.online(&device_id).await.session_replica;
@@ -53,7 +55,9 @@ pub(crate) async fn caught_up(cluster: &Cluster) {
         .await;
 }
 
-pub(crate) async fn jobs_continue_after_leader_crash(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_continue_after_leader_crash() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = working_node(cluster, "steady").await;
     let leader = cluster.client().status().await.unwrap().leader_id;
     cluster.kill(leader);
@@ -84,7 +88,9 @@ pub(crate) async fn jobs_continue_after_leader_crash(cluster: &mut Cluster) {
     assert_eq!(done.state, "succeeded", "the restarted replica serves");
 }
 
-pub(crate) async fn node_moves_away_from_frozen_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_moves_away_from_frozen_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, _agent) = working_node(cluster, "patient").await;
     let holder = cluster.online(&device_id).await.session_replica;
     cluster.freeze(holder);
@@ -112,7 +118,9 @@ pub(crate) async fn node_moves_away_from_frozen_replica(cluster: &mut Cluster) {
     assert_eq!(std::fs::read_to_string(dir.join("notes")).unwrap(), "1\n2\n");
 }
 
-pub(crate) async fn revoked_device_is_rejected_by_every_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_device_is_rejected_by_every_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, device_id, mut agent) = working_node(cluster, "leaver").await;
     let mut slow = request(&device_id, "slow", "{}");
     slow.wait_ms = 0;

@@ -62,7 +62,8 @@ fn await_cleanup(lab: &Lab, node: &str) {
     wait_for("the removal of the job's directory", is_empty);
 }
 
-pub(crate) fn guide_carries_large_files_that_only_the_permitted_can_read() {
+#[test]
+fn guide_carries_large_files_that_only_the_permitted_can_read() {
     let lab = fleet(&["web-1", "web-2"], "");
     for block in guide(&lab, "sh") {
         lab.sh(block).ok();
@@ -164,7 +165,8 @@ fn console_links_to_the_output(lab: &Lab, job: &str) {
     .ok();
 }
 
-pub(crate) fn paths_and_outputs_cannot_leave_their_directories() {
+#[test]
+fn paths_and_outputs_cannot_leave_their_directories() {
     let lab = fleet(&["web-1", "web-2"], "");
     let prepare = "mkdir outside; echo secret >outside/secret; echo new >new; chmod +x new; cd exchange; \
         ln -s ../outside door; ln -s ../outside/secret link; ln ../outside/secret hard; mkfifo pipe; \
@@ -276,7 +278,8 @@ fn agent_refuses_directories_that_expose_it(lab: &Lab) {
         .exits(14, "write the configuration file");
 }
 
-pub(crate) fn broken_upload_keeps_the_outcome_of_a_once_job() {
+#[test]
+fn broken_upload_keeps_the_outcome_of_a_once_job() {
     let mut lab = fleet(&["web-1"], "--transfer-rate 10kB/s");
     let start = |lab: &Lab, arguments: &str, stage: &str| {
         let job = lab.field(format!("node invoke web-1 {arguments} --no-wait"), "id");

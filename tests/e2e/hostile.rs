@@ -25,7 +25,9 @@ fn queued(device_id: &str) -> palyra_proto::dispatch::v1::InvokeRequest {
 }
 
 #[allow(clippy::too_many_lines)] // one story
-pub(crate) async fn late_foreign_or_duplicate_result_changes_nothing(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn late_foreign_or_duplicate_result_changes_nothing() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (mine, theirs) = (
         cluster.pair_node("puppet-a").await,
         cluster.pair_node("puppet-b").await,
@@ -104,7 +106,9 @@ pub(crate) async fn late_foreign_or_duplicate_result_changes_nothing(cluster: &m
     );
 }
 
-pub(crate) async fn message_with_other_device_id_closes_stream(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn message_with_other_device_id_closes_stream() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (mine, theirs) = (cluster.pair_node("liar").await, cluster.pair_node("victim").await);
     let address = cluster.node_addr(3);
     let mut victim = Puppet::attach(&theirs, &cluster.node_addr(1), vec![])
@@ -166,7 +170,9 @@ pub(crate) async fn message_with_other_device_id_closes_stream(cluster: &mut Clu
     assert_eq!(goodbye.code, "superseded");
 }
 
-pub(crate) async fn certificate_is_valid_only_for_its_role(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_is_valid_only_for_its_role() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("climber").await;
     let (device_id, node) = identity(&dir);
     let operator = cluster.operator();
@@ -202,7 +208,9 @@ fn list_nodes() -> Request<wire::ListNodesRequest> {
     Request::new(wire::ListNodesRequest::default())
 }
 
-pub(crate) async fn certificate_of_other_cluster_is_rejected(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_of_other_cluster_is_rejected() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("original").await;
     let (device_id, real) = identity(&dir);
     let credential = forged(&device_id, &real);
@@ -221,7 +229,9 @@ pub(crate) async fn certificate_of_other_cluster_is_rejected(cluster: &mut Clust
     Puppet::attach(&dir, &cluster.node_addr(1), vec![]).await.unwrap();
 }
 
-pub(crate) async fn stalled_node_does_not_block_others(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_node_does_not_block_others() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (stalled, lively) = (
         cluster.pair_node("stalled").await,
         cluster.pair_node("lively").await,
@@ -273,7 +283,9 @@ async fn enrol(cluster: &Cluster) -> EnrolServiceClient<Channel> {
     )
 }
 
-pub(crate) async fn out_of_order_pairing_messages_are_rejected(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn out_of_order_pairing_messages_are_rejected() {
+    let cluster = &mut Cluster::bootstrap(3);
     let mut client = enrol(cluster).await;
     let finish = pairing::FinishPinRequest {
         attempt_id: palyra_client::new_ulid(),
@@ -321,7 +333,9 @@ pub(crate) async fn out_of_order_pairing_messages_are_rejected(cluster: &mut Clu
     assert!(client.begin_pin(oversized).await.is_err());
 }
 
-pub(crate) async fn nonce_is_invalid_on_other_connection(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn nonce_is_invalid_on_other_connection() {
+    let cluster = &mut Cluster::bootstrap(3);
     let mut first = enrol(cluster).await;
     let nonce = first
         .hello(pairing::HelloRequest {})
@@ -359,7 +373,9 @@ pub(crate) async fn nonce_is_invalid_on_other_connection(cluster: &mut Cluster) 
     .await;
 }
 
-pub(crate) async fn node_can_poll_instead_of_streaming(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_can_poll_instead_of_streaming() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("poller").await;
     let (device_id, credential) = identity(&dir);
     let mut client = NodeServiceClient::new(dial(&credential, &cluster.node_addr(2)).await.unwrap());
@@ -429,7 +445,9 @@ pub(crate) async fn node_can_poll_instead_of_streaming(cluster: &mut Cluster) {
 }
 
 /// Both certificates work until the new one is first used. Then every replica rejects the old one.
-pub(crate) async fn old_certificate_works_until_renewed_one_is_used(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn old_certificate_works_until_renewed_one_is_used() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("renewer").await;
     let (device_id, old) = identity(&dir);
     let mut client = NodeServiceClient::new(dial(&old, &cluster.node_addr(1)).await.unwrap());

@@ -147,7 +147,8 @@ fn capability(name: &str, program: &str) -> String {
     )
 }
 
-pub(crate) async fn bundle_is_installed_rolled_back_repaired_and_removed() {
+#[tokio::test(flavor = "multi_thread")]
+async fn bundle_is_installed_rolled_back_repaired_and_removed() {
     let (cluster, author) = (Cluster::bootstrap(1), Author::new());
     let machine = Machine::pair(&cluster, &author.trust(&["hello"])).await;
     let agent = machine.start("node", TRIAL).await;
@@ -280,7 +281,8 @@ fn alter_at_replica(cluster: &Cluster, file: &str, text: &str) {
     fs::write(blob + ".crc", crc32c.to_be_bytes()).unwrap();
 }
 
-pub(crate) async fn cluster_cannot_make_a_machine_run_a_new_program() {
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_cannot_make_a_machine_run_a_new_program() {
     let (cluster, author, second) = (Cluster::bootstrap(1), Author::new(), Author::new());
     let names = ["hello", "other", "pair", "palyra-agent"];
     let list = format!(
@@ -368,7 +370,8 @@ async fn taken_names_and_missing_programs_are_refused(machine: &Machine<'_>, aut
     }
 }
 
-pub(crate) async fn machine_installs_nothing_without_a_protected_list() {
+#[tokio::test(flavor = "multi_thread")]
+async fn machine_installs_nothing_without_a_protected_list() {
     let (cluster, author) = (Cluster::bootstrap(1), Author::new());
     let machine = Machine::pair(&cluster, &author.trust(&["hello"])).await;
     let hello = machine.push(&author.hello("hello", "1"));
@@ -391,7 +394,8 @@ pub(crate) async fn machine_installs_nothing_without_a_protected_list() {
     );
 }
 
-pub(crate) fn list_is_protected_only_if_every_directory_on_its_way_is() {
+#[test]
+fn list_is_protected_only_if_every_directory_on_its_way_is() {
     const USER: u32 = 4_242;
     let dir = tempfile::tempdir_in("/tmp").unwrap();
     let at = |name: &str| dir.path().join(name);
@@ -403,7 +407,7 @@ pub(crate) fn list_is_protected_only_if_every_directory_on_its_way_is() {
         command
     };
     if check("").output().is_err() {
-        palyra_tests::runner::skip("it needs root, and a program that other users can run");
+        palyra_tests::skip("it needs root, and a program that other users can run");
         return;
     }
     let mode = |name: &str, bits| fs::set_permissions(at(name), fs::Permissions::from_mode(bits)).unwrap();
@@ -446,7 +450,8 @@ pub(crate) fn list_is_protected_only_if_every_directory_on_its_way_is() {
     }
 }
 
-pub(crate) async fn worker_runs_a_bundles_tool_once_the_policy_allows_it() {
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_runs_a_bundles_tool_once_the_policy_allows_it() {
     let (cluster, author) = (Cluster::bootstrap(1), Author::new());
     let shop = Shop::open(&cluster, "shop", 1);
     cluster.admit(&shop).await;

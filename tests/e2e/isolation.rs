@@ -29,7 +29,9 @@ fn start(cluster: &Cluster, options: &[&str]) -> (String, String) {
     (run.to_owned(), created.err)
 }
 
-pub(crate) async fn run_gets_its_isolation_or_waits(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn run_gets_its_isolation_or_waits() {
+    let cluster = &mut Cluster::bootstrap(3);
     let shop = Shop::open(cluster, "isolated", 1);
     shop.write_tool("#!/bin/sh\necho 42\n");
     cluster.admit(&shop).await;
@@ -73,7 +75,7 @@ pub(crate) async fn run_gets_its_isolation_or_waits(cluster: &mut Cluster) {
         let described = cluster.palyra(&["worker", "describe", &id]).ok().out;
         assert!(described.contains("isolation process"), "{described}");
     } else {
-        palyra_tests::runner::skip(&format!("the sandbox has only {:?}", plain.sandbox));
+        palyra_tests::skip(&format!("the sandbox has only {:?}", plain.sandbox));
     }
 
     let says = "with the isolation wasm, which the run requires";

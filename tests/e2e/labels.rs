@@ -50,7 +50,8 @@ fn mistakes_are_explained(lab: &Lab) {
     assert!(!removal.has("trusted"), "{removal}");
 }
 
-pub(crate) fn guide_labels_nodes_and_selects_them_by_facts() {
+#[test]
+fn guide_labels_nodes_and_selects_them_by_facts() {
     let mut lab = fleet();
     lab.run("node label web-1 site-")
         .exits(12, "next: override it with");
@@ -103,7 +104,8 @@ pub(crate) fn guide_labels_nodes_and_selects_them_by_facts() {
     }
 }
 
-pub(crate) fn access_policy_trusts_only_operator_labels() {
+#[test]
+fn access_policy_trusts_only_operator_labels() {
     let lab = fleet();
     lab.ok("operator add ann --role operator --out ann.json");
     lab.ok("context add ann --credential ann.json");
@@ -121,7 +123,8 @@ pub(crate) fn access_policy_trusts_only_operator_labels() {
     explained.exits(0, "set by operators*env=staging");
 }
 
-pub(crate) fn console_shows_and_changes_labels() {
+#[test]
+fn console_shows_and_changes_labels() {
     let lab = fleet();
     let console = format!("https://127.0.0.1:{}/console", lab.port(1, 0));
     let curl = |page: &str, options: &str| {
@@ -161,7 +164,9 @@ pub(crate) fn console_shows_and_changes_labels() {
     }
 }
 
-pub(crate) async fn polling_node_cannot_flood_the_log_with_facts(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn polling_node_cannot_flood_the_log_with_facts() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster
         .becomes("level 5", |status| status.feature_level >= 5)
         .await;

@@ -54,7 +54,8 @@ fn keepalive_timers(port: u16) -> Vec<u64> {
     ticks.map(|ticks| ticks / 100).collect()
 }
 
-pub(crate) fn idle_nodes_stay_within_their_bytes_for_a_day() {
+#[test]
+fn idle_nodes_stay_within_their_bytes_for_a_day() {
     let mut lab = Lab::new(1);
     start(&mut lab, "metered", "--link Metered");
     let timers = keepalive_timers(lab.port(1, 1));
@@ -121,7 +122,8 @@ fn sockets(pid: &Value) -> BTreeSet<PathBuf> {
         .collect()
 }
 
-pub(crate) fn node_that_was_silent_attaches_again_on_its_old_connection() {
+#[test]
+fn node_that_was_silent_attaches_again_on_its_old_connection() {
     let mut lab = Lab::new(1);
     let names = ["quic", "grpc"];
     let before = names.map(|name| {

@@ -40,7 +40,9 @@ async fn furnish(cluster: &Cluster, name: &str) -> String {
     identity(&dir).0
 }
 
-pub(crate) async fn listed_names_are_accepted_by_get_and_describe(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn listed_names_are_accepted_by_get_and_describe() {
+    let cluster = &mut Cluster::bootstrap(3);
     let device = furnish(cluster, "listed").await;
     let end = &device[device.len() - 8..];
     let found = cluster.palyra(&["device", "get", end]).ok();
@@ -72,7 +74,9 @@ pub(crate) async fn listed_names_are_accepted_by_get_and_describe(cluster: &mut 
     }
 }
 
-pub(crate) async fn journal_records_actor_and_action(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn journal_records_actor_and_action() {
+    let cluster = &mut Cluster::bootstrap(3);
     let device = furnish(cluster, "recorded").await;
     let rows = |words: &[&str]| {
         let words = [&["journal"][..], words, &["-o", "jsonl"]].concat();
@@ -99,7 +103,9 @@ pub(crate) async fn journal_records_actor_and_action(cluster: &mut Cluster) {
     assert_eq!(refused.code, 2, "{}", refused.err);
 }
 
-pub(crate) async fn shell_completion_offers_existing_names(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn shell_completion_offers_existing_names() {
+    let cluster = &mut Cluster::bootstrap(3);
     let _ = furnish(cluster, "completed").await;
     assert!(completed(cluster, &["device", "describe", ""]).contains(&"completed".to_owned()));
     assert!(completed(cluster, &["journal", "tail", "--actor", "ad"]).contains(&"admin".to_owned()));

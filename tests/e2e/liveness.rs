@@ -28,7 +28,9 @@ async fn node_at(
     .await
 }
 
-pub(crate) async fn every_lookup_on_stream_gets_response(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn every_lookup_on_stream_gets_response() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("looked-at").await;
     let node = Puppet::attach(&dir, &cluster.node_addr(1), vec![]).await.unwrap();
     let id = node.device_id.as_str();
@@ -67,7 +69,9 @@ fn history(cluster: &Cluster, device_id: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-pub(crate) async fn replica_shutdown_moves_its_nodes(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_shutdown_moves_its_nodes() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (_dir, device_id, _agent) = working_node(cluster, "mover").await;
     let holder = cluster.online(&device_id).await.session_replica;
     cluster.terminate(holder);
@@ -94,7 +98,9 @@ pub(crate) async fn replica_shutdown_moves_its_nodes(cluster: &mut Cluster) {
     caught_up(cluster).await;
 }
 
-pub(crate) async fn node_of_dead_replica_is_suspect_until_it_reconnects(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_of_dead_replica_is_suspect_until_it_reconnects() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (_dir, device_id, agent) = working_node(cluster, "sleeper").await;
     let holder = cluster.online(&device_id).await.session_replica;
     let other = holder % 3 + 1;
@@ -130,7 +136,9 @@ pub(crate) async fn node_of_dead_replica_is_suspect_until_it_reconnects(cluster:
     caught_up(cluster).await;
 }
 
-pub(crate) async fn stopped_agent_is_offline_immediately(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_agent_is_offline_immediately() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (_dir, device_id, mut agent) = working_node(cluster, "leaver-by-word").await;
     agent.terminate();
     assert_eq!(agent.ended().await, 0);

@@ -1,4 +1,5 @@
-//! `palyra mcp` on real processes, driven with plain JSON-RPC. `tests/suites/mcp` tries the official clients and failover.
+//! `palyra mcp` on real processes, driven with plain JSON-RPC. `tests/suites/mcp` tries the official clients and
+//! failover.
 
 use palyra_tests::lab::Lab;
 use serde_json::{Value, json};
@@ -39,7 +40,8 @@ fn configured(lab: &Lab, options: &str) -> String {
     format!("env -i {}", words.join(" "))
 }
 
-pub(crate) fn assistant_uses_the_fleet_over_stdio() {
+#[test]
+fn assistant_uses_the_fleet_over_stdio() {
     let mut lab = Lab::new(1);
     lab.await_feature_level();
     lab.add_node("web-1");

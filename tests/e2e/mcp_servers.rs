@@ -17,7 +17,7 @@ const TOOLS: &str = r#"["sayHello", "fail", "crash", "hang", "wait", "g*", "huge
 pub(crate) fn has_python() -> bool {
     let found = Path::new(PYTHON).exists();
     if !found {
-        palyra_tests::runner::skip(&format!("there is no {PYTHON}"));
+        palyra_tests::skip(&format!("there is no {PYTHON}"));
     }
     found
 }
@@ -106,7 +106,9 @@ impl<'a> Node<'a> {
     }
 }
 
-pub(crate) async fn tools_are_offered_and_faulty_servers_are_survived(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn tools_are_offered_and_faulty_servers_are_survived() {
+    let cluster = &mut Cluster::bootstrap(3);
     if !has_python() {
         return;
     }
@@ -189,7 +191,9 @@ fn check_health(health: &Value) {
     assert_eq!(health[4]["state"], "starting");
 }
 
-pub(crate) async fn server_ends_with_the_agent_and_a_call_is_not_repeated(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn server_ends_with_the_agent_and_a_call_is_not_repeated() {
+    let cluster = &mut Cluster::bootstrap(3);
     if !has_python() {
         return;
     }
@@ -221,7 +225,9 @@ pub(crate) async fn server_ends_with_the_agent_and_a_call_is_not_repeated(cluste
     retire(cluster, &node.id).await;
 }
 
-pub(crate) fn check_lists_tools_and_names_a_misspelt_one(cluster: &mut Cluster) {
+#[test]
+fn check_lists_tools_and_names_a_misspelt_one() {
+    let cluster = &mut Cluster::bootstrap(3);
     if !has_python() {
         return;
     }

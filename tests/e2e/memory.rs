@@ -24,7 +24,8 @@ fn texts(lab: &Lab, arguments: &str) -> Vec<String> {
     found["items"].as_array().unwrap().iter().map(text).collect()
 }
 
-pub(crate) fn item_is_recalled_at_every_replica_until_it_is_forgotten() {
+#[test]
+fn item_is_recalled_at_every_replica_until_it_is_forgotten() {
     let lab = lab(3);
     let at = |id| format!("--endpoint {}", lab.node_addr(id));
     for (writer, reader) in [(1, 2), (2, 3), (3, 1)] {
@@ -78,7 +79,8 @@ fn recall_from_a_provider_that_quotes_its_input(lab: &Lab) {
     }
 }
 
-pub(crate) fn guide_works_and_scopes_are_isolated() {
+#[test]
+fn guide_works_and_scopes_are_isolated() {
     let lab = lab(1);
     add_operator(&lab, "ann", "ann");
     add_operator(&lab, "bob", "bob");
@@ -147,7 +149,8 @@ fn console_shows_text_as_text(lab: &Lab) {
     assert!(curl("memory?scope=orchard", "").contains("do/remember?scope=project%3Aorchard"));
 }
 
-pub(crate) fn text_stays_text_and_survives_a_restore_with_its_vector() {
+#[test]
+fn text_stays_text_and_survives_a_restore_with_its_vector() {
     let mut lab = lab(1);
     lab.sh(r"printf 'grün\r\n\033[2Jtwo\r\n' | iconv -f utf-8 -t utf-16 >note.txt")
         .ok();

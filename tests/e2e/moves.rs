@@ -37,7 +37,9 @@ async fn settled(cluster: &Cluster, places: &[(u64, u64)]) {
     caught_up(cluster).await;
 }
 
-pub(crate) async fn replica_with_new_address_rejoins(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_with_new_address_rejoins() {
+    let cluster = &mut Cluster::bootstrap(3);
     let leader = cluster.client().status().await.unwrap().leader_id;
     cluster.terminate(leader);
     give_place(cluster, leader, 4);
@@ -98,7 +100,9 @@ impl Drop for WithPeers {
     }
 }
 
-pub(crate) async fn all_replicas_can_change_address_with_peers_flag(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn all_replicas_can_change_address_with_peers_flag() {
+    let cluster = &mut Cluster::bootstrap(3);
     // Replica 3 takes replica 1's address, so a peer that dials replica 1 there gets the wrong certificate.
     for places in [[4, 5, 1], [1, 2, 3]] {
         for id in 1..=3 {

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use palyra_tests::lab::{Lab, wait_for};
-use palyra_tests::runner::skip;
+use palyra_tests::skip;
 use serde_json::Value;
 
 /// A receiver on loopback that keeps the bodies. It answers requests for `/down` with 503 until it is repaired.
@@ -116,7 +116,8 @@ fn switch_off(lab: &Lab, name: &str) {
     lab.ok(format!("node stop --data-dir {name}"));
 }
 
-pub(crate) fn guide_commands_work_as_written() {
+#[test]
+fn guide_commands_work_as_written() {
     let (lab, hook) = (lab(1), Hook::start());
     std::fs::write(lab.path().join("hook-url.txt"), format!("{}/\n", hook.url)).unwrap();
     let guide = std::fs::read_to_string("../docs/guides/notifications.md").unwrap();
@@ -136,7 +137,8 @@ pub(crate) fn guide_commands_work_as_written() {
     lab.sh("cat messages.jsonl").exits(0, "1 of 1 replicas answer");
 }
 
-pub(crate) fn events_about_nodes_and_work_name_the_machine() {
+#[test]
+fn events_about_nodes_and_work_name_the_machine() {
     let (mut lab, hook) = (lab(1), Hook::start());
     add_till(&mut lab, "till-1");
     hook.subscribe(
@@ -176,7 +178,9 @@ pub(crate) fn events_about_nodes_and_work_name_the_machine() {
     hook.expect("node.online", "till-1 is back online");
 }
 
-pub(crate) fn events_about_the_cluster_begin_and_end() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn events_about_the_cluster_begin_and_end() {
     let (mut lab, hook) = (lab(1), Hook::start());
     lab.add_worker();
     hook.subscribe(&lab, "ops", "--on '*' --offline-after 5s");
@@ -198,7 +202,9 @@ pub(crate) fn events_about_the_cluster_begin_and_end() {
     );
 }
 
-pub(crate) fn last_admin_certificate_is_reported_before_it_expires() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn last_admin_certificate_is_reported_before_it_expires() {
     let (lab, hook) = (lab(1), Hook::start());
     hook.subscribe(&lab, "ops", "--on certificate.expiring");
     // The first use replaces the old certificate. Any later command would renew the new one in time.
@@ -206,7 +212,9 @@ pub(crate) fn last_admin_certificate_is_reported_before_it_expires() {
     hook.expect("certificate.expiring", "palyra operator renew");
 }
 
-pub(crate) fn lost_leader_is_one_message_and_its_nodes_are_none() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn lost_leader_is_one_message_and_its_nodes_are_none() {
     let (mut lab, hook) = (lab(3), Hook::start());
     let tills = ["till-1", "till-2", "till-3"];
     tills.iter().for_each(|name| add_till(&mut lab, name));
@@ -228,7 +236,9 @@ pub(crate) fn lost_leader_is_one_message_and_its_nodes_are_none() {
     assert_eq!(hook.kinds(), ["replica.lost", "replica.back", "node.offline"]);
 }
 
-pub(crate) fn real_ntfy_server_shows_title_text_and_link() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn real_ntfy_server_shows_title_text_and_link() {
     let mut lab = lab(1);
     let prefix = lab
         .sh(r#"echo "${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/ntfy""#)

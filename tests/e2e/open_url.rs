@@ -13,7 +13,9 @@ use crate::dispatch::{invoke, request, retire};
 const XDG_OPEN: &str = "#!/bin/sh\ncd \"${0%/*}\"\necho \"$# $1 $DISPLAY ${SECRET:-none}\" >>opened\n\
                         case $1 in *fail) exit 4 ;; esac\nwhile [ -e hold ]; do /bin/sleep 0.1; done\necho >closed\n";
 
-pub(crate) async fn url_is_opened_only_if_valid_and_allowed_locally(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn url_is_opened_only_if_valid_and_allowed_locally() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (dir, bin) = (cluster.pair_node("desktop").await, tempfile::tempdir().unwrap());
     let (device_id, _) = identity(&dir);
     let file = |name: &str| bin.path().join(name);

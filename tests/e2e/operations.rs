@@ -8,7 +8,9 @@ use palyra_proto::cluster::v1::RemoveReplicaRequest;
 use palyra_tests::cluster::{Cluster, binary};
 use serde_json::Value;
 
-pub(crate) async fn bootstrap_creates_three_voters(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn bootstrap_creates_three_voters() {
+    let cluster = &mut Cluster::bootstrap(3);
     let status = cluster.becomes("three reachable voters", |status| {
         status.voters == 3
             && status
@@ -35,7 +37,9 @@ pub(crate) async fn bootstrap_creates_three_voters(cluster: &mut Cluster) {
     );
 }
 
-pub(crate) async fn join_token_is_single_use(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn join_token_is_single_use() {
+    let cluster = &mut Cluster::bootstrap(3);
     let minted = cluster
         .palyra(&["cluster", "join-token", "--name", "r4", "-o", "json"])
         .ok();
@@ -68,7 +72,9 @@ pub(crate) async fn join_token_is_single_use(cluster: &mut Cluster) {
         .await;
 }
 
-pub(crate) fn foreign_data_directory_is_rejected(cluster: &mut Cluster) {
+#[test]
+fn foreign_data_directory_is_rejected() {
+    let cluster = &mut Cluster::bootstrap(3);
     let photos = cluster.path().join("photos");
     std::fs::create_dir(&photos).unwrap();
     std::fs::write(photos.join("1.jpg"), "x").unwrap();
@@ -123,7 +129,9 @@ pub(crate) fn foreign_data_directory_is_rejected(cluster: &mut Cluster) {
     );
 }
 
-pub(crate) fn unknown_config_key_is_reported(cluster: &mut Cluster) {
+#[test]
+fn unknown_config_key_is_reported() {
+    let cluster = &mut Cluster::bootstrap(3);
     let good = std::fs::read_to_string(format!("{}/palyrad.toml", cluster.folder(1))).unwrap();
     let bad = format!("{}/bad.toml", cluster.folder(1));
     std::fs::write(&bad, format!("colour = \"blue\"\n{good}")).unwrap();
@@ -139,7 +147,9 @@ pub(crate) fn unknown_config_key_is_reported(cluster: &mut Cluster) {
     std::fs::remove_file(bad).unwrap();
 }
 
-pub(crate) fn port_in_use_is_reported(cluster: &mut Cluster) {
+#[test]
+fn port_in_use_is_reported() {
+    let cluster = &mut Cluster::bootstrap(3);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let copy = cluster.path().join("port");
@@ -176,7 +186,9 @@ pub(crate) fn port_in_use_is_reported(cluster: &mut Cluster) {
     assert!(refused.err.contains(&port.to_string()), "{}", refused.err);
 }
 
-pub(crate) async fn journal_verifies_and_records_pairing(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn journal_verifies_and_records_pairing() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster.pair_node("journalled").await;
     let verified = cluster.palyra(&["journal", "verify"]).ok();
     assert!(!verified.out.is_empty());
@@ -218,7 +230,9 @@ impl Drop for Watch {
 }
 
 /// Runs the list and get commands in every output format, at each replica.
-pub(crate) async fn every_output_format_is_well_formed(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn every_output_format_is_well_formed() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (_, id, _agent) = crate::dispatch::working_node(cluster, "formatted").await;
     cluster.palyra(&["node", "invoke", &id, "echo"]).ok();
     // Take the id from the nodes, because a device that never ran an agent is not a node.
@@ -272,7 +286,9 @@ pub(crate) async fn every_output_format_is_well_formed(cluster: &mut Cluster) {
 }
 
 /// While the context's first replica hangs, reads and writes succeed at the other replicas.
-pub(crate) async fn cli_fails_over_from_frozen_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn cli_fails_over_from_frozen_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster.pair_node("to-be-revoked").await;
     cluster.freeze(1);
     let listed = cluster.palyra(&["node", "ls"]);
@@ -314,7 +330,9 @@ pub(crate) async fn cli_fails_over_from_frozen_replica(cluster: &mut Cluster) {
 }
 
 /// A watch that loses its replica resumes at another, and reports each change once.
-pub(crate) async fn watch_resumes_at_other_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_resumes_at_other_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     let mut watch = Watch::begin(cluster, &["operator", "ls", "--watch", "-o", "jsonl"]);
     let listed = cluster.palyra(&["operator", "ls", "-o", "json"]).ok();
     for operator in listed.field("items").as_array().unwrap() {

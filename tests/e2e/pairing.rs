@@ -22,7 +22,9 @@ use zeroize::Zeroizing;
 const LONG: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_millis(300);
 
-pub(crate) async fn pin_pairing_works_across_three_replicas(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn pin_pairing_works_across_three_replicas() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (pin, code) = cluster.mint(1).await;
     let ui = PairLog::default();
     let dir = cluster.path().join("by-pin");
@@ -70,7 +72,9 @@ pub(crate) async fn pin_pairing_works_across_three_replicas(cluster: &mut Cluste
     assert_eq!(used.unwrap_err().code, "E0402");
 }
 
-pub(crate) async fn node_pairs_with_ticket(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_pairs_with_ticket() {
+    let cluster = &mut Cluster::bootstrap(3);
     let minted = cluster
         .client_at(2)
         .mint_ticket(MintTicketRequest::default())
@@ -110,7 +114,9 @@ pub(crate) async fn node_pairs_with_ticket(cluster: &mut Cluster) {
     assert_eq!((error.code.as_str(), error.exit_code()), ("N0205", 2));
 }
 
-pub(crate) async fn interrupted_pairing_resumes(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_pairing_resumes() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (pin, code) = cluster.mint(3).await;
     let dir = cluster.path().join("slow");
     let ui = PairLog::default();
@@ -136,7 +142,9 @@ pub(crate) async fn interrupted_pairing_resumes(cluster: &mut Cluster) {
     assert_eq!(twice.code, "N0105", "{twice}");
 }
 
-pub(crate) async fn rejected_machine_receives_reason(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_machine_receives_reason() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (pin, code) = cluster.mint(1).await;
     let ui = PairLog::default();
     let dir = cluster.path().join("unwanted");
@@ -158,7 +166,9 @@ pub(crate) async fn rejected_machine_receives_reason(cluster: &mut Cluster) {
     );
 }
 
-pub(crate) async fn five_wrong_pins_invalidate_code(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn five_wrong_pins_invalidate_code() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (pin, code) = cluster.mint(1).await;
     let digits: String = pin.chars().filter(char::is_ascii_digit).collect();
     let wrong = if digits == "00000000" {
@@ -202,7 +212,9 @@ pub(crate) async fn five_wrong_pins_invalidate_code(cluster: &mut Cluster) {
     assert_eq!((burned.status.as_str(), burned.attempts), ("burned", 5));
 }
 
-pub(crate) async fn code_pairs_only_one_of_two_machines(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn code_pairs_only_one_of_two_machines() {
+    let cluster = &mut Cluster::bootstrap(3);
     let (pin, code) = cluster.mint(1).await;
     let (left, right) = (cluster.path().join("left"), cluster.path().join("right"));
     let (ui_left, ui_right) = (PairLog::default(), PairLog::default());
@@ -217,7 +229,9 @@ pub(crate) async fn code_pairs_only_one_of_two_machines(cluster: &mut Cluster) {
     assert_eq!(codes, ["E0402", "N0210"]);
 }
 
-pub(crate) async fn expired_and_revoked_codes_are_rejected(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_and_revoked_codes_are_rejected() {
+    let cluster = &mut Cluster::bootstrap(3);
     let client = cluster.client();
     let short = MintPinRequest {
         ttl_ms: 29_999,
@@ -369,7 +383,9 @@ fn honest() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-pub(crate) async fn malformed_frames_get_error_code(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_frames_get_error_code() {
+    let cluster = &mut Cluster::bootstrap(3);
     let tls = connect::enrol_recording(SeenServer::new()).unwrap();
     let channel = connect::connect(&cluster.enrol_addr(3), &tls, &ConnectOptions::default())
         .await

@@ -4,11 +4,13 @@ use palyra_tests::cluster::Cluster;
 
 use crate::dispatch::{retire, working_node};
 
-/// A policy with a BOM and CRLF line ends, as a Windows editor saves it. It does not affect other tests' nodes.
+/// A policy with a BOM and CRLF line ends, as a Windows editor saves it.
 const POLICY: &str = "\u{feff}permit (principal, action, resource);\r\n@id(\"hands-off\")\r\n\
                       forbid (principal, action, resource) when { resource.name == \"guarded\" };\r\n";
 
-pub(crate) async fn access_policy_is_tested_set_explained_and_removed(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn access_policy_is_tested_set_explained_and_removed() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)
         .await;

@@ -221,7 +221,8 @@ async fn join_error(address: &str) -> String {
     joined.unwrap_err().message().to_owned()
 }
 
-pub(crate) async fn port_and_tunnel_serve_clients_but_no_replica() {
+#[tokio::test(flavor = "multi_thread")]
+async fn port_and_tunnel_serve_clients_but_no_replica() {
     let lab = cluster(1, "advertise.public = 'fleet.localhost:443'");
     let (public, port) = (at(&lab, 1, PUBLIC), lab.port(1, PUBLIC));
     let tunnel = tunnel_to(public.clone()).await;
@@ -276,7 +277,8 @@ pub(crate) async fn port_and_tunnel_serve_clients_but_no_replica() {
     );
 }
 
-pub(crate) async fn tunnels_leave_the_http_limits_and_end_with_the_replica() {
+#[tokio::test(flavor = "multi_thread")]
+async fn tunnels_leave_the_http_limits_and_end_with_the_replica() {
     let mut lab = cluster(1, "limits.connections = 16");
     let tunnel = tunnel_to(at(&lab, 1, HTTP)).await;
     // Together these exceed the HTTP listener's limit, but not that of the node or enrolment listener.
@@ -296,7 +298,8 @@ pub(crate) async fn tunnels_leave_the_http_limits_and_end_with_the_replica() {
     }
 }
 
-pub(crate) async fn proxy_header_is_believed_only_from_listed_addresses() {
+#[tokio::test(flavor = "multi_thread")]
+async fn proxy_header_is_believed_only_from_listed_addresses() {
     let lab = cluster(1, "limits.connections_per_source = 8");
     let (public, node, peers) = (at(&lab, 1, PUBLIC), lab.node_addr(1), at(&lab, 1, PEERS));
     let as_operator = operator(&lab, None, &[ALPN_GRPC, ALPN_H2]);
@@ -341,7 +344,8 @@ pub(crate) async fn proxy_header_is_believed_only_from_listed_addresses() {
     assert!(as_client("198.51.100.3").await.is_ok());
 }
 
-pub(crate) async fn node_behind_a_balancer_is_seen_with_its_address_and_revoked() {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_behind_a_balancer_is_seen_with_its_address_and_revoked() {
     let mut lab = cluster(1, "");
     let public = at(&lab, 1, PUBLIC);
     let balancer = listen(move |mut client| {
@@ -374,7 +378,8 @@ pub(crate) async fn node_behind_a_balancer_is_seen_with_its_address_and_revoked(
     assert!(!ended.is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded));
 }
 
-pub(crate) async fn stream_reaches_the_replica_that_it_names_through_any_other() {
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_reaches_the_replica_that_it_names_through_any_other() {
     let lab = cluster(2, "");
     let public = at(&lab, 1, PUBLIC);
     let tunnel = tunnel_to(public.clone()).await;
@@ -388,7 +393,8 @@ pub(crate) async fn stream_reaches_the_replica_that_it_names_through_any_other()
     assert!(open(&public, unknown).await.is_err());
 }
 
-pub(crate) fn connected_node_learns_a_new_public_address() {
+#[test]
+fn connected_node_learns_a_new_public_address() {
     let mut lab = Lab::new(3);
     lab.add_node("n");
     let status = lab.until("node status --data-dir n", |it| {

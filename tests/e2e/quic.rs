@@ -51,7 +51,9 @@ fn attach_row(cluster: &Cluster, device_id: &str) -> String {
         .to_string()
 }
 
-pub(crate) async fn node_works_over_quic_only(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_works_over_quic_only() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("udp-only").await;
     let (device_id, credential) = identity(&dir);
     prefer(&dir, "quic");
@@ -124,7 +126,9 @@ pub(crate) async fn node_works_over_quic_only(cluster: &mut Cluster) {
     }
 }
 
-pub(crate) async fn node_without_udp_falls_back_to_grpc_and_reports_it(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn node_without_udp_falls_back_to_grpc_and_reports_it() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("no-udp").await;
     let (device_id, _) = identity(&dir);
     // This socket never replies, like a firewall that drops UDP.
@@ -157,7 +161,9 @@ pub(crate) async fn node_without_udp_falls_back_to_grpc_and_reports_it(cluster: 
     drop(agent);
 }
 
-pub(crate) async fn session_survives_address_change(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn session_survives_address_change() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("roamer").await;
     let (device_id, credential) = identity(&dir);
     let quic = dial(&credential, &quic_addr(cluster, 2)).await.unwrap();

@@ -90,7 +90,8 @@ fn lab() -> Lab {
     lab
 }
 
-pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
+#[test]
+fn settings_read_back_and_options_without_effect_are_refused() {
     let (lab, hook) = (lab(), Hook::start());
     let url = &hook.url;
     let local = format!("--url {url} --loopback");
@@ -168,7 +169,8 @@ pub(crate) fn settings_read_back_and_options_without_effect_are_refused() {
     }
 }
 
-pub(crate) fn secrets_survive_rotation_a_rekey_and_a_restore_and_never_show() {
+#[test]
+fn secrets_survive_rotation_a_rekey_and_a_restore_and_never_show() {
     let (mut lab, hook) = (lab(), Hook::start());
     let create = format!("notify create ops --url {} --loopback --on backup", hook.url);
     let key = format!("--request-id {}", palyra_client::new_ulid());
@@ -198,7 +200,8 @@ pub(crate) fn secrets_survive_rotation_a_rekey_and_a_restore_and_never_show() {
     }
 }
 
-pub(crate) fn failing_or_suspended_receiver_shows_everywhere_until_it_is_fixed() {
+#[test]
+fn failing_or_suspended_receiver_shows_everywhere_until_it_is_fixed() {
     let (lab, hook) = (lab(), Hook::start());
     let metrics = || lab.sh(format!("curl -s 127.0.0.1:{}/metrics", lab.port(1, 5)));
     hook.status.store(500, Ordering::SeqCst);

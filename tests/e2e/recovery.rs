@@ -5,8 +5,8 @@ pub(crate) mod majority;
 
 use palyra_tests::lab::{Lab, wait_for};
 use palyra_tests::node::identity;
-use palyra_tests::released::RELEASES;
-use palyra_tests::runner::skip;
+use palyra_tests::released::V0_1;
+use palyra_tests::skip;
 use serde_json::Value;
 
 /// Adds an operator. This write is easy to look for after a recovery.
@@ -55,7 +55,8 @@ fn restore(lab: &Lab, dir: &str, flags: &str) -> Value {
     lab.json(format!("backup restore one.backup --kek kek.key {flags}"))
 }
 
-pub(crate) fn backup_restores_into_new_cluster_and_nodes_reconnect() {
+#[test]
+fn backup_restores_into_new_cluster_and_nodes_reconnect() {
     let mut lab = Lab::new(3);
     lab.add_node("node");
     lab.pair("over-grpc", "node run --transport grpc");
@@ -130,7 +131,9 @@ fn former_replica_stays_out(lab: &mut Lab, cluster_id: &str) {
 }
 
 /// Certificates issued after the backup are accepted, unless they are revoked or come from a discarded restore.
-pub(crate) fn restored_cluster_accepts_later_certificates_and_rotates_its_root() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn restored_cluster_accepts_later_certificates_and_rotates_its_root() {
     let mut lab = Lab::new(3);
     lab.add_node("node");
     for name in ["anna", "ben", "carl"] {
@@ -176,7 +179,9 @@ pub(crate) fn restored_cluster_accepts_later_certificates_and_rotates_its_root()
 }
 
 /// The node got its certificate after the backup, and the outage lasts longer than that certificate.
-pub(crate) fn node_with_expired_certificate_recovers_after_restore() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn node_with_expired_certificate_recovers_after_restore() {
     let mut lab = Lab::new(3);
     lab.add_node("sleeper");
     lab.ok("backup save one.backup; cp r1/kek.key .");
@@ -202,8 +207,10 @@ pub(crate) fn node_with_expired_certificate_recovers_after_restore() {
 }
 
 /// Only copies from before the upgrade allow a rollback. A recovery or a restore warns that it does not.
-pub(crate) fn upgrade_is_rolled_back_from_directory_copies() {
-    let first = match RELEASES[0].programs() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn upgrade_is_rolled_back_from_directory_copies() {
+    let first = match V0_1.programs() {
         Ok(dir) => dir,
         Err(reason) => return skip(&reason),
     };

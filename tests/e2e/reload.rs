@@ -84,7 +84,9 @@ fn hang_up(pid: u32) {
     kill(Pid::from_raw(pid.cast_signed()), Signal::SIGHUP).unwrap();
 }
 
-pub(crate) async fn reload_keeps_the_session_and_running_jobs(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn reload_keeps_the_session_and_running_jobs() {
+    let cluster = &mut Cluster::bootstrap(3);
     let asks = "local_mediation = true";
     let first = [
         says("kept", "old", ""),
@@ -171,7 +173,9 @@ async fn a_broken_file_changes_nothing(node: &Node<'_>) {
     node.output(&node.submit("fresh").await).await;
 }
 
-pub(crate) async fn reload_restarts_only_changed_mcp_servers_after_their_calls(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn reload_restarts_only_changed_mcp_servers_after_their_calls() {
+    let cluster = &mut Cluster::bootstrap(3);
     if !has_python() {
         return;
     }
@@ -223,7 +227,9 @@ sys.stdin.read()
 os.close(terminal)
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))";
 
-pub(crate) async fn agent_in_a_terminal_reloads_on_sighup_and_stops_when_it_closes(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_in_a_terminal_reloads_on_sighup_and_stops_when_it_closes() {
+    let cluster = &mut Cluster::bootstrap(3);
     if !has_python() {
         return;
     }

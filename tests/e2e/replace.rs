@@ -75,7 +75,9 @@ async fn says_that_it_diverged(cluster: &Cluster) {
     .await;
 }
 
-pub(crate) async fn diverged_replica_is_detected_and_replaced(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn diverged_replica_is_detected_and_replaced() {
+    let cluster = &mut Cluster::bootstrap(3);
     let folder = cluster.folder(EXTRA);
     let _ = std::fs::remove_dir_all(&folder);
     let minted = cluster

@@ -43,7 +43,9 @@ async fn a_follower(cluster: &Cluster) -> u64 {
 }
 
 #[allow(clippy::too_many_lines)] // one story
-pub(crate) async fn resumed_replica_rejects_buffered_requests_of_revoked_device(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn resumed_replica_rejects_buffered_requests_of_revoked_device() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("dozer").await;
     let (device_id, credential) = identity(&dir);
     let paused = a_follower(cluster).await;
@@ -129,7 +131,9 @@ pub(crate) async fn resumed_replica_rejects_buffered_requests_of_revoked_device(
 }
 
 #[allow(clippy::too_many_lines)] // one story
-pub(crate) async fn device_is_revoked_removed_and_purged(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn device_is_revoked_removed_and_purged() {
+    let cluster = &mut Cluster::bootstrap(3);
     let dir = cluster.pair_node("passing").await;
     let (device_id, credential) = identity(&dir);
     let refused = cluster.palyra(&["device", "remove", "passing"]);
@@ -226,7 +230,9 @@ pub(crate) async fn device_is_revoked_removed_and_purged(cluster: &mut Cluster) 
     );
 }
 
-pub(crate) async fn event_feed_resumes_at_other_replica(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn event_feed_resumes_at_other_replica() {
+    let cluster = &mut Cluster::bootstrap(3);
     const HOPS: usize = 40;
     let (_dir, device_id, _agent) = working_node(cluster, "busy").await;
     let worker = cluster.client();

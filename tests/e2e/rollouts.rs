@@ -84,7 +84,8 @@ fn from_guide(heading: &str, language: &str) -> String {
     rest.split_once("```").unwrap().0.to_owned()
 }
 
-pub(crate) fn guide_commands_work_as_written() {
+#[test]
+fn guide_commands_work_as_written() {
     let lab = fleet(1);
     write(&lab, "till-3/version", r#"{"version":"3.9"}"#);
     let printed = lab.sh(from_guide("# Run a program", "sh")).ok();
@@ -106,7 +107,8 @@ pub(crate) fn guide_commands_work_as_written() {
     assert_eq!(runs(&lab).iter().sum::<usize>(), 1);
 }
 
-pub(crate) fn results_are_grouped_and_decide_the_exit_code() {
+#[test]
+fn results_are_grouped_and_decide_the_exit_code() {
     let lab = fleet(1);
     for (arguments, code, text) in [
         ("rollout start app.update --all", 2, "will run on 3 nodes*--yes"),
@@ -178,7 +180,8 @@ pub(crate) fn results_are_grouped_and_decide_the_exit_code() {
     assert_eq!(lab.ok("rollout results judged --state skipped -o name"), "till-3");
 }
 
-pub(crate) fn threshold_pauses_and_retry_never_repeats_once() {
+#[test]
+fn threshold_pauses_and_retry_never_repeats_once() {
     let lab = fleet(1);
     lab.sh("touch till-{1,2,3}/broken").ok();
     lab.run("rollout start app.update --all --waves 1,2 --name update --yes")
@@ -202,7 +205,8 @@ pub(crate) fn threshold_pauses_and_retry_never_repeats_once() {
     assert_eq!(runs(&lab), [1; 3]);
 }
 
-pub(crate) fn offline_node_gets_its_turn_and_silent_node_fails() {
+#[test]
+fn offline_node_gets_its_turn_and_silent_node_fails() {
     let mut lab = fleet(1);
     lab.stop("till-3");
     lab.until("node describe till-3", |node| node["status"] != "online");
@@ -227,7 +231,8 @@ pub(crate) fn offline_node_gets_its_turn_and_silent_node_fails() {
     await_exit(&mut lab, "watched", 7, "1 failed: the node disconnected");
 }
 
-pub(crate) fn rollout_and_its_wait_survive_the_loss_of_the_leader() {
+#[test]
+fn rollout_and_its_wait_survive_the_loss_of_the_leader() {
     let mut lab = fleet(3);
     lab.sh("touch till-{1,2,3}/hold").ok();
     let leader = lab.json("cluster status")["leader_id"].as_u64().unwrap();

@@ -59,7 +59,8 @@ impl Drop for Guided {
     }
 }
 
-pub(crate) fn nightly_routine_recalls_its_findings_after_the_leader_is_killed() {
+#[test]
+fn nightly_routine_recalls_its_findings_after_the_leader_is_killed() {
     let mut guided = Guided(Lab::new(3));
     let lab = &mut guided.0;
     lab.await_feature_level();
@@ -102,7 +103,8 @@ pub(crate) fn nightly_routine_recalls_its_findings_after_the_leader_is_killed() 
     lab.sh(from_guide("routines", "## Clean up")).ok();
 }
 
-pub(crate) fn follow_up_has_the_conversation_and_acts_as_its_caller() {
+#[test]
+fn follow_up_has_the_conversation_and_acts_as_its_caller() {
     let mut lab = lab_with_model(1);
     lab.add_node("web-1");
     lab.sh(from_guide("tasks", "## Continue a conversation"))
@@ -142,7 +144,8 @@ pub(crate) fn follow_up_has_the_conversation_and_acts_as_its_caller() {
         .exits(3, "E0220");
 }
 
-pub(crate) fn tape_with_memory_is_only_for_those_who_may_read_the_scope() {
+#[test]
+fn tape_with_memory_is_only_for_those_who_may_read_the_scope() {
     let lab = lab_with_model(1);
     lab.ok("operator add bob --role admin --out bob.json");
     lab.ok("context add bob --credential bob.json");
@@ -172,7 +175,8 @@ pub(crate) fn tape_with_memory_is_only_for_those_who_may_read_the_scope() {
     assert!(!found("quokka").contains(&private));
 }
 
-pub(crate) fn model_uses_memory_within_its_scope() {
+#[test]
+fn model_uses_memory_within_its_scope() {
     let lab = lab_with_model(1);
     let call = |line: &str, flag: &str| lab.run(format!("task start --model echo '/call {line}' {flag}"));
     call(
@@ -197,7 +201,8 @@ pub(crate) fn model_uses_memory_within_its_scope() {
     assert_eq!(lab.ok("memory ls -o name"), "");
 }
 
-pub(crate) fn routine_reads_back_and_reports_what_blocks_it() {
+#[test]
+fn routine_reads_back_and_reports_what_blocks_it() {
     let mut lab = lab_with_model(1);
     lab.add_node("web-1");
     lab.add_worker();

@@ -83,7 +83,9 @@ async fn fetched(cluster: &Cluster, mask: &str, into: &Path) -> u32 {
 
 /// Runs succeed with a strict worker umask, and where root has no other user for tools. Downloaded files follow the
 /// operator's umask.
-pub(crate) async fn run_succeeds_with_strict_umask_or_single_user(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn run_succeeds_with_strict_umask_or_single_user() {
+    let cluster = &mut Cluster::bootstrap(3);
     let shop = Shop::open(cluster, "ordinary", 1);
     cluster.admit(&shop).await;
     let strict = masked("027");
@@ -124,7 +126,9 @@ async fn started(cluster: &Cluster) -> RunInfo {
 
 /// A worker that cannot start runs is unavailable and reports the cause, whether the fault exists at startup or appears
 /// later.
-pub(crate) async fn worker_that_cannot_start_runs_is_unavailable(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_that_cannot_start_runs_is_unavailable() {
+    let cluster = &mut Cluster::bootstrap(3);
     let shop = Shop::open(cluster, "unfit", 1);
     let programs = cluster.path().join("unfit-programs");
     std::fs::create_dir_all(&programs).unwrap();

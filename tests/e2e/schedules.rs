@@ -34,7 +34,8 @@ fn await_outcome(lab: &Lab, outcome: &str) -> Value {
     find(&lab.until("schedule get ping", |now| find(now).is_some())).unwrap()
 }
 
-pub(crate) fn valid_schedule_starts_jobs_and_invalid_ones_are_rejected() {
+#[test]
+fn valid_schedule_starts_jobs_and_invalid_ones_are_rejected() {
     let lab = lab_with_node(1);
     create(&lab, "ping --every 10s").ok();
     create(&lab, "ping --every 1h").exits(11, "E1701");
@@ -53,7 +54,9 @@ pub(crate) fn valid_schedule_starts_jobs_and_invalid_ones_are_rejected() {
     }
 }
 
-pub(crate) fn schedule_survives_failover_and_backfills_paused_occurrences() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn schedule_survives_failover_and_backfills_paused_occurrences() {
     let mut lab = lab_with_node(3);
     create(&lab, "ping --every 10s").ok();
     create(&lab, "resting --every 10s").ok();
@@ -71,7 +74,9 @@ pub(crate) fn schedule_survives_failover_and_backfills_paused_occurrences() {
     lab.until("schedule get resting", |now| now["started"] != 0);
 }
 
-pub(crate) fn access_policy_is_checked_at_each_occurrence() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn access_policy_is_checked_at_each_occurrence() {
     let lab = lab_with_node(3);
     create(&lab, "ping --every 10s").ok();
     lab.set_access_policy("permit");
@@ -86,7 +91,8 @@ pub(crate) fn access_policy_is_checked_at_each_occurrence() {
     create(&lab, "allowed --every 1h").ok();
 }
 
-pub(crate) fn scheduled_run_needs_approval_and_pauses_after_failure() {
+#[test]
+fn scheduled_run_needs_approval_and_pauses_after_failure() {
     let mut lab = Lab::new(1);
     lab.add_worker();
     lab.ok("schedule create sum --cron @yearly --tool csv-sum --pause-after 1");
@@ -106,7 +112,8 @@ pub(crate) fn scheduled_run_needs_approval_and_pauses_after_failure() {
     lab.repeat("doctor", |doctor| doctor.has("info*work*1 run failed"));
 }
 
-pub(crate) fn status_doctor_and_metrics_report_blocked_schedules() {
+#[test]
+fn status_doctor_and_metrics_report_blocked_schedules() {
     let lab = lab_with_node(1);
     create(&lab, "ping --every 1h").ok();
     create(&lab, "resting --every 1h").ok();

@@ -36,7 +36,8 @@ fn schema_rows(lab: &Lab) -> usize {
     rows["items"].as_array().unwrap().len()
 }
 
-pub(crate) fn schemas_of_the_guide_reach_the_cli_the_console_and_a_model() {
+#[test]
+fn schemas_of_the_guide_reach_the_cli_the_console_and_a_model() {
     let mut lab = lab();
     write(&lab, "capabilities.toml", &from_guide("toml"));
     lab.pair("web-1", "node run --capabilities capabilities.toml");
@@ -154,7 +155,8 @@ fn model_sees_the_schemas(lab: &Lab) {
     );
 }
 
-pub(crate) fn node_with_the_largest_schemas_works_on_each_transport_and_warns() {
+#[test]
+fn node_with_the_largest_schemas_works_on_each_transport_and_warns() {
     let mut lab = lab();
     let mut file = String::new();
     // With the three built-in capabilities, the node has the maximum of 64.
@@ -194,7 +196,8 @@ pub(crate) fn node_with_the_largest_schemas_works_on_each_transport_and_warns() 
     assert_eq!(schema_rows(&lab), 2);
 }
 
-pub(crate) fn guided_setup_adds_schemas_that_do_not_fit_into_the_pairing_request() {
+#[test]
+fn guided_setup_adds_schemas_that_do_not_fit_into_the_pairing_request() {
     let mut lab = lab();
     let tool = "[[tools]]\nname = 'cat'\nauthority = 'acme'\ncommand = ['/bin/cat']\n";
     let schema = json!({"description": "x".repeat(5_000), "properties": {"word": {"type": "string"}}});

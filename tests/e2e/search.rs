@@ -1,7 +1,7 @@
 //! Full-text search of job output and the journal: at each replica, as a viewer, over HTTP, and with a damaged index.
 
 use palyra_tests::lab::Lab;
-use palyra_tests::runner::skip;
+use palyra_tests::skip;
 
 use crate::disks::page;
 
@@ -11,7 +11,8 @@ fn hits(lab: &Lab, replica: u64, query: &str) -> usize {
     found["items"].as_array().unwrap().len()
 }
 
-pub(crate) fn each_replica_finds_output_and_journal_rows() {
+#[test]
+fn each_replica_finds_output_and_journal_rows() {
     let mut lab = Lab::new(3);
     lab.add_node("web-1");
     for (count, id) in (1..).zip(1..=3) {

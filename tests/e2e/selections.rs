@@ -70,7 +70,9 @@ async fn paged(cluster: &Cluster) -> Vec<String> {
     names
 }
 
-pub(crate) async fn nodes_are_selected_by_label_and_cordoned(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_are_selected_by_label_and_cordoned() {
+    let cluster = &mut Cluster::bootstrap(3);
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)
         .await;
@@ -143,7 +145,9 @@ pub(crate) async fn nodes_are_selected_by_label_and_cordoned(cluster: &mut Clust
     shows("job cancel --node rack-11 --yes", "outcome", "changed");
 }
 
-pub(crate) async fn bulk_action_applies_to_selected_workers(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_action_applies_to_selected_workers() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "picked", 1).await;
     let run = started(cluster, 600, "once", 30_000).await;
     let shows = |line: &str, field, cells: &str| assert_eq!(column(cluster, line, field), cells, "{line}");

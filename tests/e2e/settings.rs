@@ -1,8 +1,8 @@
 //! The rule for all verbs that change a setting: a dry run writes nothing, and a second identical call changes nothing.
 
 use palyra_tests::lab::Lab;
-use palyra_tests::released::RELEASES;
-use palyra_tests::runner::skip;
+use palyra_tests::released::V0_2;
+use palyra_tests::skip;
 
 const SECRET: &str = "secret set api --host api.test --header 'X-Key: {}' --tool shell -f one";
 const PROVIDER: &str = "provider set trial --url test --model echo";
@@ -38,7 +38,8 @@ fn recorded(lab: &Lab, command: &str) -> String {
     }
 }
 
-pub(crate) fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing() {
+#[test]
+fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing() {
     let lab = Lab::new(1);
     lab.await_feature_level();
     lab.sh(r#"echo first > one; echo second > two
@@ -97,8 +98,10 @@ pub(crate) fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing()
     }
 }
 
-pub(crate) fn dry_run_changes_nothing_on_a_released_replica() {
-    let old = match RELEASES.last().unwrap().programs() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn dry_run_changes_nothing_on_a_released_replica() {
+    let old = match V0_2.programs() {
         Ok(dir) => dir,
         Err(why) => return skip(&why),
     };

@@ -7,8 +7,8 @@ use palyra_client::{ByteStream, Client};
 use palyra_pki::Credential;
 use palyra_testkit::{applied, replica};
 use palyra_tests::lab::{Lab, wait_for};
-use palyra_tests::released::RELEASES;
-use palyra_tests::runner::skip;
+use palyra_tests::released::V0_2;
+use palyra_tests::skip;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -112,7 +112,8 @@ async fn rest(mut stream: ByteStream) -> String {
     text
 }
 
-pub(crate) fn guide_commands_work_as_written() {
+#[test]
+fn guide_commands_work_as_written() {
     let mut lab = cluster(1);
     lab.sh(
         r#"cp "$REPO/cluster/example/web-server" streams.py; sed -i 's/"server"/"web-server"/' worker.toml"#,
@@ -130,7 +131,8 @@ pub(crate) fn guide_commands_work_as_written() {
     wait_for("a journal row", || lab.sh(blocks[2]).has("stream.closed"));
 }
 
-pub(crate) async fn bytes_arrive_whole_through_any_replica_and_stay_out_of_the_log() {
+#[tokio::test(flavor = "multi_thread")]
+async fn bytes_arrive_whole_through_any_replica_and_stay_out_of_the_log() {
     const SIZE: u32 = 16 << 20;
     let mut lab = cluster(3);
     // The command waits for the run, which is queued until the worker exists.
@@ -199,7 +201,8 @@ pub(crate) async fn bytes_arrive_whole_through_any_replica_and_stay_out_of_the_l
     assert_eq!(lab.exit_code("connect"), Some(0));
 }
 
-pub(crate) async fn stalled_reader_delays_neither_other_streams_nor_the_lease() {
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_reader_delays_neither_other_streams_nor_the_lease() {
     let mut lab = cluster(1);
     add_worker(&mut lab, "grpc");
     let run = start(&lab, "", "--tool server", "--ttl 6s");
@@ -218,7 +221,8 @@ pub(crate) async fn stalled_reader_delays_neither_other_streams_nor_the_lease() 
     stalled.read_exact(&mut vec![0; 64 << 20]).await.unwrap();
 }
 
-pub(crate) async fn stream_is_refused_with_the_cause() {
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_is_refused_with_the_cause() {
     let mut lab = cluster(1);
     add_worker(&mut lab, "grpc");
     let [idle, deaf, server] =
@@ -250,7 +254,8 @@ pub(crate) async fn stream_is_refused_with_the_cause() {
         .exits(11, "omit --listen");
 }
 
-pub(crate) async fn token_opens_a_stream_until_it_is_revoked() {
+#[tokio::test(flavor = "multi_thread")]
+async fn token_opens_a_stream_until_it_is_revoked() {
     let mut lab = cluster(1);
     add_worker(&mut lab, "grpc");
     let run = start(&lab, "", "--tool server", "");
@@ -279,7 +284,8 @@ fn add_operator(lab: &Lab, name: &str) -> Client {
     replica::client(&credential, [lab.node_addr(1)].into_iter()).unwrap()
 }
 
-pub(crate) async fn end_of_the_run_or_of_the_callers_rights_cuts_the_stream() {
+#[tokio::test(flavor = "multi_thread")]
+async fn end_of_the_run_or_of_the_callers_rights_cuts_the_stream() {
     let mut lab = cluster(1);
     add_worker(&mut lab, "grpc");
     let client = add_operator(&lab, "bob");
@@ -305,7 +311,8 @@ pub(crate) async fn end_of_the_run_or_of_the_callers_rights_cuts_the_stream() {
     }
 }
 
-pub(crate) async fn local_port_follows_a_renewal_of_its_own_context_only() {
+#[tokio::test(flavor = "multi_thread")]
+async fn local_port_follows_a_renewal_of_its_own_context_only() {
     let mut lab = cluster(1);
     add_worker(&mut lab, "grpc");
     add_operator(&lab, "bob");
@@ -320,8 +327,10 @@ pub(crate) async fn local_port_follows_a_renewal_of_its_own_context_only() {
     assert!(lab.output_of("copy").contains("E0312"));
 }
 
-pub(crate) fn stream_to_a_released_worker_fails_with_the_cause() {
-    let old = match RELEASES.last().unwrap().programs() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn stream_to_a_released_worker_fails_with_the_cause() {
+    let old = match V0_2.programs() {
         Ok(dir) => dir.join("palyra").display().to_string(),
         Err(why) => return skip(&why),
     };

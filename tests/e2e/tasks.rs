@@ -37,7 +37,8 @@ fn decide(lab: &Lab, id: &str, decision: &str) {
     lab.ok(format!("approval decide {} {decision}", latest["work_id"]));
 }
 
-pub(crate) fn task_survives_loss_of_its_driver_and_its_tape_verifies() {
+#[test]
+fn task_survives_loss_of_its_driver_and_its_tape_verifies() {
     let mut lab = lab_with_model(3);
     lab.add_worker();
     let prompt = "/call web-1_echo {\"fan\": 2}\n/call csv-sum {}\n/call csv-sum {}";
@@ -63,7 +64,8 @@ pub(crate) fn task_survives_loss_of_its_driver_and_its_tape_verifies() {
     lab.run("task verify changed.jsonl").exits(14, "entry 1 ");
 }
 
-pub(crate) fn lost_model_call_is_repeated_and_task_can_be_cancelled() {
+#[test]
+fn lost_model_call_is_repeated_and_task_can_be_cancelled() {
     let mut lab = lab_with_model(3);
     let id = task(&lab, "/slow 100000", "--no-wait -o name").ok();
     let driver = await_step(&lab, &id, "model_call");
@@ -77,7 +79,8 @@ pub(crate) fn lost_model_call_is_repeated_and_task_can_be_cancelled() {
     lab.run(format!("task cancel {id}")).exits(7, "E1901");
 }
 
-pub(crate) fn limits_and_invalid_tool_calls_are_reported() {
+#[test]
+fn limits_and_invalid_tool_calls_are_reported() {
     let lab = lab_with_model(1);
     task(&lab, "/slow 100000", "--deadline 1s").exits(7, "timed_out");
     task(&lab, "/call web-1_echo {}", "--max-turns 1").exits(1, "failed*after 1 turn");
@@ -90,7 +93,8 @@ pub(crate) fn limits_and_invalid_tool_calls_are_reported() {
     lab.ok("budget rm none");
 }
 
-pub(crate) fn viewer_cannot_read_tape_and_access_policy_applies_to_each_call() {
+#[test]
+fn viewer_cannot_read_tape_and_access_policy_applies_to_each_call() {
     let mut lab = lab_with_model(1);
     lab.add_viewer("vera");
     task(&lab, "marmalade", "-o jsonl >tape.jsonl").ok();

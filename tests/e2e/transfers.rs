@@ -10,8 +10,8 @@ use palyra_client::blob::{Holder, OnProgress, Progress, QUIET, Stage, Transfers}
 use palyra_pki::Credential;
 use palyra_testkit::replica;
 use palyra_tests::lab::Lab;
-use palyra_tests::released::RELEASES;
-use palyra_tests::runner::skip;
+use palyra_tests::released::V0_2;
+use palyra_tests::skip;
 use tokio::sync::watch;
 
 const MIB: u64 = 1 << 20;
@@ -74,7 +74,8 @@ fn serving(lab: &Lab, transfers: &Transfers) -> u64 {
         .unwrap()
 }
 
-pub(crate) async fn transfer_resumes_after_a_kill_and_after_a_restart_of_the_client() {
+#[tokio::test(flavor = "multi_thread")]
+async fn transfer_resumes_after_a_kill_and_after_a_restart_of_the_client() {
     let (mut lab, size, own) = (cluster(3), 48 * MIB, Holder::default());
     let (sent, got) = (random_file(&lab, "sent", size), lab.path().join("got"));
 
@@ -120,7 +121,9 @@ pub(crate) async fn transfer_resumes_after_a_kill_and_after_a_restart_of_the_cli
     assert!(partial_files(lab.path()).is_empty());
 }
 
-pub(crate) fn transfer_leaves_a_frozen_replica() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn transfer_leaves_a_frozen_replica() {
     let runtime = tokio::runtime::Runtime::new;
     let test = std::thread::spawn(move || runtime().unwrap().block_on(freeze_during_transfers()));
     test.join().unwrap();
@@ -163,7 +166,8 @@ async fn log_file_may_grow_but_not_change(lab: &Lab, transfers: &Transfers) {
     }
 }
 
-pub(crate) async fn rate_is_shared_and_local_failures_are_named() {
+#[tokio::test(flavor = "multi_thread")]
+async fn rate_is_shared_and_local_failures_are_named() {
     let (lab, own) = (cluster(1), Holder::default());
     let (first, got) = (random_file(&lab, "first", MIB), lab.path().join("got"));
     let file = Transfers::new(&lab.client())
@@ -255,7 +259,8 @@ fn add_worker(lab: &mut Lab, program: &str, name: &str, options: &str) {
     lab.ok(format!("pairing approve {name} --wait --yes"));
 }
 
-pub(crate) fn run_has_large_files_both_ways() {
+#[test]
+fn run_has_large_files_both_ways() {
     let mut lab = cluster(1);
     add_worker(&mut lab, "palyra", "w1", "--transfer-rate 4MiB/s");
     lab.sh("mkdir in; head -c 6M /dev/urandom > in/large; echo small > in/small; : > in/empty")
@@ -316,8 +321,10 @@ pub(crate) fn run_has_large_files_both_ways() {
     );
 }
 
-pub(crate) fn released_programs_refuse_or_avoid_large_files() {
-    let old = match RELEASES.last().unwrap().programs() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn released_programs_refuse_or_avoid_large_files() {
+    let old = match V0_2.programs() {
         Ok(dir) => dir,
         Err(why) => return skip(&why),
     };

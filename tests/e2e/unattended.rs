@@ -38,7 +38,8 @@ fn fleet(names: &[&str]) -> Lab {
     lab
 }
 
-pub(crate) fn large_rollout_waits_for_a_second_person() {
+#[test]
+fn large_rollout_waits_for_a_second_person() {
     let lab = fleet(&["till-1", "till-2"]);
     lab.ok("operator add bob --role operator --out bob.json");
     lab.ok("context add bob --credential bob.json");
@@ -73,7 +74,8 @@ pub(crate) fn large_rollout_waits_for_a_second_person() {
     lab.ok("node invoke --all echo");
 }
 
-pub(crate) fn schedule_starts_a_rollout_at_each_occurrence() {
+#[test]
+fn schedule_starts_a_rollout_at_each_occurrence() {
     let mut lab = fleet(&["till-1", "van"]);
     lab.sh(from_guide("schedules", "## Run on many nodes", "sh")).ok();
     let ran = lab.until("schedule get nightly", |now| {
@@ -111,7 +113,8 @@ pub(crate) fn schedule_starts_a_rollout_at_each_occurrence() {
     );
 }
 
-pub(crate) fn job_waits_for_an_offline_node() {
+#[test]
+fn job_waits_for_an_offline_node() {
     let mut lab = fleet(&["van-7"]);
     lab.stop("van-7");
     lab.until("node get van-7", |now| now["status"] != "online");
@@ -132,7 +135,8 @@ pub(crate) fn job_waits_for_an_offline_node() {
         .exits(0, "time limits*7d to deliver, then 10m to run");
 }
 
-pub(crate) fn node_that_returns_from_a_reboot_succeeds() {
+#[test]
+fn node_that_returns_from_a_reboot_succeeds() {
     let mut lab = fleet(&["till-1"]);
     let boot = |lab: &mut Lab, boot_id: &str| {
         lab.stop("till-1");

@@ -257,7 +257,9 @@ async fn revoked(cluster: &Cluster, played: &mut SimulatedWorker, offer: &wire::
 }
 
 /// Messages with a stale fencing token are rejected. A failed cleanup blocks new work until an operator clears it.
-pub(crate) async fn stale_fencing_token_is_rejected_and_failed_cleanup_blocks_work(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn stale_fencing_token_is_rejected_and_failed_cleanup_blocks_work() {
+    let cluster = &mut Cluster::bootstrap(3);
     let shop = Shop::open(cluster, "played", 1);
     cluster.admit(&shop).await;
     let dir = cluster.pair_node("played").await;

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use palyra_tests::cluster::binary;
 use palyra_tests::lab::{Lab, Outcome, wait_for};
-use palyra_tests::runner::skip;
+use palyra_tests::skip;
 use serde_json::Value;
 
 /// The version of the installed program.
@@ -172,24 +172,24 @@ impl Fleet {
 
     /// A release that crashes and one that cannot connect each stop at the first wave.
     fn bad_releases_stop_at_the_first_wave(&self) {
-        let all = [("0.2.0", self.names.len())];
-        self.release("0.3.0", CRASHES);
+        let all = [("1.2.0", self.names.len())];
+        self.release("1.3.0", CRASHES);
         self.fails(
-            "0.3.0",
-            "version 0.2.0 runs again*0.3.0 exited (ended by signal 11)*cannot load libtill",
+            "1.3.0",
+            "version 1.2.0 runs again*1.3.0 exited (ended by signal 11)*cannot load libtill",
         );
         self.await_versions(&all);
         if self.lab.sh("unshare -rn true").code == 0 {
-            self.release("0.4.0", r#"exec unshare -rn "$AGENT" "$@""#);
+            self.release("1.4.0", r#"exec unshare -rn "$AGENT" "$@""#);
         } else {
             skip(
                 "an agent without a network, because this user cannot make namespaces; a hanging one stands in",
             );
-            self.release("0.4.0", HANGS);
+            self.release("1.4.0", HANGS);
         }
         self.configure("upgrade_timeout = \"5s\"");
         // The node is away for longer than the rollout's silence timeout, which must not decide the target.
-        self.fails("0.4.0 --silence-timeout 1s", "0.4.0 did not connect within 5s");
+        self.fails("1.4.0 --silence-timeout 1s", "1.4.0 did not connect within 5s");
         self.await_versions(&all);
         self.configure("upgrade_timeout = \"20s\"");
     }
@@ -203,25 +203,28 @@ fn guide(heading: &str, language: &str) -> String {
     rest.split_once("```").unwrap().0.to_owned()
 }
 
-pub(crate) fn guide_upgrades_three_agents_and_bad_releases_stop() {
+#[test]
+fn guide_upgrades_three_agents_and_bad_releases_stop() {
     let Some(fleet) = Fleet::new(3) else { return };
     let (lab, pid) = (&fleet.lab, fleet.status()["pid"].take());
     let quick = |heading| guide(heading, "sh").replace("--yes", "--yes --soak 0s --waves 1,100%");
     fleet.script(WORKS);
-    fleet.pack("0.2.0", "signer");
+    fleet.pack("1.2.0", "signer");
     lab.sh(quick("# Upgrade the agents"))
-        .exits(0, "till-3*online*0.2.0");
-    fleet.await_versions(&[("0.2.0", 3)]);
+        .exits(0, "till-3*online*1.2.0");
+    fleet.await_versions(&[("1.2.0", 3)]);
     assert_eq!(fleet.status()["pid"], pid, "the launcher has left");
-    lab.run("node upgrade --all 0.2.0 --dry-run").exits(0, "1m");
-    fleet.upgrade("0.2.0").exits(0, r#""changed":false"#);
+    lab.run("node upgrade --all 1.2.0 --dry-run").exits(0, "1m");
+    fleet.upgrade("1.2.0").exits(0, r#""changed":false"#);
     fleet.bad_releases_stop_at_the_first_wave();
-    let back = guide("## Go back on purpose", "sh").replace("0.1.0", INSTALLED);
+    let back = guide("## Go back on purpose", "sh").replace("0.4.0", INSTALLED);
     lab.sh(back.replace("--yes", "--yes --soak 0s --waves 100%")).ok();
     fleet.await_versions(&[(INSTALLED, 3)]);
 }
 
-pub(crate) fn twenty_agents_upgrade_in_waves_and_survive_bad_releases() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn twenty_agents_upgrade_in_waves_and_survive_bad_releases() {
     let Some(fleet) = Fleet::new(20) else { return };
     fleet.script(WORKS);
     let small = "strip -o real \"$(command -v palyra-agent)\" && [ $(wc -c <real) -lt 48000000 ]";
@@ -233,14 +236,16 @@ pub(crate) fn twenty_agents_upgrade_in_waves_and_survive_bad_releases() {
     {
         skip("the real program in the bundle, because it is too large; a script executes it");
     }
-    fleet.push("0.2.0");
-    println!("{}", fleet.upgrade("0.2.0").ok());
-    fleet.await_versions(&[("0.2.0", 20)]);
+    fleet.push("1.2.0");
+    println!("{}", fleet.upgrade("1.2.0").ok());
+    fleet.await_versions(&[("1.2.0", 20)]);
     fleet.bad_releases_stop_at_the_first_wave();
     println!("{}", fleet.lab.ok("node ls"));
 }
 
-pub(crate) fn failed_release_goes_back_with_its_reason() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn failed_release_goes_back_with_its_reason() {
     let Some(fleet) = Fleet::new(1) else { return };
     let lab = &fleet.lab;
     fleet.release("2", WORKS);
@@ -302,7 +307,9 @@ fn fixed_release_waits_for_a_running_job(fleet: &Fleet) {
     assert_eq!(lab.sh("ls till-1/upgrades | xargs").ok(), "2 2.1 state.json");
 }
 
-pub(crate) fn interrupted_trial_begins_again_at_most_three_times() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn interrupted_trial_begins_again_at_most_three_times() {
     let Some(mut fleet) = Fleet::new(1) else { return };
     fleet.configure(HELD_CHECK);
     let mut checks = 0;
@@ -342,7 +349,9 @@ pub(crate) fn interrupted_trial_begins_again_at_most_three_times() {
     fleet.await_versions(&[("2", 1)]);
 }
 
-pub(crate) fn later_start_chooses_the_newest_version_that_is_whole() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn later_start_chooses_the_newest_version_that_is_whole() {
     let Some(fleet) = Fleet::new(1) else { return };
     let lab = &fleet.lab;
     let _stop = StopAgent(lab);
@@ -396,7 +405,9 @@ pub(crate) fn later_start_chooses_the_newest_version_that_is_whole() {
     fleet.fails("4", "is not newer than the installed 7");
 }
 
-pub(crate) fn version_that_crashes_at_three_later_starts_is_skipped() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn version_that_crashes_at_three_later_starts_is_skipped() {
     let Some(fleet) = Fleet::new(1) else { return };
     let lab = &fleet.lab;
     let _stop = StopAgent(lab);
@@ -444,7 +455,9 @@ fn newer_package(lab: &Lab) -> String {
     "./newer".to_owned()
 }
 
-pub(crate) fn worker_refuses_the_upgrade() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn worker_refuses_the_upgrade() {
     let Some(mut fleet) = Fleet::new(0) else { return };
     let worker = format!(r#"worker run --config "$REPO/cluster/example/worker.toml" {OPTIONS}"#);
     fleet.lab.pair("worker", &worker);

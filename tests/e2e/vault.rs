@@ -21,7 +21,8 @@ const SEED: &[u8] = b"vault canary";
 /// The secret's host, which is stored unencrypted. Finding it proves that the search reads the right data.
 const HOST: &str = "api.vault.example";
 
-pub(crate) async fn secret_never_appears_in_plaintext_during_rekeys() {
+#[tokio::test(flavor = "multi_thread")]
+async fn secret_never_appears_in_plaintext_during_rekeys() {
     let (cluster, canary) = (&mut Cluster::bootstrap(3), Digest::of(SEED).to_string());
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)

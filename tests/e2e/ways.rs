@@ -121,7 +121,8 @@ fn connected(lab: &Lab, way: &str) -> Value {
     lab.until("node status --data-dir n", is_connected)["agent"].take()
 }
 
-pub(crate) fn agent_and_cli_work_through_a_proxy_and_hide_its_password() {
+#[test]
+fn agent_and_cli_work_through_a_proxy_and_hide_its_password() {
     let mut lab = cluster(3, "");
     let _agent = Background(lab.path().to_owned());
     let proxy = Proxy::start(&lab, false);
@@ -210,7 +211,8 @@ fn pair_by_pin(lab: &mut Lab, proxy: &Proxy) {
     connected(lab, "websocket");
 }
 
-pub(crate) fn pin_pairs_over_a_websocket_through_an_inspecting_proxy() {
+#[test]
+fn pin_pairs_over_a_websocket_through_an_inspecting_proxy() {
     let mut lab = cluster(1, "");
     let proxy = Proxy::start(&lab, true);
     pair_by_pin(&mut lab, &proxy);
@@ -229,7 +231,9 @@ pub(crate) fn pin_pairs_over_a_websocket_through_an_inspecting_proxy() {
     palyra_tests::lab::wait_for("the agent to exit", || lab.exit_code("n") == Some(3));
 }
 
-pub(crate) fn expired_certificate_is_recovered_over_the_websocket() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn expired_certificate_is_recovered_over_the_websocket() {
     let mut lab = cluster(1, "certificates = { node_validity = '12s', short_lives = true }");
     let proxy = Proxy::start(&lab, true);
     pair_by_pin(&mut lab, &proxy);
@@ -255,7 +259,9 @@ fn block_own_addresses(lab: &Lab) {
     std::fs::write(&file, record.to_string()).unwrap();
 }
 
-pub(crate) fn agent_leaves_the_public_port_when_quic_works_again() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn agent_leaves_the_public_port_when_quic_works_again() {
     let mut lab = cluster(1, "");
     lab.pair("n", "node run");
     connected(&lab, "quic");

@@ -82,7 +82,6 @@ async fn allow_next(cluster: &Cluster) {
             ..ListApprovalsRequest::default()
         };
         let listed = client.list_approvals(request).await.ok()?;
-        // Earlier tests on this cluster leave approvals of their own.
         let ours = listed.approvals.into_iter().find(|approval| {
             approval
                 .prompt
@@ -164,7 +163,9 @@ fn starting(tables: &Path, results: &Path) -> Vec<String> {
 }
 
 /// A run with input and output files succeeds, and frees its slot, although the leader is killed meanwhile.
-pub(crate) async fn run_survives_leader_crash(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn run_survives_leader_crash() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "summer", 1).await;
     let tables = tables(cluster, "summer");
     let results = cluster.path().join("results-summer");
@@ -223,7 +224,9 @@ pub(crate) async fn run_survives_leader_crash(cluster: &mut Cluster) {
 }
 
 /// A dead worker's run is retried on another worker only after its lease has expired, with a higher fencing token.
-pub(crate) async fn run_of_dead_worker_is_retried_on_another(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn run_of_dead_worker_is_retried_on_another() {
+    let cluster = &mut Cluster::bootstrap(3);
     let mut first = working(cluster, "mortal-1", 1).await;
     let run = started(cluster, 60, "idempotent", 4_000).await;
     assert_eq!(run.worker_id, first.id);
@@ -270,7 +273,9 @@ pub(crate) async fn run_of_dead_worker_is_retried_on_another(cluster: &mut Clust
 }
 
 /// `run logs -f` prints a run's lines while it runs, and exits when the run finishes.
-pub(crate) async fn run_logs_can_be_followed(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn run_logs_can_be_followed() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "talker", 1).await;
     let run = started(cluster, 8, "once", 10_000).await;
     let followed = Background::begin(cluster, "run-logs", &["run", "logs", "-f", &run.id]);
@@ -296,7 +301,9 @@ pub(crate) async fn run_logs_can_be_followed(cluster: &mut Cluster) {
 }
 
 /// The warden kills the tool before the run's deadline, which must not make the run count as lost.
-pub(crate) async fn run_past_its_deadline_is_timed_out(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn run_past_its_deadline_is_timed_out() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "overdue", 1).await;
     let request = StartRequest {
         run_id: cluster.granted("csv.sum").await.run_id,
@@ -314,7 +321,9 @@ pub(crate) async fn run_past_its_deadline_is_timed_out(cluster: &mut Cluster) {
 }
 
 /// Tests drain, quarantine, release and reverify, and their effects on running work.
-pub(crate) async fn worker_is_drained_quarantined_and_released(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_is_drained_quarantined_and_released() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "held", 2).await;
     let run = started(cluster, 12, "once", 10_000).await;
     // `drain --wait` exits when the worker has no leases left.
@@ -385,7 +394,9 @@ pub(crate) async fn worker_is_drained_quarantined_and_released(cluster: &mut Clu
 }
 
 /// A modified tool is not run. The worker is quarantined until the original tool is restored.
-pub(crate) async fn modified_tool_is_never_run(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn modified_tool_is_never_run() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "drifter", 1).await;
     worker
         .shop
@@ -425,7 +436,9 @@ pub(crate) async fn modified_tool_is_never_run(cluster: &mut Cluster) {
 }
 
 /// Revoking a worker ends its lease in the same log entry, and its run is lost.
-pub(crate) async fn revoked_worker_loses_its_lease(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_worker_loses_its_lease() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "outcast", 1).await;
     let run = started(cluster, 200, "once", 3_000).await;
     let revoke = RevokeDeviceRequest {
@@ -473,7 +486,9 @@ pub(crate) async fn revoked_worker_loses_its_lease(cluster: &mut Cluster) {
 }
 
 /// The worker policy is exported to a file and set from one. A dry run shows the effect of a change.
-pub(crate) async fn worker_policy_round_trips_through_file(cluster: &mut Cluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_policy_round_trips_through_file() {
+    let cluster = &mut Cluster::bootstrap(3);
     let worker = working(cluster, "ruled", 1).await;
     let file = cluster.path().join("policy.toml");
     let path = file.display().to_string();

@@ -6,36 +6,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_testkit::Network;
-use palyra_tests::cluster::{Cluster, binary};
+use palyra_tests::cluster::binary;
 use palyra_tests::hands::{Agent, Hands, item, text};
-use palyra_tests::released::{Build, RELEASES, Release, StoredCluster};
-use palyra_tests::runner::skip;
+use palyra_tests::released::{Build, Release, StoredCluster};
 
 /// Longer than every timeout of a released session. The longest is the replica's 7 s for a heartbeat.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// The agents of all releases use tickets that carry a public address, and keep their sessions on both transports.
-pub(crate) fn released_agents_stay_connected_to_current_replicas(cluster: &Cluster) {
-    let mut stored = match StoredCluster::unpack(cluster, &RELEASES[0], "released-agents") {
-        Ok(stored) => stored,
-        Err(why) => return skip(&why),
-    };
-    let operator = start_with_public_ports(&mut stored);
-    let mut nodes = Vec::new();
-    for release in RELEASES {
-        let mut old = operator.clone();
-        match release.programs() {
-            Ok(programs) => old.program = programs.join("palyra"),
-            Err(why) => return skip(&why),
-        }
-        for (option, transport) in [("quic", "quic"), ("grpc", "stream")] {
-            let name = format!("{option}-{}", release.commit);
-            let agent = pair(&operator, &old, &name, &["--transport", option]);
-            assert_eq!(operator.ask(&["node", "describe", &name])["transport"], transport);
-            nodes.push((name, agent));
-        }
-    }
-    idle_then_work(&operator, nodes);
+/// A release's agent uses a ticket that carries a public address, and keeps its session on both transports.
+pub(crate) fn released_agent_stays_connected_to_current_replicas(_: &Release, stored: &mut StoredCluster) {
+    let operator = start_with_public_ports(stored);
+    let old = stored.hands(Build::Released);
+    let nodes = [("quic", "quic"), ("grpc", "stream")].map(|(name, transport)| {
+        let agent = pair(&operator, &old, name, &["--transport", name]);
+        assert_eq!(operator.ask(&["node", "describe", name])["transport"], transport);
+        (name.to_owned(), agent)
+    });
+    idle_then_work(&operator, nodes.into());
 }
 
 /// `palyra-agent` keeps the heartbeats that a released replica expects, also on a metered link and through a proxy.

@@ -8,7 +8,7 @@ use palyra_tests::released::{Build, Release, StoredCluster};
 use serde_json::Value;
 
 use crate::day::{admit, sum};
-use crate::level_4::check_lists;
+use crate::records::check_lists;
 
 /// The fields of a node that do not change while it is offline.
 const KEPT: [&str; 10] = [
@@ -68,7 +68,7 @@ pub(crate) fn current_build_starts_on_released_data(release: &Release, stored: &
     ]);
     assert_eq!(job["result"]["still"], "here");
 
-    let (code, said) = operator.agent("node", "second", &[]).end();
+    let (code, said) = operator.agent("node", release.revoked, &[]).end();
     assert!(code == 3 && said.contains("revoked"), "exit code {code}:\n{said}");
 
     if has_worker {

@@ -2,26 +2,19 @@
 
 use palyra_tests::cluster::Cluster;
 use palyra_tests::hands::Hands;
-use palyra_tests::released::{Build, RELEASES, Release, StoredCluster};
+use palyra_tests::released::{Build, Release, StoredCluster};
 
 use crate::day::run_workflow;
 
-/// Uses each release's `palyra` as the CLI and as the agents, with current replicas.
-pub(crate) fn released_cli_works_with_current_cluster(cluster: &Cluster) {
-    for release in RELEASES {
-        let dir = cluster.path().join(format!("machines-{}", release.commit));
-        let unpacked = release.programs().and_then(|programs| {
-            release.unpack(&dir)?;
-            Ok(programs.join("palyra"))
-        });
-        match unpacked {
-            Ok(program) => {
-                let hands = Hands::of(cluster, program, dir);
-                run_workflow(&hands, &cluster.enrol_addr(2), release.commit);
-            }
-            Err(why) => palyra_tests::runner::skip(&why),
-        }
-    }
+/// Uses a release's `palyra` as the CLI and as the agents, with a new cluster of current replicas.
+pub(crate) fn released_cli_works_with_current_cluster(release: &Release, stored: &mut StoredCluster) {
+    let cluster = Cluster::bootstrap(3);
+    let hands = Hands::of(
+        &cluster,
+        stored.program(Build::Released, "palyra"),
+        stored.dir.clone(),
+    );
+    run_workflow(&hands, &cluster.enrol_addr(2), release.commit);
 }
 
 /// Uses the current `palyra` with a release's replicas.

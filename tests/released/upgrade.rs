@@ -64,7 +64,13 @@ pub(crate) fn rolling_upgrade_under_load_loses_no_jobs(release: &Release, stored
     new.until(&["cluster", "upgrade", "status"], |status| {
         status["step"] == "done"
     });
-    no_way_back(stored);
+    if release.level < FEATURE_LEVEL {
+        no_way_back(stored);
+    } else {
+        // Without a new feature level, the release still opens the data that the current build wrote.
+        replace(stored, &new, 1, Build::Released, &mut || {});
+        replace(stored, &new, 1, Build::Current, &mut || {});
+    }
 
     // Upgrade the node.
     node.stop();
@@ -80,6 +86,20 @@ pub(crate) fn rolling_upgrade_under_load_loses_no_jobs(release: &Release, stored
     assert_eq!(job["result"]["still"], "here");
     node.stop();
     a_new_replica_agrees(stored, &new);
+}
+
+/// Releases at the same feature level differ only by their version number.
+pub(crate) fn doctor_warns_about_a_cluster_of_two_releases(_: &Release, stored: &mut StoredCluster) {
+    stored.start(1, Build::Released);
+    stored.start(2, Build::Released);
+    stored.start(3, Build::Current);
+    let operator = stored.hands(Build::Current);
+    operator.until(&["cluster", "status"], |status| {
+        each(status, "reachable") == ["true".to_owned()].into()
+    });
+    let report = operator.say(&["doctor"]).out;
+    let mixed = concat!("r2 runs 0.1.0, r3 runs ", env!("CARGO_PKG_VERSION"));
+    assert!(report.contains(mixed), "{report}");
 }
 
 /// A new replica replays the release's log entries with the current code, and must reach the same state hash.
@@ -187,7 +207,9 @@ fn upgrade(
             // A rollback is possible until all replicas are upgraded.
             replace(stored, operator, next, Build::Released, &mut work);
             replace(stored, operator, next, Build::Current, &mut work);
-            newer_commands_wait(release, stored, next);
+            if release.level < FEATURE_LEVEL {
+                newer_commands_wait(release, stored, next);
+            }
         }
         old.remove(&next);
     }

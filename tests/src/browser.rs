@@ -48,7 +48,7 @@ impl Browser {
             .stderr(Stdio::null())
             .spawn();
         let Ok(mut driver) = started else {
-            crate::runner::skip("chromedriver is not installed");
+            crate::skip("chromedriver is not installed");
             return None;
         };
         let mut said = BufReader::new(driver.stdout.as_mut().unwrap())

@@ -1,15 +1,18 @@
 //! [`Cluster`]: a blocking wrapper around [`palyra_testkit::Cluster`] for end-to-end tests. It panics on errors.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use palyra_client::Client;
 use palyra_pki::Credential;
 use palyra_proto::cluster::v1::StatusResponse;
+use palyra_state::limits::FEATURE_LEVEL;
 pub use palyra_testkit::Output as Answer;
+use palyra_testkit::replica::Ports;
 use palyra_testkit::{Network, Settings, process};
 use tokio::runtime::Runtime;
 
@@ -33,23 +36,59 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
-/// Real `palyrad` processes on loopback, in a temporary directory.
-pub struct Cluster(pub(crate) palyra_testkit::Cluster);
+/// Real `palyrad` processes on loopback, in a temporary directory. A failed test keeps the directory.
+pub struct Cluster(
+    pub(crate) palyra_testkit::Cluster,
+    #[expect(dead_code, reason = "held until the drop")] (Ports, Deadline),
+);
+
+/// The longest that a test may keep a cluster.
+const TEST_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Exits the process unless it is dropped within [`TEST_TIMEOUT`], because the test harness would wait for ever.
+struct Deadline {
+    _cancel: mpsc::Sender<()>,
+}
+
+impl Deadline {
+    fn start() -> Deadline {
+        let (_cancel, cancelled) = mpsc::channel();
+        let test = std::thread::current();
+        std::thread::spawn(move || {
+            if cancelled.recv_timeout(TEST_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "{} has timed out",
+                    test.name().unwrap_or("a test")
+                );
+                std::process::exit(101);
+            }
+        });
+        Deadline { _cancel }
+    }
+}
 
 impl Cluster {
-    /// Bootstraps a cluster of `count` voters and waits until it has settled.
+    /// Bootstraps a cluster of `count` voters, and waits until it has settled at this build's feature level.
     #[must_use]
     pub fn bootstrap(count: u64) -> Self {
-        let network = Network::loopback().unwrap();
-        Self(
-            block(palyra_testkit::Cluster::start(
-                None,
-                network,
-                count,
-                Settings::new(),
-            ))
-            .unwrap(),
-        )
+        let ports = Ports::for_cluster().unwrap();
+        let started =
+            palyra_testkit::Cluster::start(None, Network::Loopback(ports.base), count, Settings::new());
+        let cluster = Self(block(started).unwrap(), (ports, Deadline::start()));
+        block(async {
+            for id in 1..=count {
+                let client = cluster.client_at(id);
+                while !client
+                    .status()
+                    .await
+                    .is_ok_and(|now| now.feature_level == FEATURE_LEVEL)
+                {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+            }
+        });
+        cluster
     }
 
     /// Runs `palyrad join` with `token`, under the name `name` and with the directory and ports of replica `id`.
@@ -182,11 +221,6 @@ impl Cluster {
         })
         .await
     }
-
-    /// Prevents deletion of the cluster's directory, and returns its path.
-    pub fn keep(&mut self) -> PathBuf {
-        self.0.keep()
-    }
 }
 
 impl Drop for Cluster {
@@ -194,6 +228,9 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         for process in self.0.running.values_mut() {
             let _ = block(process.kill());
+        }
+        if std::thread::panicking() {
+            println!("the test's directory is kept: {}", self.0.keep().display());
         }
     }
 }

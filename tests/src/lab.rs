@@ -3,7 +3,6 @@
 //! In that shell, `palyra` and `palyrad` are the programs under test, and `$REPO` is the root of the repository.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -21,22 +20,16 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Lab {
     cluster: Cluster,
     processes: BTreeMap<String, Process>,
-    /// Occupies a spare port, so that no other test takes this cluster's port range while its replicas are down.
-    _reservation: Option<TcpListener>,
 }
 
 impl Lab {
     /// Bootstraps a cluster of `replicas` voters, and waits until its feature level has risen.
     #[must_use]
     pub fn new(replicas: u64) -> Lab {
-        let cluster = Cluster::bootstrap(replicas);
-        let lab = Lab {
-            _reservation: TcpListener::bind(("127.0.0.1", cluster.port(9, 9))).ok(),
+        Lab {
+            cluster: Cluster::bootstrap(replicas),
             processes: BTreeMap::new(),
-            cluster,
-        };
-        lab.await_feature_level();
-        lab
+        }
     }
 
     /// Waits for feature level 4, which backups, schedules, tasks and tokens need.
@@ -230,9 +223,6 @@ impl Drop for Lab {
     fn drop(&mut self) {
         for process in self.processes.values_mut() {
             let _ = block(process.kill());
-        }
-        if std::thread::panicking() {
-            println!("the test's directory is kept: {}", self.keep().display());
         }
     }
 }

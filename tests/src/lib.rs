@@ -1,4 +1,4 @@
-//! Support code for the end-to-end tests in `tests/e2e` and `tests/released`: clusters of real processes, and the runner that shares them.
+//! Support code for the tests in `tests/e2e` and `tests/released`: clusters of real processes, and their clients.
 //!
 //! The product never depends on this crate.
 #![allow(clippy::unwrap_used)]
@@ -9,5 +9,7 @@ pub mod hands;
 pub mod lab;
 pub mod node;
 pub mod released;
-pub mod runner;
+mod skip;
 pub mod worker;
+
+pub use skip::skip;

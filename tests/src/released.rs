@@ -1,23 +1,25 @@
 //! Runs clusters from the data directories in `tests/released`, with the current programs or those of a [`Release`].
 //!
-//! The stored replicas have fixed addresses, and their certificates expire. So the tests run in their own network
+//! The stored replicas have fixed addresses, and their certificates expire. So each test runs in its own network
 //! namespace, where those ports are free, and each cluster has a fake wall clock that starts at the time when it was
-//! stopped. All processes exit together with the runner's cluster.
+//! stopped.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::FileExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use palyra_testkit::Process;
+use palyra_testkit::process::Watchdog;
 use serde_json::Value;
+use tempfile::TempDir;
 
-use crate::cluster::{Cluster, binary, block};
+use crate::cluster::{Answer, binary, block, output};
 use crate::hands::Hands;
+use crate::skip;
 
 /// The layout of the shared clock page. Included as source, because linking the library would shift our own clock.
 #[allow(dead_code, unreachable_pub)]
@@ -33,23 +35,33 @@ pub struct Release {
     pub commit: &'static str,
     /// The release's feature level.
     pub level: u32,
+    /// The data directory of a revoked node.
+    pub revoked: &'static str,
     /// The time at which the release's cluster was stopped, in seconds since the Unix epoch.
     stopped: u64,
 }
 
-/// All releases, oldest first.
-pub const RELEASES: &[Release] = &[
-    Release {
-        commit: "9dfe7bb",
-        level: 3,
-        stopped: 1_798_127_100,
-    },
-    Release {
-        commit: "6d513a2",
-        level: 4,
-        stopped: 1_798_226_000,
-    },
-];
+/// Release 0.1.
+pub const V0_1: Release = Release {
+    commit: "9dfe7bb",
+    level: 3,
+    revoked: "second",
+    stopped: 1_798_127_100,
+};
+/// Release 0.2.
+pub const V0_2: Release = Release {
+    commit: "6d513a2",
+    level: 4,
+    revoked: "second",
+    stopped: 1_798_226_000,
+};
+/// Release 0.3.
+pub const V0_3: Release = Release {
+    commit: "f36e38c",
+    level: 5,
+    revoked: "till-3",
+    stopped: 1_798_379_910,
+};
 
 /// Selects which build's programs to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,19 +74,15 @@ pub enum Build {
 
 /// Timeout for a replica to become ready, or to stop.
 const READY: Duration = Duration::from_secs(30);
-/// The environment variable that names the directory with `COMMIT/palyra` and `COMMIT/palyrad`.
-const PROGRAMS: &str = "PALYRA_RELEASED_PROGRAMS";
-/// The environment variable that is set once this program runs in its own network namespace.
+/// The environment variable that is set once a test runs in its own network namespace.
 const INSIDE: &str = "PALYRA_TESTS_INSIDE";
 
-/// Re-executes this program in a new network namespace that has only loopback, and returns in the new process. If
-/// namespaces are unavailable but the ports are free, it returns in the current process.
-///
-/// # Errors
-/// The reason why the tests have no usable network. Nothing has changed in that case.
-pub fn enter_network() -> Result<(), String> {
+/// Runs the calling test again in a process with a new network namespace that has only loopback, and calls `test`
+/// there. If namespaces are unavailable but the ports are free, calls it in this process, while no other such test
+/// runs.
+pub fn in_own_network(test: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
-        return Ok(());
+        return test();
     }
     let unshare = || {
         let (user, group) = (nix::unistd::geteuid(), nix::unistd::getegid());
@@ -95,21 +103,41 @@ pub fn enter_network() -> Result<(), String> {
         }
         command
     };
-    let tried = unshare()
+    if !unshare()
         .arg("true")
         .output()
-        .map_err(|error| format!("unshare: {error}"))?;
-    if !tried.status.success() {
-        let said = String::from_utf8_lossy(&tried.stderr);
+        .is_ok_and(|tried| tried.status.success())
+    {
+        let turn = File::create(binary("palyrad").with_file_name("released-ports.lock")).unwrap();
+        turn.lock().unwrap();
         return match taken_port() {
-            Some(port) => Err(format!("port {port} is taken, and {}", said.trim())),
-            None => Ok(()),
+            Some(port) => skip(&format!(
+                "port {port} is taken, and this user cannot make namespaces"
+            )),
+            None => test(),
         };
     }
-    let this = std::env::current_exe().map_err(|error| error.to_string())?;
+    let thread = std::thread::current();
     let mut again = unshare();
-    again.arg(this).args(std::env::args().skip(1)).env(INSIDE, "1");
-    Err(again.exec().to_string())
+    again.arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
+    let Answer { code, out, err } =
+        output(again.args(["--exact", thread.name().unwrap(), "--include-ignored"]));
+    // Leave out the inner harness's summary, which would be counted twice.
+    let lines: Vec<&str> = out
+        .lines()
+        .filter(|line| !line.starts_with("test result: "))
+        .collect();
+    assert!(
+        code == 0 && out.contains("ok. 1 passed"),
+        "{}\n{err}",
+        lines.join("\n")
+    );
+    for (_, reason) in lines
+        .iter()
+        .filter_map(|line| line.split_once("skipped: ")?.1.split_once(": "))
+    {
+        skip(reason);
+    }
 }
 
 /// Returns the first port of the stored replicas that is already in use.
@@ -151,7 +179,7 @@ impl Release {
         Err(format!("{archive}: {}; is xz installed?", error.trim()))
     }
 
-    /// Returns `$PALYRA_RELEASED_PROGRAMS/COMMIT`, the directory with the release's `palyra` and `palyrad`.
+    /// Returns the directory with the release's `palyra` and `palyrad`, as `tests/released/programs` finds it.
     ///
     /// # Errors
     /// The programs are missing, or do not run on this machine.
@@ -161,11 +189,10 @@ impl Release {
             let version = Command::new(dir.join("palyrad")).arg("version").output();
             dir.join("palyra").is_file() && version.is_ok_and(|output| output.status.success())
         };
-        let dir = std::env::var_os(PROGRAMS).map(|dir| Path::new(&dir).join(commit));
-        dir.filter(runs).ok_or_else(|| {
-            format!(
-                "${PROGRAMS}/{commit} has no working programs; run tests/released/programs --build {commit}"
-            )
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("released/programs");
+        let dir = Path::new(output(&mut Command::new(script)).out.trim()).join(commit);
+        Some(dir).filter(runs).ok_or_else(|| {
+            format!("the programs of {commit} are missing; run tests/released/programs --build {commit}")
         })
     }
 }
@@ -177,25 +204,28 @@ pub struct StoredCluster {
     release: &'static Release,
     programs: Result<PathBuf, String>,
     clock: Clock,
-    logs: PathBuf,
     replicas: BTreeMap<u64, Process>,
+    _watchdog: Watchdog,
+    temporary: TempDir,
 }
 
 impl StoredCluster {
-    /// Unpacks the data into the directory of the runner's cluster, whose watchdog also covers these processes.
+    /// Unpacks the data into a temporary directory. A failed test keeps it.
     ///
     /// # Errors
     /// The archive cannot be unpacked, or the clock library is missing.
-    pub fn unpack(cluster: &Cluster, release: &'static Release, name: &str) -> Result<Self, String> {
-        let dir = cluster.path().join(name);
+    pub fn unpack(release: &'static Release) -> Result<Self, String> {
+        let temporary = TempDir::with_prefix("palyra-test-").unwrap();
+        let dir = temporary.path().to_owned();
         release.unpack(&dir)?;
         Ok(Self {
             clock: Clock::at(&dir, release.stopped)?,
             programs: release.programs(),
             release,
-            dir,
-            logs: cluster.path().to_path_buf(),
             replicas: BTreeMap::new(),
+            _watchdog: block(async { Watchdog::start(&dir, true) }).unwrap(),
+            dir,
+            temporary,
         })
     }
 
@@ -221,7 +251,7 @@ impl StoredCluster {
             program: self.program(build, "palyra"),
             home: self.dir.join("operator"),
             dir: self.dir.clone(),
-            pids: self.logs.clone(),
+            pids: self.dir.clone(),
             environment: self.clock.environment(),
         }
     }
@@ -252,8 +282,7 @@ impl StoredCluster {
         let (log, stdout) = (dir.with_extension("log"), dir.with_extension("out"));
         let spawned = block(async { Process::spawn_replica(&mut palyrad, &dir, &log, Some(&stdout)) });
         let (process, ready) = spawned.unwrap();
-        let group = self.dir.file_name().unwrap().to_string_lossy();
-        process.write_pid(&self.logs, &format!("{group}-r{id}")).unwrap();
+        process.write_pid(&self.dir, &format!("r{id}")).unwrap();
         self.replicas.insert(id, process);
         block(ready.wait(READY)).expect(self.release.commit);
     }
@@ -279,6 +308,10 @@ impl StoredCluster {
 impl Drop for StoredCluster {
     fn drop(&mut self) {
         self.power_off();
+        if std::thread::panicking() {
+            self.temporary.disable_cleanup(true);
+            println!("the test's directory is kept: {}", self.dir.display());
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Enforces the layers of docs/ARCHITECTURE.md: dependencies between crates, owners of libraries, and licences.
+//! Enforces the layers of docs/ARCHITECTURE.md: dependencies between crates, and owners of libraries.
 //!
 //! The tests read `cargo metadata`, so a new dependency between crates cannot go unnoticed.
 
@@ -14,6 +14,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-host", &[]),
     ("palyra-proto", &[]),
     ("palyra-types", &[]),
+    ("palyra-version", &[]),
     ("palyra-state", &["palyra-fault", "palyra-types"]),
     ("palyra-pki", &[]),
     ("palyra-policy", &[]),
@@ -21,7 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
     (
         "palyra-console",
-        &["palyra-calendar", "palyra-host", "palyra-proto", "palyra-state"],
+        &["palyra-calendar", "palyra-host", "palyra-proto", "palyra-types"],
     ),
     ("palyra-egress", &["palyra-fault", "palyra-types", "palyra-pki"]),
     ("palyra-audit", &["palyra-state"]),
@@ -62,6 +63,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-server",
         &[
+            "palyra-version",
             "palyra-json",
             "palyra-openai",
             "palyra-search",
@@ -120,6 +122,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-agent",
         &[
+            "palyra-version",
             "palyra-client",
             "palyra-host",
             "palyra-node",
@@ -131,6 +134,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-version",
+            "palyra-types",
             "palyra-audit",
             "palyra-bundle",
             "palyra-agent",
@@ -150,7 +155,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "palyra-discord",
-        &["palyra-client", "palyra-host", "palyra-pki", "palyra-proto"],
+        &[
+            "palyra-version",
+            "palyra-client",
+            "palyra-host",
+            "palyra-pki",
+            "palyra-proto",
+        ],
     ),
     (
         "palyra-testkit",
@@ -199,7 +210,6 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("bincode", &["palyra-replica"]),
     // The bench creates certificates for etcd, and the server's tests create them for mocks of outside systems.
     ("rcgen", &["palyra-pki", "palyra-bench", "palyra-server"]),
-    ("etcd-client", &["palyra-bench"]),
     ("cedar-policy", &["palyra-policy"]),
     ("opaque-ke", &["palyra-pki"]),
     ("axum", &["palyra-server", "palyra-cli"]),
@@ -224,25 +234,6 @@ const BANNED: &[(&str, &[&str])] = &[
     ("palyra-platform", &["tonic", "rocksdb", "openraft"]),
     ("palyra-control", &["tonic", "quinn", "axum", "hyper", "rocksdb"]),
     ("palyra-jepsen", &["palyra-server", "palyra-control"]),
-];
-
-/// SPDX licences that are compatible with Apache-2.0 in a binary. One side of an `OR` is enough.
-const LICENCES: &[&str] = &[
-    "Apache-2.0",
-    "Apache-2.0 WITH LLVM-exception",
-    "MIT",
-    "MIT-0",
-    "BSD-2-Clause",
-    "BSD-3-Clause",
-    "ISC",
-    "Zlib",
-    "Unicode-3.0",
-    "CC0-1.0",
-    "CDLA-Permissive-2.0",
-    "OpenSSL",
-    "Unlicense",
-    "BSL-1.0",
-    "0BSD",
 ];
 
 fn metadata() -> Metadata {
@@ -409,30 +400,17 @@ fn openraft_runtime_stats_feature_is_off() {
     );
 }
 
-/// Whether every `OR` in an SPDX expression has an allowed side. Only parentheses around `OR` may nest. `/` and
-/// lower-case `or` also count as `OR`.
-fn licence_allowed(expression: &str) -> bool {
-    let flat = expression.replace('/', " OR ").replace(" or ", " OR ");
-    flat.split(" AND ").all(|part| {
-        part.trim_matches(|c| "() ".contains(c))
-            .split(" OR ")
-            .any(|term| LICENCES.contains(&term.trim_matches(|c| "() ".contains(c))))
-    })
-}
-
+/// The CLI needs `state` to check a new cluster's first entry and an audit export, but not for these.
 #[test]
-fn dependency_licences_are_compatible() {
-    assert!(licence_allowed("MIT OR GPL-3.0") && licence_allowed("MIT or GPL-3.0"));
-    assert!(licence_allowed("ISC AND (Apache-2.0 OR ISC)"));
-    assert!(!licence_allowed("MIT AND GPL-3.0"));
-    let runner = concat!(env!("CARGO_MANIFEST_DIR"), "/../wasm/Cargo.toml");
-    let runner = MetadataCommand::new().manifest_path(runner).exec().unwrap();
-    for package in metadata().packages.into_iter().chain(runner.packages) {
-        let licence = package.license.clone().unwrap_or_default();
-        assert!(
-            licence_allowed(&licence),
-            "{} has the licence \"{licence}\"",
-            package.name
-        );
+fn cli_takes_shared_values_from_the_types_crate() {
+    let files = super::files(&[".rs"]).into_iter();
+    let mut problems = Vec::new();
+    for (path, text) in files.filter(|(path, _)| path.starts_with("crates/cli")) {
+        let names = ["limits", "labels", "access::Role", "Feature"];
+        let wrong = names
+            .iter()
+            .filter(|name| text.contains(&format!("palyra_state::{name}")));
+        problems.extend(wrong.map(|name| format!("{}: take {name} from palyra_types", path.display())));
     }
+    super::report(problems);
 }

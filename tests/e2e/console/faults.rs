@@ -2,7 +2,9 @@
 
 use super::Console;
 
-pub(crate) fn page_survives_replica_loss_and_reports_outage() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn page_survives_replica_loss_and_reports_outage() {
     let Some(mut desk) = Console::new(3, true) else {
         return;
     };
@@ -39,7 +41,9 @@ pub(crate) fn page_survives_replica_loss_and_reports_outage() {
     assert_eq!(desk.browser.complaints(), [""; 0]);
 }
 
-pub(crate) fn form_input_survives_session_expiry() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn form_input_survives_session_expiry() {
     let Some(desk) = Console::new(1, true) else { return };
     let link = desk.hands.say(&["console", "--print"]).ok().out;
     desk.browser.open(link.trim());
@@ -70,7 +74,9 @@ pub(crate) fn form_input_survives_session_expiry() {
 }
 
 /// Submits each form that the main workflow does not use, without JavaScript.
-pub(crate) fn every_form_works_without_javascript() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn every_form_works_without_javascript() {
     let Some(desk) = Console::new(3, false) else {
         return;
     };

@@ -59,7 +59,9 @@ impl Console {
     }
 }
 
-pub(crate) fn console_works_behind_nginx() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn console_works_behind_nginx() {
     let Some(mut desk) = (has_provider() && has("nginx", &["-v"]))
         .then(|| Console::new(3, true))
         .flatten()
@@ -99,7 +101,9 @@ pub(crate) fn console_works_behind_nginx() {
     assert_eq!(desk.laptop().ask(&["whoami"])["name"], "anna_example.com");
 }
 
-pub(crate) fn page_fails_over_behind_one_dns_name() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn page_fails_over_behind_one_dns_name() {
     if std::env::var_os(INSIDE).is_none() {
         if has("dnsmasq", &["--version"]) && has("unshare", &["-rmn", "ip", "link"]) {
             let resolver = tempfile::NamedTempFile::new().unwrap();

@@ -110,7 +110,9 @@ fn approve_as_second_operator(desk: &Console, id: &str) {
     desk.open(1, &format!("tasks/{id}"));
 }
 
-pub(crate) fn task_is_started_followed_approved_and_continued() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn task_is_started_followed_approved_and_continued() {
     let Some(desk) = console(true) else { return };
     let (browser, offered) = (&desk.browser, example("capabilities.toml"));
     let _machines = [
@@ -187,7 +189,9 @@ pub(crate) fn task_is_started_followed_approved_and_continued() {
     desk.inspect("task-viewer");
 }
 
-pub(crate) fn task_form_finds_a_node_among_a_thousand() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn task_form_finds_a_node_among_a_thousand() {
     let Some(mut desk) = console(false) else { return };
     desk.pair("node", "zinc-mill", &["--label", "site=zlin"]).stop();
     desk.palyra("provider set trial --url test --model echo");
@@ -245,7 +249,9 @@ fn edit_provider(desk: &Console) {
 }
 
 /// Without JavaScript. A second pass with it lets axe-core check the pages.
-pub(crate) fn providers_budgets_and_projects_are_managed() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn providers_budgets_and_projects_are_managed() {
     let Some(mut desk) = console(false) else { return };
     desk.go("providers", "Providers");
     let trial = [("name", "trial"), ("url", "test"), ("models", "echo, other\n")];

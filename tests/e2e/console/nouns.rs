@@ -70,7 +70,8 @@ impl<'a> Session<'a> {
     }
 }
 
-pub(crate) fn every_noun_has_a_page_or_a_reason() {
+#[test]
+fn every_noun_has_a_page_or_a_reason() {
     let lab = Lab::new(1);
     lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(5));
     let help = lab.ok("--help");
@@ -103,7 +104,8 @@ pub(crate) fn every_noun_has_a_page_or_a_reason() {
     }
 }
 
-pub(crate) fn schedules_rules_and_receivers_are_managed() {
+#[test]
+fn schedules_rules_and_receivers_are_managed() {
     let mut lab = Lab::new(1);
     let jam = "[[capability]]\nname = 'jam'\nprogram = '/bin/false'\neffect = 'once'";
     lab.sh(format!("echo \"{jam}\" >offered.toml")).ok();

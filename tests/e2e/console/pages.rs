@@ -69,7 +69,9 @@ pub(super) fn fits(browser: &Browser, kind: &str) {
     );
 }
 
-pub(crate) fn markup_in_user_text_is_escaped() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn markup_in_user_text_is_escaped() {
     let Some(desk) = Console::new(1, false) else {
         return;
     };
@@ -178,9 +180,11 @@ pub(super) fn look(desk: &Console, axe: &str, kind: &str) {
 
 /// `PALYRA_AXE` is the path of `axe.min.js`. If `PALYRA_SCREENSHOTS` names a directory, the fleet gets 300
 /// simulated nodes, and screenshots are saved there.
-pub(crate) fn axe_finds_no_violations_in_either_theme() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn axe_finds_no_violations_in_either_theme() {
     let Some(axe) = std::env::var_os("PALYRA_AXE").and_then(|file| std::fs::read_to_string(file).ok()) else {
-        return palyra_tests::runner::skip("axe-core is not installed");
+        return palyra_tests::skip("axe-core is not installed");
     };
     let Some(desk) = Console::new(3, true) else { return };
     desk.sign_in(1, "admin");
@@ -235,7 +239,9 @@ pub(crate) fn axe_finds_no_violations_in_either_theme() {
 }
 
 /// The budget limits bytes and API calls. Durations are printed but not checked.
-pub(crate) fn large_fleet_page_stays_within_size_budget() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn large_fleet_page_stays_within_size_budget() {
     let Some(mut desk) = Console::new(1, true) else {
         return;
     };

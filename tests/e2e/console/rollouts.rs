@@ -152,7 +152,9 @@ fn use_navigation_by_keyboard(desk: &Console) {
 }
 
 /// With `PALYRA_SCREENSHOTS` the fleet has 300 nodes.
-pub(crate) fn rollout_is_started_followed_and_controlled() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn rollout_is_started_followed_and_controlled() {
     let Some(desk) = Console::new(1, true) else { return };
     let size = if screenshots().is_some() { 300 } else { 40 };
     let (gate, browser) = (block(start_fleet(&desk.cluster, "till", size)), &desk.browser);

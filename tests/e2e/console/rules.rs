@@ -47,7 +47,9 @@ impl Console {
     }
 }
 
-pub(crate) fn policy_is_previewed_edited_again_and_activated() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn policy_is_previewed_edited_again_and_activated() {
     let Some(desk) = Console::new(1, true) else { return };
     desk.sign_in(1, "admin");
     let _node = desk.pair("node", "till", &[]);

@@ -8,7 +8,9 @@ use super::tools::has_provider;
 const ANNA: &str = "anna_example.com";
 const BASIC: &str = "client_secret_basic";
 
-pub(crate) fn oidc_groups_determine_role() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn oidc_groups_determine_role() {
     let Some(mut desk) = has_provider().then(|| Console::new(1, false)).flatten() else {
         return;
     };
@@ -63,7 +65,9 @@ pub(crate) fn oidc_groups_determine_role() {
     assert_eq!(desk.browser.complaints(), [""; 0]);
 }
 
-pub(crate) fn oidc_sign_in_survives_replica_loss_and_key_change() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn oidc_sign_in_survives_replica_loss_and_key_change() {
     let Some(mut desk) = has_provider().then(|| Console::new(3, true)).flatten() else {
         return;
     };
@@ -120,7 +124,9 @@ pub(crate) fn oidc_sign_in_survives_replica_loss_and_key_change() {
     );
 }
 
-pub(crate) fn cli_login_survives_replica_loss() {
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn cli_login_survives_replica_loss() {
     let Some(mut desk) = Console::new(3, true) else {
         return;
     };

@@ -17,7 +17,7 @@ pub(super) fn has(program: &str, arguments: &[&str]) -> bool {
         .output()
         .is_ok_and(|ran| ran.status.success());
     if !works {
-        palyra_tests::runner::skip(&format!("{program} does not run here"));
+        palyra_tests::skip(&format!("{program} does not run here"));
     }
     works
 }
@@ -25,7 +25,7 @@ pub(super) fn has(program: &str, arguments: &[&str]) -> bool {
 pub(super) fn has_provider() -> bool {
     let is_there = std::env::var_os("PALYRA_OIDC_PROVIDER").is_some_and(|path| Path::new(&path).exists());
     if !is_there {
-        palyra_tests::runner::skip("PALYRA_OIDC_PROVIDER names no file");
+        palyra_tests::skip("PALYRA_OIDC_PROVIDER names no file");
     }
     is_there && has("node", &["--version"]) && has("openssl", &["version"])
 }

@@ -5,11 +5,12 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use palyra_tests::hands::item;
 use palyra_tests::lab::{Lab, wait_for};
-use palyra_tests::runner::skip;
+use palyra_tests::skip;
 
 use super::as_replica;
 
-pub(crate) fn backup_works_through_pipes_and_cleans_up_after_signals() {
+#[test]
+fn backup_works_through_pipes_and_cleans_up_after_signals() {
     let mut lab = Lab::new(1);
     let backup = |arguments: &str| lab.run(format!("backup {arguments}"));
     backup("save - | cat >piped").ok();
@@ -49,7 +50,8 @@ pub(crate) fn backup_works_through_pipes_and_cleans_up_after_signals() {
     lab.retry("node ls");
 }
 
-pub(crate) fn restore_drill_keeps_current_context() {
+#[test]
+fn restore_drill_keeps_current_context() {
     let lab = Lab::new(1);
     lab.ok("backup save drill.backup");
     let restore = "backup restore drill.backup --kek r1/kek.key";
@@ -65,7 +67,8 @@ pub(crate) fn restore_drill_keeps_current_context() {
     lab.ok("context rm used --yes");
 }
 
-pub(crate) fn scheduled_backups_check_their_target_and_prune_old_files() {
+#[test]
+fn scheduled_backups_check_their_target_and_prune_old_files() {
     let lab = Lab::new(3);
     let schedule = |flags: &str| lab.run(format!("backup schedule {flags}"));
     let kept = format!("{}/kept", lab.path().display());
@@ -134,7 +137,9 @@ pub(crate) fn start_s3(lab: &mut Lab, weed: &str) -> String {
     url
 }
 
-pub(crate) fn scheduled_backups_go_to_s3() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn scheduled_backups_go_to_s3() {
     let mut lab = Lab::new(3);
     let Some(weed) = find_seaweedfs(&lab) else {
         return skip("SeaweedFS is not installed; PALYRA_INSTALL_TOOLS=1 installs it with micromamba");
@@ -157,7 +162,8 @@ pub(crate) fn scheduled_backups_go_to_s3() {
     lab.ok("backup schedule --off");
 }
 
-pub(crate) fn golden_backups_and_released_directories_become_clusters() {
+#[test]
+fn golden_backups_and_released_directories_become_clusters() {
     let mut lab = Lab::new(1);
     let files =
         lab.sh(r#"ls "$REPO"/crates/backup/tests/golden/*.backup "$REPO"/tests/released/*/folders.tar.xz"#);
@@ -178,7 +184,8 @@ pub(crate) fn golden_backups_and_released_directories_become_clusters() {
 }
 
 /// Tests the Helm chart's entry point. It starts no replica.
-pub(crate) fn pod_script_restores_and_recovers_under_pod_name() {
+#[test]
+fn pod_script_restores_and_recovers_under_pod_name() {
     let lab = Lab::new(1);
     let pod = r#"POD_NAME=palyra-0 POD_DOMAIN=pods.test POD_REPLICAS=1 POD_MAINTENANCE=true \
         PALYRAD_LISTEN_HOST=127.0.0.1 PALYRAD_CONFIG="$PWD/pod/data/palyrad.toml" PALYRA_HOME="$PWD/pod/operator" \
@@ -207,7 +214,9 @@ fn lab_for_small_disk() -> Option<Lab> {
     can_mount.then_some(lab)
 }
 
-pub(crate) fn replica_with_low_disk_leaves_backups_to_others() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn replica_with_low_disk_leaves_backups_to_others() {
     for (options, warning, cause) in [
         ("size=250m", "E1511: r1", "E9113*MiB"),
         ("size=2g,nr_inodes=110", "E1514: r1", "E9113*inodes"),
@@ -230,7 +239,9 @@ pub(crate) fn replica_with_low_disk_leaves_backups_to_others() {
     }
 }
 
-pub(crate) fn directory_on_full_or_read_only_disk_is_not_reported_as_damaged() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn directory_on_full_or_read_only_disk_is_not_reported_as_damaged() {
     let Some(mut lab) = lab_for_small_disk() else {
         return;
     };

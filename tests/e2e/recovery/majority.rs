@@ -19,7 +19,9 @@ fn recover(lab: &mut Lab, dirs: &str) -> Value {
     report
 }
 
-pub(crate) fn cluster_is_recovered_from_surviving_directories() {
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn cluster_is_recovered_from_surviving_directories() {
     let mut lab = Lab::new(3);
     lab.add_node("node");
     survivor_is_up_to_date(&mut lab);

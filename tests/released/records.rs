@@ -1,4 +1,4 @@
-//! The features of level 4: their stored records, their backup, and their commands in a cluster of two builds.
+//! A release's stored records and its backup, and commands for each kind of record in a cluster of two builds.
 
 use palyra_tests::hands::{Hands, lost, text};
 use palyra_tests::released::{Build, Release, StoredCluster};
@@ -6,26 +6,24 @@ use serde_json::Value;
 
 use crate::upgrade::await_same_state;
 
-/// The lists that a release saved in `lists/`, besides those of nodes and devices, which change with time.
-const LISTS: [&str; 8] = [
-    "budget", "job", "operator", "provider", "schedule", "secret", "task", "token",
-];
-
-/// Checks that each saved list is still there with the same values. `except` names lists to leave out.
+/// Checks that each list that the release saved in `lists/` is still there with the same values. `except` names lists
+/// to leave out, besides those of nodes and devices, which change with time.
 pub(crate) fn check_lists(stored: &StoredCluster, operator: &Hands, except: &[&str]) {
-    for noun in LISTS.into_iter().filter(|noun| !except.contains(noun)) {
-        let saved = std::fs::read(stored.dir.join(format!("lists/{noun}.json"))).unwrap();
+    for entry in stored.dir.join("lists").read_dir().unwrap() {
+        let path = entry.unwrap().path();
+        let noun = path.file_stem().unwrap().to_str().unwrap();
+        if except.contains(&noun) || ["node", "device"].contains(&noun) {
+            continue;
+        }
+        let saved = std::fs::read(&path).unwrap();
         let saved: Value = serde_json::from_slice(&saved).unwrap();
-        let now = operator.ask(&[noun, "ls"]);
+        let now = operator.ask(&noun.split('-').chain(["ls"]).collect::<Vec<_>>());
         assert_eq!(lost(&saved["items"], &now["items"]), [""; 0], "{noun} ls");
     }
 }
 
 /// The current programs restore the release's backup.
-pub(crate) fn released_backup_restores(release: &Release, stored: &mut StoredCluster) {
-    if release.level < 4 {
-        return;
-    }
+pub(crate) fn released_backup_restores(_: &Release, stored: &mut StoredCluster) {
     let mut operator = stored.hands(Build::Current);
     operator.home = stored.dir.join("restored-operator");
     let [backup, kek, dir] = ["cluster.backup", "r1/kek.key", "r4"].map(|name| text(&stored.dir.join(name)));
@@ -40,10 +38,7 @@ pub(crate) fn released_backup_restores(release: &Release, stored: &mut StoredClu
 }
 
 /// Until the feature level rises, a current replica writes exactly what the release writes, whichever build proposes.
-pub(crate) fn mixed_builds_keep_same_state(release: &Release, stored: &mut StoredCluster) {
-    if release.level < 4 {
-        return;
-    }
+pub(crate) fn mixed_builds_keep_same_state(_: &Release, stored: &mut StoredCluster) {
     std::fs::create_dir(stored.dir.join("backups")).unwrap();
     stored.start(1, Build::Released);
     stored.start(2, Build::Released);
