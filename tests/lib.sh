@@ -10,10 +10,15 @@ trap finish EXIT
 trap 'exit 130' INT TERM
 trap 'say "failed: lines $LINENO ${BASH_LINENO[*]}: $BASH_COMMAND"' ERR
 
-says() { # says PATTERN COMMAND...: what the command prints must match
-    local said
-    said=$("${@:2}" 2>&1 || true)
-    grep -q -- "$1" <<<"$said" || { say "no '$1' in: $said"; return 1; }
+says() { # says PATTERN COMMAND...: the command must exit with 0, and what it prints must match
+    local said code=0
+    said=$("${@:2}" 2>&1) || code=$?
+    [ $code = 0 ] && grep -q -- "$1" <<<"$said" || { say "exit code $code, and wanted 0 with '$1': $said"; return 1; }
+}
+lacks() { # lacks PATTERN COMMAND...: the command must exit with 0, and what it prints must not match
+    local said code=0
+    said=$("${@:2}" 2>&1) || code=$?
+    [ $code = 0 ] && ! grep -q -- "$1" <<<"$said" || { say "exit code $code, and wanted 0 without '$1': $said"; return 1; }
 }
 fails() { # fails CODE PATTERN COMMAND...
     local said code=0
@@ -26,6 +31,7 @@ pair() { # pair NAME OPTION...
     palyra pairing approve "$1" --wait --yes
     await 120 "a job on $1" palyra node invoke "$1" echo --input '{}' --wait --timeout 5s
 }
+has_approval() { [ -n "$(palyra approval ls -o name)" ]; }
 gone() { ! alive "$1"; }
 
 # conda_tool PROGRAM PACKAGE: prints the program's path. One that is missing is installed from conda-forge, if micromamba is there.

@@ -55,7 +55,7 @@ help_and_hints() { # help_and_hints PROGRAM
         "$1" "${words[@]:1}" --help >/dev/null
     done < <(grep '^  palyra-agent ' help)
     mkdir unpaired
-    says "palyra-agent pair --data-dir unpaired" "$1" run --data-dir unpaired
+    fails 75 "palyra-agent pair --data-dir unpaired" "$1" run --data-dir unpaired
     for verb in worker egress; do fails 2 "N1190.*" "$1" "$verb" run; done
     echo "help and hints name palyra-agent, and it refuses the roles that it lacks"
 }

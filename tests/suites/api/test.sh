@@ -112,14 +112,14 @@ own_certificate() {
     start_replica 3
     token=$(palyra token create --name second -o name)
     says web-1 bare node ls --endpoint "$(endpoints 1)" --cacert "$run/ca.pem"
-    says 'not signed by a trusted CA' bare node ls --endpoint "$(url 3)" --cacert "$run/ca.pem"
+    fails 3 'not signed by a trusted CA' bare node ls --endpoint "$(url 3)" --cacert "$run/ca.pem"
     palyra context add local --cacert "$run/first.pem" >/dev/null
     palyra context add ci --api "$(url 3)" --cacert "$run/first.pem" >/dev/null
     PALYRA_TOKEN=$token says 'role  *viewer' palyra whoami
     PALYRA_TOKEN=$token says web-1 palyra node ls --endpoint "$(url 3)"
     PALYRA_TOKEN=$token says web-1 palyra node ls --context ci
     certify second DNS:elsewhere.example
-    await 30 "the new certificate" says 'not valid for name' bare whoami --endpoint "$(url 3)" --cacert "$run/second.pem"
+    await 30 "the new certificate" fails 3 'not valid for name' bare whoami --endpoint "$(url 3)" --cacert "$run/second.pem"
     echo "palyra trusted the cluster's authority and the listener's own, which was replaced without a restart, and checked its name"
 }
 

@@ -174,7 +174,7 @@ endings() {
     says 'N1152.*SIGKILL' palyra browser get "$id"
 
     approve &
-    says 'N1151.*--no-proxy-server' palyra run start --tool browser --params '{"url": "--no-proxy-server"}'
+    fails 1 'N1151.*--no-proxy-server' palyra run start --tool browser --params '{"url": "--no-proxy-server"}'
     wait $!
 
     # On a slow machine, the session expires before it is ready.

@@ -25,4 +25,4 @@ if command -v apt-get >/dev/null; then
         || (mkdir -p "$tools/nginx" && cd "$_" && apt-get download -qq nginx && dpkg -x nginx_*.deb .) || true
 fi
 cargo build --workspace --locked --profile "${PALYRA_PROFILE:-dev}" --bin palyrad --bin palyra
-cargo test --workspace --locked --profile "${PALYRA_PROFILE:-dev}" --test e2e -- --console "$@"
+cargo test --workspace --locked --profile "${PALYRA_PROFILE:-dev}" --test e2e -- --ignored --test-threads 3 "${@:-console::}"

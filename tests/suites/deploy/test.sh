@@ -45,8 +45,8 @@ reload() {
     local config=$run/r1/palyrad.toml
     palyra cluster init --data-dir "$run/r1" --base-port "$base" >/dev/null
     says '^# sessions = 60000' "$run/bin/palyrad" config defaults
-    says 'E9101: PALYRAD_LOG_LEVL: .*`level`' env PALYRAD_LOG_LEVL=warn "$run/bin/palyrad" config check --config "$config"
-    says 'cannot read .*a.crt' env PALYRAD_HTTP_CERTIFICATE=a.crt PALYRAD_HTTP_KEY=a.key "$run/bin/palyrad" check-config --config "$config"
+    fails 2 'E9101: PALYRAD_LOG_LEVL: .*`level`' env PALYRAD_LOG_LEVL=warn "$run/bin/palyrad" config check --config "$config"
+    fails 2 'cannot read .*a.crt' env PALYRAD_HTTP_CERTIFICATE=a.crt PALYRAD_HTTP_KEY=a.key "$run/bin/palyrad" check-config --config "$config"
     PALYRAD_LISTEN_QUIC=off "$run/bin/palyrad" config check --config "$config"
     PALYRAD_LISTEN_QUIC=off start_replica 1
     grep -q quic=off "$run/logs/r1.out"
@@ -84,9 +84,9 @@ chart() {
         "$venv/bin/kubernetes-validate" --strict -k 1.26 -k 1.37 "$run/chart.yaml" >"$run/told" || die "$(cat "$run/told")"
         echo "$values: $(grep -c passed "$run/told") schema checks passed"
     done
-    says 'set image.repository' render --set image.repository=
-    says 'must be one of' render --set replicas=2
-    says "managed by the chart" render --set config.listen.base_port=9000
+    fails 1 'set image.repository' render --set image.repository=
+    fails 1 'must be one of' render --set replicas=2
+    fails 1 "managed by the chart" render --set config.listen.base_port=9000
     for values in replicaCount=5 persistence.size=1Gi storage.storageClass=fast storage.size=10GB podAnnotations.a=1; do
         fails 1 'schema' render --set $values
     done
@@ -102,8 +102,8 @@ chart() {
     says 'type: OnDelete' render --set updateStrategy=OnDelete
     says 'unhealthyPodEvictionPolicy: AlwaysAllow' render
     says 'publishNotReadyAddresses' grep -A 6 'name: palyra-all' <(render)
-    says '^0$' grep -c UDP <(render --set external.domain=example.org,external.quic=false -s templates/services.yaml)
-    says '^0$' grep -ci 'name: .*public' <(render)
+    fails 1 '^0$' grep -c UDP <(render --set external.domain=example.org,external.quic=false -s templates/services.yaml)
+    fails 1 '^0$' grep -ci 'name: .*public' <(render)
     says 'value: "fleet.example:8443"' render --set public.host=fleet.example,public.port=8443
     says 'port: 443, targetPort: public' render --set public.host=fleet.example
     for values in public.host=fleet.example:443 public.port=0 'public.proxyProtocolFrom={lb.example}'; do

@@ -174,7 +174,7 @@ fetching() {
     await 60 "the worker" worker_is available
     echo '<h1>Tea</h1><script>no</script><a href=hello>more</a>' >www/index.html
     start guide env PALYRA_HOME="$run/operator" PATH="$run/bin:$PATH" bash -ec "$(guide sh 1)"
-    await 60 "the approval" says . palyra approval ls -o name
+    await 60 "the approval" has_approval
     eval "$(guide sh 2)" >/dev/null
     await 180 "the guide's run" gone guide
     [ "$(cat page/body.txt)" = $'# Tea\n\nmore (https://open.test/hello)' ]

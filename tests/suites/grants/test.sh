@@ -13,7 +13,6 @@ PALYRA_CLUSTER_DIR=$(mktemp -d "${TMPDIR:-/tmp}/palyra-grants.XXXXXX")
 
 api() { curl -sS --noproxy "$host" --cacert ca.pem -H "Authorization: Bearer $1" "https://$host:$(port 1 0)$2" "${@:3}"; }
 pending() { palyra approval ls -o name; }
-lacks() { ! "${@:2}" | grep -- "$1" >&2; } # lacks PATTERN COMMAND...
 
 bound() {
     local grant approval options=(--tool csv-sum --params '{"column": 2}' --input sales.csv)
@@ -37,7 +36,7 @@ plain_start() {
     fails 2 attempts palyra run start --tool csv-sum --attempts 99
     [ -z "$(pending)" ]
     start waiting env PALYRA_HOME="$run/operator" bin/palyra run start --tool csv-sum --limit memory=64m
-    await 120 "the approval" says . pending
+    await 120 "the approval" has_approval
     says 'limits  *memory=64m' palyra approval decide "$(pending)" --allow --yes
     await 120 "the end of the run" gone waiting
     cat logs/waiting.err

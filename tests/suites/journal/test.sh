@@ -32,7 +32,7 @@ cd "$run"
 
 fails 2 'removed permanently' palyra journal retention set --routine-rows 1000
 fails 2 'must be from 1d' palyra journal retention set --max-age 1h --yes
-says E0206 palyra journal retention set --max-age 800d --context vera --endpoint "$(endpoints 1)"
+fails 3 E0206 palyra journal retention set --max-age 800d --context vera --endpoint "$(endpoints 1)"
 palyra journal retention set --routine-rows 1000 --yes
 palyra journal retention set --routine-rows 1000 >/dev/null
 [ "$(rows --action journal.retention_set)" = 1 ]
@@ -69,9 +69,9 @@ fi
 
 echo 'forbid (principal, action, resource);' >none.cedar
 palyra policy set -f none.cedar --yes >/dev/null
-says E0220 palyra node invoke web-1 echo
+fails 3 E0220 palyra node invoke web-1 echo
 palyra operator remove vera --reason left >/dev/null
-says E0 palyra node ls --context vera
+fails 3 E0 palyra node ls --context vera
 await 60 "the row of the policy's denial" says E0220 palyra journal --action access.denied --subject admin
 await 60 "the row of the removed operator" says 'FleetService/ListNodes' palyra journal --action access.denied --subject vera
 

@@ -198,7 +198,7 @@ guide() {
     local token
     as_written "$(block sh 1)"
     token=$(token_of .mcp.json)
-    says 'palyra token revoke assistant' palyra mcp config
+    fails 11 'palyra token revoke assistant' palyra mcp config
     says 'example' as_written "$(block sh 2)"
     says '"example__logs_summary".*The node describes it' as_written "$(block sh 3)"
     ln -s "$repository/cluster" .

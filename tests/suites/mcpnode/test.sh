@@ -97,7 +97,7 @@ failing() {
     await 120 "the fact" says 'fact.mcp_failing=broken' palyra node describe web-1
     says web-1 palyra node ls -l fact.mcp_failing
     await 60 "the warning" says 'E1532: 1 node is .*web-1' palyra cluster status
-    says 'warning .*failing MCP server' palyra doctor
+    fails 14 'warning .*failing MCP server' palyra doctor
     palyra node cordon web-1 >>setup.log 2>&1
     await 60 "no warning" says '"nodes_mcp_failing": *0' palyra cluster status -o json
     echo "a server that keeps failing shows in the node's facts, the cluster status and doctor"

@@ -42,7 +42,7 @@ basics() {
     fails 7 E1804 palyra project rm support
     palyra budget set support --project '' --tokens 700
     fails 12 'was cut off: E1801: budget support' palyra model ask echo '/count 5000'
-    says 'E1801.* 700 tokens per month: 700 are used' palyra model ask echo hello
+    fails 6 'E1801.* 700 tokens per month: 700 are used' palyra model ask echo hello
     palyra budget ls >&3
     palyra budget rm support
 }
@@ -50,10 +50,10 @@ basics() {
 providers() {
     local at=$((base + 41))
     says 'palyra egress allow' palyra provider set far --url https://models.test --model far
-    says E1301 palyra model ask far hello
+    fails 9 E1301 palyra model ask far hello
     fails 2 'add --loopback' palyra provider set own --url "http://$host:$base" --model own
     palyra provider set own --url "http://$host:$(port 1 5)" --loopback --model own
-    says 'a listener of the cluster' palyra model ask own hello
+    fails 9 'a listener of the cluster' palyra model ask own hello
     echo canary-key | palyra secret set mock --host localhost --header 'Authorization: Bearer {}' --tool provider.mock
     says 'no key for it' palyra provider set thief --url "https://localhost:$at" --loopback --secret mock --model stolen
     palyra provider set dead --url "http://$host:$((at + 1))" --loopback --model mock

@@ -22,6 +22,7 @@ PATH=$PATH:$tools/usr/bin
 canary=$(openssl rand -hex 20)
 
 soon() { await 90 "$1 from: ${*:2}" says "$@"; } # soon PATTERN COMMAND...
+soon_fails() { await 90 "$2 from: ${*:3}" fails "$@"; } # soon_fails CODE PATTERN COMMAND...
 exits() { local code=0; "${@:2}" >"$run/said" 2>&1 || code=$?; [ $code = "$1" ]; } # exits CODE COMMAND...
 at() { palyra --endpoint "$(endpoints "$1")" "${@:2}"; } # at REPLICA WORD...
 metrics() { curl -fsS --max-time 60 "http://$host:$(port "$1" 5)/metrics"; }
@@ -54,10 +55,10 @@ upgrade() {
         PALYRA_BIN=$(dirname "$old") build
         birth >"$run/birth.log" 2>&1
         build
-        soon '^skipped *disk-latency' palyra doctor
+        soon '^skipped *disk-latency' palyra doctor --fail-on critical
         soon 'leader r' palyra top -n 1 -d 100ms
         restart 1
-        soon 'r2: only its status is checked: it runs an older release' at 1 doctor
+        soon 'r2: only its status is checked: it runs an older release' at 1 doctor --fail-on critical
         echo "doctor and top work against released replicas, and say what those cannot report"
     else
         echo "skipped: doctor against released replicas: their programs do not run on this machine"
@@ -67,14 +68,14 @@ upgrade() {
     OTEL_EXPORTER_OTLP_ENDPOINT=${secure:-} OTEL_EXPORTER_OTLP_COMPRESSION=gzip restart 2
     (ulimit -n 1000 && restart 3)
     soon '; feature level [4-9]' palyra cluster status
-    soon '^warning *open-files *r3: .* of 1000 files' palyra doctor
+    soon_fails 14 '^warning *open-files *r3: .* of 1000 files' palyra doctor
     soon '"cpu_percent":[0-9].*InspectReplicas' palyra top -n 1 -d 100ms -o json
 }
 
 log_levels() {
-    soon 'E1014.*"degub" is no level' palyra debug log-level degub
-    soon 'longer than 7 days' palyra debug log-level debug --for 8d
-    soon 'no replica "r9"' palyra debug log-level debug --replica r9
+    soon_fails 2 'E1014.*"degub" is no level' palyra debug log-level degub
+    soon_fails 2 'longer than 7 days' palyra debug log-level debug --for 8d
+    soon_fails 8 'no replica "r9"' palyra debug log-level debug --replica r9
     soon '^r2 *info,palyra=debug' at 1 debug log-level palyra=debug --replica r2
     soon admin at 2 whoami
     soon 'DEBUG.*WhoAmI' cat "$run/logs/r2.err"
@@ -114,7 +115,7 @@ bundle() {
     python3 $scripts/search.py "$run/secrets" "$run/unpacked"
     exits 1 python3 $scripts/search.py "$run/secrets" "$run/logs/r1.err"
     says 600 stat -c %a "$run/bundle.tgz"
-    soon 'already exists' palyra debug bundle "$run/bundle.tgz"
+    soon_fails 11 'already exists' palyra debug bundle "$run/bundle.tgz"
     echo "the bundle has the logs of the calls that handled secrets, and none of the secrets"
 }
 
@@ -136,11 +137,11 @@ traces() {
     exits 1 grep "$unsampled" "$run"/logs/{plain,tls}.out
     python3 $scripts/search.py "$run/secrets" "$run"/logs/{plain,tls}.out
     stop plain
-    soon 'r1: traces are not exported' at 1 doctor
+    soon_fails 14 'r1: traces are not exported' at 1 doctor
 }
 
 scrape() {
-    soon 'no replica' at 1 debug log-level --replica r9
+    soon_fails 8 'no replica' at 1 debug log-level --replica r9
     soon 'grpc_method="InspectReplicas",grpc_code="NotFound"} [1-9]' metrics 1
     await 90 "another leader" palyra cluster transfer-leader
     soon '^palyra_leader_changes_total [1-9]' metrics 1
@@ -151,7 +152,7 @@ scrape() {
 without_quorum() {
     stop r2 KILL
     stop r3 KILL
-    soon '^critical *quorum' palyra doctor
+    soon_fails 14 '^critical *quorum' palyra doctor
     exits 14 palyra doctor --fail-on critical
     soon '^r2 *unreachable' palyra top -n 1 -d 100ms
     exits 12 new_bundle

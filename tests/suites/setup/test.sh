@@ -45,12 +45,11 @@ digest() { sha256sum <"$1" | cut -c -64; }
 rebuild() { cp "$1" "$1.new" && echo >>"$1.new" && mv -f "$1.new" "$1"; }
 policy() { palyra worker policy show -o toml; }
 is() { says "\"lifecycle\": *\"$2\"" palyra worker describe "$1" -o json; }
-lacks() { ! says "$@" 2>/dev/null || { say "'$1' is in the output of: ${*:2}"; return 1; }; }
 never_quarantined() { lacks quarantined palyra journal tail --action worker.quarantined --subject "$1" -o jsonl; }
 # approved COMMAND: runs a command that waits for an approval, and gives it.
 approved() {
     terminal run "$1"
-    await 60 "the approval" says . sh -c 'palyra approval ls -o name 2>/dev/null'
+    await 60 "the approval" has_approval
     eval "$(guide egress 'palyra approval decide')" >/dev/null
     exits run 0
 }

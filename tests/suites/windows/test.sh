@@ -104,8 +104,8 @@ refusals() {
     chmod o+w "$programs"
     fails 7 N1213 agent install
     chmod o-w "$programs"
-    says 'not safe for a batch file' agent check 'C:\batch.toml'
-    says 'grace. has no effect' agent check 'C:\grace.toml'
+    fails 14 'not safe for a batch file' agent check 'C:\batch.toml'
+    fails 14 'grace. has no effect' agent check 'C:\grace.toml'
     echo '[worker]' >>"$data/node.toml"
     fails 2 'a worker needs Linux' agent restart
     sed -i '$d' "$data/node.toml"
@@ -113,7 +113,7 @@ refusals() {
 }
 
 trees() {
-    says 'timeout.*process tree.*the grandchild runs' job slow
+    fails 1 'timeout.*process tree.*the grandchild runs' job slow
     await 30 "the end of a timed-out job's grandchild" no probe alive
     says succeeded job leave
     await 30 "the end of a finished job's grandchild" no probe alive
@@ -127,7 +127,7 @@ trees() {
 restarts_from_a_job() {
     local pid
     pid=$(agent_pid)
-    says N0113 job stop
+    fails 1 N0113 job stop
     says restarting job restart
     await 120 "the restart" is_new "$pid"
     says hello job echo
