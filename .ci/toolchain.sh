@@ -13,8 +13,6 @@ need_packages() {
     command -v curl >/dev/null || command -v cargo >/dev/null || missing+=(curl ca-certificates)
     ls /usr/lib/llvm-*/lib/libclang.so* /usr/lib/*/libclang*.so* >/dev/null 2>&1 \
         || [ -n "${LIBCLANG_PATH:-}" ] || missing+=(libclang-dev)
-    # The benchmarks talk to etcd through a library that compiles etcd's protocol files.
-    [ "${PALYRA_NEEDS:-}" != harness ] || command -v protoc >/dev/null || missing+=(protobuf-compiler)
     # The fault harness cuts networks with it.
     [ -z "${PALYRA_NEEDS:-}" ] || PATH=$PATH:/usr/sbin command -v nft >/dev/null || missing+=(nftables)
     [ ${#missing[@]} -eq 0 ] || install_packages "${missing[@]}" || return 1
@@ -45,11 +43,11 @@ install_packages() { # install_packages NAME...: Debian's names
     fi
     local names
     case $tool in
-        dnf) names="gcc-c++ make git clang-devel protobuf-compiler nftables"; set -- "${sudo[@]}" dnf install -y ;;
-        pacman) names="gcc make git clang protobuf nftables"; set -- "${sudo[@]}" pacman -S --needed --noconfirm ;;
-        zypper) names="gcc-c++ make git clang-devel protobuf-devel nftables"; set -- "${sudo[@]}" zypper install -y ;;
-        apk) names="g++ make git clang-dev protoc nftables"; set -- "${sudo[@]}" apk add ;;
-        brew) names="llvm protobuf"; set -- brew install ;;
+        dnf) names="gcc-c++ make git clang-devel nftables"; set -- "${sudo[@]}" dnf install -y ;;
+        pacman) names="gcc make git clang nftables"; set -- "${sudo[@]}" pacman -S --needed --noconfirm ;;
+        zypper) names="gcc-c++ make git clang-devel nftables"; set -- "${sudo[@]}" zypper install -y ;;
+        apk) names="g++ make git clang-dev nftables"; set -- "${sudo[@]}" apk add ;;
+        brew) names="llvm"; set -- brew install ;;
     esac
     case " ${missing[*]} " in *" valgrind "*) names+=" valgrind" ;; esac
     printf 'Run "%s %s" now? [y/N] ' "$*" "$names" >&2
@@ -84,6 +82,16 @@ need_counting() {
     rm -rf "$tools/build"
 }
 
+# conda-forge has a build of cargo-deny. Without micromamba it is compiled, which takes several minutes.
+need_cargo_deny() {
+    local prefix=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/cargo-deny version=0.19.0
+    export PATH="$prefix/bin:$PATH"
+    command -v cargo-deny >/dev/null && return
+    say "Installing cargo-deny $version into $prefix"
+    micromamba create -q -y -p "$prefix" -c conda-forge "cargo-deny=$version" >/dev/null 2>&1 ||
+        env -u CARGO_TARGET_DIR cargo install cargo-deny --version "=$version" --locked --debug --quiet --root "$prefix"
+}
+
 # The console's tests drive Chromium, and say that they were skipped where it cannot be had.
 need_browser() {
     command -v chromedriver >/dev/null || ! command -v apt-get >/dev/null \
@@ -93,3 +101,4 @@ need_browser() {
 need_packages && need_rust || exit 1
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/palyra/target}"
 export ROCKSDB_LIB_DIR="${ROCKSDB_LIB_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/palyra/rocksdb}"
+export RUSTC_WRAPPER="${RUSTC_WRAPPER-$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)/rustc}"

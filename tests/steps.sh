@@ -1,28 +1,65 @@
 # shellcheck shell=bash
-# Runs the steps of tests/run, and counts what was skipped or left out. Sourced after .ci/toolchain.sh.
+# Runs the checks of tests/run, and counts what passed, failed and was skipped. Sourced after .ci/toolchain.sh.
+
+export PALYRA_PROFILE=${PALYRA_PROFILE:-dev}
+export PALYRA_BIN=$CARGO_TARGET_DIR/${PALYRA_PROFILE/dev/debug}
+# Without optimisation, a property test tries fewer random cases.
+[ "$PALYRA_PROFILE" != dev ] || export PROPTEST_CASES=${PROPTEST_CASES:-12}
 
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-touch "$scratch/output"
+touch "$scratch/skips"
+passed=0 failed=0 exit_code=0 failed_checks=()
 
-# Runs a command and prints how long it took. A failure ends the run with the command's exit code.
-# A test that cannot run prints a line with `skipped: `, on either stream.
-step() { # step NAME COMMAND...
-    local name=$1 from=$SECONDS code=0
-    shift
-    say "== $name"
-    "$@" 2>&1 | tee -a "$scratch/output" || code=$?
-    [ "$code" = 0 ] || { say "== FAILED: $name"; exit "$code"; }
-    say "== $name: $((SECONDS - from)) s"
+# The output of each check that has passed is kept here for --resume, under a digest of the source.
+source_digest=$({ git rev-parse HEAD && git diff HEAD && git ls-files -zo --exclude-standard | xargs -0r cat; } \
+    2>/dev/null | sha256sum) || source_digest=$RANDOM
+results=$PALYRA_BIN/passed-checks/${source_digest:0:16}
+
+# Fails the running check and ends the run, because no later check could pass.
+abort() { touch "$scratch/aborted"; exit 101; }
+
+# Prints the skips in a log. A test that cannot run prints `skipped: NAME: REASON`, on either stream.
+skips_in() { { grep -ao 'skipped: .*' "$1" || true; } | sort -u; }
+
+# Adds a check's log to the totals. Each Rust test counts once, and so does a check without Rust tests. A skip takes
+# the place of a pass.
+count() { # count LOG EXIT-CODE
+    local passes failures skips
+    read -r passes failures < <(awk -v code="$2" '
+        /^test result: / { passes += $4; failures += $6; has_tests = 1 }
+        END { print has_tests ? passes : code == 0, failures ? failures : code != 0 }' "$1")
+    skips=$(skips_in "$1" | tee -a "$scratch/skips" | wc -l)
+    passed=$((passed + (passes > skips ? passes - skips : 0)))
+    failed=$((failed + failures))
 }
 
-# Runs a step, unless fewer than MINUTES of PALYRA_MINUTES are left.
-within() { # within MINUTES NAME COMMAND...
-    if [ -z "${PALYRA_MINUTES:-}" ] || [ $((SECONDS + $1 * 60)) -le $((PALYRA_MINUTES * 60)) ]; then
-        step "${@:2}"
-    else
-        echo "left out: $2 (too little time left)" | tee -a "$scratch/output"
+# Runs a check, and prints how long it took.
+step() { # step NAME COMMAND...
+    local name=$1 log=$scratch/log from=$SECONDS code=0 unlisted
+    say "== $name"
+    rm -f "$results/${name//\//_}"
+    "${@:2}" 2>&1 | tee "$log" || code=$?
+    if [ -n "${CI:-}" ] && unlisted=$(skips_in "$log" | grep -vFf <(grep '^[^#]' .ci/allowed-skips)); then
+        say "error: .ci/allowed-skips does not list these:"$'\n'"$unlisted"
+        [ "$code" != 0 ] || code=1
     fi
+    count "$log" "$code"
+    if [ "$code" = 0 ]; then
+        say "== $name: $((SECONDS - from)) s"
+        mkdir -p "$results" && mv "$log" "$results/$name"
+    else
+        say "== FAILED: $name, after $((SECONDS - from)) s"
+        failed_checks+=("$name") exit_code=$code
+    fi
+    [ ! -e "$scratch/aborted" ] || { say "== the build failed, so no further check runs"; summary; }
+}
+
+# Counts a check that has already passed on this source, and fails if it has not. A check with a skip runs again.
+resumed() { # resumed NAME
+    [ -f "$results/$1" ] && [ -z "$(skips_in "$results/$1")" ] || return 1
+    say "== $1: passed in an earlier run"
+    count "$results/$1" 0
 }
 
 # Removes these caches when the disk is nearly full, because a full disk fails unrelated tests.
@@ -35,11 +72,11 @@ make_room() { # make_room DIRECTORY...
     rm -rf "$@"
 }
 
+# Prints the totals, and exits.
 summary() {
-    local kind lines report=""
-    for kind in skipped "left out"; do
-        lines=$(grep -ao "$kind: .*" "$scratch/output" | sed "s/^$kind: //") || continue
-        report+="; $(wc -l <<<"$lines") $kind: $(sort -u <<<"$lines" | paste -sd '|' | sed 's/|/; /g')"
-    done
-    say "== all checks passed in $SECONDS s${report:-; nothing was skipped}"
+    say "== finished in $SECONDS s"
+    cat "$scratch/skips"
+    [ "$exit_code" = 0 ] || echo "failed: ${failed_checks[*]}"
+    echo "$passed passed, $failed failed, $(wc -l <"$scratch/skips") skipped"
+    exit "$exit_code"
 }

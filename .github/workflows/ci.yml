@@ -17,9 +17,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The compatibility tests take the first release's programs from the history.
+          # The compatibility tests build the previous release from the history.
           fetch-depth: 0
           persist-credentials: false
-      - name: Allow user namespaces, which the sandbox and the fault harness use
-        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: ./.ci/run
+      - uses: ./.github/actions/check
+        with:
+          command: ./.ci/run
+          cache: dev

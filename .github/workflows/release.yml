@@ -1,4 +1,4 @@
-# Packages of a release: made, installed and uploaded when a tag like v0.2.0 is pushed.
+# Packages of a release: made, installed and uploaded when a tag like v0.4.0 is pushed.
 name: release
 on:
   push:
