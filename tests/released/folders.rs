@@ -100,7 +100,8 @@ fn compare(before: &Value, now: &Value) {
         .as_object()
         .unwrap()
         .keys()
-        .filter(|key| now.get(key).is_none())
+        // Only a node with a session has a link.
+        .filter(|key| *key != "link" && now.get(key).is_none())
         .collect();
     assert!(gone.is_empty(), "{} has no {gone:?} any more", before["name"]);
     let mut kept = KEPT.to_vec();

@@ -9,6 +9,7 @@ use crate::upgrade::await_same_state;
 /// Checks that each list that the release saved in `lists/` is still there with the same values. `except` names lists
 /// to leave out, besides those of nodes and devices, which change with time.
 pub(crate) fn check_lists(stored: &StoredCluster, operator: &Hands, except: &[&str]) {
+    let mut changes = Vec::new();
     for entry in stored.dir.join("lists").read_dir().unwrap() {
         let path = entry.unwrap().path();
         let noun = path.file_stem().unwrap().to_str().unwrap();
@@ -17,9 +18,15 @@ pub(crate) fn check_lists(stored: &StoredCluster, operator: &Hands, except: &[&s
         }
         let saved = std::fs::read(&path).unwrap();
         let saved: Value = serde_json::from_slice(&saved).unwrap();
-        let now = operator.ask(&noun.split('-').chain(["ls"]).collect::<Vec<_>>());
-        assert_eq!(lost(&saved["items"], &now["items"]), [""; 0], "{noun} ls");
+        let mut words: Vec<&str> = noun.split('-').chain(["ls"]).collect();
+        if noun == "memory" {
+            // The default scope is the caller's own, and a restore adds another admin.
+            words.push("--scope=operator:admin");
+        }
+        let lost = lost(&saved["items"], &operator.ask(&words)["items"]);
+        changes.extend(lost.iter().map(|change| format!("{noun}{change}")));
     }
+    assert_eq!(changes, [""; 0]);
 }
 
 /// The current programs restore the release's backup.
@@ -85,10 +92,10 @@ fn commands(tag: &str, dir: &str) -> String {
          {own} schedule create job-{tag} --every 1h --node example --capability echo
          {own} schedule create run-{tag} --every 1h --tool csv-sum
          {own} schedule run job-{tag}
-         {own} model ask echo hello
-         {own} task start hello --model echo
-         {own} budget set day-{tag} --tokens 1M --per day
          {own} provider set extra-{tag} --url test --model echo-{tag}
+         {own} model ask echo-{tag} hello
+         {own} task start hello --model echo-{tag}
+         {own} budget set day-{tag} --tokens 1M --per day
          {own} backup schedule --every 24h --to {dir}/backups
          operator remove op-{tag} --reason left"
     )

@@ -25,6 +25,7 @@ const REASONS: &[(&[&str], &str)] = &[
     (&["apply", "diff"], "they read files on the operator's machine; the page of sets shows what was applied"),
     (&["model", "mcp"], "they serve programs on the operator's machine; a task is the console's way to use a model"),
     (&["console", "login", "logout", "whoami"], "they sign in; every page shows the operator and the role"),
+    (&["explain"], "it prints the manual's page of an error code"),
     (&["context", "config", "version", "options", "completion", "man"], "they are about the program itself"),
 ];
 
