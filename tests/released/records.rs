@@ -18,12 +18,16 @@ pub(crate) fn check_lists(stored: &StoredCluster, operator: &Hands, except: &[&s
         }
         let saved = std::fs::read(&path).unwrap();
         let saved: Value = serde_json::from_slice(&saved).unwrap();
-        let mut words: Vec<&str> = noun.split('-').chain(["ls"]).collect();
-        if noun == "memory" {
-            // The default scope is the caller's own, and a restore adds another admin.
-            words.push("--scope=operator:admin");
-        }
-        let lost = lost(&saved["items"], &operator.ask(&words)["items"]);
+        let words: Vec<&str> = noun.split('-').chain(["ls"]).collect();
+        // A receiver retries and a rollout goes on as soon as the cluster runs, so only their names stay the same.
+        let items = |list: &Value| match noun {
+            "notify" | "rollout" => {
+                let items = list["items"].as_array().unwrap().iter();
+                items.map(|item| item["name"].clone()).collect()
+            }
+            _ => list["items"].clone(),
+        };
+        let lost = lost(&items(&saved), &items(&operator.ask(&words)));
         changes.extend(lost.iter().map(|change| format!("{noun}{change}")));
     }
     assert_eq!(changes, [""; 0]);
@@ -38,8 +42,9 @@ pub(crate) fn released_backup_restores(_: &Release, stored: &mut StoredCluster) 
     operator.ask(&[&["backup", "restore", &backup, "--kek", &kek], &place[..]].concat());
     stored.start(4, Build::Current);
     operator.until(&["cluster", "status"], |status| status["leader_id"] != 0);
-    // A restore adds an admin, and holds schedules back until cluster wall time is known.
-    check_lists(stored, &operator, &["operator", "schedule", "token"]);
+    // A restore adds an admin, who cannot read the first one's memory, and holds schedules back until cluster wall time
+    // is known.
+    check_lists(stored, &operator, &["memory", "operator", "schedule", "token"]);
     assert_eq!(operator.ask(&["schedule", "ls"])["items"][0]["name"], "nightly");
     assert_eq!(operator.ask(&["journal", "verify"])["intact"], true);
 }
