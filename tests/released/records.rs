@@ -42,9 +42,13 @@ pub(crate) fn released_backup_restores(_: &Release, stored: &mut StoredCluster) 
     operator.ask(&[&["backup", "restore", &backup, "--kek", &kek], &place[..]].concat());
     stored.start(4, Build::Current);
     operator.until(&["cluster", "status"], |status| status["leader_id"] != 0);
-    // A restore adds an admin, who cannot read the first one's memory, and holds schedules back until cluster wall time
-    // is known.
-    check_lists(stored, &operator, &["memory", "operator", "schedule", "token"]);
+    // A restore adds an admin, who cannot read the first one's memory. It also suspends enrolment keys, and holds
+    // schedules back until cluster wall time is known.
+    check_lists(
+        stored,
+        &operator,
+        &["memory", "operator", "pairing-key", "schedule", "token"],
+    );
     assert_eq!(operator.ask(&["schedule", "ls"])["items"][0]["name"], "nightly");
     assert_eq!(operator.ask(&["journal", "verify"])["intact"], true);
 }
