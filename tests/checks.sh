@@ -28,9 +28,10 @@ check default setup             suite setup
 check default wasm-runner       cargo test --manifest-path wasm/Cargo.toml --locked
 check default wasm              wasm_suite
 
-check full    real-partition    real mix 60 --nemesis kill,pause,partition:leader --rate 100
+check full    real-partition    real registry 30 --nemesis kill,pause,partition:leader
 check full    power-cut         real registry 25 --nemesis power,partition:leader
 check full    rolling-upgrade   rolling_upgrade
+check full    real-mix          real mix 60 --nemesis kill,pause,partition:leader --rate 300
 check full    real-rollouts     real rollout 40 --nemesis kill,pause,partition:leader
 check full    harness-tests     harness_tests
 check full    sim-mix           simulation 1..500
@@ -69,7 +70,9 @@ check long    leader-recover    real recover 60 --target leader
 check long    all-faults        real mix 1800 --nemesis all
 check long    all-scenarios     scenarios
 
-# These need a download, and run only by name.
+# These run only by name. CI runs the first two, which are parts of suites that take too long without optimisation.
+check manual  console-basics    suite console markup_in_user_text form_input_survives rollout_is_started
+check manual  api-story         suite api story
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
 
