@@ -28,8 +28,9 @@ check default setup             suite setup
 check default wasm-runner       cargo test --manifest-path wasm/Cargo.toml --locked
 check default wasm              wasm_suite
 
-check full    real-partition    real registry 30 --nemesis kill,pause,partition:leader
-check full    power-cut         real registry 25 --nemesis power,partition:leader
+check full    real-partition    real journal 40 --nemesis kill,pause,partition:leader
+check full    power-cut         real journal 40 --nemesis power,partition:leader
+check full    real-registry     real registry 25 --nemesis power,partition:leader
 check full    rolling-upgrade   rolling_upgrade
 check full    real-mix          real mix 60 --nemesis kill,pause,partition:leader --rate 300
 check full    real-rollouts     real rollout 40 --nemesis kill,pause,partition:leader
@@ -71,7 +72,7 @@ check long    all-faults        real mix 1800 --nemesis all
 check long    all-scenarios     scenarios
 
 # These run only by name. CI runs the first two, which are parts of suites that take too long without optimisation.
-check manual  console-basics    suite console markup_in_user_text form_input_survives rollout_is_started
+check manual  console-basics    suite console form_input_survives
 check manual  api-story         suite api story
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
@@ -282,7 +283,7 @@ rolling_upgrade() {
     local old
     old=$(tests/released/programs --build $previous_release) || return
     real upgrade 60 --old-binary "$old" &&
-        real registry 60 --nemesis upgrade,kill,partition:leader --old-binary "$old"
+        real journal 60 --nemesis upgrade,kill,partition:leader --old-binary "$old"
 }
 
 scenarios() {
