@@ -32,7 +32,7 @@ impl Filter {
     }
 
     fn load(&mut self, filter: &str, until_ms: u64) -> Result<(), String> {
-        let parsed = EnvFilter::new(quiet_raft(filter));
+        let parsed = parse(filter);
         self.handle.reload(parsed).map_err(|error| error.to_string())?;
         (self.level.level, self.level.until_ms, self.timer) = (filter.to_owned(), until_ms, None);
         Ok(())
@@ -51,7 +51,7 @@ pub(crate) fn start(section: &LogSection) {
         configured: filter.clone(),
         until_ms: 0,
     };
-    let (filter, handle) = reload::Layer::new(EnvFilter::new(quiet_raft(&filter)));
+    let (filter, handle) = reload::Layer::new(parse(&filter));
     let filtered = tracing_subscriber::registry().with(filter);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(recent::Tee::default())
@@ -108,6 +108,29 @@ pub(crate) fn level() -> Option<LogLevel> {
     Some(Filter::lock().ok()?.level.clone())
 }
 
+fn parse(filter: &str) -> EnvFilter {
+    EnvFilter::new(quiet_raft(&add_layers(filter)))
+}
+
+/// The modules that hold all others, as declared in `lib.rs`.
+const LAYERS: &str = "base net data_dir services telemetry handlers app";
+
+/// Repeats each directive for `palyra_server` in every layer, so that `palyra_server::quic=debug` also selects
+/// `palyra_server::handlers::quic`. Filters written for release 0.3 name no layer.
+fn add_layers(filter: &str) -> String {
+    let modules = filter
+        .split(',')
+        .filter_map(|directive| directive.trim().strip_prefix("palyra_server::"));
+    let in_layers = |module| {
+        LAYERS
+            .split(' ')
+            .map(move |layer| format!(",palyra_server::{layer}::{module}"))
+    };
+    modules
+        .flat_map(in_layers)
+        .fold(filter.to_owned(), |filter, more| filter + &more)
+}
+
 /// Limits openraft's logging to errors, unless the filter mentions openraft. Otherwise it logs every failed heartbeat;
 /// `registration::log_raft_changes` logs each change once instead.
 fn quiet_raft(filter: &str) -> String {
@@ -135,3 +158,23 @@ fn log_panics() {
 
 /// The name prefix of the replica's core threads; see `palyra_platform::spawn_io`.
 const CORE_THREADS: &str = "palyra-log";
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn filter_selects_a_module_with_or_without_its_layer() {
+        for filter in [
+            "warn,palyra_server::quic=debug",
+            "warn,palyra_server::handlers::quic=debug",
+        ] {
+            tracing::subscriber::with_default(tracing_subscriber::registry().with(parse(filter)), || {
+                assert!(tracing::enabled!(target: "palyra_server::handlers::quic::accept", Level::DEBUG));
+                assert!(!tracing::enabled!(target: "palyra_server::handlers::grpc", Level::DEBUG));
+            });
+        }
+    }
+}
