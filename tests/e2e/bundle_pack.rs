@@ -185,7 +185,7 @@ fn pack_names_the_mistake_and_writes_nothing() {
             "is not a platform",
         ),
         (String::new(), "sed -i 's/\"1\"/1.10/' bundle.toml", "in quotes"),
-        (String::new(), "ln -s run link", "is a link"),
+        (String::new(), "ln -s ../key link", "leaves the bundle"),
         (String::new(), "mkfifo pipe", "not a regular file"),
         (String::new(), "touch RUN", "differ only in letter case"),
         (String::new(), "cp ../key id", "is a private key"),

@@ -1,16 +1,20 @@
 //! Unpacks an archive ([`unpack`]), and checks archives and unpacked files against the manifest.
 //!
 //! Invariants: paths, sizes and modes come from the manifest, and the archive's headers must only agree with them;
-//! files are created exclusively in an empty directory, and no link is ever created, so no write can be redirected.
+//! files are created exclusively in an empty directory, and links are created last, so no write can be redirected.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Read, Write};
-use std::path::Path;
+#[cfg(unix)]
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 
 use flate2::read::GzDecoder;
 use palyra_host::files::{self, Folder};
 
+use crate::links::directories;
 use crate::records::{Entry, Hashing, read_header, skip_padding};
 use crate::{Archive, Error, FileEntry, Manifest, Mode, Result, Verified, code};
 
@@ -18,6 +22,8 @@ use crate::{Archive, Error, FileEntry, Manifest, Mode, Result, Verified, code};
 pub const CAPABILITIES_FILE: &str = ".palyra-capabilities.toml";
 /// The file with `[[tools]]` entries that [`unpack`] writes into the directory, if the manifest declares tools.
 pub const TOOLS_FILE: &str = ".palyra-tools.toml";
+/// The directory in which Python caches the compiled form of the sources beside it.
+pub(crate) const PYTHON_CACHE: &str = "__pycache__";
 
 /// Unpacks the archive for `platform` into `dir`, which must be absent or empty, and adds [`CAPABILITIES_FILE`] and
 /// [`TOOLS_FILE`]. On success, the files and directories are synced. On failure, `dir` is removed. After a crash, `dir`
@@ -57,8 +63,11 @@ pub fn check_archive(manifest: &Manifest, platform: &str, mut archive: impl Read
     read(manifest.archive_for(platform)?, &mut archive, None).map_err(|error| error.at(manifest.id()))
 }
 
-/// Checks that `dir` still has every file that [`unpack`] wrote, unchanged. Files that were added since are ignored,
-/// because programs may write beside themselves.
+/// Checks that `dir` still has every directory, file and link that [`unpack`] wrote, unchanged. Files that were added
+/// since are ignored, because programs may write beside themselves.
+///
+/// Python's caches are the exception. Python rewrites them, and would run them in place of the signed sources. So this
+/// function deletes each one that is not as it was signed, and accepts that a signed one is missing.
 ///
 /// # Errors
 /// [`code::ALTERED`] if a file differs or is missing; [`code::IO`] if it could not be checked; [`code::PLATFORM`].
@@ -69,28 +78,76 @@ pub fn check_files(manifest: &Manifest, platform: &str, dir: &Path) -> Result<()
         digest: crate::digest(text.as_bytes()),
         mode: Mode::Plain,
     });
-    for file in manifest
-        .archive_for(platform)?
-        .files
-        .iter()
-        .cloned()
-        .chain(generated)
-    {
-        let path = dir.join(&file.path);
-        let why = match is_intact(&file, &path) {
-            Ok(true) => continue,
+    let archive = manifest.archive_for(platform)?;
+    let check = |path: &str, test: &dyn Fn(&Path) -> io::Result<bool>| {
+        let path = dir.join(path);
+        let why = match test(&path) {
+            Ok(true) => return Ok(()),
             Ok(false) => "differs from the signed manifest",
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
                 "is missing"
             }
             Err(error) => return Err(Error::io("check", &path, &error)),
         };
-        return Err(Error {
+        Err(Error {
             next: format!("palyra bundle install {} -l SELECTOR", manifest.id()),
             ..altered(format!("{} {why}", path.display())).at(manifest.id())
-        });
+        })
+    };
+    let is_cache = |path: &Path| path.ends_with(PYTHON_CACHE);
+    let (caches, files): (Vec<_>, Vec<_>) = archive
+        .files
+        .iter()
+        .partition(|file| is_cache(files::folder_of(file.path.as_ref())));
+    let caches = caches
+        .into_iter()
+        .map(|file| (dir.join(&file.path), file))
+        .collect();
+    for directory in directories(archive) {
+        // A link in place of a directory would change where `..` leads.
+        if !is_cache(directory.as_ref()) {
+            check(directory, &|path| Ok(fs::symlink_metadata(path)?.is_dir()))?;
+        }
+        let cache = dir.join(directory).join(PYTHON_CACHE);
+        clean_cache(&cache, &caches).map_err(|error| Error::io("clean", &cache, &error))?;
     }
-    Ok(())
+    for link in &archive.links {
+        check(&link.path, &|path| {
+            Ok(path.is_symlink() && fs::read_link(path)?.as_os_str() == &*link.target)
+        })?;
+    }
+    let mut files = files.into_iter().cloned().chain(generated);
+    files.try_for_each(|file| check(&file.path, &|path| is_intact(&file, path)))
+}
+
+/// Deletes the files in a directory of Python's caches, except intact ones in `signed`.
+fn clean_cache(cache: &Path, signed: &BTreeMap<PathBuf, &FileEntry>) -> io::Result<()> {
+    let clean = || {
+        if cache.is_symlink() {
+            return fs::remove_file(cache);
+        }
+        for entry in fs::read_dir(cache)? {
+            let path = entry?.path();
+            let is_signed = signed
+                .get(&path)
+                .is_some_and(|file| is_intact(file, &path).unwrap_or(false));
+            if !is_signed && !path.is_dir() {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    };
+    if !cache.is_dir() || clean().is_ok() {
+        return Ok(());
+    }
+    // Root may have run the program by hand. The agent cannot empty root's directory, but can rename it.
+    match fs::rename(
+        cache,
+        cache.with_extension(RandomState::new().hash_one(cache).to_string()),
+    ) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        renamed => renamed,
+    }
 }
 
 fn is_intact(file: &FileEntry, path: &Path) -> io::Result<bool> {
@@ -230,7 +287,12 @@ fn write_file(path: &Path, mode: Mode, content: &mut dyn Read, buffer: &mut [u8]
     file.sync_all().map_err(failed)
 }
 
-/// Writes the declarations, and syncs each directory that has a file. Directories were synced when they were created.
+#[cfg(not(unix))]
+fn symlink(_: &str, _: PathBuf) -> io::Result<()> {
+    Err(io::Error::other("symbolic links in a bundle need Linux or macOS"))
+}
+
+/// Writes the declarations and links, and syncs their directories and the files'. New directories are synced already.
 fn complete(manifest: &Manifest, archive: &Archive, dir: &Path) -> io::Result<()> {
     let mut one_file_per_directory = BTreeMap::new();
     for (name, text) in declarations(manifest) {
@@ -239,9 +301,17 @@ fn complete(manifest: &Manifest, archive: &Archive, dir: &Path) -> io::Result<()
         file.sync_all()?;
         one_file_per_directory.insert("", name);
     }
-    for file in &archive.files {
-        let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
-        one_file_per_directory.insert(directory, file.path.as_str());
+    // macOS takes some distinct Unicode names as one. With every directory in place first, such a link cannot be
+    // created, so no later link is created through it.
+    for link in &archive.links {
+        files::make_dir(files::folder_of(&dir.join(&link.path)), 0o755, Folder::Data)?;
+    }
+    for link in &archive.links {
+        symlink(&link.target, dir.join(&link.path))?;
+    }
+    for path in archive.paths() {
+        let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
+        one_file_per_directory.insert(directory, path);
     }
     // Planted: the switch can reach the disk before the files' names do.
     if palyra_fault::planted("bundle-directories-unsynced") {

@@ -5,7 +5,7 @@
 //! checks the head against its owner's [`Trust`], which returns the [`Verified`] value that [`unpack`] requires.
 //!
 //! Invariants: only [`Trust::verify`] creates a [`Verified`]; [`unpack`] writes only the paths that the signed manifest
-//! lists, as regular files inside its directory, and never more bytes than the manifest states.
+//! lists, inside its directory, and never more bytes than the manifest states; every link leads to one of those paths.
 
 pub mod store;
 
@@ -13,8 +13,10 @@ mod archive;
 mod error;
 mod extract;
 mod file;
+mod links;
 mod manifest;
 mod names;
+mod pem;
 mod records;
 mod signing;
 mod source;
@@ -25,7 +27,7 @@ mod version;
 pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
 pub use error::{Error, Result, code};
 pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
-pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
+pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
 pub use names::{AGENT, ANY, NAME_MAX, check_name, check_path, platform};
 pub use signing::{Scratch, sign};
 pub use source::Source;

@@ -1,18 +1,20 @@
 //! [`Manifest`]: the signed description of one version of a bundle.
 //!
-//! Invariants: a parsed manifest has a valid name, safe paths and sizes within the limits; unknown and repeated keys
-//! are refused, so a machine never ignores something that the author signed.
+//! Invariants: a parsed manifest has a valid name, safe paths and links, and sizes within the limits; unknown and
+//! repeated keys are refused, so a machine never ignores something that the author signed.
 
 use serde::{Deserialize, Serialize};
 
 use crate::names::{ANY, check_name, check_paths, is_word};
-use crate::{Error, Result, Version, code};
+use crate::{AGENT, Error, Result, Version, code, links};
 
-/// The format number that this release writes and reads.
+/// The format number of a bundle that every release reads.
 pub const FORMAT: u32 = 1;
+/// The format number of a bundle with links or build metadata. Earlier releases refuse it and ask for an upgrade.
+const FORMAT_2: u32 = 2;
 /// The largest manifest, in bytes.
 pub const MANIFEST_MAX: usize = 4 << 20;
-/// The most files in one archive.
+/// The most files and links in one archive.
 pub const FILES_MAX: usize = 10_000;
 /// The most bytes in the files of one archive.
 pub const UNPACKED_MAX: u64 = 4 << 30;
@@ -27,7 +29,7 @@ const DECLARATIONS_MAX: usize = 256 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// Always [`FORMAT`].
+    /// The lowest format that can describe this bundle: [`FORMAT`] or 2.
     pub format: u32,
     /// The bundle's name; see [`check_name`].
     pub name: String,
@@ -57,6 +59,19 @@ pub struct Archive {
     pub size: u64,
     /// The files in the archive.
     pub files: Vec<FileEntry>,
+    /// The symbolic links. They are only in the manifest, and the tar archive has no entries for them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<Link>,
+}
+
+/// A symbolic link to a file or directory of the same archive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Link {
+    /// The path inside the bundle, with `/` as the separator.
+    pub path: String,
+    /// The target, relative to the link's directory.
+    pub target: String,
 }
 
 /// One regular file of an archive.
@@ -102,6 +117,12 @@ impl Archive {
         format!("{}.tar{}", self.platform, if self.gzip { ".gz" } else { "" })
     }
 
+    /// The paths of the files and links.
+    pub fn paths(&self) -> impl Iterator<Item = &str> {
+        let files = self.files.iter().map(|file| file.path.as_str());
+        files.chain(self.links.iter().map(|link| link.path.as_str()))
+    }
+
     /// The total size of the files, in bytes.
     #[must_use]
     pub fn unpacked_size(&self) -> u64 {
@@ -115,7 +136,7 @@ impl Manifest {
     /// Parses and validates a manifest.
     ///
     /// # Errors
-    /// [`code::UNSAFE`] for an unsafe path, otherwise [`code::MALFORMED`].
+    /// [`code::UNSAFE`] for an unsafe path or link, otherwise [`code::MALFORMED`].
     pub fn parse(bytes: &[u8]) -> Result<Manifest> {
         /// Read first, because another format may have other keys.
         #[derive(Deserialize)]
@@ -128,21 +149,39 @@ impl Manifest {
         // The parser's message may quote a key.
         let json = |error: serde_json::Error| malformed(&error.to_string().replace(char::is_control, "?"));
         let Numbered { format } = serde_json::from_slice(bytes).map_err(json)?;
-        if format != FORMAT {
+        if !(FORMAT..=FORMAT_2).contains(&format) {
             return Err(Error {
                 next: "upgrade Palyra on this machine, or pack the bundle with its release".to_owned(),
                 ..malformed(&format!(
-                    "it has format {format}, and this release reads {FORMAT}"
+                    "it has format {format}, and this release reads {FORMAT} and {FORMAT_2}"
                 ))
             });
         }
         let manifest: Manifest = serde_json::from_slice(bytes).map_err(json)?;
         manifest.check().map_err(|why| malformed(&why))?;
         for archive in &manifest.archives {
-            check_paths(&mut archive.files.iter().map(|file| file.path.as_str()))
-                .map_err(|why| Error::new(code::UNSAFE, why).at(manifest.id()))?;
+            let refuse = |why: String| Error::new(code::UNSAFE, why).at(manifest.id());
+            check_paths(&mut archive.paths()).map_err(refuse)?;
+            if let Some(link) = links::refused(archive).first() {
+                return Err(refuse(format!("the link {}", palyra_host::text::shorten(link))));
+            }
         }
         Ok(manifest)
+    }
+
+    /// The first release whose agents can read this manifest. `None` if every agent with bundles can.
+    #[must_use]
+    pub fn oldest_agent(&self) -> Option<&'static str> {
+        (self.lowest_format() == FORMAT_2).then_some("0.4.0")
+    }
+
+    pub(crate) fn lowest_format(&self) -> u32 {
+        let has_links = self.archives.iter().any(|archive| !archive.links.is_empty());
+        if has_links || self.version.has_build() {
+            FORMAT_2
+        } else {
+            FORMAT
+        }
     }
 
     /// Returns the bytes to sign. Equal manifests give equal bytes.
@@ -171,11 +210,19 @@ impl Manifest {
     /// Returns the archive for a machine: that of its `platform`, or else that of its system, or else `any`.
     ///
     /// # Errors
-    /// [`code::PLATFORM`] if there is none.
+    /// [`code::PLATFORM`] if there is none, or if it has links and the machine runs Windows.
     pub fn archive_for(&self, platform: &str) -> Result<&Archive> {
         let system = platform.split('-').next().unwrap_or_default();
         let find = |wanted: &str| self.archives.iter().find(|archive| archive.platform == wanted);
-        [platform, system, ANY].into_iter().find_map(find).ok_or_else(|| {
+        let found = [platform, system, ANY].into_iter().find_map(find);
+        if system == "windows" && found.is_some_and(|archive| !archive.links.is_empty()) {
+            let why = format!(
+                "{} has symbolic links, and no files without them for Windows",
+                self.id()
+            );
+            return Err(Error::new(code::PLATFORM, why));
+        }
+        found.ok_or_else(|| {
             let (id, offered) = (self.id(), self.platforms().join(", "));
             Error::new(
                 code::PLATFORM,
@@ -202,9 +249,16 @@ impl Manifest {
         names(&self.tools, "tools")
     }
 
-    /// Checks everything except the paths.
+    /// Checks everything except the paths and links.
     pub(crate) fn check(&self) -> std::result::Result<(), String> {
         check_name(&self.name)?;
+        if self.format != self.lowest_format() {
+            return Err(format!("its contents need format {}", self.lowest_format()));
+        }
+        // The launcher reads the agent's versions, and an upgrade does not replace it.
+        if self.name == AGENT && self.version.has_build() {
+            return Err(format!("a version of {AGENT} cannot have build metadata"));
+        }
         if self.description.len() > DESCRIPTION_MAX || self.description.contains(char::is_control) {
             return Err(format!(
                 "`description` must be one line of at most {DESCRIPTION_MAX} bytes"
@@ -231,7 +285,7 @@ impl Manifest {
             }
             // Headers, padding and gzip's framing stay far below this allowance.
             let stored_max = UNPACKED_MAX + (64 << 20);
-            if archive.files.len() > FILES_MAX
+            if archive.paths().count() > FILES_MAX
                 || archive.unpacked_size() > UNPACKED_MAX
                 || archive.size > stored_max
             {

@@ -1,9 +1,9 @@
 //! [`Source`]: a directory with a `bundle.toml`, and packing it into archives.
 //!
 //! Invariant: the archives and the manifest depend only on `bundle.toml` and on the files' paths, contents and execute
-//! permission. Times, owners and the order of directory entries have no effect.
+//! permission, and on the links' targets. Times, owners and the order of directory entries have no effect.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -13,11 +13,12 @@ use flate2::write::GzEncoder;
 use serde::Deserialize;
 use toml::{Table, Value};
 
-use crate::archive::{is_executable, unpack_into};
+use crate::archive::{PYTHON_CACHE, is_executable, unpack_into};
 use crate::names::{RESERVED, check_paths, normalise_platform};
 use crate::records::{END, Hashing, header, write_entry};
 use crate::{
-    ANY, Archive, Bundle, Error, FILES_MAX, FORMAT, FileEntry, Head, Manifest, Mode, Result, Scratch, code,
+    ANY, Archive, Bundle, Error, FILES_MAX, FORMAT, FileEntry, Head, Link, Manifest, Mode, Result, Scratch,
+    code, links, pem,
 };
 
 const CONFIG: &str = "bundle.toml";
@@ -43,7 +44,21 @@ pub struct Source {
     manifest: Manifest,
     /// The location of each file, in the order of the manifest's archives and files.
     locations: Vec<Vec<PathBuf>>,
+    remarks: Remarks,
 }
+
+/// The entries of all platforms that the author must hear about.
+#[derive(Debug, Default)]
+struct Remarks {
+    left_out: BTreeSet<PathBuf>,
+    /// The files with a private key, which are refused.
+    keys: BTreeSet<PathBuf>,
+    /// The source code and documentation with a private key, which are packed.
+    quoted_keys: BTreeSet<PathBuf>,
+}
+
+/// The files of one platform with their locations, and its links.
+type Found = (Vec<(FileEntry, PathBuf)>, Vec<Link>);
 
 impl Source {
     /// Reads `bundle.toml` in `dir`, and lists the files. `out` is the bundle file to be written, which is left out.
@@ -62,27 +77,85 @@ impl Source {
             .map_err(|error| Error::toml(code::SOURCE, &text, &error).at(path.display()))?;
         let mut manifest = config.manifest(&text).map_err(invalid)?;
         let left_out = [Some(path.as_path()), out].map(|path| fs::canonicalize(path?).ok());
-        let mut locations = Vec::new();
+        let (mut locations, mut remarks, mut refused) = (Vec::new(), Remarks::default(), BTreeSet::new());
         for (platform, directories) in config.platforms().map_err(invalid)? {
-            let mut found = Vec::new();
+            let mut found = Found::default();
             for directory in directories {
-                list(&dir.join(directory), "", &left_out, &mut found)?;
+                list(&dir.join(directory), "", &left_out, &mut found, &mut remarks)?;
             }
-            found.sort_by(|a, b| a.0.path.cmp(&b.0.path));
-            let (files, places): (Vec<FileEntry>, _) = found.into_iter().unzip();
-            check_paths(&mut files.iter().map(|file| file.path.as_str()))
-                .map_err(|why| invalid(format!("in the files for {platform}, {why}")))?;
-            locations.push(places);
-            manifest.archives.push(Archive {
+            found.0.sort_by(|a, b| a.0.path.cmp(&b.0.path));
+            found.1.sort_by(|a, b| a.path.cmp(&b.path));
+            let (files, places) = found.0.into_iter().unzip();
+            let archive = Archive {
                 platform,
                 gzip: config.compress.unwrap_or(true),
                 digest: crate::digest(&[]),
                 size: 0,
                 files,
-            });
+                links: found.1,
+            };
+            check_paths(&mut archive.paths())
+                .map_err(|why| invalid(format!("in the files for {}, {why}", archive.platform)))?;
+            refused.extend(links::refused(&archive));
+            locations.push(places);
+            manifest.archives.push(archive);
         }
+        if !refused.is_empty() {
+            return Err(refuse_links(&manifest, &Vec::from_iter(refused).join("; ")));
+        }
+        if !remarks.keys.is_empty() {
+            let each = if remarks.keys.len() > 1 { "each of " } else { "" };
+            let why = format!(
+                "{each}{} is a private key or contains one, and every node can read a bundle; \
+                 move it out of the directory",
+                quoted(&remarks.keys)
+            );
+            return Err(Error::new(code::SOURCE, why));
+        }
+        manifest.format = manifest.lowest_format();
         manifest.check().map_err(invalid)?;
-        Ok(Source { manifest, locations })
+        Ok(Source {
+            manifest,
+            locations,
+            remarks,
+        })
+    }
+
+    /// The lines to show to the author: what was left out, and warnings.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let (
+            Remarks {
+                left_out,
+                quoted_keys,
+                ..
+            },
+            version,
+        ) = (&self.remarks, &self.manifest.version);
+        let (caches, mut others): (BTreeSet<_>, _) = left_out
+            .iter()
+            .cloned()
+            .partition(|it| it.ends_with(PYTHON_CACHE));
+        // A Python package can have hundreds.
+        others.extend(caches.first().map(|_| Path::new("**").join(PYTHON_CACHE)));
+        let notes = [
+            (!others.is_empty()).then(|| format!("left out: {}", quoted(&others))),
+            (!quoted_keys.is_empty()).then(|| {
+                let files = quoted(quoted_keys);
+                format!("warning: every node can read the private key in {files}; remove it unless it is an example")
+            }),
+            version.is_from_git().then(|| {
+                format!(
+                    "warning: the version {version} looks like the output of `git describe`. It sorts before its tag, \
+                     and not in the order of commits, so nodes may refuse it as older. \
+                     For 1.4.2-9-gabc1234, write 1.4.2.9"
+                )
+            }),
+            self.manifest.oldest_agent().map(|release| {
+                format!("Links and build metadata need Palyra {release} or later on the replicas and nodes.")
+            }),
+        ];
+        notes.into_iter().flatten().collect()
     }
 
     /// The manifest. Its digests are valid only after [`Source::pack`].
@@ -139,6 +212,25 @@ impl Source {
         let head = Head::new(self.manifest.encode(), signatures)?;
         Bundle::write(out, &head, &mut |archive| Ok(Box::new(open(archive, scratch)?)))?;
         Ok(head)
+    }
+}
+
+fn quoted(paths: &BTreeSet<PathBuf>) -> String {
+    Vec::from_iter(paths.iter().map(|path| format!("{path:?}"))).join(", ")
+}
+
+fn refuse_links(manifest: &Manifest, links: &str) -> Error {
+    let mut paths = manifest.archives.iter().flat_map(Archive::paths);
+    let next = if paths.any(|path| Path::new(path).ends_with("pyvenv.cfg")) {
+        "a Python virtual environment works only where it was created. Move it out of the directory, run \
+         `python3 -m pip install --target DIR -r requirements.txt`, and start the program with the node's python3"
+    } else {
+        "point each link at a file of the bundle with a relative path (ln -sfnr TARGET LINK), replace it with a copy \
+         of its target, or delete it"
+    };
+    Error {
+        next: next.to_owned(),
+        ..Error::new(code::SOURCE, format!("these links cannot be packed: {links}"))
     }
 }
 
@@ -225,12 +317,13 @@ fn sections(text: &str, wanted: &[(&str, &Option<Value>)]) -> std::result::Resul
     })
 }
 
-/// Adds the files under `dir` to `found`, with paths that start with `prefix`.
+/// Adds the files and links under `dir` to `found`, with paths that start with `prefix`.
 fn list(
     dir: &Path,
     prefix: &str,
     left_out: &[Option<PathBuf>],
-    found: &mut Vec<(FileEntry, PathBuf)>,
+    found: &mut Found,
+    remarks: &mut Remarks,
 ) -> Result<()> {
     let failed = |error: io::Error| Error::io("read the directory", dir, &error);
     let real = fs::canonicalize(dir).map_err(failed)?;
@@ -241,38 +334,46 @@ fn list(
         let Ok(name) = entry.file_name().into_string() else {
             return refuse("has a name that is not UTF-8");
         };
-        let is_ours = name.starts_with(RESERVED) || (metadata.is_file() && name.ends_with(".bundle"));
-        if is_ours
-            || matches!(name.as_str(), ".git" | ".DS_Store")
-            || left_out.contains(&Some(real.join(&name)))
-        {
+        if left_out.contains(&Some(real.join(&name))) {
+            continue;
+        }
+        let is_bundle = name.ends_with(".bundle") && location.is_file() && Bundle::open(&location).is_ok();
+        if is_bundle || name.starts_with(RESERVED) || matches!(&*name, ".git" | ".DS_Store" | PYTHON_CACHE) {
+            remarks.left_out.insert(location);
             continue;
         }
         let path = format!("{prefix}{name}");
+        let unreadable = |error: io::Error| Error::io("read", &location, &error);
         if metadata.is_dir() {
-            list(&location, &format!("{path}/"), left_out, found)?;
+            list(&location, &format!("{path}/"), left_out, found, remarks)?;
             continue;
-        }
-        let start = if metadata.is_file() {
-            start_of(&location)?
-        } else {
-            Vec::new()
-        };
-        if metadata.is_symlink() {
-            return refuse("is a link, and a bundle holds only regular files; copy its target instead");
-        } else if !metadata.is_file() {
-            return refuse("is not a regular file");
-        } else if start.starts_with(b"-----BEGIN ") && String::from_utf8_lossy(&start).contains("PRIVATE KEY")
-        {
-            return refuse(
-                "is a private key, and every node can read a bundle; move it out of the directory",
-            );
-        } else if header(&path, 0, 0).is_err() {
-            return refuse("has too long a path: tar holds a name of 100 bytes in a directory of 155 bytes");
-        } else if found.len() >= FILES_MAX {
+        } else if found.0.len() + found.1.len() >= FILES_MAX {
             return refuse(&format!(
                 "exceeds the limit of {FILES_MAX} files for one platform"
             ));
+        } else if metadata.is_symlink() {
+            let target = fs::read_link(&location)
+                .map_err(unreadable)?
+                .to_string_lossy()
+                .into_owned();
+            found.1.push(Link { path, target });
+            continue;
+        } else if !metadata.is_file() {
+            return refuse("is not a regular file");
+        } else if header(&path, 0, 0).is_err() {
+            return refuse("has too long a path: tar holds a name of 100 bytes in a directory of 155 bytes");
+        }
+        let (mut file, mut start) = (File::open(&location).map_err(unreadable)?, Vec::new());
+        (&mut file).take(64).read_to_end(&mut start).map_err(unreadable)?;
+        if start.starts_with(b"-----BEGIN ") && String::from_utf8_lossy(&start).contains("PRIVATE KEY") {
+            remarks.keys.insert(location.clone());
+        } else if pem::has_key(&mut start.as_slice().chain(file)).map_err(unreadable)? {
+            let keys = if pem::is_source(&name) {
+                &mut remarks.quoted_keys
+            } else {
+                &mut remarks.keys
+            };
+            keys.insert(location.clone());
         }
         let is_program = || start.starts_with(b"#!") || start.starts_with(b"\x7fELF");
         let executable = is_executable(&metadata).unwrap_or_else(is_program);
@@ -282,16 +383,9 @@ fn list(
             digest: crate::digest(&[]),
             mode: if executable { Mode::Executable } else { Mode::Plain },
         };
-        found.push((file, location));
+        found.0.push((file, location));
     }
     Ok(())
-}
-
-fn start_of(path: &Path) -> Result<Vec<u8>> {
-    let mut start = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(64).read_to_end(&mut start));
-    read.map(|_| start)
-        .map_err(|error| Error::io("read", path, &error))
 }
 
 /// Writes the tar entries, and records each file's digest.

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use palyra_host::files::{self, Folder, Mode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Head, Result, Trust, Verified, Version, check_files, check_name, code, unpack};
+use crate::{AGENT, Error, Head, Result, Trust, Verified, Version, check_files, check_name, code, unpack};
 
 /// The version is lower than one that was installed, and is not the kept one.
 pub const OLDER: &str = "N1265";
@@ -154,7 +154,17 @@ impl Installed {
     /// # Errors
     /// Those of [`Installed::head`], [`Trust::verify`] and [`check_files`].
     pub fn check(&self, trust: &Trust, platform: &str) -> Result<Verified> {
-        let verified = trust.verify(&self.head()?)?;
+        let verified = trust.verify(&self.head()?).map_err(|mut error| {
+            // The machine has only the signatures of the installation, and the cluster may have newer ones by now.
+            if matches!(error.code, code::UNTRUSTED | code::NAME | code::TOO_FEW) && self.name != AGENT {
+                error.next = format!(
+                    "after a key rotation, push this version with the new signature, and send it to the machine: \
+                     palyra bundle install {}@{} -l SELECTOR",
+                    self.name, self.version
+                );
+            }
+            error
+        })?;
         check_files(&verified, platform, &self.dir).map(|()| verified)
     }
 }

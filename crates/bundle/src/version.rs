@@ -1,4 +1,4 @@
-//! [`Version`]: dotted numbers with an optional pre-release, ordered as in Semantic Versioning.
+//! [`Version`]: dotted numbers with an optional pre-release and build metadata, ordered as in Semantic Versioning.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 const LENGTH_MAX: usize = 48;
 
 /// A version such as `3`, `1.4.2` or `2.0.0-rc.1`. Missing numbers count as 0, so `1.4` equals `1.4.0`.
+/// Comparisons ignore build metadata, so `1.4+7` equals both.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Version {
@@ -32,12 +33,42 @@ impl Version {
         &self.text
     }
 
+    /// Whether the version is a pre-release. A `-` in the build metadata does not make it one.
+    #[must_use]
+    pub fn is_pre_release(&self) -> bool {
+        !self.pre_release.is_empty()
+    }
+
+    pub(crate) fn has_build(&self) -> bool {
+        self.text.contains('+')
+    }
+
+    /// Whether the pre-release is a suffix of `git describe`, such as `-9-gabc1234` or `-dirty`.
+    pub(crate) fn is_from_git(&self) -> bool {
+        let parts: Vec<&str> = self
+            .text
+            .split('+')
+            .take(1)
+            .flat_map(|it| it.split('-'))
+            .collect();
+        let is_hash = |hex: &str| hex.len() >= 4 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_commit = |part: &&str| {
+            part.split('.')
+                .any(|it| it.strip_prefix('g').is_some_and(is_hash))
+        };
+        parts.contains(&"dirty") || parts.iter().any(is_commit)
+    }
+
     fn parse(text: &str) -> Option<Version> {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
-        if text.len() > LENGTH_MAX || !text.bytes().all(allowed) {
+        let is_part = |part: &str| !part.is_empty() && part.bytes().all(allowed);
+        let (ordered, build) = text.split_once('+').unwrap_or((text, "0"));
+        if text.len() > LENGTH_MAX || !is_part(ordered) || !build.split('.').all(is_part) {
             return None;
         }
-        let (dotted, suffix) = text.split_once('-').map_or((text, None), |(a, b)| (a, Some(b)));
+        let (dotted, suffix) = ordered
+            .split_once('-')
+            .map_or((ordered, None), |(a, b)| (a, Some(b)));
         let mut numbers = [0; 4];
         for (at, part) in dotted.split('.').enumerate() {
             *numbers.get_mut(at)? = part.parse().ok()?;

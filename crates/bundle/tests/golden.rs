@@ -1,9 +1,9 @@
-//! Bundle format 1 and a machine's record of it. The files in `golden/` never change.
+//! Bundle formats 1 and 2, and a machine's record of a bundle. The files in `golden/` never change.
 
 use std::fs;
 use std::path::Path;
 
-use palyra_bundle::{Bundle, Store, Trust};
+use palyra_bundle::{Bundle, Manifest, Store, Trust};
 
 #[test]
 fn format_1_installs_and_its_state_file_opens() {
@@ -21,4 +21,14 @@ fn format_1_installs_and_its_state_file_opens() {
     assert_eq!(fs::read_to_string(&state).unwrap(), expected.trim_end());
     let current = Store::open(dir.path()).current("hello").unwrap().unwrap();
     assert_eq!(current.check(&trust, "any").unwrap().id(), "hello@1.0.0");
+}
+
+#[test]
+fn manifests_of_both_formats_keep_their_bytes() {
+    let old = Bundle::open(Path::new("tests/golden/hello.bundle")).unwrap();
+    let new = fs::read("tests/golden/links.json").unwrap();
+    for (bytes, oldest) in [(old.head().manifest_bytes(), None), (&new[..], Some("0.4.0"))] {
+        let manifest = Manifest::parse(bytes).unwrap();
+        assert_eq!((&manifest.encode()[..], manifest.oldest_agent()), (bytes, oldest));
+    }
 }

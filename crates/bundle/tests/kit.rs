@@ -136,6 +136,7 @@ pub(crate) fn manifest(files: &[(&str, &str)], archive: &[u8]) -> Manifest {
             digest: digest(archive),
             size: archive.len() as u64,
             files: files.iter().map(describe).collect(),
+            links: Vec::new(),
         }],
     }
 }
@@ -157,6 +158,7 @@ pub(crate) fn verified(manifest: &Manifest) -> palyra_bundle::Result<Verified> {
 pub(crate) fn install(dir: &Path, version: &str, content: &str) -> palyra_bundle::Result<()> {
     let (mut manifest, archive) = honest(&[("file", content)]);
     manifest.version = version.parse().unwrap();
+    manifest.format += u32::from(manifest.oldest_agent().is_some());
     Store::open(dir)
         .install(
             &verified(&manifest)?,

@@ -5,4 +5,6 @@ mod golden;
 mod kit;
 mod openssh;
 mod parsers;
+#[cfg(unix)]
+mod programs;
 mod refusals;

@@ -29,6 +29,7 @@ fn versions_are_ordered_as_in_semantic_versioning() {
     ];
     assert!(rising.map(|text| parse(text).unwrap()).is_sorted_by(|a, b| a < b));
     assert_eq!(parse("v1.4"), parse("1.4.0"));
+    assert_eq!(parse("1.4+build-7.x").unwrap(), parse("1.4.0").unwrap());
     for wrong in [
         "",
         "1.",
@@ -37,7 +38,11 @@ fn versions_are_ordered_as_in_semantic_versioning() {
         "1-",
         "1-a..b",
         "+1",
-        "1+build",
+        "1+",
+        "1+a..b",
+        "1+a+b",
+        "1+a/b",
+        "1-+a",
         "1.2.3.4.5",
         "1/..",
         " 1",
@@ -91,7 +96,9 @@ fn list_of_keys_accepts_what_editors_save_and_explains_mistakes() {
 fn manifest_with_unknown_repeated_or_excessive_values_is_refused() {
     let text = String::from_utf8(honest(&[("a", "one")]).0.encode()).unwrap();
     for (old, new, cause) in [
-        ("\"format\": 1", "\"format\": 2, \"more\": 1", "format 2"),
+        ("\"format\": 1", "\"format\": 3, \"more\": 1", "format 3"),
+        ("\"format\": 1", "\"format\": 2", "need format 1"),
+        ("\"1\"", "\"1+7\"", "need format 2"),
         (
             "\"format\": 1",
             "\"format\": 1, \"\\u001b\": 1",
