@@ -128,6 +128,9 @@ async fn pack(global: &Global, Pack { mut dir, key, out }: Pack) -> Result {
         dir = palyra_host::files::folder_of(&dir).to_owned();
     }
     let mut source = Source::read(&dir, out.as_deref()).map_err(failure)?;
+    for line in source.notes() {
+        note(&line);
+    }
     let manifest = source.manifest();
     let out = out.unwrap_or_else(|| format!("{}-{}.bundle", manifest.name, manifest.version).into());
     let replaced = fs::canonicalize(&out).ok();

@@ -71,7 +71,7 @@ fn capabilities(text: &str, archive: &Archive, dir: &Path) -> std::result::Resul
     }
     if let Some(name) = outside
         .iter()
-        .find(|name| archive.files.iter().any(|file| file.path == **name))
+        .find(|name| archive.paths().any(|path| path == **name))
     {
         return Err(format!(
             "{}: a machine looks for the program {name:?} in PATH; for the bundle's file, write \"./{name}\"",
@@ -129,6 +129,18 @@ fn tools(text: &str, dir: &Path) -> std::result::Result<(), String> {
         if let Some(missing) = tool.own_files().iter().find(|file| !tool.dir.join(file).exists()) {
             return Err(format!(
                 "{}: the file {missing:?} of the tool {} is not in the bundle",
+                path.display(),
+                tool.name
+            ));
+        }
+        let has_link = |file: &&String| {
+            Path::new(file)
+                .ancestors()
+                .any(|it| tool.dir.join(it).is_symlink())
+        };
+        if let Some(linked) = tool.own_files().iter().find(has_link) {
+            return Err(format!(
+                "{}: a worker does not follow the link in {linked:?} of the tool {}; name the link's target",
                 path.display(),
                 tool.name
             ));
