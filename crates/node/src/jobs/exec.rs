@@ -78,7 +78,8 @@ pub(crate) async fn run(
     stop: &mut watch::Receiver<Option<Stop>>,
     spawned: impl FnOnce(u32),
 ) -> Outcome {
-    let (mut child, tree) = match Tree::spawn(&mut command(run.program, run.data, run.extra_env)) {
+    let extra_env = [run.extra_env, bundle_env(run.program)].concat();
+    let (mut child, tree) = match Tree::spawn(&mut command(run.program, run.data, &extra_env)) {
         Ok(started) => started,
         Err(error) => {
             let path = run.program.path.display();
@@ -153,6 +154,17 @@ impl Stopped {
             format!("ended by SIGTERM after {ran:.1} s")
         }
     }
+}
+
+/// The variables for a program that is in a bundle, or works in one. They keep Python from writing unsigned caches
+/// there. File modes could not do that, because they do not restrict root.
+pub(crate) fn bundle_env(program: &Program) -> &'static [(&'static str, &'static str)] {
+    let paths = program.working_dir.iter().chain([&program.path]);
+    let mut dirs = paths.flat_map(|path| path.ancestors());
+    if dirs.any(|dir| dir.join(palyra_bundle::CAPABILITIES_FILE).exists()) {
+        return &[("PYTHONDONTWRITEBYTECODE", "1")];
+    }
+    &[]
 }
 
 /// Prepares a program for [`Tree::spawn`], with a clean environment and pipes. `dir` is its default directory.

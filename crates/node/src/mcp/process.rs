@@ -35,12 +35,14 @@ pub(super) struct Process {
 impl Process {
     /// Starts the server. `home` is its default working directory. The error says why it cannot be started.
     pub(super) fn start(template: &Capability, server: &McpServer, home: &Path) -> Result<Process, String> {
-        let program = reaper::around(server.program()?, template.grace)?;
+        let program = server.program()?;
+        let extra_env = exec::bundle_env(&program);
+        let program = reaper::around(program, template.grace)?;
         if program.working_dir.is_none() {
             palyra_worker::files::make_dir(home).map_err(|error| error.message)?;
         }
         // Killing the reaper on drop would leave the server's descendants behind.
-        let child = Tree::spawn(exec::command(&program, home, &[]).kill_on_drop(false));
+        let child = Tree::spawn(exec::command(&program, home, extra_env).kill_on_drop(false));
         let child = child.map_err(|error| format!("cannot start a process: {error}"))?;
         let (peer, queue) = Peer::new(&template.name);
         let task = tokio::spawn(attend(child, Arc::clone(&peer), queue, template.grace));

@@ -12,6 +12,7 @@ fn sh(script: &str) -> Program {
         args,
         working_dir: None,
         env: vec![],
+        data_paths: vec![],
     }
 }
 
@@ -176,6 +177,23 @@ async fn cancelled_program_receives_sigterm() {
         matches!(&end, Outcome::Cancelled { message, .. } if message.contains("SIGTERM after")),
         "{end:?}"
     );
+}
+
+#[tokio::test]
+async fn python_writes_no_caches_only_in_a_bundle() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = Program {
+        working_dir: Some(dir.path().to_owned()),
+        ..sh("printf ${PYTHONDONTWRITEBYTECODE:-0}")
+    };
+    for expected in [b"0", b"1"] {
+        let end = outcome(&program, b"", LONG).await;
+        assert!(
+            matches!(&end, Outcome::Succeeded(out) if out == expected),
+            "{end:?}"
+        );
+        std::fs::write(dir.path().join(palyra_bundle::CAPABILITIES_FILE), "").unwrap();
+    }
 }
 
 #[tokio::test]
