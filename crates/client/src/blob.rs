@@ -227,7 +227,22 @@ impl Transfers {
         path: &Path,
         progress: OnProgress<'_>,
     ) -> Result<(), Error> {
-        Box::pin(download::run(self, file, holder, path, progress)).await
+        self.download_with_mode(file, holder, path, 0o666, progress).await
+    }
+
+    /// Like [`Transfers::download`], but on Unix a new file gets `mode` less the umask.
+    ///
+    /// # Errors
+    /// See [`Transfers::download`].
+    pub async fn download_with_mode(
+        &self,
+        file: &FileRef,
+        holder: &Holder,
+        path: &Path,
+        mode: u32,
+        progress: OnProgress<'_>,
+    ) -> Result<(), Error> {
+        Box::pin(download::run(self, file, holder, path, mode, progress)).await
     }
 
     fn pool(&self) -> Option<Pool> {

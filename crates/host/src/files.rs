@@ -161,6 +161,36 @@ pub fn open_own(path: &Path) -> io::Result<File> {
     sys::open_own(path)
 }
 
+/// Gives `file` the owner, group and mode of `old`, which it will replace, and on Linux its ACL and other extended
+/// attributes. `old` is the result of opening that file. Does nothing on Windows.
+///
+/// # Errors
+/// [`ErrorKind::PermissionDenied`], with the cause and the next step, if any of them cannot be kept.
+pub fn keep_access(file: &File, old: io::Result<File>) -> io::Result<()> {
+    #[cfg(unix)]
+    if let Err(error) = old.and_then(|old| sys::keep_access(file, &old)) {
+        let message = format!(
+            "the existing file would lose its owner or permissions ({error}); it is unchanged. \
+             Use another name, remove the file first, or give it to the user and group that write it"
+        );
+        return Err(io::Error::new(ErrorKind::PermissionDenied, message));
+    }
+    #[cfg(not(unix))]
+    let _ = (file, old);
+    Ok(())
+}
+
+/// The mode for a new copy of `file`, before the umask: 0644, 0640 or 0600, whichever adds no reader. 0644 on Windows.
+///
+/// # Errors
+/// The file's permissions cannot be read.
+pub fn mode_of_copy(file: &File) -> io::Result<u32> {
+    #[cfg(unix)]
+    return sys::mode_of_copy(file);
+    #[cfg(not(unix))]
+    file.metadata().map(|_| 0o644)
+}
+
 /// Renames a file, and replaces the file or symbolic link at `to`. Call [`sync_parent`] to make that durable.
 ///
 /// # Errors

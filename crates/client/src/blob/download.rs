@@ -49,6 +49,7 @@ pub(super) async fn run(
     file: &FileRef,
     holder: &Holder,
     path: &Path,
+    mode: u32,
     progress: OnProgress<'_>,
 ) -> Result<(), Error> {
     let expected = parse_digest(&file.digest)?;
@@ -57,7 +58,7 @@ pub(super) async fn run(
     let mut attempts = Attempts::new(transfers, &file.name, file.size);
     let mut may_start_over = true;
     loop {
-        let partial = Arc::new(open_partial(&partial_path, path).await.map_err(failed)?);
+        let partial = Arc::new(open_partial(&partial_path, path, mode).await.map_err(failed)?);
         let download = Download {
             transfers,
             file,
@@ -105,7 +106,7 @@ fn mismatch(file: &FileRef, address: &str, cause: &str) -> Error {
 }
 
 /// Opens or creates the partial file, and locks it.
-async fn open_partial(partial: &Path, target: &Path) -> io::Result<File> {
+async fn open_partial(partial: &Path, target: &Path, mode: u32) -> io::Result<File> {
     for _ in 0..LOCK_TRIES {
         let (partial, target) = (partial.to_owned(), target.to_owned());
         let opened = joined(spawn_blocking(move || {
@@ -113,7 +114,7 @@ async fn open_partial(partial: &Path, target: &Path) -> io::Result<File> {
                 // The replaced file may be private. Its permissions are copied at the end.
                 Ok(found) if found.is_file() => Mode::Secret,
                 Ok(found) if !found.is_symlink() => return Err(not_a_file()),
-                _ => Mode::Umask(0o666),
+                _ => Mode::Umask(mode),
             };
             let file = match files::create_new(&partial, mode, Folder::Any) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => files::open_own(&partial)?,
@@ -135,11 +136,8 @@ async fn open_partial(partial: &Path, target: &Path) -> io::Result<File> {
 }
 
 fn publish(partial: &File, from: &Path, to: &Path) -> io::Result<()> {
-    #[cfg(unix)]
-    if let Some(before) = fs::symlink_metadata(to).ok().filter(fs::Metadata::is_file) {
-        use std::os::unix::fs::PermissionsExt as _;
-        // Some file systems take modes from their mount options.
-        let _ = partial.set_permissions(fs::Permissions::from_mode(before.permissions().mode() & 0o777));
+    if fs::symlink_metadata(to).is_ok_and(|found| found.is_file()) {
+        files::keep_access(partial, File::open(to))?;
     }
     partial.sync_all()?;
     files::rename(from, to)?;
@@ -174,7 +172,7 @@ impl Download<'_> {
         let size = self.file.size;
         let kept = partial
             .try_clone()
-            .and_then(|file| Source::file(self.shown, file));
+            .and_then(|file| Source::with_reported_size(self.shown, file));
         let kept = kept.map_err(failed)?;
         let hasher = kept.hash(size, self.progress).await?;
         let mut sink = Sink::new(partial, hasher, kept.size());

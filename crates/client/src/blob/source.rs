@@ -15,6 +15,8 @@ use crate::{Class, Error};
 pub(super) const PIECE: usize = 512 * 1024;
 /// The bytes that one blocking task hashes. Progress is reported, and a dropped transfer stops, between two tasks.
 const HASH_STEP: u64 = 8 << 20;
+/// The most bytes that are held in memory for a file that reports a wrong size.
+const UNSIZED_MAX: u64 = 64 << 20;
 
 trait Reader: Read + Seek + Send {}
 impl<T: Read + Seek + Send> Reader for T {}
@@ -63,9 +65,28 @@ impl Source {
 
     /// Uses a file that the caller has opened, for example without following links.
     ///
+    /// Files such as those in `/proc` and `/sys` report a size of 0, or more than they hold. They are read to their end
+    /// at once.
+    ///
     /// # Errors
-    /// It is not a regular file.
-    pub fn file(name: &str, file: File) -> io::Result<Source> {
+    /// It is not a regular file, or it reports a wrong size and has more than 64 MiB.
+    pub fn file(name: &str, mut file: File) -> io::Result<Source> {
+        let source = Source::with_reported_size(name, file.try_clone()?)?;
+        if source.size > 0 && source.fill(source.size - 1, &mut Vec::new()).is_ok() {
+            return Ok(source);
+        }
+        if source.size > 0 {
+            file.rewind()?;
+        }
+        let mut bytes = Vec::new();
+        if file.take(UNSIZED_MAX + 1).read_to_end(&mut bytes)? as u64 > UNSIZED_MAX {
+            let why = "it reports a wrong size and has more than 64 MiB, so save it to a regular file first";
+            return Err(io::Error::other(why));
+        }
+        Ok(Source::bytes(name, bytes))
+    }
+
+    pub(super) fn with_reported_size(name: &str, file: File) -> io::Result<Source> {
         let found = file.metadata()?;
         if !found.is_file() {
             return Err(not_a_file());

@@ -34,6 +34,68 @@ pub(crate) fn inherit(file: &File, before: &Metadata, mode: Mode, folder: Folder
     set_mode(file, bits)
 }
 
+pub(crate) fn keep_access(file: &File, old: &File) -> io::Result<()> {
+    let (made, before) = (file.metadata()?, old.metadata()?);
+    let (uid, gid) = (before.uid(), before.gid());
+    if (made.uid(), made.gid()) != (uid, gid) {
+        let failed = |error| io::Error::other(format!("cannot set the owner {uid}:{gid}: {error}"));
+        fchown(file, Some(uid), Some(gid)).map_err(failed)?;
+    }
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{XattrFlags, fremovexattr, fsetxattr};
+        let (has, wanted) = (attributes(file)?, attributes(old)?);
+        // The new file may have inherited the directory's default ACL.
+        if has.contains_key(ACL) && !wanted.contains_key(ACL) {
+            fremovexattr(file, ACL)?;
+        }
+        // In reverse order `user.*` precedes the ACL, which may remove the write permission that setting them needs.
+        for (name, value) in wanted.iter().rev().filter(|it| has.get(it.0) != Some(it.1)) {
+            let failed = |error| io::Error::other(format!("cannot set {}: {error}", name.escape_ascii()));
+            fsetxattr(file, &name[..], value, XattrFlags::empty()).map_err(failed)?;
+        }
+    }
+    // New contents do not inherit a program's setuid and setgid bits.
+    let bits = before.mode() & if before.mode() & 0o111 == 0 { 0o7777 } else { 0o777 };
+    match file.metadata()?.mode() & 0o7777 == bits {
+        true => Ok(()),
+        false => file.set_permissions(Permissions::from_mode(bits)),
+    }
+}
+
+#[cfg(target_os = "linux")]
+const ACL: &[u8] = b"system.posix_acl_access";
+
+/// A file's extended attributes, without those that vouch for its contents.
+#[cfg(target_os = "linux")]
+fn attributes(file: &File) -> io::Result<std::collections::BTreeMap<Vec<u8>, Vec<u8>>> {
+    const LEFT_OUT: [&[u8]; 4] = [b"", b"security.capability", b"security.evm", b"security.ima"];
+    // Linux limits both the list and each value to 64 KiB.
+    let (mut names, mut value) = (vec![0; 1 << 16], vec![0; 1 << 16]);
+    let length = match rustix::fs::flistxattr(file, &mut names[..]) {
+        Err(rustix::io::Errno::NOTSUP) => 0,
+        listed => listed?,
+    };
+    let read = |name: &[u8]| {
+        let length = rustix::fs::fgetxattr(file, name, &mut value[..])?;
+        Ok((name.to_vec(), value[..length].to_vec()))
+    };
+    let names = names[..length].split(|byte| *byte == 0);
+    names.filter(|name| !LEFT_OUT.contains(name)).map(read).collect()
+}
+
+pub(crate) fn mode_of_copy(file: &File) -> io::Result<u32> {
+    // With an ACL, the group's bits are its mask, and do not say who can read.
+    #[cfg(target_os = "linux")]
+    if attributes(file)?.contains_key(ACL) {
+        return Ok(0o600);
+    }
+    Ok(match file.metadata()?.mode() & 0o044 {
+        readers @ (0o044 | 0o040) => 0o600 | readers,
+        _ => 0o600,
+    })
+}
+
 fn set_mode(file: &File, bits: u32) -> io::Result<()> {
     if file.metadata()?.mode() & 0o777 == bits {
         return Ok(());
