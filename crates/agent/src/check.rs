@@ -107,13 +107,12 @@ impl From<Reviewed> for CheckedView {
             args: Vec::new(),
             tool: String::new(),
             not_offered: Vec::new(),
-            warnings: Vec::new(),
+            warnings: reviewed.warnings,
         };
         if let Some(capability) = reviewed.capability {
             let mistakes = schema_mistakes(&capability.input_schema).into_iter();
-            view.warnings = mistakes
-                .map(|it| format!("{}: in its input schema, {it}", view.name))
-                .collect();
+            let mistakes = mistakes.map(|it| format!("{}: in its input schema, {it}", view.name));
+            view.warnings.extend(mistakes);
             view.description = capability.description;
             view.effect = capability.effect.as_str().to_owned();
             view.timeout_ms = u64::try_from(capability.timeout.as_millis()).unwrap_or(u64::MAX);
@@ -236,6 +235,7 @@ fn keys_row(keys: Keys) -> CheckedView {
             name: "bundle.*".to_owned(),
             capability: None,
             problem: explain(invalid).unwrap_or_default(),
+            warnings: Vec::new(),
         })
     }
 }

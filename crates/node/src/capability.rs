@@ -24,6 +24,7 @@ use toml::Spanned;
 use crate::{Error, Kind, Result};
 use program::{find_folder, find_program};
 
+pub use crate::jobs::files::{FILE_MODE, name_with_mode};
 pub use builtin::builtins;
 pub(crate) use builtin::{long, reload};
 pub use files::{COPIED, Directory, FILE_GET, FILE_PUT, FileSpec, Files};
@@ -156,6 +157,8 @@ pub struct Program {
     pub working_dir: Option<PathBuf>,
     /// The names of the environment variables passed on from the agent.
     pub env: Vec<String>,
+    /// The paths that the program never executes, so that [`FILE_PUT`] may write them.
+    pub data_paths: Vec<PathBuf>,
 }
 
 /// The control plane's retry policy for an idempotent capability.
@@ -229,6 +232,8 @@ struct Entry {
     working_dir: Option<PathBuf>,
     #[serde(default)]
     env: Vec<String>,
+    #[serde(default)]
+    data_paths: Vec<PathBuf>,
     local_mediation: Option<bool>,
     #[serde(default)]
     reboots: bool,
@@ -469,6 +474,7 @@ fn action(
         args: std::mem::take(&mut entry.args),
         working_dir: entry.working_dir.take(),
         env: std::mem::take(&mut entry.env),
+        data_paths: std::mem::take(&mut entry.data_paths),
     };
     if let Some(keys) = entry.mcp.take() {
         return keys.action(name, program, folder);

@@ -64,6 +64,10 @@ pub mod config {
             match self.0 {}
         }
 
+        pub fn mentions(&self) -> Vec<String> {
+            match self.0 {}
+        }
+
         pub fn with_tools(&self, _: &str, _: &Path) -> Result<Config> {
             match self.0 {}
         }

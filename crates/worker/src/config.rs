@@ -263,6 +263,14 @@ impl Config {
         all
     }
 
+    /// The tools' commands and files, and the root of their image.
+    #[must_use]
+    pub fn mentions(&self) -> Vec<String> {
+        let paths = self.code_files().into_iter().chain(self.image.root.clone());
+        let commands = self.tools.iter().flat_map(|tool| tool.command.clone());
+        commands.chain(paths.map(|it| it.display().to_string())).collect()
+    }
+
     /// Returns this configuration with the `[[tools]]` of an installed bundle, whose files are in `dir`.
     ///
     /// Errors: a tool is invalid, cannot start on this worker, or has the name of another tool.

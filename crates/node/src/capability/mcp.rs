@@ -35,6 +35,8 @@ pub(super) struct ServerEntry {
     tools: Vec<String>,
     #[serde(default, deserialize_with = "variable_names")]
     env: Vec<String>,
+    #[serde(default)]
+    data_paths: Vec<PathBuf>,
     working_dir: Option<PathBuf>,
     effect: Option<Effect>,
     timeout: Option<String>,
@@ -74,6 +76,7 @@ impl From<ServerEntry> for Entry {
             program: Some(entry.command),
             args: entry.args,
             env: entry.env,
+            data_paths: entry.data_paths,
             working_dir: entry.working_dir,
             effect: entry.effect.or(Some(Effect::Once)),
             timeout: entry.timeout,

@@ -53,6 +53,7 @@ pub(crate) fn capability(role: Role<'_>) -> Option<Capability> {
             working_dir: None,
             // The worker looks for the Wasm runner in `PATH`.
             env: vec!["PATH".to_owned()],
+            data_paths: Vec::new(),
         }),
     })
 }

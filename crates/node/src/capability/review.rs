@@ -19,6 +19,8 @@ pub struct Reviewed {
     pub capability: Option<Capability>,
     /// The problem, with file and line. Empty if the capability can run.
     pub problem: String,
+    /// The modules that `file.put` will not write, although it writes other files there.
+    pub warnings: Vec<String>,
 }
 
 /// Reads capability files as the agent would, and checks that their programs can be started. Runs nothing.
@@ -36,6 +38,7 @@ pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
                     name: String::new(),
                     capability: None,
                     problem: error.message,
+                    warnings: Vec::new(),
                 });
                 continue;
             }
@@ -57,6 +60,7 @@ pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
                 name,
                 capability: taken.ok(),
                 problem: problem.map_or_else(String::new, |why| invalid(file, line, &why).message),
+                warnings: Vec::new(),
             });
         }
     }
@@ -76,7 +80,21 @@ fn review_directories(files: &[PathBuf], all: &mut [Reviewed]) {
         },
         entries: entries.iter().collect(),
     };
+    let programs = crate::jobs::files::Programs::of(&machine);
     for it in all {
+        if let Some(Action::Copy {
+            writes: true,
+            directories,
+        }) = it.capability.as_ref().map(|it| &it.action)
+        {
+            for conflict in directories.iter().flat_map(|it| programs.conflicts(&it.real)) {
+                let why = format!("the agent starts, but file.put refuses some copies: {conflict}");
+                match conflict.is_whole {
+                    true => it.problem = invalid(&it.file, it.line, &why).message,
+                    false => it.warnings.push(why),
+                }
+            }
+        }
         if let Some(Err(error)) = it.capability.as_ref().map(|entry| machine.check(entry)) {
             it.problem = invalid(&it.file, it.line, &error.message).message;
         }

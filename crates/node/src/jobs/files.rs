@@ -6,8 +6,11 @@
 //! begins; a transfer stops with its job; the directory is removed when the job ends, or when the next agent starts.
 
 mod copy;
+mod programs;
 mod protect;
 
+pub use copy::{FILE_MODE, name_with_mode};
+pub(crate) use programs::Programs;
 pub(crate) use protect::{Machine, check_directories};
 
 use std::ffi::OsStr;
@@ -127,7 +130,7 @@ impl Workspace {
     ///
     /// Errors: the outcome of a job that does not start.
     pub(crate) async fn prepare(
-        data: &Path,
+        runner: &Runner,
         task: &Task,
         capability: &Capability,
         stop: &mut Stopping,
@@ -148,10 +151,10 @@ impl Workspace {
         };
         check_inputs(&capability.files.inputs, inputs).map_err(wrong)?;
         if let Action::Copy { writes: true, .. } = capability.action {
-            copy::check_put(task, capability).await?;
+            copy::check_put(task, capability, runner.programs()).await?;
         }
         let failed = |why: String| Outcome::rejected("download_failed", why);
-        let root = data.join(JOBS).join(id.to_string());
+        let root = runner.data.join(JOBS).join(id.to_string());
         let made = spawn_blocking(move || Workspace::create(&root)).await;
         let workspace = made
             .unwrap_or_else(|error| Err(error.to_string()))

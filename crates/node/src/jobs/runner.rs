@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::bundles::{self, Bundles};
 use crate::capability::{Action, Builtin, Capability, Effect, Program};
-use crate::jobs::files::{self, Workspace};
+use crate::jobs::files::{self, Programs, Workspace};
 use crate::jobs::ledger::{Ledger, Refused, StoredResult};
 use crate::jobs::mediation::{Pending, Prompts};
 use crate::jobs::open_url::Opening;
@@ -170,6 +170,7 @@ pub(crate) struct Runner {
     pub(crate) reloads: Reloads,
     pub(crate) upgrades: crate::upgrade::Upgrades,
     pub(crate) bundles: Bundles,
+    pub(crate) programs: Mutex<Programs>,
     servers: Arc<Servers>,
     ledger: Arc<Mutex<Ledger>>,
     prompts: Arc<Prompts>,
@@ -196,6 +197,7 @@ impl Runner {
             reloads: Reloads::default(),
             upgrades: crate::upgrade::Upgrades::default(),
             bundles: Bundles::open(&data),
+            programs: Mutex::default(),
             servers,
             ledger,
             prompts,
@@ -209,6 +211,14 @@ impl Runner {
     pub(crate) fn output(&self, id: &str) -> Arc<Output> {
         let events = self.events.clone();
         Arc::new(Output::new(id, move |id| drop(events.send(Event::Output(id)))))
+    }
+
+    /// The programs whose code `file.put` must not write, as of the last reload.
+    pub(super) fn programs(&self) -> Programs {
+        self.programs
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Whether the node has this capability.
@@ -324,8 +334,7 @@ impl Runner {
                 _ => {}
             }
         };
-        let mut workspace = match Box::pin(Workspace::prepare(&self.data, task, &slot.capability, stop)).await
-        {
+        let mut workspace = match Box::pin(Workspace::prepare(self, task, &slot.capability, stop)).await {
             Ok(workspace) => workspace,
             Err(outcome) => return outcome,
         };
@@ -438,7 +447,7 @@ impl Runner {
                     .await
             }
             Action::Copy { .. } => match workspace {
-                Some(workspace) => Box::pin(workspace.copy(task, capability)).await,
+                Some(workspace) => Box::pin(workspace.copy(task, capability, self.programs())).await,
                 None => Outcome::rejected("wrong_files", "the job has no file"),
             },
             Action::OpenUrl => match Opening::prepare(&task.payload) {

@@ -222,6 +222,17 @@ impl Reloader {
             tracing::warn!("this capability cannot be run: {obstacle}");
         }
         let before = std::mem::replace(entries, [own.as_slice(), &servers].concat());
+        let programs = crate::jobs::files::Programs::of(&crate::jobs::files::Machine {
+            data: self.data.dir(),
+            owners: &setup.owners,
+            options: &self.options,
+            entries: entries.iter().collect(),
+        });
+        *self
+            .runner
+            .programs
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = programs;
         let announced = own.iter().map(announce).collect();
         self.runner.slots.set(own);
         self.servers.set(servers, announced, &self.data);

@@ -236,6 +236,7 @@ fn child(
         args: Vec::new(),
         working_dir: None,
         env: Vec::new(),
+        data_paths: Vec::new(),
     };
     let reaper = sys::reaper::around(plain, GRACE)?;
     let mut command = Command::new(reaper.path);

@@ -10,23 +10,39 @@ use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 
 use palyra_client::blob::Source;
+use palyra_host::files::{keep_access, mode_of_copy};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use super::Workspace;
+use super::{Programs, Workspace};
 use crate::capability::{Action, COPIED, Capability, Directory};
 use crate::jobs::runner::{Outcome, Task};
 use crate::sys::beneath::Dir;
 
 /// The file in a workspace that names the directory of its temporary file, for the cleanup after a crash.
 const NOTE: &str = "target";
+/// The key in the result of a copy that has the mode for a new file, as a number. Agents of 0.3 omit it.
+pub const FILE_MODE: &str = "file_mode";
+/// The prefixes of `name` that select the mode of a new file. Agents of 0.3 refuse a further key in the input but
+/// ignore these prefixes, so one input suits all nodes of a rollout.
+const MODES: [(&str, u32); 3] = [("././", 0o600), ("./", 0o640), ("", 0o644)];
+
+/// The `name` for the input of `file.put` with which a new file gets at most `mode`.
+#[must_use]
+pub fn name_with_mode(name: &str, mode: u32) -> String {
+    let (prefix, _) = MODES
+        .into_iter()
+        .rfind(|it| it.1 & !mode == 0)
+        .unwrap_or(MODES[0]);
+    format!("{prefix}{name}")
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Input {
     path: PathBuf,
-    /// The file's name if `path` is a directory.
+    /// The file's name if `path` is a directory. See also [`MODES`].
     name: Option<String>,
 }
 
@@ -36,6 +52,18 @@ struct Place {
     name: OsString,
     /// The directory's path.
     parent: PathBuf,
+    /// The listed directory, without links.
+    listed: PathBuf,
+    /// The mode of a new file, before the umask.
+    mode: u32,
+}
+
+impl Place {
+    fn check_writable(&self, programs: &Programs) -> io::Result<()> {
+        self.dir.check_replaceable(&self.name)?;
+        let conflict = programs.forbid(&self.listed, &self.parent.join(&self.name));
+        conflict.map_or(Ok(()), |it| Err(refused(it.to_string())))
+    }
 }
 
 fn refused(why: impl Into<String>) -> io::Error {
@@ -70,6 +98,18 @@ impl Input {
         if parts.iter().any(|name| is_hidden(name)) {
             return Err(refused("a name that starts with a dot cannot be written"));
         }
+        let name = self.name.as_deref().unwrap_or_default();
+        let (_, mode) = MODES
+            .into_iter()
+            .find(|it| name.starts_with(it.0))
+            .unwrap_or(MODES[0]);
+        let place = |dir, name: &OsStr, parent| Place {
+            dir,
+            name: name.into(),
+            parent,
+            listed: root.real.clone(),
+            mode,
+        };
         let last = parts.pop();
         let mut dir = parts
             .iter()
@@ -80,22 +120,12 @@ impl Input {
             match dir.child(last) {
                 Ok(child) => (dir, parent) = (child, parent.join(last)),
                 Err(error) if must_be_dir => return Err(error),
-                Err(_) => {
-                    return Ok(Place {
-                        dir,
-                        name: last.into(),
-                        parent,
-                    });
-                }
+                Err(_) => return Ok(place(dir, last, parent)),
             }
         }
         let given = self.name.as_deref().filter(|_| writes);
         match names(Path::new(given.ok_or_else(|| refused("it is a directory"))?))?[..] {
-            [name] if !is_hidden(name) => Ok(Place {
-                dir,
-                name: name.into(),
-                parent,
-            }),
+            [name] if !is_hidden(name) => Ok(place(dir, name, parent)),
             _ => Err(refused(
                 "the file's name must not have a directory, or start with a dot",
             )),
@@ -115,7 +145,7 @@ async fn at_place<T: Send + 'static>(
         return Err(bad_input("it copies no files".to_owned()));
     };
     let shown = match &input.name {
-        Some(name) if input.path.as_os_str().is_empty() => name.clone(),
+        Some(name) if input.path.as_os_str().is_empty() => name.trim_start_matches("./").to_owned(),
         _ => input.path.display().to_string(),
     };
     let done = spawn_blocking(move || action(input.locate(&directories, writes)?)).await;
@@ -135,8 +165,12 @@ async fn at_place<T: Send + 'static>(
 }
 
 /// Checks the path of a `file.put` job, so that a refused one is not downloaded.
-pub(super) async fn check_put(task: &Task, capability: &Capability) -> Result<(), Outcome> {
-    at_place(task, capability, |place| place.dir.check_replaceable(&place.name)).await
+pub(super) async fn check_put(
+    task: &Task,
+    capability: &Capability,
+    programs: Programs,
+) -> Result<(), Outcome> {
+    at_place(task, capability, move |place| place.check_writable(&programs)).await
 }
 
 /// The name of a job's temporary file, which is made from the name of its workspace.
@@ -148,15 +182,18 @@ fn temporary_name(workspace: &Path) -> OsString {
     .into()
 }
 
-fn put(workspace: &Path, place: &Place) -> io::Result<u64> {
+fn put(workspace: &Path, place: &Place, programs: &Programs) -> io::Result<u64> {
     let (dir, temporary) = (&place.dir, temporary_name(workspace));
-    dir.check_replaceable(&place.name)?;
+    place.check_writable(programs)?;
     let note = place.parent.to_string_lossy();
     palyra_worker::files::write_atomic(&workspace.join(NOTE), note.as_bytes(), 0o600)
         .map_err(|error| io::Error::other(error.message))?;
     let mut source = File::open(workspace.join("in").join(COPIED))?;
-    let mut file = dir.create_for(&temporary, &place.name)?;
-    let written = io::copy(&mut source, &mut file).and_then(|size| file.sync_all().map(|()| size));
+    let old = dir.open_replaced(&place.name).transpose();
+    let mut file = dir.create(&temporary, if old.is_some() { 0o600 } else { place.mode })?;
+    let written = (old.map_or(Ok(()), |old| keep_access(&file, old)))
+        .and_then(|()| io::copy(&mut source, &mut file))
+        .and_then(|size| file.sync_all().map(|()| size));
     drop(file);
     let renamed = written.and_then(|size| dir.rename(&temporary, &place.name).map(|()| size));
     renamed.inspect_err(|_| drop(dir.remove(&temporary)))
@@ -170,15 +207,16 @@ pub(super) fn remove_temporary(workspace: &Path) {
 
 impl Workspace {
     /// Runs `file.put`, whose input is downloaded, or opens the file that `file.get` will upload.
-    pub(crate) async fn copy(&mut self, task: &Task, capability: &Capability) -> Outcome {
+    pub(crate) async fn copy(&mut self, task: &Task, capability: &Capability, programs: Programs) -> Outcome {
         let root = self.root.clone();
         let max_size = capability.files.outputs.first().map(|spec| spec.max_size);
         let copied = at_place(task, capability, move |place| {
             let path = place.parent.join(&place.name);
             let Some(max_size) = max_size else {
-                return Ok((path, put(&root, &place)?, None));
+                return Ok((path, put(&root, &place, &programs)?, place.mode, None));
             };
-            let source = Source::file(COPIED, place.dir.read(&place.name)?)?;
+            let file = place.dir.read(&place.name)?;
+            let (mode, source) = (mode_of_copy(&file)?, Source::file(COPIED, file)?);
             if source.size() > max_size {
                 let why = format!(
                     "it has {} bytes, and the owner's `max_size` is {max_size}",
@@ -186,15 +224,19 @@ impl Workspace {
                 );
                 return Err(io::Error::new(ErrorKind::FileTooLarge, why));
             }
-            Ok((path, source.size(), Some(source)))
+            Ok((path, source.size(), mode, Some(source)))
         });
         match copied.await {
-            Ok((path, size, opened)) => {
+            Ok((path, size, mode, opened)) => {
                 self.opened = opened;
-                let result = json!({ "path": path.to_string_lossy(), "size": size });
+                let result = json!({ "path": path.to_string_lossy(), "size": size, FILE_MODE: mode });
                 Outcome::Succeeded(result.to_string().into_bytes())
             }
             Err(outcome) => outcome,
         }
     }
 }
+
+#[cfg(test)]
+#[cfg(unix)]
+mod tests;

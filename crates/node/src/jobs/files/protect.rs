@@ -1,9 +1,9 @@
 //! Refuses the listed directories through which the cluster could take over the machine: by writing the agent's data,
-//! configuration or programs, or by reading its keys.
+//! configuration or programs, or by reading its keys. [`super::Programs`] refuses single copies instead.
 
 use std::path::{Path, PathBuf};
 
-use crate::capability::{Action, Capability, Program};
+use crate::capability::{Action, Capability};
 use crate::config::options::Options;
 use crate::config::setup::Setup;
 use crate::data_dir::NodeConfig;
@@ -11,14 +11,16 @@ use crate::sys::beneath::{system_data, system_programs};
 use crate::sys::protected::default_keys;
 use crate::{Error, Kind, Result};
 
-/// Programs that run a file which is not executable. A version may follow the name, as in `python3.12`.
-const INTERPRETERS: &str = "awk bash bun busybox cmd dash deno env java ksh lua node perl php powershell \
-    pwsh python ruby sh sudo zsh";
+/// `path`, and each path that its chain of symbolic links leads to. Linux follows at most 40.
+pub(super) fn links(path: PathBuf) -> impl Iterator<Item = PathBuf> {
+    let follow = |link: &PathBuf| Some(link.parent()?.join(std::fs::read_link(link).ok()?));
+    std::iter::successors(Some(path), follow).take(41)
+}
 
 /// Resolves the links in a path whose last parts need not exist.
-fn resolve(path: &Path) -> PathBuf {
+pub(super) fn resolve(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    let path = palyra_host::files::behind_links(&path).unwrap_or(path);
+    let path = links(path).last().unwrap_or_default();
     let resolved = |known: &Path| {
         Some(
             crate::sys::canonicalize(known)
@@ -37,28 +39,6 @@ fn overlaps(real: &Path, path: &Path) -> bool {
     path.starts_with(real) || real.starts_with(&path)
 }
 
-/// The program, and the scripts in its arguments if it is an interpreter. `dir` is its default working directory.
-fn code_of(program: &Program, dir: &Path) -> Vec<PathBuf> {
-    let stem = program
-        .path
-        .file_stem()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .to_lowercase();
-    let stem = stem.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-    let mut code = vec![program.path.clone()];
-    if INTERPRETERS.split(' ').any(|name| name == stem) {
-        let dir = program.working_dir.as_deref().unwrap_or(dir);
-        let arguments = program.args.iter().filter(|arg| !arg.starts_with('-'));
-        code.extend(
-            arguments
-                .map(|arg| dir.join(arg))
-                .find(|path| !path.is_dir() && path.parent().is_some_and(Path::is_dir)),
-        );
-    }
-    code
-}
-
 /// The agent's configuration, from which the protected paths follow.
 pub(crate) struct Machine<'a> {
     pub(crate) data: &'a Path,
@@ -69,11 +49,19 @@ pub(crate) struct Machine<'a> {
 }
 
 impl Machine<'_> {
+    pub(super) fn worker(&self) -> Result<Option<palyra_worker::config::Config>> {
+        let worker = self
+            .options
+            .worker
+            .as_deref()
+            .map(palyra_worker::config::Config::read);
+        Ok(worker.transpose()?.or_else(|| self.owners.worker.clone()))
+    }
+
     /// The paths that the cluster must not read or, with `writes`, write. Each has its description.
     fn protected(&self, writes: bool) -> Result<Vec<(String, PathBuf)>> {
         let (data, owners, options) = (self.data, self.owners, self.options);
-        let worker = options.worker.as_deref().map(palyra_worker::config::Config::read);
-        let worker = worker.transpose()?.or_else(|| owners.worker.clone());
+        let worker = self.worker()?;
         let mut all = Vec::new();
         let mut add = |what: &str, paths: &mut dyn Iterator<Item = PathBuf>| {
             all.extend(paths.map(|path| (what.to_owned(), path)));
@@ -103,14 +91,17 @@ impl Machine<'_> {
         add("the system directory", &mut system_programs().into_iter());
         for entry in &self.entries {
             let code = match &entry.action {
-                Action::Program(program) => code_of(program, data),
+                Action::Program(program) => program.path.clone(),
                 Action::McpServer(server) => match server.program() {
-                    Ok(program) => code_of(&program, data),
-                    Err(_) => vec![server.directory.join(&server.command.path)],
+                    Ok(program) => program.path,
+                    Err(_) => server.directory.join(&server.command.path),
                 },
                 _ => continue,
             };
-            add(&format!("the program of {},", entry.name), &mut code.into_iter());
+            add(
+                &format!("the program of {},", entry.name),
+                &mut std::iter::once(code),
+            );
         }
         add(
             "the worker's tool",

@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use nix::errno::Errno;
@@ -71,8 +71,7 @@ impl Dir {
     pub(crate) fn read(&self, name: &OsStr) -> io::Result<File> {
         // Check before opening too, because opening a device can have effects.
         self.regular(name)?;
-        let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | ALWAYS;
-        let file = File::from(openat(&self.0, name, flags, Mode::empty())?);
+        let file = self.open_entry(name)?;
         match file.metadata()? {
             found if !found.is_file() => Err(refused("it is not a regular file")),
             found if found.nlink() > 1 => Err(refused("it has a hard link")),
@@ -88,21 +87,22 @@ impl Dir {
         }
     }
 
-    /// Creates the file that will replace `target`. It gets the owner and the read and write permissions of `target`,
-    /// as far as the agent may set them. Without a `target`, it gets 0644 less the umask.
-    pub(crate) fn create_for(&self, name: &OsStr, target: &OsStr) -> io::Result<File> {
-        let old = self.regular(target)?;
-        let mode = Mode::from_bits_truncate(if old.is_some() { 0o600 } else { 0o644 });
+    /// Opens the file that is about to be replaced, for its owner and permissions. `None` if the name is free.
+    pub(crate) fn open_replaced(&self, name: &OsStr) -> io::Result<Option<File>> {
+        self.regular(name)?.map(|_| self.open_entry(name)).transpose()
+    }
+
+    fn open_entry(&self, name: &OsStr) -> io::Result<File> {
+        let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | ALWAYS;
+        Ok(File::from(openat(&self.0, name, flags, Mode::empty())?))
+    }
+
+    /// Creates a file with `mode` less the umask.
+    pub(crate) fn create(&self, name: &OsStr, mode: u32) -> io::Result<File> {
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | ALWAYS;
-        let file = File::from(openat(&self.0, name, flags, mode)?);
-        if let Some(old) = old {
-            let _ = fchown(&file, Some(old.st_uid), None);
-            // If the group cannot be kept, its permissions must not go to the agent's group.
-            let kept = fchown(&file, None, Some(old.st_gid)).map_or(0o606, |()| 0o666);
-            #[allow(clippy::useless_conversion, reason = "the mode has 16 bits on macOS")]
-            let _ = file.set_permissions(Permissions::from_mode(u32::from(old.st_mode) & kept));
-        }
-        Ok(file)
+        #[allow(clippy::useless_conversion, reason = "the mode has 16 bits on macOS")]
+        let mode = Mode::from_bits_truncate(mode.try_into().map_err(io::Error::other)?);
+        Ok(File::from(openat(&self.0, name, flags, mode)?))
     }
 
     /// Renames an entry, and syncs the directory if the agent may read it.
@@ -110,7 +110,8 @@ impl Dir {
         renameat(&self.0, from, &self.0, to)?;
         match openat(&self.0, ".", OFlag::O_RDONLY | ALWAYS, Mode::empty()) {
             Ok(readable) => File::from(readable).sync_all(),
-            Err(_) => Ok(()),
+            Err(Errno::EACCES) => Ok(()),
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -169,6 +169,7 @@ mod tests {
             args: vec![],
             working_dir: None,
             env: vec![],
+            data_paths: vec![],
         }
     }
 

@@ -96,8 +96,13 @@ impl Dir {
         }
     }
 
-    /// Creates the file that will replace another one. It inherits the directory's permissions.
-    pub(crate) fn create_for(&self, name: &OsStr, _target: &OsStr) -> io::Result<File> {
+    /// Returns `None`, because a replaced file's permissions are not kept on Windows.
+    pub(crate) fn open_replaced(&self, _name: &OsStr) -> io::Result<Option<File>> {
+        Ok(None)
+    }
+
+    /// Creates a file, which inherits the directory's permissions.
+    pub(crate) fn create(&self, name: &OsStr, _mode: u32) -> io::Result<File> {
         self.open_entry(name, OpenOptions::new().write(true).create_new(true))
     }
 
