@@ -194,6 +194,11 @@ fn paths_and_outputs_cannot_leave_their_directories() {
     }
     let after = "test ! -e stolen -a ! -x exchange/new; ls -A outside; cat outside/secret; stat -c %a exchange/private";
     assert_eq!(lab.sh(after).ok(), "secret\nsecret\n600");
+    let copies = "echo k >key; chmod 600 key; palyra node cp key web-1:; palyra node cp web-1:key key2; \
+        palyra node cp -l role=web :key keys; palyra node cp /proc/version web-1:; cmp /proc/version exchange/version";
+    lab.sh(copies).ok();
+    let modes = lab.sh("stat -c %a exchange/key key2 keys/web-2/key").ok();
+    assert_eq!(modes, "600\n600\n600");
     copy_names_the_file_and_the_cause(&lab);
     outputs_are_regular_files_under_safe_names(&lab);
     agent_refuses_directories_that_expose_it(&lab);
@@ -245,7 +250,7 @@ fn outputs_are_regular_files_under_safe_names(lab: &Lab) {
 }
 
 fn agent_refuses_directories_that_expose_it(lab: &Lab) {
-    lab.sh("mkdir -p code; cp /bin/true code/true; ln -s web-1/identity alias; echo true >outside/run.sh")
+    lab.sh("mkdir -p code; cp /bin/true code/true; ln -s web-1/identity alias")
         .ok();
     let program = |keys: &str| format!("[[capability]]\nname = 'a'\neffect = 'once'\n{keys}");
     for (builtin, dir, more, what) in [
@@ -257,18 +262,18 @@ fn agent_refuses_directories_that_expose_it(lab: &Lab) {
             program("program = './code/true'"),
             "the program of a",
         ),
-        (
-            "put",
-            "outside",
-            program("program = '/bin/sh'\nargs = ['../outside/run.sh']"),
-            "the program of a",
-        ),
     ] {
         let dir = lab.path().join(dir);
         let entry = format!("[[capability]]\nbuiltin = 'file.{builtin}'\ndirectories = [{dir:?}]\n{more}");
         std::fs::write(lab.path().join("files.toml"), entry).unwrap();
         lab.run("node reload --data-dir web-1").exits(2, what);
     }
+    let script = program("program = '/usr/bin/env'\nargs = ['sh', '../outside/run.sh']");
+    let dir = lab.path().join("outside");
+    let entry = format!("[[capability]]\nbuiltin = 'file.put'\ndirectories = [{dir:?}]\n{script}");
+    std::fs::write(lab.path().join("files.toml"), entry).unwrap();
+    lab.ok("node reload --data-dir web-1");
+    lab.run("node cp new web-1:run.sh").exits(6, "a may load code");
     let entry = format!(
         "[[capability]]\nbuiltin = 'file.put'\ndirectories = [{:?}]",
         lab.path().join("code")

@@ -246,7 +246,9 @@ async fn get(global: &Global, client: &Client, id: String, wait: bool, carry: &C
         ));
     }
     global.out().one(&view, source, &view.facts())?;
-    let fetched = carry.download_job(client, &view.id, files.as_ref()).await;
+    let fetched = carry
+        .download_job(client, &view.id, files.as_ref(), view.result.as_ref())
+        .await;
     if wait {
         view.verdict().and(fetched)
     } else {

@@ -11,6 +11,7 @@ use clap::Args;
 use futures::StreamExt as _;
 use palyra_client::blob::{FileRef, OnProgress, QUIET, Source, Transfers};
 use palyra_client::{Class, Client, Error};
+use palyra_node::capability::FILE_MODE;
 use palyra_proto::common::v1::Page;
 use palyra_proto::files::v1::{DeclaredFiles, FileSpec, JobFiles};
 use palyra_proto::node::v1::GetNodeRequest;
@@ -18,6 +19,7 @@ use palyra_proto::policy::v1::ExplainPolicyRequest;
 use palyra_proto::rollout::v1::{ListRolloutTargetsRequest, TargetInfo};
 use palyra_state::files::{self, File, is_name};
 use palyra_state::{Code, Digest, Id, Reject, nodes};
+use serde_json::Value;
 
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::output::note;
@@ -59,6 +61,8 @@ pub(crate) struct Carry {
     pub(crate) out: Option<PathBuf>,
     /// For `palyra node cp`: the local name of the only file, which replaces the declared name.
     pub(crate) copied: Option<OsString>,
+    /// For `palyra node cp`: whether some users cannot read the file that is sent.
+    pub(crate) is_private: bool,
     pub(crate) rate: RateOption,
 }
 
@@ -112,6 +116,7 @@ impl FileArgs {
             inputs,
             out: self.out.clone(),
             copied: None,
+            is_private: false,
             rate: self.rate,
         })
     }
@@ -284,10 +289,12 @@ impl Carry {
     async fn fetch(
         &self,
         transfers: &Transfers,
-        of: &JobFiles,
+        (of, mode): (&JobFiles, Option<u32>),
         dir: &Path,
         shows: bool,
     ) -> Result<Vec<(PathBuf, u64)>> {
+        // An agent of 0.3 does not report who can read the file that it sends.
+        let mode = mode.unwrap_or(if self.copied.is_some() { 0o600 } else { 0o666 });
         let (holder, mut saved) = (of.output_holder.clone().unwrap_or_default(), Vec::new());
         for file in &of.outputs {
             if !is_name(&file.name) {
@@ -306,7 +313,8 @@ impl Carry {
                 digest,
                 ..file.clone()
             };
-            let done = transfers.download(&file, &holder, &path, if shows { progress } else { QUIET });
+            let progress = if shows { progress } else { QUIET };
+            let done = transfers.download_with_mode(&file, &holder, &path, mode, progress);
             done.await.map_err(|error| match error.code.as_str() {
                 "E2500" => incomplete(&format!("{} has expired, or was removed", file.name)),
                 _ => error.into(),
@@ -320,12 +328,19 @@ impl Carry {
     }
 
     /// Downloads the outputs of a job if `--out` was given.
-    pub(crate) async fn download_job(&self, client: &Client, id: &str, of: Option<&JobFiles>) -> Result {
+    pub(crate) async fn download_job(
+        &self,
+        client: &Client,
+        id: &str,
+        of: Option<&JobFiles>,
+        result: Option<&Value>,
+    ) -> Result {
         let (Some(dir), Some(of)) = (&self.out, of) else {
             return Ok(());
         };
         let transfers = self.rate.transfers(client);
         let again = self.resumption(&format!("palyra job get {id}"));
+        let of = (of, result.and_then(mode_in));
         for (path, bytes) in unless_interrupted(self.fetch(&transfers, of, dir, true), &again).await? {
             let path = path.strip_prefix(".").unwrap_or(&path);
             note(&format!("saved {} ({})", path.display(), size(bytes)));
@@ -339,15 +354,16 @@ impl Carry {
         let transfers = &self.rate.transfers(client);
         let download = async {
             // Read all targets even for one node, so that its directory has the same name in both cases.
-            let mut targets = in_directories(targets(client, id, "").await?);
+            let (all, modes) = targets(client, id, "").await?;
+            let mut targets = in_directories(all);
             if let Some(node) = only {
-                let wanted = self::targets(client, id, node).await?;
+                let (wanted, _) = self::targets(client, id, node).await?;
                 targets.retain(|(_, it)| wanted.iter().any(|one| one.device_id == it.device_id));
             }
             let shows = targets.len() == 1;
             let with_files = targets
                 .iter()
-                .filter_map(|(dir, it)| Some((dir, it.files.as_ref()?)));
+                .filter_map(|(dir, it)| Some((dir, (it.files.as_ref()?, modes.get(&it.device_id).copied()))));
             let fetches = with_files.map(|(dir, of)| async move {
                 (dir, self.fetch(transfers, of, &out.join(dir), shows).await)
             });
@@ -388,6 +404,11 @@ impl Carry {
     }
 }
 
+/// The mode for a new file that the result of `file.get` or `file.put` reports.
+pub(crate) fn mode_in(result: &Value) -> Option<u32> {
+    u32::try_from(result[FILE_MODE].as_u64()? & 0o644 | 0o600).ok()
+}
+
 fn make_dir(dir: &Path) -> Result {
     std::fs::create_dir_all(dir).map_err(|error| Failure::file("create", dir, &error))
 }
@@ -402,9 +423,9 @@ fn incomplete(why: &str) -> Failure {
     )
 }
 
-/// Reads a rollout's targets, or those that match `node`, and drops their results.
-async fn targets(client: &Client, id: &str, node: &str) -> Result<Vec<TargetInfo>> {
-    let (mut all, mut after) = (Vec::new(), String::new());
+/// Reads a rollout's targets, or those that match `node`, and drops their results except for [`mode_in`], by device.
+async fn targets(client: &Client, id: &str, node: &str) -> Result<(Vec<TargetInfo>, BTreeMap<String, u32>)> {
+    let (mut all, mut modes, mut after) = (Vec::new(), BTreeMap::new(), String::new());
     loop {
         let request = ListRolloutTargetsRequest {
             rollout: id.to_owned(),
@@ -416,15 +437,15 @@ async fn targets(client: &Client, id: &str, node: &str) -> Result<Vec<TargetInfo
             ..ListRolloutTargetsRequest::default()
         };
         let answer = client.list_rollout_targets(request).await?;
-        all.extend(
-            answer
-                .targets
-                .into_iter()
-                .map(|it| TargetInfo { result: None, ..it }),
-        );
+        for mut target in answer.targets {
+            let output = target.result.take().unwrap_or_default().output;
+            let result: Value = serde_json::from_slice(&output).unwrap_or_default();
+            modes.extend(mode_in(&result).map(|mode| (target.device_id.clone(), mode)));
+            all.push(target);
+        }
         after = answer.page.unwrap_or_default().next;
         if after.is_empty() {
-            return Ok(all);
+            return Ok((all, modes));
         }
     }
 }

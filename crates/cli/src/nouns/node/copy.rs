@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Client;
-use palyra_node::capability::{COPIED, FILE_GET, FILE_PUT};
+use palyra_node::capability::{COPIED, FILE_GET, FILE_PUT, name_with_mode};
 use palyra_types::labels::Selector;
 use serde_json::json;
 
@@ -84,6 +84,10 @@ pub(super) async fn run(global: &Global, client: &Client, cp: Cp) -> Result {
             carry.inputs.push((COPIED.to_owned(), open_input(local).await?));
             carry.copied = local.file_name().map(ToOwned::to_owned);
             let name = local.file_name().unwrap_or_default().to_string_lossy();
+            let mode = std::fs::File::open(local).and_then(|file| palyra_host::files::mode_of_copy(&file));
+            let mode = mode.map_err(|error| Failure::file("read", local, &error))?;
+            carry.is_private = mode != 0o644;
+            let name = name_with_mode(&name, mode);
             (FILE_PUT, node, json!({ "path": path, "name": name }))
         }
         (Some((node, path)), None) => {

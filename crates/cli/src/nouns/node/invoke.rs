@@ -14,7 +14,7 @@ use crate::nouns::job::{
 };
 use crate::nouns::rollout::start::{selector, short_form};
 use crate::shared::failure::{Failure, Result};
-use crate::shared::files::{Carry, FileArgs};
+use crate::shared::files::{Carry, FileArgs, mode_in};
 use crate::shared::global::Global;
 use crate::shared::input::InputArgs;
 use crate::shared::output::time::{millis, parse_limit};
@@ -188,13 +188,20 @@ async fn submit(
     } else {
         print(global.out(), &view, source, wait, &invoke.node)?;
     }
+    if carry.is_private && view.state == "succeeded" && view.result.as_ref().and_then(mode_in).is_none() {
+        note(
+            "warning: a new file may be readable by all users of the node; to prevent that, upgrade its agent",
+        );
+    }
     if let Some(files) = files
         .as_ref()
         .filter(|_| carry.out.is_none() && global.out().format.is_table())
     {
         note_outputs(&view.id, files);
     }
-    let fetched = carry.download_job(client, &view.id, files.as_ref()).await;
+    let fetched = carry
+        .download_job(client, &view.id, files.as_ref(), view.result.as_ref())
+        .await;
     // The job's own failure explains a missing file better.
     if wait { view.verdict().and(fetched) } else { Ok(()) }
 }
