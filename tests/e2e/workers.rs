@@ -228,7 +228,8 @@ async fn run_survives_leader_crash() {
 async fn run_of_dead_worker_is_retried_on_another() {
     let cluster = &mut Cluster::bootstrap(3);
     let mut first = working(cluster, "mortal-1", 1).await;
-    let run = started(cluster, 60, "idempotent", 4_000).await;
+    // The run lasts until it is cancelled, however long the other worker needs to start.
+    let run = started(cluster, 3_000, "idempotent", 4_000).await;
     assert_eq!(run.worker_id, first.id);
     let second = working(cluster, "mortal-2", 1).await;
     let before = lease(cluster, &run.lease_id).await;
