@@ -27,7 +27,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-egress", &["palyra-fault", "palyra-types", "palyra-pki"]),
     ("palyra-audit", &["palyra-state"]),
     ("palyra-backup", &["palyra-pki"]),
-    ("palyra-bundle", &["palyra-fault", "palyra-host"]),
+    ("palyra-bundle", &["palyra-fault", "palyra-host", "palyra-types"]),
     ("palyra-calendar", &["palyra-host"]),
     ("palyra-search", &["palyra-state"]),
     ("palyra-openai", &["palyra-proto"]),

@@ -22,19 +22,18 @@ mod signing;
 mod source;
 mod sshsig;
 mod trust;
-mod version;
 
 pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
 pub use error::{Error, Result, code};
 pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
 pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
 pub use names::{AGENT, ANY, NAME_MAX, check_name, check_path, platform};
+pub use palyra_types::Version;
 pub use signing::{Scratch, sign};
 pub use source::Source;
 pub use sshsig::{NAMESPACE, PublicKey, Signature};
 pub use store::{Installed, Store};
 pub use trust::{Trust, Verified};
-pub use version::Version;
 
 /// Returns the SHA-256 digest of `bytes` as 64 lower-case hex characters.
 #[must_use]

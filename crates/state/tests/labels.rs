@@ -52,9 +52,51 @@ fn malformed_label_selectors_are_refused() {
         "role in (web",
         "role in (web) site=brno",
         "role within (web)",
-        "cores>4",
+        "cores>",
+        "cores>many",
+        ">4",
+        "cores<>4",
+        "cores>4 role=web",
+        "site!=brno role=till",
+        "site!=brno;role=till",
+        "site!=brno && role=till",
+        "site!==brno",
+        "site!=brno role in (till)",
+        "fact.memory>64",
+        "site notin (brno role=till)",
     ] {
         assert!(Selector::parse(text).is_err(), "{text:?}");
+    }
+}
+
+#[test]
+fn selector_that_an_earlier_release_stored_keeps_its_meaning() {
+    let node = [("tier".to_owned(), "a b=c".to_owned())].into();
+    assert!(!Selector::stored("tier!=a b=c").unwrap().matches(&node));
+    assert!(Selector::parse("tier!=a (old)").is_ok());
+}
+
+#[test]
+fn comparisons_order_numbers_sizes_and_versions() {
+    for (label, text, expected) in [
+        ("cores=10", "cores>9", true),
+        ("cores=4", "cores > 4", false),
+        ("cores=4", "cores>=4,cores<=4", true),
+        ("cold=-5", "cold<-1", true),
+        ("cores=many", "cores<4", false),
+        ("other=1", "cores<4", false),
+        ("fact.memory=512MiB", "fact.memory<1gb", true),
+        ("app=1.10", "app>1.9", true),
+        ("app=2.0.0-rc.1", "app<2", true),
+        ("app=v2.0", "app>=2", true),
+        ("fact.kernel=6.1.0-18-amd64", "fact.kernel>=6.1", true),
+        ("fact.bundle.app=1.3", "fact.bundle.app=1.3.0", true),
+        ("fact.bundle.app=1.3", "fact.bundle.app!=v1.3.0", false),
+        ("ring=1.3", "ring=1.3.0", false),
+    ] {
+        let selector = Selector::parse(text).unwrap();
+        assert_eq!(selector.matches(&labels(label)), expected, "{label} {text}");
+        assert_eq!(Selector::parse(&selector.to_string()), Ok(selector));
     }
 }
 
@@ -158,6 +200,22 @@ proptest! {
         failure_persistence: None,
         ..ProptestConfig::default()
     })]
+
+    #[test]
+    fn versions_compare_like_their_numbers(value in [0..12u8, 0..12, 0..12], bound in [0..12u8, 0..12, 0..12]) {
+        let text = |numbers: [u8; 3]| numbers.map(|number| number.to_string()).join(".");
+        let node = labels(&format!("app={}", text(value)));
+        let holds = |operator| Selector::parse(&format!("app{operator}{}", text(bound))).unwrap().matches(&node);
+        let expected = [value < bound, value <= bound, value > bound, value >= bound];
+        prop_assert_eq!(["<", "<=", ">", ">="].map(holds), expected);
+    }
+
+    #[test]
+    fn any_text_is_refused_or_printed_as_the_same_selector(text in r"[a1.<>=!(), \\]{0,10}") {
+        if let Ok(selector) = Selector::parse(&text) {
+            prop_assert_eq!(Selector::parse(&selector.to_string()), Ok(selector));
+        }
+    }
 
     #[test]
     fn random_label_selectors_behave_like_the_reference_model(

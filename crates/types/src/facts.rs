@@ -15,6 +15,10 @@ pub const ADDRESS: &str = "address";
 /// The fact that lists the node's MCP servers that keep failing. It is absent if there are none.
 pub const MCP_FAILING: &str = "mcp_failing";
 
+/// The fact that lists the capabilities and bundles that the node cannot offer, each with the cause. It is absent if
+/// there are none.
+pub const UNAVAILABLE: &str = "unavailable";
+
 /// The start of the name of a fact that holds the version of an installed bundle: `bundle.NAME`. These facts have
 /// limits of their own, and an agent reports a change of them at once.
 pub const BUNDLE: &str = "bundle.";
@@ -26,7 +30,7 @@ pub fn bundle(name: &str) -> String {
 }
 
 /// The facts that selectors can use, without [`PREFIX`].
-pub const NAMES: [&str; 15] = [
+pub const NAMES: [&str; 16] = [
     ADDRESS,
     "agent_version",
     "arch",
@@ -40,6 +44,7 @@ pub const NAMES: [&str; 15] = [
     "os_name",
     "os_release",
     "product",
+    UNAVAILABLE,
     "vendor",
     "virtualization",
 ];

@@ -93,6 +93,20 @@ features! {
     ShortCertificateReadmission = 5,
     /// A replica may announce a public address.
     PublicAddress = 5,
+    /// Continuing work needs the caller's own rights. A token owns only what it made, and journal rows name it.
+    CallerRights = 6,
+    /// A rollout's limits count missing nodes, only evidence fills a wave, and only a resume accepts failures.
+    RolloutEvidence = 6,
+    /// The leader reviews each release, so that changes reach a node in the order of their rollouts.
+    OrderedChanges = 6,
+    /// The journal lists the nodes of a rollout, and downloads of jobs' files.
+    TargetRows = 6,
+    /// Nodes that have stopped offering something are indexed.
+    NodeProblems = 6,
+    /// A bundle records the oldest agent that can read it, and keeps a head that a schedule names.
+    BundleUsers = 6,
+    /// A stored selector may compare numbers and versions.
+    Comparisons = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -7,6 +7,7 @@
 //! | `role in (web, db)` | has one of these values |
 //! | `role notin (web, db)` | has none of these values, or is missing |
 //! | `role`, `!role` | is present, is missing |
+//! | `cpus>2`, `app<=1.4` | is a number, size or version on that side |
 //!
 //! A comma means *and*. Labels may contain any text: a backslash escapes a following special character, and is literal
 //! before anything else. Invariant: formatting a selector and parsing it again gives the same selector.
@@ -18,12 +19,15 @@
 //! because release 0.1 allowed it, and then the label counts.
 
 mod changes;
+mod compare;
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 
-use crate::facts;
+use crate::{Version, facts};
+use compare::Comparison;
 
 pub use changes::Changes;
 
@@ -38,6 +42,8 @@ pub struct Selector {
 struct Requirement {
     key: String,
     test: Test,
+    /// Whether equal versions match in any spelling. Selectors that apply builds from a map compare text.
+    is_version: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,15 +52,29 @@ enum Test {
     Absent,
     In(BTreeSet<String>),
     NotIn(BTreeSet<String>),
+    Compare(Comparison, String),
 }
 
 impl Requirement {
+    fn new(key: String, test: Test) -> Requirement {
+        let name = key.strip_prefix(facts::PREFIX).unwrap_or(&key);
+        let is_version = name.starts_with(facts::BUNDLE) || key == "fact.agent_version";
+        Requirement {
+            key,
+            test,
+            is_version,
+        }
+    }
+
     fn matches(&self, value: Option<&str>) -> bool {
         match &self.test {
             Test::Present => value.is_some(),
             Test::Absent => value.is_none(),
             Test::In(values) => value.is_some_and(|value| self.is_among(value, values)),
             Test::NotIn(values) => value.is_none_or(|value| !self.is_among(value, values)),
+            Test::Compare(comparison, bound) => {
+                value.is_some_and(|value| comparison.holds(&self.key, value, bound))
+            }
         }
     }
 
@@ -71,7 +91,9 @@ impl Requirement {
 
     fn is_among(&self, value: &str, values: &BTreeSet<String>) -> bool {
         if self.fact() != Some(facts::ADDRESS) {
-            return values.contains(value);
+            let version = self.is_version.then(|| value.parse::<Version>().ok()).flatten();
+            let is_equal = |version| values.iter().any(|other| other.parse().as_ref() == Ok(&version));
+            return values.contains(value) || version.is_some_and(is_equal);
         }
         let mut networks = values.iter().filter_map(|text| Network::parse(text));
         let addresses = || value.split(' ').filter_map(|text| text.parse().ok());
@@ -135,7 +157,20 @@ impl Selector {
     /// # Errors
     /// A message that describes the mistake and the correct syntax.
     pub fn parse(text: &str) -> Result<Selector, String> {
-        let mut rest = Rest(characters(text));
+        Selector::read(Rest(characters(text), true))
+    }
+
+    /// Parses the selector of a stored record, which an earlier release may have accepted with a condition inside an
+    /// excluded value. An empty text selects every node; `None` if the text is invalid.
+    #[must_use]
+    pub fn stored(text: &str) -> Option<Selector> {
+        match text {
+            "" => Some(Selector::default()),
+            _ => Selector::read(Rest(characters(text), false)).ok(),
+        }
+    }
+
+    fn read(mut rest: Rest) -> Result<Selector, String> {
         let mut requirements = Vec::new();
         loop {
             requirements.push(rest.requirement()?.check()?);
@@ -199,12 +234,54 @@ impl Selector {
             .all(|asked| asked.matches(value_of(&asked.key)))
     }
 
-    /// The labels that the selector requires to have one exact value (`name=value`). If it requires two different
+    /// Whether the selector has `<`, `<=`, `>` or `>=`, which releases before 0.4 cannot parse.
+    #[must_use]
+    pub fn has_comparison(&self) -> bool {
+        self.requirements
+            .iter()
+            .any(|it| matches!(it.test, Test::Compare(..)))
+    }
+
+    /// Explains a comparison whose result for a node with these labels and facts may surprise.
+    #[must_use]
+    pub fn doubt(&self, labels: &BTreeMap<String, String>) -> Option<String> {
+        self.requirements.iter().find_map(|asked| match &asked.test {
+            Test::Compare(comparison, bound) => comparison.doubt(&asked.key, labels.get(&asked.key)?, bound),
+            _ => None,
+        })
+    }
+
+    /// Each value that the selector excludes, as a selector for the nodes that have it. If no node matches that one,
+    /// the exclusion is probably misspelt.
+    #[must_use]
+    pub fn exclusions(&self) -> Vec<Selector> {
+        let tests = |asked: &Requirement| match &asked.test {
+            Test::Absent => vec![Test::Present],
+            Test::NotIn(values) => values.iter().map(|it| Test::In([it.clone()].into())).collect(),
+            _ => Vec::new(),
+        };
+        let selectors = self.requirements.iter().flat_map(|asked| {
+            let opposite = |test| Selector {
+                requirements: vec![Requirement {
+                    test,
+                    ..asked.clone()
+                }],
+            };
+            tests(asked).into_iter().map(opposite)
+        });
+        selectors.collect()
+    }
+
+    /// The labels that the selector requires to have one exact text (`name=value`). If it requires two different
     /// values for one label, only one is returned.
     #[must_use]
     pub fn equalities(&self) -> BTreeMap<String, String> {
+        self.single_values(|asked| !asked.is_version)
+    }
+
+    fn single_values(&self, is_wanted: fn(&&Requirement) -> bool) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
-        for asked in &self.requirements {
+        for asked in self.requirements.iter().filter(is_wanted) {
             if let Test::In(values) = &asked.test
                 && let (1, Some(value)) = (values.len(), values.first())
             {
@@ -217,7 +294,7 @@ impl Selector {
     /// The selector as a label map, if it consists only of compatible `name=value` requirements.
     #[must_use]
     pub fn as_labels(&self) -> Option<BTreeMap<String, String>> {
-        let labels = self.equalities();
+        let labels = self.single_values(|_| true);
         let is_kept = |asked: &Requirement| match (&asked.test, labels.get(&asked.key)) {
             (Test::In(values), Some(value)) => values.len() == 1 && values.contains(value),
             _ => false,
@@ -232,6 +309,7 @@ impl From<BTreeMap<String, String>> for Selector {
         let requirements = labels.into_iter().map(|(key, value)| Requirement {
             key,
             test: Test::In(BTreeSet::from([value])),
+            is_version: false,
         });
         Selector {
             requirements: requirements.collect(),
@@ -253,6 +331,9 @@ impl fmt::Display for Selector {
                 Test::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", Set(values))?,
                 Test::In(values) => write!(f, "{key} in ({})", Set(values))?,
                 Test::NotIn(values) => write!(f, "{key} notin ({})", Set(values))?,
+                Test::Compare(comparison, bound) => {
+                    write!(f, "{key}{}{}", comparison.as_str(), Plain(bound))?
+                }
             }
         }
         Ok(())
@@ -341,8 +422,8 @@ fn key(text: &[Character]) -> Result<String, String> {
     }
 }
 
-/// The input that remains to be parsed.
-struct Rest(Vec<Character>);
+/// The input that remains to be parsed, and whether someone has just typed it.
+struct Rest(Vec<Character>, bool);
 
 impl Rest {
     /// Consumes everything before the first unescaped character in `ends`.
@@ -354,39 +435,57 @@ impl Rest {
 
     /// Consumes one requirement, up to the next comma.
     fn requirement(&mut self) -> Result<Requirement, String> {
-        let mut head = self.until(",=(");
+        let mut head = self.until(",=(<>");
         match self.0.first() {
             Some(('=', _)) => {
                 self.0.remove(0);
-                let differs = head.last() == Some(&('!', true));
-                if differs {
-                    head.pop();
-                } else if self.0.first() == Some(&('=', true)) {
-                    self.0.remove(0);
+                if head.pop_if(|last| *last == ('!', true)).is_some() {
+                    let (key, value) = (key(&head)?, excluded(&self.until(","), self.1)?);
+                    return Ok(Requirement::new(key, Test::NotIn([value].into())));
                 }
-                let value = BTreeSet::from([told(&self.until(","))]);
-                let test = if differs {
-                    Test::NotIn(value)
-                } else {
-                    Test::In(value)
-                };
-                Ok(Requirement {
-                    key: key(&head)?,
-                    test,
-                })
+                self.skip('=');
+                Ok(Requirement::new(
+                    key(&head)?,
+                    Test::In([told(&self.until(","))].into()),
+                ))
             }
             Some(('(', _)) => self.set(&head),
+            Some(('<' | '>', _)) => self.comparison(key(&head)?),
             _ => match trimmed(&head).split_first() {
-                Some((('!', true), name)) => Ok(Requirement {
-                    key: one_word(name)?,
-                    test: Test::Absent,
-                }),
-                _ => Ok(Requirement {
-                    key: one_word(&head)?,
-                    test: Test::Present,
-                }),
+                Some((('!', true), name)) => Ok(Requirement::new(one_word(name)?, Test::Absent)),
+                _ => Ok(Requirement::new(one_word(&head)?, Test::Present)),
             },
         }
+    }
+
+    /// Consumes this unescaped character, if it is next.
+    fn skip(&mut self, sign: char) -> bool {
+        let is_next = self.0.first() == Some(&(sign, true));
+        self.0.drain(..usize::from(is_next));
+        is_next
+    }
+
+    /// Parses the operator and the bound of a comparison.
+    fn comparison(&mut self, key: String) -> Result<Requirement, String> {
+        let comparison = Comparison {
+            side: if self.0.remove(0).0 == '<' {
+                Ordering::Less
+            } else {
+                Ordering::Greater
+            },
+            or_equal: self.skip('='),
+        };
+        let (operator, bound) = (comparison.as_str(), told(&self.until(",")));
+        if compare::order(&key, &bound, &bound).is_none() {
+            return Err(format!(
+                "{key}{operator} needs a whole number, a size or a version, such as 4, 8GiB or 1.4.2, not {bound:?}; \
+                 put a backslash before a sign that is part of a name"
+            ));
+        }
+        if key == "fact.memory" && bound.parse::<u32>().is_ok_and(|bytes| bytes < 1 << 20) {
+            return Err(format!("{key}{operator}{bound} needs a unit, as in {bound}GiB"));
+        }
+        Ok(Requirement::new(key, Test::Compare(comparison, bound)))
     }
 
     /// Parses the value list of `in` or `notin`. `head` holds the label name and that keyword.
@@ -412,17 +511,31 @@ impl Rest {
                 "there is something between the values of {word:?} and the comma"
             ));
         }
-        let values = inside.split(|(c, means)| *means && *c == ',').map(told).collect();
-        let test = if word == "in" {
-            Test::In(values)
-        } else {
-            Test::NotIn(values)
+        let values = inside.split(|(c, means)| *means && *c == ',');
+        let test = match word.as_str() {
+            "in" => Test::In(values.map(told).collect()),
+            _ => Test::NotIn(values.map(|it| excluded(it, self.1)).collect::<Result<_, _>>()?),
         };
-        Ok(Requirement {
-            key: key(name)?,
-            test,
-        })
+        Ok(Requirement::new(key(name)?, test))
     }
+}
+
+/// Parses an excluded value. One that contains another condition is rejected, because it would exclude no node.
+fn excluded(text: &[Character], is_typed: bool) -> Result<String, String> {
+    let (text, value) = (trimmed(text), told(text));
+    let later_words = text
+        .iter()
+        .skip_while(|(c, means)| !(*means && (c.is_whitespace() || ";&".contains(*c))));
+    let mut signs = text.iter().take(1).chain(later_words);
+    let has_set =
+        text.contains(&('(', true)) && [" in(", " in (", " notin"].iter().any(|it| value.contains(it));
+    if is_typed && (has_set || signs.any(|(c, means)| *means && "=!<>".contains(*c))) {
+        return Err(format!(
+            "the value {value:?} contains another condition; separate conditions with commas, as in \
+             site!=brno,role=till, or put a backslash before a sign that is part of the value"
+        ));
+    }
+    Ok(value)
 }
 
 /// Parses a bare label name. Two words are rejected, since the user probably forgot an operator.

@@ -19,6 +19,7 @@ pub mod names;
 mod rate;
 mod role;
 pub mod schemas;
+mod version;
 
 pub use duration::duration;
 pub use feature::Feature;
@@ -26,3 +27,4 @@ pub use ids::{Checksum, Digest, Fingerprint, Id};
 pub use isolation::Isolation;
 pub use rate::Rate;
 pub use role::Role;
+pub use version::Version;

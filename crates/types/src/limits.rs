@@ -15,7 +15,7 @@ pub const HOUR: u64 = 60 * MINUTE;
 pub const DAY: u64 = 24 * HOUR;
 
 /// The highest feature level that this binary supports. It must not serve a cluster at a higher level.
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 /// The highest feature level of a release. What apply writes at this level or below must never change.
 pub const RELEASED_FEATURE_LEVEL: u32 = 5;
 /// The feature level of every new cluster, whichever binary bootstraps it. Lower levels were never released, and this
@@ -57,6 +57,8 @@ pub const JOURNAL_TRIM: u64 = 64;
 pub const DETAILS: usize = 16;
 /// The maximum length of a journal row's actor, subject or detail value; longer ones are truncated.
 pub const DETAIL_VALUE: usize = 512;
+/// The most devices that one journal row lists. The lists are not truncated, and the row stays below 8 KiB.
+pub const ROW_DEVICES: usize = 50;
 /// Longest argument of a refusal; longer ones are cut.
 pub const REJECT_ARG: usize = 256;
 

@@ -1,6 +1,6 @@
 //! The limits of one rollout.
 
-use super::{DAY, MINUTE};
+use super::{DAY, MINUTE, SECOND};
 
 /// The most targets of one rollout: twice the largest fleet that has been measured.
 pub const TARGETS: u32 = 200_000;
@@ -30,6 +30,10 @@ pub const SOAK_MAX: u64 = 7 * DAY;
 pub const SILENCE: u64 = MINUTE;
 /// How long after its job and soak time a node's disconnection is still blamed on the job.
 pub const WATCH: u64 = MINUTE;
+/// How long a target keeps its place into the soak time. It covers the 7 seconds in which a lost node is noticed.
+pub const SETTLE: u64 = 10 * SECOND;
+/// The most rollouts that one command may name as overlapping: all that can be stored.
+pub const OVERLAPPING: usize = 2_400;
 
 /// The bytes of input and distinct results that every rollout may store.
 pub const RESULT_BYTES: u64 = 64 << 20;

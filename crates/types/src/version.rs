@@ -39,12 +39,15 @@ impl Version {
         !self.pre_release.is_empty()
     }
 
-    pub(crate) fn has_build(&self) -> bool {
+    /// Whether the version has build metadata.
+    #[must_use]
+    pub fn has_build(&self) -> bool {
         self.text.contains('+')
     }
 
     /// Whether the pre-release is a suffix of `git describe`, such as `-9-gabc1234` or `-dirty`.
-    pub(crate) fn is_from_git(&self) -> bool {
+    #[must_use]
+    pub fn is_from_git(&self) -> bool {
         let parts: Vec<&str> = self
             .text
             .split('+')
