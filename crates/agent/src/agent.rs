@@ -18,7 +18,7 @@ use palyra_output::{Out, hint, link, note, table};
 use serde::Serialize;
 
 use super::options::{Offer, Relaunch};
-use super::proof::{PairingProgress, Proof, TicketFile};
+use super::proof::{PairingProgress, Proof, TicketFile, identity};
 use crate::Global;
 use crate::log::log_to_stderr;
 
@@ -136,7 +136,7 @@ impl PairFirst {
         again: Relaunch,
         wait: Duration,
     ) -> Result<(StartConfig, Option<TicketFile>)> {
-        let ((method, file), data_dir) = (self.proof.method()?, folder.dir());
+        let ((method, file), data_dir) = (self.proof.method_for_start(&folder.dir())?, folder.dir());
         if method.resumes() {
             return Ok((start_config(folder, again, wait)?, None));
         }
@@ -235,9 +235,20 @@ pub async fn pair(global: &Global, pair: Pair) -> Result {
         wait,
         replace: pair.replace,
     };
+    let before = identity(&pair.folder.dir());
     let paired = palyra_node::pair(config, &PairingProgress::default())
         .await
         .map_err(|error| file.explain(error))?;
+    if let Some((old, new)) = before
+        .zip(identity(&pair.folder.dir()))
+        .filter(|(old, new)| old.device_id != new.device_id)
+    {
+        note(&format!(
+            "this machine is now the device {}. Its earlier device {} keeps its name and its jobs until an operator \
+             runs: palyra device revoke {} --reason replaced",
+            new.name, old.name, old.device_id
+        ));
+    }
     palyra_node::remember_too(&pair.folder.dir(), options)?;
     print_paired(global.out(), paired, &pair.folder.hint("palyra node start"))
 }
@@ -255,11 +266,13 @@ pub async fn run(
         worker: worker.as_ref().and_then(|worker| worker.file.clone()),
         ..run.offer.options()
     };
-    let (method, file) = run.proof.method()?;
+    let (method, file) = run.proof.method_for_start(&data_dir)?;
     let mut replicas = palyra_node::replicas_at(&method.endpoints(), &endpoints(global))?;
     if !method.resumes() {
-        // A pairing secret works only once, so validate the options before spending it.
-        palyra_node::check(&data_dir, &options)?;
+        if identity(&data_dir).is_none() {
+            // A pairing secret works only once, so validate the options before spending it.
+            palyra_node::check(&data_dir, &options)?;
+        }
         palyra_node::network::use_transport(options.transport.as_deref())?;
         let config = PairConfig {
             data_dir: data_dir.clone(),

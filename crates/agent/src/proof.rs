@@ -67,6 +67,16 @@ impl Proof {
         }
     }
 
+    /// Like [`Proof::method`], for a command that starts the agent in this directory. A paired machine does not need
+    /// the file with its secret any more, and its owner may have deleted it.
+    pub(crate) fn method_for_start(mut self, data_dir: &Path) -> Result<(PairMethod, TicketFile)> {
+        let is_deleted =
+            |file: &mut PathBuf| file != Path::new("-") && !file.exists() && identity(data_dir).is_some();
+        self.ticket_file.take_if(is_deleted);
+        self.pin_file.take_if(is_deleted);
+        self.method()
+    }
+
     /// The pairing method for these options. Without a secret, it resumes an interrupted pairing.
     pub(crate) fn method(self) -> Result<(PairMethod, TicketFile)> {
         let pin = secret(self.pin, self.pin_file.as_deref())?;
@@ -92,6 +102,11 @@ impl Proof {
         };
         Ok((PairMethod::ticket_at(found.unwrap_or(ticket), &self.enrol)?, file))
     }
+}
+
+/// The identity in this data directory, if it has a readable one.
+pub(crate) fn identity(data_dir: &Path) -> Option<palyra_node::data_dir::NodeRecord> {
+    palyra_node::DataDir::open(data_dir).ok()?.record().ok()?
 }
 
 /// The error code for a ticket that cannot be parsed.

@@ -28,7 +28,7 @@ pub use offer::reserved;
 pub use palyra_bundle::Error as BundleError;
 
 /// The store's directory in the data directory.
-const DIR: &str = "bundles";
+pub(crate) const DIR: &str = "bundles";
 
 /// An installed bundle.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub(crate) type Pin = Arc<Vec<PathBuf>>;
 /// The running agent's bundles.
 pub(crate) struct Bundles {
     pub(crate) store: Store,
-    /// The facts that say which versions are offered.
+    /// The facts that say which versions are offered, and what is not.
     pub(crate) facts: Arc<Extra>,
     dir: PathBuf,
     /// The job that changes the store holds this lock.
@@ -99,15 +99,15 @@ impl Bundles {
         self.shared().own.keys.clone()
     }
 
-    /// Checks the installed bundles, and returns the capabilities and MCP servers that they add to the node's `own`.
-    /// Blocks on the disk.
+    /// Checks the installed bundles, and returns the capabilities and MCP servers that they add to the node's `own`,
+    /// their status, and their facts. Blocks on the disk.
     pub(crate) fn offer(
         &self,
         owners: &NodeConfig,
         options: &Options,
         keys: Keys,
         own: &[Capability],
-    ) -> (Vec<Capability>, Vec<BundleStatus>) {
+    ) -> (Vec<Capability>, Vec<BundleStatus>, BTreeMap<String, String>) {
         let worker = match &options.worker {
             Some(file) => Config::read(file).ok(),
             None => owners.worker.clone(),
@@ -125,7 +125,6 @@ impl Bundles {
             }
         }
         facts.extend(crate::upgrade::bundle_version().map(|it| (palyra_types::facts::bundle(AGENT), it)));
-        self.facts.set(facts);
         let mut shared = self.shared();
         let directory =
             |entry: &Capability| Some((entry.name.clone(), entry.mcp_server()?.directory.clone()));
@@ -133,7 +132,25 @@ impl Bundles {
         let has_tools = |bundle: &&BundleStatus| offer.worker.is_some() && !bundle.tools.is_empty();
         let tools = all.iter().filter(has_tools).map(|bundle| bundle.dir.clone());
         shared.tools.get_or_insert_with(|| tools.collect());
-        (added, all)
+        (added, all, facts)
+    }
+
+    /// Finds one of the `offered` bundles that a start with these keys would refuse, and says why. Blocks on the disk.
+    pub(crate) fn find_lost(&self, keys: &Keys, offered: &[BundleStatus]) -> Option<String> {
+        let check = |name: &str| {
+            self.store
+                .current(name)?
+                .map(|it| it.check(&keys.read()?, &platform()))
+                .transpose()
+        };
+        let mut offered = offered.iter().filter(|it| it.problem.is_empty());
+        offered.find_map(|it| {
+            Some(format!(
+                "the bundle {}: {}",
+                it.name,
+                explain(&check(&it.name).err()?)
+            ))
+        })
     }
 
     /// Pins the files that a job of this capability may use.

@@ -5,29 +5,29 @@
 
 mod builtin;
 mod files;
+mod load;
 mod mcp;
 pub(crate) mod measure;
 mod program;
 mod review;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palyra_client::context::read_text;
 pub use palyra_host::duration::parse as parse_duration;
 use palyra_host::schema::InputSchema;
 use palyra_types::limits;
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::{Error, Kind, Result};
 use program::{find_folder, find_program};
 
 pub use crate::jobs::files::{FILE_MODE, name_with_mode};
 pub use builtin::builtins;
 pub(crate) use builtin::{long, reload};
 pub use files::{COPIED, Directory, FILE_GET, FILE_PUT, FileSpec, Files};
+pub use load::load;
+pub(crate) use load::{Fault, load_usable};
 pub use mcp::McpServer;
 pub use measure::MEASURE;
 pub(crate) use program::look_up;
@@ -252,104 +252,6 @@ struct Entry {
     max_size: Option<files::Size>,
     #[serde(skip)]
     mcp: Option<mcp::Keys>,
-}
-
-/// Returns the built-in capabilities followed by those in `files`. Relative programs and working directories start at
-/// their file's directory; a bare program name is looked up in `PATH`.
-///
-/// Errors name the file and line: a missing file, invalid TOML, an unknown key, a duplicate or malformed name, a number
-/// out of range, or a missing or non-executable program.
-pub fn load(files: &[PathBuf]) -> Result<Vec<Capability>> {
-    let mut all = builtins();
-    let mut names = Names::new();
-    for path in files {
-        for (line, entry) in entries(path)? {
-            all.push(names.take(entry, path).map_err(|why| invalid(path, line, &why))?);
-        }
-    }
-    Ok(all)
-}
-
-/// Parses a file into its entries, each with its line number.
-fn entries(path: &Path) -> Result<Vec<(usize, Entry)>> {
-    let text = read(path)?;
-    let parsed: File = toml::from_str(&text).map_err(|error| {
-        let line = error.span().map_or(1, |span| line_of(&text, span.start));
-        let mut cause = palyra_host::text::explain(error.message(), &text, error.span());
-        // A Windows path in double quotes fails at its first backslash, as in `\W` or `\U`.
-        if cause.contains("escape") || cause.contains("unicode value") {
-            cause.push_str("; write text with backslashes in single quotes, as in 'C:\\Tools\\task.exe'");
-        }
-        invalid(path, line, &cause)
-    })?;
-    let entries = parsed.capability.into_iter();
-    let entries = entries.map(|entry| (line_of(&text, entry.span().start), entry.into_inner()));
-    let servers = parsed.mcp.into_iter();
-    let servers = servers.map(|entry| (line_of(&text, entry.span().start), entry.into_inner().into()));
-    Ok(entries.chain(servers).collect())
-}
-
-/// The capability names already in use on this node.
-struct Names(BTreeSet<String>);
-
-impl Names {
-    fn new() -> Names {
-        Names(builtins().into_iter().map(|capability| capability.name).collect())
-    }
-
-    /// Validates an entry, and checks that its name is unique and the total is within the limit.
-    fn take(&mut self, entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
-        let capability = check(entry, file)?;
-        if !self.0.insert(capability.name.clone()) {
-            return Err(format!("the capability {:?} exists already", capability.name));
-        }
-        if self.0.len() > MAX_CAPABILITIES {
-            return Err(format!("more than {MAX_CAPABILITIES} capabilities on one node"));
-        }
-        Ok(capability)
-    }
-}
-
-fn read(path: &Path) -> Result<String> {
-    let meta = std::fs::metadata(path).map_err(|error| {
-        let next = "correct `capabilities` in node.toml, or the --capabilities option";
-        Error::new(
-            Kind::Usage,
-            "N0301",
-            format!("cannot read capability file {}: {error}", path.display()),
-            next,
-        )
-    })?;
-    if meta.len() > MAX_FILE {
-        return Err(invalid(
-            path,
-            1,
-            &format!(
-                "the file has {} bytes, more than the {MAX_FILE} allowed",
-                meta.len()
-            ),
-        ));
-    }
-    read_text(path).map_err(|error| Error::io("read", path, &error))
-}
-
-fn line_of(text: &str, offset: usize) -> usize {
-    text.as_bytes()
-        .iter()
-        .take(offset)
-        .filter(|byte| **byte == b'\n')
-        .count()
-        + 1
-}
-
-fn invalid(path: &Path, line: usize, why: &str) -> Error {
-    let message = format!("{}:{line}: {}", path.display(), why.trim());
-    Error::new(
-        Kind::Usage,
-        "N0302",
-        message,
-        "correct the file, then: palyra node restart",
-    )
 }
 
 /// Builds the capability for an entry with `builtin`.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use palyra_client::{Connection, link};
 use palyra_proto::node::v1::ReportFactsRequest;
-use palyra_types::facts::{MCP_FAILING, digest};
+use palyra_types::facts::{MCP_FAILING, UNAVAILABLE, digest};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -37,6 +37,17 @@ const MCP_FAILING_MAX: usize = 8;
 
 /// The value of each fact, by name.
 type Facts = BTreeMap<String, String>;
+
+/// The size of the fact [`UNAVAILABLE`] in bytes, so that the other facts still fit.
+const UNAVAILABLE_MAX: usize = 640;
+
+/// The fact that lists what the agent cannot offer; `None` if it offers everything. Each cause gets an equal share.
+pub(crate) fn unavailable(obstacles: &[String]) -> Option<(String, String)> {
+    let share = UNAVAILABLE_MAX.checked_div(obstacles.len())?.max(80);
+    let cut = |text: &str, most: usize| text[..text.floor_char_boundary(most)].replace(char::is_control, " ");
+    let all = Vec::from_iter(obstacles.iter().map(|text| cut(text, share - 2)));
+    Some((UNAVAILABLE.to_owned(), cut(&all.join("; "), UNAVAILABLE_MAX)))
+}
 
 /// Owns the task that reports facts over the current session's connection.
 #[derive(Default)]

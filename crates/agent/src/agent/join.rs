@@ -63,7 +63,7 @@ pub fn require_answer(yes: bool) -> Result {
 pub async fn run(global: &Global, run: Run, role: Role, yes: bool) -> Result {
     let data_dir = run.folder.dir();
     let data = DataDir::create(&data_dir)?;
-    let (method, file) = run.proof.method()?;
+    let (method, file) = run.proof.method_for_start(&data_dir)?;
     // A paired node keeps the capabilities and labels of its last start.
     let options = Options {
         worker: role.worker.as_ref().and_then(|worker| worker.file.clone()),

@@ -4,7 +4,8 @@
 
 use std::path::PathBuf;
 
-use super::{Action, Capability, Names, entries, invalid};
+use super::load::{Names, entries, invalid};
+use super::{Action, Capability};
 
 /// The result of checking one entry of a capability file.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Tests loading valid and invalid capability files.
 
 use super::*;
+use crate::Result;
 
 fn load_text(text: &str) -> Result<Vec<Capability>> {
     let dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,8 @@
 //! [`Setup`]: merges and validates `node.toml`, capability files and options before the agent starts.
 //!
-//! Invariant: [`check`] rejects whatever the agent would reject, so a running agent is never stopped for a
-//! configuration that its successor cannot start with.
+//! A [`Fault`] in a capability file disables that part. It stops only an agent that has never run with these files, so
+//! that a typo is found at once but never costs a machine. Invariant: [`check_with`] rejects whatever a start would
+//! reject or disable, so a running agent is never stopped for a configuration that its successor cannot use.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 use palyra_proto::node::v1 as wire;
 use palyra_types::limits::{BOUND_PER_DEVICE, LABELS, NAME_MAX};
 
-use crate::capability::{self, Action, Capability};
+use crate::capability::{self, Action, Capability, FILE_GET, FILE_PUT, Fault};
 use crate::config::lost_after::lost_after;
 use crate::config::options::Options;
 use crate::connection::link;
@@ -27,6 +28,8 @@ pub(crate) struct Setup {
     pub(crate) capabilities: Vec<Capability>,
     /// The templates of the MCP servers' tools.
     pub(crate) servers: Vec<Capability>,
+    /// The entries and files that are left out.
+    pub(crate) faults: Vec<Fault>,
     pub(crate) choice: Choice,
     pub(crate) is_metered: bool,
     pub(crate) transfer_rate: palyra_client::blob::Rate,
@@ -35,19 +38,30 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Reads the capability files and checks every value.
+    /// Reads the capability files of the agent in `data`, and checks every value. It leaves out the faulty parts that
+    /// the caller `tolerates`.
     ///
     /// Errors name the file and the line, or the option.
-    pub(crate) fn read(owners: NodeConfig, options: &Options) -> Result<Setup> {
+    pub(crate) fn read(
+        data: &Path,
+        owners: NodeConfig,
+        options: &Options,
+        tolerates: Tolerance<'_>,
+    ) -> Result<Setup> {
         let files: Vec<PathBuf> = owners
             .capabilities
             .iter()
             .chain(&options.capabilities)
             .cloned()
             .collect();
-        let entries = capability::load(&files)?.into_iter();
-        let (servers, capabilities): (Vec<_>, Vec<_>) =
-            entries.partition(|entry| entry.mcp_server().is_some());
+        let (mut entries, mut faults) = capability::load_usable(&files);
+        drop_unsafe_copies(data, &owners, options, &mut entries, &mut faults);
+        if let Some(fault) = faults.iter().find(|fault| !tolerates(fault)) {
+            return Err(fault.error.clone());
+        }
+        let (servers, capabilities): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .partition(|entry| entry.mcp_server().is_some());
         let away = options.lost_after.as_deref().or(owners.lost_after.as_deref());
         let registration = wire::RegisterRequest {
             request_id: String::new(),
@@ -75,11 +89,12 @@ impl Setup {
             owners,
             capabilities,
             servers,
+            faults,
             registration,
         })
     }
 
-    /// Lists the capabilities whose program cannot be started, each with the reason.
+    /// Lists the capabilities that are left out or whose program cannot be started, each with the reason.
     pub(crate) fn obstacles(&self) -> Vec<String> {
         let programs = self
             .capabilities
@@ -91,8 +106,62 @@ impl Setup {
                     None
                 }
             });
-        programs.map(|(name, why)| format!("{name}: {why}")).collect()
+        let faults = self
+            .faults
+            .iter()
+            .map(|it| (&it.name, format!("{}: {}", it.error.code, it.error.message)));
+        faults
+            .chain(programs)
+            .map(|(name, why)| format!("{name}: {why}"))
+            .collect()
     }
+
+    /// Whether this configuration has left out the same part, so that reading the files again loses nothing.
+    pub(crate) fn has_fault(&self, fault: &Fault) -> bool {
+        self.faults.iter().any(|it| it.name == fault.name)
+    }
+}
+
+/// Decides whether the agent may run without a faulty part.
+pub(crate) type Tolerance<'a> = &'a dyn Fn(&Fault) -> bool;
+
+/// Turns `file.get` and `file.put` into faults if they would expose protected paths.
+fn drop_unsafe_copies(
+    data: &Path,
+    owners: &NodeConfig,
+    options: &Options,
+    entries: &mut Vec<Capability>,
+    faults: &mut Vec<Fault>,
+) {
+    let unread = faults
+        .iter()
+        .find(|it| ![FILE_GET, FILE_PUT].contains(&it.name.as_str()))
+        .cloned();
+    let machine = crate::jobs::files::Machine {
+        data,
+        owners,
+        options,
+        entries: entries.iter().collect(),
+    };
+    let exposed = entries.iter().filter_map(|entry| {
+        // The programs of an entry that was left out are unknown, so they cannot be protected.
+        let blind = unread
+            .as_ref()
+            .filter(|_| matches!(entry.action, Action::Copy { writes: true, .. }))
+            .map(|it| Error {
+                message: format!("it is off until {} is corrected", it.name),
+                ..it.error.clone()
+            });
+        let (name, error) = (entry.name.clone(), machine.check(entry).err().or(blind)?);
+        Some(Fault {
+            name,
+            error,
+            is_absence: false,
+        })
+    });
+    let exposed = Vec::from_iter(exposed);
+    entries.retain(|entry| exposed.iter().all(|it| it.name != entry.name));
+    faults.extend(exposed);
 }
 
 /// Validates the configuration that an agent would read with these options, without changing anything. If the data
@@ -100,6 +169,11 @@ impl Setup {
 ///
 /// Errors: those that would stop the agent at startup, except problems with its identity.
 pub fn check(data_dir: &Path, options: &Options) -> Result<()> {
+    check_with(data_dir, options, &|fault| fault.is_absence)
+}
+
+/// Like [`check`], with these faults allowed.
+pub(crate) fn check_with(data_dir: &Path, options: &Options, tolerates: Tolerance<'_>) -> Result<()> {
     let data = match DataDir::open(data_dir) {
         Ok(data) => Some(data),
         Err(error) if error.code == NO_NODE => None,
@@ -114,8 +188,7 @@ pub fn check(data_dir: &Path, options: &Options) -> Result<()> {
         Some(file) => Some(palyra_worker::config::Config::read(file)?),
         None => owners.worker.clone(),
     };
-    let setup = Setup::read(owners, options)?;
-    crate::jobs::files::check_directories(data_dir, &setup, options)?;
+    let setup = Setup::read(data_dir, owners, options, tolerates)?;
     crate::network::use_proxy(data.as_ref(), &setup.owners, setup.choice)?;
     if let Some(described) = described {
         palyra_worker::tools::measure(&described)?;

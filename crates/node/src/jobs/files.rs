@@ -11,7 +11,7 @@ mod protect;
 
 pub use copy::{FILE_MODE, name_with_mode};
 pub(crate) use programs::Programs;
-pub(crate) use protect::{Machine, check_directories};
+pub(crate) use protect::Machine;
 
 use std::ffi::OsStr;
 use std::fs;

@@ -340,6 +340,9 @@ impl Runner {
         };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
         let reboots = slot.capability.reboots;
+        if reboots && let Err(outcome) = self.reloads.check_next_start().await {
+            return outcome;
+        }
         let begin = move |ledger: &mut Ledger| match reboots {
             true => Ok(ledger.begin_reboot(&id, attempt)),
             false => Ok(ledger.begin(&id, attempt, effect)),

@@ -5,7 +5,7 @@
 //! what the files on the machine say; reloads never overlap.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::bundles::{self, BundleStatus, Keys};
 use crate::capability::{self, Capability};
 use crate::config::options::Options;
-use crate::config::setup::{Setup, announce};
+use crate::config::setup::{self, Setup, announce};
 use crate::jobs::runner::{Outcome, Runner};
 use crate::mcp::{Offered, Servers};
 use crate::process::service::AgentStatus;
@@ -24,6 +24,9 @@ use crate::{DataDir, Error, Kind, Result};
 
 /// How long a reload waits for new MCP servers and the registration. It is shorter than a job's default deadline.
 pub(crate) const SETTLE: Duration = Duration::from_secs(20);
+
+/// How often the agent looks for a listed directory that was not there.
+const DIRECTORY_POLL: Duration = Duration::from_secs(10);
 
 /// The result of a reload. The lists name capabilities and MCP servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +111,66 @@ impl Reloads {
         }
     }
 
+    /// Reloads when a directory appears whose absence has disabled a capability, until the agent stops.
+    pub(crate) async fn await_directories(self) {
+        let step = |reloader: &Reloader| {
+            let absences = |setup: &Setup| setup.faults.iter().filter(|it| it.is_absence).count();
+            let before = absences(&reloader.setup());
+            match before > 0 && reloader.read().is_ok_and(|now| absences(&now) < before) {
+                true => reloader.apply(),
+                false => Ok(Reloaded::default()),
+            }
+        };
+        while self.0.get().is_some_and(|it| it.strong_count() > 0) {
+            tokio::time::sleep(DIRECTORY_POLL).await;
+            drop(self.apply(step).await);
+        }
+    }
+
+    /// Checks that the agent could start again, and would offer what it offers now. Every job that stops the agent or
+    /// the machine calls this first, and is rejected with the result.
+    pub(crate) async fn check_next_start(&self) -> std::result::Result<(), Outcome> {
+        let step = |reloader: &Reloader| {
+            let (data, setup) = (&reloader.data, reloader.setup());
+            setup::check_with(data.dir(), &reloader.options, &|it| setup.has_fault(it))?;
+            let keys = Keys::of(data.dir(), &data.config()?, &reloader.options);
+            let offered = reloader.status.borrow().bundles.clone();
+            if let Some(cause) = reloader.runner.bundles.find_lost(&keys, &offered) {
+                return Err(Error::new(Kind::Precondition, "N1195", cause, "correct it"));
+            }
+            let identity = data.record()?.zip(data.credential()?);
+            let lost = || {
+                Error::new(
+                    Kind::Precondition,
+                    "N0101",
+                    "its identity's files are gone",
+                    "pair it again",
+                )
+            };
+            identity.map(|_| Reloaded::default()).ok_or_else(lost)
+        };
+        // Only tests run jobs without a reloader.
+        let checked = if self.0.get().is_some() {
+            self.apply(step).await.map(drop)
+        } else {
+            Ok(())
+        };
+        checked.map_err(|error| {
+            let message = error.message;
+            let message = format!(
+                "nothing was stopped, because the agent's next start would fail or lose a capability: \
+                 {message}; next: correct that on the machine"
+            );
+            Outcome::rejected("cannot_restart", message)
+        })
+    }
+
+    /// The options with which the agent runs.
+    pub(crate) fn options(&self) -> Options {
+        let reloader = self.0.get().and_then(Weak::upgrade);
+        reloader.map(|it| it.options.clone()).unwrap_or_default()
+    }
+
     /// Runs the job `system.reload`.
     pub(crate) async fn job(&self) -> Outcome {
         match self.run().await {
@@ -145,20 +208,27 @@ impl Reloader {
     /// Offers the last configuration again, with the bundles as they are now. Blocks on the disk, and never fails.
     fn refresh(&self) -> Result<Reloaded> {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let setup = self.setup.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(self.install(&setup, &mut entries))
+        Ok(self.install(&self.setup(), &mut entries))
+    }
+
+    fn setup(&self) -> MutexGuard<'_, Setup> {
+        self.setup.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the files. The only fault allowed is a directory that was missing before.
+    fn read(&self) -> Result<Setup> {
+        let owners = self.data.config()?;
+        let mut files = owners.capabilities.iter().chain(&self.options.capabilities);
+        files.try_for_each(|file| check_regular(file))?;
+        Setup::read(self.data.dir(), owners, &self.options, &|it| {
+            it.is_absence && self.setup().has_fault(it)
+        })
     }
 
     /// Reads the files and, if all are valid, switches to them. Blocks on the disk.
     fn apply(&self) -> Result<Reloaded> {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        let read = self.data.config().and_then(|owners| {
-            let mut files = owners.capabilities.iter().chain(&self.options.capabilities);
-            files.try_for_each(|file| check_regular(file))?;
-            let setup = Setup::read(owners, &self.options)?;
-            crate::jobs::files::check_directories(self.data.dir(), &setup, &self.options).map(|()| setup)
-        });
-        let setup = read.map_err(|cause| {
+        let setup = self.read().map_err(|cause| {
             let message = format!(
                 "the capabilities were not reloaded, and stay as they were: {}",
                 cause.message
@@ -174,7 +244,7 @@ impl Reloader {
             )
         })?;
         let reloaded = self.install(&setup, &mut entries);
-        *self.setup.lock().unwrap_or_else(PoisonError::into_inner) = setup;
+        *self.setup() = setup;
         self.status.send_modify(|status| status.reload_error.clear());
         let Reloaded {
             added,
@@ -205,10 +275,10 @@ impl Reloader {
         }
         let (trusted_keys, mut servers) = (keys.describe(), setup.servers.clone());
         let taken = [own.as_slice(), &servers].concat();
-        let (added, bundles) = self
-            .runner
-            .bundles
-            .offer(&setup.owners, &self.options, keys, &taken);
+        let (added, bundles, mut facts) =
+            self.runner
+                .bundles
+                .offer(&setup.owners, &self.options, keys, &taken);
         for entry in added {
             match entry.mcp_server() {
                 Some(_) => servers.push(entry),
@@ -221,6 +291,8 @@ impl Reloader {
         for obstacle in &obstacles {
             tracing::warn!("this capability cannot be run: {obstacle}");
         }
+        facts.extend(crate::facts::unavailable(&obstacles));
+        self.runner.bundles.facts.set(facts);
         let before = std::mem::replace(entries, [own.as_slice(), &servers].concat());
         let programs = crate::jobs::files::Programs::of(&crate::jobs::files::Machine {
             data: self.data.dir(),

@@ -117,6 +117,7 @@ async fn serve(
     upgrade::resume(&data, &config, &reloader.runner, &mut agent.jobs);
     let (status, reloads) = (agent.status.subscribe(), reloader.runner.reloads.clone());
     tokio::spawn(reloads.clone().follow(hangups));
+    tokio::spawn(reloads.clone().await_directories());
     let _proxy = match &config.proxy {
         Some(proxy) => Some(crate::egress::start(&data, proxy).await?),
         None => None,
@@ -243,6 +244,15 @@ fn paired_record(data: &DataDir) -> Result<NodeRecord> {
     })
 }
 
+/// Reads the agent's files. After the first start, which opens the ledger, nobody may be there to correct a fault.
+fn read_setup(data: &DataDir, options: &options::Options) -> Result<Setup> {
+    let has_run = data.ledger_dir().exists()
+        && options::remembered(data.dir()).is_ok_and(|last| last.capabilities == options.capabilities);
+    Setup::read(data.dir(), data.config()?, options, &|it| {
+        has_run || it.is_absence
+    })
+}
+
 fn assemble(
     data: &DataDir,
     config: &RunConfig,
@@ -250,8 +260,7 @@ fn assemble(
     stop: watch::Receiver<bool>,
 ) -> Result<(Agent, Arc<Reloader>)> {
     let mut record = paired_record(data)?;
-    let setup = Setup::read(data.config()?, &config.options)?;
-    crate::jobs::files::check_directories(data.dir(), &setup, &config.options)?;
+    let setup = read_setup(data, &config.options)?;
     let link = Link::open(&setup, config)?;
     seeds::add(data, &mut record, &config.replicas)?;
     let (transport, ways) = network::before_sessions(data, &setup, &record.replicas)?;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::launcher::THIS;
 use super::record::{DIR, Record, Release, Stage, Trial};
-use super::{change, failed, idle, obstacles, output, trial_time};
+use super::{change, failed, idle, obstacles, older, output, trial_time};
 use crate::DataDir;
 use crate::bundles::fetch::{DOWNLOADED, blocking, fetch, outcome};
 use crate::jobs::long::Job;
@@ -64,6 +64,7 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
     }
     admit(&record, &version, head.is_some())?;
     let (limit, latest) = times(&job, &data)?;
+    job.runner.reloads.check_next_start().await?;
     prune(&record, &data);
     let stored = record.release(&version, &THIS.installed);
     let dir = stored.map_or(&version, |it| &it.version).as_str();
@@ -77,6 +78,11 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
         let message =
             "the download or other jobs left no time for the trial; nothing changed; raise --timeout";
         return Err(Outcome::failed("busy", message));
+    }
+    // The files may have changed during the download and the wait.
+    job.runner.reloads.check_next_start().await?;
+    if version < THIS.version {
+        check_older(&job, &data, release.as_ref(), &version).await?;
     }
     let trial = Trial {
         job: job.task.id.clone(),
@@ -94,6 +100,27 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
     change(&data, |record| record.trial = Some(trial)).map_err(failed)?;
     job.progress(DOWNLOADED + 1, &format!("starting version {version}"));
     Err(Outcome::Rebooting)
+}
+
+/// Refuses to go back to a version that cannot read the machine's files. Without a `release`, that is the launcher.
+async fn check_older(
+    job: &Job,
+    data: &DataDir,
+    release: Option<&Release>,
+    version: &Version,
+) -> Result<(), Outcome> {
+    let checked = match release.map_or(Ok(THIS.launcher.clone()), |it| it.intact(data)) {
+        Ok(program) => older::check(&program, version, data, &job.runner.reloads.options()).await,
+        Err(why) => Err(why),
+    };
+    checked.map_err(|why| {
+        let message = format!("version {version} cannot run with this machine's files: {why}");
+        refused(
+            "N1313",
+            &message,
+            "remove what needs the newer agent, or stay with it",
+        )
+    })
 }
 
 /// Returns the time for the trial, and the last moment at which it can begin within the job's deadline.

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use crate::capability::{Action, Capability};
 use crate::config::options::Options;
-use crate::config::setup::Setup;
 use crate::data_dir::NodeConfig;
 use crate::sys::beneath::{system_data, system_programs};
 use crate::sys::protected::default_keys;
@@ -132,15 +131,4 @@ impl Machine<'_> {
         }
         Ok(())
     }
-}
-
-/// Runs [`Machine::check`] for all capabilities of an agent.
-pub(crate) fn check_directories(data: &Path, setup: &Setup, options: &Options) -> Result<()> {
-    let machine = Machine {
-        data,
-        owners: &setup.owners,
-        options,
-        entries: setup.capabilities.iter().chain(&setup.servers).collect(),
-    };
-    setup.capabilities.iter().try_for_each(|it| machine.check(it))
 }

@@ -5,7 +5,11 @@ use std::process::Command;
 
 use super::*;
 use crate::capability::{load, review};
-use crate::jobs::files::{Machine, check_directories};
+use crate::jobs::files::Machine;
+
+fn skip(what: &str) {
+    io::Write::write_all(&mut io::stdout(), format!("skipped: {what}\n").as_bytes()).unwrap();
+}
 
 /// A machine that lists `exchange` for `file.put`, and has one more entry. `ROOT` stands for its directory.
 struct Bench(tempfile::TempDir);
@@ -43,8 +47,9 @@ impl Bench {
             capabilities: vec![self.at("caps.toml")],
             ..Default::default()
         };
-        let setup = crate::config::setup::Setup::read(Default::default(), &options).unwrap();
-        check_directories(&self.at("data"), &setup, &options).unwrap();
+        let setup =
+            crate::config::setup::Setup::read(&self.at("data"), Default::default(), &options, &|_| false)
+                .unwrap();
         let entries = load(&options.capabilities).unwrap();
         let programs = Programs::of(&Machine {
             data: &self.at("data"),
@@ -174,7 +179,7 @@ fn replaced_file_keeps_its_owner_and_acl_or_stays() {
         && set("exchange/acl", "user.a")
         && set("exchange", default))
     {
-        return println!("skipped: keeping an owner and an ACL needs root and a file system with ACLs");
+        return skip("keeping an owner and an ACL needs root and a file system with ACLs");
     }
     for name in ["plain", "acl"] {
         let path = bench.at("exchange").join(name);
@@ -212,7 +217,7 @@ fn replaced_file_keeps_its_owner_and_acl_or_stays() {
 fn file_with_a_wrong_size_is_read_to_its_end() {
     for path in ["/proc/version", "/sys/devices/system/cpu/online"] {
         let Ok(bytes) = fs::read(path) else {
-            println!("skipped: {path} is not on this machine");
+            skip(&format!("{path} is not on this machine"));
             continue;
         };
         let source = Source::file(COPIED, File::open(path).unwrap()).unwrap();
