@@ -102,9 +102,12 @@ macro_rules! route {
 }
 
 macro_rules! calls {
-    ($($path:literal $role:ident $kind:ident $method:ident;)*) => {
+    ($($path:literal $role:ident $effect:literal $kind:ident $method:ident;)*) => {
         /// The path of each call, and the lowest role that may make it.
         pub const ALL: &[(&str, Role)] = &[$(($path, Role::$role),)*];
+
+        /// The path of each call, and what it starts, changes or reveals.
+        pub const EFFECTS: &[(&str, &str)] = &[$(($path, $effect),)*];
 
         /// Registers every operator call with a transport.
         pub fn route(router: &mut impl Router) {

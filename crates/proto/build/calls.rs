@@ -35,14 +35,20 @@ pub(crate) fn generate(table: &str, pool: &DescriptorPool) -> Result<String, Str
             [] => {}
             [first, ..] if first.starts_with('#') => {}
             [name] => service = Some(pool.get_service_by_name(name).ok_or(invalid("unknown service"))?),
-            [name, role, handler, options @ ..] => {
+            [name, role, effect, handler, options @ ..] => {
                 let mut rpcs = service.iter().flat_map(|service| service.methods());
                 let rpc = rpcs.find(|rpc| rpc.name() == *name);
                 let rpc = rpc.ok_or(invalid("the service has no such RPC"))?;
                 let options = parse_options(options).ok_or(invalid("invalid option"))?;
-                output.add(&rpc, role, handler, &options);
+                let is_valid = match effect.split_once(':') {
+                    Some((verb, _)) => ["starts", "continues", "edits", "reveals", "revokes"].contains(&verb),
+                    None if *effect == "reads" => rpc.input().get_field_by_name("request_id").is_none(),
+                    None => ["changes", "stops"].contains(effect),
+                };
+                is_valid.then_some(()).ok_or(invalid("invalid effect"))?;
+                output.add(&rpc, (role, effect), handler, &options);
             }
-            _ => return Err(invalid("expected an RPC, a role and a handler")),
+            _ => return Err(invalid("expected an RPC, a role, an effect and a handler")),
         }
     }
     let client = format!(
@@ -73,7 +79,13 @@ fn parse_options<'a>(words: &[&'a str]) -> Option<Options<'a>> {
 }
 
 impl Output {
-    fn add(&mut self, rpc: &MethodDescriptor, role: &str, handler: &str, options: &Options) {
+    fn add(
+        &mut self,
+        rpc: &MethodDescriptor,
+        (role, effect): (&str, &str),
+        handler: &str,
+        options: &Options,
+    ) {
         let path = format!("/{}/{}", rpc.parent_service().full_name(), rpc.name());
         let kind = match (rpc.is_client_streaming(), rpc.is_server_streaming()) {
             (true, _) => "duplex",
@@ -81,7 +93,7 @@ impl Output {
             (false, false) if options.local => "local",
             (false, false) => "unary",
         };
-        self.routes += &format!("{path:?} {role} {kind} {handler};\n");
+        self.routes += &format!("{path:?} {role} {effect:?} {kind} {handler};\n");
         if rpc.is_server_streaming() {
             return;
         }

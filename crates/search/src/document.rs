@@ -3,8 +3,10 @@
 //! Invariant: a document depends only on the current state. It changes only when the state drops the row's output or
 //! the device is renamed, and the index tracks both.
 
-use palyra_state::journal::audience;
-use palyra_state::{Id, Read, Row, dispatch, identity, runs, tables, tasks};
+use std::collections::BTreeSet;
+
+use palyra_state::journal::{self, audience};
+use palyra_state::{Id, Read, Row, dispatch, identity, rollouts, runs, tables, tasks};
 use serde_json::Value;
 
 use crate::text::plain;
@@ -49,11 +51,12 @@ fn lines<'a>(texts: impl Iterator<Item = &'a String>) -> String {
     texts.map(|text| plain(text) + "\n").collect()
 }
 
-/// Whether the state still has the job, run or task whose output belongs to this row.
+/// Whether the state still has the job, rollout, run or task whose output belongs to this row.
 pub(crate) fn has_output(state: &dyn Read, row: &Row) -> bool {
     Id::parse(&row.subject).is_some_and(|id| match row.action.as_str() {
         "dispatch.finished" => tables::DISPATCHES.has(state, id),
         "run.finished" => tables::RUNS.has(state, id),
+        "rollout.targets" => row.detail("state") != "running" && tables::ROLLOUTS.has(state, id),
         action => action.starts_with("task.") && tables::TASKS.has(state, id),
     })
 }
@@ -72,12 +75,27 @@ pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
             runs::log_tail(state, id),
             runs::run(state, id).and_then(|run| run.error),
         ),
+        ("rollout.targets", Some(id)) if has_output(state, row) => return results(state, id, row),
         _ => return String::new(),
     };
     let mut text = beginning(&result.unwrap_or_default()) + "\n";
     text += &String::from_utf8_lossy(&tail.unwrap_or_default());
     text.extend(error.map(|error| format!("\n{}", error.message)));
     plain(&text)
+}
+
+/// Returns the start of the distinct results and last log lines of the targets that a row lists, unless they have been
+/// retried since.
+fn results(state: &dyn Read, rollout_id: Id, row: &Row) -> String {
+    let targets = journal::listed_devices(&row.detail)
+        .filter_map(|id| rollouts::target(state, rollout_id, Id::parse(id)?));
+    let keys = targets
+        .filter(|it| it.ended_at == row.at_ms)
+        .flat_map(|it| [it.output, it.log_tail]);
+    let outputs = BTreeSet::from_iter(keys.flatten()).into_iter();
+    let outputs = outputs.filter_map(|key| rollouts::output(state, rollout_id, key));
+    let text = |it: rollouts::Output| beginning(&it.bytes) + &it.error.unwrap_or_default().message + "\n";
+    plain(&String::from_iter(outputs.map(text)))
 }
 
 /// Returns the start of the task step (tape entry) that this row refers to. Viewers may not read it.

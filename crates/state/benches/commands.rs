@@ -206,6 +206,7 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::blobs_remove("blobs.remove")]
 #[bench::blobs_set_quota("blobs.set_quota")]
 #[bench::blobs_sweep("blobs.sweep")]
+#[bench::blobs_record_download("blobs.record_download")]
 #[bench::bundles_push("bundles.push")]
 #[bench::bundles_remove("bundles.remove")]
 #[bench::notify_set("notify.set")]

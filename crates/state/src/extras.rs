@@ -45,6 +45,24 @@ pub(crate) fn stop(txn: &mut Txn<'_>, kind: crate::rights::Kind, id: &str, reaso
     (kind == crate::rights::Kind::Receiver).then(|| notify::suspend(txn, id, reason))?
 }
 
+/// The inputs of the schedules that install a bundle.
+pub(crate) fn scheduled_inputs(r: &dyn Read) -> Vec<bytes::Bytes> {
+    let input = |it: schedules::Schedule| {
+        let (capability, input) = match (it.spec.rollout, it.spec.target) {
+            (Some(start), _) => (start.capability, start.input),
+            (_, Some(schedules::Target::Job(job))) => (job.capability, job.payload),
+            _ => return None,
+        };
+        palyra_types::names::BUNDLE_CAPABILITIES
+            .contains(&capability.as_str())
+            .then_some(input)
+    };
+    schedules::schedules(r, "", usize::MAX)
+        .into_iter()
+        .filter_map(input)
+        .collect()
+}
+
 /// The warnings of these features for the cluster status, each as `CODE: problem; next step`.
 pub fn feature_warnings(r: &dyn Read) -> impl Iterator<Item = String> + use<> {
     let (code, problem) = ("E2320", memory::totals(r).problem);

@@ -116,7 +116,7 @@ fn only_an_operator_uploads_and_only_for_itself() {
 fn knowing_a_digest_gives_no_access() {
     let mut world = cluster();
     put(&mut world, "ann", "secret", 8);
-    let may_hold = |name| blobs::may_hold(&world.state, name, digest("secret"));
+    let may_hold = |name| blobs::may_hold(&world.state, &kit::blobs::person(name), digest("secret"));
     assert_eq!(["ann", "bob", "root"].map(may_hold), [true, false, false]);
     let row = for_viewer(&put(&mut world, "ann", "secret", 8).rows[0]);
     assert!(
@@ -187,7 +187,11 @@ fn removing_an_operator_releases_its_uploads_in_the_same_entry() {
         };
         let holder = Holder::Upload("ann".to_owned());
         assert_eq!(blobs::reference(&world.state, &holder, digest("1")), None);
-        assert!(!blobs::may_hold(&world.state, "ann", digest("1")));
+        assert!(!blobs::may_hold(
+            &world.state,
+            &kit::blobs::person("ann"),
+            digest("1")
+        ));
         world.accept(new_ann, upload("ann", "1", 1));
         for _ in 0..3 {
             world.accept(Actor::System, Sweep {});

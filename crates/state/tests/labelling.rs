@@ -105,10 +105,10 @@ fn node_is_listed_only_while_its_facts_name_a_failing_mcp_server() {
     let (mut world, node, id) = stage();
     for (facts, listed) in [("mcp_failing=a", 1), ("os=debian", 0), ("mcp_failing=b", 1)] {
         world.accept(node.clone(), report(id, facts));
-        assert_eq!(nodes::with_failing_mcp(&world.state, 9), vec![id; listed]);
+        assert_eq!(nodes::degraded(&world.state, 9), vec![id; listed]);
     }
     pair(&mut world, "n", "new key");
-    assert_eq!(nodes::with_failing_mcp(&world.state, 9), []);
+    assert_eq!(nodes::degraded(&world.state, 9), []);
 }
 
 #[test]

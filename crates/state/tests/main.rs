@@ -32,6 +32,7 @@ mod limits;
 mod memory;
 mod models;
 mod notify;
+mod owners;
 mod props;
 mod public_address;
 mod requests;

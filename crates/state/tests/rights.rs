@@ -92,6 +92,19 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
             world.accept(by, start);
             return kit::rollouts::newest(world).id.to_string();
         }
+        Kind::Resumption => {
+            let id = make(world, "bob", Kind::Rollout);
+            for (actor, verb) in [
+                (Actor::System, "enlist"),
+                (operator("bob"), "pause"),
+                (by, "resume"),
+            ] {
+                let command = kit::rollouts::command(world, verb);
+                world.accept(actor, command);
+            }
+            return id;
+        }
+        Kind::Extension => "bob pairing.create_key key=it\n ME pairing.extend_key key=it",
         Kind::Decision => {
             "bob approvals.create_grant grant=grant run=run tool=sum approval=it
              ME approvals.decide approval=it say=allow scope=timeboxed"
@@ -115,7 +128,9 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
             trial.run(replica(1), allocate).reply.is_ok()
         }
         Kind::PairingCode => !pairing::open_codes(state, now).is_empty(),
-        Kind::EnrolmentKey => pairing::key(state, id).unwrap().status(now) == pairing::KeyStatus::Active,
+        Kind::EnrolmentKey | Kind::Extension => {
+            pairing::key(state, id).unwrap().status(now) == pairing::KeyStatus::Active
+        }
         Kind::PairingRequest => !pairing::pending(state, now).is_empty(),
         Kind::Schedule => tick(world).paused.is_empty(),
         Kind::Receiver => kit::notify::ops(world).is_active(),
@@ -125,6 +140,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
         Kind::Occurrence => !tick(world).waiting.is_empty(),
         Kind::Task => kit::tasks::newest(world).is_open(),
         Kind::Rollout => kit::rollouts::newest(world).state().is_open(),
+        Kind::Resumption => kit::rollouts::newest(world).state() == palyra_state::rollouts::State::Running,
         Kind::Decision => grant_status(grant) == GrantState::Active,
     }
 }
@@ -239,7 +255,7 @@ fn play(world: &mut World, script: &str) -> Option<Applied> {
 fn all_pending_work_stops_permanently_when_its_creator_loses_access() {
     let numbers = (0..100).filter_map(|number| Kind::try_from(number).ok());
     assert_eq!(numbers.collect::<BTreeSet<_>>(), Kind::ALL.into());
-    let base = cluster_at(5);
+    let base = cluster_at(limits::FEATURE_LEVEL);
     for kind in Kind::ALL {
         for [prepare, who, loss, regain] in LOSSES {
             if kind == Kind::JoinToken && prepare == PERSON {
@@ -269,7 +285,7 @@ fn sign_out(world: &mut World, who: &str, name: &str, reason: &str) {
 
 #[test]
 fn pending_work_continues_after_sign_out_expiry_or_certificate_renewal() {
-    let base = cluster_at(5);
+    let base = cluster_at(limits::FEATURE_LEVEL);
     for kind in Kind::ALL {
         let mut world = base.clone();
         play(&mut world, &format!("{SESSION}\n{TOKEN}"));
@@ -315,12 +331,15 @@ fn revoking_an_old_certificate_does_not_stop_work_started_with_the_new_one() {
 
 #[test]
 fn demoting_an_admin_stops_only_the_work_that_needs_the_admin_role() {
-    let base = cluster_at(5);
+    let base = cluster_at(limits::FEATURE_LEVEL);
     for kind in Kind::ALL {
         let mut world = base.clone();
         make(&mut world, "ann", kind);
         run(&mut world, "root access.set_role name=ann role=operator");
-        let needs_admin = matches!(kind, Kind::JoinToken | Kind::Occurrence | Kind::Receiver);
+        let needs_admin = matches!(
+            kind,
+            Kind::JoinToken | Kind::Occurrence | Kind::Receiver | Kind::Resumption | Kind::Extension
+        );
         assert_eq!(is_live(&mut world, kind), !needs_admin, "{kind:?}");
     }
     // Under an access policy, demotion stops jobs too, because the policy may have allowed them only to admins.

@@ -2,8 +2,11 @@
 
 mod approval;
 mod delivery;
+mod evidence;
 mod files;
 mod fleet;
+mod model;
+mod order;
 mod random;
 mod scheduled;
 

@@ -77,7 +77,7 @@ pub(crate) enum Verb {
     /// Pause a rollout. Jobs that have started continue
     #[command(after_help = "Example:\n  palyra rollout pause update-42 --reason 'tills are slow'")]
     Pause(Named),
-    /// Resume a paused rollout and wait for it. This accepts its failures, and goes on to the next wave
+    /// Resume a paused rollout and wait for it. This accepts its failures and missing nodes, and goes on
     #[command(after_help = "Example:\n  palyra rollout resume update-42\n\n\
         Failed nodes stay failed, and no longer count towards --max-failures. After a failed wave, the next and \
         usually larger wave starts; `palyra rollout get NAME` shows its size.\n\
@@ -202,7 +202,8 @@ async fn retry(global: &Global, client: &Client, named: &Named) -> Result<Rollou
     let left_out = (counts.failed + counts.unknown + counts.skipped).saturating_sub(counts.retriable);
     if left_out > 0 {
         note(&format!(
-            "left out {}: {} is a `once` capability that may have run there, or the device was revoked or replaced",
+            "left out {}: {} is a `once` capability that may have run there, a newer change has reached the node, \
+             or the device was revoked or replaced",
             view::nodes(left_out),
             before.spec.unwrap_or_default().capability
         ));

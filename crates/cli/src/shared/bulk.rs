@@ -111,6 +111,10 @@ impl Action {
                     },
                 )
                 .await?;
+            answer
+                .warnings
+                .iter()
+                .for_each(|text| note(&format!("warning: {text}")));
             Ok((answer.results, answer.page, answer.read.into()))
         });
         let (mut results, mut source) = preview.await?;

@@ -17,6 +17,7 @@ use palyra_proto::rollout::v1::{
     GetRolloutResponse, GroupRolloutResultsResponse, ListRolloutTargetsResponse, ListRolloutsResponse,
     RolloutInfo,
 };
+use palyra_proto::schedule::v1::{GetScheduleResponse, ListSchedulesResponse, ScheduleInfo};
 use palyra_state::access::Role;
 use palyra_state::facts;
 use palyra_state::labels::Selector;
@@ -76,6 +77,10 @@ fn hide(reply: &mut dyn Any) {
         it.rollout.iter_mut().for_each(hide_in_rollout);
     } else if let Some(it) = reply.downcast_mut::<GroupRolloutResultsResponse>() {
         it.rollout.iter_mut().for_each(hide_in_rollout);
+    } else if let Some(it) = reply.downcast_mut::<ListSchedulesResponse>() {
+        it.schedules.iter_mut().for_each(hide_in_schedule);
+    } else if let Some(it) = reply.downcast_mut::<GetScheduleResponse>() {
+        it.schedule.iter_mut().for_each(hide_in_schedule);
     } else if let Some(it) = reply.downcast_mut::<ListSessionsResponse>() {
         it.sessions.iter_mut().for_each(|session| session.source.clear());
     } else if let Some(it) = reply.downcast_mut::<dispatch::GetResponse>() {
@@ -116,12 +121,27 @@ fn hide_in_backups(status: &mut BackupStatus) {
 fn hide_in_rollout(rollout: &mut RolloutInfo) {
     let files = rollout.spec.iter_mut().flat_map(|spec| &mut spec.files);
     files.for_each(|file| file.digest.clear());
-    let uses_addresses = |selector: Selector| selector.facts().any(|name| name == facts::ADDRESS);
-    if let Some(spec) = &mut rollout.spec
-        && Selector::parse(&spec.selector).is_ok_and(uses_addresses)
-    {
-        spec.selector = "(hidden from viewers)".to_owned();
+    rollout
+        .spec
+        .iter_mut()
+        .for_each(|spec| hide_selector(&mut spec.selector));
+}
+
+const HIDDEN: &str = "(hidden from viewers)";
+
+/// Hides a text that has a condition on the addresses of nodes.
+pub(crate) fn hide_selector(text: &mut String) {
+    if text.contains(&format!("{}{}", facts::PREFIX, facts::ADDRESS)) {
+        HIDDEN.clone_into(text);
     }
+}
+
+fn hide_in_schedule(schedule: &mut ScheduleInfo) {
+    let selector = schedule.rollout.iter_mut().map(|spec| &mut spec.selector);
+    selector
+        .chain([&mut schedule.target])
+        .chain(&mut schedule.notes)
+        .for_each(hide_selector);
 }
 
 fn hide_in_device(device: &mut DeviceInfo) {
@@ -133,7 +153,7 @@ fn hide_in_device(device: &mut DeviceInfo) {
 }
 
 /// Hides the client address in a pairing approval, by cutting "; from ADDRESS, by METHOD" off its summary. In the
-/// approval of a rollout, hides the digests of its files.
+/// approval of a rollout, hides the digests of its files and a selector of addresses.
 fn hide_in_approval(approval: &mut ApprovalInfo) {
     let Some(prompt) = &mut approval.prompt else {
         return;
@@ -146,6 +166,7 @@ fn hide_in_approval(approval: &mut ApprovalInfo) {
         let terms = prompt.terms.iter_mut().map(|term| &mut term.value);
         for text in terms.chain([&mut prompt.summary]) {
             *text = without_digests(text);
+            hide_selector(text);
         }
     }
 }

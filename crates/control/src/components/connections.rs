@@ -247,6 +247,14 @@ impl Connections {
             .any(|connection| connection.peer.id.id() == subject && connection.is_awaited())
     }
 
+    /// Whether a connection that was ordered to close because of a revocation is still open.
+    pub(crate) fn is_closing_revoked(&self) -> bool {
+        let live = self.live.lock();
+        live.by_id
+            .values()
+            .any(|it| *it.close.borrow() == Some(End::Revoked))
+    }
+
     /// Returns a receiver that is notified whenever a connection is dropped.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()

@@ -46,7 +46,7 @@ pub(crate) fn find(view: &dyn Read, name: &str, version: &str) -> Result<Bundle,
             0 => name,
             _ => format!("{name} that is not a pre-release"),
         };
-        let releases = all.filter(|it| !it.content.version.contains('-'));
+        let releases = all.filter(|it| version_of(it).is_some_and(|it| !it.is_pre_release()));
         (releases.max_by_key(version_of), wanted)
     } else {
         let invalid = |why: String| Error::invalid("version", why, format!("run `palyra bundle ls {name}`"));
@@ -81,6 +81,7 @@ fn content_of(bytes: &[u8], digest: Digest) -> Result<Content, Error> {
         },
         archives,
         capabilities: manifest.capability_names(),
+        oldest_agent: manifest.oldest_agent().unwrap_or_default().to_owned(),
         signers: signers
             .iter()
             .map(palyra_bundle::PublicKey::fingerprint)

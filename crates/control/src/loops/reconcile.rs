@@ -43,6 +43,7 @@ struct Leading {
 impl Control {
     /// Commits expired deadlines while this replica is the leader, until it stops.
     pub(crate) async fn sweep(self) {
+        let mut steady_since = platform::now();
         loop {
             let pause = if self.acts_as_leader() {
                 self.until_next_deadline().clamp(PAUSE_MIN, PASS)
@@ -57,7 +58,13 @@ impl Control {
                 log_failure("attempts", self.wake_dispatches().await);
                 log_failure("pairing", self.expire_pairing().await);
                 log_failure("approvals", self.expire_approvals().await);
-                log_failure("enrolment keys", self.sweep_keys().await);
+                log_failure(
+                    "enrolment keys",
+                    self.sweep_keys(steady_since.elapsed() >= self.timings().suspect_for)
+                        .await,
+                );
+            } else {
+                steady_since = platform::now();
             }
         }
     }

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod approvals;
+mod authorisation;
 mod authorities;
 mod beginning;
 mod certificates;

@@ -16,11 +16,11 @@ use crate::operators::add;
 use crate::requests::{VIEWER, origin, request};
 use crate::support::{Cluster, Machine, addresses, source};
 
-type Call = Box<dyn Fn(Control, Origin, &[u8]) -> BoxFuture<'static, Vec<u8>>>;
+type Call = Box<dyn Fn(Control, Origin, &[u8]) -> BoxFuture<'static, Result<Vec<u8>, Error>>>;
 
-/// The unary calls by path, from encoded request to encoded reply. A refusal is an empty reply.
+/// The unary calls by path, from encoded request to encoded reply.
 #[derive(Default)]
-struct Unary(BTreeMap<&'static str, Call>);
+pub(crate) struct Unary(pub(crate) BTreeMap<&'static str, Call>);
 
 impl Router for Unary {
     fn unary<Q: Message + Default + 'static, A: Message + 'static>(
@@ -30,7 +30,7 @@ impl Router for Unary {
     ) {
         let call: Call = Box::new(move |control, origin, request| {
             let reply = handler(control, origin, Q::decode(request).unwrap());
-            Box::pin(async { reply.await.map(|reply| reply.encode_to_vec()).unwrap_or_default() })
+            Box::pin(async { reply.await.map(|reply| reply.encode_to_vec()) })
         });
         self.0.insert(path, call);
     }
@@ -74,7 +74,9 @@ async fn unary_calls_hide_client_and_peer_addresses_from_viewers() {
         let (peer, mut paths) = (add(&cluster, role, role).await, BTreeSet::new());
         for (path, _) in calls::ALL.iter().filter(|(_, needed)| *needed == Role::Viewer) {
             let Some(call) = unary.0.get(path) else { continue };
-            let reply = call(cluster.control.clone(), origin(&peer), &request_of(path)).await;
+            let reply = call(cluster.control.clone(), origin(&peer), &request_of(path))
+                .await
+                .unwrap_or_default();
             if hidden
                 .iter()
                 .any(|address| String::from_utf8_lossy(&reply).contains(address))

@@ -14,6 +14,7 @@ mod tokens;
 pub use capacity::{ForgetOperator, Lockout, Places, places};
 pub use company::{CompanyIdentity, CompanySignIn, RestoreOperator, company_operator};
 pub use delegates::is_delegated;
+pub use owner::Owner;
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
 pub use tokens::{

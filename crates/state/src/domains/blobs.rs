@@ -24,6 +24,7 @@ pub(crate) use store::{release, release_one, set_expiry};
 pub use crate::commands::blobs::{Action, Command};
 use crate::ids::Digest;
 use crate::limits;
+use crate::policy::Principal;
 use crate::read::Read;
 use crate::shares::{Pool, Pooled};
 use crate::tables::{BLOB_REFERENCES, BLOB_TOTALS, BLOBS, BLOBS_DUE, BLOBS_HELD};
@@ -85,6 +86,27 @@ pub struct Reference {
     /// The log index of the entry that created the reference.
     #[prost(uint64, tag = "6")]
     pub index: u64,
+    /// The API tokens that made the reference, from feature level 6. Several may upload the same file.
+    #[prost(string, repeated, tag = "7")]
+    pub tokens: Vec<String>,
+}
+
+impl Reference {
+    /// Whether `who` made the reference, or the work that holds it.
+    #[must_use]
+    pub fn is_owned_by(&self, r: &dyn Read, who: &Principal) -> bool {
+        let maker = self.holder.maker(r).map(|it| it.token);
+        // A token's run has no recorded maker without an access policy, and nothing has one below feature level 6.
+        let is_unknown = (maker.is_none() && matches!(self.holder, Holder::Run(_)))
+            || !crate::cluster::has(r, crate::Feature::CallerRights);
+        let is_token = is_unknown || self.tokens.iter().chain(&maker).any(|it| *it == who.token);
+        let owner = crate::access::Owner {
+            operator: &self.owner,
+            token: if is_token { &who.token } else { "" },
+            since: self.created_at,
+        };
+        owner.is(r, who)
+    }
 }
 
 /// One operator's use of one blob, as it counts against the operator's share.
@@ -211,6 +233,17 @@ pub struct SetQuota {
 /// Removes up to [`BATCH`] references that have expired or were released. Actor: replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Sweep {}
+
+/// Journals a download, before the replica sends a byte. Actor: an operator. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RecordDownload {
+    /// The job, rollout or run that holds the file.
+    #[prost(message, required, tag = "1")]
+    pub holder: Holder,
+    /// The file's digest.
+    #[prost(message, required, tag = "2")]
+    pub digest: Digest,
+}
 
 /// The counters and the quota.
 #[must_use]

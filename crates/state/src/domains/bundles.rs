@@ -64,6 +64,9 @@ pub struct Content {
     /// The fingerprints of the keys whose signatures the replica found valid.
     #[prost(string, repeated, tag = "7")]
     pub signers: Vec<String>,
+    /// The oldest version of the agent that can install the bundle; empty if all can. Needs feature level 6.
+    #[prost(string, tag = "8")]
+    pub oldest_agent: String,
 }
 
 impl Content {
@@ -86,9 +89,12 @@ pub struct Bundle {
     /// When the version was first pushed.
     #[prost(uint64, tag = "3")]
     pub pushed_at: u64,
-    /// Heads with fewer signatures that open rollouts named when the head was last replaced.
+    /// Heads with fewer signatures that open rollouts or schedules named when the head was last replaced.
     #[prost(message, repeated, tag = "4")]
     pub earlier_heads: Vec<Digest>,
+    /// The API token with which the version was first pushed; empty if there was none, and below feature level 6.
+    #[prost(string, tag = "5")]
+    pub token: String,
 }
 
 impl Bundle {
@@ -98,7 +104,8 @@ impl Bundle {
         self.heads().chain(archives)
     }
 
-    fn heads(&self) -> impl Iterator<Item = Digest> {
+    /// The digests of the current head and the earlier ones.
+    pub fn heads(&self) -> impl Iterator<Item = Digest> {
         std::iter::once(self.content.head.digest).chain(self.earlier_heads.iter().copied())
     }
 }
@@ -124,6 +131,17 @@ pub struct Remove {
     /// The version.
     #[prost(string, tag = "2")]
     pub version: String,
+}
+
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    let crate::Command::Bundles(Command {
+        action: Some(Action::Push(push)),
+    }) = command
+    else {
+        return 0;
+    };
+    crate::Feature::BundleUsers.level_if(!push.content.oldest_agent.is_empty())
 }
 
 /// One version of a bundle.

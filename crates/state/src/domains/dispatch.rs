@@ -218,6 +218,9 @@ pub struct Dispatch {
     /// Whether the dispatch has a [`crate::files::JobFiles`].
     #[prost(bool, tag = "64")]
     pub has_files: bool,
+    /// See [`Submit::supersedes`]. It is empty once the dispatch has finished.
+    #[prost(message, repeated, tag = "65")]
+    pub supersedes: Vec<crate::rollouts::Overlap>,
 }
 
 impl Dispatch {
@@ -285,6 +288,9 @@ pub struct Submit {
     /// The input files, which the actor has uploaded. Needs feature level 5.
     #[prost(message, repeated, tag = "10")]
     pub files: Vec<crate::files::File>,
+    /// The rollouts that would undo this job, and must not reach the node after it. Needs feature level 6.
+    #[prost(message, repeated, tag = "11")]
+    pub supersedes: Vec<crate::rollouts::Overlap>,
 }
 
 /// The outcome of a dispatch, as reported by its node.

@@ -24,6 +24,7 @@ pub use streams::{CloseStream, OpenStream, Stream};
 
 pub use crate::commands::journal::{Action, Command};
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use crate::Feature;
@@ -36,9 +37,24 @@ use crate::tables;
 use crate::txn::Txn;
 
 /// The detail keys that name objects related to a row's subject, such as a job's node or a lease's run.
-pub const RELATED: [&str; 9] = [
+const RELATED: [&str; 9] = [
     "approval", "device", "grant", "job", "lease", "operator", "run", "schedule", "work",
 ];
+
+/// The devices that the details of a row about a batch list, as ids.
+pub fn listed_devices(detail: &BTreeMap<String, String>) -> impl Iterator<Item = &str> {
+    let ids = detail.get("devices").into_iter().flat_map(|ids| ids.split(' '));
+    ids.filter(|id| crate::Id::parse(id).is_some())
+}
+
+/// Everything that a row is about: its subject, and the related objects and devices that its details name.
+pub fn subjects<'a>(subject: &'a str, detail: &'a BTreeMap<String, String>) -> impl Iterator<Item = &'a str> {
+    let related = RELATED.iter().filter_map(|name| detail.get(*name));
+    related
+        .map(String::as_str)
+        .chain([subject])
+        .chain(listed_devices(detail))
+}
 
 /// Whether an action begins with one of these comma-separated prefixes. Every action matches an empty list.
 #[must_use]
@@ -229,8 +245,6 @@ fn read_after<P: prost::Message + Default>(r: &dyn Read, after: Cursor, limit: u
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::Id;
     use crate::actor::Actor;

@@ -14,7 +14,7 @@ mod status;
 pub use cordon::{Cordon, Cordoned, Uncordon};
 pub use labelling::{Label, has_labels, labels, merge_labels, operator_labels, selectable};
 pub(crate) use machine_facts::forget_facts;
-pub use machine_facts::{Facts, ReportFacts, facts, reported_facts, with_failing_mcp};
+pub use machine_facts::{Facts, ReportFacts, degraded, facts, reported_facts};
 pub(crate) use rules::{apply, close_session, count_ban, count_device};
 pub(crate) use status::forget;
 pub use status::{

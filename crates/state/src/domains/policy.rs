@@ -9,7 +9,9 @@ mod rules;
 mod subjects;
 
 pub use crate::commands::policy::{Action, Command};
-pub(crate) use rules::{add_permits, apply, audit, check_invoke, check_rename, check_run, may_place};
+pub(crate) use rules::{
+    add_permits, apply, audit, check_continuation, check_invoke, check_rename, check_run, may_place,
+};
 pub use subjects::{Principal, Resource, Target};
 
 use crate::read::Read;

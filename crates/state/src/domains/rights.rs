@@ -27,6 +27,8 @@ use crate::{Feature, approvals, cluster, limits};
 
 /// The id prefix of a [`Kind::Decision`] record that links an open run to its approver. The run's id follows it.
 const APPROVED_RUN: &str = "run/";
+/// In the id of a [`Kind::Extension`] record, this separates the id of the key from that of the credential.
+const BY: char = '/';
 
 /// The operator and the credential that made a record.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -130,6 +132,49 @@ pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     store(txn, kind, &id, &origin);
 }
 
+/// Records that the actor has continued a record, so that the record also stops when the actor loses the right.
+pub(crate) fn record_continuation(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
+    let Some(continuation) = kind
+        .continuation()
+        .filter(|_| cluster::has(txn, Feature::CallerRights))
+    else {
+        return;
+    };
+    let credentials = chain(txn, Some(txn.actor.credential()));
+    // A resume replaces the one before it, but the effects of all extensions remain.
+    let own = match continuation {
+        Kind::Extension => format!("{id}{BY}{:x}", credential_id(txn.actor.credential())),
+        _ => id.to_string(),
+    };
+    release(txn, continuation, &own);
+    if origin(txn, kind, &id.to_string()).is_some_and(|it| it.credentials != credentials) {
+        record(txn, continuation, own);
+    }
+}
+
+/// The kind and id of each record that says who has continued this one.
+fn continuations(r: &dyn Read, kind: Kind, id: &str) -> Vec<(Kind, String)> {
+    let of_kind = |kind: Kind| {
+        let suffixes = ORIGINS.suffixes(r, (kind as u32, id), usize::MAX).into_iter();
+        suffixes.map(move |it| (kind, format!("{id}{}", String::from_utf8_lossy(&it))))
+    };
+    kind.continuation().into_iter().flat_map(of_kind).collect()
+}
+
+/// The name of the API token with which an open record was made; empty if there was none, or if it has been deleted.
+pub(crate) fn token_of(r: &dyn Read, kind: Kind, id: impl Display) -> String {
+    let Origin {
+        operator,
+        credentials,
+        ..
+    } = origin(r, kind, &id.to_string()).unwrap_or_default();
+    let mut tokens = access::tokens(r, Some(&operator));
+    tokens.retain(|(_, token)| !token.is_browser());
+    let name = |id: &u64| tokens.iter().find(|(key, _)| credential_id(*key) == *id);
+    let first = credentials.iter().rev().find_map(name);
+    first.map(|(_, token)| token.name.clone()).unwrap_or_default()
+}
+
 /// Makes records created later in this transaction inherit the origin of an existing record.
 pub(crate) fn act_for(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     txn.origin = origin(txn, kind, &id.to_string());
@@ -154,6 +199,9 @@ pub(crate) fn release(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     if let Some(known) = origin(txn, kind, &id) {
         txn.delete(&ORIGINS, (kind as u32, id.as_str()));
         txn.delete(&ORIGINS_OF, (Text(&known.operator), kind as u32, id.as_str()));
+    }
+    for (continuation, id) in continuations(txn, kind, &id) {
+        release(txn, continuation, id);
     }
 }
 
@@ -201,8 +249,10 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
 }
 
 fn stop(txn: &mut Txn<'_>, kind: Kind, id: &str, reason: &str) -> Option<StoppedRecord> {
+    let key = id.split_once(BY).filter(|_| kind == Kind::Extension);
+    let (stored, id) = (id, key.map_or(id, |(key, _)| key));
     let detail = kinds::stop(txn, kind, id, reason);
-    release(txn, kind, id);
+    release(txn, kind, stored);
     let run = id.strip_prefix(APPROVED_RUN);
     let (kind, id) = run.map_or((kind, id), |run| (Kind::Run, run));
     Some(StoppedRecord {

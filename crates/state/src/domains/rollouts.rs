@@ -4,14 +4,17 @@
 //! ([`Report`]), all in batches. Each started target is a low-priority dispatch, so agents need not know of rollouts.
 //! That dispatch is deleted when it finishes; the target keeps its result.
 //!
-//! Invariants: a `once` capability starts at most once on a target; running targets never exceed the limits of the
-//! [`Pace`]; the entry that records one failure too many also pauses the rollout; an offline pending target occupies no
-//! place in a wave or under a limit; no entry except a restore reads more than a batch of targets.
+//! Invariants: a `once` capability starts at most once on a target; no target starts while running targets and missing
+//! nodes fill a limit of the [`Pace`]; the entry that records one failure too many also pauses the rollout; only a
+//! resume accepts failures and missing nodes; only a target that ran the change fills a wave; overlapping changes reach
+//! a node in the order of their rollouts; no entry except a restore reads more than a batch of targets.
 
 mod commands;
 mod jobs;
 pub mod limits;
+mod order;
 mod pace;
+mod places;
 mod presence;
 mod progress;
 mod prune;
@@ -22,14 +25,17 @@ mod sweep;
 mod target;
 
 pub use crate::commands::rollouts::{Action, Command};
+pub(crate) use commands::field_level;
 pub use commands::{
     Advance, Cancel, Candidate, Enlist, NodeResult, Pause, Prune, Release, Report, Reported, ResultAnswer,
-    Resume, Retry, Selection, Start,
+    Resume, Retry, Review, Selection, Start,
 };
 pub(crate) use jobs::{may_start, on_job_end, on_late_result, payload};
+pub use order::{Overlap, Turn, is_ordered, turn};
+pub(crate) use order::{on_single_job_end, withdraw};
 pub use pace::{Amount, Hours, Pace, PerLabel};
 pub(crate) use presence::{on_attach, on_detach, on_restore, on_untrusted};
-pub(crate) use progress::{expire_for, on_allowed};
+pub(crate) use progress::{expire_for, on_allowed, pause_for};
 pub use prune::next_to_prune;
 pub use release::{Readiness, readiness};
 pub(crate) use rules::{apply, stop_for};
@@ -37,7 +43,7 @@ pub use store::{
     all, batch, by_id_prefix, by_name, input, next_due, open, output, queued, rollout, selection, target,
     targets, totals,
 };
-pub use target::{Counts, Output, Target, TargetState, reasons};
+pub use target::{Counts, Output, Retries, Target, TargetState, reasons};
 
 use crate::ids::{Digest, Id};
 use crate::policy::Principal;
@@ -133,7 +139,7 @@ pub struct Rollout {
     /// A hash chain over the device ids of the targets, in the order in which they were added.
     #[prost(message, required, tag = "18")]
     pub targets_digest: Digest,
-    /// The pass over all targets that a stop or a retry has not completed yet.
+    /// The pass over all targets that a stop, a retry or a resume has not completed yet.
     #[prost(message, optional, tag = "19")]
     pub sweep: Option<Sweep>,
     /// The size of the stored input and results, in bytes.
@@ -169,6 +175,39 @@ pub struct Rollout {
     /// The input files of every target, which the rollout holds until it is deleted.
     #[prost(message, repeated, tag = "41")]
     pub files: Vec<crate::files::File>,
+    /// See [`Start::replaces_up_to`].
+    #[prost(string, tag = "42")]
+    pub replaces_up_to: String,
+    /// How often a resume has accepted the failures.
+    #[prost(uint32, tag = "43")]
+    pub resumes: u32,
+    /// The retried failures that no resume has accepted; `None` if there are none.
+    #[prost(message, optional, tag = "44")]
+    pub retries: Option<Retries>,
+    /// Whether the rollout is paused only until a missing node returns.
+    #[prost(bool, tag = "45")]
+    pub awaits_nodes: bool,
+    /// How many rollouts the cluster had started, this one included; 0 below feature level 6.
+    #[prost(uint64, tag = "46")]
+    pub number: u64,
+}
+
+impl Rollout {
+    /// The rollout's position among all rollouts. A newer one has a greater position.
+    #[must_use]
+    pub fn position(&self) -> (u64, u64, Id) {
+        (self.number, self.created_at, self.id)
+    }
+
+    /// The owner, with the role that the rollout has now. It never exceeds the role at the start.
+    #[must_use]
+    pub fn principal(&self, r: &dyn crate::Read) -> Principal {
+        let present = crate::access::operator(r, &self.owner.operator).map(|it| it.role());
+        Principal {
+            role: present.map_or(self.owner.role, |role| role.min(self.owner.role()).into()),
+            ..self.owner.clone()
+        }
+    }
 }
 
 /// The position of a pass over a rollout's targets, which takes one log entry for each batch.
@@ -177,6 +216,12 @@ pub struct Sweep {
     /// The last target that was handled.
     #[prost(message, optional, tag = "1")]
     pub after: Option<Id>,
+    /// Whether the pass frees the places of missing nodes, whose loss a resume has accepted.
+    #[prost(bool, tag = "2")]
+    pub accepts: bool,
+    /// Whether the pass retries no target.
+    #[prost(bool, tag = "3")]
+    pub only_accepts: bool,
 }
 
 /// Links a dispatch to its rollout.

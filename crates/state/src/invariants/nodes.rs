@@ -47,9 +47,13 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let strays = facts.iter().filter(|key| !nodes.contains(*key)).count();
     findings.equal("only a node has facts", "facts without a node", strays, 0);
     let reported = tables::FACTS.ids(r, (), None, usize::MAX).into_iter();
-    let failing = reported.filter(|id| nodes::reported_facts(r, *id).has_failing_mcp());
-    let indexed = nodes::with_failing_mcp(r, usize::MAX);
-    findings.equal(RULE, "failing MCP servers", indexed, failing.collect());
+    let indexed = nodes::degraded(r, usize::MAX);
+    // A report from before feature level 6 is indexed only for its MCP servers.
+    let failing = reported.filter(|id| {
+        let facts = nodes::reported_facts(r, *id);
+        facts.has_failing_mcp() || (facts.unavailable().is_some() && indexed.contains(id))
+    });
+    findings.equal(RULE, "degraded nodes", failing.collect(), indexed.clone());
     let counts = all(r, &tables::SESSION_COUNTS).len();
     findings.equal("sessions are counted", "replicas", counts, expected.counts.len());
     for (replica, count) in expected.counts {

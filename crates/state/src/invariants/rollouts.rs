@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Findings, Keys, all, indexed, keys};
 use crate::read::Read;
-use crate::rollouts::{self, Counts, Rollout, State, Target, TargetState};
+use crate::rollouts::{self, Counts, Retries, Rollout, State, Target, TargetState};
 use crate::tables::{self, Text};
 use crate::{dispatch, nodes};
 
@@ -58,9 +58,10 @@ fn check_one(r: &dyn Read, it: &Rollout, expected: &mut Expected, findings: &mut
     const PACE: &str = "a rollout keeps to its pace";
     let name = || format!("{it:?}");
     let (mut counts, mut places) = (Counts::default(), BTreeMap::<&str, u32>::new());
-    let targets = rollouts::targets(r, it.id, None, usize::MAX);
+    let (targets, mut retries) = (rollouts::targets(r, it.id, None, usize::MAX), Retries::default());
     for target in &targets {
         counts.count(target, 1);
+        retries.count(target, it.resumes, 1);
         check_target(r, it, target, findings);
         let id = target.device_id;
         if target.is_queued() {
@@ -68,8 +69,8 @@ fn check_one(r: &dyn Read, it: &Rollout, expected: &mut Expected, findings: &mut
                 .queued
                 .insert(tables::TARGETS_QUEUED.key((it.id, id))[1..].to_vec());
         }
-        if target.silent_at != 0 {
-            let key = tables::TARGETS_SILENT.key((it.id, target.silent_at, id));
+        if let Some(at) = target.timer() {
+            let key = tables::TARGETS_SILENT.key((it.id, at, id));
             expected.silent.insert(key[1..].to_vec());
         }
         if let Some(group) = target.blocked_in() {
@@ -81,22 +82,32 @@ fn check_one(r: &dyn Read, it: &Rollout, expected: &mut Expected, findings: &mut
         }
     }
     findings.equal("targets are counted", &it.name, it.counts, counts);
+    findings.equal(
+        "retries are counted",
+        &it.name,
+        it.retries.unwrap_or_default(),
+        retries,
+    );
     expected.running += counts.running as usize;
     expected.groups += places.len();
     let limit = it.pace.per_label.as_ref().map_or(0, |per_label| per_label.limit);
     for (group, taken) in &places {
         let stored = tables::TARGET_GROUPS.get(r, (it.id, Text(group)));
         findings.equal("targets are counted", group, stored, Some(u64::from(*taken)));
-        findings.expect(PACE, *taken <= limit, name);
+        // A missing node takes back its place even if the group is full.
+        let missing = targets
+            .iter()
+            .filter(|it| it.is_missing && it.place() == Some(*group));
+        findings.expect(PACE, *taken <= limit + missing.count() as u32, name);
     }
-    let is_full = |group| places.get(group) == Some(&limit);
+    let is_full = |group| places.get(group) >= Some(&limit);
     let mut waiting = targets.iter().filter_map(Target::blocked_in);
     findings.expect("a target waits only for a full group", waiting.all(is_full), name);
     findings.expect(PACE, counts.running <= it.pace.max_in_flight, name);
     findings.expect(PACE, counts.started <= it.wave_end(), name);
     check_approval(r, it, findings);
     findings.expect(PACE, it.has_begun || counts.started == 0, name);
-    let failures = counts.failures().saturating_sub(it.accepted_failures);
+    let failures = it.new_failures();
     let is_over = it.failures_allowed().is_some_and(|allowed| failures > allowed);
     let is_running = it.state() == State::Running && it.sweep.is_none();
     findings.expect(
@@ -147,7 +158,7 @@ fn check_target(r: &dyn Read, it: &Rollout, target: &Target, findings: &mut Find
         let is_offline = nodes::node(r, target.device_id).is_none_or(|node| node.session.is_none());
         findings.expect("a target follows its node", target.is_offline == is_offline, name);
     }
-    let is_idle = target.state() == TargetState::Pending && target.is_offline;
+    let is_idle = target.state() == TargetState::Pending && target.is_offline && !target.is_missing;
     findings.expect(
         "an offline target has no place",
         !is_idle || target.group.is_none(),

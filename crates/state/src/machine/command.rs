@@ -123,6 +123,8 @@ impl Command {
             backup::field_level(self),
             crate::dispatch::field_level(self),
             crate::files::field_level(self),
+            crate::rollouts::field_level(self),
+            crate::bundles::field_level(self),
             crate::workers::field_level(self),
             Feature::BoundApprovals.level_if(self.binds_or_limits_approvals()),
             Feature::PolicyDecisions.level_if(policy::has_policy_decision(self)),

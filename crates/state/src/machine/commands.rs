@@ -397,6 +397,8 @@ commands! {
             Need::Role(if command.force { Role::Admin } else { Role::Operator }), NO_ENUMS;
         3 SetQuota(_) "blobs.set_quota" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
         4 Sweep(_) "blobs.sweep" 5 Never, Need::Replica, NO_ENUMS;
+        5 RecordDownload(command) "blobs.record_download" 6 Never, Need::Role(Role::Operator),
+            command.holder.is_known();
     }
     31 Bundles bundles {
         1 Push(_) "bundles.push" 5 Always, Need::Role(Role::Operator), NO_ENUMS;

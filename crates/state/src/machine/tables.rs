@@ -355,8 +355,9 @@ tables! {
     0xE2 KEYS_REVOKING "keys_revoking": Present;
     /// Ephemeral devices, and their bans, by (time of the next check, device id).
     0xE3 EPHEMERAL_DUE "ephemeral_due": Present;
-    /// Ids of the nodes that report a failing MCP server. From feature level 5.
-    0xE7 NODES_MCP_FAILING "nodes_mcp_failing": Present;
+    /// Ids of the nodes that report a failing MCP server, and from feature level 6 anything else that they cannot
+    /// offer.
+    0xE7 NODES_DEGRADED "nodes_mcp_failing": Present;
     /// The facts that nodes reported, by device id.
     0xE8 FACTS "facts": nodes::Facts;
     /// Input schemas by their SHA-256.

@@ -11,9 +11,10 @@ use prost::Message;
 use crate::actor::Actor;
 use crate::check::cut;
 use crate::ids::{Digest, Id};
-use crate::limits;
+use crate::policy::Principal;
 use crate::read::{Read, Visit, Writes};
 use crate::tables::{Key, Present, Table};
+use crate::{Feature, access, cluster, limits};
 
 /// An emitted event that has not been given its position in the journal yet.
 #[derive(Debug)]
@@ -23,6 +24,8 @@ pub(crate) struct Draft {
     pub(crate) action: &'static str,
     pub(crate) subject: String,
     pub(crate) detail: BTreeMap<String, String>,
+    /// The number of devices that the detail `devices` lists.
+    devices: usize,
 }
 
 /// The transaction of one log entry.
@@ -78,17 +81,70 @@ impl<'a> Txn<'a> {
         detail: [(&str, String); N],
     ) {
         const { assert!(N <= limits::DETAILS) };
-        let detail = detail
+        let mut detail: BTreeMap<String, String> = detail
             .into_iter()
             .filter(|(_, value)| !value.is_empty())
             .map(|(name, value)| (name.to_owned(), cut(value, limits::DETAIL_VALUE)))
             .collect();
+        if let Some(token) = self.acting_token() {
+            // A row about a token or a join token may use the usual name for that one.
+            let is_taken = detail.get("token").is_some_and(|other| *other != token);
+            detail.insert(if is_taken { "by_token" } else { "token" }.to_owned(), token);
+        }
         self.drafts.push(Draft {
             actor: None,
             action,
             subject: cut(subject.to_string(), limits::DETAIL_VALUE),
             detail,
+            devices: 0,
         });
+    }
+
+    /// The name of the API token that sent the command, from feature level 6. Every row of the entry records it.
+    pub(crate) fn acting_token(&self) -> Option<String> {
+        let is_named =
+            access::is_token_key(self.actor.credential()) && cluster::has(self, Feature::CallerRights);
+        let who = is_named.then(|| Principal::of(self, self.actor))??;
+        Some(who.token).filter(|token| !token.is_empty())
+    }
+
+    /// Records an event about one device, with its name unless that is empty. Equal events of one entry share a row,
+    /// which lists the ids in the detail `devices` and the names in `nodes`.
+    pub(crate) fn emit_for_device<const N: usize>(
+        &mut self,
+        action: &'static str,
+        subject: impl ToString,
+        detail: [(&str, String); N],
+        (device_id, name): (Id, &str),
+    ) {
+        self.emit(action, subject, detail);
+        let Some(new) = self.drafts.pop() else { return };
+        let is_equal = |old: &Draft| {
+            let shared = old
+                .detail
+                .iter()
+                .filter(|(key, _)| !["devices", "nodes"].contains(&key.as_str()));
+            old.action == action && old.subject == new.subject && shared.eq(&new.detail)
+        };
+        let has_room = |at: &usize| (1..limits::ROW_DEVICES).contains(&self.drafts[*at].devices);
+        let at = self
+            .drafts
+            .iter()
+            .rposition(is_equal)
+            .filter(has_room)
+            .unwrap_or_else(|| {
+                self.drafts.push(new);
+                self.drafts.len() - 1
+            });
+        let row = &mut self.drafts[at];
+        row.devices += 1;
+        let items = [("devices", " ", &*device_id.to_string()), ("nodes", ", ", name)];
+        for (key, separator, item) in items.into_iter().filter(|(.., item)| !item.is_empty()) {
+            let list = row.detail.entry(key.to_owned());
+            list.and_modify(|list| list.push_str(separator))
+                .or_default()
+                .push_str(item);
+        }
     }
 
     /// Runs `body` as `actor`, and keeps its writes and events only if it succeeds.

@@ -204,8 +204,16 @@ fn entry_reads_a_bounded_number_of_the_references_to_one_blob() {
     last.dispatch_id = Id::from_bytes([0xFF; 16]);
     world.accept(operator("bob"), last.clone());
     world.accept(operator("bob"), remove("cat", false));
-    assert!(blobs::may_see(&world.state, "bob", digest("cat")));
-    assert!(!blobs::may_hold(&world.state, "bob", digest("cat")));
+    assert!(blobs::may_see(
+        &world.state,
+        &crate::kit::blobs::person("bob"),
+        digest("cat")
+    ));
+    assert!(!blobs::may_hold(
+        &world.state,
+        &crate::kit::blobs::person("bob"),
+        digest("cat")
+    ));
 
     // A purge goes batch by batch, and stops before the one with the unfinished job.
     for _ in 0..blobs::SEARCHED / blobs::BATCH {

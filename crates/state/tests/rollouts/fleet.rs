@@ -17,7 +17,7 @@ impl Fleet {
     pub(super) fn of(size: usize) -> Fleet {
         let mut fleet = Fleet { world: World::born() };
         fleet.world.checked = false;
-        fleet.world.raise_level(5);
+        fleet.world.raise_level(palyra_state::limits::FEATURE_LEVEL);
         fleet.grow(size);
         fleet.world.checked = true;
         fleet
@@ -27,6 +27,18 @@ impl Fleet {
         for number in 0..size {
             self.world.pair(&format!("n{number}"));
             self.attach(number, &[]);
+        }
+    }
+
+    /// Adds an idempotent capability to every node.
+    pub(super) fn offer(&mut self, capability: &str) {
+        for number in 0..nodes::totals(&self.world.state).nodes {
+            let name = format!("n{number}");
+            let (node, mut register) = (self.world.node(&name), commands::register(&mut self.world, &name));
+            register
+                .capabilities
+                .push(commands::capability(capability, nodes::Effect::Idempotent));
+            self.world.accept(node, register);
         }
     }
 

@@ -85,8 +85,18 @@ impl History {
                 let command: Command = match self.below(6) {
                     0 => Pause { rollout_id, reason }.into(),
                     1 => Cancel { rollout_id, reason }.into(),
-                    2 | 3 => Resume { rollout_id, reason }.into(),
-                    _ => Retry { rollout_id, reason }.into(),
+                    2 | 3 => Resume {
+                        rollout_id,
+                        reason,
+                        policy_decision: None,
+                    }
+                    .into(),
+                    _ => Retry {
+                        rollout_id,
+                        reason,
+                        policy_decision: None,
+                    }
+                    .into(),
                 };
                 self.fleet.world.run(operator("root"), command);
             }

@@ -49,6 +49,7 @@ view! {
         schedules_unapproved: u64,
         nodes_gone_expected: u64,
         nodes_mcp_failing: u64,
+        nodes_degraded: u64,
         oldest_approval_age_ms: u64,
         jobs_awaiting_mediation: u64,
         failed_jobs: u64,

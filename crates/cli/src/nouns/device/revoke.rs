@@ -22,7 +22,7 @@ use crate::shared::output::{Source, ask, interactive, note, view};
 use crate::shared::values::required_reason;
 
 /// The default wait for all replicas. It is twice as long as an isolated replica keeps serving requests.
-const REVOKE_WAIT: Duration = Duration::from_secs(15);
+pub(crate) const REVOKE_WAIT: Duration = Duration::from_secs(15);
 /// The `reason` values of a pending replica that is healthy and will soon have enforced the revocation.
 const AT_WORK: [&str; 2] = ["it was not heard yet", CLOSING];
 const CLOSING: &str = "it is closing connections";

@@ -12,7 +12,7 @@ use palyra_proto::common::v1::{Page, Query};
 use palyra_proto::journal::v1::{ListRowsRequest, ListRowsResponse, Row};
 use palyra_proto::pairing::v1::ListCodesRequest;
 use palyra_state::journal::audience::AUDIENCES;
-use palyra_state::journal::{self, RELATED, has_prefix};
+use palyra_state::journal::{self, has_prefix};
 use palyra_types::Feature;
 
 use crate::shared::failure::{Failure, Result};
@@ -126,10 +126,7 @@ impl Filter {
     /// Whether `row` matches the filter.
     pub(super) fn means(&self, row: &Row) -> bool {
         let (kind, name) = row.actor.split_once('/').unwrap_or((&row.actor, ""));
-        let mut about = RELATED
-            .iter()
-            .filter_map(|name| row.detail.get(*name))
-            .chain([&row.subject]);
+        let mut about = journal::subjects(&row.subject, &row.detail);
         has_prefix(&row.action, &self.action)
             && (self.subjects.is_empty() || about.any(|one| self.subjects.contains(one)))
             && (self.actors.is_empty()

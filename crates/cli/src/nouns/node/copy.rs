@@ -31,6 +31,9 @@ pub(crate) struct Cp {
     /// Copy to or from all nodes, as a rollout
     #[arg(long, conflicts_with = "labels")]
     all: bool,
+    /// With -l or --all: copy nothing and exit with 2 if there is a warning, such as an exclusion without effect
+    #[arg(long)]
+    strict: bool,
     /// How long to wait for an offline node, as for `palyra node invoke`
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     until: Option<Duration>,
@@ -102,6 +105,6 @@ pub(super) async fn run(global: &Global, client: &Client, cp: Cp) -> Result {
         }
     };
     let mut job = Invoke::of(capability, (!is_many).then(|| node.to_owned()), cp.labels, cp.all);
-    job.until = cp.until;
+    (job.until, job.strict) = (cp.until, cp.strict);
     invoke::carry_out(global, client, job, input.to_string().into_bytes(), &carry).await
 }

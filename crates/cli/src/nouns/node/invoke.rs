@@ -48,6 +48,9 @@ pub(crate) struct Invoke {
     /// Run on all nodes, as a rollout
     #[arg(long)]
     all: bool,
+    /// With -l or --all: run nothing and exit with 2 if there is a warning, such as an exclusion without effect
+    #[arg(long, requires = "many")]
+    pub(super) strict: bool,
     /// How long to wait for an offline node, up to 30d. --timeout then counts from the job's delivery. Default: 10m
     /// with -l or --all; otherwise --timeout includes the wait
     #[arg(long, visible_alias = "deliver-within", value_name = "DURATION", value_parser = parse_limit)]
@@ -117,7 +120,7 @@ pub(super) async fn carry_out(
             until_ms: invoke.until.map_or(0, millis),
             ..RolloutSpec::default()
         };
-        return short_form(global, client, spec, wait, carry).await;
+        return short_form(global, client, spec, (wait, invoke.strict), carry).await;
     };
     if invoke.until.is_some() {
         crate::nouns::approval::require_binding(client, "--until").await?;
@@ -157,6 +160,10 @@ async fn submit(
             return Err(Failure::Silent(INTERRUPTED));
         }
     };
+    answer
+        .warnings
+        .iter()
+        .for_each(|text| note(&format!("warning: {text}")));
     let mut source = Source::from(answer.write);
     let mut dispatch = answer.dispatch.unwrap_or_default();
     if dispatch.payload.is_empty() {

@@ -16,7 +16,8 @@ use palyra_proto::enrolment::v1::{
 };
 use palyra_types::duration;
 
-use crate::shared::failure::{Failure, Result};
+use crate::nouns::device::revoke::REVOKE_WAIT;
+use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
 use crate::shared::labels::{GivenLabels, check_single, parse_given};
 use crate::shared::output::table::{Field, column, text, wide};
@@ -432,6 +433,7 @@ async fn discard(client: &Client, name: &str, reason: &str) -> Result {
         name: name.to_owned(),
         devices: false,
         reason: reason.to_owned(),
+        index: 0,
     };
     Ok(client.revoke_key(request).await.map(drop)?)
 }
@@ -449,14 +451,25 @@ async fn revoke(global: &Global, client: &Client, options: Revoke) -> Result {
             &format!("palyra pairing key revoke {name} --devices --yes"),
         )?;
     }
-    let request = RevokeKeyRequest {
+    let mut request = RevokeKeyRequest {
         request_id: global.request_id(),
         name: before.id.clone(),
         devices: options.devices,
         reason: options.reason,
+        index: 0,
     };
-    let answer = client.revoke_key(request).await?;
+    let mut answer = client.revoke_key(request.clone()).await?;
+    let (write, began) = (answer.write, std::time::Instant::now());
+    // The devices are revoked in batches, for as long as that takes. Only the wait for the replicas is limited.
+    while !answer.pending.is_empty()
+        && (answer.index == 0 || began.elapsed() < global.timeout.unwrap_or(REVOKE_WAIT))
+    {
+        note("waiting for every replica to reject the devices; the cluster continues if you stop waiting");
+        request.index = answer.index;
+        answer = client.revoke_key(request.clone()).await?;
+    }
     let mut key = answer.key.unwrap_or_default();
+    // A replica of release 0.3 does not wait.
     if key.revokes_devices && key.devices > 0 {
         note(&format!(
             "revoking {} more devices; the cluster continues if you stop waiting",
@@ -479,6 +492,21 @@ async fn revoke(global: &Global, client: &Client, options: Revoke) -> Result {
         ("revoked", name.clone()),
         ("requests", rejected.unwrap_or_default()),
         ("devices", devices),
+        (
+            "enforced",
+            match &answer.pending[..] {
+                [] if answer.enforced.is_empty() => String::new(),
+                [] => "every replica now rejects them".to_owned(),
+                pending => {
+                    format!("not yet by the replicas {pending:?}; run this command again to wait for them")
+                }
+            },
+        ),
     ];
-    global.out().message(&key, answer.write.into(), &lines)
+    global.out().message(&key, write.into(), &lines)?;
+    if answer.pending.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Silent(PARTIAL))
+    }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use palyra_client::{Class, Client, Error};
-use palyra_proto::rollout::v1::{PreviewRolloutRequest, RolloutSpec, StartRolloutRequest};
+use palyra_proto::rollout::v1::{
+    PreviewRolloutRequest, PreviewRolloutResponse, RolloutSpec, StartRolloutRequest,
+};
 use palyra_state::rollouts;
 use palyra_types::labels::Selector;
 
@@ -69,9 +71,12 @@ pub(crate) struct RolloutArgs {
     /// Exit as soon as the rollout is accepted, without waiting for its results
     #[arg(long)]
     no_wait: bool,
-    /// Start without a preview and without asking for confirmation
+    /// Start without asking for confirmation, and show only the preview's warnings
     #[arg(short, long)]
     yes: bool,
+    /// Start nothing and exit with 2 if the preview has a warning, such as a downgrade or an overlapping rollout
+    #[arg(long)]
+    strict: bool,
     #[command(flatten)]
     pace: PaceArgs,
     /// The time zone of --window, such as Europe/Prague or local. Default: UTC
@@ -120,12 +125,16 @@ impl RolloutArgs {
             let preview = client.preview_rollout(request).await?;
             let facts = view::preview(&preview);
             if self.dry_run {
-                return global.out().message(&preview, preview.read.into(), &facts);
+                global.out().message(&preview, preview.read.into(), &facts)?;
+                return check_strict(client, &preview, self.strict).await;
             }
             note(table::facts(&facts).trim_end());
+            check_strict(client, &preview, self.strict).await?;
             let what = format!("{} {}", spec.capability, view::reach(&preview));
             confirm(&what, "the same command")?;
             max_targets = preview.total;
+        } else {
+            warn(client, &spec, self.strict).await?;
         }
         spec.files = carry.upload(client).await?;
         let request = StartRolloutRequest {
@@ -144,7 +153,7 @@ pub(crate) async fn short_form(
     global: &Global,
     client: &Client,
     mut spec: RolloutSpec,
-    wait: bool,
+    (wait, is_strict): (bool, bool),
     carry: &Carry,
 ) -> Result {
     spec.timeout_ms = global.timeout.map_or(0, millis);
@@ -153,6 +162,7 @@ pub(crate) async fn short_form(
     }
     spec.files = carry.unhashed();
     check_files(client, &spec, carry, false).await?;
+    warn(client, &spec, is_strict).await?;
     spec.files = carry.upload(client).await?;
     let request = StartRolloutRequest {
         request_id: global.request_id(),
@@ -168,6 +178,44 @@ pub(crate) async fn short_form(
     )
     .await;
     done.map_err(super::explain_old_replica)
+}
+
+/// Prints the preview's warnings for a rollout that starts without a question.
+async fn warn(client: &Client, spec: &RolloutSpec, is_strict: bool) -> Result {
+    let request = PreviewRolloutRequest {
+        read: None,
+        spec: Some(spec.clone()),
+    };
+    let preview = match client.preview_rollout(request).await {
+        Ok(preview) => preview,
+        // The start gives the same refusal, unless it repeats a request that was accepted.
+        Err(error) if !is_strict && ![Class::Unavailable, Class::Unreachable].contains(&error.class) => {
+            return Ok(());
+        }
+        Err(error) => return Err(super::explain_old_replica(error.into())),
+    };
+    preview
+        .warnings
+        .iter()
+        .for_each(|text| note(&format!("warning: {text}")));
+    check_strict(client, &preview, is_strict).await
+}
+
+async fn check_strict(client: &Client, preview: &PreviewRolloutResponse, is_strict: bool) -> Result {
+    if is_strict && client.status().await?.feature_level < palyra_types::Feature::OrderedChanges.level() {
+        let cause = "--strict needs feature level 6, because older replicas do not give all warnings";
+        return Err(Failure::usage(
+            cause,
+            "upgrade every replica, or leave out --strict",
+        ));
+    }
+    if !is_strict || preview.warnings.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::usage(
+        "the preview has warnings, so --strict started nothing",
+        "fix their causes, or leave out --strict",
+    ))
 }
 
 /// Refuses files that no selected node takes or returns, or that the access policy lets none receive, before anything

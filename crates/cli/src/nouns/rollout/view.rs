@@ -302,6 +302,7 @@ pub(super) fn preview(preview: &PreviewRolloutResponse) -> Facts {
             "offline" => "offline, will run on connecting",
             "no_capability" => "without the capability, will be skipped",
             "wrong_files" => "with other files or lower size limits, will be skipped",
+            "newer_version" => "with a newer version, will be skipped",
             "cordoned" => "cordoned, will be skipped",
             "denied" => "denied by the access policy, will be skipped",
             other => other,
@@ -332,6 +333,7 @@ pub(super) fn preview(preview: &PreviewRolloutResponse) -> Facts {
     if preview.needs_approval {
         facts.push(("approval", "a second person must approve it".to_owned()));
     }
+    facts.extend(preview.notes.iter().map(|text| ("note", text.clone())));
     facts.extend(preview.warnings.iter().map(|text| ("warning", text.clone())));
     facts
 }

@@ -86,6 +86,7 @@ fn describe(found: &PreviewRolloutResponse) -> Vec<Section> {
         .warnings
         .iter()
         .map(|warning| note("warn", warning))
+        .chain(found.notes.iter().map(|words| note("idle", words)))
         .collect();
     if found.needs_approval {
         notes.push(note(

@@ -37,8 +37,7 @@ pub(crate) fn check_prefixes(prefixes: &str) -> Result<(), Error> {
 
 /// Whether a row is about one of these subjects. Every row matches an empty set.
 pub(crate) fn is_about(row: &Row, subjects: &BTreeSet<String>) -> bool {
-    let mut related = journal::RELATED.iter().filter_map(|name| row.detail.get(*name));
-    subjects.is_empty() || subjects.contains(&row.subject) || related.any(|one| subjects.contains(one))
+    subjects.is_empty() || journal::subjects(&row.subject, &row.detail).any(|one| subjects.contains(one))
 }
 
 /// Returns the page of rows that a request asks for. Set `redacted` for a viewer.

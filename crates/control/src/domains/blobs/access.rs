@@ -4,8 +4,9 @@
 //! download gets the same error as a blob that does not exist.
 
 use palyra_proto::blob::v1 as wire;
-use palyra_state::blobs::{self, Blob, CommitBlob, Holder};
-use palyra_state::{Code, Digest, Read, Reject};
+use palyra_state::blobs::{self, Blob, CommitBlob, Holder, RecordDownload};
+use palyra_state::policy::Principal;
+use palyra_state::{Code, Digest, Feature, Read, Reject};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -24,9 +25,10 @@ pub(super) fn normalised(text: &str) -> String {
     text.strip_prefix("sha256:").unwrap_or(&text).to_owned()
 }
 
-/// Whether the caller is the holder's owner and acts with at least the operator role.
-fn owns(view: &dyn Read, caller: &Caller, holder: &Holder) -> bool {
-    matches!(caller, Caller::Operator { name, .. } if !is_viewer(caller) && holder.owner(view).as_ref() == Some(name))
+/// Whether the caller made the reference and acts with at least the operator role.
+fn owns(view: &dyn Read, caller: &Caller, reference: &blobs::Reference) -> bool {
+    !is_viewer(caller)
+        && Principal::of(view, &caller.actor()).is_some_and(|who| reference.is_owned_by(view, &who))
 }
 
 /// Whether the caller is a node that is executing the holder.
@@ -60,7 +62,8 @@ impl Control {
         Ok((holder, parse_digest(digest)?))
     }
 
-    /// Returns the blob if the caller may download it through the holder's reference. The read is linearizable.
+    /// Returns the blob if the caller may download it through the holder's reference. The read is linearizable. An
+    /// operator's download from a job, rollout or run is journaled first.
     pub async fn may_read(&self, caller: &Caller, holder: &Holder, digest: Digest) -> Result<Blob, Error> {
         let (view, _) = self.read(None).await?;
         let is_readable = match holder {
@@ -71,17 +74,26 @@ impl Control {
             _ => self.can_read(&view, caller, holder, digest),
         };
         let blob = blobs::blob(&view, digest).filter(|_| is_readable);
-        Ok(blob.ok_or_else(|| Reject::new(Code::NoSuchBlob, [&digest]))?)
+        let blob = blob.ok_or_else(|| Reject::new(Code::NoSuchBlob, [&digest]))?;
+        let is_of_work = matches!(holder, Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_));
+        if is_of_work && matches!(caller, Caller::Operator { .. }) && self.replica().has(Feature::TargetRows)
+        {
+            let download = RecordDownload {
+                holder: holder.clone(),
+                digest,
+            };
+            self.propose(self.fresh_id(), caller.actor(), download).await?;
+        }
+        Ok(blob)
     }
 
     fn can_read(&self, view: &dyn Read, caller: &Caller, holder: &Holder, digest: Digest) -> bool {
-        let is_allowed = match holder {
-            Holder::Upload(_) => owns(view, caller, holder),
+        blobs::reference(view, holder, digest).is_some_and(|reference| match holder {
+            Holder::Upload(_) => owns(view, caller, &reference),
             Holder::Bundle(_) => matches!(caller, Caller::Operator { .. } | Caller::Node { .. }),
             // `may_read_files` decides for operators.
             Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_) => executes(view, caller, holder),
-        };
-        is_allowed && blobs::reference(view, holder, digest).is_some()
+        })
     }
 
     /// Checks that the caller may upload this file for the holder, and that it fits into the quota. The read is
@@ -110,10 +122,12 @@ impl Control {
             return Err(self.refused(&caller.actor(), reject));
         }
         // Apply repeats this check when the upload is committed.
-        let owner = blobs::check_upload(&view, &caller.actor(), holder, digest, size);
-        let owner = owner.map_err(|reject| self.refused(&caller.actor(), reject))?;
+        let checked = blobs::check_upload(&view, &caller.actor(), holder, digest, size);
+        checked.map_err(|reject| self.refused(&caller.actor(), reject))?;
         let may_skip = match holder {
-            Holder::Upload(_) => blobs::may_hold(&view, &owner, digest),
+            Holder::Upload(_) => {
+                Principal::of(&view, &caller.actor()).is_some_and(|who| blobs::may_hold(&view, &who, digest))
+            }
             // `check_upload` has refused: a bundle holds blobs that its publisher uploaded.
             Holder::Bundle(_) => false,
             Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_) => {

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use palyra_proto::blob::v1 as wire;
 use palyra_proto::common::v1::PageInfo;
-use palyra_state::access::{self, Role};
+use palyra_state::access::Role;
 use palyra_state::blobs::{self, Blob, Holder, RemoveBlob, SetQuota};
 use palyra_state::shares::Pool;
 use palyra_state::{Code, Digest, Read, Reject, Reply};
@@ -208,16 +208,14 @@ fn with_prefix(view: &dyn Read, typed: &str, after: Option<Digest>) -> Result<Ve
 
 /// Describes a blob with the references that the caller may see. Returns `None` if there are none.
 fn info(view: &dyn Read, caller: &Caller, blob: &Blob) -> Option<wire::BlobInfo> {
-    let Caller::Operator { name, role, .. } = caller else {
-        return None;
-    };
-    if *role != Role::Admin && !blobs::may_see(view, name, blob.digest) {
+    let who = palyra_state::policy::Principal::of(view, &caller.actor())?;
+    let role = &who.role();
+    if *role != Role::Admin && !blobs::may_see(view, &who, blob.digest) {
         return None;
     }
-    let since = access::operator(view, name)?.created_at;
     let (mut references, mut more_references, mut last_expiry) = (Vec::new(), 0, 0);
     blobs::visit_references(view, blob.digest, &mut |it| {
-        let is_own = *role > Role::Viewer && it.owner == *name && it.created_at >= since;
+        let is_own = *role > Role::Viewer && it.owner == who.operator && it.is_owned_by(view, &who);
         if !(*role == Role::Admin || is_own || matches!(it.holder, Holder::Bundle(_))) {
             return ControlFlow::Continue(());
         }

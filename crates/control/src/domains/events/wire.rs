@@ -99,7 +99,12 @@ pub(crate) fn add_names<'a>(
     let mut known: BTreeMap<Id, Option<String>> = BTreeMap::new();
     for row in rows {
         let texts = row.detail.values().chain([&row.subject, &row.actor]);
-        for id in texts.filter_map(|text| Id::parse(text.trim_start_matches("node/"))) {
+        let listed = palyra_state::journal::listed_devices(&row.detail);
+        for id in texts
+            .map(|text| text.trim_start_matches("node/"))
+            .chain(listed)
+            .filter_map(Id::parse)
+        {
             if let Some(name) = known.entry(id).or_insert_with(|| identity::device_name(view, id)) {
                 row.names.insert(id.to_string(), name.clone());
             }

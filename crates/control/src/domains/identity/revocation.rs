@@ -28,6 +28,9 @@ use crate::control::{Control, bounded_wait};
 const LAST_CALL: Duration = Duration::from_secs(1);
 /// The maximum delay between two progress messages, so that the countdown of a pending replica stays current.
 const TELL: Duration = Duration::from_secs(1);
+/// The subject of a revocation of many devices: a replica waits for every connection that it is closing as revoked. A
+/// replica of release 0.3 only starts to close them before it answers.
+pub(super) const ALL_REVOKED: &str = "*";
 
 /// How far one replica has enforced a revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -222,7 +225,7 @@ impl Control {
     }
 
     /// Returns the replicas that may serve nodes: all members, and recently removed ones that may not know it yet.
-    fn may_serve(&self) -> Vec<(u64, String)> {
+    pub(super) fn may_serve(&self) -> Vec<(u64, String)> {
         let view = self.replica().view();
         let lingers = millis(REMOVED_LINGERS);
         let earliest = self.now_ms(&view).saturating_sub(lingers);
@@ -306,7 +309,8 @@ impl Control {
         let device_id = Id::parse(subject);
         loop {
             let no_session = device_id.is_none_or(|id| self.registry().of_device(id).is_empty());
-            if no_session && self.connections().none_of(subject) {
+            let is_closing = subject == ALL_REVOKED && self.connections().is_closing_revoked();
+            if no_session && !is_closing && self.connections().none_of(subject) {
                 return;
             }
             tokio::select! {

@@ -214,6 +214,15 @@ impl Control {
                 "send `page`, and continue with `page.next` of each response",
             ));
         }
+        let selector = request.query.clone().unwrap_or_default().selector;
+        let is_first_page = request.page.as_ref().is_none_or(|page| page.after.is_empty());
+        let (mut warnings, fleet) = (Vec::new(), view.clone());
+        if is_first_page && !selector.is_empty() {
+            warnings = self
+                .lists()
+                .in_turn(move || super::rollouts::selection::selector_warnings(&fleet, &selector))
+                .await;
+        }
         let plan = Plan {
             now: self.now_ms(&view),
             view,
@@ -249,6 +258,7 @@ impl Control {
             dry_run,
             page: Some(found.page),
             read: Some(read),
+            warnings,
         })
     }
 

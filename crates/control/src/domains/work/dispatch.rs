@@ -30,6 +30,7 @@ use crate::components::lists::{Query, kinds};
 use crate::components::rollouts::Sender;
 use crate::control::{Control, bounded_wait};
 use crate::domains::work::dispatch::info::{dispatch_info, record_of, whole_dispatch};
+use crate::domains::work::rollouts::changes;
 use crate::domains::work::rollouts::jobs;
 use crate::domains::work::rollouts::reports::already_recorded;
 
@@ -73,10 +74,12 @@ impl Control {
             .submit_with(&request, files::inputs_of(&request.files)?)
             .await?;
         let dispatch_id = self.fresh_id();
-        let submit = Submit {
+        let mut submit = Submit {
             dispatch_id,
             ..submit
         };
+        let warnings;
+        (submit.supersedes, warnings) = self.replica().look(|state| changes::order_job(state, &submit));
         let written = self
             .propose_governed(request_id, caller.actor(), submit.clone())
             .await?;
@@ -104,6 +107,7 @@ impl Control {
             .unwrap_or_else(|_| dispatch_info(&view, as_submitted(&submitted, submit)));
         Ok(wire::InvokeResponse {
             dispatch: Some(seen),
+            warnings,
             write: Some(WriteInfo {
                 duplicate,
                 ..written.info
@@ -374,6 +378,7 @@ fn submit_without_node(request: &wire::InvokeRequest, files: Vec<File>) -> Resul
         deliver_within_ms: request.deliver_within_ms,
         policy_decision: None,
         files,
+        supersedes: Vec::new(),
     })
 }
 

@@ -1,12 +1,13 @@
 //! Decides who may read the files of jobs and rollouts, and the large files of runs.
 //!
 //! Invariants: a node reads only through a job that it is executing; an operator reads only as the owner, as an admin,
-//! or by a rule of the access policy that names the action `read_files`; a viewer never does.
+//! or by a rule of the access policy that names the action `read_files`; a viewer never does, and neither does anyone
+//! whom a rule forbids it.
 
 use palyra_policy::Action;
-use palyra_state::access::{self, Role};
+use palyra_state::access::{Owner, Role};
 use palyra_state::blobs::Holder;
-use palyra_state::policy::{self, Principal, Resource};
+use palyra_state::policy::{Principal, Resource};
 use palyra_state::{Code, Id, Read, Reject, files, rollouts};
 
 use crate::base::caller::Caller;
@@ -16,7 +17,7 @@ use crate::control::Control;
 
 /// The facts about a job or rollout that decide who may read its files.
 struct Subject {
-    owner: String,
+    owner: Principal,
     created_at: u64,
     capability: String,
     /// The node for which the policy is evaluated. All targets of a rollout got the same inputs, so one is enough.
@@ -24,13 +25,13 @@ struct Subject {
     targets: u32,
 }
 
-fn subject(view: &dyn Read, holder: &Holder) -> Option<Subject> {
+fn subject(view: &dyn Read, holder: &Holder, caller: &Principal) -> Option<Subject> {
     let of_rollout = |id: Id, node: Option<Id>| {
         rollouts::rollout(view, id).map(|it| Subject {
             node: node.or_else(|| Some(rollouts::targets(view, id, None, 1).pop()?.device_id)),
             targets: it.counts.total(),
             created_at: it.created_at,
-            owner: it.owner.operator,
+            owner: it.owner,
             capability: it.capability,
         })
     };
@@ -41,7 +42,7 @@ fn subject(view: &dyn Read, holder: &Holder) -> Option<Subject> {
             match job.rollout_id {
                 Some(rollout) => of_rollout(rollout, Some(job.device_id)),
                 None => Some(Subject {
-                    owner: job.owner.operator,
+                    owner: job.owner,
                     created_at: id.time_ms(),
                     capability: job.capability,
                     node: Some(job.device_id),
@@ -52,7 +53,11 @@ fn subject(view: &dyn Read, holder: &Holder) -> Option<Subject> {
         Holder::Run(id) => {
             let run = palyra_state::runs::run(view, *id)?;
             Some(Subject {
-                owner: holder.owner(view)?,
+                // Without an access policy, a run does not record its token.
+                owner: holder.maker(view).unwrap_or(Principal {
+                    operator: holder.owner(view)?,
+                    ..caller.clone()
+                }),
                 created_at: run.submitted_at,
                 capability: run.tool,
                 node: run.worker_id,
@@ -75,27 +80,34 @@ impl Control {
                 .look(|view| holder.is_executed_by(view, *device_id)));
         }
         self.evaluate(move |view, evaluator| {
-            let Some((principal, it)) = Principal::of(view, &actor).zip(subject(view, &holder)) else {
+            let found =
+                Principal::of(view, &actor).and_then(|who| Some((subject(view, &holder, &who)?, who)));
+            let Some((it, principal)) = found else {
                 return Ok(false);
             };
-            // A later operator with a removed one's name does not own its work.
-            let is_owner = principal.operator == it.owner
-                && principal.role() > Role::Viewer
-                && access::operator(view, &it.owner).is_some_and(|owner| owner.created_at <= it.created_at);
-            if is_owner || principal.role() == Role::Admin {
-                return Ok(true);
-            }
-            let node = it
-                .node
-                .filter(|_| policy::head(view).in_force && principal.role() > Role::Viewer);
+            let role = principal.role();
+            let is_entitled = role == Role::Admin || Owner::of(&it.owner, it.created_at).is(view, &principal);
             let usage = Usage {
                 principal,
                 action: Action::ReadFiles,
                 name: it.capability,
             };
-            match node.and_then(|id| Resource::of(view, id)) {
-                Some(node) if evaluator.decide_among(&usage, &node, it.targets).allowed => Ok(true),
-                _ => Err(Reject::new(Code::FilesForeign, [&holder.describe(view), &it.owner]).into()),
+            // The rules about the caller also apply if the node has been removed.
+            let node = it.node.and_then(|id| Resource::of(view, id));
+            let decision = evaluator.decide_among(&usage, &node.clone().unwrap_or_default(), it.targets);
+            let is_permitted = evaluator.in_force() && decision.allowed && node.is_some();
+            if !decision.allowed && !decision.rules.is_empty() {
+                let (request, node) = (
+                    format!("read the files of the {}", holder.describe(view)),
+                    it.node.unwrap_or_default(),
+                );
+                let flags = format!("--capability {} --node {node}", usage.name);
+                let (version, who, reason) = (evaluator.version, &usage.principal, decision.reason());
+                Err(Reject::new(Code::AccessDenied, [&version, who, &request, &reason, &flags]).into())
+            } else if role > Role::Viewer && (is_entitled || is_permitted) {
+                Ok(true)
+            } else {
+                Err(Reject::new(Code::FilesForeign, [&holder.describe(view), &it.owner]).into())
             }
         })
         .await

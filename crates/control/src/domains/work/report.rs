@@ -19,6 +19,8 @@ use crate::extras::schedules::health;
 const UNCACHED_RECORDS: u64 = 256;
 /// The maximum number of schedules or nodes that one warning names.
 const NAMED: usize = 3;
+/// How many characters of a node's problems a warning shows.
+const CAUSE_SHOWN: usize = 160;
 /// How long an approval may be pending before the status warns about it: a quarter of its default timeout.
 const APPROVAL_PATIENCE: u64 = 15 * limits::MINUTE;
 
@@ -69,14 +71,14 @@ impl Control {
             self.report_schedules(&view, &mut report);
             report_rollouts(&view, now, self.wall_time_estimate(), &mut report);
             report_nodes(&view, &mut report);
-            report_mcp_servers(&view, &mut report);
+            report_degraded_nodes(&view, &mut report);
             report_approvals(&view, now, &mut report);
             report
         };
         let records = schedules::count(&view)
             + rollouts::totals(&view).started
             + nodes::totals(&view).gone
-            + nodes::with_failing_mcp(&view, UNCACHED_RECORDS as usize + 1).len() as u64
+            + nodes::degraded(&view, UNCACHED_RECORDS as usize + 1).len() as u64
             + approvals::totals(&view).pending;
         let mut report = if records > UNCACHED_RECORDS {
             self.work().cached(make)
@@ -185,15 +187,34 @@ fn report_nodes(view: &dyn Read, report: &mut WorkReport) {
         .extend(missing.warning("E1530", "node", "gone", next));
 }
 
-/// Warns about nodes with an MCP server that keeps failing. It skips offline nodes, whose facts may be outdated, and
+/// Warns about nodes that have stopped offering something. It skips offline nodes, whose facts may be outdated, and
 /// cordoned ones, which get no jobs.
-fn report_mcp_servers(view: &dyn Read, report: &mut WorkReport) {
-    let mut failing = Group::default();
-    for id in nodes::with_failing_mcp(view, usize::MAX) {
+fn report_degraded_nodes(view: &dyn Read, report: &mut WorkReport) {
+    let (mut failing, mut degraded) = (Group::default(), Group::default());
+    for id in nodes::degraded(view, usize::MAX) {
         if nodes::node(view, id).is_some_and(|it| it.status() == NodeStatus::Online && it.cordon.is_none()) {
-            failing.add(|| identity::device(view, id).unwrap_or_default().name);
+            let (facts, name) = (nodes::reported_facts(view, id), || {
+                identity::device(view, id).unwrap_or_default().name
+            });
+            if facts.has_failing_mcp() {
+                failing.add(name);
+            }
+            if let Some(problem) = facts.unavailable() {
+                degraded.add(|| {
+                    format!(
+                        "{} ({})",
+                        name(),
+                        String::from_iter(problem.chars().take(CAUSE_SHOWN))
+                    )
+                });
+            }
         }
     }
+    report.status.nodes_degraded = degraded.count;
+    let next = "palyra node ls --status online -l fact.unavailable";
+    report
+        .warnings
+        .extend(degraded.warning("E1533", "node", "not offering a capability or bundle", next));
     report.status.nodes_mcp_failing = failing.count;
     let (state, next) = (
         "reporting a failing MCP server",

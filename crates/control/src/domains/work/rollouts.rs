@@ -2,13 +2,16 @@
 //!
 //! Calls that read many nodes or targets do so on a blocking thread.
 
-mod bundles;
+pub(crate) mod bundles;
+pub(crate) mod changes;
 pub(crate) mod health;
 pub(crate) mod info;
 pub(crate) mod jobs;
+pub(crate) mod pacing;
 pub(crate) mod preview;
 pub(crate) mod reports;
 mod results;
+pub(crate) mod rights;
 pub(crate) mod selection;
 pub(crate) mod spec;
 mod text;
@@ -28,6 +31,7 @@ use crate::base::error::{Error, Refusal};
 use crate::base::pages::{next_page, page_size};
 use crate::base::refusals::with_names;
 use crate::control::{Control, bounded_wait};
+use crate::domains::work::policy::enforce::Governed;
 
 /// The longest time that a call waits for a rollout to change.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -122,6 +126,7 @@ impl Control {
             start.rollout_id = id;
             start.name = text::trim(&request.name).to_lowercase();
             start.selection.max_targets = request.max_targets;
+            bundles::describe(&view, &mut start);
             start.validate()?;
             preview::check_effect(&view, &start, wall_ms).map(|()| start)
         });
@@ -157,6 +162,22 @@ impl Control {
             .await
     }
 
+    /// Like [`Control::change_rollout`], for a command that sets work in motion and so needs a policy decision.
+    async fn continue_rollout<C: Governed>(
+        &self,
+        caller: &Caller,
+        request: wire::RolloutRequest,
+        command: fn(Id, String) -> C,
+    ) -> Change {
+        let request_id = self.request_id(&request.request_id)?;
+        self.barrier().await?;
+        let id = find(&self.replica().view(), &request.rollout)?.id;
+        let written =
+            Box::pin(self.propose_governed(request_id, caller.actor(), command(id, request.reason))).await?;
+        self.applied(written.receipt).await?;
+        Ok(self.rollout_change(&self.replica().view(), id, written.info))
+    }
+
     /// Pauses a rollout. Jobs that have started continue.
     pub async fn pause_rollout(&self, caller: &Caller, request: wire::RolloutRequest) -> Change {
         let command = |rollout_id, reason| rollouts::Pause { rollout_id, reason }.into();
@@ -165,8 +186,12 @@ impl Control {
 
     /// Resumes a paused rollout.
     pub async fn resume_rollout(&self, caller: &Caller, request: wire::RolloutRequest) -> Change {
-        let command = |rollout_id, reason| rollouts::Resume { rollout_id, reason }.into();
-        self.change_rollout(caller, request, command).await
+        let command = |rollout_id, reason| rollouts::Resume {
+            rollout_id,
+            reason,
+            policy_decision: None,
+        };
+        self.continue_rollout(caller, request, command).await
     }
 
     /// Cancels a rollout and its running jobs.
@@ -177,8 +202,12 @@ impl Control {
 
     /// Makes a rollout's retriable targets pending again.
     pub async fn retry_rollout(&self, caller: &Caller, request: wire::RolloutRequest) -> Change {
-        let command = |rollout_id, reason| rollouts::Retry { rollout_id, reason }.into();
-        self.change_rollout(caller, request, command).await
+        let command = |rollout_id, reason| rollouts::Retry {
+            rollout_id,
+            reason,
+            policy_decision: None,
+        };
+        self.continue_rollout(caller, request, command).await
     }
 
     /// Returns one rollout. With `wait_ms`, first waits until its revision is above `known_revision`. The input

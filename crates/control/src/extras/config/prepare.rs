@@ -29,7 +29,7 @@ use crate::components::evaluator::Evaluator;
 use crate::control::handle::Handle;
 use crate::domains::work;
 use crate::domains::work::policy::enforce::Governed as _;
-use crate::domains::work::rollouts::selection::selected;
+use crate::domains::work::rollouts::selection::{selected, selector_warnings};
 use crate::extras::models::{budgets, providers};
 use crate::extras::notify::{settings, unseal};
 use crate::extras::schedules::request::{check_nodes, set_of};
@@ -276,8 +276,15 @@ impl Context<'_> {
             });
             set.judge(view, evaluator, principal);
         }
+        let idle = set
+            .spec
+            .rollout
+            .iter()
+            .flat_map(|start| selector_warnings(view, &start.selection.selector));
         Ok(Prepared {
-            warnings: Vec::from_iter(palyra_calendar::notes(&set.spec.rhythm, &set.spec.zone)),
+            warnings: idle
+                .chain(palyra_calendar::notes(&set.spec.rhythm, &set.spec.zone))
+                .collect(),
             hidden,
             ..Change::SetSchedule(set).into()
         })

@@ -12,6 +12,7 @@ use super::settings::{name_of, secret_of, set_command, to_request};
 use super::{deliver, seal, unseal};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
+use crate::base::viewer;
 use crate::control::Written;
 use crate::control::handle::Handle;
 use crate::domains::work::rollouts::selection::selected;
@@ -259,20 +260,23 @@ pub(crate) async fn test_receiver(
 
 pub(crate) async fn list_receivers(
     handle: &Handle,
-    _: &Caller,
+    caller: &Caller,
     request: wire::ListReceiversRequest,
 ) -> Result<wire::ListReceiversResponse, Error> {
     let (view, read) = handle.read(request.read).await?;
     let (all, now) = (notify::receivers(&view), handle.now_ms(&view));
     Ok(wire::ListReceiversResponse {
-        receivers: all.iter().map(|it| info(&view, it, now)).collect(),
+        receivers: all
+            .iter()
+            .map(|it| shown_to(caller, info(&view, it, now)))
+            .collect(),
         read: Some(read),
     })
 }
 
 pub(crate) async fn get_receiver(
     handle: &Handle,
-    _: &Caller,
+    caller: &Caller,
     request: wire::GetReceiverRequest,
 ) -> Result<wire::GetReceiverResponse, Error> {
     let (view, read) = handle.read(request.read).await?;
@@ -292,7 +296,14 @@ pub(crate) async fn get_receiver(
     let messages = notify::outbox(&view, &it, 0, UNSENT_LISTED);
     Ok(wire::GetReceiverResponse {
         unsent: messages.into_iter().map(unsent).collect(),
-        receiver: Some(info(&view, &it, handle.now_ms(&view))),
+        receiver: Some(shown_to(caller, info(&view, &it, handle.now_ms(&view)))),
         read: Some(read),
     })
+}
+
+fn shown_to(caller: &Caller, mut receiver: wire::ReceiverInfo) -> wire::ReceiverInfo {
+    if let Some(spec) = receiver.spec.as_mut().filter(|_| viewer::is_viewer(caller)) {
+        viewer::hide_selector(&mut spec.selector);
+    }
+    receiver
 }

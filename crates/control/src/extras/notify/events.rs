@@ -46,6 +46,8 @@ impl EventType {
 
 pub(crate) const NODE_OFFLINE: &str = "node.offline";
 pub(crate) const NODE_ONLINE: &str = "node.online";
+pub(crate) const NODE_DEGRADED: &str = "node.degraded";
+pub(crate) const NODE_REPAIRED: &str = "node.repaired";
 pub(crate) const JOB_FAILED: &str = "job.failed";
 pub(crate) const SCHEDULE_FAILING: &str = "schedule.failing";
 pub(crate) const SCHEDULE_RECOVERED: &str = "schedule.recovered";
@@ -77,6 +79,19 @@ pub const EVENT_TYPES: &[EventType] = &[
         &["online", "node.up", "node.back", "node.recovered"],
     )
     .ending(NODE_OFFLINE)
+    .about_nodes(),
+    EventType::new(
+        NODE_DEGRADED,
+        "A node has stopped offering a capability, bundle or MCP server",
+        &["degraded"],
+    )
+    .about_nodes(),
+    EventType::new(
+        NODE_REPAIRED,
+        "A node that was reported degraded offers everything again",
+        &[],
+    )
+    .ending(NODE_DEGRADED)
     .about_nodes(),
     EventType::new(
         JOB_FAILED,

@@ -8,7 +8,6 @@ use palyra_pki::{WebhookSecret, layout};
 use palyra_platform as platform;
 use palyra_proto::notify::v1 as wire;
 use palyra_state::allowlist::Target;
-use palyra_state::labels::Selector;
 use palyra_state::notify::{self, Format, Receiver, Set, Spec};
 use palyra_state::{Read, duration, limits};
 use zeroize::Zeroizing;
@@ -18,6 +17,7 @@ use super::events::{self, CLUSTER_ALIVE, EVENT_TYPES, NODE_OFFLINE};
 use super::{export, seal, unseal};
 use crate::base::error::Error;
 use crate::control::handle::Handle;
+use crate::domains::work::rollouts::selection;
 
 /// The events of a receiver that names none: those that need a person. A failed job or a finished rollout does not.
 const DEFAULT_EVENTS: [&str; 10] = [
@@ -93,7 +93,7 @@ pub(crate) fn set_command(
         return Err(Error::invalid("allow_private", "the URL is on loopback", next));
     }
     export::complete(&mut spec, &asked, bucket, stored.as_ref())?;
-    subscribe(&mut spec, &asked)?;
+    subscribe(view, &mut spec, &asked)?;
     if stored_url.as_ref().is_none_or(|stored| stored.as_str() != url) {
         spec.url_sealed = seal(handle, &name, url)?;
     }
@@ -104,7 +104,11 @@ pub(crate) fn set_command(
         .filter(|secret| Some(secret) != stored_text(|it| &it.secret_sealed).as_ref());
     let secret_sealed = secret.map(|secret| seal(handle, &name, &secret)).transpose()?;
     Ok(Prepared {
-        notes: notes(&spec, &target, stored.as_ref()),
+        notes: [
+            notes(&spec, &target, stored.as_ref()),
+            selection::selector_warnings(view, &spec.selector),
+        ]
+        .concat(),
         has_generated_secret,
         set: Set {
             name,
@@ -200,7 +204,7 @@ fn ca_of(typed: &str, target: &Target) -> Result<String, Error> {
 }
 
 /// Sets the events, and the options that say which of them are sent and when.
-fn subscribe(spec: &mut Spec, asked: &wire::ReceiverSpec) -> Result<(), Error> {
+fn subscribe(view: &dyn Read, spec: &mut Spec, asked: &wire::ReceiverSpec) -> Result<(), Error> {
     if spec.format() == Format::Journal {
         let given = [
             ("events", !asked.events.is_empty()),
@@ -219,7 +223,7 @@ fn subscribe(spec: &mut Spec, asked: &wire::ReceiverSpec) -> Result<(), Error> {
     spec.selector = asked.selector.trim().to_owned();
     if !spec.selector.is_empty() {
         let next = "write it as site=berlin,role!=test";
-        Selector::parse(&spec.selector).map_err(|cause| Error::invalid("selector", cause, next))?;
+        selection::check(view, &spec.selector, next)?;
         if !events::any_about_nodes(&spec.events) {
             let next = "leave it out, or add an event such as node.offline";
             return Err(Error::invalid(

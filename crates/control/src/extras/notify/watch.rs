@@ -60,7 +60,7 @@ struct Watch {
     selector: Selector,
     rows: Rows,
     presence: Presence,
-    trackers: [Tracker; 5],
+    trackers: [Tracker; 6],
 }
 
 /// Decides which messages each receiver gets.
@@ -91,7 +91,7 @@ impl Watcher {
             let mut watch = known.unwrap_or_else(|| Watch {
                 revision: it.revision,
                 // Only a valid selector is stored. The empty one does not parse, and means all nodes.
-                selector: Selector::parse(&it.spec.selector).unwrap_or_default(),
+                selector: Selector::stored(&it.spec.selector).unwrap_or_default(),
                 rows: Rows::new(it.cursor),
                 presence: Presence::default(),
                 trackers: Default::default(),
@@ -143,7 +143,7 @@ impl Watcher {
         inputs: &Inputs,
     ) {
         let (view, it, now) = (batch.view, batch.receiver, batch.now);
-        let [replicas, backups, receivers, certificates, schedules] = &mut watch.trackers;
+        let [replicas, backups, receivers, certificates, schedules, nodes] = &mut watch.trackers;
         if conditions::REPLICAS.is_wanted(&it.spec.events) {
             // A restart for an upgrade takes less than this.
             let patience = checks::patience(it, 30 * SECOND);
@@ -152,6 +152,11 @@ impl Watcher {
                 &conditions::REPLICAS,
                 &checks::replicas(view, inputs, patience),
             );
+        }
+        if conditions::NODES.is_wanted(&it.spec.events) {
+            let findings =
+                checks::degraded_nodes(view, &watch.selector, nodes.reported(batch, &conditions::NODES));
+            nodes.step(batch, &conditions::NODES, &findings);
         }
         if conditions::BACKUPS.is_wanted(&it.spec.events) {
             backups.step(batch, &conditions::BACKUPS, &checks::backups(view, now));

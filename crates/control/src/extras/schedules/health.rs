@@ -19,6 +19,8 @@ use crate::base::selector::{self, device_label};
 use crate::components::evaluator::Evaluator;
 use crate::control::Control;
 use crate::domains::work::policy::enforce::judge_target;
+use crate::domains::work::rollouts::preview;
+use crate::domains::work::rollouts::selection::selected;
 
 /// The number of consecutive failed or lost runs after which a schedule is `failing`. Fewer may be just a short outage.
 const IN_A_ROW: usize = 3;
@@ -171,6 +173,21 @@ impl Checker<'_> {
         if let Some(problem) = super::tasks::problem(self.view, it, self.now, self.wall_ms) {
             return Some(problem);
         }
+        if let Some(start) = &it.spec.rollout {
+            let problem = preview::obstacle(
+                self.view,
+                self.evaluator,
+                start,
+                Principal::of(self.view, &it.actor())?,
+            )?;
+            return Some((
+                problem,
+                format!(
+                    "try its options with `palyra rollout start {} -l SELECTOR --dry-run`",
+                    start.capability
+                ),
+            ));
+        }
         let (problem, fix) = targets(it).find_map(|target| {
             let problem = match target {
                 Target::Job(job) => self.node_problem(it, job),
@@ -305,8 +322,14 @@ impl Checker<'_> {
         })
     }
 
-    /// Whether the schedule cannot start without this device: the device is its node, or the only worker for its tool.
+    /// Whether the schedule cannot start without this device: the device is its only node, or the only worker for its
+    /// tool.
     pub(super) fn depends_on(&mut self, it: &Schedule, device_id: Id) -> bool {
+        if let Some(start) = &it.spec.rollout {
+            return selected(self.view, &start.selection)
+                .map(|(id, _)| id)
+                .eq([device_id]);
+        }
         targets(it).any(|target| match target {
             Target::Job(job) => job.device_id == device_id,
             Target::Run(run) => self.usable_workers(run) == [device_id],

@@ -79,7 +79,7 @@ fn info(checker: &mut Checker<'_>, it: Schedule) -> wire::ScheduleInfo {
             input: String::from_utf8_lossy(target.input()).into_owned(),
             ..target_info(checker.view, target)
         },
-        (None, Some(start)) => super::rollouts::info(checker.view, start),
+        (None, Some(start)) => super::rollouts::info(checker.view, &it, start),
         (None, None) => match &it.spec.task {
             Some(start) => super::tasks::info(checker.view, start),
             None => wire::ScheduleInfo::default(),

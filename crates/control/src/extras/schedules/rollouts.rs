@@ -8,7 +8,7 @@ use palyra_state::schedules::Schedule;
 use palyra_state::{Read, approvals, duration};
 
 use crate::base::error::Error;
-use crate::domains::work::rollouts::{spec, window};
+use crate::domains::work::rollouts::{pacing, selection, spec, window};
 
 /// How many of a new schedule's occurrences are checked against its rollout's pace.
 const CHECKED: usize = 16;
@@ -63,7 +63,7 @@ fn check_pace(pace: &Pace, at: u64, limit: u64) -> Result<(), Error> {
 }
 
 /// The fields that describe a schedule's rollout.
-pub(super) fn info(view: &dyn Read, start: &Start) -> wire::ScheduleInfo {
+pub(super) fn info(view: &dyn Read, it: &Schedule, start: &Start) -> wire::ScheduleInfo {
     let nodes = match start.selection.selector.as_str() {
         "" => "all nodes",
         selector => selector,
@@ -75,6 +75,18 @@ pub(super) fn info(view: &dyn Read, start: &Start) -> wire::ScheduleInfo {
         };
         format!("{which} waits for a second person's approval: palyra approval ls --subject rollout")
     });
+    let mut notes = selection::selector_warnings(view, &start.selection.selector);
+    let rhythm = start
+        .pace
+        .hours
+        .as_ref()
+        .and_then(|_| super::expression_of(&it.spec.rhythm, &it.spec.zone).ok());
+    let period = rhythm.and_then(|rhythm| Some(rhythm.after(it.next_at).next()? - it.next_at));
+    notes.extend(
+        period.and_then(|period| {
+            pacing::window_warning(&start.pace, it.next_at, period.min(start.pace.until_ms))
+        }),
+    );
     wire::ScheduleInfo {
         kind: "rollout".to_owned(),
         target: format!("{} on {nodes}", start.capability),
@@ -85,7 +97,7 @@ pub(super) fn info(view: &dyn Read, start: &Start) -> wire::ScheduleInfo {
             input: Default::default(),
             ..spec::spec_of(start)
         }),
-        notes: Vec::from_iter(note),
+        notes: note.into_iter().chain(notes).collect(),
         ..wire::ScheduleInfo::default()
     }
 }

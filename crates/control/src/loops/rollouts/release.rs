@@ -1,4 +1,5 @@
-//! Chooses the targets that start next, and evaluates the access policy and the time window for them.
+//! Chooses the targets that start next, and evaluates the policy, the time window, the selector and the order of
+//! changes for them.
 //!
 //! A target whose node is busy stays queued, and is not proposed. If every queued target is busy, the rollout is
 //! stalled: the leader looks again only after the state has changed.
@@ -6,14 +7,17 @@
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
-use palyra_state::rollouts::{self, Candidate, Readiness, Release, Rollout, limits};
-use palyra_state::{Id, Read, nodes};
+use palyra_state::policy::Principal;
+use palyra_state::rollouts::{self, Candidate, Overlap, Readiness, Release, Review, Rollout, Turn, limits};
+use palyra_state::{Feature, Id, Read, cluster, nodes};
 
 use crate::base::error::Error;
 use crate::components::evaluator::Evaluator;
 use crate::control::Control;
-use crate::domains::work::rollouts::preview::judge;
-use crate::domains::work::rollouts::window;
+use crate::domains::work::rollouts::bundles::Versions;
+use crate::domains::work::rollouts::changes::Change;
+use crate::domains::work::rollouts::selection::Matcher;
+use crate::domains::work::rollouts::{rights, window};
 
 /// The least time between a release and a following small one, during which more places may become free.
 const GATHER: Duration = Duration::from_millis(20);
@@ -37,6 +41,8 @@ pub(super) struct Releasing {
     not_before: Instant,
     /// The time until which only a large batch is released.
     gather_until: Instant,
+    /// The overlapping rollouts, as of this number of started rollouts. Finding them reads every rollout.
+    overlapping: Option<(u64, Vec<(Overlap, Rollout)>)>,
 }
 
 impl Releasing {
@@ -47,6 +53,7 @@ impl Releasing {
             is_stalled: false,
             not_before: now,
             gather_until: now,
+            overlapping: None,
         }
     }
 
@@ -79,15 +86,122 @@ struct Search {
     queued: u32,
     policy_version: u64,
     index: u64,
+    review: Option<Review>,
+}
+
+/// Everything that decides about a rollout's targets besides their own nodes.
+struct Judge<'a> {
+    view: &'a dyn Read,
+    evaluator: &'a Evaluator,
+    it: &'a Rollout,
+    owner: Principal,
+    /// `None` below the feature level that orders changes.
+    review: Option<Review>,
+    versions: Option<Versions>,
+    followed: Option<Matcher>,
+}
+
+impl<'a> Judge<'a> {
+    /// `known` has the overlapping rollouts, whose states may be outdated.
+    fn new(
+        view: &'a dyn Read,
+        evaluator: &'a Evaluator,
+        it: &'a Rollout,
+        known: &[(Overlap, Rollout)],
+    ) -> Judge<'a> {
+        let (totals, owner, versions) = (rollouts::totals(view), it.principal(view), Versions::of(view, it));
+        let matters = |other: &Rollout| other.position() > it.position() || totals.open.contains(&other.id);
+        let overlapping = known.iter().filter(|(_, other)| matters(other));
+        let review = cluster::has(view, Feature::OrderedChanges).then(|| Review {
+            overlapping: overlapping.map(|(overlap, _)| overlap.clone()).collect(),
+            started: totals.started,
+            role: owner.role,
+            brings_check: versions
+                .as_ref()
+                .is_some_and(|own| own.brings(view, &it.pace.check)),
+        });
+        Judge {
+            followed: it
+                .follows
+                .then(|| Matcher::new(&rollouts::selection(view, it.id).selector)),
+            view,
+            evaluator,
+            it,
+            owner,
+            review,
+            versions,
+        }
+    }
+
+    /// Returns the candidate and whether it would start; `None` if apply would leave the target as it is.
+    fn candidate(&self, device_id: Id) -> Option<(Candidate, bool)> {
+        let Judge { view, it, .. } = *self;
+        let target = rollouts::target(view, it.id, device_id).filter(|target| it.counts.is_next(target))?;
+        let brings_check = self.review.as_ref().is_some_and(|it| it.brings_check);
+        let readiness = rollouts::readiness(view, it, &nodes::node(view, device_id)?, brings_check);
+        let turn = self.review.as_ref().map_or(Turn::Now, |review| {
+            rollouts::turn(view, it, &review.overlapping, device_id)
+        });
+        let waits =
+            turn != Turn::Superseded && (readiness == Readiness::Busy || it.holds_back(&target, &turn));
+        // Apply gives a place that is reserved for a waiting target to another node of the group.
+        if waits && target.group.is_none() {
+            return None;
+        }
+        let (node, decision) = rights::decide(view, self.evaluator, it, &self.owner, device_id)?;
+        let mut candidate = Candidate {
+            device_id,
+            attributes: self.evaluator.in_force().then(|| node.target().attributes),
+            allowed: decision.allowed,
+            ..Candidate::default()
+        };
+        if self.review.is_some() {
+            let compared = self.versions.as_ref().map(|it| it.compare(view, device_id));
+            (candidate.is_current, candidate.is_newer) = compared.unwrap_or_default();
+            // The job itself may change what the selector tests, so a retry does not test it again.
+            let followed = self.followed.as_ref().filter(|_| target.tries == 0);
+            candidate.is_unselected = followed.is_some_and(|it| !it.matches(view, device_id));
+        }
+        let is_skipped =
+            !candidate.allowed || candidate.is_newer || candidate.is_unselected || turn != Turn::Now;
+        Some((
+            candidate,
+            !waits && !is_skipped && !candidate.is_current && readiness == Readiness::Ready,
+        ))
+    }
+}
+
+/// For a schedule's rollout, the node after which its last occurrence ran out of time. Starting there gives the nodes
+/// that were left out their turn.
+fn fair_start(view: &dyn Read, it: &Rollout) -> Option<Id> {
+    let earlier = rollouts::all(view).into_iter();
+    let earlier = earlier.filter(|other| other.schedule == it.schedule && other.position() < it.position());
+    let last = earlier
+        .max_by_key(Rollout::position)
+        .filter(|last| last.counts.skipped > 0)?;
+    let targets = rollouts::targets(view, last.id, None, usize::MAX);
+    let has_left_out = targets.iter().any(|it| it.reason == rollouts::reasons::EXPIRED);
+    let latest = targets
+        .iter()
+        .filter(|it| has_left_out && it.tries > 0)
+        .max_by_key(|it| it.started_at);
+    latest.map(|it| it.device_id)
 }
 
 /// Gathers candidates from the queue, which it treats as a ring, starting after `cursor`.
-fn search(view: &dyn Read, evaluator: &Evaluator, it: &Rollout, cursor: Option<Id>) -> Search {
+fn search(judge: &Judge<'_>, cursor: Option<Id>) -> Search {
+    let Judge {
+        view, evaluator, it, ..
+    } = *judge;
+    // Apply reads a target of each overlapping rollout for each candidate.
+    let most = (limits::OVERLAPPING / judge.review.as_ref().map_or(0, |it| it.overlapping.len()).max(1))
+        .clamp(1, limits::JOB_BATCH);
     let mut found = Search {
         cursor,
         queued: it.counts.queued(),
         policy_version: evaluator.version,
         index: palyra_state::meta(view).index,
+        review: judge.review.clone(),
         ..Search::default()
     };
     // With a limit for each label, only apply knows how many candidates will start. It marks the others as blocked.
@@ -99,7 +213,7 @@ fn search(view: &dyn Read, evaluator: &Evaluator, it: &Rollout, cursor: Option<I
     };
     let budget = found.queued.min(EXAMINED);
     let mut page = Vec::new().into_iter();
-    while places > 0 && found.candidates.len() < limits::JOB_BATCH && found.examined < budget {
+    while places > 0 && found.candidates.len() < most && found.examined < budget {
         let Some(id) = page.next() else {
             let limit = places
                 .clamp(PAGE_MIN, limits::JOB_BATCH)
@@ -111,19 +225,8 @@ fn search(view: &dyn Read, evaluator: &Evaluator, it: &Rollout, cursor: Option<I
             continue;
         };
         (found.cursor, found.examined) = (Some(id), found.examined + 1);
-        if it.counts.retried > 0
-            && !rollouts::target(view, it.id, id).is_some_and(|target| it.counts.is_next(&target))
-        {
-            continue;
-        }
-        let readiness = nodes::node(view, id).map(|node| rollouts::readiness(view, it, &node));
-        // Apply gives a place that is reserved for a busy node to another node of the group.
-        let holds_place =
-            || has_groups && rollouts::target(view, it.id, id).is_some_and(|it| it.group.is_some());
-        if readiness.is_some_and(|readiness| readiness != Readiness::Busy || holds_place())
-            && let Some(candidate) = judge(view, evaluator, it, id)
-        {
-            places -= usize::from(candidate.allowed && readiness == Some(Readiness::Ready));
+        if let Some((candidate, takes_place)) = judge.candidate(id) {
+            places -= usize::from(takes_place);
             found.candidates.push(candidate);
         }
     }
@@ -152,11 +255,28 @@ impl Control {
             }
         }
         let (rollout_id, cursor, began) = (it.id, releasing.cursor, platform::now());
+        let known = releasing.overlapping.take();
         let searched = self.evaluate(move |view, evaluator| {
-            let it = rollouts::rollout(view, rollout_id)?;
-            Some(search(view, evaluator, &it, cursor))
+            let (it, started) = (
+                rollouts::rollout(view, rollout_id)?,
+                rollouts::totals(view).started,
+            );
+            let is_first = known.is_none() && !it.schedule.is_empty();
+            let cursor = cursor.or_else(|| is_first.then(|| fair_start(view, &it)).flatten());
+            let find = || {
+                (
+                    started,
+                    Change::of(view, &it).overlapping(view, rollouts::all(view)),
+                )
+            };
+            let known = known.filter(|(at, _)| *at == started).unwrap_or_else(find);
+            Some((
+                search(&Judge::new(view, evaluator, &it, &known.1), cursor),
+                Some(known),
+            ))
         });
-        let found = searched.await.unwrap_or_default();
+        let found;
+        (found, releasing.overlapping) = searched.await.unwrap_or_default();
         releasing.cursor = found.cursor;
         if found.candidates.is_empty() {
             if releasing.is_stalled || releasing.busy.0 == 0 {
@@ -173,6 +293,7 @@ impl Control {
             rollout_id,
             candidates: found.candidates,
             policy_version: found.policy_version,
+            review: found.review,
         };
         Ok(self.as_system(release).await? > 0)
     }

@@ -31,6 +31,7 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("rollouts_stalled", "Running rollouts that cannot start their pending targets.", work.rollouts_stalled),
         ("rollouts_failed", "Rollouts that failed in the last hour.", work.rollouts_failed),
         ("nodes_gone_expected", "Gone nodes that are revoked or cordoned.", work.nodes_gone_expected),
+        ("nodes_degraded", "Online nodes that cannot offer a capability or bundle.", work.nodes_degraded),
         ("nodes_mcp_failing", "Online nodes with an MCP server that keeps failing.", work.nodes_mcp_failing),
         ("approvals_pending", "Pending approvals of pairings, grants and schedules.", pending),
         ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),

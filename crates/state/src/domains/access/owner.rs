@@ -1,4 +1,4 @@
-//! Ownership of schedules and tasks. They keep using their owner's rights after the request that created them returns.
+//! Who owns a record ([`Owner`]), and whether work that outlives its request may still use its owner's rights.
 
 use super::{Role, active, check_token, role_with, token};
 use crate::Feature;
@@ -11,6 +11,50 @@ use crate::txn::Txn;
 
 /// The cause that [`loss_of_rights`] returns for a token that expired, signed out or was revoked.
 pub(crate) const TOKEN_ENDED: &str = "the token that made it has ended";
+
+/// The maker of a record. Every rule about "its owner" asks [`Owner::is`] or [`Owner::yields_to`].
+#[derive(Clone, Copy, Debug)]
+pub struct Owner<'a> {
+    /// The operator's name.
+    pub operator: &'a str,
+    /// The name of the API token with which the record was made; empty if there was none.
+    pub token: &'a str,
+    /// When the record was made.
+    pub since: u64,
+}
+
+impl<'a> Owner<'a> {
+    /// The owner of a record that `maker` made at the time `since`.
+    #[must_use]
+    pub fn of(maker: &'a Principal, since: u64) -> Owner<'a> {
+        Owner {
+            operator: &maker.operator,
+            token: &maker.token,
+            since,
+        }
+    }
+
+    /// Whether `who` is the owner. A person owns what their tokens made, but a token owns only what it made itself,
+    /// and a later operator or token with the same name owns nothing.
+    #[must_use]
+    pub fn is(self, r: &dyn Read, who: &Principal) -> bool {
+        let is_later_token = || {
+            let mut tokens = super::tokens(r, Some(self.operator)).into_iter();
+            crate::cluster::has(r, Feature::CallerRights)
+                && tokens.any(|(_, it)| it.name == who.token && it.created_at > self.since)
+        };
+        who.operator == self.operator
+            && (who.token.is_empty() || (who.token == self.token && !is_later_token()))
+            && super::operator(r, self.operator).is_some_and(|it| it.created_at <= self.since)
+    }
+
+    /// Whether `who` may change the record: as its owner, or as an admin. Below feature level 6, `may_own` alone
+    /// decides who the owner is.
+    pub(crate) fn yields_to(self, r: &dyn Read, who: &Principal, may_own: bool) -> bool {
+        let is_owner = || !crate::cluster::has(r, Feature::CallerRights) || self.is(r, who);
+        who.role() == Role::Admin || (may_own && is_owner())
+    }
+}
 
 /// A placeholder token that has the operator role and never expires. It is stored for a schedule or task that an admin
 /// created in a session limited to that role. It cannot collide with a real token key or certificate hash.

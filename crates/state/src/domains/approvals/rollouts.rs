@@ -275,13 +275,19 @@ pub(crate) fn on_rollout_end(txn: &mut Txn<'_>, it: &Rollout) {
 }
 
 /// Puts the approval of a finished rollout back in effect for a retry, or rejects a retry that no approval covers.
-pub(crate) fn check_rollout_retry(txn: &mut Txn<'_>, it: &Rollout) -> Result<(), Reject> {
+pub(crate) fn check_rollout_retry(
+    txn: &mut Txn<'_>,
+    it: &Rollout,
+    new_owner: &Principal,
+) -> Result<(), Reject> {
+    let is_other_owner = *new_owner != it.owner && crate::cluster::has(txn, crate::Feature::CallerRights);
     let cause = match it.approval_id {
         None if rollout_needs_approval(txn, it.counts.total(), it.follows) => {
             "the approval policy now requires a second person for it"
         }
         None => return Ok(()),
         Some(_) if txn.now >= it.until_at => "the time limit that its approver saw has passed",
+        Some(_) if is_other_owner => "it was approved for its owner, and a retry would make you the owner",
         Some(_) if keep_until(txn, it, u64::MAX) => return Ok(()),
         Some(_) => "its approval was withdrawn",
     };

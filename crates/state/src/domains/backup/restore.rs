@@ -167,7 +167,7 @@ pub fn restore(
     ))
 }
 
-/// Warnings for the restore report, about changes to CAs and certificates that may have happened after the backup.
+/// Warnings for the restore report, about what may have changed after the backup and what the restore stops.
 #[must_use]
 pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
     let roots = if ca::ca(r).phase() == ca::Phase::Idle {
@@ -198,6 +198,26 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
             "the new cluster sends messages to its receivers ({}) as soon as it starts; in a drill, run \
              palyra notify pause NAME in its context",
             active.join(", ")
+        ));
+    }
+    let keys = pairing::keys(r).into_iter().filter(|it| it.revoked_at == 0);
+    let begun = crate::rollouts::open(r).into_iter().filter(|it| it.has_begun);
+    let halted = [
+        (
+            "enrolment keys are suspended",
+            Vec::from_iter(keys.map(|it| it.name)),
+            "pairing key extend",
+        ),
+        (
+            "rollouts are paused",
+            begun.map(|it| it.name).collect(),
+            "rollout resume",
+        ),
+    ];
+    for (what, names, verb) in halted.into_iter().filter(|(_, names, _)| !names.is_empty()) {
+        all.push(format!(
+            "{what} ({}); check each, then run palyra {verb} NAME",
+            names.join(", ")
         ));
     }
     all

@@ -103,6 +103,17 @@ impl Holder {
         }
     }
 
+    /// The operator or token that started the job, rollout or run, if that is recorded.
+    #[must_use]
+    pub fn maker(&self, r: &dyn Read) -> Option<crate::policy::Principal> {
+        match self {
+            Holder::Bundle(_) | Holder::Upload(_) => None,
+            Holder::Job(id) => Some(crate::files::of_job(r, *id)?.owner),
+            Holder::Rollout(id) => Some(rollouts::rollout(r, *id)?.owner),
+            Holder::Run(id) => Some(*runs::run(r, *id)?.principal?),
+        }
+    }
+
     /// Whether the node is executing this job, its part of this rollout, or this run.
     #[must_use]
     pub fn is_executed_by(&self, r: &dyn Read, node: Id) -> bool {

@@ -12,6 +12,7 @@ const PRIVATE: &[&str] = &["digest", "size"];
 pub(crate) const EXTRA: Extra = Extra {
     refusals: REFUSALS,
     audiences: &[
+        operators("blob.downloaded", PRIVATE),
         operators("blob.purged", PRIVATE),
         operators("blob.quota_set", &[]),
         operators("blob.released", PRIVATE),
@@ -20,6 +21,7 @@ pub(crate) const EXTRA: Extra = Extra {
     ],
     class: |noun, verb| match (noun, verb) {
         ("blob", "purged" | "quota_set") => Some(Class::Audit),
+        ("blob", "downloaded") => Some(Class::Stream),
         ("blob", _) => Some(Class::Routine),
         _ => None,
     },

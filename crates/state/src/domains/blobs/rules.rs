@@ -4,14 +4,14 @@
 use std::ops::ControlFlow;
 
 use super::{
-    Action, BATCH, Blob, CommitBlob, Holder, QUOTA_BYTES_MAX, QUOTA_REFERENCES_MAX, RemoveBlob, SEARCHED,
-    SIZE_MAX, SetQuota, UPLOAD_TTL_MAX, blob, reference, references, size_text, store, totals,
-    visit_references,
+    Action, BATCH, Blob, CommitBlob, Holder, QUOTA_BYTES_MAX, QUOTA_REFERENCES_MAX, RecordDownload,
+    RemoveBlob, SEARCHED, SIZE_MAX, SetQuota, UPLOAD_TTL_MAX, blob, reference, references, size_text, store,
+    totals, visit_references,
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
 use crate::duration;
-use crate::ids::Digest;
+use crate::ids::{Digest, Id};
 use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
@@ -28,7 +28,26 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::RemoveBlob(command) => remove(txn, command).map(counted),
         Action::SetQuota(command) => set_quota(txn, command),
         Action::Sweep(_) => Ok(counted(store::sweep(txn))),
+        Action::RecordDownload(command) => record_download(txn, command),
     }
+}
+
+fn record_download(
+    txn: &mut Txn<'_>,
+    RecordDownload { holder, digest }: &RecordDownload,
+) -> Result<Reply, Reject> {
+    reference(txn, holder, *digest).ok_or_else(|| Reject::new(Code::NoSuchBlob, [digest]))?;
+    let job = Id::parse(&holder.id()).and_then(|id| crate::files::of_job(txn, id));
+    let detail = [
+        ("digest", digest.to_string()),
+        ("work", holder.id()),
+        (
+            "device",
+            job.map(|it| it.device_id.to_string()).unwrap_or_default(),
+        ),
+    ];
+    txn.emit("blob.downloaded", holder, detail);
+    Ok(Reply::done())
 }
 
 /// Checks that the actor may upload this file for the holder, and returns the operator whose share it counts against.
@@ -106,26 +125,30 @@ fn check_quota(
 /// Whether the operator may use the blob without uploading it: it belongs to a bundle, or to the operator's own upload,
 /// job, rollout or run. If [`SEARCHED`] references of others come first, the operator must upload the file.
 #[must_use]
-pub fn may_hold(r: &dyn Read, operator: &str, digest: Digest) -> bool {
-    has_usable_reference(r, operator, digest, SEARCHED)
+pub fn may_hold(r: &dyn Read, who: &Principal, digest: Digest) -> bool {
+    has_usable_reference(r, who, digest, SEARCHED)
 }
 
 /// Like [`may_hold`], but reads any number of references. Apply must not call it.
 #[must_use]
-pub fn may_see(r: &dyn Read, operator: &str, digest: Digest) -> bool {
-    has_usable_reference(r, operator, digest, usize::MAX)
+pub fn may_see(r: &dyn Read, who: &Principal, digest: Digest) -> bool {
+    has_usable_reference(r, who, digest, usize::MAX)
 }
 
-fn has_usable_reference(r: &dyn Read, operator: &str, digest: Digest, mut limit: usize) -> bool {
-    if reference(r, &Holder::Upload(operator.to_owned()), digest).is_some() {
+fn is_own_upload(r: &dyn Read, who: &Principal, upload: &super::Reference) -> bool {
+    !crate::cluster::has(r, crate::Feature::CallerRights) || upload.is_owned_by(r, who)
+}
+
+fn has_usable_reference(r: &dyn Read, who: &Principal, digest: Digest, mut limit: usize) -> bool {
+    let upload = reference(r, &Holder::Upload(who.operator.clone()), digest);
+    if upload.is_some_and(|it| is_own_upload(r, who, &it)) {
         return true;
     }
-    let has_own = BLOB_CHARGES.has(r, (digest, operator));
-    // The work of an earlier operator with this name gives no access.
-    let since = access::operator(r, operator).map_or(u64::MAX, |it| it.created_at);
+    let has_own = BLOB_CHARGES.has(r, (digest, who.operator.as_str()));
     let mut is_found = false;
     visit_references(r, digest, &mut |it| {
-        is_found = matches!(it.holder, Holder::Bundle(_)) || (it.owner == operator && it.created_at >= since);
+        is_found =
+            matches!(it.holder, Holder::Bundle(_)) || (it.owner == who.operator && it.is_owned_by(r, who));
         limit -= 1;
         if is_found || !has_own || limit == 0 {
             return ControlFlow::Break(());
@@ -146,10 +169,11 @@ pub(crate) fn hold(
     digest: Digest,
 ) -> Result<Blob, Reject> {
     let unknown = || Reject::new(Code::NoSuchBlob, [&digest]);
-    let Actor::Operator { name, .. } = actor else {
-        return Err(unknown());
-    };
-    let found = blob(txn, digest).filter(|_| may_hold(txn, name, digest));
+    let who = Principal::of(txn, actor).ok_or_else(unknown)?;
+    let (name, found) = (
+        &who.operator,
+        blob(txn, digest).filter(|_| may_hold(txn, &who, digest)),
+    );
     let found = found.ok_or_else(unknown)?;
     if reference(txn, holder, digest).is_none() {
         check_quota(txn, actor, name, holder, (digest, found.size))?;
@@ -185,13 +209,14 @@ fn commit(txn: &mut Txn<'_>, command: &CommitBlob) -> Result<Reply, Reject> {
 fn remove(txn: &mut Txn<'_>, command: &RemoveBlob) -> Result<usize, Reject> {
     let digest = command.digest;
     let who = Principal::of(txn, txn.actor).unwrap_or_default();
-    let (is_admin, name) = (who.role() == Role::Admin, who.operator);
+    let (is_admin, name) = (who.role() == Role::Admin, who.operator.clone());
+    let is_own = |it: &super::Reference| is_admin || is_own_upload(txn, &who, it);
     let mut found = Vec::new();
     if command.force {
         found = references(txn, digest, BATCH);
-    } else if let Some(own) = reference(txn, &Holder::Upload(name.clone()), digest) {
+    } else if let Some(own) = reference(txn, &Holder::Upload(name.clone()), digest).filter(is_own) {
         found.push(own);
-    } else if may_hold(txn, &name, digest) || (is_admin && BLOBS.has(txn, digest)) {
+    } else if may_hold(txn, &who, digest) || (is_admin && BLOBS.has(txn, digest)) {
         return Err(Reject::new(Code::NotUploaded, [&digest]));
     }
     if let Some(it) = found.iter().find(|it| it.holder.is_in_use(txn)) {

@@ -8,6 +8,9 @@ use crate::shares;
 use crate::tables::{BLOB_CHARGES, BLOB_REFERENCES, BLOB_TOTALS, BLOBS, BLOBS_DUE, BLOBS_HELD};
 use crate::txn::Txn;
 
+/// The most tokens that one upload remembers. The one that uploaded it first must then upload it again.
+const UPLOADERS: usize = 16;
+
 /// Adds the holder's reference, and the blob's record if it has none. Replaces an earlier reference of the holder.
 pub(super) fn add(
     txn: &mut Txn<'_>,
@@ -16,6 +19,11 @@ pub(super) fn add(
     owner: &str,
     expires_at: u64,
 ) {
+    let old = BLOB_REFERENCES.get(txn, (digest, holder));
+    let mut tokens = Vec::from_iter(txn.acting_token());
+    let earlier = old.iter().flat_map(|old| old.tokens.clone());
+    tokens.extend(Vec::from_iter(earlier.filter(|it| !tokens.contains(it))));
+    tokens.truncate(UPLOADERS);
     let new = Reference {
         digest,
         holder: holder.clone(),
@@ -23,10 +31,11 @@ pub(super) fn add(
         created_at: txn.now,
         expires_at,
         index: txn.index,
+        tokens,
     };
     // Count the new reference first, so that the blob is not removed together with the old one.
     count(txn, &new, size, 1);
-    if let Some(old) = BLOB_REFERENCES.get(txn, (digest, holder)) {
+    if let Some(old) = old {
         remove(txn, &old);
     }
     txn.put(&BLOB_REFERENCES, (digest, holder), &new);

@@ -15,7 +15,7 @@ use crate::reply::{Counted, Reply};
 use crate::shares::{self, Pool, Pooled};
 use crate::tables::{BUNDLE_OWNERS, BUNDLES, Text};
 use crate::txn::Txn;
-use crate::{check, limits, rollouts};
+use crate::{Feature, check, limits, rollouts};
 
 impl Pooled for Bundle {
     fn takes(&self) -> impl Iterator<Item = (Pool, &str, u64)> {
@@ -59,6 +59,7 @@ fn check_content(content: &Content) -> Result<(), Reject> {
     for name in platforms.chain(&content.signers).chain(&content.capabilities) {
         check::filled("a name in the bundle", name, limits::NAME_MAX)?;
     }
+    check::text("the oldest agent", &content.oldest_agent, limits::NAME_MAX)?;
     check::text("the platform of the head", &content.head.platform, 0)
 }
 
@@ -78,6 +79,24 @@ fn check_owner(r: &dyn Read, actor: &Actor, name: &str) -> Result<String, Reject
     ))
 }
 
+/// Lets a token remove a version, or hand over a name, only if it has pushed that version or all those of the name.
+fn check_token(r: &dyn Read, actor: &Actor, name: &str, versions: &[Bundle]) -> Result<(), Reject> {
+    let who = Principal::of(r, actor).unwrap_or_default();
+    let is_own = |it: &Bundle| {
+        let owner = access::Owner {
+            operator: &it.pushed_by,
+            token: &it.token,
+            since: it.pushed_at,
+        };
+        who.token.is_empty() || owner.yields_to(r, &who, true)
+    };
+    if versions.iter().all(is_own) {
+        return Ok(());
+    }
+    let allowed = format!("{} in person and admins", who.operator);
+    Err(Reject::new(Code::BundleNotYours, [&name, &allowed, &who]))
+}
+
 /// Checks everything about a push except its blobs and the actor's share, and returns the actor's name. A client asks
 /// for this before it uploads.
 ///
@@ -90,6 +109,9 @@ pub fn check_push(r: &dyn Read, actor: &Actor, command: &Push) -> Result<String,
     if !command.owner.is_empty() {
         if new.name == AGENT {
             return Err(Reject::new(Code::AgentBundleForAdmins, []));
+        }
+        if command.owner != pusher {
+            check_token(r, actor, &new.name, &versions(r, &new.name))?;
         }
         if access::active(r, &command.owner)?.role() < Role::Operator {
             return Err(check::invalid("the owner", &"a viewer cannot push bundles"));
@@ -117,6 +139,7 @@ fn push(txn: &mut Txn<'_>, command: &Push) -> Result<(), Reject> {
                 pushed_by: pusher.clone(),
                 pushed_at: txn.now,
                 earlier_heads: Vec::new(),
+                token: txn.acting_token().unwrap_or_default(),
             };
             store(txn, None, &added, "bundle.pushed")?;
         }
@@ -151,7 +174,11 @@ fn replace_head(txn: &mut Txn<'_>, old: &Bundle, new: &Content) -> Result<(), Re
         None if old.content.head == new.head => return Ok(()),
         None => {}
     }
-    let is_needed = |head: &Digest| *head != new.head.digest && rollout_of(txn, *head).is_some();
+    let scheduled =
+        crate::cluster::has(txn, Feature::BundleUsers).then(|| crate::extras::scheduled_inputs(txn));
+    let is_scheduled = |head| scheduled.iter().flatten().any(|input| names_head(input, head));
+    let is_needed =
+        |head: &Digest| *head != new.head.digest && (rollout_of(txn, *head).is_some() || is_scheduled(*head));
     let after = Bundle {
         content: new.clone(),
         earlier_heads: old.heads().filter(is_needed).collect(),
@@ -188,16 +215,17 @@ fn store(txn: &mut Txn<'_>, old: Option<&Bundle>, new: &Bundle, action: &'static
     Ok(())
 }
 
+fn names_head(input: &[u8], head: Digest) -> bool {
+    let text = head.to_string();
+    let mut parts = input.windows(text.len());
+    parts.any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
+}
+
 /// The name of an open rollout that installs this head.
 fn rollout_of(r: &dyn Read, head: Digest) -> Option<String> {
-    let text = head.to_string();
-    let names_head = |input: bytes::Bytes| {
-        let mut parts = input.windows(text.len());
-        parts.any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
-    };
     let installs = |it: &rollouts::Rollout| {
         [INSTALL, UPGRADE].contains(&it.capability.as_str())
-            && rollouts::input(r, it.id).is_some_and(names_head)
+            && rollouts::input(r, it.id).is_some_and(|input| names_head(&input, head))
     };
     rollouts::open(r).into_iter().find(installs).map(|it| it.name)
 }
@@ -207,6 +235,7 @@ fn remove(txn: &mut Txn<'_>, Remove { name, version }: &Remove) -> Result<(), Re
     let label = format!("{name}@{version}");
     let old = bundle(txn, name, version).ok_or_else(|| Reject::new(Code::NoSuchBundle, [&label]))?;
     check_owner(txn, txn.actor, name)?;
+    check_token(txn, txn.actor, name, std::slice::from_ref(&old))?;
     if let Some(rollout) = old.heads().find_map(|head| rollout_of(txn, head)) {
         return Err(Reject::new(Code::BundleInUse, [&label, &rollout]));
     }

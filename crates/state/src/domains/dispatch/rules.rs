@@ -436,6 +436,7 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion<'_>) -> Di
         result_size: how.report.map_or(0, |report| report.result.len() as u32),
         tail_size: how.report.map_or(0, |report| report.log_tail.len() as u32),
         reported: how.report.is_some(),
+        supersedes: Vec::new(),
         ..found.clone()
     };
     ended.set_state(how.state);
@@ -454,6 +455,7 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion<'_>) -> Di
         rollouts::on_job_end(txn, &ended, of, how.report);
         return ended;
     }
+    rollouts::on_single_job_end(txn, &found, how.report);
     txn.emit(
         "dispatch.finished",
         ended.id,

@@ -26,11 +26,8 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
     let session = node.session.clone().unwrap_or_default();
     let bound = session.epoch != 0 && has_room(txn, &node, &command.capability);
     check_queues(txn, command, &node, bound)?;
-    shares::check(
-        txn,
-        Pool::JobBytes,
-        command.payload.len() as u64 + limits::DISPATCH_COST,
-    )?;
+    let cost = command.payload.len() as u64 + limits::DISPATCH_COST;
+    shares::check(txn, Pool::JobBytes, cost)?;
     shares::charge_job(txn)?;
     let mut new = Dispatch {
         id,
@@ -38,6 +35,7 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
         submitted_by: txn.actor.to_string(),
         payload_size: command.payload.len() as u32,
         priority: command.priority,
+        supersedes: command.supersedes.clone(),
         ..draft(txn, &node, &command.capability, command.max_attempts)
     };
     if command.deliver_within_ms != 0 {
@@ -47,6 +45,7 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
     if bound {
         bind(&mut new, &session, txn.now);
     }
+    crate::rollouts::Overlap::check(&command.supersedes)?;
     new.has_files = files::open(txn, &node, command)?;
     insert(txn, &new, &command.payload);
     let priority = match new.priority() {
@@ -72,6 +71,9 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
     );
     if bound {
         say_assigned(txn, &new);
+    }
+    for older in &command.supersedes {
+        crate::rollouts::withdraw(txn, older, device_id);
     }
     Ok(Reply::Submitted(Submitted {
         dispatch_id: id,
@@ -107,7 +109,8 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
     else {
         return 0;
     };
-    Feature::DeferredJobs.level_if(submit.deliver_within_ms != 0)
+    let deferred = Feature::DeferredJobs.level_if(submit.deliver_within_ms != 0);
+    deferred.max(Feature::OrderedChanges.level_if(!submit.supersedes.is_empty()))
 }
 
 /// A queued dispatch of a node's capability, without id, payload and deadline. See [`Submit::max_attempts`].

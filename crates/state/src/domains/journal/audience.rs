@@ -314,6 +314,7 @@ const CORE: &[Audience] = &[
     operators("rollout.retried", &[]),
     operators("rollout.selected", &[]),
     operators("rollout.started", &["selector", "files"]),
+    operators("rollout.targets", &[]),
     operators("rollout.wave_passed", &[]),
     of("run.cancelling", Nodes::Device, &["device", "lease", "fence"]),
     of(

@@ -52,7 +52,8 @@ impl Class {
             }
             (
                 "rollout",
-                "advanced" | "job" | "pruned" | "released" | "reported" | "result_late" | "selected",
+                "advanced" | "job" | "pruned" | "released" | "reported" | "result_late" | "selected"
+                | "targets",
             ) => Class::Rollout,
             ("stream", _) => Class::Stream,
             ("secret", "used") => Class::SecretUse,

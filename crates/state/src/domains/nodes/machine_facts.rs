@@ -14,7 +14,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, limits, runs, tables};
+use crate::{Feature, check, cluster, limits, runs, tables};
 
 /// The facts that a node last reported.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -53,8 +53,17 @@ impl Facts {
     }
 
     /// Whether the node reports an MCP server that keeps failing.
-    pub(crate) fn has_failing_mcp(&self) -> bool {
+    #[must_use]
+    pub fn has_failing_mcp(&self) -> bool {
         self.values.contains_key(palyra_types::facts::MCP_FAILING)
+    }
+
+    /// The capabilities and bundles that the node cannot offer, with the causes.
+    #[must_use]
+    pub fn unavailable(&self) -> Option<&str> {
+        self.values
+            .get(palyra_types::facts::UNAVAILABLE)
+            .map(String::as_str)
     }
 
     /// How many milliseconds after `now` the facts may change again.
@@ -139,11 +148,13 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
     };
     *refilled_at = (*refilled_at).max(now).saturating_add(interval);
     txn.put(&tables::FACTS, id, &after);
-    match (before.has_failing_mcp(), after.has_failing_mcp()) {
-        (false, true) => txn.mark(&tables::NODES_MCP_FAILING, id),
-        (true, false) => txn.delete(&tables::NODES_MCP_FAILING, id),
-        _ => {}
-    }
+    let is_degraded = after.unavailable().is_some() && cluster::has(txn, Feature::NodeProblems);
+    let listed = (is_degraded || after.has_failing_mcp()).then_some(id);
+    txn.reindex(
+        &tables::NODES_DEGRADED,
+        tables::NODES_DEGRADED.has(txn, id).then_some(id),
+        listed,
+    );
     let dropped = before
         .values
         .keys()
@@ -159,19 +170,18 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
 
 /// Deletes a node's facts. Writes nothing if it has none, as replicas below feature level 5 do.
 pub(crate) fn forget_facts(txn: &mut Txn<'_>, device_id: Id) {
-    let Some(old) = tables::FACTS.get(txn, device_id) else {
-        return;
-    };
-    txn.delete(&tables::FACTS, device_id);
-    if old.has_failing_mcp() {
-        txn.delete(&tables::NODES_MCP_FAILING, device_id);
+    if tables::FACTS.has(txn, device_id) {
+        txn.delete(&tables::FACTS, device_id);
+    }
+    if tables::NODES_DEGRADED.has(txn, device_id) {
+        txn.delete(&tables::NODES_DEGRADED, device_id);
     }
 }
 
-/// The ids of up to `limit` nodes whose latest facts name a failing MCP server.
+/// The ids of up to `limit` nodes whose latest facts name a failing MCP server, or something that they cannot offer.
 #[must_use]
-pub fn with_failing_mcp(r: &dyn Read, limit: usize) -> Vec<Id> {
-    tables::NODES_MCP_FAILING.ids(r, (), None, limit)
+pub fn degraded(r: &dyn Read, limit: usize) -> Vec<Id> {
+    tables::NODES_DEGRADED.ids(r, (), None, limit)
 }
 
 /// The facts that a node reported; empty if it never did.

@@ -164,6 +164,26 @@ pub(crate) fn check_run(txn: &Txn<'_>, start: &StartRun) -> Result<(), Reject> {
     }
 }
 
+/// If a policy is in force, rejects a command that sets an existing rollout or schedule in motion, unless an up-to-date
+/// decision allows that work to the caller. The work itself runs as its owner, whom the policy may allow more.
+pub(crate) fn check_continuation(
+    txn: &Txn<'_>,
+    policy_decision: Option<&PolicyDecision>,
+    request: std::fmt::Arguments<'_>,
+) -> Result<(), Reject> {
+    if !crate::cluster::has(txn, crate::Feature::CallerRights) {
+        return Ok(());
+    }
+    match current(txn, policy_decision)?.filter(|it| !it.allowed) {
+        None => Ok(()),
+        Some(denial) => {
+            let node = denial.target.unwrap_or_default().id;
+            let flags = format!("--capability NAME --node {node}");
+            Err(denied(denial, &format!("{request} on node {node}"), &flags))
+        }
+    }
+}
+
 /// Lets only admins rename devices while a policy is in force, because renaming could bypass name-based rules.
 pub(crate) fn check_rename(txn: &Txn<'_>) -> Result<(), Reject> {
     if head(txn).in_force && Principal::of(txn, txn.actor).is_none_or(|asker| asker.role() < Role::Admin) {

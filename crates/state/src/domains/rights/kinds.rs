@@ -49,6 +49,12 @@ pub enum Kind {
     EnrolmentKey = 11,
     /// A receiver of notifications, or an audit export.
     Receiver = 12,
+    /// An open rollout that a credential other than its origin has resumed or retried.
+    #[strum(serialize = "resumed_rollout")]
+    Resumption = 13,
+    /// An enrolment key that a credential other than its origin has extended.
+    #[strum(serialize = "extended_key")]
+    Extension = 14,
 }
 
 named!(Kind);
@@ -69,6 +75,17 @@ impl Kind {
             Kind::Decision => ("withdrawn", Role::Operator),
             Kind::Rollout => ("cancelled", Role::Operator),
             Kind::Receiver => ("paused", Role::Admin),
+            Kind::Resumption => ("paused", Role::Operator),
+            Kind::Extension => ("suspended", Role::Operator),
+        }
+    }
+
+    /// The kind that records who last continued a record of this kind, under the same id.
+    pub(super) fn continuation(self) -> Option<Kind> {
+        match self {
+            Kind::Rollout => Some(Kind::Resumption),
+            Kind::EnrolmentKey => Some(Kind::Extension),
+            _ => None,
         }
     }
 
@@ -97,11 +114,14 @@ pub(super) fn role_needed(txn: &Txn<'_>, kind: Kind, id: &str, operator: &str) -
     }
     // The access policy may have allowed the work only because of the caller's role.
     let is_judged = matches!(kind, Kind::Job | Kind::Run | Kind::Rollout) && policy::head(txn).in_force;
+    // Only an admin continues another's record.
+    let is_judged = is_judged || matches!(kind, Kind::Resumption | Kind::Extension);
     let caller = is_judged.then(|| Principal::of(txn, txn.actor)).flatten();
     caller.map_or(kind.role(), |caller| caller.role())
 }
 
 /// The creator and status of an open record, read from the record's own table.
+#[derive(Clone)]
 pub(crate) struct Open {
     pub(crate) id: String,
     pub(crate) operator: String,
@@ -132,10 +152,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
     const ALL: usize = usize::MAX;
     let token_of = |name: &str| schedules::schedule(r, name)?.token;
     match kind {
-        Kind::JoinToken => (cluster::join_tokens(r).iter())
-            .filter(|it| it.revoked_at == 0)
-            .map(|it| Open::new(it.id, &it.issued_by, it.created_at, true))
-            .collect(),
+        Kind::JoinToken => open_join_tokens(r),
         Kind::PairingCode => (pairing::codes(r).iter())
             .filter(|it| it.status() == CodeStatus::Open)
             .map(|it| {
@@ -145,6 +162,8 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             .collect(),
         Kind::EnrolmentKey => open_keys(r),
         Kind::Receiver => open_receivers(r),
+        Kind::Resumption => continued(r, Kind::Rollout, now),
+        Kind::Extension => continued(r, Kind::EnrolmentKey, now),
         Kind::PairingRequest => (tables::PAIRINGS_PENDING.list(r, (), ALL).iter())
             .filter_map(|it| approvals::approval(r, it.pairing_id))
             .map(|it| Open::new(it.id, &it.requested_by, it.requested_at, true))
@@ -198,6 +217,23 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             )
             .collect(),
     }
+}
+
+fn continued(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
+    let of_record = |it: Open| {
+        let all = super::continuations(r, kind, &it.id).into_iter();
+        all.map(move |(_, id)| Open { id, ..it.clone() })
+    };
+    open(r, kind, now).into_iter().flat_map(of_record).collect()
+}
+
+fn open_join_tokens(r: &dyn Read) -> Vec<Open> {
+    let tokens = cluster::join_tokens(r)
+        .into_iter()
+        .filter(|it| it.revoked_at == 0);
+    tokens
+        .map(|it| Open::new(it.id, &it.issued_by, it.created_at, true))
+        .collect()
 }
 
 fn open_keys(r: &dyn Read) -> Vec<Open> {
@@ -271,6 +307,8 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
                 .or(was_waiting.then(String::new))
         }
         Kind::Rollout => crate::rollouts::stop_for(txn, id?, reason),
+        Kind::Resumption => crate::rollouts::pause_for(txn, id?, reason),
+        Kind::Extension => pairing::suspend_key(txn, pairing::key(txn, id?)?),
         Kind::Receiver => crate::extras::stop(txn, kind, name, reason),
         Kind::Task => tasks::fail(txn, id?, reason),
         Kind::Decision => match name.strip_prefix(APPROVED_RUN) {

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 
-use super::Pace;
+use super::{Action, Command, Pace};
+use crate::Feature;
 use crate::dispatch::Complete;
 use crate::ids::{Digest, Id};
+use crate::policy::PolicyDecision;
 use crate::reject::Reject;
 
 /// The nodes that a rollout is for.
@@ -54,6 +56,13 @@ pub struct Start {
     /// The input files of every target, which the actor has uploaded.
     #[prost(message, repeated, tag = "9")]
     pub files: Vec<crate::files::File>,
+    /// The bundle that the rollout changes, as `NAME` or `NAME@VERSION`, for the journal. Needs feature level 6.
+    #[prost(string, tag = "10")]
+    pub bundle: String,
+    /// The newest version of that bundle that the operator was told the rollout would replace; empty if there is none.
+    /// The leader leaves a node with a newer version alone. Needs feature level 6.
+    #[prost(string, tag = "11")]
+    pub replaces_up_to: String,
 }
 
 /// Adds nodes that match the selector, ignoring those that are targets already or are not trusted. Actor: replica.
@@ -84,6 +93,26 @@ pub struct Release {
     /// The current version of the access policy, whether or not one is in force.
     #[prost(uint64, tag = "3")]
     pub policy_version: u64,
+    /// The leader's findings about the rollout. It is required from feature level 6.
+    #[prost(message, optional, tag = "4")]
+    pub review: Option<Review>,
+}
+
+/// The facts about a rollout that apply cannot find itself, because it reads neither inputs nor all rollouts.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Review {
+    /// The open or newer rollouts that change the same thing in another way.
+    #[prost(message, repeated, tag = "1")]
+    pub overlapping: Vec<super::Overlap>,
+    /// [`super::Totals::started`] when the leader looked. The command is rejected if a rollout has started since.
+    #[prost(uint64, tag = "2")]
+    pub started: u64,
+    /// The owner's role with which the policy was evaluated. The command is rejected if it has changed.
+    #[prost(int32, tag = "3")]
+    pub role: i32,
+    /// Whether the rollout installs the bundle that declares its check.
+    #[prost(bool, tag = "4")]
+    pub brings_check: bool,
 }
 
 /// A target to start, with the access policy's decision for the rollout's owner.
@@ -98,6 +127,15 @@ pub struct Candidate {
     /// If a policy is in force: whether it allows both the capability and the check.
     #[prost(bool, tag = "3")]
     pub allowed: bool,
+    /// Whether the node no longer matches the selector that the rollout follows.
+    #[prost(bool, tag = "4")]
+    pub is_unselected: bool,
+    /// Whether the job would downgrade the node although the operator was not told.
+    #[prost(bool, tag = "5")]
+    pub is_newer: bool,
+    /// Whether the node reports the version that the job installs. Such a target needs no place in a wave.
+    #[prost(bool, tag = "6")]
+    pub is_current: bool,
 }
 
 /// Records the results of rollouts' dispatches, which nodes sent to one replica. Actor: replica. Reply: `Reported`.
@@ -154,7 +192,7 @@ pub struct Prune {
 
 /// Declares the commands with which an operator changes a rollout.
 macro_rules! changes {
-    ($($(#[$doc:meta])* $name:ident;)*) => {$(
+    ($($(#[$doc:meta])* $name:ident $(with $decision:ident)?;)*) => {$(
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, prost::Message)]
         pub struct $name {
@@ -164,6 +202,11 @@ macro_rules! changes {
             /// The reason for the change; may be empty.
             #[prost(string, tag = "2")]
             pub reason: String,
+            $(
+                /// The access policy's decision for the caller, if a policy is in force. Needs feature level 6.
+                #[prost(message, optional, boxed, tag = "3")]
+                pub $decision: Option<Box<PolicyDecision>>,
+            )?
         }
     )*};
 }
@@ -171,11 +214,29 @@ macro_rules! changes {
 changes! {
     /// Pauses a rollout. Actor: any operator. Reply: `Done`.
     Pause;
-    /// Resumes a paused rollout, and accepts its failures so far. Actor: its owner or an admin. Reply: `Done`.
-    Resume;
+    /// Resumes a paused rollout, and accepts its failures and missing nodes. Actor: its owner or an admin. Reply:
+    /// `Done`.
+    Resume with policy_decision;
     /// Cancels a rollout. Actor: any operator. Reply: `Done`.
     Cancel;
     /// Makes the retriable targets pending, and lets the rollout run. A finished rollout then acts as the caller.
     /// Actor: its owner or an admin. Reply: `Done`.
-    Retry;
+    Retry with policy_decision;
+}
+
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    let crate::Command::Rollouts(Command { action: Some(action) }) = command else {
+        return 0;
+    };
+    match action {
+        Action::Start(it) => {
+            Feature::OrderedChanges.level_if(!it.bundle.is_empty() || !it.replaces_up_to.is_empty())
+        }
+        Action::Release(it) => Feature::OrderedChanges.level_if(it.review.is_some()),
+        Action::Resume(Resume { policy_decision, .. }) | Action::Retry(Retry { policy_decision, .. }) => {
+            Feature::CallerRights.level_if(policy_decision.is_some())
+        }
+        _ => 0,
+    }
 }

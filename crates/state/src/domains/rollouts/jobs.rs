@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use palyra_types::names::BUNDLE_CAPABILITIES;
 
 use super::progress::save;
 use super::{Membership, Report, Reported, ResultAnswer, Rollout, State, Target, TargetState};
-use super::{limits, presence, reasons, store, sweep};
+use super::{limits, places, presence, reasons, store, sweep};
 use crate::dispatch::{self, Complete, Dispatch, Outcome, Priority};
 use crate::ids::Id;
 use crate::limits::{DEADLINE, DEADLINE_MAX, SECOND};
@@ -18,7 +19,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, files, tables};
+use crate::{Feature, check, cluster, files, tables};
 
 /// The input of a check.
 const CHECK_INPUT: &[u8] = b"{}";
@@ -129,12 +130,13 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &Report) -> Result<Reply, Rejec
 pub(crate) fn on_job_end(txn: &mut Txn<'_>, job: &Dispatch, of: Membership, report: Option<&Complete>) {
     let found = store::rollout(txn, of.rollout_id).zip(store::target(txn, of.rollout_id, job.device_id));
     let Some((mut it, before)) = found else { return };
-    let mut target = before.clone();
+    let (mut target, counts_evidence) = (before.clone(), cluster::has(txn, Feature::RolloutEvidence));
     match report {
         _ if of.is_check => end_check(txn, &mut it, &mut target, job, report),
         Some(report) => {
             target.may_have_run |= job.attempt > 1 || report.outcome() != Outcome::Rejected;
             record(txn, &mut it, &mut target, report);
+            target.lacks_evidence |= counts_evidence && !is_evidence(&it, report);
             if target.state() == TargetState::Succeeded {
                 after_success(txn, &mut it, &mut target);
             }
@@ -150,6 +152,8 @@ pub(crate) fn on_job_end(txn: &mut Txn<'_>, job: &Dispatch, of: Membership, repo
             };
             if let Some(reason) = reason {
                 target.end(TargetState::Skipped, reason, txn.now);
+            } else if target.is_superseded {
+                target.supersede(txn.now);
             }
         }
         None => {
@@ -166,12 +170,32 @@ pub(crate) fn on_job_end(txn: &mut Txn<'_>, job: &Dispatch, of: Membership, repo
                 TargetState::Unknown
             };
             target.may_have_run = true;
+            target.lacks_evidence |= counts_evidence;
             target.end(state, reason, txn.now);
             txn.put(&tables::ROLLOUT_UNREPORTED, job.id, &of);
         }
     }
+    if target.state() != TargetState::Running && target.has_run() {
+        places::hold_after_job(txn, &it, &before, &mut target);
+    }
     store::put_target(txn, &mut it, Some(&before), &target);
     save(txn, it);
+}
+
+/// Whether a job's result shows what the change does to a node. The agent writes the results of its own capabilities,
+/// so their text is fixed.
+fn is_evidence(it: &Rollout, report: &Complete) -> bool {
+    const UNCHANGED: &[u8] = br#""changed":false"#;
+    let is_unchanged = BUNDLE_CAPABILITIES.contains(&it.capability.as_str())
+        && report
+            .result
+            .windows(UNCHANGED.len())
+            .any(|part| part == UNCHANGED);
+    match report.outcome() {
+        Outcome::Succeeded => !is_unchanged,
+        Outcome::Failed => true,
+        Outcome::Rejected | Outcome::Cancelled => false,
+    }
 }
 
 /// Stores a node's result, and gives the target the state that the result means.
@@ -186,7 +210,7 @@ fn record(txn: &mut Txn<'_>, it: &mut Rollout, target: &mut Target, report: &Com
     target.output = Some(store::put_output(txn, it, &report.result, error));
     let has_log = !report.log_tail.is_empty();
     target.log_tail = has_log.then(|| store::put_output(txn, it, &report.log_tail, None));
-    let group = target.group.take();
+    let group = target.group.clone();
     target.end(state, reason, txn.now);
     if state == TargetState::Succeeded && !it.pace.check.is_empty() {
         // The target keeps its place while the check runs.
@@ -197,7 +221,9 @@ fn record(txn: &mut Txn<'_>, it: &mut Rollout, target: &mut Target, report: &Com
 /// Starts the check or the soak time of a target whose job has succeeded.
 fn after_success(txn: &mut Txn<'_>, it: &mut Rollout, target: &mut Target) {
     if it.pace.check.is_empty() {
-        it.soak_until = txn.now + it.pace.soak_ms;
+        if !target.lacks_evidence {
+            it.soak_until = txn.now + it.pace.soak_ms;
+        }
     } else {
         let node = nodes::node(txn, target.device_id).filter(|_| !it.is_cancelled);
         let Some(node) = node else {
@@ -256,7 +282,7 @@ pub(crate) fn on_late_result(txn: &mut Txn<'_>, device_id: Id, report: &Complete
     if target.state() == TargetState::Succeeded && !it.pace.check.is_empty() {
         target.end(TargetState::Unknown, reasons::UNCHECKED, txn.now);
     }
-    if target.state() == TargetState::Succeeded {
+    if target.state() == TargetState::Succeeded && !cluster::has(txn, Feature::RolloutEvidence) {
         // A resume may have accepted this target's failure. Its success must not excuse a newer failure instead.
         it.accepted_failures = it.accepted_failures.saturating_sub(1);
     }

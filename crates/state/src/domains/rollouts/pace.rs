@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Rollout, State, limits};
+use super::{Retries, Rollout, State, limits};
 use crate::check;
 use crate::duration;
 use crate::limits::{DEADLINE_MAX, REASON_MAX};
@@ -199,7 +199,8 @@ impl Rollout {
         }
         // Deliberate bug for the fault harness: one target too many may run.
         let extra = u32::from(palyra_fault::planted("rollout-window-exceeded"));
-        let in_flight = (self.pace.max_in_flight + extra).saturating_sub(self.counts.running);
+        let taken = self.counts.running + self.counts.held;
+        let in_flight = (self.pace.max_in_flight + extra).saturating_sub(taken);
         in_flight.min(self.wave_end().saturating_sub(self.counts.started))
     }
 
@@ -209,9 +210,24 @@ impl Rollout {
         Some((self.pace.max_failures?.hundredths(self.wave_end()) / 100) as u32)
     }
 
-    /// Whether no target is running, and no node that ran its job has yet to reconnect.
+    /// The failures that no resume has accepted.
+    #[must_use]
+    pub fn new_failures(&self) -> u32 {
+        let skipped = self.retries.unwrap_or_default().skipped;
+        self.counts.failures().saturating_sub(self.accepted_failures) + skipped
+    }
+
+    /// Whether only retried targets may start, because the threshold is exceeded unless they succeed.
+    #[must_use]
+    pub fn awaits_retries(&self) -> bool {
+        let Retries { active, offline, .. } = self.retries.unwrap_or_default();
+        let is_over = |allowed| self.new_failures() + active + offline > allowed;
+        self.retries.is_some() && self.failures_allowed().is_some_and(is_over)
+    }
+
+    /// Whether no target is running, and no node that ran its job has yet to reconnect or to stay connected.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
-        self.counts.running == 0 && self.counts.silent == 0 && self.sweep.is_none()
+        self.counts.running + self.counts.silent + self.counts.settling == 0 && self.sweep.is_none()
     }
 }

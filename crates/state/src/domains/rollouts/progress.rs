@@ -33,7 +33,7 @@ impl Rollout {
 pub(super) fn save(txn: &mut Txn<'_>, mut it: Rollout) {
     // A retry or a late result may have removed accepted failures.
     it.accepted_failures = it.accepted_failures.min(it.counts.failures());
-    let failures = it.counts.failures() - it.accepted_failures;
+    let failures = it.new_failures();
     // Deliberate bug for the fault harness: the threshold is not checked.
     let is_checked = it.sweep.is_none() && !palyra_fault::planted("rollout-threshold-ignored");
     if let Some(allowed) = it
@@ -47,6 +47,7 @@ pub(super) fn save(txn: &mut Txn<'_>, mut it: Rollout) {
             &format!("{failures} {noun}; the limit is {allowed}"),
         );
     }
+    await_nodes(txn, &mut it);
     while it.waits_for_soak() && (txn.now >= it.soak_until || it.is_cancelled) {
         if it.is_exhausted() {
             finish(txn, &mut it);
@@ -61,6 +62,35 @@ pub(super) fn save(txn: &mut Txn<'_>, mut it: Rollout) {
     }
     it.revision = txn.index;
     txn.put(&tables::ROLLOUTS, it.id, &it);
+}
+
+/// Pauses a rollout that only a missing node's return or a person can help, and lets it continue after that return.
+fn await_nodes(txn: &mut Txn<'_>, it: &mut Rollout) {
+    match it.missing_obstacle() {
+        Some(obstacle) if it.state() == State::Running => {
+            pause(txn, it, &obstacle);
+            it.awaits_nodes = true;
+        }
+        None if it.awaits_nodes => {
+            it.set_state(State::Running);
+            (it.awaits_nodes, it.reason) = (false, String::new());
+            let detail = [
+                ("name", it.name.clone()),
+                ("reason", "no missing node holds it back".to_owned()),
+            ];
+            txn.emit("rollout.resumed", it.id, detail);
+        }
+        _ => {}
+    }
+}
+
+/// Pauses a rollout on behalf of another domain, and returns its name; `None` if it was not running.
+pub(crate) fn pause_for(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
+    let mut it = store::rollout(txn, id).filter(|it| it.state() == State::Running || it.awaits_nodes)?;
+    let name = it.name.clone();
+    pause(txn, &mut it, reason);
+    save(txn, it);
+    Some(name)
 }
 
 /// Begins a rollout whose selection is complete, or opens the approval that the approval policy requires first.
@@ -107,9 +137,9 @@ fn begin(txn: &mut Txn<'_>, it: &mut Rollout) {
     txn.emit("rollout.begun", it.id, detail);
 }
 
-/// Pauses a rollout if it is running.
+/// Pauses a running rollout until a person continues it.
 pub(super) fn pause(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) {
-    if it.state() == State::Running {
+    if std::mem::take(&mut it.awaits_nodes) || it.state() == State::Running {
         it.set_state(State::Paused);
         it.reason = reason.to_owned();
         let detail = [("name", it.name.clone()), ("reason", reason.to_owned())];
@@ -121,6 +151,7 @@ pub(super) fn pause(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) {
 pub(super) fn stop(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str, cancel: bool) {
     it.expired_paused |= it.state() == State::Paused && !cancel;
     it.set_state(State::Stopping);
+    it.awaits_nodes = false;
     (it.reason, it.is_cancelled, it.sweep) = (reason.to_owned(), cancel, Some(Sweep::default()));
     let action = if cancel {
         "rollout.cancelled"

@@ -46,6 +46,9 @@ pub(super) fn prune(txn: &mut Txn<'_>, id: Id) -> Result<Reply, Reject> {
     );
     for target in &targets {
         txn.delete(&tables::TARGETS, (id, target.device_id));
+        if let Some(group) = target.place() {
+            txn.delete(&tables::TARGET_GROUPS, (id, tables::Text(group)));
+        }
         crate::files::forget_target(txn, id, target.device_id);
         if let Some(job) = target
             .dispatch_id

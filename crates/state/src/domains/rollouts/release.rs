@@ -2,7 +2,7 @@
 
 use super::progress::save;
 use super::{Assigned, Batch, Candidate, Release, Rollout, Target, TargetState, jobs, limits, reasons};
-use super::{rules, store};
+use super::{Turn, order, places, rules, store};
 use crate::dispatch::{self, Effect};
 use crate::ids::Digest;
 use crate::nodes::{self, Node};
@@ -11,7 +11,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
-use crate::{check, files, tables};
+use crate::{Feature, check, cluster, files, tables};
 
 /// Whether a connected node can take a rollout's job, apart from the access policy and the rollout's own limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,11 +24,11 @@ pub enum Readiness {
     Skipped(&'static str),
 }
 
-/// Whether this node can take the rollout's job now.
+/// Whether this node can take the rollout's job now. With `brings_check`, the node need not offer the check yet.
 #[must_use]
-pub fn readiness(r: &dyn Read, it: &Rollout, node: &Node) -> Readiness {
+pub fn readiness(r: &dyn Read, it: &Rollout, node: &Node, brings_check: bool) -> Readiness {
     let offers = |name: &str| name.is_empty() || node.capability(name).is_some();
-    if !offers(&it.capability) || !offers(&it.pace.check) {
+    if !offers(&it.capability) || !(brings_check || offers(&it.pace.check)) {
         Readiness::Skipped(reasons::NO_CAPABILITY)
     } else if !files::suits(it, node) {
         Readiness::Skipped(reasons::WRONG_FILES)
@@ -46,9 +46,15 @@ pub(super) fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Rej
     check::count("the list of targets", command.candidates.len(), limits::JOB_BATCH)?;
     let mut it = rules::find(txn, command.rollout_id)?;
     let policy = policy::head(txn);
-    if policy.version != command.policy_version {
+    let is_current = match &command.review {
+        Some(review) => (review.started, review.role) == (store::totals(txn).started, it.principal(txn).role),
+        None => !cluster::has(txn, Feature::OrderedChanges),
+    };
+    if policy.version != command.policy_version || !is_current {
         return Err(Reject::new(Code::VerdictStale, []));
     }
+    let review = command.review.clone().unwrap_or_default();
+    order::Overlap::check(&review.overlapping)?;
     let (before, mut count, mut batch) = (it.counts, 0, Batch::default());
     for candidate in &command.candidates {
         // Stop after a target that became unknown, because the threshold may now be exceeded.
@@ -63,10 +69,23 @@ pub(super) fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Rej
         let Some(allowed) = decision(txn, candidate, policy.in_force) else {
             continue;
         };
-        let changed = decide(txn, &it, &target, &node, allowed, &mut batch);
+        let verdict = Verdict {
+            candidate: Candidate {
+                allowed,
+                ..*candidate
+            },
+            readiness: readiness(txn, &it, &node, review.brings_check),
+            turn: command.review.as_ref().map_or(Turn::Now, |_| {
+                order::turn(txn, &it, &review.overlapping, device_id)
+            }),
+        };
+        let changed = decide(txn, &it, &target, &node, verdict, &mut batch);
         if changed != target {
             store::put_target(txn, &mut it, Some(&target), &changed);
             count += 1;
+        }
+        if changed.state() == TargetState::Running {
+            order::on_start(txn, &it, &review.overlapping, device_id);
         }
     }
     if count > 0 {
@@ -104,20 +123,46 @@ pub(super) fn runs_once(it: &Rollout, node: &Node) -> bool {
     declares_once(node, &it.capability) || declares_once(node, &it.pace.check)
 }
 
+impl Rollout {
+    /// Whether a queued target must wait for an older change to its node, or for the rollout's retried targets.
+    #[must_use]
+    pub fn holds_back(&self, target: &Target, turn: &Turn) -> bool {
+        matches!(turn, Turn::After(_)) || (target.tries == 0 && self.awaits_retries())
+    }
+}
+
+/// The findings about a target at its turn.
+struct Verdict {
+    candidate: Candidate,
+    readiness: Readiness,
+    turn: Turn,
+}
+
 /// Returns the target as it is after its turn. If it starts, this opens its dispatch.
 fn decide(
     txn: &mut Txn<'_>,
     it: &Rollout,
     target: &Target,
     node: &Node,
-    allowed: bool,
+    Verdict {
+        candidate,
+        readiness,
+        turn,
+    }: Verdict,
     batch: &mut Batch,
 ) -> Target {
     let mut target = target.clone();
     let is_once = declares_once(node, &it.capability);
-    let may_repeat = (is_once && target.may_have_run) || (it.is_restored && runs_once(it, node));
-    match readiness(txn, it, node) {
-        _ if !allowed => target.end(TargetState::Skipped, reasons::DENIED, txn.now),
+    let may_repeat =
+        (is_once && target.may_have_run) || (it.may_have_reached(txn, node.device_id) && runs_once(it, node));
+    let must_wait = it.holds_back(&target, &turn);
+    match readiness {
+        _ if turn == Turn::Superseded => target.supersede(txn.now),
+        _ if !candidate.allowed => target.end(TargetState::Skipped, reasons::DENIED, txn.now),
+        // The older change may bring the capability, or another version.
+        _ if must_wait => target.leave_group(),
+        _ if candidate.is_unselected => target.end(TargetState::Skipped, reasons::UNSELECTED, txn.now),
+        _ if candidate.is_newer => target.end(TargetState::Skipped, reasons::NEWER_VERSION, txn.now),
         Readiness::Skipped(reason) => target.end(TargetState::Skipped, reason, txn.now),
         _ if may_repeat && !palyra_fault::planted("rollout-once-retried") => {
             let reason = if is_once && target.may_have_run {
@@ -131,11 +176,12 @@ fn decide(
         // Let another node of the group have a reserved place.
         Readiness::Busy => target.leave_group(),
         Readiness::Ready => {
-            join_group(txn, it, &mut target);
+            places::join_group(txn, it, &mut target);
             if !target.is_blocked {
                 let job = jobs::open(txn, it, node, false);
                 target.set_state(TargetState::Running);
                 (target.wave, target.tries) = (it.wave + 1, target.tries + 1);
+                target.lacks_evidence = candidate.is_current;
                 (target.dispatch_id, target.is_once, target.started_at) = (Some(job.id), is_once, txn.now);
                 batch.jobs.extend(job.state().is_bound().then_some(Assigned {
                     dispatch_id: job.id,
@@ -145,20 +191,6 @@ fn decide(
         }
     }
     target
-}
-
-/// Takes a place in the group of the node's current label value, or marks the target as waiting for one.
-fn join_group(r: &dyn Read, it: &Rollout, target: &mut Target) {
-    let Some(per_label) = &it.pace.per_label else {
-        return;
-    };
-    let group = nodes::labels(r, target.device_id)
-        .remove(&per_label.key)
-        .unwrap_or_default();
-    if target.place() != Some(&group) {
-        target.is_blocked = store::group_load(r, it.id, &group) >= per_label.limit;
-        target.group = Some(group);
-    }
 }
 
 /// Stores a batch for delivery and returns its number; an empty text if it has no dispatches.

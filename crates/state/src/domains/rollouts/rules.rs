@@ -7,18 +7,18 @@ use super::{
     Action, Enlist, Rollout, Selection, Start, State, Sweep, Target, jobs, presence, prune, release,
 };
 use super::{store, sweep};
-use crate::access::Role;
+use crate::access::Owner;
 use crate::identity::{self, DeviceStatus};
 use crate::ids::{Digest, Id};
 use crate::limits::{PAYLOAD, REASON_MAX, SHORT_NAME_MAX};
-use crate::policy::{self, Principal};
+use crate::policy::{self, PolicyDecision, Principal};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{check, files, shares};
+use crate::{Feature, check, cluster, files, shares};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -29,9 +29,15 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::Advance(command) => change(txn, command.rollout_id, "", advance),
         Action::Prune(command) => prune::prune(txn, command.rollout_id),
         Action::Pause(command) => change(txn, command.rollout_id, &command.reason, pause),
-        Action::Resume(command) => change(txn, command.rollout_id, &command.reason, resume),
+        Action::Resume(command) => change(txn, command.rollout_id, &command.reason, |txn, it, reason| {
+            authorise(txn, it, command.policy_decision.as_deref())?;
+            resume(txn, it, reason)
+        }),
         Action::Cancel(command) => change(txn, command.rollout_id, &command.reason, cancel),
-        Action::Retry(command) => change(txn, command.rollout_id, &command.reason, retry),
+        Action::Retry(command) => change(txn, command.rollout_id, &command.reason, |txn, it, reason| {
+            authorise(txn, it, command.policy_decision.as_deref())?;
+            retry(txn, it, reason)
+        }),
     }
 }
 
@@ -72,6 +78,8 @@ impl Start {
         }
         files::check_names(self.files.iter().map(|file| file.name.as_str()))?;
         check::text("the schedule", &self.schedule, SHORT_NAME_MAX)?;
+        check::text("the bundle", &self.bundle, REASON_MAX)?;
+        check::text("the version", &self.replaces_up_to, REASON_MAX)?;
         check::text("the selector", selector, limits::SELECTOR)?;
         check::count("the list of nodes", nodes.len(), limits::NAMED_NODES)?;
         require(
@@ -97,6 +105,12 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         pace: command.pace.clone(),
         owner: caller(txn)?,
         created_at: txn.now,
+        number: if cluster::has(txn, Feature::OrderedChanges) {
+            totals.started
+        } else {
+            0
+        },
+        replaces_up_to: command.replaces_up_to.clone(),
         until_at: txn.now + command.pace.until_ms,
         follows: command.follows,
         bytes: command.input.len() as u64,
@@ -120,6 +134,7 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         ("name", it.name.clone()),
         ("capability", it.capability.clone()),
         ("check", it.pace.check.clone()),
+        ("bundle", command.bundle.clone()),
         ("input_sha256", Digest::of(&command.input).to_string()),
         ("files", files::describe(&it.files)),
         ("selector", selection.selector),
@@ -244,7 +259,7 @@ fn change(
     txn: &mut Txn<'_>,
     id: Id,
     reason: &str,
-    action: fn(&mut Txn<'_>, &mut Rollout, &str) -> Result<(), Reject>,
+    action: impl FnOnce(&mut Txn<'_>, &mut Rollout, &str) -> Result<(), Reject>,
 ) -> Result<Reply, Reject> {
     check::text("the reason", reason, REASON_MAX)?;
     let before = find(txn, id)?;
@@ -266,22 +281,20 @@ fn by_caller(txn: &Txn<'_>, verb: &str, reason: &str) -> Result<String, Reject> 
     Ok(format!("{verb} by {}{colon}{reason}", caller(txn)?))
 }
 
-/// Returns the caller, who must be the rollout's owner or an admin. A token may act only on its own rollouts, because
-/// the access policy may allow its operator more.
-fn owner_or_admin(txn: &Txn<'_>, it: &Rollout) -> Result<Principal, Reject> {
+/// Checks that the caller may set the rollout in motion: as its owner or an admin, and under the access policy.
+fn authorise(txn: &Txn<'_>, it: &Rollout, policy_decision: Option<&PolicyDecision>) -> Result<(), Reject> {
     let caller = caller(txn)?;
-    let is_owner =
+    let may_own =
         caller.operator == it.owner.operator && (caller.token.is_empty() || caller.token == it.owner.token);
-    if is_owner || caller.role() == Role::Admin {
-        Ok(caller)
-    } else {
-        Err(Reject::new(Code::RolloutForeign, [&it.name, &it.owner]))
+    if !Owner::of(&it.owner, it.created_at).yields_to(txn, &caller, may_own) {
+        return Err(Reject::new(Code::RolloutForeign, [&it.name, &it.owner]));
     }
+    policy::check_continuation(txn, policy_decision, format_args!("continue rollout {}", it.name))
 }
 
 fn advance(txn: &mut Txn<'_>, it: &mut Rollout, _reason: &str) -> Result<(), Reject> {
     let before = (it.counts, it.sweep);
-    presence::fail_silent(txn, it);
+    presence::expire_timers(txn, it);
     if it.state() < State::Stopping && txn.now >= it.until_at {
         progress::stop(txn, it, "its time limit has passed", false);
     } else {
@@ -303,23 +316,37 @@ fn pause(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject
 }
 
 fn resume(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject> {
-    owner_or_admin(txn, it)?;
     match it.state() {
-        State::Running => {}
-        State::Paused => run_again(txn, it, "rollout.resumed", reason),
+        State::Running => return Ok(()),
+        State::Paused => {}
         _ => return Err(wrong_state(it, "resumed")),
+    }
+    accept_failures(txn, it);
+    run_again(txn, it, "rollout.resumed", reason);
+    if it.counts.held > 0 {
+        it.sweep = Some(Sweep {
+            after: None,
+            accepts: true,
+            only_accepts: it.sweep.is_none_or(|sweep| sweep.only_accepts),
+        });
+        sweep::step(txn, it);
     }
     Ok(())
 }
 
+fn accept_failures(r: &dyn Read, it: &mut Rollout) {
+    (it.accepted_failures, it.retries) = (it.counts.failures(), None);
+    it.resumes += u32::from(cluster::has(r, Feature::RolloutEvidence));
+}
+
 fn run_again(txn: &mut Txn<'_>, it: &mut Rollout, action: &'static str, reason: &str) {
     it.set_state(State::Running);
-    it.reason.clear();
-    it.accepted_failures = it.counts.failures();
+    (it.reason, it.awaits_nodes) = (String::new(), false);
+    rights::record_continuation(txn, Kind::Rollout, it.id);
     let detail = [
         ("name", it.name.clone()),
         ("reason", reason.to_owned()),
-        ("failures", it.accepted_failures.to_string()),
+        ("failures", it.counts.failures().to_string()),
     ];
     txn.emit(action, it.id, detail);
 }
@@ -346,22 +373,23 @@ pub(crate) fn stop_for(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String
 }
 
 fn retry(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject> {
-    let caller = owner_or_admin(txn, it)?;
+    let accepts = !cluster::has(txn, Feature::RolloutEvidence);
     if !it.has_begun || it.state() == State::Stopping {
         return Err(wrong_state(it, "retried"));
     }
-    if it.sweep.is_some() {
+    if it.sweep.is_some() && accepts {
         // A retry is in progress.
         return resume(txn, it, reason);
     }
-    if it.counts.retriable == 0 {
+    if it.counts.retriable == 0 && it.sweep.is_none() {
         return Err(match it.counts.failures() + it.counts.skipped {
             0 => Reject::new(Code::NothingToRetry, [&it.name]),
             spent => Reject::new(Code::RetryWouldRepeat, [&it.name, &spent, &it.capability]),
         });
     }
     if !it.state().is_open() {
-        crate::approvals::check_rollout_retry(txn, it)?;
+        let caller = caller(txn)?;
+        crate::approvals::check_rollout_retry(txn, it, &caller)?;
         // The selection is over, so a retried rollout no longer follows its selector.
         (it.owner, it.ended_at, it.is_cancelled, it.follows) = (caller, 0, false, false);
         it.expired_paused = false;
@@ -370,8 +398,14 @@ fn retry(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject
         }
         open(txn, it)?;
     }
+    if accepts {
+        accept_failures(txn, it);
+    }
     run_again(txn, it, "rollout.retried", reason);
-    it.sweep = Some(Sweep::default());
+    it.sweep = Some(Sweep {
+        accepts: it.sweep.is_some_and(|sweep| sweep.accepts),
+        ..Sweep::default()
+    });
     sweep::step(txn, it);
     Ok(())
 }

@@ -1,16 +1,20 @@
 //! Queries of rollouts, and the one function that writes targets.
 //!
-//! Only [`put_target`] writes a target, so the counts and indexes cannot fall out of step with the targets.
+//! Only [`put_target`] writes a target, so the counts, indexes and journal cannot fall out of step with the
+//! targets.
 
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{Batch, Output, Rollout, Selection, State, Target, Totals, limits};
+use super::{
+    Batch, Output, Retries, Rollout, Selection, State, Target, TargetState, Totals, limits, reasons,
+};
 use crate::dispatch::Failure;
 use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::tables::{self, Text};
 use crate::txn::Txn;
+use crate::{Feature, cluster};
 
 /// The cluster-wide counters.
 #[must_use]
@@ -100,7 +104,7 @@ pub fn batch(r: &dyn Read, number: u64) -> Option<Batch> {
 /// The log time from which [`super::Advance`] changes an open rollout.
 #[must_use]
 pub fn next_due(r: &dyn Read, it: &Rollout) -> Option<u64> {
-    let silence = (it.counts.silent > 0).then(|| silent(r, it.id, 1).pop());
+    let silence = (it.counts.silent + it.counts.settling > 0).then(|| timers(r, it.id, 1).pop());
     [
         it.sweep.map(|_| 0),
         (it.state() < State::Stopping).then_some(it.until_at),
@@ -112,8 +116,8 @@ pub fn next_due(r: &dyn Read, it: &Rollout) -> Option<u64> {
     .min()
 }
 
-/// The first `limit` silence timeouts of a rollout, each as a time and a device id.
-pub(super) fn silent(r: &dyn Read, id: Id, limit: usize) -> Vec<(u64, Id)> {
+/// The first `limit` timers of a rollout's targets, each as a time and a device id.
+pub(super) fn timers(r: &dyn Read, id: Id, limit: usize) -> Vec<(u64, Id)> {
     let decode = |key: Vec<u8>| {
         let (at, device_id) = key.split_first_chunk()?;
         Some((u64::from_be_bytes(*at), Id::from_slice(device_id)?))
@@ -139,14 +143,21 @@ pub(super) fn change(txn: &mut Txn<'_>, it: &mut Rollout, before: &Target, chang
 /// Stores a target, and updates the indexes and the rollout's counts. The caller stores the rollout.
 pub(super) fn put_target(txn: &mut Txn<'_>, it: &mut Rollout, before: Option<&Target>, after: &Target) {
     let (id, device_id) = (it.id, after.device_id);
+    let blamed = before.and_then(|before| blame(txn, it, before, after));
+    let after = blamed.as_ref().unwrap_or(after);
     txn.put(&tables::TARGETS, (id, device_id), after);
+    let mut retries = it.retries.unwrap_or_default();
     if let Some(before) = before {
         it.counts.count(before, -1);
+        retries.count(before, it.resumes, -1);
+        journal(txn, it, before, after);
     }
     it.counts.count(after, 1);
+    retries.count(after, it.resumes, 1);
+    it.retries = (retries != Retries::default()).then_some(retries);
     let queued = |target: &Target| target.is_queued().then_some((id, device_id));
     txn.reindex(&tables::TARGETS_QUEUED, before.and_then(queued), queued(after));
-    let silent = |target: &Target| (target.silent_at != 0).then_some((id, target.silent_at, device_id));
+    let silent = |target: &Target| Some((id, target.timer()?, device_id));
     txn.reindex(&tables::TARGETS_SILENT, before.and_then(silent), silent(after));
     let blocked = |group| (id, Text(group), device_id);
     let (waited, waits) = (before.and_then(Target::blocked_in), after.blocked_in());
@@ -166,6 +177,58 @@ pub(super) fn put_target(txn: &mut Txn<'_>, it: &mut Rollout, before: Option<&Ta
     }
 }
 
+/// Keeps track of which failures a resume has accepted. Returns the target to store, if that differs from `after`.
+fn blame(r: &dyn Read, it: &mut Rollout, before: &Target, after: &Target) -> Option<Target> {
+    let has_recovered = after.failed_in != 0 && after.state() == TargetState::Succeeded;
+    if (before.is_failure() == after.is_failure() && !has_recovered)
+        || !cluster::has(r, Feature::RolloutEvidence)
+    {
+        return None;
+    }
+    // A failure from before feature level 6 has no number, and is taken for an accepted one if there is any.
+    let was_accepted = before.is_failure() && before.failed_in <= it.resumes && it.accepted_failures > 0;
+    it.accepted_failures -= u32::from(was_accepted);
+    let is_settled = was_accepted || after.state() == TargetState::Succeeded;
+    Some(Target {
+        failed_in: if is_settled { 0 } else { it.resumes + 1 },
+        ..after.clone()
+    })
+}
+
+/// Lists the target's node in the journal when its job starts, and when it has an outcome.
+fn journal(txn: &mut Txn<'_>, it: &Rollout, before: &Target, after: &Target) {
+    // A stop skips all pending targets, which `rollout.finished` counts.
+    let is_left_out = before.state() == TargetState::Pending && it.state() == State::Stopping;
+    let is_news = before.state() != after.state() && after.state() != TargetState::Pending && !is_left_out;
+    if !is_news || !cluster::has(txn, Feature::TargetRows) {
+        return;
+    }
+    let is_start = after.state() == TargetState::Running;
+    let at_start = |text: &dyn ToString| if is_start { text.to_string() } else { String::new() };
+    let detail = [
+        ("name", it.name.clone()),
+        ("capability", it.capability.clone()),
+        ("state", after.state().as_str().to_owned()),
+        ("reason", after.reason.clone()),
+        ("owner", it.owner.operator.clone()),
+        ("owner_token", it.owner.token.clone()),
+        // The access policy's dry run needs these.
+        ("role", at_start(&it.owner.role().as_str())),
+        ("check", at_start(&it.pace.check)),
+        ("targets", at_start(&it.counts.total())),
+    ];
+    let node = (after.device_id, if is_start { "" } else { after.name.as_str() });
+    txn.emit_for_device("rollout.targets", it.id, detail, node);
+    if after.reason == reasons::DENIED {
+        let detail = [
+            ("code", "E0220".to_owned()),
+            ("calls", "StartRollout".to_owned()),
+            ("work", it.id.to_string()),
+        ];
+        txn.emit_for_device("access.denied", &it.owner.operator, detail, node);
+    }
+}
+
 /// Frees a place in a group, and reserves it for the first target that waits there.
 fn free_place(txn: &mut Txn<'_>, it: &mut Rollout, group: &str) {
     let key = || (it.id, Text(group));
@@ -173,7 +236,12 @@ fn free_place(txn: &mut Txn<'_>, it: &mut Rollout, group: &str) {
         0 => txn.delete(&tables::TARGET_GROUPS, key()),
         load => txn.put(&tables::TARGET_GROUPS, key(), &u64::from(load)),
     }
-    let next = tables::TARGETS_BLOCKED.ids(txn, key(), None, 1).pop();
+    // Missing nodes can take more places than the group has.
+    let has_room = group_load(txn, it.id, group) < it.pace.per_label.as_ref().map_or(0, |it| it.limit);
+    let next = tables::TARGETS_BLOCKED
+        .ids(txn, key(), None, 1)
+        .pop()
+        .filter(|_| has_room);
     if let Some(next) = next.and_then(|device_id| target(txn, it.id, device_id)) {
         change(txn, it, &next, |next| next.is_blocked = false);
     }

@@ -25,9 +25,15 @@ pub mod reasons {
     pub const REVOKED: &str = "revoked";
     /// Skipped: another machine has paired as this device.
     pub const PAIRED_AGAIN: &str = "paired_again";
+    /// Skipped: a newer rollout or job has changed the same thing on the node.
+    pub const SUPERSEDED: &str = "superseded";
+    /// Skipped: the node has a newer version than the rollout may replace.
+    pub const NEWER_VERSION: &str = "newer_version";
+    /// Skipped: the node no longer matches the selector that the rollout follows.
+    pub const UNSELECTED: &str = "unselected";
     /// Unknown: the capability became `once` after an earlier try, so it is not started again.
     pub const RAN_BEFORE: &str = "ran_before";
-    /// Unknown: the cluster was restored from a backup, and may have run this `once` target before.
+    /// Unknown: the cluster was restored from a backup, and may have run this target before.
     pub const RESTORED: &str = "restored";
     /// Unknown: the node reported nothing before the job's timeout.
     pub const TIMED_OUT: &str = "timed_out";
@@ -123,9 +129,47 @@ pub struct Target {
     /// The key of the [`Output`] with the program's last log lines.
     #[prost(message, optional, tag = "17")]
     pub log_tail: Option<Digest>,
+    /// Whether the node was lost during or soon after its job, and has neither returned nor been given up.
+    #[prost(bool, tag = "18")]
+    pub is_missing: bool,
+    /// When the finished target frees its place if its node is still connected; 0 if it keeps none for that reason.
+    #[prost(uint64, tag = "19")]
+    pub settles_at: u64,
+    /// Whether this try says nothing about the change: the job was refused or cancelled, changed nothing, or has no
+    /// result. Another target then takes its place in the wave.
+    #[prost(bool, tag = "20")]
+    pub lacks_evidence: bool,
+    /// One more than the rollout's number of resumes when the target last failed; 0 if it has succeeded since.
+    #[prost(uint32, tag = "21")]
+    pub failed_in: u32,
+    /// Whether a newer change has reached the node, so that this one must never run again.
+    #[prost(bool, tag = "22")]
+    pub is_superseded: bool,
 }
 
 impl Target {
+    /// Whether the target counts towards the failure threshold.
+    #[must_use]
+    pub fn is_failure(&self) -> bool {
+        matches!(self.state(), TargetState::Failed | TargetState::Unknown)
+    }
+
+    /// Whether the program may have started on the node in this try.
+    pub(super) fn has_run(&self) -> bool {
+        self.wave != 0 && self.may_have_run && self.reason != reasons::REJECTED
+    }
+
+    /// Whether the target keeps a place under the limits although it is not running.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.state() != TargetState::Running && (self.is_missing || self.settles_at != 0)
+    }
+
+    /// When the target's timer expires. It has at most one: for a connected node, or for a silent one.
+    pub(crate) fn timer(&self) -> Option<u64> {
+        Some(self.silent_at.max(self.settles_at)).filter(|at| *at != 0)
+    }
+
     /// Whether the leader may try to start the target.
     #[must_use]
     pub fn is_queued(&self) -> bool {
@@ -138,7 +182,7 @@ impl Target {
         // Deliberate bug for the fault harness: a retry takes `once` targets that have run.
         let is_spent = self.is_once && self.may_have_run && !palyra_fault::planted("rollout-once-retried");
         let is_other_machine = [reasons::REVOKED, reasons::PAIRED_AGAIN].contains(&self.reason.as_str());
-        self.state() > TargetState::Succeeded && !is_spent && !is_other_machine
+        self.state() > TargetState::Succeeded && !is_spent && !is_other_machine && !self.is_superseded
     }
 
     /// The group in which the target occupies a place.
@@ -156,11 +200,21 @@ impl Target {
         (self.group, self.is_blocked) = (None, false);
     }
 
+    /// Stops keeping a place for the target's node, which has returned, has stayed connected, or is given up.
+    pub(super) fn release_place(&mut self) {
+        if self.is_held() {
+            self.leave_group();
+        }
+        (self.is_missing, self.settles_at) = (false, 0);
+    }
+
     /// Gives the target a final state.
     pub(super) fn end(&mut self, state: TargetState, reason: &str, now: u64) {
         self.set_state(state);
         (self.reason, self.ended_at, self.silent_at) = (reason.to_owned(), now, 0);
-        self.leave_group();
+        if !self.is_held() {
+            self.leave_group();
+        }
         if state == TargetState::Skipped {
             self.wave = 0;
         }
@@ -168,6 +222,7 @@ impl Target {
 
     /// Makes the target pending again.
     pub(super) fn requeue(&mut self, is_offline: bool) {
+        let is_missing = self.is_missing && is_offline;
         *self = Target {
             device_id: self.device_id,
             name: std::mem::take(&mut self.name),
@@ -175,6 +230,10 @@ impl Target {
             tries: self.tries,
             may_have_run: self.may_have_run,
             is_once: self.is_once,
+            is_missing,
+            group: self.group.take().filter(|_| is_missing),
+            failed_in: self.failed_in,
+            is_superseded: self.is_superseded,
             ..Target::default()
         };
     }
@@ -210,7 +269,7 @@ pub struct Counts {
     /// Targets that fail unless their node reconnects.
     #[prost(uint32, tag = "9")]
     pub silent: u32,
-    /// Targets that belong to a wave.
+    /// Targets that fill a wave.
     #[prost(uint32, tag = "10")]
     pub started: u32,
     /// Targets that a retry would take.
@@ -219,6 +278,41 @@ pub struct Counts {
     /// Queued targets that were started before. They go first, so that a retry cannot spread a failure to new nodes.
     #[prost(uint32, tag = "12")]
     pub retried: u32,
+    /// Targets that keep a place although they are not running: missing and settling ones.
+    #[prost(uint32, tag = "13")]
+    pub held: u32,
+    /// Finished targets that keep their place until their node has stayed connected.
+    #[prost(uint32, tag = "14")]
+    pub settling: u32,
+}
+
+/// The numbers of targets that failed, were retried, and have neither succeeded nor failed again. A retry accepts no
+/// failure, so they keep new targets from starting.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Retries {
+    /// Those that are running, or are pending on a connected node.
+    #[prost(uint32, tag = "1")]
+    pub active: u32,
+    /// Those that wait for their node to connect.
+    #[prost(uint32, tag = "2")]
+    pub offline: u32,
+    /// Those that were skipped. They count as failures.
+    #[prost(uint32, tag = "3")]
+    pub skipped: u32,
+}
+
+impl Retries {
+    /// Adds a target (`by` is 1) or removes it (`by` is -1), for a rollout with this number of resumes.
+    pub(crate) fn count(&mut self, target: &Target, resumes: u32, by: i32) {
+        let counter = match target.state() {
+            _ if target.failed_in <= resumes => return,
+            TargetState::Pending if target.is_offline => &mut self.offline,
+            TargetState::Pending | TargetState::Running => &mut self.active,
+            TargetState::Skipped => &mut self.skipped,
+            _ => return,
+        };
+        *counter = counter.saturating_add_signed(by);
+    }
 }
 
 impl Counts {
@@ -262,7 +356,9 @@ impl Counts {
             (&mut self.offline, is_pending && target.is_offline),
             (&mut self.blocked, target.is_blocked),
             (&mut self.silent, target.silent_at != 0),
-            (&mut self.started, target.wave != 0),
+            (&mut self.started, target.wave != 0 && !target.lacks_evidence),
+            (&mut self.held, target.is_held()),
+            (&mut self.settling, target.settles_at != 0),
             (&mut self.retriable, target.is_retriable()),
             (&mut self.retried, target.is_queued() && target.tries > 0),
         ];

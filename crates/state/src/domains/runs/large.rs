@@ -10,7 +10,6 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use super::{Manifest, Run, run};
-use crate::actor::Actor;
 use crate::blobs::{self, Holder};
 use crate::ids::{Digest, Id};
 use crate::read::Read;
@@ -51,7 +50,8 @@ fn files_of(list: Option<&Manifest>) -> impl Iterator<Item = (Digest, u64)> {
 /// Checks that the actor has uploaded all large inputs.
 pub(super) fn check_inputs(txn: &Txn<'_>, inputs: Option<&Manifest>) -> Result<(), Reject> {
     for (digest, size) in files_of(inputs) {
-        let is_own = matches!(txn.actor, Actor::Operator { name, .. } if blobs::may_hold(txn, name, digest));
+        let is_own = crate::policy::Principal::of(txn, txn.actor)
+            .is_some_and(|who| blobs::may_hold(txn, &who, digest));
         if !is_own || blobs::blob(txn, digest).is_none_or(|found| found.size != size) {
             return Err(Reject::new(Code::InputNotUploaded, [&digest, &size]));
         }

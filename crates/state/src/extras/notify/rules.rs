@@ -210,8 +210,12 @@ fn set_paused(txn: &mut Txn<'_>, command: &SetPaused) -> Result<bool, Reject> {
         let reason = Some(&command.reason).filter(|reason| !reason.is_empty());
         pause(txn, &mut it, reason.unwrap_or(&by));
     } else {
+        // Whoever gave the URL stays the owner, so that their removal still stops the messages.
+        let keeps_owner = !it.is_suspended && crate::cluster::has(txn, crate::Feature::CallerRights);
         (it.paused, it.is_suspended) = (String::new(), false);
-        take_over(txn, &mut it)?;
+        if !keeps_owner {
+            take_over(txn, &mut it)?;
+        }
         store(txn, &mut it);
         txn.emit("receiver.resumed", &it.name, [("reason", command.reason.clone())]);
     }

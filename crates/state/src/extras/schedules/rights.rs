@@ -93,6 +93,9 @@ pub(super) fn check_caller(
     it: &Schedule,
     policy_decision: Option<&PolicyDecision>,
 ) -> Result<(), Reject> {
+    if it.spec.target.is_none() {
+        return policy::check_continuation(txn, policy_decision, format_args!("start schedule {}", it.name));
+    }
     let Some(mut target) = it
         .spec
         .target

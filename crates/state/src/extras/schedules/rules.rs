@@ -6,7 +6,7 @@ use super::{
     Action, Backfill, Gap, Pause, Remove, Resume, Schedule, Set, Spec, Target, Trigger, Waiting, fire,
     schedule,
 };
-use crate::access::Role;
+use crate::access::Owner;
 use crate::access::owner::caller;
 use crate::ids::Id;
 use crate::reject::{Code, Reject};
@@ -43,7 +43,18 @@ pub(crate) fn owned(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule,
     let (found, (who, token)) = (known(txn, name, reason)?, caller(txn)?);
     // If the schedule's own token is not valid any more, another token of the same owner may manage it.
     let has_rights = token.is_none() || token == found.token || fire::check_owner(txn, &found).is_err();
-    if who.role() == Role::Admin || (who.operator == found.owner && has_rights) {
+    let may_own = who.operator == found.owner && has_rights;
+    // The keys have decided about tokens, unless a person made the schedule.
+    let person = crate::policy::Principal {
+        token: String::new(),
+        ..who.clone()
+    };
+    let owner = Owner {
+        operator: &found.owner,
+        token: "",
+        since: found.set_at,
+    };
+    if owner.yields_to(txn, if found.token.is_some() { &person } else { &who }, may_own) {
         return Ok(found);
     }
     Err(Reject::new(Code::ScheduleForeign, [&name, &found.owner]))

@@ -16,7 +16,7 @@ refusals! {
         "enrolment key {0} was revoked",
         "an operator can create another with `palyra pairing key create NAME --uses N`";
     2104 KeySuspended Precondition:
-        "enrolment key {0} is suspended, because the cluster was restored and its use count may be too low",
+        "enrolment key {0} is suspended, because the cluster was restored, or whoever extended it has lost the right",
         "an operator can resume it with `palyra pairing key extend {0}`";
     2105 KeyNameTaken Conflict:
         "an enrolment key named {0} exists",

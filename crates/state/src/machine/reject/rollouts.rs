@@ -26,7 +26,7 @@ refusals! {
         "run `palyra rollout get {0}`";
     2007 RetryWouldRepeat Precondition:
         "rollout {0} cannot retry any of its {1} unsuccessful targets: {2} is a `once` capability that may have run \
-         there, or the device was revoked or replaced",
+         there, a newer change has reached the node, or the device was revoked or replaced",
         "check the nodes in `palyra rollout results {0}`, then run `palyra rollout start {2} --node NAME`";
     2070 OwnRollout Denied:
         "{0} started rollout {1}, so another operator must allow it",

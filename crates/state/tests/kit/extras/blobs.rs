@@ -1,6 +1,7 @@
 //! Test kit for blobs. A blob's digest is that of its name.
 
 use palyra_state::blobs::{self, CommitBlob, Holder, Released, RemoveBlob, SetQuota, Sweep};
+use palyra_state::policy::Principal;
 use palyra_state::shares::Pool;
 use palyra_state::{Actor, Command, Digest, tables};
 
@@ -20,13 +21,21 @@ pub const EXTRA: Extra = Extra {
         // A blob starts no work. An operator's uploads are released in the entry that removes the operator.
         "data: blobs blob_references blob_charges blobs.commit",
         "setting: blob_totals blobs.set_quota",
-        "immediate: blobs.remove",
+        "immediate: blobs.remove blobs.record_download",
         "system: blobs.sweep",
     ],
 };
 
 pub fn digest(name: &str) -> Digest {
     Digest::of(name.as_bytes())
+}
+
+/// The operator with this name, without a token.
+pub fn person(name: &str) -> Principal {
+    Principal {
+        operator: name.to_owned(),
+        ..Principal::default()
+    }
 }
 
 /// An upload by the operator `owner`.
@@ -66,6 +75,10 @@ fn command(verb: &str, variant: u8) -> Command {
         }
         .into(),
         "sweep" => Sweep {}.into(),
+        "record_download" => {
+            let CommitBlob { holder, digest, .. } = upload("root", name, size);
+            blobs::RecordDownload { holder, digest }.into()
+        }
         _ => panic!("no such command: {verb}"),
     }
 }
@@ -78,6 +91,7 @@ fn step(world: &mut World, chance: u8) {
         3 => (operator("root"), "remove"),
         4 => (operator("root"), "set_quota"),
         5 => (Actor::System, "sweep"),
+        6 => (operator("root"), "record_download"),
         _ => return,
     };
     world.run(actor, command(verb, variant));
@@ -132,7 +146,7 @@ fn samples(all: &mut Samples) {
         rows.flat_map(|(key, _)| key.to_vec()).collect(),
     );
     add_command(all, remove("small", true).into());
-    for verb in ["commit", "set_quota", "sweep"] {
+    for verb in ["commit", "set_quota", "sweep", "record_download"] {
         add_command(all, command(verb, 1));
     }
 }

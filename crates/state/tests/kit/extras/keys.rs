@@ -31,7 +31,8 @@ pub const EXTRA: Extra = Extra {
     samples,
     cases: include_str!("keys.txt"),
     rights: &[
-        "enrolment_key: enrolment_keys pairing.create_key pairing.extend_key",
+        "enrolment_key: enrolment_keys pairing.create_key",
+        "extended_key: pairing.extend_key",
         "immediate: pairing.revoke_key",
         "system: pairing.enrol pairing.sweep_keys",
     ],

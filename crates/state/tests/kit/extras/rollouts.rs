@@ -4,10 +4,10 @@ use bytes::Bytes;
 use palyra_state::dispatch::{self, Complete, Dispatch, Failure, Outcome};
 use palyra_state::rollouts::{
     self, Advance, Amount, Assigned, Batch, Cancel, Candidate, Counts, Enlist, Hours, Membership, NodeResult,
-    Output, Pace, Pause, PerLabel, Prune, Release, Report, Reported, ResultAnswer, Resume, Retry, Rollout,
-    Selection, Start, Sweep, Target, Totals, limits,
+    Output, Pace, Pause, PerLabel, Prune, Release, Report, Reported, ResultAnswer, Resume, Retry, Review,
+    Rollout, Selection, Start, Sweep, Target, Totals, limits,
 };
-use palyra_state::{Accepted, Actor, Command, Digest, Id, Reply, nodes, policy};
+use palyra_state::{Accepted, Actor, Command, Digest, Feature, Id, Reply, cluster, nodes, policy};
 
 use super::Extra;
 use crate::kit::samples::{Samples, add, add_command, id};
@@ -22,7 +22,8 @@ pub const EXTRA: Extra = Extra {
     samples,
     cases: include_str!("rollouts.txt"),
     rights: &[
-        "rollout: rollouts rollout_selections rollout_inputs targets rollouts.start rollouts.resume rollouts.retry",
+        "rollout: rollouts rollout_selections rollout_inputs targets rollouts.start",
+        "resumed_rollout: rollouts.resume rollouts.retry",
         "data: rollout_totals rollout_names rollout_outputs rollout_batches rollout_unreported target_groups",
         "immediate: rollouts.pause rollouts.cancel",
         "system: rollouts.enlist rollouts.release rollouts.report rollouts.advance rollouts.prune",
@@ -66,6 +67,11 @@ pub fn enlist(world: &World, it: &Rollout) -> Enlist {
     }
 }
 
+pub fn overlap(rollout_id: Id, unless: &str) -> rollouts::Overlap {
+    let unless = unless.to_owned();
+    rollouts::Overlap { rollout_id, unless }
+}
+
 /// Builds a release of every queued target, which the access policy allows.
 pub fn release(world: &World, rollout_id: Id) -> Release {
     let queued = rollouts::queued(&world.state, rollout_id, None, limits::JOB_BATCH);
@@ -73,8 +79,23 @@ pub fn release(world: &World, rollout_id: Id) -> Release {
         device_id,
         attributes: crate::kit::policy::target(world, device_id).map(|target| target.attributes),
         allowed: true,
+        ..Candidate::default()
     };
+    let it = rollouts::rollout(&world.state, rollout_id).unwrap_or_default();
+    let input = |it: &Rollout| rollouts::input(&world.state, it.id);
+    let overlaps = |other: &Rollout| other.capability == it.capability && input(other) != input(&it);
+    let review = cluster::has(&world.state, Feature::OrderedChanges).then(|| Review {
+        overlapping: rollouts::all(&world.state)
+            .into_iter()
+            .filter(overlaps)
+            .map(|it| overlap(it.id, ""))
+            .collect(),
+        started: rollouts::totals(&world.state).started,
+        role: it.principal(&world.state).role,
+        brings_check: false,
+    });
     Release {
+        review,
         rollout_id,
         candidates: queued.into_iter().map(candidate).collect(),
         policy_version: policy::head(&world.state).version,
@@ -126,9 +147,19 @@ pub fn command(world: &mut World, verb: &str) -> Command {
         "advance" => Advance { rollout_id }.into(),
         "prune" => Prune { rollout_id }.into(),
         "pause" => Pause { rollout_id, reason }.into(),
-        "resume" => Resume { rollout_id, reason }.into(),
+        "resume" => Resume {
+            rollout_id,
+            reason,
+            policy_decision: None,
+        }
+        .into(),
         "cancel" => Cancel { rollout_id, reason }.into(),
-        "retry" => Retry { rollout_id, reason }.into(),
+        "retry" => Retry {
+            rollout_id,
+            reason,
+            policy_decision: None,
+        }
+        .into(),
         _ => panic!("no such command: {verb}"),
     }
 }
@@ -203,6 +234,7 @@ fn sample_rollout() -> Rollout {
         started: 10,
         retriable: 11,
         retried: 12,
+        ..Counts::default()
     };
     Rollout {
         id: id(1),
@@ -227,7 +259,10 @@ fn sample_rollout() -> Rollout {
         follows: true,
         selected_to: Some(id(17)),
         targets_digest: Digest::of(b"targets"),
-        sweep: Some(Sweep { after: Some(id(19)) }),
+        sweep: Some(Sweep {
+            after: Some(id(19)),
+            ..Sweep::default()
+        }),
         bytes: 20,
         is_full: true,
         has_begun: true,
@@ -238,7 +273,7 @@ fn sample_rollout() -> Rollout {
         schedule: "nightly".to_owned(),
         input_size: 28,
         expired_paused: true,
-        files: Vec::new(),
+        ..Rollout::default()
     }
 }
 
@@ -262,6 +297,7 @@ fn record_samples(all: &mut Samples) {
         silent_at: 15,
         output: Some(Digest::of(b"output")),
         log_tail: Some(Digest::of(b"log")),
+        ..Target::default()
     };
     add(all, "record.rollout_target", &target);
     let output = Output {
@@ -299,7 +335,99 @@ fn record_samples(all: &mut Samples) {
     all.insert("enum.target_state".to_owned(), states.concat().into_bytes());
 }
 
+/// The fields of feature level 6.
+fn ordered_samples(all: &mut Samples) {
+    let supersedes = vec![overlap(id(1), "")];
+    add(
+        all,
+        "record.dispatch.superseding",
+        &Dispatch {
+            supersedes,
+            ..Dispatch::default()
+        },
+    );
+    let rollout = Rollout {
+        counts: Counts {
+            held: 13,
+            settling: 14,
+            ..Counts::default()
+        },
+        sweep: Some(Sweep {
+            after: None,
+            accepts: true,
+            only_accepts: true,
+        }),
+        replaces_up_to: "1.2".to_owned(),
+        resumes: 43,
+        retries: Some(rollouts::Retries {
+            active: 1,
+            offline: 2,
+            skipped: 3,
+        }),
+        awaits_nodes: true,
+        number: 46,
+        ..Rollout::default()
+    };
+    add(all, "record.rollout.ordered", &rollout);
+    let target = Target {
+        is_missing: true,
+        settles_at: 19,
+        lacks_evidence: true,
+        failed_in: 21,
+        is_superseded: true,
+        ..Target::default()
+    };
+    add(all, "record.rollout_target.ordered", &target);
+}
+
+fn ordered_command_samples(all: &mut Samples) {
+    let (bundle, replaces_up_to) = ("app@1".to_owned(), "2".to_owned());
+    add(
+        all,
+        "part.rollout_start.ordered",
+        &Start {
+            bundle,
+            replaces_up_to,
+            ..Start::default()
+        },
+    );
+    let release = Release {
+        candidates: vec![Candidate {
+            is_unselected: true,
+            is_newer: true,
+            is_current: true,
+            ..Candidate::default()
+        }],
+        review: Some(Review {
+            overlapping: vec![overlap(id(1), "/a")],
+            started: 2,
+            role: 3,
+            brings_check: true,
+        }),
+        ..Release::default()
+    };
+    add(all, "part.rollout_release.ordered", &release);
+    add(
+        all,
+        "part.rollout_retry.judged",
+        &Retry {
+            policy_decision: Some(Box::default()),
+            ..Retry::default()
+        },
+    );
+    add(
+        all,
+        "part.submit.superseding",
+        &dispatch::Submit {
+            supersedes: vec![overlap(id(1), "")],
+            ..Default::default()
+        },
+    );
+}
+
 fn samples(all: &mut Samples) {
+    ordered_samples(all);
+    ordered_command_samples(all);
     record_samples(all);
     let rollout_id = id(1);
     let start = Start {
@@ -316,7 +444,7 @@ fn samples(all: &mut Samples) {
         follows: true,
         pace: sample_pace(),
         schedule: "nightly".to_owned(),
-        files: Vec::new(),
+        ..Start::default()
     };
     add_command(all, start.into());
     let (nodes, selected_to) = (vec![id(2)], Some(id(3)));
@@ -333,6 +461,7 @@ fn samples(all: &mut Samples) {
         device_id: id(2),
         attributes: Some(Digest::of(b"node")),
         allowed: true,
+        ..Candidate::default()
     }];
     add_command(
         all,
@@ -340,6 +469,7 @@ fn samples(all: &mut Samples) {
             rollout_id,
             candidates,
             policy_version: 3,
+            review: None,
         }
         .into(),
     );

@@ -87,6 +87,7 @@ fn submit(world: &World, step: &Step, device_id: Id) -> dispatch::Submit {
         max_attempts: u32::from(step.actor.is_multiple_of(4)),
         policy_decision: None,
         files: Vec::new(),
+        supersedes: Vec::new(),
         deliver_within_ms: if step.actor % 5 == 2
             && palyra_state::cluster::has(&world.state, Feature::DeferredJobs)
         {

@@ -18,8 +18,11 @@ use zeroize::Zeroizing;
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
 use crate::base::labels;
+use crate::base::limits::ENFORCE_WAIT;
 use crate::base::pages::{next_page, page_size, page_start};
 use crate::control::Control;
+use crate::control::background::PAUSE_MIN;
+use crate::domains::identity::revocation::ALL_REVOKED;
 
 /// How long a key's expiry or last use is reported in advance and afterwards.
 const NOTICE: u64 = 7 * DAY;
@@ -193,7 +196,7 @@ impl Control {
         Ok(wire::ExtendKeyResponse { key, write })
     }
 
-    /// Revokes a key, and starts the revocation of its devices if the request asks for it.
+    /// Revokes a key, and its devices if the request asks for it. It then waits like [`Control::revoke_device`].
     pub async fn revoke_key(
         &self,
         caller: &Caller,
@@ -209,15 +212,42 @@ impl Control {
         let (key, write) = self
             .write_key(caller, &request.request_id, key_id, command)
             .await?;
-        Ok(wire::RevokeKeyResponse { key, write })
+        let mut response = wire::RevokeKeyResponse {
+            key,
+            write,
+            ..Default::default()
+        };
+        if !request.devices {
+            return Ok(response);
+        }
+        let until = platform::now() + ENFORCE_WAIT;
+        let left = || until.saturating_duration_since(platform::now());
+        let devices = |view: &dyn Read| records::key(view, key_id).map_or(0, |key| key.devices);
+        while self.replica().look(devices) > 0 && !left().is_zero() && self.pause(PAUSE_MIN * 5).await {}
+        let view = self.replica().view();
+        response.key = records::key(&view, key_id).map(|key| key_info(&view, key, self.now_ms(&view)));
+        if devices(&view) > 0 {
+            response.pending = self.may_serve().into_iter().map(|(id, _)| id).collect();
+            return Ok(response);
+        }
+        response.index = if (1..view.index()).contains(&request.index) {
+            request.index
+        } else {
+            view.index()
+        };
+        drop(view);
+        (response.enforced, response.pending) =
+            self.enforce_everywhere(response.index, ALL_REVOKED, left()).await;
+        Ok(response)
     }
 
     /// Revokes the devices of revoked keys, and removes ephemeral devices that have been offline for too long.
-    pub(crate) async fn sweep_keys(&self) -> Result<(), Error> {
+    /// Those get time to reach a leader that is not steady yet, because the cluster may have been down.
+    pub(crate) async fn sweep_keys(&self, is_steady: bool) -> Result<(), Error> {
         for _ in 0..SWEEP_PASSES {
             let is_due = {
                 let view = self.replica().view();
-                records::keys_need_sweep(&view, self.now_ms(&view))
+                records::keys_need_sweep(&view, if is_steady { self.now_ms(&view) } else { 0 })
             };
             if !is_due || self.as_system(SweepKeys {}).await? == 0 {
                 break;

@@ -11,13 +11,15 @@ use palyra_state::dispatch::Submit;
 use palyra_state::policy::{self, Permit, PolicyDecision, Principal, Resource};
 use palyra_state::runs::{self, StartRun};
 use palyra_state::{
-    Actor, Code, Command, Feature, Id, Read, approvals, cluster, limits, schedules, tasks, workers,
+    Actor, Code, Command, Feature, Id, Read, approvals, cluster, limits, rollouts, schedules, tasks, workers,
 };
 
 use crate::base::error::Error;
 use crate::base::refusals::with_names;
 use crate::components::evaluator::{Evaluator, Usage, local_first};
 use crate::control::{Control, Written};
+use crate::domains::work::rollouts::selection::selected;
+use crate::domains::work::rollouts::{preview, rights};
 
 /// The maximum number of policy evaluations per request. One is repeated only if the policy, role or node changed.
 const ATTEMPTS: usize = 4;
@@ -39,7 +41,7 @@ impl Governed for Submit {
         };
         self.policy_decision = Resource::of(view, self.device_id).map(|node| {
             let decision = evaluator.decide(&usage, &node);
-            policy_decision(evaluator, usage, Some((node, decision)))
+            policy_decision(evaluator, usage.principal, Some((node, decision)))
         });
     }
 }
@@ -52,7 +54,7 @@ impl Governed for StartRun {
             name: self.tool.clone(),
         };
         let found = evaluator.find_worker(view, &usage, self);
-        self.policy_decision = Some(policy_decision(evaluator, usage, found));
+        self.policy_decision = Some(policy_decision(evaluator, usage.principal, found));
     }
 }
 
@@ -81,15 +83,57 @@ macro_rules! governed_by_schedule {
             fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
                 let is_checked = cluster::has(view, Feature::ScheduleCallerPolicy);
                 let found = schedules::schedule(view, &self.name).filter(|_| is_checked);
-                self.policy_decision = found.and_then(|it| it.spec.target).and_then(|mut target| {
-                    judge_target(&mut target, view, evaluator, principal);
-                    target.policy_decision().take()
-                });
+                self.policy_decision = found.and_then(|it| judge_schedule(it, view, evaluator, principal));
             }
         }
     )*};
 }
 governed_by_schedule!(schedules::Trigger, schedules::Backfill, schedules::Resume);
+
+/// Decides whether the caller could start a schedule's job, run, rollout or task.
+fn judge_schedule(
+    mut it: schedules::Schedule,
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    caller: Principal,
+) -> Option<Box<PolicyDecision>> {
+    let judge = |target: &mut schedules::Target| {
+        judge_target(target, view, evaluator, caller.clone());
+        target.policy_decision().take()
+    };
+    if let Some(target) = &mut it.spec.target {
+        return judge(target);
+    } else if !cluster::has(view, Feature::CallerRights) {
+        return None;
+    }
+    let owner = Principal::of(view, &it.actor()).unwrap_or_default();
+    let tools = it.spec.task.iter_mut().flat_map(|task| task.spec.targets());
+    if let Some(denial) = tools.filter_map(judge).find(|it| !it.allowed && owner != caller) {
+        return Some(denial);
+    }
+    let denial = it.spec.rollout.and_then(|start| {
+        let nodes = Vec::from_iter(selected(view, &start.selection).map(|(id, _)| id));
+        let rollout = preview::rollout_of(&start, owner, nodes.len());
+        rights::denial(view, evaluator, (&rollout, &caller), nodes.into_iter())
+    });
+    Some(policy_decision(evaluator, caller, denial))
+}
+
+/// Applies the access policy to whoever continues a rollout, even though its jobs run as its owner.
+macro_rules! governed_by_rollout {
+    ($($command:ty: $is_retry:literal),*) => {$(
+        impl Governed for $command {
+            fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+                let it = rollouts::rollout(view, self.rollout_id).filter(|_| cluster::has(view, Feature::CallerRights));
+                self.policy_decision = it.map(|it| {
+                    let denial = rights::denial_of_continuation(view, evaluator, (&it, &principal), $is_retry);
+                    policy_decision(evaluator, principal, denial)
+                });
+            }
+        }
+    )*};
+}
+governed_by_rollout!(rollouts::Resume: false, rollouts::Retry: true);
 
 impl Governed for tasks::Start {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
@@ -116,7 +160,7 @@ pub(crate) fn judge_target(
 /// before it gets a lease.
 fn policy_decision(
     evaluator: &Evaluator,
-    usage: Usage,
+    principal: Principal,
     found: Option<(Resource, Decision)>,
 ) -> Box<PolicyDecision> {
     let (node, decision) = found.unzip();
@@ -127,7 +171,7 @@ fn policy_decision(
     };
     Box::new(PolicyDecision {
         version: evaluator.version,
-        principal: usage.principal,
+        principal,
         target: node.map(|node| node.target()),
         allowed,
         reason,

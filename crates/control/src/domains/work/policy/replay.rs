@@ -1,4 +1,4 @@
-//! The dry run of an access policy: evaluates it against the jobs and runs in the last week of the journal.
+//! The dry run of an access policy: evaluates it against the jobs, rollouts and runs in the last week of the journal.
 //!
 //! The result states whether the replay covered the whole week.
 
@@ -12,10 +12,12 @@ use palyra_policy::{Action, Decision};
 use palyra_proto::policy::v1 as wire;
 use palyra_state::access::{self, Role};
 use palyra_state::policy::{Principal, Resource};
+use palyra_state::rollouts::Rollout;
 use palyra_state::tables::JOURNAL;
 use palyra_state::{Cursor, Id, Read, Row, journal, limits};
 
 use crate::components::evaluator::{Evaluator, Usage};
+use crate::domains::work::rollouts::rights::{self, Ruling};
 
 /// The time that a replay looks back, in milliseconds.
 const WINDOW: u64 = 7 * limits::DAY;
@@ -29,7 +31,7 @@ pub(super) fn replay(view: &dyn Read, evaluator: &Evaluator, now: u64) -> wire::
     let (began, window_start) = (platform::now(), now.saturating_sub(WINDOW));
     let mut tally = Tally::default();
     // Go back only as far as job and run rows are complete. Older audit rows may exist, but these were trimmed.
-    let trimmed = journal::complete_after_for(view, "dispatch.submitted,run.submitted");
+    let trimmed = journal::complete_after_for(view, "dispatch.submitted,rollout.targets,run.submitted");
     let mut complete = trimmed == Cursor::default();
     let mut reached = now;
     view.scan_rev(
@@ -83,6 +85,9 @@ impl Tally {
                 self.workers.entry(row.detail("run").to_owned()).or_insert(device);
                 return;
             }
+            "rollout.targets" if row.detail("state") == "running" => {
+                return self.add_targets(view, evaluator, row);
+            }
             _ => return,
         };
         let usage = Usage {
@@ -90,15 +95,39 @@ impl Tally {
             action,
             name: name.to_owned(),
         };
-        match decide_on(view, evaluator, &usage, node) {
+        let ruling = decide_on(view, evaluator, &usage, node);
+        self.count(usage, ruling, row);
+    }
+
+    /// Judges each node that a rollout started on, as the leader would.
+    fn add_targets(&mut self, view: &dyn Read, evaluator: &Evaluator, row: &Row) {
+        let mut it = Rollout {
+            capability: row.detail("capability").to_owned(),
+            ..Rollout::default()
+        };
+        row.detail("check").clone_into(&mut it.pace.check);
+        it.counts.pending = row.detail("targets").parse().unwrap_or(1);
+        let usage = Usage {
+            principal: principal_of(view, row),
+            action: Action::Invoke,
+            name: it.capability.clone(),
+        };
+        for id in journal::listed_devices(&row.detail).filter_map(Id::parse) {
+            let ruling = rights::decide(view, evaluator, &it, &usage.principal, id);
+            self.count(usage.clone(), ruling, row);
+        }
+    }
+
+    fn count(&mut self, usage: Usage, ruling: Option<Ruling>, row: &Row) {
+        match ruling {
             None => self.skipped += 1,
             Some((_, decision)) if decision.allowed => self.allowed += 1,
             Some((node, decision)) => {
                 let group = self.denials.entry((usage, node.id));
                 let denial = group.or_insert_with_key(|(usage, _)| wire::PolicyDenial {
                     principal: usage.principal.to_string(),
-                    action: action.as_str().to_owned(),
-                    name: name.to_owned(),
+                    action: usage.action.as_str().to_owned(),
+                    name: usage.name.clone(),
                     node_id: node.id.to_string(),
                     node_name: node.name,
                     reason: decision.reason(),
@@ -127,11 +156,18 @@ pub(super) fn decide_on(
 }
 
 fn principal_of(view: &dyn Read, row: &Row) -> Principal {
-    let operator = row.actor.strip_prefix("operator/").unwrap_or(&row.actor);
+    let (operator, token) = match row.detail("owner") {
+        "" => (
+            row.actor.strip_prefix("operator/").unwrap_or(&row.actor),
+            row.detail("token"),
+        ),
+        // The leader starts a rollout's jobs, so the row names the rollout's owner.
+        owner => (owner, row.detail("owner_token")),
+    };
     let role = access::operator(view, operator).map_or(Role::Viewer, |found| found.role());
     Principal {
         operator: operator.to_owned(),
-        token: row.detail("token").to_owned(),
+        token: token.to_owned(),
         role: Role::parse(row.detail("role")).map_or(role, |token| token.min(role)) as i32,
     }
 }

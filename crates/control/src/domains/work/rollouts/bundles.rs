@@ -1,34 +1,127 @@
-//! The checks and the preview's warnings for rollouts that install, roll back or remove a bundle.
+//! Rollouts that install, roll back or remove a bundle: their checks, warnings and versions ([`Versions`]).
 //!
-//! They explain early what the nodes would answer. They enforce nothing, because each agent checks a bundle itself.
+//! The checks explain early what the nodes would answer; each agent checks a bundle itself. Invariant: a rollout
+//! downgrades a node only from a version that its preview named.
 
 use std::collections::BTreeMap;
 
 use palyra_bundle::{ANY, Version};
-use palyra_state::bundles::{Content, INSTALL, UPGRADE};
-use palyra_state::rollouts::Start;
-use palyra_state::{Read, facts, nodes};
+use palyra_state::bundles::Content;
+use palyra_state::names::{BUNDLE_CAPABILITIES, INSTALL, ROLLBACK, UNINSTALL, UPGRADE};
+use palyra_state::rollouts::{self, Rollout, Start};
+use palyra_state::{Feature, Id, Read, cluster, facts, nodes};
 use serde::Deserialize;
 
+use super::changes::Change;
 use super::info::count;
 use super::results::Names;
 use super::selection::selected;
 use crate::base::error::Error;
 use crate::domains::bundles::find;
 
-/// The capabilities that an agent offers once its owner has listed trusted keys.
-const CAPABILITIES: [&str; 4] = [INSTALL, "bundle.rollback", "bundle.remove", UPGRADE];
-
 #[derive(Deserialize)]
 struct Input {
     name: String,
-    version: String,
-    head: HeadInput,
+    version: Option<Version>,
+    head: Option<HeadInput>,
 }
 
 #[derive(Deserialize)]
 struct HeadInput {
     digest: String,
+}
+
+/// The versions that a rollout of a bundle installs and may replace.
+pub(crate) struct Versions {
+    capability: String,
+    input: Input,
+    /// The newest version on which the job may run; `None` if it may run on any.
+    limit: Option<Version>,
+}
+
+impl Versions {
+    /// `None` unless the capability changes a bundle.
+    fn new(capability: &str, input: &[u8], replaces_up_to: &str) -> Option<Versions> {
+        let input = BUNDLE_CAPABILITIES
+            .contains(&capability)
+            .then(|| serde_json::from_slice::<Input>(input).ok())??;
+        let installed = input.head.as_ref().and(input.version.clone());
+        Some(Versions {
+            capability: capability.to_owned(),
+            limit: installed.max(replaces_up_to.parse().ok()),
+            input,
+        })
+    }
+
+    pub(crate) fn of(view: &dyn Read, it: &Rollout) -> Option<Versions> {
+        let input = BUNDLE_CAPABILITIES
+            .contains(&it.capability.as_str())
+            .then(|| rollouts::input(view, it.id))??;
+        Versions::new(&it.capability, &input, &it.replaces_up_to)
+    }
+
+    pub(crate) fn of_start(start: &Start) -> Option<Versions> {
+        Versions::new(&start.capability, &start.input, &start.replaces_up_to)
+    }
+
+    /// The version that the node reports.
+    fn on(&self, view: &dyn Read, device_id: Id) -> Option<Version> {
+        let name = if self.capability == UPGRADE {
+            "agent_version".to_owned()
+        } else {
+            facts::bundle(&self.input.name)
+        };
+        nodes::facts(view, device_id).get(&name)?.parse().ok()
+    }
+
+    /// Whether the node has the version already, and whether it has one that the rollout may not replace.
+    pub(crate) fn compare(&self, view: &dyn Read, device_id: Id) -> (bool, bool) {
+        let has = self.on(view, device_id);
+        let is_newer =
+            self.limit.is_some() && has > self.limit && cluster::has(view, Feature::OrderedChanges);
+        (has.is_some() && has == self.input.version, is_newer)
+    }
+
+    /// Whether the rollout installs a bundle that declares this capability, or an MCP server that may offer it.
+    pub(crate) fn brings(&self, view: &dyn Read, capability: &str) -> bool {
+        let declares = |declared: &String| match declared.strip_suffix('*') {
+            Some(server) => capability.starts_with(server),
+            None => declared == capability,
+        };
+        let version = self.input.version.as_ref().filter(|_| self.capability == INSTALL);
+        let found = version.and_then(|version| find(view, &self.input.name, version.as_str()).ok());
+        cluster::has(view, Feature::OrderedChanges)
+            && found.is_some_and(|it| it.content.capabilities.iter().any(declares))
+    }
+}
+
+/// Whether the rollout installs the bundle that declares its check.
+pub(crate) fn brings_check(view: &dyn Read, start: &Start) -> bool {
+    Versions::of_start(start).is_some_and(|it| it.brings(view, &start.pace.check))
+}
+
+/// Fills in the bundle of an operator's rollout, and the newest version that its preview says it replaces. An upgrade
+/// of the agent replaces a newer version only with `--rollback`.
+pub(super) fn describe(view: &dyn Read, start: &mut Start) {
+    let Some(own) = Versions::of_start(start).filter(|_| cluster::has(view, Feature::OrderedChanges)) else {
+        return;
+    };
+    let version = own.input.version.iter().map(|version| format!("@{version}"));
+    start.bundle = String::from_iter(own.input.name.chars().take(palyra_state::limits::NAME_MAX))
+        + &String::from_iter(version);
+    if own.capability == UNINSTALL || (own.capability == UPGRADE && own.input.head.is_some()) {
+        return;
+    }
+    let installed = selected(view, &start.selection).filter_map(|(id, _)| own.on(view, id));
+    let open = Change::of_start(start).overlapping(view, rollouts::open(view));
+    let coming = open
+        .iter()
+        .filter_map(|(_, it)| Versions::of(view, it)?.input.version);
+    start.replaces_up_to = installed
+        .chain(coming)
+        .max()
+        .map(String::from)
+        .unwrap_or_default();
 }
 
 /// The reason why a node lacks this capability, and the remedy. `None` unless it is a capability for bundles.
@@ -38,7 +131,7 @@ pub(super) fn why_not_offered(capability: &str) -> Option<String> {
     } else {
         ""
     };
-    CAPABILITIES.contains(&capability).then(|| {
+    BUNDLE_CAPABILITIES.contains(&capability).then(|| {
         format!(
             "a node offers {capability} only if its owner has listed trusted keys (`palyra node run --trusted-keys \
              FILE`, default /etc/palyra/trusted-keys.toml){launcher}; agents of earlier releases never offer it"
@@ -51,12 +144,19 @@ pub(super) fn why_not_offered(capability: &str) -> Option<String> {
 /// Fails if the input is not that of a version in the catalog, so that an approver sees a name and a version that
 /// belong to the digest.
 pub(super) fn installed_by(view: &dyn Read, start: &Start) -> Result<Option<Content>, Error> {
-    let installs = [INSTALL, UPGRADE].contains(&start.capability.as_str());
-    let Some(Ok(input)) = installs.then(|| serde_json::from_slice::<Input>(&start.input)) else {
+    let input = Versions::of_start(start).map(|it| it.input);
+    let Some(Input {
+        name,
+        version: Some(version),
+        head: Some(head),
+    }) = input
+    else {
         return Ok(None);
     };
-    let content = find(view, &input.name, &input.version)?.content;
-    if input.head.digest != content.head.digest.to_string() {
+    let bundle = find(view, &name, version.as_str())?;
+    let is_known = bundle.heads().any(|digest| digest.to_string() == head.digest);
+    let content = bundle.content;
+    if !is_known {
         let label = content.label();
         let cause = format!(
             "the head of {label} is {}, and the input names another",
@@ -104,47 +204,86 @@ pub(super) fn check_platforms(view: &dyn Read, start: &Start) -> Result<(), Erro
     ))
 }
 
-/// Explains which selected nodes will be skipped, will fail, or have nothing to do.
-pub(super) fn warnings(view: &dyn Read, start: &Start) -> Vec<String> {
-    let Some(not_offered) = why_not_offered(&start.capability) else {
-        return Vec::new();
+/// Formats groups of nodes, each after its count and before some names.
+fn lines(groups: BTreeMap<String, Names>) -> Vec<String> {
+    let line = |(outcome, names): (String, Names)| {
+        let (total, shown) = (names.count, names.into_vec());
+        let more = if total as usize > shown.len() { ", …" } else { "" };
+        format!("{} {outcome}: {}{more}", count(total, "node"), shown.join(", "))
     };
-    let content = installed_by(view, start).ok().flatten();
-    let (mut groups, mut is_missing) = (BTreeMap::<String, Names>::new(), false);
+    groups.into_iter().map(line).collect()
+}
+
+/// Returns warnings about the selected nodes that will be skipped, fail, go back or have nothing to do, and notes.
+pub(super) fn findings(view: &dyn Read, start: &Start) -> (Vec<String>, Vec<String>) {
+    let Some(not_offered) = why_not_offered(&start.capability) else {
+        return Default::default();
+    };
+    let (versions, content) = (
+        Versions::of_start(start),
+        installed_by(view, start).ok().flatten(),
+    );
+    let (mut groups, mut undone) = (BTreeMap::<String, Names>::new(), BTreeMap::<String, Names>::new());
+    let mut is_missing = false;
     for (id, name) in selected(view, &start.selection) {
         let node = nodes::node(view, id).unwrap_or_default();
         let is_offered = node.capability(&start.capability).is_some();
         is_missing |= !is_offered;
-        let Some(content) = content.as_ref().filter(|_| is_offered) else {
+        let Some(versions) = versions
+            .as_ref()
+            .filter(|it| is_offered && !it.compare(view, id).1)
+        else {
             continue;
         };
-        let reported = nodes::reported_facts(view, id)
-            .values
-            .remove(&facts::bundle(&content.name));
-        let has = reported.and_then(|text| text.parse::<Version>().ok());
-        let wanted = content.version.parse::<Version>().ok();
-        let outcome = if !fits(content, &node.platform) {
-            format!("will fail, because {}", lacks_platform(content))
-        } else if has == wanted {
-            format!("will keep {}, which is already installed", content.label())
-        } else if has > wanted {
-            format!(
-                "will keep a newer version and fail, unless {} is the previous one",
-                content.label()
-            )
-        } else {
-            continue;
-        };
-        groups.entry(outcome).or_default().add(name);
+        let (has, wanted) = (versions.on(view, id), &versions.input.version);
+        match (&content, has) {
+            (Some(content), has) => {
+                if let Some(outcome) = outcome(content, &node, has.as_ref(), wanted.as_ref()) {
+                    groups.entry(outcome).or_default().add(name);
+                }
+            }
+            (None, Some(has)) if start.capability != UNINSTALL && Some(&has) != wanted.as_ref() => {
+                undone
+                    .entry(format!("will go back from {has}"))
+                    .or_default()
+                    .add(name);
+            }
+            _ => {}
+        }
     }
-    let lines = groups.into_iter().map(|(outcome, names)| {
-        let (total, shown) = (names.count, names.into_vec());
-        let more = if total as usize > shown.len() { ", …" } else { "" };
-        format!("{} {outcome}: {}{more}", count(total, "node"), shown.join(", "))
-    });
-    is_missing
-        .then_some(not_offered)
-        .into_iter()
-        .chain(lines)
-        .collect()
+    let (mut warnings, mut notes) = (lines(groups), lines(undone));
+    warnings.splice(..0, is_missing.then_some(not_offered));
+    if let Some(versions) = versions.filter(|_| start.capability == ROLLBACK && notes.len() > 1) {
+        warnings.append(&mut notes);
+        let name = versions.input.name;
+        warnings.push(format!(
+            "to undo only one version, select its nodes: -l bundle.{name}=VERSION"
+        ));
+    }
+    (warnings, notes)
+}
+
+/// What installing the `wanted` version does to a node that `has` one, unless it is an ordinary installation.
+fn outcome(
+    content: &Content,
+    node: &nodes::Node,
+    has: Option<&Version>,
+    wanted: Option<&Version>,
+) -> Option<String> {
+    let (label, agent) = (content.label(), node.agent_version.parse::<Version>().ok());
+    if !fits(content, &node.platform) {
+        Some(format!("will fail, because {}", lacks_platform(content)))
+    } else if agent < content.oldest_agent.parse().ok() {
+        let oldest = &content.oldest_agent;
+        Some(format!(
+            "will fail, because {label} needs an agent of version {oldest} or later"
+        ))
+    } else if has == wanted {
+        Some(format!("will keep {label}, which is already installed"))
+    } else {
+        let newer = has.filter(|_| has > wanted)?;
+        Some(format!(
+            "will be downgraded from {newer} if {label} is the previous version, and fail otherwise"
+        ))
+    }
 }

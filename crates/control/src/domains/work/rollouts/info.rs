@@ -2,9 +2,10 @@
 
 use palyra_proto::rollout::v1 as wire;
 use palyra_state::limits::{HOUR, MINUTE, SECOND};
-use palyra_state::rollouts::{self, Rollout, Start, State};
-use palyra_state::{Read, duration};
+use palyra_state::rollouts::{self, Rollout, Start, State, Turn};
+use palyra_state::{Feature, Read, cluster, duration};
 
+use super::changes::Change;
 use super::{spec, window};
 use crate::control::Control;
 
@@ -65,7 +66,9 @@ impl Control {
                 skipped: counts.skipped,
                 offline: counts.offline,
                 silent: counts.silent,
-                retriable: counts.retriable,
+                // A rollout that never began cannot be retried.
+                retriable: if it.has_begun { counts.retriable } else { 0 },
+                held: counts.held,
             }),
             waves: waves(it),
             owner: it.owner.to_string(),
@@ -75,7 +78,7 @@ impl Control {
             revision: it.revision,
             approval_id: it.approval_id.map(|id| id.to_string()).unwrap_or_default(),
             schedule: it.schedule.clone(),
-            retrying: it.sweep.is_some() && it.state() != State::Stopping,
+            retrying: it.sweep.is_some_and(|sweep| !sweep.only_accepts) && it.state() != State::Stopping,
         }
     }
 }
@@ -115,11 +118,20 @@ pub(super) fn waits_for(view: &dyn Read, it: &Rollout, now: u64, wall_ms: u64) -
     let counts = it.counts;
     let running = || count(counts.running, "running target");
     let silent = || format!("{} to reconnect after the job", count(counts.silent, "node"));
+    let settling = || {
+        format!(
+            "{} to stay connected after the job",
+            count(counts.settling, "node")
+        )
+    };
     let is_wave_started = counts.started >= it.wave_end();
     match it.state() {
         State::Succeeded | State::Failed | State::Cancelled => String::new(),
         State::Selecting => "the selection of its nodes".to_owned(),
         State::AwaitingApproval => "a second person's approval".to_owned(),
+        State::Paused if it.awaits_nodes => {
+            "those nodes to return, or a resume that gives them up".to_owned()
+        }
         State::Paused => "its owner or an admin to resume it".to_owned(),
         State::Stopping if it.sweep.is_some() => "its pending targets to be skipped".to_owned(),
         _ if it.sweep.is_some() => "the retry to make its targets pending".to_owned(),
@@ -130,6 +142,7 @@ pub(super) fn waits_for(view: &dyn Read, it: &Rollout, now: u64, wall_ms: u64) -
             )
         }
         _ if counts.pending == 0 || is_wave_started => match (counts.running, counts.silent) {
+            (0, 0) if counts.settling > 0 => settling(),
             (0, 0) => "new nodes that match its selector".to_owned(),
             (0, _) => silent(),
             _ if counts.pending == 0 => format!("{} to finish", running()),
@@ -137,6 +150,10 @@ pub(super) fn waits_for(view: &dyn Read, it: &Rollout, now: u64, wall_ms: u64) -
         },
         _ if counts.offline == counts.pending => {
             format!("{} to connect", count(counts.offline, "offline node"))
+        }
+        _ if it.awaits_retries() => "its retried targets to succeed".to_owned(),
+        _ if counts.held > 0 && counts.running == 0 && it.room().min(counts.queued()) == 0 => {
+            if counts.silent > 0 { silent() } else { settling() }
         }
         _ => waits_for_turn(view, it, wall_ms),
     }
@@ -169,12 +186,24 @@ fn waits_for_turn(view: &dyn Read, it: &Rollout, wall_ms: u64) -> String {
             limit.limit, limit.key
         );
     }
+    // A sample is enough, because the leader starts the targets on other nodes within moments.
+    let sample = rollouts::queued(view, it.id, None, 8);
+    let overlapping = Change::of(view, it).overlapping(view, rollouts::open(view));
+    let overlapping = Vec::from_iter(overlapping.into_iter().map(|(overlap, _)| overlap));
+    let earlier = sample
+        .iter()
+        .find_map(|id| match rollouts::turn(view, it, &overlapping, *id) {
+            Turn::After(work) if cluster::has(view, Feature::OrderedChanges) => Some(work),
+            _ => None,
+        });
+    if let Some(work) = earlier {
+        return format!("{work}, which changes the same thing and comes first");
+    }
     let is_busy = |id| {
         let node = palyra_state::nodes::node(view, id);
-        node.is_some_and(|node| rollouts::readiness(view, it, &node) == rollouts::Readiness::Busy)
+        node.is_some_and(|node| rollouts::readiness(view, it, &node, true) == rollouts::Readiness::Busy)
     };
-    // A sample is enough, because the leader starts the targets on other nodes within moments.
-    if rollouts::queued(view, it.id, None, 8).into_iter().all(is_busy) {
+    if sample.into_iter().all(is_busy) {
         return "nodes that are busy with other jobs".to_owned();
     }
     String::new()

@@ -2,67 +2,39 @@
 
 use std::collections::BTreeSet;
 
-use palyra_policy::Action;
 use palyra_proto::rollout::v1 as wire;
 use palyra_state::nodes::{self, Effect, Node};
-use palyra_state::policy::{Principal, Resource};
-use palyra_state::rollouts::{self, Candidate, Pace, Readiness, Rollout, Start, limits, reasons};
+use palyra_state::policy::Principal;
+use palyra_state::rollouts::{self, Readiness, Rollout, Start, limits, reasons};
 use palyra_state::{Code, Id, Read, Reject, approvals, duration, files};
 
+use super::bundles::{self, Versions};
+use super::changes::Change;
 use super::results::Names;
-use super::selection::{selected, trusted_name};
-use super::{bundles, info, spec, window};
+use super::selection::{self, selected, trusted_name};
+use super::{info, pacing, rights, spec, window};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::selector::device_label;
-use crate::components::evaluator::{Evaluator, Usage};
+use crate::components::evaluator::Evaluator;
 use crate::control::Control;
 
 /// The outcome of a node that would get the job at its turn.
 const READY: &str = "ready";
 /// The outcomes in a preview, in the order in which they are listed.
-const OUTCOMES: [&str; 6] = [
+const OUTCOMES: [&str; 7] = [
     READY,
     reasons::OFFLINE,
     reasons::NO_CAPABILITY,
     reasons::WRONG_FILES,
     reasons::CORDONED,
     reasons::DENIED,
+    reasons::NEWER_VERSION,
 ];
 /// The most capabilities that an error suggests.
 const SUGGESTED: usize = 16;
 /// An agent starts the description of a capability with `reboots = true` with this text. It sends no other sign.
 const REBOOTS: &str = "(reboots the machine)";
-
-/// Evaluates the access policy for the rollout's capability and its check on one node. `None` if the node is unknown.
-pub(crate) fn judge(
-    view: &dyn Read,
-    evaluator: &Evaluator,
-    it: &Rollout,
-    device_id: Id,
-) -> Option<Candidate> {
-    let mut candidate = Candidate {
-        device_id,
-        attributes: None,
-        allowed: true,
-    };
-    if evaluator.in_force() {
-        let node = Resource::of(view, device_id)?;
-        let mut names = [&it.capability, &it.pace.check]
-            .into_iter()
-            .filter(|name| !name.is_empty());
-        candidate.attributes = Some(node.target().attributes);
-        candidate.allowed = names.all(|name| {
-            let usage = Usage {
-                principal: it.owner.clone(),
-                action: Action::Invoke,
-                name: name.clone(),
-            };
-            evaluator.decide_among(&usage, &node, it.counts.total()).allowed
-        });
-    }
-    Some(candidate)
-}
 
 /// Refuses a rollout with an option that cannot take effect. Nodes that match later may suit a rollout that follows its
 /// selector, so only its check is compared with its nodes.
@@ -106,7 +78,7 @@ pub(crate) fn check_nodes(view: &dyn Read, start: &Start) -> Result<(), Error> {
     bundles::check_platforms(view, start)?;
     check_files(view, start)?;
     check_reboots(view, start)?;
-    check_soaks(&start.pace, || selected(view, &start.selection).count() as u32)
+    pacing::check_soaks(&start.pace, || selected(view, &start.selection).count() as u32)
 }
 
 /// Refuses a rollout unless some selected node accepts its files, with the first node's reason.
@@ -154,45 +126,14 @@ fn check_reboots(view: &dyn Read, start: &Start) -> Result<(), Error> {
     Ok(())
 }
 
-/// Refuses soak times that use up the time limit before the last wave. Calls `total` only if the result depends on it.
-fn check_soaks(pace: &Pace, total: impl FnOnce() -> u32) -> Result<(), Error> {
-    let listed = pace.waves.len() as u32;
-    if u64::from(listed) * pace.soak_ms < pace.until_ms {
-        return Ok(());
-    }
-    // An empty wave does not soak, and no wave follows the one that takes the last target.
-    let total = total();
-    let ends = (0..listed).map(|wave| pace.wave_end(wave, total));
-    let soaks = ends.filter(|end| *end < total).collect::<BTreeSet<_>>().len() as u64;
-    if soaks * pace.soak_ms < pace.until_ms {
-        return Ok(());
-    }
-    let (soak, until) = (duration(pace.soak_ms), duration(pace.until_ms));
-    let cause = format!(
-        "the time limit of {until} would pass before the last wave, which follows {soaks} soak times of {soak}"
-    );
-    Err(Error::invalid(
-        "soak_ms",
-        cause,
-        "shorten --soak, use fewer waves, or raise --until",
-    ))
-}
-
-/// Warns if a wave can pass before the cluster notices a lost node, which takes up to `notice_ms`.
-fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> {
-    let is_paced = !pace.waves.is_empty() || pace.soak_ms > 0;
-    (is_paced && pace.check.is_empty() && pace.soak_ms < notice_ms).then(|| {
-        format!(
-            "the cluster needs about {} to notice a lost node, so a wave can pass although its job cut a node off; \
-             use a longer --soak, or --check",
-            duration(notice_ms)
-        )
-    })
-}
-
 /// Refuses a rollout unless some selected node can run it. Reads nodes only until it has found one.
 fn check_offers(view: &dyn Read, start: &Start) -> Result<(), Error> {
-    let (capability, check) = (&start.capability, &start.pace.check);
+    let capability = &start.capability;
+    let check = if bundles::brings_check(view, start) {
+        ""
+    } else {
+        &start.pace.check
+    };
     let mut missing_label = start.pace.per_label.as_ref().map(|it| &it.key);
     let (mut count, mut has_capability, mut has_both, mut offered) = (0, false, false, BTreeSet::new());
     for (id, _) in selected(view, &start.selection) {
@@ -250,15 +191,73 @@ fn offers(node: &Node, name: &str) -> bool {
 }
 
 /// A node's expected outcome at its turn, as one of [`OUTCOMES`]. An offline node is judged by its last registration.
-fn outcome(view: &dyn Read, evaluator: &Evaluator, it: &Rollout, node: &Node) -> &'static str {
-    let Some(candidate) = judge(view, evaluator, it, node.device_id) else {
+fn outcome(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    it: &Rollout,
+    node: &Node,
+    brings_check: bool,
+) -> &'static str {
+    let Some((_, decision)) = rights::decide(view, evaluator, it, &it.owner, node.device_id) else {
         return reasons::OFFLINE;
     };
-    match rollouts::readiness(view, it, node) {
-        _ if !candidate.allowed => reasons::DENIED,
+    match rollouts::readiness(view, it, node, brings_check) {
+        _ if !decision.allowed => reasons::DENIED,
         Readiness::Skipped(reason) => reason,
         _ if node.session.is_none() => reasons::OFFLINE,
         Readiness::Ready | Readiness::Busy => READY,
+    }
+}
+
+/// The rollout that this command would start on `total` nodes.
+pub(crate) fn rollout_of(start: &Start, owner: Principal, total: usize) -> Rollout {
+    let mut it = Rollout {
+        capability: start.capability.clone(),
+        pace: start.pace.clone(),
+        owner,
+        follows: start.follows,
+        files: start.files.clone(),
+        ..Rollout::default()
+    };
+    it.counts.pending = total as u32;
+    it
+}
+
+/// Why the rollout would run on none of the nodes that it selects now; `None` if it would run on one.
+pub(crate) fn obstacle(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    start: &Start,
+    owner: Principal,
+) -> Option<String> {
+    if let Err(Error::Invalid { cause, .. }) = bundles::installed_by(view, start) {
+        return Some(cause);
+    }
+    // Only the policy needs the number of targets, which takes a pass over the fleet.
+    let total = if evaluator.in_force() {
+        selected(view, &start.selection).count()
+    } else {
+        0
+    };
+    let (it, brings_check) = (
+        rollout_of(start, owner, total),
+        bundles::brings_check(view, start),
+    );
+    let mut causes = BTreeSet::new();
+    for node in selected(view, &start.selection).filter_map(|(id, _)| nodes::node(view, id)) {
+        causes.insert(match outcome(view, evaluator, &it, &node, brings_check) {
+            READY | reasons::OFFLINE => return None,
+            reasons::DENIED => "the access policy denies it",
+            reasons::CORDONED => "the node is cordoned",
+            _ => "the node does not offer the capability or the check",
+        });
+    }
+    match causes.is_empty() {
+        true => (!start.follows).then(|| "no node matches its selector".to_owned()),
+        false => Some(format!(
+            "it can run on no selected node: {}",
+            Vec::from_iter(causes).join(", or ")
+        )),
     }
 }
 
@@ -274,23 +273,26 @@ fn preview(
         spec.nodes = targets.iter().map(|(_, name)| name.clone()).collect();
         spec.nodes.sort();
     }
-    let mut it = Rollout {
-        capability: start.capability.clone(),
-        pace: start.pace.clone(),
-        owner,
-        follows: start.follows,
-        files: start.files.clone(),
-        ..Rollout::default()
-    };
-    it.counts.pending = targets.len() as u32;
+    let it = rollout_of(start, owner, targets.len());
+    let (versions, brings_check) = (Versions::of_start(start), bundles::brings_check(view, start));
+    let (mut warnings, notes) = bundles::findings(view, start);
+    warnings.extend(selection::selector_warnings(view, &start.selection.selector));
+    warnings.extend(Change::of_start(start).warnings(view, &Vec::from_iter(targets.iter().map(|it| it.0))));
+    let mut changing = 0;
     let mut groups = OUTCOMES.map(|outcome| (outcome, Names::default()));
     let (mut once, mut unchecked, mut unlabelled, mut with_outputs) = (0, 0, 0, 0);
     let key = it.pace.per_label.as_ref().map(|limit| &limit.key);
     for (id, name) in targets {
         let node = nodes::node(view, id);
-        let outcome = node
+        let (is_current, is_newer) = versions
             .as_ref()
-            .map_or(reasons::OFFLINE, |node| outcome(view, evaluator, &it, node));
+            .map_or((false, false), |it| it.compare(view, id));
+        let outcome = match &node {
+            _ if is_newer => reasons::NEWER_VERSION,
+            Some(node) => outcome(view, evaluator, &it, node, brings_check),
+            None => reasons::OFFLINE,
+        };
+        changing += u32::from(outcome == READY && !is_current);
         if let Some((_, names)) = groups.iter_mut().find(|(listed, _)| *listed == outcome) {
             names.add(name);
         }
@@ -299,10 +301,10 @@ fn preview(
         once += u32::from(capability.is_some_and(|capability| capability.effect() == Effect::Once));
         let declared = capability.and_then(|capability| capability.files.as_ref());
         with_outputs += u32::from(declared.is_some_and(|it| !it.outputs.is_empty()));
-        unchecked += u32::from(capability.is_some() && !offers(&node, &it.pace.check));
+        unchecked += u32::from(capability.is_some() && !brings_check && !offers(&node, &it.pace.check));
         unlabelled += u32::from(key.is_some_and(|key| !nodes::labels(view, id).contains_key(key)));
     }
-    let mut warnings = bundles::warnings(view, start);
+    warnings.extend(pacing::coverage_warnings(&it, changing));
     if unchecked > 0 {
         let (nodes, check) = (info::count(unchecked, "node"), &it.pace.check);
         warnings.push(format!("{nodes} without the check {check} will be skipped"));
@@ -327,6 +329,7 @@ fn preview(
         with_outputs,
         needs_approval: approvals::rollout_needs_approval(view, it.counts.total(), it.follows),
         warnings,
+        notes,
         spec: Some(spec),
         ..wire::PreviewRolloutResponse::default()
     }
@@ -348,8 +351,9 @@ impl Control {
         let (actor, wall_ms) = (caller.actor(), self.wall_time_estimate());
         let notice_ms = u64::try_from(self.timings().heartbeat_timeout.as_millis()).unwrap_or(u64::MAX);
         let previewed = self.evaluate(move |view, evaluator| {
-            let start = spec::start_of(view, &request.spec.unwrap_or_default())?;
+            let mut start = spec::start_of(view, &request.spec.unwrap_or_default())?;
             check_effect(view, &start, wall_ms)?;
+            bundles::describe(view, &mut start);
             let owner =
                 Principal::of(view, &actor).ok_or_else(|| Reject::new(Code::NoSuchOperator, [&actor]))?;
             let mut response = preview(view, evaluator, &start, owner);
@@ -372,48 +376,13 @@ impl Control {
             }
             response
                 .warnings
-                .extend(short_soak_warning(&start.pace, notice_ms));
+                .extend(pacing::short_soak_warning(&start.pace, notice_ms));
+            response
+                .warnings
+                .extend(pacing::window_warning(&start.pace, wall_ms, start.pace.until_ms));
             response.read = Some(read);
             Ok(response)
         });
         previewed.await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use palyra_state::limits::{HOUR, MINUTE};
-
-    use super::super::text::amount;
-    use super::*;
-
-    fn pace(waves: &[&str], soak_ms: u64) -> Pace {
-        Pace {
-            waves: waves.iter().map(|size| amount(size).unwrap()).collect(),
-            soak_ms,
-            until_ms: HOUR,
-            ..Pace::unlimited()
-        }
-    }
-
-    #[test]
-    fn rollout_must_reach_its_last_wave_within_the_time_limit() {
-        let fits = |waves: &[&str], total: u32| check_soaks(&pace(waves, 40 * MINUTE), || total).is_ok();
-        assert!(!fits(&["1", "2", "3"], 3));
-        assert!(fits(&["1", "2", "3"], 2));
-        assert!(!fits(&["1", "10%", "100%"], 11));
-        assert!(fits(&["1", "10%", "100%"], 10));
-    }
-
-    #[test]
-    fn rollout_preview_warns_of_a_soak_that_cannot_notice_a_lost_node() {
-        let warns = |pace: Pace| short_soak_warning(&pace, 7_000).is_some();
-        assert!(warns(pace(&["1"], 0)) && warns(pace(&[], 4_000)));
-        assert!(!warns(pace(&[], 0)) && !warns(pace(&["1"], 7_000)));
-        let check = "health".to_owned();
-        assert!(!warns(Pace {
-            check,
-            ..pace(&["1"], 0)
-        }));
     }
 }

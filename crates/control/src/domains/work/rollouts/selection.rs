@@ -3,7 +3,9 @@
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::labels::Selector;
 use palyra_state::rollouts::{Selection, limits};
-use palyra_state::{Id, Read, nodes, tables};
+use palyra_state::{Feature, Id, Read, cluster, nodes, tables};
+
+use crate::base::error::Error;
 
 /// Decides whether nodes match a rollout's selector.
 pub(crate) struct Matcher(Option<Selector>);
@@ -11,10 +13,7 @@ pub(crate) struct Matcher(Option<Selector>);
 impl Matcher {
     /// A matcher for this selector. An empty one matches every node, and one that cannot be parsed matches none.
     pub(crate) fn new(selector: &str) -> Matcher {
-        Matcher(match selector {
-            "" => Some(Selector::default()),
-            text => Selector::parse(text).ok(),
-        })
+        Matcher(Selector::stored(selector))
     }
 
     /// Whether the node matches. A revoked device may match too.
@@ -27,6 +26,46 @@ impl Matcher {
             }
         })
     }
+}
+
+/// Checks a selector that will be stored, and so evaluated by whichever replica leads.
+pub(crate) fn check(view: &dyn Read, typed: &str, next: &'static str) -> Result<(), Error> {
+    let selector = Selector::parse(typed).map_err(|cause| Error::invalid("selector", cause, next))?;
+    if selector.has_comparison() && !cluster::has(view, Feature::Comparisons) {
+        let cause = "a stored comparison needs feature level 6";
+        return Err(Error::invalid(
+            "selector",
+            cause,
+            "upgrade every replica: palyra cluster upgrade status",
+        ));
+    }
+    Ok(())
+}
+
+/// Warns of each value that the selector excludes but that no node has, because a typo there widens the selection.
+/// Also warns of the first value that a comparison may misread.
+pub(crate) fn selector_warnings(view: &dyn Read, selector: &str) -> Vec<String> {
+    let selector = Selector::stored(selector).unwrap_or_default();
+    let mut compared = selector
+        .has_comparison()
+        .then(|| fleet(view, None))
+        .into_iter()
+        .flatten();
+    let doubt = compared.find_map(|id| selector.doubt(&nodes::selectable(view, id)));
+    let mut idle = Vec::from_iter(selector.exclusions().into_iter().map(|it| Matcher(Some(it))));
+    for id in fleet(view, None) {
+        if idle.is_empty() {
+            break;
+        }
+        idle.retain(|it| !it.matches(view, id) || trusted_name(view, id).is_none());
+    }
+    let warn =
+        |it: Selector| format!("no node has {it}, so excluding it changes nothing; see `palyra node labels`");
+    idle.into_iter()
+        .filter_map(|it| it.0)
+        .map(warn)
+        .chain(doubt)
+        .collect()
 }
 
 /// The ids of the registered nodes after `after`, in order.

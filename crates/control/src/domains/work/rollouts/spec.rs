@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use palyra_proto::rollout::v1::RolloutSpec;
-use palyra_state::labels::Selector;
 use palyra_state::rollouts::{self, Amount, Hours, Pace, PerLabel, Selection, Start, limits};
 use palyra_state::{Code, Read, Reject, duration, facts};
 
@@ -119,8 +118,7 @@ fn selection_of(view: &dyn Read, spec: &RolloutSpec) -> Result<Selection, Error>
         return Err(Error::invalid("selector", cause, "give the nodes a common label"));
     }
     if !typed.is_empty() {
-        Selector::parse(typed)
-            .map_err(|cause| Error::invalid("selector", cause, "try it: palyra node ls -l SELECTOR"))?;
+        super::selection::check(view, typed, "try it: palyra node ls -l SELECTOR")?;
     }
     let nodes = spec.nodes.iter().map(|node| selector::node(view, trim(node)));
     Ok(Selection {

@@ -1,14 +1,19 @@
-//! The checks of replicas, schedules, backups, certificates and receivers, and the content of the sign of life.
+//! The checks of replicas, nodes, schedules, backups, certificates and receivers, and the content of the sign of life.
+
+use std::collections::BTreeSet;
 
 use palyra_state::cluster::{self, ReplicaStatus};
+use palyra_state::labels::Selector;
 use palyra_state::limits::{DAY, MINUTE, SECOND};
 use palyra_state::notify::{Receiver, Severity};
 use palyra_state::schedules::{self, Schedule};
-use palyra_state::{Read, access, backup, ca, nodes, rollouts};
+use palyra_state::{Id, Read, access, backup, ca, facts, nodes, rollouts};
 
 use super::Inputs;
 use super::batch::{Report, span};
 use super::conditions::{Finding, Findings};
+use super::presence::is_selected;
+use crate::domains::work::rollouts::selection::trusted_name;
 use crate::extras::notify::format::timestamp;
 use crate::extras::schedules::health::Checker;
 
@@ -16,6 +21,8 @@ use crate::extras::schedules::health::Checker;
 const ANSWERED: u64 = 2 * SECOND;
 /// The number of schedules that one pass checks. A check may evaluate the access policy.
 const SCHEDULES: usize = 200;
+/// The most degraded nodes that one pass finds. `palyra cluster status` counts all.
+const DEGRADED: usize = 500;
 /// The time between two rounds over all schedules.
 const SCHEDULE_PAUSE: u64 = 3 * SECOND;
 
@@ -71,6 +78,37 @@ fn voters(view: &dyn Read, inputs: &Inputs) -> (Vec<(cluster::Replica, Option<u6
         .filter(|(_, silent)| silent.is_some_and(|ms| ms <= ANSWERED))
         .count();
     (voters, up)
+}
+
+/// Checks the nodes that are degraded, and those that were `reported` so.
+pub(super) fn degraded_nodes(view: &dyn Read, selector: &Selector, reported: &BTreeSet<String>) -> Findings {
+    let reported = reported.iter().filter_map(|key| Id::parse(key));
+    let check = |id: Id| {
+        let name = trusted_name(view, id).filter(|_| is_selected(view, selector, id))?;
+        let facts = nodes::reported_facts(view, id);
+        let servers = facts
+            .values
+            .get(facts::MCP_FAILING)
+            .map(|names| format!("failing MCP servers: {names}"));
+        let problem = Vec::from_iter(facts.unavailable().into_iter().chain(servers.as_deref())).join("; ");
+        let report = |severity, what, summary: &str| {
+            Report::new(
+                severity,
+                format!("Node {name} is {what}"),
+                &id.to_string(),
+                &name,
+                summary,
+            )
+            .see(format!("/nodes/{id}"), format!("palyra node describe {name}"))
+        };
+        let finding = match problem.is_empty() {
+            true => Finding::Fine(report(Severity::Info, "repaired", "it offers everything again")),
+            false => Finding::Problem(report(Severity::Warning, "degraded", &problem)),
+        };
+        Some((id.to_string(), finding))
+    };
+    let all = BTreeSet::from_iter(nodes::degraded(view, DEGRADED).into_iter().chain(reported));
+    all.into_iter().filter_map(check).collect()
 }
 
 pub(super) fn backups(view: &dyn Read, now: u64) -> Findings {

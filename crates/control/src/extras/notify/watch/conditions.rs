@@ -40,6 +40,13 @@ pub(super) const REPLICAS: Condition = Condition {
     ],
     path: "/cluster",
 };
+pub(super) const NODES: Condition = Condition {
+    events: [
+        (names::NODE_DEGRADED, "nodes are degraded"),
+        (names::NODE_REPAIRED, "nodes are repaired"),
+    ],
+    path: "/nodes",
+};
 pub(super) const SCHEDULES: Condition = Condition {
     events: [
         (names::SCHEDULE_FAILING, "schedules are failing"),
@@ -71,6 +78,15 @@ impl Condition {
     }
 }
 
+/// The keys of the problems of this type that the memo has.
+fn stored_keys(batch: &Batch<'_>, condition: &Condition) -> BTreeSet<String> {
+    let prefix = format!("{}/", condition.events[0].0);
+    let rows = notify::memo_rows(batch.view, batch.receiver.serial, &prefix);
+    rows.into_iter()
+        .map(|(key, _)| key[prefix.len()..].to_owned())
+        .collect()
+}
+
 pub(super) fn is_reported(batch: &Batch<'_>, problem: &str, key: &str) -> bool {
     notify::memo(batch.view, batch.receiver.serial, &format!("{problem}/{key}")).is_some()
 }
@@ -85,14 +101,14 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
+    /// The keys of the reported problems.
+    pub(super) fn reported(&mut self, batch: &Batch<'_>, condition: &Condition) -> &BTreeSet<String> {
+        self.reported.get_or_insert_with(|| stored_keys(batch, condition))
+    }
+
     pub(super) fn step(&mut self, batch: &mut Batch<'_>, condition: &Condition, findings: &Findings) {
         let prefix = format!("{}/", condition.events[0].0);
-        let reported = self.reported.get_or_insert_with(|| {
-            let rows = notify::memo_rows(batch.view, batch.receiver.serial, &prefix);
-            rows.into_iter()
-                .map(|(key, _)| key[prefix.len()..].to_owned())
-                .collect()
-        });
+        let reported = self.reported.get_or_insert_with(|| stored_keys(batch, condition));
         let missing = reported.iter().filter(|key| !findings.contains_key(*key));
         for key in missing.take(CHANGES).cloned().collect::<Vec<_>>() {
             batch.set(format!("{prefix}{key}"), None);

@@ -168,6 +168,9 @@ pub(crate) fn admit_approved(
     certificate: &NewCertificate,
 ) -> Result<(String, Fingerprint), Reject> {
     let found = known(txn, request.code_id)?;
+    if found.suspended && crate::cluster::has(txn, crate::Feature::CallerRights) {
+        return Err(Reject::new(Code::KeySuspended, [&found.name]));
+    }
     if labels_need_admin(txn, &found) {
         check_labels_allowed(txn, &found)?;
     }

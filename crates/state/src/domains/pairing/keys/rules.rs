@@ -154,7 +154,13 @@ pub(crate) fn extend(txn: &mut Txn<'_>, command: &ExtendKey) -> Result<Reply, Re
     if before.revoked_at != 0 {
         return Err(Reject::new(Code::KeyRevoked, [&before.name]));
     }
-    if before.owner != operator(txn) && !is_admin(txn) {
+    let owner = access::Owner {
+        operator: &before.owner,
+        token: &rights::token_of(txn, Kind::EnrolmentKey, before.id),
+        since: before.created_at,
+    };
+    let who = Principal::of(txn, txn.actor).unwrap_or_default();
+    if !owner.yields_to(txn, &who, before.owner == who.operator) {
         return Err(Reject::new(Code::KeyNotYours, [&before.name, &before.owner]));
     }
     check_labels_allowed(txn, &before)?;
@@ -189,6 +195,7 @@ pub(crate) fn extend(txn: &mut Txn<'_>, command: &ExtendKey) -> Result<Reply, Re
     }
     if after != before {
         txn.put(&tables::ENROLMENT_KEYS, after.id, &after);
+        rights::record_continuation(txn, Kind::EnrolmentKey, after.id);
         let detail = [
             ("uses", after.uses.to_string()),
             ("expires_at", after.expires_at.to_string()),
@@ -238,17 +245,24 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, command: &RevokeKey) -> Result<Reply, Re
 
 /// Suspends every key after a restore, because the lost cluster may have used, extended or revoked it since.
 pub(crate) fn suspend_keys(txn: &mut Txn<'_>) {
-    for mut found in keys(txn) {
-        if found.revoked_at == 0 && !found.suspended {
-            found.suspended = true;
-            txn.put(&tables::ENROLMENT_KEYS, found.id, &found);
-            txn.emit(
-                "pairing.key_suspended",
-                &found.name,
-                [("used", found.used.to_string())],
-            );
-        }
+    for found in keys(txn) {
+        suspend_key(txn, found);
     }
+}
+
+/// Makes a key admit no machine until it is extended. Returns its name, unless it was revoked or suspended already.
+pub(crate) fn suspend_key(txn: &mut Txn<'_>, mut found: EnrolmentKey) -> Option<String> {
+    if found.revoked_at != 0 || found.suspended {
+        return None;
+    }
+    found.suspended = true;
+    txn.put(&tables::ENROLMENT_KEYS, found.id, &found);
+    txn.emit(
+        "pairing.key_suspended",
+        &found.name,
+        [("used", found.used.to_string())],
+    );
+    Some(found.name)
 }
 
 /// Updates a key's counters.

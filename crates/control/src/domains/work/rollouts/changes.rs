@@ -1,0 +1,259 @@
+//! What a job changes on a node ([`Change`]), and which rollouts change the same thing in another way.
+//!
+//! Apply orders such rollouts, but reads no input. The leader's releases, previews and single jobs all ask this module.
+
+use bytes::Bytes;
+use palyra_state::dispatch::Submit;
+use palyra_state::files::File;
+use palyra_state::limits::REASON_MAX;
+use palyra_state::names::{BUNDLE_CAPABILITIES, FILE_GET, FILE_PUT};
+use palyra_state::rollouts::{self, Overlap, Rollout, Start, State, TargetState, limits};
+use palyra_state::{Feature, Id, Read, cluster};
+use serde::Deserialize;
+
+use super::info::count;
+
+/// The most overlapping rollouts that a preview names.
+const NAMED: usize = 5;
+/// The position of a change that has not been submitted yet.
+const NEWEST: (u64, u64, Id) = (u64::MAX, 0, Id::from_bytes([0; 16]));
+
+/// The fields of the built-in capabilities' inputs that say what is changed.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Input {
+    name: String,
+    path: String,
+}
+
+/// The thing that a job changes.
+enum Subject {
+    /// Whatever the capability's program changes.
+    Capability,
+    Bundle(String),
+    /// The paths that the file may have: the given one, and then a name in it if that is a directory.
+    File(Vec<String>),
+}
+
+/// A capability with its input and files.
+pub(crate) struct Change<'a> {
+    capability: &'a str,
+    input: Bytes,
+    files: &'a [File],
+    /// See [`Rollout::position`].
+    position: (u64, u64, Id),
+}
+
+/// Removes `.` and repeated separators from a path. An absolute path keeps its leading slash.
+fn normalised(path: &str) -> String {
+    let parts = path.split(['/', '\\']).filter(|part| !["", "."].contains(part));
+    let root = if path.starts_with('/') { "/" } else { "" };
+    format!("{root}{}", Vec::from_iter(parts).join("/"))
+}
+
+/// Whether two paths may name one file. A relative path starts at a directory that only the node knows.
+fn may_be_same(one: &str, other: &str) -> bool {
+    let is_end = |whole: &str, end: &str| {
+        (whole.starts_with('/') || whole.contains(':')) && whole.ends_with(&format!("/{end}"))
+    };
+    one == other || is_end(one, other) || is_end(other, one)
+}
+
+/// `None` unless two copies may write one file. Otherwise returns [`Overlap::unless`]: if they name different files for
+/// one path, the end of the path that the newer copy reports if that is a directory.
+fn files_overlap(newer: &[String], older: &[String]) -> Option<String> {
+    let is_shared = |one: &String| older.iter().any(|other| may_be_same(one, other));
+    match newer {
+        [path, inside] if older.len() == 2 && may_be_same(path, &older[0]) && !is_shared(inside) => {
+            let end = &inside[path.rfind('/').map_or(0, |at| at + 1)..];
+            Some(format!("/{end}\""))
+                .filter(|text| text.len() <= REASON_MAX)
+                .or(Some(String::new()))
+        }
+        _ => newer.iter().any(is_shared).then(String::new),
+    }
+}
+
+impl<'a> Change<'a> {
+    pub(crate) fn of(view: &dyn Read, it: &'a Rollout) -> Change<'a> {
+        Change {
+            capability: &it.capability,
+            input: rollouts::input(view, it.id).unwrap_or_default(),
+            files: &it.files,
+            position: it.position(),
+        }
+    }
+
+    pub(super) fn of_start(start: &'a Start) -> Change<'a> {
+        Change {
+            capability: &start.capability,
+            input: start.input.clone(),
+            files: &start.files,
+            position: NEWEST,
+        }
+    }
+
+    fn subject(&self) -> Subject {
+        let input = || serde_json::from_slice::<Input>(&self.input).unwrap_or_default();
+        match self.capability {
+            FILE_PUT => {
+                let Input { name, path } = input();
+                let is_directory = ["", "."].contains(&path.rsplit(['/', '\\']).next().unwrap_or_default());
+                let inside = if path.is_empty() {
+                    name.clone()
+                } else {
+                    format!("{path}/{name}")
+                };
+                let paths = [
+                    (!is_directory).then_some(path),
+                    (!name.is_empty()).then_some(inside),
+                ];
+                Subject::File(paths.iter().flatten().map(|path| normalised(path)).collect())
+            }
+            name if BUNDLE_CAPABILITIES.contains(&name) => Subject::Bundle(input().name),
+            _ => Subject::Capability,
+        }
+    }
+
+    /// `None` unless the order of this change and the rollout's matters. It does not for equal changes, and for reads.
+    fn overlap(&self, view: &dyn Read, it: &Rollout) -> Option<Overlap> {
+        let are_bundles = [self.capability, &it.capability].map(|name| BUNDLE_CAPABILITIES.contains(&name));
+        if self.capability == FILE_GET || (self.capability != it.capability && are_bundles != [true; 2]) {
+            return None;
+        }
+        let other = Change::of(view, it);
+        if (self.capability, &self.input, self.files) == (other.capability, &other.input, other.files) {
+            return None;
+        }
+        let unless = match (self.subject(), other.subject()) {
+            (Subject::Bundle(own), Subject::Bundle(other)) if own != other => return None,
+            (Subject::File(own), Subject::File(other)) if self.position > it.position() => {
+                files_overlap(&own, &other)?
+            }
+            (Subject::File(own), Subject::File(other)) => files_overlap(&other, &own)?,
+            _ => String::new(),
+        };
+        Some(Overlap {
+            rollout_id: it.id,
+            unless,
+        })
+    }
+
+    /// Those of the rollouts that overlap with this change.
+    pub(crate) fn overlapping(&self, view: &dyn Read, among: Vec<Rollout>) -> Vec<(Overlap, Rollout)> {
+        let all = among
+            .into_iter()
+            .filter_map(|it| Some((self.overlap(view, &it)?, it)));
+        all.take(limits::OVERLAPPING).collect()
+    }
+
+    /// Says for each open overlapping rollout what happens on the `selected` nodes, and on its other nodes.
+    pub(super) fn warnings(&self, view: &dyn Read, selected: &[Id]) -> Vec<String> {
+        let subject = match self.subject() {
+            Subject::Capability => format!("runs {} with another input", self.capability),
+            Subject::Bundle(name) => format!("also changes {name}"),
+            Subject::File(paths) => format!("may also write {}", paths.first().cloned().unwrap_or_default()),
+        };
+        let describe = |(_, it): (Overlap, Rollout)| {
+            let is_pending = |id: &&Id| {
+                rollouts::target(view, it.id, **id).is_some_and(|it| it.state() == TargetState::Pending)
+            };
+            let (name, shared) = (&it.name, selected.iter().filter(is_pending).count() as u32);
+            let mut text = format!("the open rollout {name} {subject}");
+            let nodes = count(shared, "selected node");
+            match it.state() {
+                State::Stopping => return None,
+                _ if shared == 0 => {}
+                _ if !cluster::has(view, Feature::OrderedChanges) => {
+                    text += &format!(
+                        "; {nodes} may get the changes in any order until every replica is upgraded"
+                    );
+                }
+                State::Running | State::Selecting => {
+                    text += &format!(
+                        "; {nodes} will get its change first, unless you run `palyra rollout pause {name}`"
+                    );
+                }
+                _ => text += &format!("; it waits for a person, and will skip {nodes} after this change"),
+            }
+            if let others @ 1.. = it.counts.pending - shared {
+                let others = count(others, "other node");
+                text +=
+                    &format!("; it can still run on {others}, unless you run `palyra rollout cancel {name}`");
+            }
+            (it.counts.pending > 0 || it.follows).then_some(text)
+        };
+        let open = self.overlapping(view, rollouts::open(view));
+        open.into_iter().filter_map(describe).take(NAMED).collect()
+    }
+}
+
+/// Returns the rollouts that a single job supersedes, and warnings about the open rollouts that have yet to change
+/// the same thing on its node.
+pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
+    let supersedes = rollouts::is_ordered(&job.capability) && cluster::has(view, Feature::OrderedChanges);
+    let state_of = |id| rollouts::target(view, id, job.device_id).map(|it| it.state());
+    let is_pending = |id: &Id| state_of(*id) == Some(TargetState::Pending);
+    // Most jobs get no further than the list of open rollouts.
+    let pending = rollouts::totals(view).open.into_iter().filter(is_pending);
+    let mut among = Vec::from_iter(pending.filter_map(|id| rollouts::rollout(view, id)));
+    if supersedes {
+        among = rollouts::all(view);
+        among.retain(|it| state_of(it.id).is_some_and(|state| state != TargetState::Succeeded));
+    }
+    let change = Change {
+        capability: &job.capability,
+        input: job.payload.clone(),
+        files: &job.files,
+        position: NEWEST,
+    };
+    let (overlaps, mut found): (Vec<_>, Vec<_>) = change.overlapping(view, among).into_iter().unzip();
+    found.retain(|it| is_pending(&it.id));
+    let warn = |Rollout { name, capability, .. }| match supersedes {
+        true => format!("the open rollout {name} will skip this node if this job changes the same thing"),
+        false => format!(
+            "the open rollout {name} will run {capability} with another input on this node after this job, \
+             unless you run `palyra rollout cancel {name}`"
+        ),
+    };
+    let warnings = found.into_iter().take(NAMED).map(warn).collect();
+    (if supersedes { overlaps } else { Vec::new() }, warnings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_overlap_if_their_paths_may_name_one_file() {
+        let paths = |path: &str, name: &str| {
+            let input = serde_json::json!({"path": path, "name": name}).to_string().into();
+            let (capability, files) = (FILE_PUT, &[]);
+            match (Change {
+                capability,
+                input,
+                files,
+                position: NEWEST,
+            })
+            .subject()
+            {
+                Subject::File(paths) => paths,
+                _ => panic!("not a file"),
+            }
+        };
+        let cases = [
+            (("conf", "v1"), ("./conf", "v2"), Some("/conf/v1\"")),
+            (("/srv//x/conf", "v2"), ("conf", "conf"), Some("/conf/v2\"")),
+            (("conf", "v1"), ("conf", "././v1"), Some("")),
+            (("", "././conf"), ("/srv/x", "conf"), Some("")),
+            (("/srv/x/", "conf"), ("/srv/x/conf", "v2"), Some("")),
+            (("/srv/x/", "a"), ("/srv/x/", "b"), None),
+            (("/srv/a/conf", "conf"), ("/srv/b/conf", "conf"), None),
+            (("conf", "a"), ("old/conf", "b"), None),
+        ];
+        for (newer, older, expected) in cases {
+            let found = files_overlap(&paths(newer.0, newer.1), &paths(older.0, older.1));
+            assert_eq!(found.as_deref(), expected, "{newer:?} {older:?}");
+        }
+    }
+}

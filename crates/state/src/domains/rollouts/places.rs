@@ -1,0 +1,69 @@
+//! The places under `--max-in-flight` and `--per-label`. They count machines that may be out of service, not jobs.
+//!
+//! A target takes a place when it starts. It keeps the place after its job while its node is *missing* (lost during or
+//! soon after the job), or *settling* (in the first seconds of a soak time, before a loss could have been noticed).
+
+use super::{Rollout, State, Target, limits, store};
+use crate::read::Read;
+use crate::txn::Txn;
+use crate::{Feature, cluster, nodes};
+
+/// The group of the node's current label value; `None` if the rollout has no limit for each label.
+fn group_of(r: &dyn Read, it: &Rollout, target: &Target) -> Option<(String, u32)> {
+    let per_label = it.pace.per_label.as_ref()?;
+    let value = nodes::labels(r, target.device_id).remove(&per_label.key);
+    Some((value.unwrap_or_default(), per_label.limit))
+}
+
+/// Takes a place in the target's group, or marks the target as waiting for one.
+pub(super) fn join_group(r: &dyn Read, it: &Rollout, target: &mut Target) {
+    if let Some((group, limit)) = group_of(r, it, target) {
+        // A node that has gone missing takes back its place, even if that was reserved for this target.
+        let others = store::group_load(r, it.id, &group) - u32::from(target.place() == Some(&group));
+        (target.is_blocked, target.group) = (others >= limit, Some(group));
+    }
+}
+
+/// Records that the node was lost after it got its job. The target keeps its place, or takes it again.
+pub(super) fn hold_for_missing(r: &dyn Read, it: &Rollout, target: &mut Target) {
+    // Deliberate bug for the fault harness: a missing node frees its place.
+    if cluster::has(r, Feature::RolloutEvidence) && !palyra_fault::planted("rollout-missing-forgotten") {
+        (target.is_missing, target.settles_at) = (true, 0);
+        target.group = target.group.take().or_else(|| Some(group_of(r, it, target)?.0));
+    }
+}
+
+/// Lets a target whose program has just run keep the place that it had in `before`, if its node is or may be lost.
+pub(super) fn hold_after_job(txn: &Txn<'_>, it: &Rollout, before: &Target, target: &mut Target) {
+    let is_limited = it.pace.per_label.is_some() || it.pace.max_in_flight < it.counts.total();
+    // A check has waited for the soak time already.
+    let may_settle = is_limited && it.pace.soak_ms > 0 && it.pace.check.is_empty() && it.counts.pending > 0;
+    if target.is_offline {
+        hold_for_missing(txn, it, target);
+    } else if may_settle && it.state() != State::Stopping && cluster::has(txn, Feature::RolloutEvidence) {
+        target.settles_at = txn.now + it.pace.soak_ms.min(limits::SETTLE);
+    }
+    if target.is_held() {
+        target.group.clone_from(&before.group);
+    }
+}
+
+impl Rollout {
+    /// Why connected targets cannot start until a node returns or an operator gives it up; `None` if they can.
+    pub(super) fn missing_obstacle(&self) -> Option<String> {
+        let (counts, retries) = (self.counts, self.retries.unwrap_or_default());
+        let (count, what) = if !self.is_quiet() || counts.pending == counts.offline {
+            return None;
+        } else if counts.held >= self.pace.max_in_flight || (counts.held > 0 && counts.queued() == 0) {
+            (counts.held, "missing since the job")
+        } else if self.awaits_retries() && retries.active + counts.retried == 0 {
+            (retries.offline, "offline, and must pass the retry first")
+        } else {
+            return None;
+        };
+        Some(format!(
+            "{count} {} {what}",
+            if count == 1 { "node is" } else { "nodes are" }
+        ))
+    }
+}

@@ -1,0 +1,138 @@
+//! Tests of who owns a record: a token is not its operator, and whoever continues work answers for it.
+
+use palyra_state::access::{self, Role};
+use palyra_state::blobs;
+use palyra_state::bundles::{Push, Remove};
+use palyra_state::pairing::{self, CreateKey, ExtendKey};
+use palyra_state::policy::Principal;
+use palyra_state::{Actor, Reply, limits};
+
+use crate::kit::{World, bundles, commands, operator};
+
+fn world() -> World {
+    let mut world = World::born();
+    world.raise_level(limits::FEATURE_LEVEL);
+    world
+}
+
+/// Creates a token of `root`, and returns it as an actor.
+fn token(world: &mut World, name: &str, role: Role) -> Actor {
+    let mut create = commands::create_token(name, limits::DAY);
+    create.role = role.into();
+    world.accept(operator("root"), create);
+    let mut tokens = access::tokens(&world.state, Some("root")).into_iter();
+    let (fingerprint, _) = tokens.find(|(_, token)| token.name == name).unwrap();
+    Actor::Operator {
+        name: "root".to_owned(),
+        fingerprint,
+    }
+}
+
+/// Revokes a token of `root`, and returns what that stopped.
+fn revoke(world: &mut World, name: &str) -> Vec<String> {
+    let Ok(Reply::Stopped(stopped)) = world
+        .accept(operator("root"), commands::revoke_token("root", name))
+        .reply
+    else {
+        return Vec::new();
+    };
+    stopped
+        .records
+        .iter()
+        .map(|it| format!("{} {}", it.kind().outcome(), it.kind().as_str()))
+        .collect()
+}
+
+#[test]
+fn token_changes_only_the_versions_that_it_pushed() {
+    let mut world = world();
+    let (root, ci) = (operator("root"), token(&mut world, "ci", Role::Operator));
+    world.accept(root.clone(), commands::add_operator("bob", Role::Operator));
+    for (who, label) in [(&root, "app@1"), (&ci, "app@2")] {
+        let push = bundles::uploaded(&mut world, who, label, "a");
+        world.accept(who.clone(), push);
+    }
+    let remove = |version: &str| Remove {
+        name: "app".to_owned(),
+        version: version.to_owned(),
+    };
+    world.refuse("E2562", ci.clone(), remove("1"));
+    world.refuse(
+        "E2562",
+        ci.clone(),
+        Push {
+            owner: "bob".to_owned(),
+            ..bundles::push("app@2", "a")
+        },
+    );
+    let rows = world.accept(ci, remove("2")).rows;
+    assert!(
+        !rows.is_empty() && rows.iter().all(|row| row.detail("token") == "ci"),
+        "{rows:?}"
+    );
+}
+
+#[test]
+fn token_uses_only_its_own_uploads() {
+    let mut world = world();
+    let callers = [
+        operator("root"),
+        token(&mut world, "a", Role::Operator),
+        token(&mut world, "b", Role::Operator),
+    ];
+    let digest = bundles::uploaded(&mut world, &callers[1], "app@1", "a")
+        .content
+        .head
+        .digest;
+    let may_use = |world: &World| {
+        let who = callers
+            .each_ref()
+            .map(|it| Principal::of(&world.state, it).unwrap());
+        who.map(|who| blobs::may_hold(&world.state, &who, digest))
+    };
+    assert_eq!(may_use(&world), [true, true, false]);
+    bundles::uploaded(&mut world, &callers[2], "app@1", "a");
+    assert_eq!(may_use(&world), [true; 3]);
+    revoke(&mut world, "b");
+    world.advance(1);
+    let namesake = token(&mut world, "b", Role::Operator);
+    assert!(!blobs::may_hold(
+        &world.state,
+        &Principal::of(&world.state, &namesake).unwrap(),
+        digest
+    ));
+}
+
+#[test]
+fn revoking_the_token_that_extended_a_key_suspends_the_key() {
+    let mut world = world();
+    let (ci, admin) = (
+        token(&mut world, "ci", Role::Operator),
+        token(&mut world, "admin", Role::Admin),
+    );
+    let mut create = |who: &Actor, name: &str| {
+        let (key_id, name, sealed) = (world.id(name), name.to_owned(), "sealed".into());
+        world.accept(
+            who.clone(),
+            CreateKey {
+                key_id,
+                name,
+                sealed,
+                uses: 1,
+                ..Default::default()
+            },
+        );
+        ExtendKey {
+            key_id,
+            uses: 9,
+            ttl_ms: 0,
+        }
+    };
+    let (foreign, own) = (create(&operator("root"), "foreign"), create(&ci, "own"));
+    world.accept(ci.clone(), own);
+    world.refuse("E2111", ci, foreign);
+    world.accept(admin, foreign);
+    world.accept(operator("root"), ExtendKey { uses: 10, ..foreign });
+    assert_eq!(revoke(&mut world, "admin"), ["suspended extended_key"]);
+    assert!(pairing::key(&world.state, foreign.key_id).unwrap().suspended);
+}
