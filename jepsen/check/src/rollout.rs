@@ -18,15 +18,18 @@
 //!   threshold, and the nodes fail at most as many jobs as the threshold plus the limit on running targets.
 //! - `rollout.window`: neither the nodes nor the API show more running targets than the limits allow, overall or at one
 //!   site. Waves keep their sizes, and do not overlap.
+//! - `rollout.missing`: no target starts while the nodes that were lost after their jobs fill a limit.
+//! - `rollout.order`: a node runs no rollout's program after it has begun that of a newer rollout.
 //! - `rollout.true-state`: a target's state and number of tries agree with its node, and every rollout finishes.
 //!
 //! A node may go on with a job that the cluster has *abandoned* after a timeout or a lost session. Such a job holds no
-//! place in the window. The journal names these jobs, and is used for nothing else.
+//! place in the window. The journal names these jobs, and gives the order of rollouts and sessions.
 
 mod facts;
 pub mod node;
 pub mod operator;
 mod pace;
+mod sequence;
 #[cfg(test)]
 mod tests;
 mod truth;
@@ -39,10 +42,12 @@ use crate::evidence::unreadable;
 use crate::{Check, History, Violation};
 
 /// The names of the checks.
-pub const CHECKS: [&str; 4] = [ONCE, THRESHOLD, WINDOW, TRUE_STATE];
+pub const CHECKS: [&str; 6] = [ONCE, THRESHOLD, WINDOW, MISSING, ORDER, TRUE_STATE];
 const ONCE: &str = "rollout.once";
 const THRESHOLD: &str = "rollout.threshold";
 const WINDOW: &str = "rollout.window";
+const MISSING: &str = "rollout.missing";
+const ORDER: &str = "rollout.order";
 const TRUE_STATE: &str = "rollout.true-state";
 
 /// The operation that starts a rollout.
@@ -158,10 +163,12 @@ fn is_finished(state: &str) -> bool {
 pub fn check(history: &History) -> Vec<Check> {
     let ops = history.ops();
     match facts::read(&ops) {
-        Ok(all) => vec![
+        Ok((all, journal)) => vec![
             truth::once(&all),
             pace::threshold(&all),
             pace::window(&all),
+            sequence::missing(&all, &journal),
+            sequence::order(&all, &journal),
             truth::true_state(&all),
         ],
         Err(why) => unreadable("rollout", &why),

@@ -90,8 +90,8 @@ fn parsed<T: DeserializeOwned>(op: &Op<'_>, name: &str) -> Result<T, String> {
     T::deserialize(field(op, name)).map_err(|error| format!("event {}: {name}: {error}", op.invoke.index))
 }
 
-/// Returns the rollouts whose start was attempted.
-pub(super) fn read<'a>(ops: &[Op<'a>]) -> Result<Vec<Rollout<'a>>, String> {
+/// Returns the rollouts whose start was attempted, and the journal.
+pub(super) fn read<'a>(ops: &[Op<'a>]) -> Result<(Vec<Rollout<'a>>, Rows), String> {
     let journal = Rows::of(ops)?.filter(|rows| rows.whole);
     let journal = journal.ok_or("the journal was not read to its end")?;
     let abandoned: BTreeSet<&str> = journal
@@ -129,7 +129,7 @@ pub(super) fn read<'a>(ops: &[Op<'a>]) -> Result<Vec<Rollout<'a>>, String> {
             listings,
         });
     }
-    Ok(all)
+    Ok((all, journal))
 }
 
 fn jobs<'a>(ops: &[Op<'a>], abandoned: &BTreeSet<&str>) -> Result<BTreeMap<&'a str, Job<'a>>, String> {

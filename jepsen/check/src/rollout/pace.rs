@@ -51,7 +51,7 @@ impl Rollout<'_> {
     }
 
     /// The limits on running targets: overall (`None`), and at each site.
-    fn limits(&self) -> BTreeMap<Option<&str>, usize> {
+    pub(super) fn limits(&self) -> BTreeMap<Option<&str>, usize> {
         let per_site = self.spec.per_label.split_once('=');
         let per_site = per_site.and_then(|(_, limit)| limit.parse().ok());
         let sites = self.spec.sites.values();
@@ -60,7 +60,7 @@ impl Rollout<'_> {
         sites.chain(overall).collect()
     }
 
-    fn is_at(&self, site: Option<&str>, device: &str) -> bool {
+    pub(super) fn is_at(&self, site: Option<&str>, device: &str) -> bool {
         site.is_none() || self.spec.sites.get(device).map(String::as_str) == site
     }
 }
@@ -194,7 +194,15 @@ fn broken_wave(it: &Rollout<'_>, targets: &[Target]) -> Option<String> {
     let started = || targets.iter().filter(|target| target.wave > 0);
     started().find_map(|target| {
         let (name, wave, limit) = (it.name, target.wave, it.wave_end(target.wave));
-        let count = started().filter(|other| other.wave <= wave).count();
+        // Another target takes the place of one that gave no evidence.
+        let is_evidence = |other: &&Target| {
+            let is_refused = ["rejected", "cancelled"].contains(&other.reason.as_str());
+            !is_refused && other.state != "unknown" && !it.abandoned.contains(&other.job_id)
+        };
+        let count = started()
+            .filter(is_evidence)
+            .filter(|other| other.wave <= wave)
+            .count();
         if count > limit {
             return Some(format!(
                 "{name} started {count} targets up to wave {wave}; the limit is {limit}"

@@ -170,7 +170,11 @@ fn checks_that_were_not_exercised_are_unknown() {
     story.reads = vec![(100, "succeeded", vec![target("a1", "succeeded", 1, (10, 22))])];
     let checks = check(&story.sketch().history());
     assert_eq!(checks.len(), CHECKS.len());
-    for check in checks {
+    // A run need not lose a node or overlap two rollouts. Mutants show that these two checks can fail.
+    for check in checks
+        .iter()
+        .filter(|it| ![MISSING, ORDER].contains(&it.name.as_str()))
+    {
         let is_untested =
             matches!(&check.outcome, Outcome::Unknown { why } if why.contains("tested too little"));
         assert!(is_untested, "{check:?}");

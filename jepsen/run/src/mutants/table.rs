@@ -497,6 +497,16 @@ const OWN: &[Mutant] = &[
         "A target whose job ended without a result counts as succeeded",
         &["rollout.true-state"],
     ),
+    rollout(
+        ("P33", "rollout-missing-forgotten"),
+        "A node that is missing after its job frees its place",
+        &["rollout.missing"],
+    ),
+    rollout(
+        ("P34", "rollout-order-ignored"),
+        "A rollout starts its targets without regard to older and newer ones",
+        &["rollout.order"],
+    ),
     sim(
         ("P29", "isolation-ignored"),
         "A run is leased to a worker with less isolation than it requires",

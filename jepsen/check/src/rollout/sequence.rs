@@ -1,0 +1,99 @@
+//! The checks that follow the journal's order of events: `rollout.missing` and `rollout.order`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::facts::Rollout;
+use super::{MISSING, ORDER};
+use crate::Check;
+use crate::evidence::{Row, Rows, violation};
+
+/// How long after its outcome a node's loss certainly keeps its place, in milliseconds. The product allows a minute.
+const WATCHED_MS: u64 = 30_000;
+
+pub(super) fn missing(all: &[Rollout<'_>], journal: &Rows) -> Check {
+    let (mut found, mut losses) = (Vec::new(), 0);
+    for it in all {
+        let (mut offline, mut missing) = (BTreeSet::new(), BTreeSet::new());
+        let mut ended = BTreeMap::<&str, u64>::new();
+        for row in &journal.rows {
+            let (node, is_own) = (row.subject.as_str(), row.detail("name") == it.name);
+            match row.action.as_str() {
+                "node.attached" => _ = (offline.remove(node), missing.remove(node)),
+                "node.detached" => {
+                    offline.insert(node);
+                    missing.extend(
+                        ended
+                            .get(node)
+                            .is_some_and(|at| row.at_ms < at + WATCHED_MS)
+                            .then_some(node),
+                    );
+                }
+                "rollout.resumed" | "rollout.finished" if is_own => missing.clear(),
+                "rollout.retried" if is_own => ended.clear(),
+                "rollout.targets" if is_own && row.detail("state") == "running" => {
+                    let is_full = |(site, limit): &(Option<&str>, usize)| {
+                        devices(row).any(|device| it.is_at(*site, device))
+                            && missing.iter().filter(|device| it.is_at(*site, device)).count() >= *limit
+                    };
+                    if it.limits().into_iter().any(|limit| is_full(&limit)) {
+                        let what = format!(
+                            "{} started a target at {} while {missing:?} were missing",
+                            it.name, row.index
+                        );
+                        found.push(violation(what, &[&it.start]));
+                    }
+                }
+                "rollout.targets"
+                    if is_own && row.detail("state") != "skipped" && row.detail("reason") != "rejected" =>
+                {
+                    // A silent node has been missing since its job, and a resume may have come in between.
+                    for device in devices(row).filter(|_| row.detail("reason") != "silent") {
+                        ended.insert(device, row.at_ms);
+                        missing.extend(offline.contains(device).then_some(device));
+                    }
+                }
+                _ => {}
+            }
+            losses = losses.max(missing.len());
+        }
+    }
+    Check::of(MISSING, found).fact("most_nodes_missing", losses)
+}
+
+fn devices(row: &Row) -> impl Iterator<Item = &str> {
+    row.detail("devices").split(' ')
+}
+
+pub(super) fn order(all: &[Rollout<'_>], journal: &Rows) -> Check {
+    let started = journal.of_action("rollout.started");
+    let ordered =
+        Vec::from_iter(started.filter_map(|row| all.iter().find(|it| it.name == row.detail("name"))));
+    let (mut found, mut pairs) = (Vec::new(), 0);
+    for (at, newer) in ordered.iter().enumerate() {
+        let older = ordered[..at]
+            .iter()
+            .filter(|it| it.spec.capability == newer.spec.capability);
+        for (older, device) in older.flat_map(|it| it.spec.sites.keys().map(move |device| (it, device))) {
+            let Some(first) = newer
+                .jobs_on(device)
+                .into_iter()
+                .map(|job| job.began())
+                .min_by_key(|op| op.invoke.time)
+            else {
+                continue;
+            };
+            // The cluster has given up an abandoned job, which may still have been on its way.
+            for job in older.jobs_on(device).into_iter().filter(|job| !job.is_abandoned) {
+                pairs += 1;
+                if job.until() > first.invoke.time {
+                    let what = format!(
+                        "{device} ran {} after it had begun the newer {}",
+                        older.name, newer.name
+                    );
+                    found.push(violation(what, &[first, job.began()]));
+                }
+            }
+        }
+    }
+    Check::of(ORDER, found).fact("pairs_of_jobs_on_one_node", pairs)
+}
