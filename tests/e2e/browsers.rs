@@ -33,7 +33,7 @@ impl Site {
         let cluster = Cluster::bootstrap(3);
         let hands = Hands::of(&cluster, binary("palyra"), cluster.path().to_owned());
         hands.until(&["cluster", "status"], |status| {
-            status["voters"] == 3 && status["feature_level"] == 5
+            status["voters"] == 3 && status["feature_level"].as_u64() >= Some(5)
         });
         std::fs::write(hands.dir.join("ca.pem"), hands.say(&["ca", "export"]).ok().out).unwrap();
         let owner = token(&hands, "script", "operator");

@@ -179,6 +179,18 @@ fn events_about_nodes_and_work_name_the_machine() {
 }
 
 #[test]
+fn node_that_stops_offering_a_capability_is_reported_until_it_is_repaired() {
+    let (mut site, hook) = (crate::combined::Site::new(1), Hook::start());
+    hook.subscribe(&site, "ops", "--on node.degraded");
+    site.switch_off("n1");
+    site.sh("rmdir n1-files").ok();
+    site.switch_on("n1");
+    hook.expect("node.degraded", "file.put");
+    site.sh("mkdir n1-files").ok();
+    hook.expect("node.repaired", "n1");
+}
+
+#[test]
 #[ignore = "slow: ./tests/run slow-e2e"]
 fn events_about_the_cluster_begin_and_end() {
     let (mut lab, hook) = (lab(1), Hook::start());

@@ -223,6 +223,38 @@ fn guide_upgrades_three_agents_and_bad_releases_stop() {
 }
 
 #[test]
+fn upgrade_stops_no_agent_that_could_not_start_again() {
+    let Some(fleet) = Fleet::new(1) else { return };
+    let (lab, epoch) = (&fleet.lab, fleet.status()["epoch"].take());
+    fleet.release("2", WORKS);
+    for (harm, repair, cause) in [
+        ("echo 'timeuot = 5' >>own.toml", "sed -i '$d' own.toml", "timeuot"),
+        ("mv own.toml moved.toml", "mv moved.toml own.toml", "own.toml"),
+    ] {
+        lab.sh(harm).ok();
+        fleet.fails("2", &format!("nothing was stopped*{cause}"));
+        lab.sh(repair).ok();
+    }
+    assert_eq!(fleet.status()["epoch"], epoch);
+
+    // Version 2 stands for an agent that does not know the key `upgrade_check`. `$4` is the directory for `start`.
+    let refusal = "echo 'error[N0302]: unknown field `upgrade_check`' >&2; exit 2";
+    lab.ok("bundle rm palyra-agent@2");
+    let script =
+        format!("if [ $2 = start ] && grep -q upgrade_check $4/node.toml; then {refusal}; fi\n{WORKS}");
+    fleet.release("2", &script);
+    fleet.release("3", WORKS);
+    lab.sh("rm tills.key").ok();
+    fleet.upgrade("2").ok();
+    fleet.upgrade("3").ok();
+    fleet.await_versions(&[("3", 1)]);
+    fleet.upgrade("2").exits(12, "the node has a newer version");
+    fleet.configure(HELD_CHECK);
+    fleet.fails("2 --rollback", "N1313*unknown field `upgrade_check`");
+    fleet.await_versions(&[("3", 1)]);
+}
+
+#[test]
 #[ignore = "slow: ./tests/run slow-e2e"]
 fn twenty_agents_upgrade_in_waves_and_survive_bad_releases() {
     let Some(fleet) = Fleet::new(20) else { return };
@@ -361,7 +393,7 @@ fn later_start_chooses_the_newest_version_that_is_whole() {
     };
     restart("palyra node", INSTALLED);
     fleet.release("0.0.9", WORKS);
-    fleet.fails("0.0.9", "N1311: version 0.0.9 is not newer than the installed");
+    fleet.upgrade("0.0.9").exits(12, "the node has a newer version");
     lab.sh("ssh-keygen -q -t ed25519 -N '' -f stranger").ok();
     fleet.pack("9", "stranger");
     lab.ok("bundle push palyra-agent_9.bundle");
@@ -370,7 +402,7 @@ fn later_start_chooses_the_newest_version_that_is_whole() {
         fleet.release(version, WORKS);
         fleet.upgrade(version).ok();
     }
-    fleet.fails("2", "N1311*is not the kept version (3)");
+    fleet.fails("2 --rollback", "N1311*is not the kept version (3)");
     fleet.fails(&format!("{INSTALLED} --rollback"), "N1311");
     restart("palyra-agent", "4");
     // A restart from a job goes through the launcher too.
@@ -402,7 +434,7 @@ fn later_start_chooses_the_newest_version_that_is_whole() {
     lab.sh("rm -r till-1/upgrades").ok();
     fleet.upgrade("4").ok();
     restart(&newer_package(lab), &format!("7{}", &INSTALLED[1..]));
-    fleet.fails("4", "is not newer than the installed 7");
+    fleet.upgrade("4").exits(12, "the node has a newer version");
 }
 
 #[test]

@@ -40,6 +40,7 @@ macro_rules! for_releases {
 for_releases! {
     Data folders::current_build_starts_on_released_data: v0_1 v0_2 v0_3;
     Data folders::cluster_starts_after_its_certificates_expired: v0_1 v0_2 v0_3;
+    Data rollouts::paused_and_waiting_rollouts_continue: v0_3;
     Data records::released_backup_restores: v0_2 v0_3;
     Programs records::mixed_builds_keep_same_state: v0_2 v0_3;
     Programs programs::released_cli_works_with_current_cluster: v0_1 v0_2 v0_3;

@@ -21,6 +21,34 @@ pub(crate) fn released_agent_takes_part(_: &Release, stored: &mut StoredCluster)
     node.stop();
 }
 
+/// The release left one rollout paused after a failed first wave, and one waiting. Both still need `till-2`.
+pub(crate) fn paused_and_waiting_rollouts_continue(_: &Release, stored: &mut StoredCluster) {
+    stored.start_all(Build::Current);
+    let operator = stored.hands(Build::Current);
+    operator.until(&["cluster", "status"], |now| {
+        now["feature_level"] == palyra_state::limits::FEATURE_LEVEL
+    });
+    let node = operator.agent(
+        "node",
+        "till-2",
+        &["--capabilities", &text(&stored.dir.join("tills.toml"))],
+    );
+    operator.online("till-2");
+    operator.until(&["rollout", "get", "waiting"], |now| {
+        now["rollout"]["targets"]["pending"] == 0
+    });
+    let paused = operator.ask(&["rollout", "get", "paused"])["rollout"].take();
+    assert!(
+        paused["state"] == "paused" && paused["targets"]["pending"] == 1,
+        "{paused}"
+    );
+    operator.ask(&["rollout", "resume", "paused", "--no-wait"]);
+    operator.until(&["rollout", "get", "paused"], |now| {
+        now["rollout"]["targets"]["failed"] == 2
+    });
+    node.stop();
+}
+
 /// While a released replica keeps the feature level down, every replica refuses a rollout and says why.
 pub(crate) fn cluster_below_level_5_refuses_rollouts(_: &Release, stored: &mut StoredCluster) {
     stored.start(1, Build::Released);

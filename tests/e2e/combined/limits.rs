@@ -1,0 +1,96 @@
+//! Safety limits count machines and evidence, and a selector never widens in silence.
+
+use super::Site;
+
+#[test]
+fn only_resume_accepts_a_failed_canary_or_a_missing_node() {
+    let mut site = Site::new(3);
+    site.sh("touch n{1,2,3}/broken; palyra node cordon n1").ok();
+    site.run("rollout start wipe --all --waves 1,100% --name canary --yes")
+        .exits(7, "1 failed*1 skipped");
+    site.run("rollout retry canary").exits(7, "canary is paused");
+    assert_eq!(site.runs("n3"), "");
+    site.sh("palyra rollout cancel canary; rm n?/broken n2/runs; palyra node uncordon n1")
+        .ok();
+
+    let limits = "--per-label site=1 --max-failures 5 --soak 1m --silence-timeout 1s";
+    site.ok(format!(
+        "rollout start mark --all {limits} --name site --yes --no-wait"
+    ));
+    site.until("rollout get site", |now| {
+        now["rollout"]["targets"]["succeeded"] == 1
+    });
+    site.switch_off("n1");
+    site.run("rollout get site --wait")
+        .exits(7, "1 node is missing since the job");
+    assert_eq!(site.runs("n2") + &site.runs("n3"), "");
+    site.switch_on("n1");
+    site.until("rollout get site", |now| {
+        now["rollout"]["targets"]["pending"].as_u64() < Some(2)
+    });
+}
+
+#[test]
+fn only_a_node_that_ran_the_change_fills_a_wave() {
+    let mut site = Site::new(3);
+    site.push("1");
+    site.run("bundle install app@1 --node n1 --check app.greet --yes")
+        .exits(0, "1 of 1 succeeded");
+    site.await_selection("bundle.app=1.0.0", "n1");
+    site.sh("touch n2/broken").ok();
+    site.run("bundle install app@1 --all --waves 1,100% --check mark --yes")
+        .exits(7, "1 pending");
+    site.await_selection("!bundle.app", "n3");
+
+    site.ok("rollout start wipe --node n1 n3 --waves 1,100% --soak 1m --name lost --yes --no-wait");
+    site.until("rollout get lost", |now| {
+        now["rollout"]["targets"]["succeeded"] == 1
+    });
+    site.switch_off("n1");
+    site.run("rollout start wipe --all --waves 70%,100% --dry-run")
+        .exits(
+            0,
+            "the first wave of 3 covers the 2 nodes that the rollout can change now",
+        );
+    site.ok("device revoke n1 --reason lost --yes");
+    site.run("rollout get lost --wait").exits(7, "1 failed*1 pending");
+}
+
+#[test]
+fn selector_that_would_widen_is_refused_or_warned_of() {
+    let site = Site::new(2);
+    site.sh("palyra node label n1 shelves=9; palyra node label n2 site=brno shelves=10")
+        .ok();
+    for selector in ["site!=brno role=till", "site!=brno and role=till", "site!==brno"] {
+        site.run(format!("node invoke -l '{selector}' mark"))
+            .exits(2, "contains another condition");
+    }
+    for selector in [
+        "stie!=brno",
+        "site!=br*",
+        "site!=\"brno\"",
+        "name!=n1",
+        "fact.arch!=amd64",
+        "!stie",
+    ] {
+        let warning = "warning*excluding it changes nothing";
+        site.run(format!("node invoke -l '{selector}' mark --strict"))
+            .exits(2, warning);
+        site.run(format!("rollout start mark -l '{selector}' --dry-run"))
+            .exits(0, warning);
+    }
+    assert_eq!(site.runs("n1") + &site.runs("n2"), "");
+    site.run("node cordon -l stie!=brno --dry-run")
+        .exits(0, "warning: no node has stie=brno");
+    site.run("schedule create s --cron @yearly -l stie!=brno --capability mark")
+        .exits(0, "no node has stie=brno");
+    site.run("node invoke -l site!=brno mark --strict")
+        .exits(0, "1 returned");
+    site.ok("node label n1 load=0.25");
+    site.run("rollout start mark -l 'load>0.3' --dry-run")
+        .exits(0, "load=0.25 counts as a version, and so as above 0.3");
+    site.await_selection(
+        "shelves>9,fact.cpus>=1,fact.memory>64MiB,fact.agent_version>0.3",
+        "n2",
+    );
+}
