@@ -150,6 +150,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports nodes with a failing MCP server.
           runbook: docs/alerts/PalyraMcpServersFailing.md
+      - alert: PalyraNodesDegraded
+        expr: palyra_nodes_degraded > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports nodes that cannot offer a capability or bundle.
+          runbook: docs/alerts/PalyraNodesDegraded.md
       - alert: PalyraEmbeddingFailing
         expr: palyra_memory_embedding_failing == 1
         for: 30m

@@ -223,6 +223,18 @@ tests:
               runbook: docs/alerts/PalyraMcpServersFailing.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_nodes_degraded{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_nodes_degraded{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraNodesDegraded
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports nodes that cannot offer a capability or bundle.
+              runbook: docs/alerts/PalyraNodesDegraded.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_backup_kek_unexported{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_backup_kek_unexported{job="palyra",instance="good"}', values: 1+0x90}
       - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="bad"}', values: 5+0x90}
