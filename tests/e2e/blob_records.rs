@@ -71,11 +71,13 @@ fn quota_and_expiry_apply_and_others_do_not_see_an_upload() {
             .contains(short)
     );
     let url = format!("https://127.0.0.1:{}/v1/blobs/{short}", lab.port(1, 0));
-    for (role, answer) in [("operator", "upload by ann"), ("viewer", "E2500")] {
-        let token = lab.field(
-            format!("token create {role} --role {role} --context ann"),
-            "token",
-        );
+    // A token sees only its own uploads, unless it has the admin role.
+    for (options, answer) in [
+        ("a --role admin", "upload by ann"),
+        ("o --role operator --context ann", "E2500"),
+        ("v --role viewer --context ann", "E2500"),
+    ] {
+        let token = lab.field(format!("token create {options}"), "token");
         lab.sh(format!("curl -sSk -H 'Authorization: Bearer {token}' {url}"))
             .exits(0, answer);
     }

@@ -290,7 +290,7 @@ fn run_has_large_files_both_ways() {
         palyra_tests::cluster::block(client.get_artifact(&run, digest.to_vec().into(), take)).map(|_| bytes)
     };
     assert!(read(lab.client()).unwrap() == fs::read(lab.path().join("in/large")).unwrap());
-    let token = lab.json("token create t --role operator");
+    let token = lab.json("token create t --role admin");
     let token = token["secret"].as_str().or(token["token"].as_str()).unwrap();
     let url = format!(
         "https://127.0.0.1:{}/v1/runs/{run}/files/{digest}",

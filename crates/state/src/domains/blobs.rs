@@ -95,6 +95,15 @@ impl Reference {
     /// Whether `who` made the reference, or the work that holds it.
     #[must_use]
     pub fn is_owned_by(&self, r: &dyn Read, who: &Principal) -> bool {
+        if matches!(self.holder, Holder::Upload(_)) && who.role() == crate::access::Role::Admin {
+            // A token with the admin role is not restricted, so it may use its operator's uploads.
+            let person = Principal {
+                token: String::new(),
+                ..who.clone()
+            };
+            return person.operator == self.owner
+                && crate::access::Owner::of(&person, self.created_at).is(r, &person);
+        }
         let maker = self.holder.maker(r).map(|it| it.token);
         // A token's run has no recorded maker without an access policy, and nothing has one below feature level 6.
         let is_unknown = (maker.is_none() && matches!(self.holder, Holder::Run(_)))
