@@ -88,7 +88,7 @@ pub(crate) fn rolling_upgrade_under_load_loses_no_jobs(release: &Release, stored
     a_new_replica_agrees(stored, &new);
 }
 
-/// Releases at the same feature level differ only by their version number.
+/// The doctor tells releases apart by their version numbers.
 pub(crate) fn doctor_warns_about_a_cluster_of_two_releases(_: &Release, stored: &mut StoredCluster) {
     stored.start(1, Build::Released);
     stored.start(2, Build::Released);
@@ -238,10 +238,27 @@ fn recover_admin(stored: &StoredCluster, id: u64) -> Answer {
 
 /// A new command is rejected while replicas of the release are running, because they could not apply it.
 fn newer_commands_wait(release: &Release, stored: &StoredCluster, today: u64) {
+    let endpoint = format!("--endpoint=127.0.0.1:{}", 7431 + 10 * today);
+    if release.level == 5 {
+        let start = [
+            "rollout",
+            "start",
+            "echo",
+            "-l",
+            "fact.cpus>0",
+            "--yes",
+            &endpoint,
+        ];
+        let refused = stored.hands(Build::Current).say(&start);
+        return assert!(
+            refused.code == 2 && refused.err.contains("feature level 6"),
+            "{}",
+            refused.err
+        );
+    }
     let refused = if release.level < 4 {
         recover_admin(stored, today)
     } else {
-        let endpoint = format!("--endpoint=127.0.0.1:{}", 7431 + 10 * today);
         stored
             .hands(Build::Current)
             .say(&["token", "create", "new", "--no-approve", &endpoint])
