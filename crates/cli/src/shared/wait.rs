@@ -7,6 +7,9 @@ use tokio::time::Instant;
 
 use crate::shared::output::time::millis;
 
+/// The default wait for a revocation: twice as long as an isolated replica keeps serving requests.
+pub(crate) const REVOKE_WAIT: Duration = Duration::from_secs(15);
+
 /// Extra time allowed for the response after a wait expires.
 pub(crate) const ANSWER_GRACE: Duration = Duration::from_secs(1);
 /// The exit code after an interrupt, by shell convention.

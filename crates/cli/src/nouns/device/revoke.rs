@@ -20,9 +20,8 @@ use crate::shared::output::is_zero;
 use crate::shared::output::table::facts;
 use crate::shared::output::{Source, ask, interactive, note, view};
 use crate::shared::values::required_reason;
+use crate::shared::wait::REVOKE_WAIT;
 
-/// The default wait for all replicas. It is twice as long as an isolated replica keeps serving requests.
-pub(crate) const REVOKE_WAIT: Duration = Duration::from_secs(15);
 /// The `reason` values of a pending replica that is healthy and will soon have enforced the revocation.
 const AT_WORK: [&str; 2] = ["it was not heard yet", CLOSING];
 const CLOSING: &str = "it is closing connections";

@@ -16,7 +16,6 @@ use palyra_proto::enrolment::v1::{
 };
 use palyra_types::duration;
 
-use crate::nouns::device::revoke::REVOKE_WAIT;
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
 use crate::shared::labels::{GivenLabels, check_single, parse_given};
@@ -24,6 +23,7 @@ use crate::shared::output::table::{Field, column, text, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{Format, confirm, note};
 use crate::shared::pages::Limit;
+use crate::shared::wait::REVOKE_WAIT;
 
 /// The error code for a repeated request whose secret cannot be shown again.
 const SHOWN_ONCE: &str = "E1024";
