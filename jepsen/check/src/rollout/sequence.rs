@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::facts::Rollout;
-use super::{MISSING, ORDER};
+use super::{End, MISSING, ORDER};
 use crate::Check;
 use crate::evidence::{Row, Rows, violation};
 
@@ -28,7 +28,9 @@ pub(super) fn missing(all: &[Rollout<'_>], journal: &Rows) -> Check {
                             .then_some(node),
                     );
                 }
-                "rollout.resumed" | "rollout.finished" if is_own => missing.clear(),
+                "rollout.resumed" if is_own => missing.clear(),
+                // A finished rollout does not follow its nodes.
+                "rollout.finished" if is_own => (missing, ended) = Default::default(),
                 "rollout.retried" if is_own => ended.clear(),
                 "rollout.targets" if is_own && row.detail("state") == "running" => {
                     let is_full = |(site, limit): &(Option<&str>, usize)| {
@@ -77,6 +79,8 @@ pub(super) fn order(all: &[Rollout<'_>], journal: &Rows) -> Check {
             let Some(first) = newer
                 .jobs_on(device)
                 .into_iter()
+                // A rejected job has changed nothing.
+                .filter(|job| job.outcome() != Some(End::Rejected))
                 .map(|job| job.began())
                 .min_by_key(|op| op.invoke.time)
             else {
