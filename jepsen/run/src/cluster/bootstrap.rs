@@ -12,7 +12,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::launch::prefixed;
-use super::{Cluster, Member, State};
+use super::{Cluster, Member, Programs, State};
 use crate::net::Seat;
 
 /// Timeout for an operator's call to a healthy cluster.
@@ -24,15 +24,14 @@ const POLL: Duration = Duration::from_millis(50);
 const AGAIN: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Creates a cluster of `count` voters.
+    /// Creates a cluster of `count` voters. The first replica uses the programs `first`.
     ///
     /// # Errors
     /// When a step fails, with the program's output.
-    pub async fn bootstrap(&self, count: u64) -> Result<()> {
+    pub async fn bootstrap(&self, count: u64, first: &Programs) -> Result<()> {
         self.enlist(1).await?;
-        self.replica(1)
-            .init(self.command(&self.programs.palyra, &[]))
-            .await?;
+        self.launch(1, |launch| launch.palyrad = Some(first.palyrad.clone()))?;
+        self.replica(1).init(self.command(&first.palyra, &[])).await?;
         self.configure(1)?;
         self.start(1).await?;
         for id in 2..=count {

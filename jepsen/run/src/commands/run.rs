@@ -157,6 +157,11 @@ async fn whole(
         .iter()
         .map(|asked| asked.nemesis.name().to_owned())
         .collect();
+    // A replica can go back only while another one on the old release keeps the feature level from rising.
+    let first = match needs(&settings, Ability::OldBinary)? {
+        true => Programs::find(settings.old_binary.as_deref())?,
+        false => programs.clone(),
+    };
     let net = network(ground, &settings, &asked).await?;
     let record = Record::new(Clock::begin());
     let data = data_folder(medium, &folder).await?;
@@ -186,7 +191,7 @@ async fn whole(
     let began = palyra_began();
     let went = async {
         run.cluster
-            .bootstrap(settings.replicas)
+            .bootstrap(settings.replicas, &first)
             .await
             .context("the cluster's birth")?;
         conduct(&run, workload, asked, steps).await

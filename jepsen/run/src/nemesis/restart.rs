@@ -25,9 +25,10 @@ pub(super) const KINDS: &[Kind] = &[
     Kind {
         name: "upgrade",
         argument: None,
-        does: "some replicas run the old binary for a while, then the new one again (--old-binary)",
+        does: "r1 runs the old binary throughout, and other replicas run it for a while (--old-binary)",
         needs: &[Ability::OldBinary],
-        all: Some(""),
+        // A change of membership could remove r1, after which no replica can go back.
+        all: None,
         make: |_| Ok(Box::new(Upgrade)),
     },
 ];
@@ -179,9 +180,9 @@ fn running(run: &Run, id: u64) -> Option<PathBuf> {
 #[async_trait]
 impl Fault for Mixed {
     async fn stop(mut self: Box<Self>, run: &Arc<Run>) -> Result<Evidence> {
-        // Continue after errors, so that no replica stays on the old binary.
+        // Continue after errors, so that only r1 stays on the old binary.
         let mut failed = None;
-        for id in &self.ids {
+        for id in self.ids.iter().filter(|id| **id != 1) {
             run.cluster.launch(*id, |launch| launch.palyrad = None)?;
             let back = match run.cluster.pid(*id) {
                 Some(_) => roll(run, *id).await,
