@@ -223,6 +223,20 @@ fn guide_upgrades_three_agents_and_bad_releases_stop() {
 }
 
 #[test]
+fn trial_does_not_go_back_to_a_program_that_rejects_the_files() {
+    let Some(fleet) = Fleet::new(1) else { return };
+    // The fault appears after the old agent's check, which an agent of release 0.3 does not make.
+    let file = fleet.lab.path().join("own.toml").display().to_string();
+    fleet.release(
+        "2",
+        &format!("grep -q timeuot {file} || echo 'timeuot = 5' >>{file}\n{WORKS}"),
+    );
+    fleet.upgrade("2").ok();
+    fleet.await_versions(&[("2", 1)]);
+    fleet.lab.repeat("doctor", |doctor| doctor.has("E1533"));
+}
+
+#[test]
 fn upgrade_stops_no_agent_that_could_not_start_again() {
     let Some(fleet) = Fleet::new(1) else { return };
     let (lab, epoch) = (&fleet.lab, fleet.status()["epoch"].take());

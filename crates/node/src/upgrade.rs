@@ -242,7 +242,19 @@ async fn prove(job: Job, data: DataDir, trial: Trial) -> std::result::Result<Val
 async fn check(job: &Job, data: &DataDir, trial: &Trial) -> std::result::Result<(), String> {
     let now = obstacles(&job.runner.status.borrow());
     if let Some((name, why)) = now.iter().find(|(name, _)| !trial.obstacles.contains(name)) {
-        return Err(format!("{name} cannot be run: {why}"));
+        // An agent of release 0.3 begins a trial without checking its files, and exits if they have a fault.
+        let record = Record::read(data).map_err(|error| error.message)?;
+        let earlier = record.release(&trial.from, &THIS.installed);
+        if prepare::check_older(job, data, earlier, &trial.from)
+            .await
+            .is_ok()
+        {
+            return Err(format!("{name} cannot be run: {why}"));
+        }
+        tracing::warn!(
+            "continuing without {name}, because version {} could not start",
+            trial.from
+        );
     }
     let owners = data.config().map_err(|error| error.message)?;
     let Some((program, arguments)) = owners.upgrade_check.split_first() else {

@@ -31,6 +31,16 @@ fn agent_connects_without_a_faulty_part_and_is_not_stopped_for_one() {
 }
 
 #[test]
+fn directory_that_takes_no_copy_is_reported() {
+    let site = Site::new(1);
+    site.sh(r#"sed -i "s|echo rebooted|sh $PWD/n1-files/script|" n1.toml; palyra node reload n1"#)
+        .ok();
+    site.repeat("node describe n1", |node| {
+        node.has("unavailable*file.put: reboot may load code")
+    });
+}
+
+#[test]
 fn schedule_installs_a_bundle_after_a_new_signature_and_a_damaged_one_is_reported() {
     let mut site = Site::new(1);
     let file = site.author.hello("app", "1");

@@ -291,8 +291,6 @@ impl Reloader {
         for obstacle in &obstacles {
             tracing::warn!("this capability cannot be run: {obstacle}");
         }
-        facts.extend(crate::facts::unavailable(&obstacles));
-        self.runner.bundles.facts.set(facts);
         let before = std::mem::replace(entries, [own.as_slice(), &servers].concat());
         let programs = crate::jobs::files::Programs::of(&crate::jobs::files::Machine {
             data: self.data.dir(),
@@ -300,6 +298,9 @@ impl Reloader {
             options: &self.options,
             entries: entries.iter().collect(),
         });
+        let unavailable = [obstacles.clone(), programs.blocked_directories(entries)].concat();
+        facts.extend(crate::facts::unavailable(&unavailable));
+        self.runner.bundles.facts.set(facts);
         *self
             .runner
             .programs

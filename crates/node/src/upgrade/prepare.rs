@@ -103,7 +103,7 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
 }
 
 /// Refuses to go back to a version that cannot read the machine's files. Without a `release`, that is the launcher.
-async fn check_older(
+pub(super) async fn check_older(
     job: &Job,
     data: &DataDir,
     release: Option<&Release>,

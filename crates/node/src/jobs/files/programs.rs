@@ -206,6 +206,24 @@ impl Programs {
         found
     }
 
+    /// Explains each listed directory in which `file.put` can write no file at all.
+    pub(crate) fn blocked_directories(&self, entries: &[crate::capability::Capability]) -> Vec<String> {
+        let listed = entries.iter().flat_map(|entry| match &entry.action {
+            Action::Copy {
+                writes: true,
+                directories,
+            } => &directories[..],
+            _ => &[],
+        });
+        let blocked = listed.filter_map(|dir| {
+            let has_data = |it: &Conflict| it.data.iter().any(|data| data.starts_with(&dir.real));
+            self.conflicts(&dir.real)
+                .into_iter()
+                .find(|it| it.is_whole && it.path == dir.real && !has_data(it))
+        });
+        blocked.map(|conflict| format!("file.put: {conflict}")).collect()
+    }
+
     /// The reason, if any, why `file` in the directory `listed` must not be written.
     pub(super) fn forbid(&self, listed: &Path, file: &Path) -> Option<Conflict> {
         let file = resolve(file);
