@@ -220,7 +220,14 @@ impl Control {
         if !request.devices {
             return Ok(response);
         }
-        let until = platform::now() + ENFORCE_WAIT;
+        // A client of release 0.3 expects no wait, and repeats the request until it gets a quick response.
+        let is_impatient = request.index == 0 && write.is_some_and(|it| it.duplicate);
+        let until = platform::now()
+            + if is_impatient {
+                ENFORCE_WAIT / 20
+            } else {
+                ENFORCE_WAIT
+            };
         let left = || until.saturating_duration_since(platform::now());
         let devices = |view: &dyn Read| records::key(view, key_id).map_or(0, |key| key.devices);
         while self.replica().look(devices) > 0 && !left().is_zero() && self.pause(PAUSE_MIN * 5).await {}
