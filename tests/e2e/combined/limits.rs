@@ -23,6 +23,8 @@ fn only_resume_accepts_a_failed_canary_or_a_missing_node() {
     site.switch_off("n1");
     site.run("rollout get site --wait")
         .exits(7, "1 node is missing since the job");
+    site.run(format!("rollout start mark --all {limits} --yes --strict"))
+        .exits(2, "the open rollout site has lost 1 selected node");
     assert_eq!(site.runs("n2") + &site.runs("n3"), "");
     site.switch_on("n1");
     site.until("rollout get site", |now| {
@@ -86,7 +88,14 @@ fn selector_that_would_widen_is_refused_or_warned_of() {
         .exits(0, "no node has stie=brno");
     site.run("node invoke -l site!=brno mark --strict")
         .exits(0, "1 returned");
-    site.ok("node label n1 load=0.25");
+    let arguments = r#"{"name":"start_rollout","arguments":{"capability":"mark","selector":"stie!=brno"}}"#;
+    site.run(format!(
+        r#"mcp <<<'{{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{arguments}}}'"#
+    ))
+    .exits(0, "warnings*no node has stie=brno");
+    site.ok("node label n1 load=0.25 kernel=6.1.0-18");
+    site.run("rollout start mark -l 'kernel<6.1' --dry-run")
+        .exits(0, "pre-release, so kernel=6.1.0-18 is below 6.1");
     site.run("rollout start mark -l 'load>0.3' --dry-run")
         .exits(0, "load=0.25 counts as a version, and so as above 0.3");
     site.await_selection(

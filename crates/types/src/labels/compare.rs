@@ -34,9 +34,15 @@ impl Comparison {
                 "{key}={value} is no number or version, so {key}{operator}{bound} leaves it out"
             ));
         };
-        let as_decimals = value.parse::<f64>().ok()?.total_cmp(&bound.parse().ok()?);
         let is_label = !key.starts_with(crate::facts::PREFIX) && !key.starts_with(crate::facts::BUNDLE);
         let side = ["below", "equal to", "above"][(order as i8 + 1) as usize];
+        let numbers = |text: &str| text.split('-').next()?.parse::<Version>().ok();
+        if is_label && order.is_ne() && numbers(value).is_some_and(|it| Some(it) == numbers(bound)) {
+            return Some(format!(
+                "a suffix after '-' marks a pre-release, so {key}={value} is {side} {bound}"
+            ));
+        }
+        let as_decimals = value.parse::<f64>().ok()?.total_cmp(&bound.parse().ok()?);
         (is_label && as_decimals != order)
             .then(|| format!("{key}={value} counts as a version, and so as {side} {bound}"))
     }

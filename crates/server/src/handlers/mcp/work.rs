@@ -5,7 +5,8 @@
 use palyra_proto::calls;
 use palyra_proto::dispatch::v1::{DispatchInfo, InvokeRequest, WaitRequest};
 use palyra_proto::rollout::v1::{
-    GetRolloutRequest, GroupRolloutResultsRequest, ResultGroup, RolloutInfo, RolloutSpec, StartRolloutRequest,
+    GetRolloutRequest, GroupRolloutResultsRequest, PreviewRolloutRequest, ResultGroup, RolloutInfo,
+    RolloutSpec, StartRolloutRequest,
 };
 use palyra_state::{Id, approvals, dispatch, limits, rollouts};
 use serde_json::{Value, json};
@@ -64,8 +65,17 @@ pub(super) async fn invoke(exchange: &Exchange, arguments: &Arguments) -> Outcom
         omit_payload: true,
         ..InvokeRequest::default()
     };
-    let job = exchange.call(calls::INVOKE, request).await?.dispatch;
-    job_report(exchange, job.unwrap_or_default(), 0).await
+    let response = exchange.call(calls::INVOKE, request).await?;
+    let outcome = job_report(exchange, response.dispatch.unwrap_or_default(), 0).await;
+    with_warnings(outcome, &response.warnings)
+}
+
+/// Adds the warnings that the CLI would print. They may quote the names and labels that nodes claim.
+fn with_warnings(mut outcome: Outcome, warnings: &[String]) -> Outcome {
+    if let (Ok(report) | Err(Failure::Report(report)), [_, ..]) = (&mut outcome, warnings) {
+        report["warnings"] = json!({"untrusted_data": warnings});
+    }
+    outcome
 }
 
 pub(super) async fn start_rollout(exchange: &Exchange, arguments: &Arguments) -> Outcome {
@@ -87,6 +97,15 @@ pub(super) async fn start_rollout(exchange: &Exchange, arguments: &Arguments) ->
         let next = "try a selector with list_nodes; fact.os matches every node that reports facts";
         return Err(Failure::new("E2280", "give either selector or nodes", next));
     }
+    let request = PreviewRolloutRequest {
+        read: None,
+        spec: Some(spec.clone()),
+    };
+    // The start gives the same refusal, unless it repeats a request that was accepted.
+    let preview = exchange
+        .call(calls::PREVIEW_ROLLOUT, request)
+        .await
+        .unwrap_or_default();
     let request = StartRolloutRequest {
         request_id: exchange.write(arguments).await?.request_id,
         name: String::new(),
@@ -95,13 +114,9 @@ pub(super) async fn start_rollout(exchange: &Exchange, arguments: &Arguments) ->
     };
     let rollout = exchange.call(calls::START_ROLLOUT, request).await?.rollout;
     let stops_at = ["paused", "awaiting_approval"];
-    follow_rollout(
-        exchange,
-        rollout.unwrap_or_default(),
-        exchange.deadline(arguments),
-        &stops_at,
-    )
-    .await
+    let until = exchange.deadline(arguments);
+    let outcome = follow_rollout(exchange, rollout.unwrap_or_default(), until, &stops_at).await;
+    with_warnings(outcome, &preview.warnings)
 }
 
 /// Waits until a rollout ends or reaches a state in `stops_at`, and reports it with its results so far.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use palyra_state::duration;
-use palyra_state::rollouts::{Amount, Pace, Rollout};
+use palyra_state::rollouts::{self, Amount, Pace, Rollout};
+use palyra_state::{Id, Read, duration};
 
 use super::{info, window};
 use crate::base::error::Error;
@@ -44,6 +44,24 @@ pub(super) fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> 
     (pace.check.is_empty() && pace.soak_ms < notice_ms).then(|| {
         let notice = duration(notice_ms);
         format!("the cluster needs about {notice} to notice a lost node, so {risk}; use a longer --soak, or --check")
+    })
+}
+
+/// Warns of selected nodes that another open rollout has lost. Each rollout counts only its own missing nodes, so
+/// starting a paused one again would take down one more machine.
+pub(super) fn missing_warning(view: &dyn Read, selected: &[Id]) -> Option<String> {
+    let mut open = rollouts::open(view)
+        .into_iter()
+        .filter(|it| it.counts.held > it.counts.settling);
+    open.find_map(|other| {
+        let targets = selected
+            .iter()
+            .filter_map(|id| rollouts::target(view, other.id, *id));
+        let missing = targets.filter(|it| it.is_missing).count() as u32;
+        let (name, nodes) = (other.name, info::count(missing, "selected node"));
+        (missing > 0).then(|| {
+            format!("the open rollout {name} has lost {nodes}, which this one's limits do not count")
+        })
     })
 }
 

@@ -277,7 +277,9 @@ fn preview(
     let (versions, brings_check) = (Versions::of_start(start), bundles::brings_check(view, start));
     let (mut warnings, notes) = bundles::findings(view, start);
     warnings.extend(selection::selector_warnings(view, &start.selection.selector));
-    warnings.extend(Change::of_start(start).warnings(view, &Vec::from_iter(targets.iter().map(|it| it.0))));
+    let ids = Vec::from_iter(targets.iter().map(|it| it.0));
+    warnings.extend(Change::of_start(start).warnings(view, &ids));
+    warnings.extend(pacing::missing_warning(view, &ids));
     let mut changing = 0;
     let mut groups = OUTCOMES.map(|outcome| (outcome, Names::default()));
     let (mut once, mut unchecked, mut unlabelled, mut with_outputs) = (0, 0, 0, 0);
