@@ -15,6 +15,13 @@ fn world() -> World {
     world
 }
 
+fn remove(version: &str) -> Remove {
+    Remove {
+        name: "app".to_owned(),
+        version: version.to_owned(),
+    }
+}
+
 /// Creates a token of `root`, and returns it as an actor.
 fn token(world: &mut World, name: &str, role: Role) -> Actor {
     let mut create = commands::create_token(name, limits::DAY);
@@ -52,10 +59,6 @@ fn token_changes_only_the_versions_that_it_pushed() {
         let push = bundles::uploaded(&mut world, who, label, "a");
         world.accept(who.clone(), push);
     }
-    let remove = |version: &str| Remove {
-        name: "app".to_owned(),
-        version: version.to_owned(),
-    };
     world.refuse("E2562", ci.clone(), remove("1"));
     world.refuse(
         "E2562",
@@ -135,4 +138,30 @@ fn revoking_the_token_that_extended_a_key_suspends_the_key() {
     world.accept(operator("root"), ExtendKey { uses: 10, ..foreign });
     assert_eq!(revoke(&mut world, "admin"), ["suspended extended_key"]);
     assert!(pairing::key(&world.state, foreign.key_id).unwrap().suspended);
+}
+
+#[test]
+fn later_login_owns_what_an_earlier_one_made() {
+    let mut world = world();
+    let first = token(&mut world, "login-0000aaaa", Role::Operator);
+    let push = bundles::uploaded(&mut world, &first, "app@1", "a");
+    world.accept(first, push);
+    world.advance(1);
+    let [second, other] = ["login-0000bbbb", "login-bot"].map(|name| token(&mut world, name, Role::Operator));
+    world.refuse("E2562", other, remove("1"));
+    world.accept(second, remove("1"));
+}
+
+#[test]
+fn token_keeps_what_it_made_before_the_upgrade() {
+    let mut world = World::born();
+    world.raise_level(5);
+    let ci = token(&mut world, "ci", Role::Operator);
+    let push = bundles::uploaded(&mut world, &ci, "app@1", "a");
+    world.accept(ci.clone(), push);
+    let upload = bundles::uploaded(&mut world, &ci, "app@2", "a");
+    world.advance(1);
+    world.raise_level(6);
+    world.accept(ci.clone(), upload);
+    world.accept(ci, remove("1"));
 }

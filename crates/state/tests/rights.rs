@@ -50,6 +50,24 @@ fn schedule_verb(world: &mut World, by: Actor, verb: &str) -> Applied {
     world.run(by, command)
 }
 
+/// Resumes a rollout or schedule that bob has made and paused, and returns its id.
+fn resume(world: &mut World, by: Actor, kind: Kind) -> String {
+    let id = make(world, "bob", kind);
+    for (actor, verb) in [
+        (Actor::System, "enlist"),
+        (operator("bob"), "pause"),
+        (by, "resume"),
+    ] {
+        let command = match kind {
+            Kind::Rollout => kit::rollouts::command(world, verb),
+            _ if verb == "enlist" => continue,
+            _ => tick::command(world, verb, "n0"),
+        };
+        world.accept(actor, command);
+    }
+    id
+}
+
 /// Creates one record of this kind as `who`, and returns its id.
 fn make(world: &mut World, who: &str, kind: Kind) -> String {
     let by = actor(world, who);
@@ -92,18 +110,8 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
             world.accept(by, start);
             return kit::rollouts::newest(world).id.to_string();
         }
-        Kind::Resumption => {
-            let id = make(world, "bob", Kind::Rollout);
-            for (actor, verb) in [
-                (Actor::System, "enlist"),
-                (operator("bob"), "pause"),
-                (by, "resume"),
-            ] {
-                let command = kit::rollouts::command(world, verb);
-                world.accept(actor, command);
-            }
-            return id;
-        }
+        Kind::Resumption => return resume(world, by, Kind::Rollout),
+        Kind::ResumedSchedule => return resume(world, by, Kind::Schedule),
         Kind::Extension => "bob pairing.create_key key=it\n ME pairing.extend_key key=it",
         Kind::Decision => {
             "bob approvals.create_grant grant=grant run=run tool=sum approval=it
@@ -132,7 +140,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
             pairing::key(state, id).unwrap().status(now) == pairing::KeyStatus::Active
         }
         Kind::PairingRequest => !pairing::pending(state, now).is_empty(),
-        Kind::Schedule => tick(world).paused.is_empty(),
+        Kind::Schedule | Kind::ResumedSchedule => tick(world).paused.is_empty(),
         Kind::Receiver => kit::notify::ops(world).is_active(),
         Kind::Grant => grant_status(id) == GrantState::Pending,
         Kind::Job => !dispatch::dispatch(state, id).unwrap().state().is_terminal(),
@@ -338,7 +346,12 @@ fn demoting_an_admin_stops_only_the_work_that_needs_the_admin_role() {
         run(&mut world, "root access.set_role name=ann role=operator");
         let needs_admin = matches!(
             kind,
-            Kind::JoinToken | Kind::Occurrence | Kind::Receiver | Kind::Resumption | Kind::Extension
+            Kind::JoinToken
+                | Kind::Occurrence
+                | Kind::Receiver
+                | Kind::Resumption
+                | Kind::Extension
+                | Kind::ResumedSchedule
         );
         assert_eq!(is_live(&mut world, kind), !needs_admin, "{kind:?}");
     }

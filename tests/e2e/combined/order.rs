@@ -120,3 +120,61 @@ fn no_command_downgrades_a_node_without_saying_so() {
     });
     assert_eq!(site.runs("n2"), "");
 }
+
+#[test]
+fn single_jobs_that_waited_for_a_node_run_in_order() {
+    let mut site = Site::new(1);
+    site.push("1");
+    site.push("2");
+    let install = ["1", "2"].map(|version| {
+        let input = site.json(format!("bundle get app@{version}"))["bundle"]["install_input"].to_string();
+        format!("bundle.install --input '{input}'")
+    });
+    site.switch_off("n1");
+    site.sh("head -c 4M /dev/zero >old; echo new >new").ok();
+    let jobs = [
+        r#"file.put --file file=old --input '{"path":"conf"}'"#,
+        r#"file.put --file file=new --input '{"path":"conf"}'"#,
+        &install[0],
+        &install[1],
+        r#"bundle.rollback --input '{"name":"app"}'"#,
+    ];
+    let ids = jobs.map(|job| site.field(format!("node invoke n1 {job} --until 1h --no-wait"), "id"));
+    site.switch_on("n1");
+    for id in ids {
+        site.ok(format!("job get {id} --wait"));
+    }
+    site.sh("cmp new n1-files/conf").ok();
+    site.await_selection("bundle.app=1", "n1");
+
+    site.ok(format!("node invoke n1 {}", install[1]));
+    site.await_selection("bundle.app=2", "n1");
+    site.run(format!("node invoke n1 {}", install[0]))
+        .exits(0, "warning*go back from 2 to 1");
+}
+
+#[test]
+fn retry_does_not_undo_the_job_of_a_schedule_or_task() {
+    let site = Site::new(2);
+    site.push("1");
+    site.push("2");
+    site.ok("bundle install app@1 --all --yes");
+    site.await_selection("bundle.app=1", "n1 n2");
+    site.ok("node cordon -l site=oslo");
+    site.run("bundle install app@2 --all --name old --yes")
+        .exits(12, "2 skipped");
+    site.ok("node uncordon -l site=oslo");
+    let input = r#"{"name":"app"}"#;
+    site.ok(format!(
+        "schedule create s --cron @yearly --node n1 --capability bundle.remove --input '{input}'"
+    ));
+    site.ok("schedule run s");
+    site.ok("provider set trial --url test --model echo");
+    site.ok(format!(
+        "task start '/call n2_bundle_remove {input}' --model echo --capability n2:bundle.remove"
+    ));
+    site.until("rollout get old", |now| {
+        now["rollout"]["targets"]["retriable"] == 0
+    });
+    site.run("rollout retry old").exits(7, "E2007");
+}

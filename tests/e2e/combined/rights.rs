@@ -21,6 +21,9 @@ fn journal_search_and_policy_dry_run_find_the_machines_of_a_rollout() {
     let admins = r#"permit (principal in Role::"admin", action, resource);"#;
     site.run(format!("policy set -f - --dry-run <<<'{admins}'"))
         .exits(0, "ann*wipe*n1");
+    let never = r#"permit (principal, action == Action::"invoke", resource) when { context.targets != 1 };"#;
+    site.run(format!("policy set -f - --dry-run <<<'{never}'"))
+        .exits(0, "ann*wipe*n1");
     site.set_policy(admins);
     site.run("--context ann rollout start wipe --node n2 --yes")
         .exits(12, "the access policy");

@@ -106,8 +106,10 @@ impl Reference {
         }
         let maker = self.holder.maker(r).map(|it| it.token);
         // A token's run has no recorded maker without an access policy, and nothing has one below feature level 6.
-        let is_unknown = (maker.is_none() && matches!(self.holder, Holder::Run(_)))
-            || !crate::cluster::has(r, crate::Feature::CallerRights);
+        let is_unrecorded =
+            matches!(self.holder, Holder::Run(_)) || !crate::cluster::records_tokens(r, self.created_at);
+        let is_unknown =
+            (maker.is_none() && is_unrecorded) || !crate::cluster::has(r, crate::Feature::CallerRights);
         let is_token = is_unknown || self.tokens.iter().chain(&maker).any(|it| *it == who.token);
         let owner = crate::access::Owner {
             operator: &self.owner,

@@ -41,6 +41,15 @@ pub struct Cluster {
     /// The id that the next replica gets.
     #[prost(uint64, tag = "7")]
     pub next_replica_id: u64,
+    /// When the cluster reached feature level 6; 0 before that.
+    #[prost(uint64, tag = "8")]
+    pub records_tokens_since: u64,
+}
+
+/// Whether a bundle or upload from the time `at` records the token that made it.
+pub(crate) fn records_tokens(r: &dyn Read, at: u64) -> bool {
+    let since = tables::CLUSTER.get(r, ()).map_or(0, |it| it.records_tokens_since);
+    has(r, crate::Feature::CallerRights) && at >= since
 }
 
 /// A replica's listener addresses. Each is `host:port`, or empty if that listener is off.

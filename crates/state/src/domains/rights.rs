@@ -156,6 +156,8 @@ pub(crate) fn record_continuation(txn: &mut Txn<'_>, kind: Kind, id: impl Displa
 fn continuations(r: &dyn Read, kind: Kind, id: &str) -> Vec<(Kind, String)> {
     let of_kind = |kind: Kind| {
         let suffixes = ORIGINS.suffixes(r, (kind as u32, id), usize::MAX).into_iter();
+        // One schedule's name may be the start of another's.
+        let suffixes = suffixes.filter(move |it| it.is_empty() || kind == Kind::Extension);
         suffixes.map(move |it| (kind, format!("{id}{}", String::from_utf8_lossy(&it))))
     };
     kind.continuation().into_iter().flat_map(of_kind).collect()

@@ -17,7 +17,7 @@ mod store;
 
 pub(crate) use fire::{on_end, on_restore};
 pub use health::count;
-pub(crate) use rights::{drop_occurrence, occurrence_id, requested, suspend};
+pub(crate) use rights::{drop_occurrence, occurrence_id, pause_for, requested, suspend};
 pub(crate) use rules::{apply, owned};
 pub use store::{ahead, due, next_due, overdue, schedule, schedules};
 
@@ -382,6 +382,9 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         | Action::Backfill(Backfill { policy_decision, .. }) => {
             Feature::ScheduleCallerPolicy.level_if(policy_decision.is_some())
         }
+        Action::Fire(Fire { firings, .. }) => {
+            Feature::OrderedChanges.level_if(firings.iter().any(|it| !it.supersedes.is_empty()))
+        }
         Action::Set(Set { spec, .. }) => {
             let of_target = match &spec.target {
                 Some(Target::Job(job)) => Feature::DeferredJobs.level_if(job.deliver_within_ms != 0),
@@ -445,4 +448,7 @@ pub struct Firing {
     /// Why the schedule expression yields no occurrence, which pauses the schedule; normally empty.
     #[prost(string, tag = "8")]
     pub unreadable: String,
+    /// For a job, see [`crate::dispatch::Submit::supersedes`]. Needs feature level 6.
+    #[prost(message, repeated, tag = "9")]
+    pub supersedes: Vec<crate::rollouts::Overlap>,
 }

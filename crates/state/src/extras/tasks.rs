@@ -243,6 +243,7 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
             });
             of_tools.fold(own, u32::max)
         }
+        Action::Append(step) if !step.supersedes.is_empty() => Feature::OrderedChanges.level(),
         Action::Append(step) => {
             Feature::Memory.level_if(step.memory.is_some() || step.kind > Kind::TimedOut as i32)
         }
@@ -292,6 +293,9 @@ pub struct Append {
     /// The change to memory that `tool` makes. Its outcome replaces `text`. Needs feature level 5.
     #[prost(message, optional, boxed, tag = "8")]
     pub memory: Option<Box<MemoryWrite>>,
+    /// For a job, see [`crate::dispatch::Submit::supersedes`]. Needs feature level 6.
+    #[prost(message, repeated, tag = "9")]
+    pub supersedes: Vec<crate::rollouts::Overlap>,
 }
 
 /// Cancels a task and its current step. Actor: operator. Reply: `Done`.

@@ -34,6 +34,7 @@ pub(crate) fn records() -> BTreeMap<String, Vec<u8>> {
 #[allow(clippy::too_many_lines)] // one list
 fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
     let born = cluster::Cluster {
+        records_tokens_since: 0,
         cluster_id: id(1),
         trust_domain: text("palyra.test.internal"),
         root_cert_der: Bytes::from_static(b"root"),

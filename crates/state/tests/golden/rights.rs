@@ -30,6 +30,21 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     for record in &records[10..] {
         add(all, &format!("record.stopped.{}", record.id), record);
     }
+    let at_level_6 = cluster::Cluster {
+        records_tokens_since: 6,
+        ..Default::default()
+    };
+    add(all, "record.cluster.level_6", &at_level_6);
+    let firing = palyra_state::schedules::Firing {
+        supersedes: vec![Default::default()],
+        ..Default::default()
+    };
+    add(all, "record.firing.supersedes", &firing);
+    let step = palyra_state::tasks::Append {
+        supersedes: firing.supersedes,
+        ..Default::default()
+    };
+    add(all, "record.append.supersedes", &step);
     let revoked = cluster::JoinToken {
         revoked_at: 6,
         ..Default::default()

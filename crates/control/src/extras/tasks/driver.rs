@@ -17,6 +17,7 @@ use super::{answer, history};
 use crate::base::error::Error;
 use crate::control::Control;
 use crate::domains::work::policy::enforce::judge_target;
+use crate::domains::work::rollouts::changes::order_job;
 use crate::extras::models::CallSpec;
 
 /// The delay before retrying a tape entry that was not committed.
@@ -213,7 +214,17 @@ impl Control {
             text: step.text.clone(),
             policy_decision: None,
             memory: step.write.clone(),
+            supersedes: Vec::new(),
         };
+        let tool = spec
+            .tools
+            .iter()
+            .find(|tool| step.kind == Kind::Job && tool.name == step.tool);
+        if let Some(palyra_state::schedules::Target::Job(mut job)) = tool.and_then(|tool| tool.target.clone())
+        {
+            job.payload = step.text.clone().into();
+            command.supersedes = self.replica().look(|view| order_job(view, &job).0);
+        }
         let is_governed =
             matches!(step.kind, Kind::Job | Kind::Run) && self.replica().look(policy::head).in_force;
         if let Some(mut target) = spec

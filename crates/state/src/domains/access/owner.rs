@@ -35,7 +35,7 @@ impl<'a> Owner<'a> {
     }
 
     /// Whether `who` is the owner. A person owns what their tokens made, but a token owns only what it made itself,
-    /// and a later operator or token with the same name owns nothing.
+    /// and a later operator or token with the same name owns nothing. The token of `palyra login` is the person.
     #[must_use]
     pub fn is(self, r: &dyn Read, who: &Principal) -> bool {
         let is_later_token = || {
@@ -43,8 +43,12 @@ impl<'a> Owner<'a> {
             crate::cluster::has(r, Feature::CallerRights)
                 && tokens.any(|(_, it)| it.name == who.token && it.created_at > self.since)
         };
+        // Only a person names the first token of a chain, so no other token can pose as a login.
+        let suffix = who.token.strip_prefix("login-").unwrap_or_default();
+        let is_login = suffix.len() == 8 && suffix.bytes().all(|it| it.is_ascii_hexdigit());
+        let is_person = who.token.is_empty() || is_login;
         who.operator == self.operator
-            && (who.token.is_empty() || (who.token == self.token && !is_later_token()))
+            && (is_person || (who.token == self.token && !is_later_token()))
             && super::operator(r, self.operator).is_some_and(|it| it.created_at <= self.since)
     }
 

@@ -88,13 +88,18 @@ fn check_token(r: &dyn Read, actor: &Actor, name: &str, versions: &[Bundle]) -> 
             token: &it.token,
             since: it.pushed_at,
         };
-        who.token.is_empty() || owner.yields_to(r, &who, true)
+        who.token.is_empty()
+            || !crate::cluster::records_tokens(r, it.pushed_at)
+            || owner.yields_to(r, &who, true)
     };
     if versions.iter().all(is_own) {
         return Ok(());
     }
     let allowed = format!("{} in person and admins", who.operator);
-    Err(Reject::new(Code::BundleNotYours, [&name, &allowed, &who]))
+    Err(Reject::new(
+        Code::BundleNotYours,
+        [&name, &allowed, &who.operator],
+    ))
 }
 
 /// Checks everything about a push except its blobs and the actor's share, and returns the actor's name. A client asks

@@ -46,6 +46,7 @@ fn genesis(txn: &mut Txn<'_>, command: &Genesis) -> Result<Reply, Reject> {
         created_at: txn.now,
         feature_level: limits::FIRST_FEATURE_LEVEL,
         next_replica_id: 2,
+        records_tokens_since: 0,
     };
     txn.put(&tables::CLUSTER, (), &born);
     ca::born(txn, &command.root_cert_der, &command.root_key_sealed);
@@ -525,6 +526,9 @@ fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, 
         return Err(Reject::new(Code::FeatureLevel, [&before, &after]));
     }
     born.feature_level = after;
+    if (before + 1..=after).contains(&crate::Feature::CallerRights.level()) {
+        born.records_tokens_since = txn.now;
+    }
     txn.put(&tables::CLUSTER, (), &born);
     txn.emit(
         "cluster.feature_level",

@@ -10,11 +10,12 @@ use super::rules::{finish, say_assigned};
 use super::store::{queue_length, update};
 use super::{Dispatch, Load, Mediation, State, WITHDRAWN, dispatch};
 use crate::ids::Id;
+use crate::names::{FILE_PUT, INSTALL, ROLLBACK, UNINSTALL};
 use crate::nodes::{self, Node, Session};
 use crate::read::Read;
 use crate::tables::{self, Text};
 use crate::txn::Txn;
-use crate::{limits, rollouts};
+use crate::{Feature, cluster, limits, rollouts};
 
 /// The maximum number of dispatches that a node runs at a time.
 #[must_use]
@@ -68,6 +69,21 @@ pub fn load(r: &dyn Read, device_id: Id, capability: &str) -> Load {
 pub(super) fn has_room(r: &dyn Read, node: &Node, capability: &str) -> bool {
     queue_length(r, node.device_id).bound < device_slots(node)
         && load(r, node.device_id, capability).bound < capability_slots(node, capability)
+        && !awaits_turn(r, node.device_id, capability)
+}
+
+/// Whether a copy, or a change to a bundle, must wait although it has a slot. Such jobs leave the queue one at a time:
+/// if a returning node got them together, the oldest could finish last.
+fn awaits_turn(r: &dyn Read, device_id: Id, capability: &str) -> bool {
+    let similar: &[&str] = match capability {
+        FILE_PUT => &[FILE_PUT],
+        INSTALL | ROLLBACK | UNINSTALL => &[INSTALL, ROLLBACK, UNINSTALL],
+        _ => return false,
+    };
+    let loads = || similar.iter().map(|name| load(r, device_id, name));
+    cluster::has(r, Feature::OrderedChanges)
+        && loads().any(|it| it.bound > 0)
+        && loads().any(|it| it.waiting > 0)
 }
 
 /// The next waiting dispatch whose capability has a free slot; `None` while all of the node's slots are occupied.
@@ -87,6 +103,7 @@ pub fn next_runnable(r: &dyn Read, node: &Node) -> Option<Id> {
         busy.extend(name.filter(room).map(str::to_owned));
         ControlFlow::Continue(())
     });
+    busy.retain(|name| !awaits_turn(r, node.device_id, name));
     // One lookup for each capability that has waiting dispatches.
     let heads = busy.iter().filter_map(|name| {
         let mut head = None;

@@ -55,6 +55,8 @@ pub enum Kind {
     /// An enrolment key that a credential other than its origin has extended.
     #[strum(serialize = "extended_key")]
     Extension = 14,
+    /// A schedule that a credential other than its origin has resumed.
+    ResumedSchedule = 15,
 }
 
 named!(Kind);
@@ -75,7 +77,7 @@ impl Kind {
             Kind::Decision => ("withdrawn", Role::Operator),
             Kind::Rollout => ("cancelled", Role::Operator),
             Kind::Receiver => ("paused", Role::Admin),
-            Kind::Resumption => ("paused", Role::Operator),
+            Kind::Resumption | Kind::ResumedSchedule => ("paused", Role::Operator),
             Kind::Extension => ("suspended", Role::Operator),
         }
     }
@@ -84,6 +86,7 @@ impl Kind {
     pub(super) fn continuation(self) -> Option<Kind> {
         match self {
             Kind::Rollout => Some(Kind::Resumption),
+            Kind::Schedule => Some(Kind::ResumedSchedule),
             Kind::EnrolmentKey => Some(Kind::Extension),
             _ => None,
         }
@@ -115,7 +118,7 @@ pub(super) fn role_needed(txn: &Txn<'_>, kind: Kind, id: &str, operator: &str) -
     // The access policy may have allowed the work only because of the caller's role.
     let is_judged = matches!(kind, Kind::Job | Kind::Run | Kind::Rollout) && policy::head(txn).in_force;
     // Only an admin continues another's record.
-    let is_judged = is_judged || matches!(kind, Kind::Resumption | Kind::Extension);
+    let is_judged = is_judged || matches!(kind, Kind::Resumption | Kind::Extension | Kind::ResumedSchedule);
     let caller = is_judged.then(|| Principal::of(txn, txn.actor)).flatten();
     caller.map_or(kind.role(), |caller| caller.role())
 }
@@ -162,6 +165,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             .collect(),
         Kind::EnrolmentKey => open_keys(r),
         Kind::Receiver => open_receivers(r),
+        Kind::ResumedSchedule => continued(r, Kind::Schedule, now),
         Kind::Resumption => continued(r, Kind::Rollout, now),
         Kind::Extension => continued(r, Kind::EnrolmentKey, now),
         Kind::PairingRequest => (tables::PAIRINGS_PENDING.list(r, (), ALL).iter())
@@ -307,6 +311,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
                 .or(was_waiting.then(String::new))
         }
         Kind::Rollout => crate::rollouts::stop_for(txn, id?, reason),
+        Kind::ResumedSchedule => schedules::pause_for(txn, name, reason).map(|()| String::new()),
         Kind::Resumption => crate::rollouts::pause_for(txn, id?, reason),
         Kind::Extension => pairing::suspend_key(txn, pairing::key(txn, id?)?),
         Kind::Receiver => crate::extras::stop(txn, kind, name, reason),

@@ -88,13 +88,23 @@ pub fn turn(r: &dyn Read, it: &Rollout, overlapping: &[Overlap], device_id: Id) 
             turn = Turn::After(format!("the rollout {}", other.name));
         }
     }
-    // A single job either is older, or will supersede this target when it ends.
     let is_similar = |job: &Dispatch| {
         job.rollout.is_none()
-            && is_ordered(&job.capability)
-            && (job.capability == FILE_PUT) == (it.capability == FILE_PUT)
+            && match is_ordered(&it.capability) {
+                // Such a job either is older, or will supersede this target when it ends.
+                true => {
+                    is_ordered(&job.capability) && (job.capability == FILE_PUT) == (it.capability == FILE_PUT)
+                }
+                false => {
+                    job.capability == it.capability
+                        && job.deliver_by != 0
+                        && job.submitted_at <= it.created_at
+                }
+            }
     };
-    let jobs = is_ordered(&it.capability).then(|| dispatch::open_of_device(r, device_id, None, usize::MAX));
+    let may_have_one = is_ordered(&it.capability)
+        || dispatch::load(r, device_id, &it.capability) != dispatch::Load::default();
+    let jobs = may_have_one.then(|| dispatch::open_of_device(r, device_id, None, usize::MAX));
     let job = jobs.into_iter().flatten().find(is_similar);
     job.map_or(turn, |job| Turn::After(format!("the job {}", job.id)))
 }

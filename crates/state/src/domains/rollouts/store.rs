@@ -148,9 +148,9 @@ pub(super) fn put_target(txn: &mut Txn<'_>, it: &mut Rollout, before: Option<&Ta
     txn.put(&tables::TARGETS, (id, device_id), after);
     let mut retries = it.retries.unwrap_or_default();
     if let Some(before) = before {
+        journal(txn, it, before, after);
         it.counts.count(before, -1);
         retries.count(before, it.resumes, -1);
-        journal(txn, it, before, after);
     }
     it.counts.count(after, 1);
     retries.count(after, it.resumes, 1);
@@ -198,7 +198,8 @@ fn blame(r: &dyn Read, it: &mut Rollout, before: &Target, after: &Target) -> Opt
 /// Lists the target's node in the journal when its job starts, and when it has an outcome.
 fn journal(txn: &mut Txn<'_>, it: &Rollout, before: &Target, after: &Target) {
     // A stop skips all pending targets, which `rollout.finished` counts.
-    let is_left_out = before.state() == TargetState::Pending && it.state() == State::Stopping;
+    let is_left_out = (before.state(), after.state()) == (TargetState::Pending, TargetState::Skipped)
+        && it.state() == State::Stopping;
     let is_news = before.state() != after.state() && after.state() != TargetState::Pending && !is_left_out;
     if !is_news || !cluster::has(txn, Feature::TargetRows) {
         return;

@@ -118,7 +118,7 @@ fn release(txn: &mut Txn<'_>, step: &Step) -> Result<usize, Reject> {
         {
             // An unchanged object has no command that would check this.
             let may_change = match kind {
-                Kind::EnrolmentKey => live_key(txn, name).is_some_and(|key| key.owner == *operator),
+                Kind::EnrolmentKey => live_key(txn, name).is_some_and(|key| key.yields_to_actor(txn)),
                 Kind::Labels => policy::check_rename(txn).is_ok(),
                 Kind::Schedule => schedules::owned(txn, name, "").is_ok(),
                 _ => false,

@@ -256,6 +256,9 @@ fn begin(
         .clone()
         .ok_or_else(|| stopped(it, "it has no work"))?;
     target.policy_decision().clone_from(&firing.policy_decision);
+    if let Target::Job(job) = &mut target {
+        job.supersedes.clone_from(&firing.supersedes);
+    }
     if let Some(approval_id) = it.approval_id {
         approvals::grant_for_schedule(txn, approval_id, new_id(txn, it, "grant"), id, &it.owner)?;
     }

@@ -58,6 +58,14 @@ pub(crate) fn suspend(txn: &mut Txn<'_>, name: &str, reason: &str) -> bool {
     true
 }
 
+/// Pauses a schedule, and leaves its owner's right and its approval in place. `None` if it was not active.
+pub(crate) fn pause_for(txn: &mut Txn<'_>, name: &str, reason: &str) -> Option<()> {
+    let mut it = schedule(txn, name).filter(|it| it.paused.is_empty())?;
+    fire::pause(txn, &mut it, reason);
+    put(txn, name, Some(&it));
+    Some(())
+}
+
 /// Skips a requested occurrence. Returns whether it was waiting, and its job or run if it has started.
 pub(crate) fn drop_occurrence(txn: &mut Txn<'_>, id: &str, reason: &str) -> Option<(bool, Option<Id>)> {
     let (name, at) = id.split_once('@')?;

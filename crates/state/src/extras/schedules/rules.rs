@@ -267,6 +267,7 @@ fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
         fire::add_gap(&mut it, gap);
         plan(&mut it, command.wall_ms, command.next_at);
         (it.paused, it.failures) = (String::new(), 0);
+        rights::record_continuation(txn, Kind::Schedule, &it.name);
         txn.emit(
             "schedule.resumed",
             &it.name,

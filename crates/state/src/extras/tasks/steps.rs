@@ -103,6 +103,9 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
     rights::act_for(txn, rights::Kind::Task, it.id);
     let (Kind::Approval, Target::Run(run)) = (command.kind(), &target) else {
         target.policy_decision().clone_from(&command.policy_decision);
+        if let Target::Job(job) = &mut target {
+            job.supersedes.clone_from(&command.supersedes);
+        }
         let started = match target {
             // Call `start_run` directly, because the `StartRun` command rejects grants that belong to a task.
             Target::Run(run) => runs::start_run(txn, &run_with(run, id, &command.text)),

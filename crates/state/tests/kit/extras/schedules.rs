@@ -18,7 +18,8 @@ pub const EXTRA: Extra = Extra {
     samples,
     cases: include_str!("schedules.txt"),
     rights: &[
-        "schedule: schedules schedules.set schedules.resume",
+        "schedule: schedules schedules.set",
+        "resumed_schedule: schedules.resume",
         "occurrence: schedules.trigger schedules.backfill",
         "data: schedule_totals",
         "immediate: schedules.pause schedules.remove",

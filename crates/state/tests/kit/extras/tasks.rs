@@ -76,6 +76,7 @@ pub fn append(world: &World, kind: Kind) -> Append {
         text: "[1,2]".to_owned(),
         policy_decision: None,
         memory: None,
+        supersedes: Vec::new(),
     }
 }
 

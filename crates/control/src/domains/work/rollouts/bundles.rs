@@ -95,6 +95,13 @@ impl Versions {
     }
 }
 
+/// Warns if a single job installs an older version than its node has.
+pub(super) fn downgrade(view: &dyn Read, job: &palyra_state::dispatch::Submit) -> Option<String> {
+    let own = Versions::new(&job.capability, &job.payload, "")?;
+    let (has, wanted) = (own.on(view, job.device_id)?, own.limit?);
+    (has > wanted).then(|| format!("this job asks the node to go back from {has} to {wanted}"))
+}
+
 /// Whether the rollout installs the bundle that declares its check.
 pub(crate) fn brings_check(view: &dyn Read, start: &Start) -> bool {
     Versions::of_start(start).is_some_and(|it| it.brings(view, &start.pace.check))

@@ -171,7 +171,8 @@ impl<'a> Change<'a> {
                 }
                 State::Running | State::Selecting => {
                     text += &format!(
-                        "; {nodes} will get its change first, unless you run `palyra rollout pause {name}`"
+                        "; {nodes} will get its change first, unless you run `palyra rollout pause {name}`, which \
+                         drops its change there"
                     );
                 }
                 _ => text += &format!("; it waits for a person, and will skip {nodes} after this change"),
@@ -216,7 +217,12 @@ pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<Str
              unless you run `palyra rollout cancel {name}`"
         ),
     };
-    let warnings = found.into_iter().take(NAMED).map(warn).collect();
+    let warnings = found
+        .into_iter()
+        .take(NAMED)
+        .map(warn)
+        .chain(super::bundles::downgrade(view, job))
+        .collect();
     (if supersedes { overlaps } else { Vec::new() }, warnings)
 }
 

@@ -149,18 +149,25 @@ pub(super) fn known(r: &dyn Read, id: Id) -> Result<EnrolmentKey, Reject> {
     key(r, id).ok_or_else(|| Reject::new(Code::NoSuchKey, [&id]))
 }
 
+impl EnrolmentKey {
+    /// Whether the actor may change the key: as its owner, or as an admin.
+    pub(crate) fn yields_to_actor(&self, txn: &Txn<'_>) -> bool {
+        let owner = access::Owner {
+            operator: &self.owner,
+            token: &rights::token_of(txn, Kind::EnrolmentKey, self.id),
+            since: self.created_at,
+        };
+        let who = Principal::of(txn, txn.actor).unwrap_or_default();
+        owner.yields_to(txn, &who, self.owner == who.operator)
+    }
+}
+
 pub(crate) fn extend(txn: &mut Txn<'_>, command: &ExtendKey) -> Result<Reply, Reject> {
     let before = known(txn, command.key_id)?;
     if before.revoked_at != 0 {
         return Err(Reject::new(Code::KeyRevoked, [&before.name]));
     }
-    let owner = access::Owner {
-        operator: &before.owner,
-        token: &rights::token_of(txn, Kind::EnrolmentKey, before.id),
-        since: before.created_at,
-    };
-    let who = Principal::of(txn, txn.actor).unwrap_or_default();
-    if !owner.yields_to(txn, &who, before.owner == who.operator) {
+    if !before.yields_to_actor(txn) {
         return Err(Reject::new(Code::KeyNotYours, [&before.name, &before.owner]));
     }
     check_labels_allowed(txn, &before)?;
