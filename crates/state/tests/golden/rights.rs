@@ -30,21 +30,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     for record in &records[10..] {
         add(all, &format!("record.stopped.{}", record.id), record);
     }
-    let at_level_6 = cluster::Cluster {
-        records_tokens_since: 6,
-        ..Default::default()
-    };
-    add(all, "record.cluster.level_6", &at_level_6);
-    let firing = palyra_state::schedules::Firing {
-        supersedes: vec![Default::default()],
-        ..Default::default()
-    };
-    add(all, "record.firing.supersedes", &firing);
-    let step = palyra_state::tasks::Append {
-        supersedes: firing.supersedes,
-        ..Default::default()
-    };
-    add(all, "record.append.supersedes", &step);
+    fields_of_level_6(all);
     let revoked = cluster::JoinToken {
         revoked_at: 6,
         ..Default::default()
@@ -83,4 +69,22 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         let name = format!("command.{}{suffix}", command.name());
         all.insert(name, Envelope::new(id(9), Actor::System, command).encode());
     }
+}
+
+fn fields_of_level_6(all: &mut BTreeMap<String, Vec<u8>>) {
+    let at_level_6 = cluster::Cluster {
+        records_tokens_since: 6,
+        ..Default::default()
+    };
+    add(all, "record.cluster.level_6", &at_level_6);
+    let firing = palyra_state::schedules::Firing {
+        supersedes: vec![Default::default()],
+        ..Default::default()
+    };
+    add(all, "record.firing.supersedes", &firing);
+    let step = palyra_state::tasks::Append {
+        supersedes: firing.supersedes,
+        ..Default::default()
+    };
+    add(all, "record.append.supersedes", &step);
 }
