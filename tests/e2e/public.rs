@@ -305,10 +305,22 @@ async fn proxy_header_is_believed_only_from_listed_addresses() {
     let as_operator = operator(&lab, None, &[ALPN_GRPC, ALPN_H2]);
     let (header, none) = (&naming("198.51.100.1")[..], &b""[..]);
     let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
-    for (source, address, header, is_served) in [
+    let is_served = async |source, address: &String, header| {
+        let connection = send_from(source, address, header).await;
+        secure(connection, Arc::clone(&as_operator)).await.is_ok()
+    };
+    // A listener logs only the first of several refusals, after closing the connection. So these must come first, and
+    // be logged before the next connection is refused.
+    for (source, header, warning) in [
+        (BALANCER, none, "but sent no PROXY header"),
+        ("127.0.0.3", header, "but is not in listen.proxy_protocol_from"),
+    ] {
+        assert!(!is_served(source, &public, header).await, "{warning}");
+        wait_for(warning, || lab.log(1).contains(warning));
+    }
+    for (source, address, header, expected) in [
         (BALANCER, &public, header, true),
         (BALANCER, &public, local, true),
-        (BALANCER, &public, none, false),
         (BALANCER, &public, b"PROXY TCP4 x\r\n", false),
         (BALANCER, &node, header, true),
         (BALANCER, &node, none, true),
@@ -316,17 +328,10 @@ async fn proxy_header_is_believed_only_from_listed_addresses() {
         (BALANCER, &at(&lab, 1, HTTP), header, true),
         (BALANCER, &peers, header, false),
         (BALANCER, &peers, none, true),
-        ("127.0.0.3", &public, header, false),
         ("127.0.0.3", &node, header, false),
     ] {
-        let opened = secure(send_from(source, address, header).await, Arc::clone(&as_operator)).await;
-        assert_eq!(opened.is_ok(), is_served, "{source} to {address}: {header:?}");
-    }
-    for warning in [
-        "but sent no PROXY header",
-        "but is not in listen.proxy_protocol_from",
-    ] {
-        wait_for(warning, || lab.log(1).contains(warning));
+        let found = is_served(source, address, header).await;
+        assert_eq!(found, expected, "{source} to {address}: {header:?}");
     }
 
     let as_client = async |client| {
