@@ -24,9 +24,13 @@ fn remove(version: &str) -> Remove {
 
 /// Creates a token of `root`, and returns it as an actor.
 fn token(world: &mut World, name: &str, role: Role) -> Actor {
+    token_from(world, operator("root"), name, role)
+}
+
+fn token_from(world: &mut World, parent: Actor, name: &str, role: Role) -> Actor {
     let mut create = commands::create_token(name, limits::DAY);
     create.role = role.into();
-    world.accept(operator("root"), create);
+    world.accept(parent, create);
     let mut tokens = access::tokens(&world.state, Some("root")).into_iter();
     let (fingerprint, _) = tokens.find(|(_, token)| token.name == name).unwrap();
     Actor::Operator {
@@ -150,6 +154,21 @@ fn later_login_owns_what_an_earlier_one_made() {
     let [second, other] = ["login-0000bbbb", "login-bot"].map(|name| token(&mut world, name, Role::Operator));
     world.refuse("E2562", other, remove("1"));
     world.accept(second, remove("1"));
+}
+
+#[test]
+fn token_that_a_login_created_is_not_the_person() {
+    let mut world = world();
+    let login = token(&mut world, "login-0000aaaa", Role::Operator);
+    let bot = token_from(&mut world, login.clone(), "bot", Role::Operator);
+    let pretender = token_from(&mut world, bot.clone(), "login-0000bbbb", Role::Operator);
+    for (who, label) in [(&login, "app@1"), (&bot, "app@2")] {
+        let push = bundles::uploaded(&mut world, who, label, "a");
+        world.accept(who.clone(), push);
+    }
+    world.refuse("E2562", bot.clone(), remove("1"));
+    world.refuse("E2562", pretender, remove("1"));
+    assert_eq!(world.accept(bot, remove("2")).rows[0].detail("token"), "bot");
 }
 
 #[test]

@@ -172,9 +172,12 @@ pub(crate) fn token_of(r: &dyn Read, kind: Kind, id: impl Display) -> String {
     } = origin(r, kind, &id.to_string()).unwrap_or_default();
     let mut tokens = access::tokens(r, Some(&operator));
     tokens.retain(|(_, token)| !token.is_browser());
-    let name = |id: &u64| tokens.iter().find(|(key, _)| credential_id(*key) == *id);
-    let first = credentials.iter().rev().find_map(name);
-    first.map(|(_, token)| token.name.clone()).unwrap_or_default()
+    let find = |id: &u64| tokens.iter().find(|(key, _)| credential_id(*key) == *id);
+    let names = credentials
+        .iter()
+        .filter_map(find)
+        .map(|(_, token)| token.name.clone());
+    access::owner::acting_name(r, names)
 }
 
 /// Makes records created later in this transaction inherit the origin of an existing record.

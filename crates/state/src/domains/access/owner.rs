@@ -12,6 +12,28 @@ use crate::txn::Txn;
 /// The cause that [`loss_of_rights`] returns for a token that expired, signed out or was revoked.
 pub(crate) const TOKEN_ENDED: &str = "the token that made it has ended";
 
+/// Whether a token has the name that `palyra login` gives. A program's token cannot pose as a login by creating one
+/// with such a name, because [`acting_name`] prefers its own.
+fn is_login(name: &str) -> bool {
+    let suffix = name.strip_prefix("login-").unwrap_or_default();
+    suffix.len() == 8 && suffix.bytes().all(|it| it.is_ascii_hexdigit())
+}
+
+/// The name under which a credential acts, given the API tokens of its chain from the credential up; empty if there are
+/// none. It is the oldest token's, so that a token cannot evade its rules by creating another. A login stands for the
+/// person, so from feature level 6 a token that it created acts under its own name.
+pub(crate) fn acting_name(r: &dyn Read, chain: impl Iterator<Item = String>) -> String {
+    let mut names = Vec::from_iter(chain);
+    let is_delegated = |name: &String| !is_login(name) && crate::cluster::has(r, Feature::CallerRights);
+    names.truncate(
+        names
+            .iter()
+            .rposition(is_delegated)
+            .map_or(usize::MAX, |at| at + 1),
+    );
+    names.pop().unwrap_or_default()
+}
+
 /// The maker of a record. Every rule about "its owner" asks [`Owner::is`] or [`Owner::yields_to`].
 #[derive(Clone, Copy, Debug)]
 pub struct Owner<'a> {
@@ -43,10 +65,7 @@ impl<'a> Owner<'a> {
             crate::cluster::has(r, Feature::CallerRights)
                 && tokens.any(|(_, it)| it.name == who.token && it.created_at > self.since)
         };
-        // Only a person names the first token of a chain, so no other token can pose as a login.
-        let suffix = who.token.strip_prefix("login-").unwrap_or_default();
-        let is_login = suffix.len() == 8 && suffix.bytes().all(|it| it.is_ascii_hexdigit());
-        let is_person = who.token.is_empty() || is_login;
+        let is_person = who.token.is_empty() || is_login(&who.token);
         who.operator == self.operator
             && (is_person || (who.token == self.token && !is_later_token()))
             && super::operator(r, self.operator).is_some_and(|it| it.created_at <= self.since)

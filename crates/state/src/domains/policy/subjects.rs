@@ -33,22 +33,15 @@ impl Principal {
             return None;
         };
         let role = access::operator(r, name)?.role();
+        let parent = |token: &access::Token| access::token(r, token.parent?);
+        let chain = std::iter::successors(access::token(r, *fingerprint), parent).take(limits::TOKEN_CHAIN);
+        let names = chain.filter(|token| !token.is_browser()).map(|token| token.name);
         Some(Principal {
             operator: name.clone(),
-            token: first_token(r, *fingerprint).unwrap_or_default(),
+            token: access::owner::acting_name(r, names),
             role: access::role_with(r, role, *fingerprint) as i32,
         })
     }
-}
-
-/// The name of the first API token in a credential's chain. Using the first stops a token from evading its rules by
-/// creating another token.
-fn first_token(r: &dyn Read, shown: Digest) -> Option<String> {
-    let chain = std::iter::successors(access::token(r, shown), |token| access::token(r, token.parent?));
-    let tokens = chain
-        .take(limits::TOKEN_CHAIN)
-        .filter(|token| !token.is_browser());
-    tokens.last().map(|token| token.name)
 }
 
 impl fmt::Display for Principal {
