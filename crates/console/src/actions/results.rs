@@ -4,7 +4,7 @@ use bytes::Bytes;
 use palyra_proto::access::v1::{CreateTokenResponse, RemoveOperatorResponse, StoppedRecord};
 use palyra_proto::bulk::v1::{BulkResponse, BulkResult};
 use palyra_proto::dispatch::v1::InvokeResponse;
-use palyra_proto::enrolment::v1::CreateKeyResponse;
+use palyra_proto::enrolment::v1::{CreateKeyResponse, RevokeKeyResponse};
 use palyra_proto::notify::v1::{ReceiverChange, TestReceiverResponse};
 use palyra_proto::pairing::v1::{CodeInfo, MintPinResponse, MintTicketResponse};
 
@@ -24,6 +24,8 @@ pub(super) enum Then {
     Pin,
     Ticket,
     Key,
+    /// Warns if a replica may still serve the devices of a revoked key. Otherwise redirects like `Back`.
+    KeyDevices,
     Token,
     /// Shows a receiver's new signing secret and the warnings about the change. Without either, redirects like `Back`.
     Receiver,
@@ -76,6 +78,10 @@ impl Then {
                 )
             }
             Then::Key => key(decode(answer)?),
+            Then::KeyDevices => match decode::<RevokeKeyResponse>(answer)?.pending.len() {
+                0 => return back(&action.back(given)),
+                pending => vec![unenforced(pending, given.get("name"))],
+            },
             Then::Token => {
                 let made: CreateTokenResponse = decode(answer)?;
                 let ends = vec![
@@ -166,6 +172,19 @@ fn stopped(answer: &RemoveOperatorResponse) -> Section {
     let total = count(answer.stopped_count().into(), "record");
     Section::table("Stopped", &["Kind", "Id", "Detail~", "Outcome"], rows)
         .aside(vec![text(total), link("security", "Back to Security")])
+}
+
+fn unenforced(replicas: usize, key: &str) -> Section {
+    let replicas = count(replicas as u64, "replica");
+    let line = vec![
+        text(format!("{replicas} may still serve the devices of")),
+        item("keys", key, key),
+        text("The cluster continues. This command waits until every replica rejects them."),
+    ];
+    Section::note("Not enforced yet", "warn", line).command(&format!(
+        "palyra pairing key revoke {} --devices --yes",
+        quoted(key)
+    ))
 }
 
 fn key(made: CreateKeyResponse) -> Vec<Section> {

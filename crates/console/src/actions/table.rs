@@ -196,7 +196,7 @@ actions! {
     REVOKE_KEY_DEVICES "revoke-key-devices" "Revoke key and devices" "EnrolmentKeyService/RevokeKey",
         Target::Named("name"), Lasting, [Input::Fixed("devices", "true"), WHY],
         "Revokes the key and every device that it admitted. The machines are disconnected, and their jobs end."
-        "palyra pairing key revoke {name} --devices --reason {reason} --yes" => Back "keys/{}";
+        "palyra pairing key revoke {name} --devices --reason {reason} --yes" => KeyDevices "keys/{}";
     APPROVE "approve" "Approve" "PairingService/Approve",
         Target::Pairing, None, [Input::Required("sas", "Check digits on the machine"), REASON],
         "Enter the six check digits shown on the machine. They match only if the connection is not intercepted."
