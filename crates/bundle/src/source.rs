@@ -31,6 +31,8 @@ struct Config {
     #[serde(default)]
     description: String,
     compress: Option<bool>,
+    #[serde(default)]
+    exclude: Vec<String>,
     platforms: Option<Table>,
     capability: Option<Value>,
     mcp: Option<Value>,
@@ -57,6 +59,24 @@ struct Remarks {
     quoted_keys: BTreeSet<PathBuf>,
 }
 
+/// The files that are left out without a remark.
+struct LeftOut {
+    /// `bundle.toml` and the output.
+    own: [Option<PathBuf>; 2],
+    /// The patterns of `exclude`, for paths inside the bundle.
+    patterns: Vec<glob::Pattern>,
+}
+
+impl LeftOut {
+    fn covers(&self, location: PathBuf, path: &str) -> bool {
+        let options = glob::MatchOptions {
+            require_literal_separator: true,
+            ..glob::MatchOptions::new()
+        };
+        self.own.contains(&Some(location)) || self.patterns.iter().any(|it| it.matches_with(path, options))
+    }
+}
+
 /// The files of one platform with their locations, and its links.
 type Found = (Vec<(FileEntry, PathBuf)>, Vec<Link>);
 
@@ -76,7 +96,10 @@ impl Source {
         let config: Config = toml::from_str(&text)
             .map_err(|error| Error::toml(code::SOURCE, &text, &error).at(path.display()))?;
         let mut manifest = config.manifest(&text).map_err(invalid)?;
-        let left_out = [Some(path.as_path()), out].map(|path| fs::canonicalize(path?).ok());
+        let left_out = LeftOut {
+            own: [Some(path.as_path()), out].map(|path| fs::canonicalize(path?).ok()),
+            patterns: config.patterns().map_err(invalid)?,
+        };
         let (mut locations, mut remarks, mut refused) = (Vec::new(), Remarks::default(), BTreeSet::new());
         for (platform, directories) in config.platforms().map_err(invalid)? {
             let mut found = Found::default();
@@ -107,7 +130,7 @@ impl Source {
             let each = if remarks.keys.len() > 1 { "each of " } else { "" };
             let why = format!(
                 "{each}{} is a private key or contains one, and every node can read a bundle; \
-                 move it out of the directory",
+                 move it out of the directory, or list it in `exclude` in {CONFIG}",
                 quoted(&remarks.keys)
             );
             return Err(Error::new(code::SOURCE, why));
@@ -240,6 +263,18 @@ fn open(archive: &Archive, scratch: &Scratch) -> Result<File> {
 }
 
 impl Config {
+    /// As in `.gitignore`, a pattern with a slash before its end starts at the bundle's root, and any other at any depth.
+    fn patterns(&self) -> std::result::Result<Vec<glob::Pattern>, String> {
+        let parse = |typed: &String| {
+            let text = typed.trim_end_matches('/');
+            let depth = if text.contains('/') { "" } else { "**/" };
+            let text = text.trim_start_matches("./").trim_start_matches('/');
+            glob::Pattern::new(&format!("{depth}{text}"))
+                .map_err(|error| format!("{typed:?} in `exclude` is not a pattern: {}", error.msg))
+        };
+        self.exclude.iter().map(parse).collect()
+    }
+
     /// Returns the manifest without its archives. `text` is the text of `bundle.toml`.
     fn manifest(&self, text: &str) -> std::result::Result<Manifest, String> {
         let version = match &self.version {
@@ -321,7 +356,7 @@ fn sections(text: &str, wanted: &[(&str, &Option<Value>)]) -> std::result::Resul
 fn list(
     dir: &Path,
     prefix: &str,
-    left_out: &[Option<PathBuf>],
+    left_out: &LeftOut,
     found: &mut Found,
     remarks: &mut Remarks,
 ) -> Result<()> {
@@ -334,7 +369,8 @@ fn list(
         let Ok(name) = entry.file_name().into_string() else {
             return refuse("has a name that is not UTF-8");
         };
-        if left_out.contains(&Some(real.join(&name))) {
+        let path = format!("{prefix}{name}");
+        if left_out.covers(real.join(&name), &path) {
             continue;
         }
         let is_bundle = name.ends_with(".bundle") && location.is_file() && Bundle::open(&location).is_ok();
@@ -342,10 +378,12 @@ fn list(
             remarks.left_out.insert(location);
             continue;
         }
-        let path = format!("{prefix}{name}");
         let unreadable = |error: io::Error| Error::io("read", &location, &error);
         if metadata.is_dir() {
             list(&location, &format!("{path}/"), left_out, found, remarks)?;
+            if fs::read_dir(&location).map_err(unreadable)?.next().is_none() {
+                remarks.left_out.insert(location);
+            }
             continue;
         } else if found.0.len() + found.1.len() >= FILES_MAX {
             return refuse(&format!(

@@ -169,6 +169,22 @@ fn pack_names_what_it_leaves_out_and_warns_of_git_versions() {
 }
 
 #[test]
+fn excluded_paths_are_neither_packed_nor_checked() {
+    let script = r#"echo 'exclude = ["node_modules/*/test/", "*.log", "/top"]' >>bundle.toml
+        mkdir -p node_modules/ssh2/test lib/test logs; ssh-keygen -q -t ed25519 -N '' -f node_modules/ssh2/test/key
+        touch lib/a.log lib/test/kept lib/top top"#;
+    let source = read("1", script).0.unwrap();
+    assert!(
+        source.manifest().archives[0]
+            .paths()
+            .eq(["lib/test/kept", "lib/top"])
+    );
+    assert!(source.notes()[0].contains("logs"), "an empty directory is named");
+    let error = read("1", "echo 'exclude = [\"[\"]' >>bundle.toml").0.unwrap_err();
+    assert!(error.message.contains("is not a pattern"), "{error}");
+}
+
+#[test]
 fn unsigned_python_caches_are_deleted_and_the_bundle_stays_valid() {
     let cache = |name| format!("pkg/__pycache__/{name}.cpython-311.pyc");
     let (rewritten, intact, added) = (cache("a"), cache("b"), cache("c"));
