@@ -180,7 +180,8 @@ pub fn keep_access(file: &File, old: io::Result<File>) -> io::Result<()> {
     Ok(())
 }
 
-/// The mode for a new copy of `file`, before the umask: 0644, 0640 or 0600, whichever adds no reader. 0644 on Windows.
+/// The mode for a new copy of `file`, before the umask: 0644 if everyone can read the file, and otherwise 0600, because
+/// the copy may get another group. 0644 on Windows.
 ///
 /// # Errors
 /// The file's permissions cannot be read.

@@ -91,7 +91,7 @@ pub(crate) fn mode_of_copy(file: &File) -> io::Result<u32> {
         return Ok(0o600);
     }
     Ok(match file.metadata()?.mode() & 0o044 {
-        readers @ (0o044 | 0o040) => 0o600 | readers,
+        0o044 => 0o644,
         _ => 0o600,
     })
 }

@@ -24,25 +24,21 @@ use crate::sys::beneath::Dir;
 const NOTE: &str = "target";
 /// The key in the result of a copy that has the mode for a new file, as a number. Agents of 0.3 omit it.
 pub const FILE_MODE: &str = "file_mode";
-/// The prefixes of `name` that select the mode of a new file. Agents of 0.3 refuse a further key in the input but
-/// ignore these prefixes, so one input suits all nodes of a rollout.
-const MODES: [(&str, u32); 3] = [("././", 0o600), ("./", 0o640), ("", 0o644)];
+/// The prefix of `name` that gives a new file the mode 0600 instead of 0644. Agents of 0.3 refuse a further key in the
+/// input but ignore this prefix, so one input suits all nodes of a rollout.
+const PRIVATE: &str = "././";
 
 /// The `name` for the input of `file.put` with which a new file gets at most `mode`.
 #[must_use]
 pub fn name_with_mode(name: &str, mode: u32) -> String {
-    let (prefix, _) = MODES
-        .into_iter()
-        .rfind(|it| it.1 & !mode == 0)
-        .unwrap_or(MODES[0]);
-    format!("{prefix}{name}")
+    format!("{}{name}", if mode == 0o644 { "" } else { PRIVATE })
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Input {
     path: PathBuf,
-    /// The file's name if `path` is a directory. See also [`MODES`].
+    /// The file's name if `path` is a directory. See also [`PRIVATE`].
     name: Option<String>,
 }
 
@@ -98,11 +94,8 @@ impl Input {
         if parts.iter().any(|name| is_hidden(name)) {
             return Err(refused("a name that starts with a dot cannot be written"));
         }
-        let name = self.name.as_deref().unwrap_or_default();
-        let (_, mode) = MODES
-            .into_iter()
-            .find(|it| name.starts_with(it.0))
-            .unwrap_or(MODES[0]);
+        let is_private = self.name.as_ref().is_some_and(|name| name.starts_with(PRIVATE));
+        let mode = if is_private { 0o600 } else { 0o644 };
         let place = |dir, name: &OsStr, parent| Place {
             dir,
             name: name.into(),

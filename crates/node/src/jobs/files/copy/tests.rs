@@ -155,7 +155,7 @@ fn new_file_is_no_more_readable_than_its_source() {
             .metadata()
             .unwrap()
             .mode();
-        let expected = if name == "c" { 0o600 } else { bits & 0o644 & usual };
+        let expected = if name == "d" { 0o644 & usual } else { 0o600 };
         assert_eq!(
             bench.at("exchange").join(name).metadata().unwrap().mode() & 0o777,
             expected
