@@ -237,6 +237,21 @@ fn trial_does_not_go_back_to_a_program_that_rejects_the_files() {
 }
 
 #[test]
+fn agent_is_not_stopped_if_the_installed_program_would_refuse_to_boot() {
+    let Some(fleet) = Fleet::new(1) else { return };
+    fleet.release("2", WORKS);
+    fleet.release("3", WORKS);
+    // The installed program checks the files as at a first start, so it stands for one that tolerates no fault.
+    fleet.upgrade("2").ok();
+    let lab = &fleet.lab;
+    lab.sh("echo 'timeuot = 5' >>own.toml; palyra node stop --data-dir till-1; palyra node start --data-dir till-1")
+        .ok();
+    lab.sh("touch till-1/run/start-with-machine").ok();
+    lab.repeat("doctor", |doctor| doctor.has("E1533"));
+    fleet.fails("3", "nothing was stopped*the installed version*timeuot");
+}
+
+#[test]
 fn upgrade_stops_no_agent_that_could_not_start_again() {
     let Some(fleet) = Fleet::new(1) else { return };
     let (lab, epoch) = (&fleet.lab, fleet.status()["epoch"].take());
@@ -244,6 +259,11 @@ fn upgrade_stops_no_agent_that_could_not_start_again() {
     for (harm, repair, cause) in [
         ("echo 'timeuot = 5' >>own.toml", "sed -i '$d' own.toml", "timeuot"),
         ("mv own.toml moved.toml", "mv moved.toml own.toml", "own.toml"),
+        (
+            "sed -i.old '1i proxy = \"http://127.0.0.1:9\"' till-1/node.toml",
+            "mv till-1/node.toml.old till-1/node.toml",
+            "`proxy` in node.toml has changed",
+        ),
     ] {
         lab.sh(harm).ok();
         fleet.fails("2", &format!("nothing was stopped*{cause}"));

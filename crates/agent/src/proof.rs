@@ -68,12 +68,14 @@ impl Proof {
     }
 
     /// Like [`Proof::method`], for a command that starts the agent in this directory. A paired machine does not need
-    /// the file with its secret any more, and its owner may have deleted it.
+    /// the file with its secret any more, and its owner may have deleted or overwritten it.
     pub(crate) fn method_for_start(mut self, data_dir: &Path) -> Result<(PairMethod, TicketFile)> {
-        let is_deleted =
-            |file: &mut PathBuf| file != Path::new("-") && !file.exists() && identity(data_dir).is_some();
-        self.ticket_file.take_if(is_deleted);
-        self.pin_file.take_if(is_deleted);
+        // Only a regular file can be read twice.
+        let is_spoilt = |file: &Path| !file.exists() || (file.is_file() && secret(None, Some(file)).is_err());
+        let is_useless =
+            |file: &mut PathBuf| file != Path::new("-") && identity(data_dir).is_some() && is_spoilt(file);
+        self.ticket_file.take_if(is_useless);
+        self.pin_file.take_if(is_useless);
         self.method()
     }
 

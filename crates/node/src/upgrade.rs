@@ -11,7 +11,7 @@
 //! the new version reports a success, and only the old one a failure.
 
 pub(crate) mod launcher;
-mod older;
+pub(crate) mod older;
 mod prepare;
 mod record;
 pub(crate) mod starts;

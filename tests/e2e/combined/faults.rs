@@ -20,8 +20,12 @@ fn agent_connects_without_a_faulty_part_and_is_not_stopped_for_one() {
         .exits(0, "unavailable*n1.toml*timeuot");
     site.run("doctor").exits(14, "E1533*n1");
 
+    // The script for machines without systemd uses `start`.
     site.switch_off("n1");
-    site.sh("cp good.toml n1.toml; rmdir n1-files").ok();
+    site.ok("node start --data-dir n1 --capabilities n1.toml");
+    site.ok("node stop --data-dir n1");
+    site.sh(r"cp good.toml n1.toml; rmdir n1-files; printf '\377\300\0' >n1.ticket")
+        .ok();
     site.switch_on("n1");
     site.retry("node invoke n1 mark");
     site.repeat("node describe n1", |node| node.has("unavailable*file.put"));

@@ -116,6 +116,11 @@ impl Setup {
             .collect()
     }
 
+    /// The settings with which the agent reaches its cluster. A reload does not apply them.
+    pub(crate) fn connection(&self) -> (Choice, Option<String>) {
+        (self.choice, self.owners.proxy.clone())
+    }
+
     /// Whether this configuration has left out the same part, so that reading the files again loses nothing.
     pub(crate) fn has_fault(&self, fault: &Fault) -> bool {
         self.faults.iter().any(|it| it.name == fault.name)
@@ -162,6 +167,14 @@ fn drop_unsafe_copies(
     let exposed = Vec::from_iter(exposed);
     entries.retain(|entry| exposed.iter().all(|it| it.name != entry.name));
     faults.extend(exposed);
+}
+
+/// The faults with which an agent starts. After its first start, which opens the ledger, nobody may be there to correct
+/// a fault.
+pub(crate) fn tolerance_at_start(data: &DataDir, options: &Options) -> impl Fn(&Fault) -> bool + use<> {
+    let has_run = data.ledger_dir().exists()
+        && super::options::remembered(data.dir()).is_ok_and(|last| last.capabilities == options.capabilities);
+    move |fault| has_run || fault.is_absence
 }
 
 /// Validates the configuration that an agent would read with these options, without changing anything. If the data

@@ -16,6 +16,7 @@ use crate::bundles::{self, BundleStatus, Keys};
 use crate::capability::{self, Capability};
 use crate::config::options::Options;
 use crate::config::setup::{self, Setup, announce};
+use crate::connection::transport::Choice;
 use crate::jobs::runner::{Outcome, Runner};
 use crate::mcp::{Offered, Servers};
 use crate::process::service::AgentStatus;
@@ -132,6 +133,12 @@ impl Reloads {
     pub(crate) async fn check_next_start(&self) -> std::result::Result<(), Outcome> {
         let step = |reloader: &Reloader| {
             let (data, setup) = (&reloader.data, reloader.setup());
+            let next = Setup::read(data.dir(), data.config()?, &reloader.options, &|_| true)?;
+            if next.connection() != reloader.connection {
+                let cause = "`transport` or `proxy` in node.toml has changed since the agent started, so it may not \
+                    connect again. To try the new setting, restart the agent";
+                return Err(Error::new(Kind::Precondition, "N1195", cause, "restart it"));
+            }
             setup::check_with(data.dir(), &reloader.options, &|it| setup.has_fault(it))?;
             let keys = Keys::of(data.dir(), &data.config()?, &reloader.options);
             let offered = reloader.status.borrow().bundles.clone();
@@ -150,13 +157,14 @@ impl Reloads {
             identity.map(|_| Reloaded::default()).ok_or_else(lost)
         };
         // Only tests run jobs without a reloader.
-        let checked = if self.0.get().is_some() {
-            self.apply(step).await.map(drop)
-        } else {
-            Ok(())
+        let Some(reloader) = self.0.get().and_then(Weak::upgrade) else {
+            return Ok(());
         };
-        checked.map_err(|error| {
-            let message = error.message;
+        let checked = match self.apply(step).await {
+            Ok(_) => crate::upgrade::older::check_boot(&reloader.data, &reloader.options).await,
+            Err(error) => Err(error.message),
+        };
+        checked.map_err(|message| {
             let message = format!(
                 "nothing was stopped, because the agent's next start would fail or lose a capability: \
                  {message}; next: correct that on the machine"
@@ -186,6 +194,8 @@ pub(crate) struct Reloader {
     pub(crate) options: Options,
     /// The capability with which a worker or proxy reports its software. It follows from the role, which stays.
     pub(crate) measure: Option<Capability>,
+    /// The connection settings with which the agent started, and which are therefore known to work.
+    pub(crate) connection: (Choice, Option<String>),
     /// The current capabilities and MCP servers. A reload holds the lock from start to end.
     pub(crate) entries: Mutex<Vec<Capability>>,
     /// The configuration of the last start or successful reload. It is locked after `entries`.

@@ -244,15 +244,6 @@ fn paired_record(data: &DataDir) -> Result<NodeRecord> {
     })
 }
 
-/// Reads the agent's files. After the first start, which opens the ledger, nobody may be there to correct a fault.
-fn read_setup(data: &DataDir, options: &options::Options) -> Result<Setup> {
-    let has_run = data.ledger_dir().exists()
-        && options::remembered(data.dir()).is_ok_and(|last| last.capabilities == options.capabilities);
-    Setup::read(data.dir(), data.config()?, options, &|it| {
-        has_run || it.is_absence
-    })
-}
-
 fn assemble(
     data: &DataDir,
     config: &RunConfig,
@@ -260,7 +251,8 @@ fn assemble(
     stop: watch::Receiver<bool>,
 ) -> Result<(Agent, Arc<Reloader>)> {
     let mut record = paired_record(data)?;
-    let setup = read_setup(data, &config.options)?;
+    let tolerance = crate::config::setup::tolerance_at_start(data, &config.options);
+    let setup = Setup::read(data.dir(), data.config()?, &config.options, &tolerance)?;
     let link = Link::open(&setup, config)?;
     seeds::add(data, &mut record, &config.replicas)?;
     let (transport, ways) = network::before_sessions(data, &setup, &record.replicas)?;
@@ -293,6 +285,7 @@ fn assemble(
         data: data.clone(),
         options: config.options.clone(),
         measure: measure_of(data, config, &setup),
+        connection: setup.connection(),
         entries: Mutex::default(),
         setup: Mutex::new(setup),
         runner: Arc::clone(&runner),

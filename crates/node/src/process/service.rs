@@ -161,7 +161,11 @@ pub async fn start(config: StartConfig) -> Result<AgentStatus> {
     if DirLock::agent(&data)?.is_none() {
         return Err(runs_already(&data)?);
     }
-    setup::check(data.dir(), &config.options)?;
+    setup::check_with(
+        data.dir(),
+        &config.options,
+        &setup::tolerance_at_start(&data, &config.options),
+    )?;
     launch(&data, config).await
 }
 

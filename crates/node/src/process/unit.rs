@@ -16,6 +16,8 @@ use crate::process::service::{Installed, RECORD, Removed, STOP_WAIT, Scope, Star
 use crate::sys::protected::default_keys;
 use crate::{DataDir, Error, Kind, Result};
 
+/// The script, in the data directory, that starts the agent on a machine without systemd.
+pub(crate) const BOOT_SCRIPT: &str = "run/start-with-machine";
 /// The unit's name, here and in the Debian package.
 const NAME: &str = "palyra-node.service";
 const USER_TARGET: &str = "default.target";
@@ -59,7 +61,7 @@ fn install_at(data: &DataDir, config: &StartConfig, scope: Scope, dir: Option<Pa
             }
         }
         None => Installed {
-            path: data.dir().join("run/start-with-machine"),
+            path: data.dir().join(BOOT_SCRIPT),
             systemd: false,
             next: "no systemd here: have your init, or cron's @reboot, run that file with sh when the machine starts"
                 .to_owned(),

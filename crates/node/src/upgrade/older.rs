@@ -41,6 +41,26 @@ pub(super) async fn check(
             ));
         }
     }
+    check_files(program, data, options).await
+}
+
+/// Returns the cause if the machine boots through a script, and the older program that the owner installed would refuse
+/// the configuration. The script's `start` reads the files before the launcher chooses a version.
+pub(crate) async fn check_boot(data: &DataDir, options: &Options) -> Result<(), String> {
+    let this = &*launcher::THIS;
+    if this.installed >= this.version || !data.dir().join(crate::process::unit::BOOT_SCRIPT).exists() {
+        return Ok(());
+    }
+    let checked = check_files(&this.launcher, data, options).await;
+    checked.map_err(|cause| {
+        format!(
+            "the installed version {} runs first, and reports {cause}",
+            this.installed
+        )
+    })
+}
+
+async fn check_files(program: &Path, data: &DataDir, options: &Options) -> Result<(), String> {
     let scratch = data.dir().join(SCRATCH);
     let _ = std::fs::remove_dir_all(&scratch);
     let mut command = tokio::process::Command::new(program);
