@@ -181,7 +181,7 @@ fn events_about_nodes_and_work_name_the_machine() {
 #[test]
 fn node_that_stops_offering_a_capability_is_reported_until_it_is_repaired() {
     let (mut site, hook) = (crate::combined::Site::new(1), Hook::start());
-    hook.subscribe(&site, "ops", "--on node.degraded");
+    hook.subscribe(&site, "ops", "");
     site.switch_off("n1");
     site.sh("rmdir n1-files").ok();
     site.switch_on("n1");

@@ -39,7 +39,7 @@ pub(crate) enum Verb {
     /// Stop sending to a receiver. It keeps its place in the journal and its unsent messages
     #[command(after_help = "Example:\n  palyra notify pause ops --reason maintenance")]
     Pause(Named),
-    /// Resume a paused or suspended receiver where it stopped. You become its owner
+    /// Resume a paused or suspended receiver where it stopped. You become the owner of a suspended one
     #[command(after_help = "Example:\n  palyra notify resume ops")]
     Resume(Named),
     /// Replace the signing secret. For a time, each message has a signature of the old and of the new one

@@ -9,7 +9,7 @@ use palyra_platform as platform;
 use palyra_proto::notify::v1 as wire;
 use palyra_state::allowlist::Target;
 use palyra_state::notify::{self, Format, Receiver, Set, Spec};
-use palyra_state::{Read, duration, limits};
+use palyra_state::{Feature, Read, duration, limits};
 use zeroize::Zeroizing;
 
 use super::deliver::address::{check_address, check_ranges};
@@ -20,6 +20,7 @@ use crate::control::handle::Handle;
 use crate::domains::work::rollouts::selection;
 
 /// The events of a receiver that names none: those that need a person. A failed job or a finished rollout does not.
+/// From feature level 6, a new receiver also gets `node.degraded`.
 const DEFAULT_EVENTS: [&str; 10] = [
     events::APPROVAL_WAITING,
     events::BACKUP_FAILING,
@@ -93,7 +94,7 @@ pub(crate) fn set_command(
         return Err(Error::invalid("allow_private", "the URL is on loopback", next));
     }
     export::complete(&mut spec, &asked, bucket, stored.as_ref())?;
-    subscribe(view, &mut spec, &asked)?;
+    subscribe(view, &mut spec, &asked, stored.as_ref())?;
     if stored_url.as_ref().is_none_or(|stored| stored.as_str() != url) {
         spec.url_sealed = seal(handle, &name, url)?;
     }
@@ -204,7 +205,12 @@ fn ca_of(typed: &str, target: &Target) -> Result<String, Error> {
 }
 
 /// Sets the events, and the options that say which of them are sent and when.
-fn subscribe(view: &dyn Read, spec: &mut Spec, asked: &wire::ReceiverSpec) -> Result<(), Error> {
+fn subscribe(
+    view: &dyn Read,
+    spec: &mut Spec,
+    asked: &wire::ReceiverSpec,
+    stored: Option<&Receiver>,
+) -> Result<(), Error> {
     if spec.format() == Format::Journal {
         let given = [
             ("events", !asked.events.is_empty()),
@@ -219,7 +225,10 @@ fn subscribe(view: &dyn Read, spec: &mut Spec, asked: &wire::ReceiverSpec) -> Re
             Err(Error::invalid(field, cause, "leave it out"))
         });
     }
-    spec.events = events_of(asked)?;
+    // A receiver with the defaults of release 0.3 keeps them, so that its unchanged file shows no difference.
+    let has_old_defaults = stored.is_some_and(|it| it.spec.events == DEFAULT_EVENTS);
+    let gets_degraded = palyra_state::cluster::has(view, Feature::NodeProblems) && !has_old_defaults;
+    spec.events = events_of(asked, gets_degraded)?;
     spec.selector = asked.selector.trim().to_owned();
     if !spec.selector.is_empty() {
         let next = "write it as site=berlin,role!=test";
@@ -256,7 +265,7 @@ fn subscribe(view: &dyn Read, spec: &mut Spec, asked: &wire::ReceiverSpec) -> Re
     Ok(())
 }
 
-fn events_of(asked: &wire::ReceiverSpec) -> Result<Vec<String>, Error> {
+fn events_of(asked: &wire::ReceiverSpec, gets_degraded: bool) -> Result<Vec<String>, Error> {
     let typed = asked.events.iter().flat_map(|list| list.split(','));
     let parsed = typed.filter(|one| !one.trim().is_empty()).map(events::parse);
     let next = "see `palyra notify create --help`";
@@ -265,6 +274,7 @@ fn events_of(asked: &wire::ReceiverSpec) -> Result<Vec<String>, Error> {
         .map_err(|cause| Error::invalid("events", cause, next))?;
     if all.is_empty() {
         all.extend(DEFAULT_EVENTS.map(str::to_owned));
+        all.extend(gets_degraded.then(|| events::NODE_DEGRADED.to_owned()));
     }
     // An interval asks for the sign of life.
     if asked.alive_every_ms.is_some_and(|every| every > 0) && !events::wants(&all, CLUSTER_ALIVE) {
