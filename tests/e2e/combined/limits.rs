@@ -10,8 +10,9 @@ fn only_resume_accepts_a_failed_canary_or_a_missing_node() {
         .exits(7, "1 failed*1 skipped");
     site.run("rollout retry canary").exits(7, "canary is paused");
     assert_eq!(site.runs("n3"), "");
-    site.sh("palyra rollout cancel canary; rm n?/broken n2/runs; palyra node uncordon n1")
-        .ok();
+    site.run("rollout resume canary")
+        .exits(12, "resuming will accept 1 failure and start wave 2");
+    site.sh("rm n?/broken n?/runs; palyra node uncordon n1").ok();
 
     let limits = "--per-label site=1 --max-failures 5 --soak 1m --silence-timeout 1s";
     site.ok(format!(
@@ -20,6 +21,8 @@ fn only_resume_accepts_a_failed_canary_or_a_missing_node() {
     site.until("rollout get site", |now| {
         now["rollout"]["targets"]["succeeded"] == 1
     });
+    site.run(format!("rollout start wipe --all {limits} --dry-run"))
+        .exits(0, "the open rollout site has yet to finish on 2 selected nodes");
     site.switch_off("n1");
     site.run("rollout get site --wait")
         .exits(7, "1 node is missing since the job");
@@ -42,6 +45,8 @@ fn only_a_node_that_ran_the_change_fills_a_wave() {
     site.sh("touch n2/broken").ok();
     site.run("bundle install app@1 --all --waves 1,100% --check mark --yes")
         .exits(7, "1 pending");
+    site.run("bundle install app@1 --all --waves 1,100% --check mark --yes --strict")
+        .exits(2, "makes the same change, and has failed on 1 selected node");
     site.await_selection("!bundle.app", "n3");
 
     site.ok("rollout start wipe --node n1 n3 --waves 1,100% --soak 1m --name lost --yes --no-wait");
@@ -102,4 +107,23 @@ fn selector_that_would_widen_is_refused_or_warned_of() {
         "shelves>9,fact.cpus>=1,fact.memory>64MiB,fact.agent_version>0.3",
         "n2",
     );
+}
+
+#[test]
+fn node_that_a_schedule_has_lost_keeps_its_place_at_the_next_occurrence() {
+    let mut site = Site::new(2);
+    let limits = "--per-label site=1 --max-failures 5 --deadline 1m";
+    site.ok(format!(
+        "schedule create rb --cron @yearly --all --capability reboot {limits}"
+    ));
+    site.ok("schedule run rb");
+    palyra_tests::lab::wait_for("the reboot", || !site.runs("n1").is_empty());
+    site.switch_off("n1");
+    site.ok("rollout cancel rb-1");
+    site.until("rollout get rb-1", |now| now["rollout"]["state"] == "cancelled");
+    site.ok("schedule run rb");
+    site.repeat("rollout get rb-2", |now| {
+        now.has("1 node is missing since the job")
+    });
+    assert_eq!(site.runs("n2"), "");
 }

@@ -178,3 +178,29 @@ fn retry_does_not_undo_the_job_of_a_schedule_or_task() {
     });
     site.run("rollout retry old").exits(7, "E2007");
 }
+
+#[test]
+fn schedule_does_not_downgrade_its_node_and_the_api_warns_of_a_downgrade() {
+    let site = Site::new(1);
+    site.push("1");
+    site.push("2");
+    let input = site.json("bundle get app@1")["bundle"]["install_input"].to_string();
+    site.ok(format!(
+        "schedule create s --cron @yearly --node n1 --capability bundle.install --input '{input}'"
+    ));
+    for version in ["1", "2"] {
+        site.ok(format!("bundle install app@{version} --all --yes"));
+    }
+    site.await_selection("bundle.app=2", "n1");
+    site.run("schedule get s").exits(0, "problem*has version 2");
+    site.run("schedule run s");
+    site.repeat("schedule get s", |it| it.has("its node has a newer version"));
+
+    let token = site.ok("token create t --role admin -o name");
+    let spec = format!(r#"{{"capability":"bundle.install","input":{input},"selector":"stie!=brno"}}"#);
+    let url = format!("https://127.0.0.1:{}/v1/rollouts", site.port(1, 0));
+    site.sh(format!(
+        r#"curl -sk -H 'Authorization: Bearer {token}' --json '{{"spec":{spec}}}' {url}"#
+    ))
+    .exits(0, "warnings*will be downgraded from 2*no node has stie=brno");
+}

@@ -175,7 +175,15 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
         Verb::Pause(named) => named.print(global, &client.pause_rollout(named.request(global)).await?),
         Verb::Cancel(named) => named.print(global, &client.cancel_rollout(named.request(global)).await?),
         Verb::Resume(options) => {
+            // A pause by a person hides the failures that followed it.
+            let before = get(client, &options.named.rollout)
+                .await?
+                .rollout
+                .unwrap_or_default();
             let change = client.resume_rollout(options.named.request(global)).await?;
+            if before.state == "paused" {
+                note(&format!("resuming will {}", view::resume_effect(&before)));
+            }
             options.finish(global, client, change).await
         }
         Verb::Retry(options) => {

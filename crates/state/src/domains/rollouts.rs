@@ -190,6 +190,9 @@ pub struct Rollout {
     /// How many rollouts the cluster had started, this one included; 0 below feature level 6.
     #[prost(uint64, tag = "46")]
     pub number: u64,
+    /// See [`Start::previous`].
+    #[prost(message, optional, tag = "47")]
+    pub previous: Option<Id>,
 }
 
 impl Rollout {

@@ -382,9 +382,11 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         | Action::Backfill(Backfill { policy_decision, .. }) => {
             Feature::ScheduleCallerPolicy.level_if(policy_decision.is_some())
         }
-        Action::Fire(Fire { firings, .. }) => {
-            Feature::OrderedChanges.level_if(firings.iter().any(|it| !it.supersedes.is_empty()))
-        }
+        Action::Fire(Fire { firings, .. }) => Feature::OrderedChanges.level_if(
+            firings
+                .iter()
+                .any(|it| !it.supersedes.is_empty() || it.is_downgrade),
+        ),
         Action::Set(Set { spec, .. }) => {
             let of_target = match &spec.target {
                 Some(Target::Job(job)) => Feature::DeferredJobs.level_if(job.deliver_within_ms != 0),
@@ -451,4 +453,7 @@ pub struct Firing {
     /// For a job, see [`crate::dispatch::Submit::supersedes`]. Needs feature level 6.
     #[prost(message, repeated, tag = "9")]
     pub supersedes: Vec<crate::rollouts::Overlap>,
+    /// Whether the job would replace a newer version on its node. Needs feature level 6.
+    #[prost(bool, tag = "10")]
+    pub is_downgrade: bool,
 }

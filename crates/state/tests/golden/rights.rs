@@ -82,6 +82,16 @@ fn fields_of_level_6(all: &mut BTreeMap<String, Vec<u8>>) {
         ..Default::default()
     };
     add(all, "record.firing.supersedes", &firing);
+    let downgrade = palyra_state::schedules::Firing {
+        is_downgrade: true,
+        ..Default::default()
+    };
+    add(all, "record.firing.downgrade", &downgrade);
+    let next = palyra_state::rollouts::Rollout {
+        previous: Some(id(47)),
+        ..Default::default()
+    };
+    add(all, "record.rollout.previous", &next);
     let step = palyra_state::tasks::Append {
         supersedes: firing.supersedes,
         ..Default::default()

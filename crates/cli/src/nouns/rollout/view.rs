@@ -107,7 +107,7 @@ pub(super) fn while_open(name: &str) -> String {
 }
 
 /// The effect of `resume` on a paused rollout, as in "accept 1 failure and start wave 2 (9 nodes)".
-fn resume_effect(it: &RolloutInfo) -> String {
+pub(super) fn resume_effect(it: &RolloutInfo) -> String {
     let counts = it.targets.unwrap_or_default();
     let next = it.waves.iter().find(|wave| wave.started < wave.size);
     let step = match next.filter(|_| it.waves.len() > 1 && counts.pending > 0) {

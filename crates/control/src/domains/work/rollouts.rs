@@ -128,10 +128,17 @@ impl Control {
             start.selection.max_targets = request.max_targets;
             bundles::describe(&view, &mut start);
             start.validate()?;
-            preview::check_effect(&view, &start, wall_ms).map(|()| start)
+            preview::check_effect(&view, &start, wall_ms)?;
+            // A caller that limits the number of targets has seen a preview.
+            let warnings = (request.max_targets == 0).then(|| {
+                let nodes = selection::selected(&view, &start.selection).map(|(id, _)| id);
+                preview::findings(&view, &start, &Vec::from_iter(nodes)).0
+            });
+            Ok::<_, Error>((start, warnings.unwrap_or_default()))
         });
-        let start = checked.await?;
-        self.write_rollout(caller, request_id, id, start.into()).await
+        let (start, warnings) = checked.await?;
+        let change = self.write_rollout(caller, request_id, id, start.into()).await?;
+        Ok(wire::RolloutChange { warnings, ..change })
     }
 
     async fn write_rollout(&self, caller: &Caller, request_id: Id, id: Id, command: Command) -> Change {
@@ -144,6 +151,7 @@ impl Control {
 
     fn rollout_change(&self, view: &dyn Read, id: Id, write: WriteInfo) -> wire::RolloutChange {
         wire::RolloutChange {
+            warnings: Vec::new(),
             rollout: rollouts::rollout(view, id).map(|it| self.rollout_info(view, &it, false)),
             write: Some(write),
         }

@@ -19,8 +19,8 @@ use crate::base::selector::{self, device_label};
 use crate::components::evaluator::Evaluator;
 use crate::control::Control;
 use crate::domains::work::policy::enforce::judge_target;
-use crate::domains::work::rollouts::preview;
 use crate::domains::work::rollouts::selection::selected;
+use crate::domains::work::rollouts::{bundles, preview};
 
 /// The number of consecutive failed or lost runs after which a schedule is `failing`. Fewer may be just a short outage.
 const IN_A_ROW: usize = 3;
@@ -218,7 +218,9 @@ impl Checker<'_> {
                 ("is cordoned".to_owned(), format!("palyra node uncordon {id}"))
             }
             (Some(DeviceStatus::Trusted), Some(node)) if node.capability(&job.capability).is_some() => {
-                return None;
+                let (has, wanted) = bundles::downgrade(view, job)?;
+                let problem = format!("has version {has}, which a schedule does not replace with {wanted}");
+                (problem, recreate(it, "another --input"))
             }
             (Some(DeviceStatus::Trusted), _) => (
                 format!("does not offer the capability {}", job.capability),

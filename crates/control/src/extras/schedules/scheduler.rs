@@ -13,6 +13,7 @@ use crate::base::error::Error;
 use crate::control::Control;
 use crate::control::background::{PAUSE_MIN, log_failure};
 use crate::domains::work::policy::enforce::Governed as _;
+use crate::domains::work::rollouts::bundles::downgrade;
 use crate::domains::work::rollouts::changes::order_job;
 
 /// The polling interval. It bounds how long a queued occurrence waits after the previous one ends.
@@ -83,6 +84,7 @@ impl Control {
                 };
                 if let Some(schedules::Target::Job(job)) = &it.spec.target {
                     firing.supersedes = order_job(view, job).0;
+                    firing.is_downgrade = downgrade(view, job).is_some();
                 }
                 if let Some(principal) = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force()) {
                     let mut set = schedules::Set {

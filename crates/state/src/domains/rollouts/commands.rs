@@ -63,6 +63,9 @@ pub struct Start {
     /// The leader leaves a node with a newer version alone. Needs feature level 6.
     #[prost(string, tag = "11")]
     pub replaces_up_to: String,
+    /// The rollout of the schedule's last occurrence, whose missing nodes keep their places. Needs feature level 6.
+    #[prost(message, optional, tag = "12")]
+    pub previous: Option<Id>,
 }
 
 /// Adds nodes that match the selector, ignoring those that are targets already or are not trusted. Actor: replica.
@@ -231,7 +234,8 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
     };
     match action {
         Action::Start(it) => {
-            Feature::OrderedChanges.level_if(!it.bundle.is_empty() || !it.replaces_up_to.is_empty())
+            let has_versions = !it.bundle.is_empty() || !it.replaces_up_to.is_empty();
+            Feature::OrderedChanges.level_if(has_versions || it.previous.is_some())
         }
         Action::Release(it) => Feature::OrderedChanges.level_if(it.review.is_some()),
         Action::Resume(Resume { policy_decision, .. }) | Action::Retry(Retry { policy_decision, .. }) => {

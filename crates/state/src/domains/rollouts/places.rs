@@ -33,6 +33,21 @@ pub(super) fn hold_for_missing(r: &dyn Read, it: &Rollout, target: &mut Target) 
     }
 }
 
+/// Lets a new target keep the place of its node, if the schedule's last rollout lost it and it has not returned since.
+pub(super) fn inherit_loss(r: &dyn Read, it: &Rollout, target: &mut Target) {
+    let Some(previous) = it.previous.filter(|_| target.is_offline) else {
+        return;
+    };
+    // A finished rollout does not notice that its node returns.
+    let has_returned = || {
+        let found = store::rollout(r, previous).zip(nodes::node(r, target.device_id));
+        found.is_none_or(|(previous, node)| previous.ended_at != 0 && node.last_seen_at > previous.ended_at)
+    };
+    if store::target(r, previous, target.device_id).is_some_and(|it| it.is_missing) && !has_returned() {
+        hold_for_missing(r, it, target);
+    }
+}
+
 /// Lets a target whose program has just run keep the place that it had in `before`, if its node is or may be lost.
 pub(super) fn hold_after_job(txn: &Txn<'_>, it: &Rollout, before: &Target, target: &mut Target) {
     let is_limited = it.pace.per_label.is_some() || it.pace.max_in_flight < it.counts.total();

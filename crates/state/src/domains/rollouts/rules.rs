@@ -111,6 +111,7 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
             0
         },
         replaces_up_to: command.replaces_up_to.clone(),
+        previous: command.previous,
         until_at: txn.now + command.pace.until_ms,
         follows: command.follows,
         bytes: command.input.len() as u64,
@@ -203,12 +204,13 @@ fn add_target(txn: &mut Txn<'_>, it: &mut Rollout, device_id: Id) -> bool {
     let Some(device) = device.filter(|_| !tables::TARGETS.has(txn, (it.id, device_id))) else {
         return false;
     };
-    let target = Target {
+    let mut target = Target {
         device_id,
         name: device.name,
         is_offline: presence::is_offline(txn, device_id),
         ..Target::default()
     };
+    super::places::inherit_loss(txn, it, &mut target);
     store::put_target(txn, it, None, &target);
     it.targets_digest = Digest::of(&[&it.targets_digest.to_bytes()[..], &device_id.to_bytes()].concat());
     true

@@ -247,7 +247,7 @@ fn begin(
         return tasks::start_for(txn, &start, occasion);
     }
     if let Some(template) = &it.spec.rollout {
-        let start = super::rollouts::start_of(it, template, id, wall_ms);
+        let start = super::rollouts::start_of(txn, it, template, id, wall_ms);
         return Command::from(start).apply(txn).map(drop);
     }
     let mut target = it
@@ -257,6 +257,12 @@ fn begin(
         .ok_or_else(|| stopped(it, "it has no work"))?;
     target.policy_decision().clone_from(&firing.policy_decision);
     if let Target::Job(job) = &mut target {
+        if firing.is_downgrade {
+            return Err(stopped(
+                it,
+                "its node has a newer version than the one that it installs",
+            ));
+        }
         job.supersedes.clone_from(&firing.supersedes);
     }
     if let Some(approval_id) = it.approval_id {

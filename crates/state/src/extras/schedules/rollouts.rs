@@ -1,7 +1,8 @@
 //! Schedules that start a rollout at each occurrence.
 //!
 //! Invariants: such a rollout starts no target after the schedule's next occurrence, so a node that stays offline
-//! delays no occurrence. A rollout that is still paused at that time pauses its schedule.
+//! delays no occurrence. A rollout that is still paused at that time pauses its schedule. A node that one rollout has
+//! lost keeps its place in the next.
 
 use super::store::put;
 use super::{Schedule, fire, schedule};
@@ -10,12 +11,15 @@ use crate::limits::SECOND;
 use crate::read::Read;
 use crate::rollouts::{self, Rollout, Start};
 use crate::txn::Txn;
+use crate::{Feature, cluster};
 
 /// The command that starts an occurrence's rollout at this wall time.
-pub(super) fn start_of(it: &Schedule, template: &Start, rollout_id: Id, wall_ms: u64) -> Start {
+pub(super) fn start_of(r: &dyn Read, it: &Schedule, template: &Start, rollout_id: Id, wall_ms: u64) -> Start {
+    let previous = it.history.iter().rev().find_map(|occurrence| occurrence.work);
     let mut start = Start {
         rollout_id,
         schedule: it.name.clone(),
+        previous: previous.filter(|_| cluster::has(r, Feature::RolloutEvidence)),
         ..template.clone()
     };
     // A paused schedule has no next occurrence.

@@ -95,11 +95,11 @@ impl Versions {
     }
 }
 
-/// Warns if a single job installs an older version than its node has.
-pub(super) fn downgrade(view: &dyn Read, job: &palyra_state::dispatch::Submit) -> Option<String> {
+/// If a single job installs an older version than its node has, returns the node's version and that one.
+pub(crate) fn downgrade(view: &dyn Read, job: &palyra_state::dispatch::Submit) -> Option<(Version, Version)> {
     let own = Versions::new(&job.capability, &job.payload, "")?;
     let (has, wanted) = (own.on(view, job.device_id)?, own.limit?);
-    (has > wanted).then(|| format!("this job asks the node to go back from {has} to {wanted}"))
+    (has > wanted && cluster::has(view, Feature::OrderedChanges)).then_some((has, wanted))
 }
 
 /// Whether the rollout installs the bundle that declares its check.

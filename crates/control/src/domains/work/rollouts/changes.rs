@@ -115,17 +115,20 @@ impl<'a> Change<'a> {
         }
     }
 
+    /// Whether the rollout has the same capability, input and files.
+    pub(super) fn equals(&self, view: &dyn Read, it: &Rollout) -> bool {
+        (self.capability, self.files) == (&it.capability, &it.files)
+            && self.input == Change::of(view, it).input
+    }
+
     /// `None` unless the order of this change and the rollout's matters. It does not for equal changes, and for reads.
-    fn overlap(&self, view: &dyn Read, it: &Rollout) -> Option<Overlap> {
+    pub(super) fn overlap(&self, view: &dyn Read, it: &Rollout) -> Option<Overlap> {
         let are_bundles = [self.capability, &it.capability].map(|name| BUNDLE_CAPABILITIES.contains(&name));
         if self.capability == FILE_GET || (self.capability != it.capability && are_bundles != [true; 2]) {
             return None;
         }
-        let other = Change::of(view, it);
-        if (self.capability, &self.input, self.files) == (other.capability, &other.input, other.files) {
-            return None;
-        }
-        let unless = match (self.subject(), other.subject()) {
+        let unless = match (self.subject(), Change::of(view, it).subject()) {
+            _ if self.equals(view, it) => return None,
             (Subject::Bundle(own), Subject::Bundle(other)) if own != other => return None,
             (Subject::File(own), Subject::File(other)) if self.position > it.position() => {
                 files_overlap(&own, &other)?
@@ -217,12 +220,9 @@ pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<Str
              unless you run `palyra rollout cancel {name}`"
         ),
     };
-    let warnings = found
-        .into_iter()
-        .take(NAMED)
-        .map(warn)
-        .chain(super::bundles::downgrade(view, job))
-        .collect();
+    let downgrade = super::bundles::downgrade(view, job)
+        .map(|(has, wanted)| format!("this job asks the node to go back from {has} to {wanted}"));
+    let warnings = found.into_iter().take(NAMED).map(warn).chain(downgrade).collect();
     (if supersedes { overlaps } else { Vec::new() }, warnings)
 }
 

@@ -27,6 +27,21 @@ fn remaining(ms: u64) -> String {
     }
 }
 
+/// The stored reason. A pause by a person is followed by the failures that would have paused the rollout since.
+fn reason(it: &Rollout) -> String {
+    let is_hidden = it.state() == State::Paused && it.reason.starts_with("paused by");
+    match it
+        .failures_allowed()
+        .filter(|allowed| is_hidden && it.new_failures() > *allowed)
+    {
+        Some(allowed) => {
+            let failures = count(it.new_failures(), "failure");
+            format!("{}; since then {failures}, and the limit is {allowed}", it.reason)
+        }
+        None => it.reason.clone(),
+    }
+}
+
 impl Control {
     /// Builds the wire form of a rollout. The input, which may be large, is included only if `has_input` is true.
     pub(crate) fn rollout_info(&self, view: &dyn Read, it: &Rollout, has_input: bool) -> wire::RolloutInfo {
@@ -53,7 +68,7 @@ impl Control {
             id: it.id.to_string(),
             name: it.name.clone(),
             state: it.state().as_str().to_owned(),
-            reason: it.reason.clone(),
+            reason: reason(it),
             waits_for: waits_for(view, it, self.now_ms(view), self.wall_time_estimate()),
             spec: Some(spec),
             targets: Some(wire::TargetCounts {

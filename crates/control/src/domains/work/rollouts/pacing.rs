@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use palyra_state::rollouts::{self, Amount, Pace, Rollout};
+use palyra_state::rollouts::{self, Amount, Pace, Rollout, Start, State, Target, TargetState};
 use palyra_state::{Id, Read, duration};
 
+use super::changes::Change;
 use super::{info, window};
 use crate::base::error::Error;
 
@@ -34,6 +35,11 @@ pub(super) fn check_soaks(pace: &Pace, total: impl FnOnce() -> u32) -> Result<()
 
 /// Warns if the next node can start before the cluster notices a lost one, which takes up to `notice_ms`.
 pub(super) fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> {
+    if !pace.check.is_empty() {
+        // A check shows that the node is there, but not that it stays, as after a delayed restart.
+        let risk = "the check runs at once, so a node that the job cuts off a moment later frees its place; add --soak";
+        return (pace.soak_ms == 0 && pace.per_label.is_some()).then(|| risk.to_owned());
+    }
     let risk = match !pace.waves.is_empty() || pace.soak_ms > 0 {
         true => "a wave can pass although its job cut a node off",
         false => pace
@@ -41,27 +47,42 @@ pub(super) fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> 
             .as_ref()
             .map(|_| "a node that a job cut off can free its place")?,
     };
-    (pace.check.is_empty() && pace.soak_ms < notice_ms).then(|| {
+    (pace.soak_ms < notice_ms).then(|| {
         let notice = duration(notice_ms);
         format!("the cluster needs about {notice} to notice a lost node, so {risk}; use a longer --soak, or --check")
     })
 }
 
-/// Warns of selected nodes that another open rollout has lost. Each rollout counts only its own missing nodes, so
-/// starting a paused one again would take down one more machine.
-pub(super) fn missing_warning(view: &dyn Read, selected: &[Id]) -> Option<String> {
-    let mut open = rollouts::open(view)
-        .into_iter()
-        .filter(|it| it.counts.held > it.counts.settling);
-    open.find_map(|other| {
-        let targets = selected
-            .iter()
-            .filter_map(|id| rollouts::target(view, other.id, *id));
-        let missing = targets.filter(|it| it.is_missing).count() as u32;
-        let (name, nodes) = (other.name, info::count(missing, "selected node"));
-        (missing > 0).then(|| {
-            format!("the open rollout {name} has lost {nodes}, which this one's limits do not count")
-        })
+/// Warns of the first open rollout whose losses, failures or limit concern the selected nodes. Each rollout counts only
+/// its own targets, so starting a paused one again would try the change on one more machine.
+pub(super) fn open_rollout_warning(view: &dyn Read, start: &Start, selected: &[Id]) -> Option<String> {
+    let change = Change::of_start(start);
+    rollouts::open(view).into_iter().find_map(|other| {
+        let count = |is_wanted: fn(&Target) -> bool| {
+            let targets = selected.iter().filter_map(|id| rollouts::target(view, other.id, *id));
+            let found = targets.filter(is_wanted).count() as u32;
+            (found > 0).then(|| info::count(found, "selected node"))
+        };
+        let shares_limit = other.state() == State::Running
+            && other.pace.per_label.is_some()
+            && start.pace.per_label.is_some()
+            && change.overlap(view, &other).is_none();
+        let finding = if other.counts.held > other.counts.settling
+            && let Some(nodes) = count(|it| it.is_missing)
+        {
+            format!("has lost {nodes}, which this one's limits do not count")
+        } else if other.new_failures() > 0
+            && change.equals(view, &other)
+            && let Some(nodes) = count(Target::is_failure)
+        {
+            let name = &other.name;
+            format!("makes the same change, and has failed on {nodes}; to continue it: palyra rollout retry {name}")
+        } else if shares_limit && let Some(nodes) = count(|it| it.state() <= TargetState::Running) {
+            format!("has yet to finish on {nodes}, and each rollout counts --per-label for itself")
+        } else {
+            return None;
+        };
+        Some(format!("the open rollout {} {finding}", other.name))
     })
 }
 
@@ -84,8 +105,8 @@ pub(crate) fn window_warning(pace: &Pace, at: u64, limit_ms: u64) -> Option<Stri
     })
 }
 
-/// Warns if the first wave or the threshold covers all nodes on which the rollout would change something now. A
-/// percentage also counts the nodes that are offline or will be skipped.
+/// Warns if the first wave or the threshold covers all nodes on which the rollout would change something now, or if the
+/// threshold covers the first wave. A percentage also counts the nodes that are offline or will be skipped.
 pub(super) fn coverage_warnings(it: &Rollout, changing: u32) -> impl Iterator<Item = String> {
     let covers = |number: &u32| changing > 1 && *number >= changing;
     let is_partial = |amount: &Amount| !amount.is_percent || amount.value < 100;
@@ -102,15 +123,15 @@ pub(super) fn coverage_warnings(it: &Rollout, changing: u32) -> impl Iterator<It
         .map(|_| it.wave_end())
         .filter(covers);
     let wave = wave.map(|size| format!("the first wave of {size} covers {nodes}; start with --waves 1,…"));
-    let allowed = it
-        .pace
-        .max_failures
-        .filter(is_partial)
-        .and(it.failures_allowed())
-        .filter(covers);
-    let allowed = allowed.map(|limit| {
-        format!("{limit} failures are tolerated, so all of {nodes} can fail; lower --max-failures")
-    });
+    let allowed = it.pace.max_failures.filter(is_partial).and(it.failures_allowed());
+    let exposed = |limit: u32| match it.wave_end() {
+        _ if covers(&limit) => Some(nodes),
+        size if limit >= size && size < changing => Some("the first wave".to_owned()),
+        _ => None,
+    };
+    let allowed = allowed
+        .and_then(exposed)
+        .map(|nodes| format!("all of {nodes} can fail without pausing the rollout; lower --max-failures"));
     wave.into_iter().chain(allowed)
 }
 
@@ -144,11 +165,11 @@ mod tests {
         let warns = |pace: Pace| short_soak_warning(&pace, 7_000).is_some();
         assert!(warns(pace(&["1"], 0)) && warns(pace(&[], 4_000)));
         assert!(!warns(pace(&[], 0)) && !warns(pace(&["1"], 7_000)));
-        let check = "health".to_owned();
-        assert!(!warns(Pace {
-            check,
-            ..pace(&["1"], 0)
-        }));
+        let mut checked = pace(&["1"], 0);
+        checked.check = "health".to_owned();
+        assert!(!warns(checked.clone()));
+        checked.per_label = Some(Default::default());
+        assert!(warns(checked));
     }
 
     #[test]
@@ -185,5 +206,11 @@ mod tests {
             [5, 6].map(|changing| coverage_warnings(&it, changing).count()),
             [1, 0]
         );
+        it.pace.waves = vec![amount("2").unwrap()];
+        let warnings = ["1", "2"].map(|limit| {
+            it.pace.max_failures = amount(limit);
+            coverage_warnings(&it, 20).count()
+        });
+        assert_eq!(warnings, [0, 1]);
     }
 }

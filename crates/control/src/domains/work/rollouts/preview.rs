@@ -261,6 +261,15 @@ pub(crate) fn obstacle(
     }
 }
 
+/// Returns the warnings and notes about versions, the selector and other rollouts. They need no policy decisions.
+pub(super) fn findings(view: &dyn Read, start: &Start, selected: &[Id]) -> (Vec<String>, Vec<String>) {
+    let (mut warnings, notes) = bundles::findings(view, start);
+    warnings.extend(selection::selector_warnings(view, &start.selection.selector));
+    warnings.extend(Change::of_start(start).warnings(view, selected));
+    warnings.extend(pacing::open_rollout_warning(view, start, selected));
+    (warnings, notes)
+}
+
 fn preview(
     view: &dyn Read,
     evaluator: &Evaluator,
@@ -275,11 +284,7 @@ fn preview(
     }
     let it = rollout_of(start, owner, targets.len());
     let (versions, brings_check) = (Versions::of_start(start), bundles::brings_check(view, start));
-    let (mut warnings, notes) = bundles::findings(view, start);
-    warnings.extend(selection::selector_warnings(view, &start.selection.selector));
-    let ids = Vec::from_iter(targets.iter().map(|it| it.0));
-    warnings.extend(Change::of_start(start).warnings(view, &ids));
-    warnings.extend(pacing::missing_warning(view, &ids));
+    let (mut warnings, notes) = findings(view, start, &Vec::from_iter(targets.iter().map(|it| it.0)));
     let mut changing = 0;
     let mut groups = OUTCOMES.map(|outcome| (outcome, Names::default()));
     let (mut once, mut unchecked, mut unlabelled, mut with_outputs) = (0, 0, 0, 0);
