@@ -49,6 +49,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "palyra-audit",
             "palyra-bundle",
+            "palyra-host",
             "palyra-openai",
             "palyra-calendar",
             "palyra-proto",

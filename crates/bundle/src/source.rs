@@ -175,7 +175,7 @@ impl Source {
                 )
             }),
             self.manifest.oldest_agent().map(|release| {
-                format!("Links and build metadata need Palyra {release} or later on the replicas and nodes.")
+                format!("Links, build metadata, `output` and `data_paths` need Palyra {release} or later on the nodes.")
             }),
         ];
         notes.into_iter().flatten().collect()

@@ -1,4 +1,4 @@
-//! Helpers for files, text encodings, durations and input schemas, shared by `palyra`, the agent and `palyrad`, so that
+//! Helpers for files, text encodings, durations, JSON and schemas, shared by `palyra`, the agent and `palyrad`, so that
 //! all three treat the same input alike. This crate knows nothing about clusters or a data directory's layout.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -6,6 +6,7 @@
 pub mod count;
 pub mod duration;
 pub mod files;
+pub mod json;
 pub mod proxy;
 pub mod schema;
 pub mod size;

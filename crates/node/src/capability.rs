@@ -199,6 +199,8 @@ pub struct Capability {
     pub reboots: bool,
     /// The maximum size of the output, in bytes.
     pub max_output: usize,
+    /// Whether the program's output is always text, even if it looks like JSON.
+    pub prints_text: bool,
     /// The files that a job takes and produces.
     pub files: Files,
     /// The built-in function or program to run.
@@ -212,6 +214,15 @@ struct File {
     capability: Vec<Spanned<Entry>>,
     #[serde(default)]
     mcp: Vec<Spanned<mcp::ServerEntry>>,
+}
+
+/// How the agent reads a program's standard output.
+#[derive(PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum OutputFormat {
+    /// As JSON if it is JSON, and otherwise as text.
+    Auto,
+    Text,
 }
 
 #[derive(Default, PartialEq, Deserialize)]
@@ -238,6 +249,7 @@ struct Entry {
     #[serde(default)]
     reboots: bool,
     max_output: Option<usize>,
+    output: Option<OutputFormat>,
     queue_limit: Option<u32>,
     attempts: Option<u32>,
     backoff: Option<String>,
@@ -288,6 +300,7 @@ fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capabil
         local_mediation: true,
         reboots: false,
         max_output: MAX_OUTPUT,
+        prints_text: false,
         files: Files::default(),
         action: Action::OpenUrl,
     })
@@ -360,6 +373,7 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
         local_mediation: entry.local_mediation.unwrap_or_default(),
         reboots: entry.reboots,
         max_output,
+        prints_text: entry.output == Some(OutputFormat::Text),
         action,
     })
 }

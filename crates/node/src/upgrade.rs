@@ -191,7 +191,7 @@ pub(crate) async fn perform(
 /// Ends the trial if the new version's part of the job has failed, and leaves the report to the old version.
 fn go_back_after(outcome: Outcome, data: &DataDir) -> Outcome {
     let failure = match outcome {
-        Outcome::Failed { code, message } if code != "agent_stopped" => Failure::new(&code, message),
+        Outcome::Failed { code, message, .. } if code != "agent_stopped" => Failure::new(&code, message),
         Outcome::Cancelled { .. } => Failure::new(
             "cancelled",
             "was on trial when the job was cancelled or timed out",

@@ -3,6 +3,7 @@
 //! Neither library lets us choose what it escapes, but both escape U+0001 and double-quote its string. So each unsafe
 //! character is first replaced by U+0001, a random tag and its code. That marker then becomes a `\uXXXX` escape.
 
+use palyra_host::json;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -11,18 +12,16 @@ use super::table::is_unsafe;
 use crate::failure::Result;
 
 pub(crate) fn yaml<T: Serialize>(item: &T) -> Result<String> {
-    let text = serde_yaml_ng::to_string(item).map_err(|error| encoding(&error))?;
-    if !text.contains(needs_escape) {
-        return Ok(text);
-    }
-    let value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
-    escaped(value, r"\x01", serde_yaml_ng::to_string)
+    let value = json::to_value(item).map_err(|error| encoding(&error))?;
+    Ok(json::restore(&escaped(value, r"\x01", serde_yaml_ng::to_string)?))
 }
 
-/// Serialises `value` as TOML with unsafe characters escaped. Omits null fields, because TOML has no null.
+/// Serialises `value` as TOML with unsafe characters escaped. TOML has neither null nor long integers, so null fields
+/// are omitted, and such integers become strings.
 pub fn toml(mut value: Value) -> Result<String> {
     super::without_nulls(&mut value);
-    escaped(value, r"\u0001", toml::to_string)
+    let fits = |number: &str| number.parse::<toml::Value>().is_ok();
+    Ok(json::restore_if(&escaped(value, r"\u0001", toml::to_string)?, fits))
 }
 
 /// Whether a character must be escaped because it is unsafe for a terminal.

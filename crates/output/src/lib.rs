@@ -390,20 +390,20 @@ pub fn report(failure: Failure, format: Format) {
 
 fn json_line<T: Serialize>(item: &T) -> Result<String> {
     serde_json::to_string(item)
-        .map(|text| table::harmless_json(text) + "\n")
+        .map(|text| table::harmless_json(palyra_host::json::restore(&text)) + "\n")
         .map_err(|error| encoding(&error))
 }
 
 /// Serialises `item` as indented JSON.
 pub fn pretty<T: Serialize>(item: &T) -> Result<String> {
     serde_json::to_string_pretty(item)
-        .map(|text| table::harmless_json(text) + "\n")
+        .map(|text| table::harmless_json(palyra_host::json::restore(&text)) + "\n")
         .map_err(|error| encoding(&error))
 }
 
 /// Serialises `item` as TOML. TOML has no null, so null values are omitted.
 fn toml_text<T: Serialize>(item: &T) -> Result<String> {
-    let mut value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
+    let mut value = palyra_host::json::to_value(item).map_err(|error| encoding(&error))?;
     value.sort_all_objects();
     escape::toml(value)
 }
@@ -424,7 +424,7 @@ fn without_nulls(value: &mut serde_json::Value) {
 
 /// The `-o name` line of one record: its `id` or `name` field, or else the first value in `facts`.
 fn name<T: Serialize>(item: &T, facts: &[(&str, String)]) -> Result<String> {
-    let value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
+    let value = palyra_host::json::to_value(item).map_err(|error| encoding(&error))?;
     let field = ["id", "name"].iter().find_map(|field| value.get(field)?.as_str());
     let first = facts.first().map(|(_, value)| value.as_str());
     Ok(name_line(field.or(first).unwrap_or_default()))

@@ -13,7 +13,7 @@ use super::{Format, List, Out, Source, json_line, name_line};
 use crate::failure::Result;
 
 /// A protobuf message that serialises as in the HTTP API, without its `read` or `write` metadata.
-struct Wire<'a, M>(&'a M, Format);
+struct Wire<'a, M>(&'a M);
 
 impl<M: Message> Serialize for Wire<'_, M> {
     fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
@@ -25,23 +25,13 @@ impl<M: Message> Serialize for Wire<'_, M> {
             forms: formats,
             without,
         };
-        if self.1 != Format::Yaml {
-            return json.serialize(to);
-        }
-        // Fields that contain JSON are written as raw text, which only a JSON serialiser understands.
-        let text = serde_json::to_string(&json).map_err(S::Error::custom)?;
-        let value: serde_yaml_ng::Value = serde_json::from_str(&text).map_err(S::Error::custom)?;
-        value.serialize(to)
+        json.serialize(to)
     }
 }
 
 /// Serialises a message that is a field of a view, as the HTTP API does.
 pub fn nested<S: Serializer>(message: &Option<impl Message>, to: S) -> std::result::Result<S::Ok, S::Error> {
-    // The form for YAML suits every serialiser.
-    message
-        .as_ref()
-        .map(|message| Wire(message, Format::Yaml))
-        .serialize(to)
+    message.as_ref().map(Wire).serialize(to)
 }
 
 impl Out {
@@ -70,13 +60,13 @@ impl Out {
 
     /// Prints one protobuf message in any format. The table formats show `facts`, one `name: value` per line.
     pub fn message(self, item: &impl Message, source: Source, facts: &[(&str, String)]) -> Result {
-        self.one(&Wire(item, self.format), source, facts)
+        self.one(&Wire(item), source, facts)
     }
 
     fn render_messages<M: Message>(self, items: &[M], fields: &[Field<M>], source: Source) -> Result<String> {
         let now_ms = wall_ms();
         let rows = items.iter().map(|item| cells(fields, item, now_ms));
-        let items = &Vec::from_iter(items.iter().map(|item| Wire(item, self.format)));
+        let items = &Vec::from_iter(items.iter().map(Wire));
         match self.format {
             Format::Table | Format::Wide => Ok(table::draw(
                 &columns(fields),
@@ -138,17 +128,17 @@ mod tests {
             write: Some(Default::default()),
             ..ReapResponse::default()
         };
-        let json = json_line(&Wire(&response, Format::Json)).unwrap();
+        let json = json_line(&Wire(&response)).unwrap();
         assert_eq!(json, "{\"leases\":0,\"workers\":0}\n");
     }
 
     #[test]
     fn json_payload_is_converted_to_yaml_in_yaml_output() {
         let job = DispatchInfo {
-            payload: r#"{"a":1}"#.into(),
+            payload: r#"{"a":1.10}"#.into(),
             ..DispatchInfo::default()
         };
-        let yaml = out(Format::Yaml).render(&Wire(&job, Format::Yaml)).unwrap();
-        assert!(yaml.contains("payload:\n  a: 1\n"), "{yaml}");
+        let yaml = out(Format::Yaml).render(&Wire(&job)).unwrap();
+        assert!(yaml.contains("payload:\n  a: 1.10\n"), "{yaml}");
     }
 }

@@ -154,7 +154,7 @@ async fn serve(global: &Global, capabilities: &[String]) -> Result {
             continue;
         };
         let text = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
-        let request: Value = serde_json::from_slice(text).unwrap_or_default();
+        let request = palyra_host::json::parse(text).unwrap_or_default();
         if text.is_empty() || (request["method"].is_string() && request.get("id").is_none()) {
             if request["method"] == "notifications/cancelled" {
                 let cancelled = open

@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod tests;
 
+use palyra_host::json;
 use palyra_host::schema::{Kind, Parameter};
 use serde_json::{Map, Number, Value};
 
@@ -117,7 +118,7 @@ pub(super) fn json(parameters: &[Parameter], given: &Params, raw: &str) -> Resul
     }
     let mut input: Map<String, Value> = match raw {
         "" => Map::new(),
-        raw => serde_json::from_str(raw).map_err(|cause| {
+        raw => json::parse(raw.as_bytes()).and_then(serde_json::from_value).map_err(|cause| {
             invalid(format!(
                 "beside fields, the JSON input must be an object: {cause}"
             ))
@@ -132,16 +133,20 @@ pub(super) fn json(parameters: &[Parameter], given: &Params, raw: &str) -> Resul
         };
         input.insert(parameter.name.clone(), value);
     }
-    Ok(Value::Object(input).to_string())
+    Ok(json::write(&input.into()))
 }
 
 /// Converts the text of one field. The error continues a sentence that starts with the field's name.
 fn value(kind: &Kind, text: &str) -> std::result::Result<Value, String> {
     let whole = || (text.parse::<i64>().map(Value::from).ok()).or(text.parse::<u64>().map(Value::from).ok());
+    let exact = || json::parse(text.as_bytes()).ok().filter(|it| json::number(it).is_some());
     match kind {
         Kind::String => Ok(text.into()),
-        Kind::Integer => whole().ok_or_else(|| "must be a whole number, such as 1500".to_owned()),
-        Kind::Number => whole()
+        Kind::Integer => whole()
+            .or_else(|| exact().filter(|_| !text.contains(['.', 'e', 'E'])))
+            .ok_or_else(|| "must be a whole number, such as 1500".to_owned()),
+        Kind::Number => exact()
+            .or_else(whole)
             .or_else(|| Number::from_f64(text.parse().ok()?).map(Value::Number))
             .ok_or_else(|| "must be a number, such as 1500.5".to_owned()),
         Kind::Boolean | Kind::Choice(_) => {
@@ -150,7 +155,7 @@ fn value(kind: &Kind, text: &str) -> std::result::Result<Value, String> {
             at.map(|at| listed[at].clone())
                 .ok_or_else(|| "is not one of its choices".to_owned())
         }
-        Kind::Json(_) => serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        Kind::Json(_) => json::parse(text.trim_start_matches('\u{feff}').as_bytes())
             .map_err(|cause| format!("is not JSON (text needs quotes): {cause}")),
     }
 }

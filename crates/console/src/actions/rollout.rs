@@ -329,7 +329,7 @@ fn request(values: &Params) -> Result<Params> {
         return Err(invalid("“Capability” is empty"));
     }
     if !input(values).is_empty() {
-        serde_json::from_str::<serde_json::Value>(input(values))
+        palyra_host::json::parse(input(values).as_bytes())
             .map_err(|cause| invalid(format!("the input is not JSON: {cause}")))?;
     }
     request = request

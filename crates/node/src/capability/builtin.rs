@@ -25,6 +25,7 @@ fn make(name: &str, description: &str, builtin: Builtin) -> Capability {
         local_mediation: false,
         reboots: false,
         max_output: MAX_OUTPUT,
+        prints_text: false,
         files: super::Files::default(),
         action: Action::Builtin(builtin),
     }

@@ -46,6 +46,7 @@ pub(crate) fn capability(role: Role<'_>) -> Option<Capability> {
         local_mediation: false,
         reboots: false,
         max_output: MAX_OUTPUT,
+        prints_text: false,
         files: super::Files::default(),
         action: Action::Program(Program {
             path: std::env::current_exe().ok()?,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use palyra_worker::output::Output;
-use palyra_worker::output::text::to_json;
+use palyra_worker::output::text::{text_to_json, to_json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use tokio::sync::{oneshot, watch};
@@ -29,6 +29,8 @@ const TEMPORARY: i32 = 75;
 /// How long to keep reading the pipes after the program exited and its group was killed. A process that left the group
 /// can hold them open; the output read by then is the result.
 const DRAIN: Duration = Duration::from_secs(2);
+/// How many bytes are kept of a failed program's output that is too large, or is not text.
+const FAILED_END: usize = 16 * 1024;
 
 /// The parameters for one run of a program.
 pub(crate) struct Run<'a> {
@@ -48,6 +50,8 @@ pub(crate) struct Run<'a> {
     pub(crate) output: Arc<Output>,
     /// The maximum size of stdout, in bytes.
     pub(crate) max_output: usize,
+    /// Whether the output is text even if it looks like JSON.
+    pub(crate) prints_text: bool,
     /// Environment variables set in addition to the allowed ones.
     pub(crate) extra_env: &'a [(&'a str, &'a str)],
     /// Set if the program reboots the machine. It is called when only the reboot remains to be awaited.
@@ -133,7 +137,30 @@ pub(crate) async fn run(
     drop(tree);
     let until = Instant::now() + DRAIN;
     let (output, tail) = (output.finish(until).await, tail.finish(until).await);
-    judge(end, output, &tail, &run, &stopped)
+    let mut outcome = judge(end, &output, &tail, &run, &stopped);
+    if let Outcome::Failed { output: kept, .. } = &mut outcome {
+        *kept = output_of_failure(&output, &run);
+    }
+    outcome
+}
+
+/// Converts a program's standard output to the job's result.
+fn result_of(output: &[u8], run: &Run<'_>) -> Result<Vec<u8>, (&'static str, String)> {
+    match run.prints_text {
+        true => text_to_json(output, MAX_OUTPUT),
+        false => to_json(output.to_vec(), MAX_OUTPUT),
+    }
+}
+
+/// The result of a program that has failed. If its output would not be a valid result, the end of it is kept as text.
+fn output_of_failure(output: &[u8], run: &Run<'_>) -> String {
+    let whole = result_of(output, run).ok().filter(|_| output.len() <= run.max_output);
+    let end = || String::from_utf8_lossy(&output[output.len().saturating_sub(run.max_output.min(FAILED_END))..]);
+    match whole {
+        _ if output.trim_ascii().is_empty() => String::new(),
+        Some(json) => String::from_utf8_lossy(&json).into_owned(),
+        None => serde_json::Value::from(end()).to_string(),
+    }
 }
 
 /// Describes how the agent terminated a program.
@@ -275,7 +302,7 @@ fn keep_tail(kept: &mut Vec<u8>, piece: &[u8]) -> bool {
     true
 }
 
-fn judge(end: End, output: Vec<u8>, tail: &[u8], run: &Run<'_>, stopped: &Stopped) -> Outcome {
+fn judge(end: End, output: &[u8], tail: &[u8], run: &Run<'_>, stopped: &Stopped) -> Outcome {
     let path = run.program.path.display();
     let status = match end {
         End::Deadline => {
@@ -310,7 +337,7 @@ fn judge(end: End, output: Vec<u8>, tail: &[u8], run: &Run<'_>, stopped: &Stoppe
     if output.len() > run.max_output {
         return too_large(run);
     }
-    match to_json(output, MAX_OUTPUT) {
+    match result_of(output, run) {
         Ok(answer) => Outcome::Succeeded(answer),
         Err((code, why)) => Outcome::failed(
             code,

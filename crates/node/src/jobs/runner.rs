@@ -53,6 +53,8 @@ pub(crate) enum Outcome {
         code: String,
         /// A human-readable explanation.
         message: String,
+        /// The program's standard output as JSON; empty if there is none.
+        output: String,
     },
     /// The node declined to run the job.
     Rejected {
@@ -81,6 +83,7 @@ impl Outcome {
         Self::Failed {
             code: code.to_owned(),
             message: message.into(),
+            output: String::new(),
         }
     }
 
@@ -108,7 +111,7 @@ impl Outcome {
                 String::new(),
                 String::new(),
             ),
-            Self::Failed { code, message } => ("failed", String::new(), code, message),
+            Self::Failed { code, message, output } => ("failed", output, code, message),
             Self::Rejected { code, message } => ("rejected", String::new(), code, message),
             Self::Cancelled { code, message } => ("cancelled", String::new(), code, message),
             Self::NotBegun | Self::Rebooting => return None,
@@ -500,6 +503,7 @@ impl Runner {
             grace: capability.grace,
             output: Arc::clone(&task.output),
             max_output: capability.max_output,
+            prints_text: capability.prints_text,
             extra_env: &environment,
         };
         let (ledger, id) = (Arc::clone(&self.ledger), task.id.clone());

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use palyra_worker::output::text::is_json;
+use palyra_host::json as exact;
 use serde_json::{Map, Value, json};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, sleep_until};
@@ -59,7 +60,7 @@ impl Servers {
 }
 
 fn arguments(payload: &[u8]) -> Result<Value, Outcome> {
-    match serde_json::from_slice(payload) {
+    match exact::parse(payload) {
         Ok(arguments @ Value::Object(_)) => Ok(arguments),
         Ok(Value::Null) => Ok(json!({})),
         _ if payload.is_empty() => Ok(json!({})),
@@ -145,7 +146,7 @@ pub(super) fn outcome(answer: Result<Value, Fault>, server: &str, limit: usize) 
     if result["isError"] == true {
         let message = match (text.trim(), &structured) {
             ("", Value::Null) => "the tool reported an error without a message".to_owned(),
-            ("", structured) => structured.to_string(),
+            ("", structured) => exact::write(structured),
             (text, _) => text.to_owned(),
         };
         return Outcome::failed("tool_failed", message);
@@ -177,7 +178,7 @@ fn output(text: &str, structured: Value, media: Vec<Value>, limit: usize) -> Opt
         add("structured", structured.clone(), structured.is_null());
         add("content", media.into(), media.is_empty());
         add("omitted", omitted.into(), omitted.is_empty());
-        Some(Value::Object(parts).to_string()).filter(|output| output.len() <= limit)
+        Some(exact::write(&parts.into())).filter(|output| output.len() <= limit)
     };
     if let Some(whole) = assemble(&structured, &media, &[]) {
         return Some(whole);
@@ -186,7 +187,7 @@ fn output(text: &str, structured: Value, media: Vec<Value>, limit: usize) -> Opt
         .checked_sub(Value::from(text).to_string().len())?
         .saturating_sub(RESERVE);
     let mut fits = |part: &Value| {
-        let left = room.checked_sub(part.to_string().len() + 1);
+        let left = room.checked_sub(exact::write(part).len() + 1);
         room = left.unwrap_or(room);
         left.is_some()
     };

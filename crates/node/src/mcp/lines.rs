@@ -32,7 +32,7 @@ impl Line {
     pub(super) fn json(&self) -> Option<Value> {
         let bytes = self.bytes.strip_prefix("\u{feff}".as_bytes());
         let bytes = Some(bytes.unwrap_or(&self.bytes)).filter(|_| self.outline.is_none())?;
-        serde_json::from_slice(bytes).ok()
+        palyra_host::json::parse(bytes).ok()
     }
 
     /// The id of the request that this line answers. This also works for a line that is too long or too deep to parse.

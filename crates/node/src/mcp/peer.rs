@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use palyra_worker::output::Output;
 use palyra_worker::output::text::plain;
+use palyra_host::json as exact;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -112,7 +113,7 @@ impl Drop for InFlight<'_> {
 
 fn line_of(mut message: Value) -> String {
     message["jsonrpc"] = "2.0".into();
-    format!("{message}\n")
+    exact::write(&message) + "\n"
 }
 
 fn client() -> Value {
@@ -289,6 +290,9 @@ impl Peer {
                 None => self.log(&text),
             };
         };
+        if !self.answers_job(&message) {
+            message = serde_json::from_str(&exact::write(&message)).unwrap_or_default();
+        }
         match (message["method"].as_str(), &message["id"]) {
             (Some(method), Value::Null) => self.notified(method, &message["params"]),
             (Some(_), id) if id.to_string().len() > ID_MAX => {}
@@ -310,6 +314,12 @@ impl Peer {
                 _ => self.log(&line.bytes),
             },
         }
+    }
+
+    /// Whether the message has a job's result. Only that keeps the marked numbers of [`exact::parse`].
+    fn answers_job(&self, message: &Value) -> bool {
+        let is_job = |id| self.lock().pending.get(&id).is_some_and(|it| it.output.is_some());
+        message.get("result").is_some() && message["id"].as_u64().is_some_and(is_job)
     }
 
     /// Completes a request. A response to a cancelled or unknown request is ignored.

@@ -292,7 +292,7 @@ async fn endless_list_of_tools_is_given_up() {
 fn result_keeps_what_fits_and_names_the_rest() {
     let convert = |result: Value| match outcome(Ok(result), "s", 1000) {
         Outcome::Succeeded(output) => serde_json::from_slice(&output).unwrap(),
-        Outcome::Failed { code, message } => json!(format!("{code}: {message}")),
+        Outcome::Failed { code, message, .. } => json!(format!("{code}: {message}")),
         other => panic!("{other:?}"),
     };
     let text = |text: &str| json!({ "type": "text", "text": text });

@@ -24,16 +24,20 @@ pub fn to_json(mut output: Vec<u8>, most: usize) -> Result<Vec<u8>, (&'static st
     if is_json(&output) {
         return Ok(output);
     }
-    let unfit = |what: &str| {
-        (
-            "output_not_json",
-            format!("its output of {} bytes is {what}", output.len()),
-        )
-    };
-    let text = std::str::from_utf8(&output).map_err(|_| unfit("neither JSON nor text in UTF-8"))?;
-    if serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() {
-        return Err(unfit(&format!("JSON of more than {JSON_DEPTH} levels")));
+    if depth(&output) > JSON_DEPTH && serde_json::from_slice::<serde::de::IgnoredAny>(&output).is_ok() {
+        return Err(unfit(&output, &format!("JSON of more than {JSON_DEPTH} levels")));
     }
+    text_to_json(&output, most)
+}
+
+fn unfit(output: &[u8], what: &str) -> (&'static str, String) {
+    ("output_not_json", format!("its output of {} bytes is {what}", output.len()))
+}
+
+/// Like [`to_json`], but takes all output as text.
+pub fn text_to_json(output: &[u8], most: usize) -> Result<Vec<u8>, (&'static str, String)> {
+    let text = std::str::from_utf8(output.trim_ascii_end());
+    let text = text.map_err(|_| unfit(output, "neither JSON nor text in UTF-8"))?;
     let string = serde_json::Value::from(text).to_string();
     if string.len() > most {
         let why = format!(

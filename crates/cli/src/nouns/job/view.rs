@@ -155,15 +155,10 @@ view! {
     }
 }
 
-/// Parses the bytes as JSON with sorted keys, falling back to a string. `None` if they are empty.
+/// Parses an input or result for printing, falling back to a string. `None` if the bytes are empty.
 pub(crate) fn embedded(bytes: &[u8]) -> Option<Value> {
-    if bytes.is_empty() {
-        return None;
-    }
-    let mut value = serde_json::from_slice(bytes)
-        .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(bytes).into_owned()));
-    value.sort_all_objects();
-    Some(value)
+    let text = |_| String::from_utf8_lossy(bytes).into();
+    (!bytes.is_empty()).then(|| palyra_host::json::parse(bytes).unwrap_or_else(text))
 }
 
 impl JobView {
@@ -197,12 +192,7 @@ impl JobView {
     /// The labelled lines that describe this job in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
-        let pretty = |value: &Option<Value>| {
-            value
-                .as_ref()
-                .and_then(|value| serde_json::to_string_pretty(value).ok())
-                .unwrap_or_default()
-        };
+        let pretty = |value: &Option<Value>| value.as_ref().map(palyra_host::json::pretty).unwrap_or_default();
         let error = match (self.error_code.is_empty(), self.error_message.is_empty()) {
             (true, true) => String::new(),
             _ => format!("{} {}", self.error_code, self.error_message)
@@ -419,11 +409,6 @@ impl Record for JobView {
 mod tests {
     use super::*;
 
-    #[test]
-    fn json_in_job_output_has_sorted_keys() {
-        let value = embedded(br#"{"b":[{"d":1,"c":2}],"a":3}"#).unwrap();
-        assert_eq!(value.to_string(), r#"{"a":3,"b":[{"c":2,"d":1}]}"#);
-    }
     use crate::shared::output::check::{self, id};
 
     fn job(state: &str, result: &'static [u8]) -> JobView {

@@ -103,7 +103,7 @@ pub(crate) fn params(given: Option<&str>) -> Result<Vec<u8>> {
             ),
         },
     };
-    match serde_json::from_str::<serde_json::Value>(&text) {
+    match palyra_host::json::parse(text.as_bytes()) {
         Ok(_) => Ok(text.into_bytes()),
         Err(error) => Err(Failure::usage(
             format!("{origin} is not valid JSON: {error}"),

@@ -19,7 +19,6 @@ use palyra_state::{
     Actor, Code, Id, Read, Reject, approvals, duration, egress, limits, models, nodes, notify, tables,
     workers,
 };
-use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::name_of;
@@ -428,7 +427,7 @@ fn input_of(spec: &mut schedules::Spec) -> Option<&mut Bytes> {
 
 /// Whether two texts are the same JSON value. A file format keeps neither its spacing nor the order of its keys.
 fn is_same_json(one: &[u8], other: &[u8]) -> bool {
-    let parse = |text: &[u8]| serde_json::from_slice::<Value>(text).ok();
+    let parse = |text: &[u8]| palyra_host::json::parse(text).ok();
     parse(one).is_some_and(|one| Some(one) == parse(other))
 }
 

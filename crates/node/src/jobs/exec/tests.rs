@@ -31,13 +31,14 @@ fn job<'a>(program: &'a Program, input: &'a [u8], limit: Duration) -> Run<'a> {
         grace: Duration::from_millis(500),
         output: Arc::new(Output::new("x", drop)),
         max_output: 1000,
+        prints_text: false,
         extra_env: &[("PALYRA_DISPATCH_ID", "x")],
         on_reboot: None,
     }
 }
 
 fn failure(outcome: Outcome) -> (String, String) {
-    let Outcome::Failed { code, message } = outcome else {
+    let Outcome::Failed { code, message, .. } = outcome else {
         panic!("{outcome:?}")
     };
     (code, message)

@@ -70,7 +70,7 @@ pub(super) async fn answer(State(api): State<Arc<Api>>, request: Request) -> Res
         (header::CACHE_CONTROL, "no-store"),
     ];
     Ok(match reply {
-        Some(reply) => (reply.status, headers, reply.body.to_string()).into_response(),
+        Some(reply) => (reply.status, headers, reply.text()).into_response(),
         None => StatusCode::ACCEPTED.into_response(),
     })
 }

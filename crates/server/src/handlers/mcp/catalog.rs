@@ -2,6 +2,7 @@
 
 use futures::future::BoxFuture;
 use palyra_proto::calls;
+use palyra_host::json as exact;
 use serde_json::{Map, Value, json};
 
 use self::Kind::{Flag, Json, Number, Text, Texts};
@@ -268,17 +269,16 @@ impl Kind {
 
     /// Converts a value to this type. Models often put numbers, lists and objects into strings, and the reverse.
     fn read(self, value: Value) -> Option<Value> {
-        let unquoted = value
-            .as_str()
-            .and_then(|text| serde_json::from_str::<Value>(text).ok());
+        let unquoted = exact::string(&value).and_then(|text| exact::parse(text.as_bytes()).ok());
         match (self, value) {
-            (Text, Value::Number(number)) => Some(number.to_string().into()),
+            (Text, value) if exact::number(&value).is_some() => exact::number(&value).map(Value::from),
             (Text, value) => Some(value).filter(Value::is_string),
             (Texts, Value::Array(items)) => items.into_iter().map(|item| Text.read(item)).collect(),
             (Texts, value) => Texts.read(unquoted.filter(Value::is_array).unwrap_or_else(|| json!([value]))),
             (Number, value) => {
-                let number = unquoted.unwrap_or(value).to_string();
-                number.trim_end_matches(".0").parse::<u64>().ok().map(Value::from)
+                let number = exact::number(&unquoted.unwrap_or(value))?;
+                let rounded = number.parse::<serde_json::Number>().ok()?.to_string();
+                rounded.trim_end_matches(".0").parse::<u64>().ok().map(Value::from)
             }
             (Flag, value) => Some(unquoted.unwrap_or(value)).filter(Value::is_boolean),
             (Json, value) => Some(unquoted.filter(Value::is_object).unwrap_or(value)),
@@ -385,7 +385,7 @@ impl Arguments {
     pub(super) fn input(&self) -> bytes::Bytes {
         self.values
             .get("input")
-            .map_or_else(|| "{}".to_owned(), Value::to_string)
+            .map_or_else(|| "{}".to_owned(), exact::write)
             .into()
     }
 
@@ -395,6 +395,6 @@ impl Arguments {
         values.retain(|name, _| name != "wait_seconds" && name != "reason");
         let mut all = json!([self.tool, values]);
         all.sort_all_objects();
-        all.to_string()
+        exact::write(&all)
     }
 }

@@ -36,7 +36,14 @@ pub(super) struct Request {
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) status: StatusCode,
-    pub(crate) body: Value,
+    body: Value,
+}
+
+impl Reply {
+    /// The response as JSON.
+    pub(crate) fn text(&self) -> String {
+        palyra_host::json::write(&self.body)
+    }
 }
 
 /// Shortens a client's text for an error message.
@@ -79,7 +86,7 @@ impl Request {
 pub(super) fn parse(text: &[u8], headers: Option<&HeaderMap>) -> Result<Option<Request>, Reply> {
     let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
     let invalid = |id: &Value, cause| Err(refusal(id, INVALID_REQUEST, cause));
-    let mut message = match serde_json::from_slice(text) {
+    let mut message = match palyra_host::json::parse(text) {
         Ok(Value::Object(message)) => message,
         Ok(_) => return invalid(&Value::Null, "send one JSON object; batches are not supported"),
         Err(error) => return Err(refusal(&Value::Null, PARSE_ERROR, &format!("not JSON: {error}"))),
@@ -90,7 +97,7 @@ pub(super) fn parse(text: &[u8], headers: Option<&HeaderMap>) -> Result<Option<R
     }
     let id = match message.remove("id") {
         None => Value::Null,
-        Some(Value::String(id)) if id.len() <= ID_MAX => id.into(),
+        Some(id) if palyra_host::json::string(&id).is_some_and(|text| text.len() <= ID_MAX) => id,
         Some(id) if id.is_i64() || id.is_u64() => id,
         Some(_) => {
             return invalid(

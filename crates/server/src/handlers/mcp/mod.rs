@@ -81,7 +81,7 @@ pub(crate) fn serve(
         };
         let reply = exchange.respond(&request.message, None).await?;
         let message = reply
-            .map(|reply| reply.body.to_string())
+            .map(|reply| reply.text())
             .unwrap_or_default()
             .into();
         Ok(CallMcpResponse { message })

@@ -3,6 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use palyra_control::Error;
+use palyra_host::json as exact;
 use serde_json::{Value, json};
 
 /// The most bytes of a job's result, or of a list, that one tool call returns. It is about 4,000 tokens.
@@ -71,7 +72,7 @@ pub(super) fn result_of(outcome: Outcome) -> Value {
         }
     };
     let images = value.as_object_mut().and_then(|fields| fields.remove(IMAGES));
-    let mut content = vec![json!({"type": "text", "text": value.to_string()})];
+    let mut content = vec![json!({"type": "text", "text": exact::write(&value)})];
     if let Some(Value::Array(images)) = images {
         content.extend(images);
     }
@@ -81,7 +82,7 @@ pub(super) fn result_of(outcome: Outcome) -> Value {
 /// Takes the images out of a result in which a node's MCP server put them, because a model cannot read base64.
 /// Returns the images and the rest of the result, or `None` if it has no image.
 pub(super) fn split_images(result: &[u8]) -> Option<(Vec<Value>, String)> {
-    let mut result: Value = serde_json::from_slice(result).ok()?;
+    let mut result = exact::parse(result).ok()?;
     let items = result.get_mut("content")?.as_array_mut()?.iter_mut();
     let found = items.filter(|item| {
         item["type"] == "image"
@@ -95,7 +96,7 @@ pub(super) fn split_images(result: &[u8]) -> Option<(Vec<Value>, String)> {
         json!({"type": "image", "mimeType": item["mimeType"], "data": data})
     });
     let images: Vec<Value> = images.collect();
-    (!images.is_empty()).then(|| (images, result.to_string()))
+    (!images.is_empty()).then(|| (images, exact::write(&result)))
 }
 
 /// Drops the empty fields of an object, which would only fill a model's context. `result` stays, even if it is empty.
@@ -142,7 +143,7 @@ impl Reported<'_> {
         );
         let from = text.floor_char_boundary(offset);
         let part = start(&text[from..], bytes);
-        let whole = (part.len() == text.len()).then(|| serde_json::from_str::<Value>(part).ok());
+        let whole = (part.len() == text.len()).then(|| exact::parse(part.as_bytes()).ok());
         let whole = whole.flatten();
         report["untrusted_data"] = compact(json!({
             "error_code": self.error_code,

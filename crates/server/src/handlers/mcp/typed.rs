@@ -70,19 +70,46 @@ pub(super) fn parse(lists: &[String]) -> Result<Vec<Typed>, String> {
     Ok(typed.collect())
 }
 
-/// Whether a schema describes an object, as the arguments of a tool must be. Other input is the argument `input`.
+/// Whether a schema describes an object, as the arguments of a tool must be.
 fn is_object(schema: &Value) -> bool {
     schema.get("type").is_none_or(|kind| kind == "object")
 }
 
-/// Removes `x-mcp-header`, with which a node could make a client copy arguments into HTTP headers.
-fn remove_headers(schema: &mut Value) {
+/// Whether the schema's properties can be the tool's arguments. Otherwise the input is the one argument `input`. Model
+/// APIs refuse a tool that combines schemas at its top, or has an argument with an unusual name.
+fn is_flat(schema: &Value) -> bool {
+    let is_plain = |name: &String| {
+        (1..=64).contains(&name.len()) && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
+    };
+    let keywords = ["oneOf", "anyOf", "allOf", "not", "enum", "const", "if", "$ref"];
+    is_object(schema)
+        && keywords.iter().all(|keyword| schema.get(keyword).is_none())
+        && schema["properties"].as_object().is_none_or(|all| all.keys().all(is_plain))
+}
+
+/// The name of Palyra's argument for the idempotency key. It gives way to a parameter of the capability.
+fn key_name(schema: &Value) -> String {
+    let (mut name, text) = (KEY.to_owned(), schema.to_string());
+    while text.contains(&format!("\"{name}\"")) {
+        name.insert_str(0, "palyra_");
+    }
+    name
+}
+
+/// Removes `x-mcp-header`, with which a node could make a client copy arguments into HTTP headers. Also makes local
+/// references start at `root`, the schema's new place.
+fn adapt(schema: &mut Value, root: &str) {
     match schema {
         Value::Object(fields) => {
             fields.retain(|name, _| name != "x-mcp-header");
-            fields.values_mut().for_each(remove_headers);
+            if let Some(Value::String(reference)) = fields.get_mut("$ref")
+                && (reference == "#" || reference.starts_with("#/"))
+            {
+                reference.insert_str(1, root);
+            }
+            fields.values_mut().for_each(|it| adapt(it, root));
         }
-        Value::Array(items) => items.iter_mut().for_each(remove_headers),
+        Value::Array(items) => items.iter_mut().for_each(|it| adapt(it, root)),
         _ => {}
     }
 }
@@ -93,8 +120,9 @@ fn tool_schema(text: &str) -> Value {
         .ok()
         .filter(Value::is_object)
         .unwrap_or_else(|| json!({}));
-    remove_headers(&mut schema);
-    if !is_object(&schema) {
+    let (key, is_flat) = (key_name(&schema), is_flat(&schema));
+    adapt(&mut schema, if is_flat { "" } else { "/properties/input" });
+    if !is_flat {
         schema = json!({"properties": {"input": schema}, "required": ["input"]});
     }
     if let Some(fields) = schema.as_object_mut() {
@@ -108,7 +136,7 @@ fn tool_schema(text: &str) -> Value {
         });
     }
     schema["type"] = "object".into();
-    schema["properties"][KEY] = json!({"type": "string", "description": catalog::KEY});
+    schema["properties"][key] = json!({"type": "string", "description": catalog::KEY});
     let properties = schema["properties"]
         .as_object_mut()
         .into_iter()
@@ -167,8 +195,11 @@ impl Typed {
         mut given: Map<String, Value>,
     ) -> Result<Map<String, Value>, Error> {
         let schema = self.find(exchange).await?.unwrap_or_default().input_schema;
-        let key = given.remove(KEY).unwrap_or_default();
-        let input = match is_object(&serde_json::from_str(&schema).unwrap_or_default()) {
+        let schema = serde_json::from_str(&schema).unwrap_or_default();
+        let key = given.shift_remove(&key_name(&schema)).unwrap_or_default();
+        // A client may still send the fields of an object one by one, as it did with a server of release 0.3.
+        let is_wrapped = !is_flat(&schema) && given.len() == 1 && given.contains_key("input");
+        let input = match is_object(&schema) && !is_wrapped {
             true => given.into(),
             false => given.remove("input").unwrap_or_default(),
         };
@@ -189,6 +220,22 @@ impl Typed {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn schema_that_assistants_refuse_becomes_the_argument_input() {
+        for text in [
+            r##"{"oneOf":[{"$ref":"#/$defs/a"}],"$defs":{"a":{"required":["id"]}}}"##,
+            r##"{"properties":{"a b":{"$ref":"#/$defs/a"}},"$defs":{"a":{}}}"##,
+        ] {
+            let schema = tool_schema(text);
+            assert_eq!(schema["required"], json!(["input"]), "{schema}");
+            assert!(is_flat(&schema) && schema.pointer("/properties/input/$defs/a").is_some());
+            assert!(schema.to_string().contains("#/properties/input/$defs/a"), "{schema}");
+        }
+        let own = tool_schema(r#"{"properties":{"idempotency_key":{"type":"integer"}}}"#);
+        assert_eq!(own["properties"][KEY]["type"], "integer");
+        assert_eq!(own["properties"]["palyra_idempotency_key"]["type"], "string");
+    }
 
     #[test]
     fn typed_tool_names_are_valid_and_unique() {
