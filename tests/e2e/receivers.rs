@@ -86,7 +86,7 @@ impl Hook {
 
 fn lab() -> Lab {
     let lab = Lab::new(1);
-    lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(5));
+    lab.until("cluster status", |now| now["feature_level"].as_u64() >= Some(6));
     lab
 }
 
@@ -153,7 +153,9 @@ fn settings_read_back_and_options_without_effect_are_refused() {
         (format!("{local} --on backup.failing -l a=b"), "about nodes"),
         (format!("{local} --on backup --offline-after 1m"), "-after: node"),
         (format!("{local} --format journal --on all"), "audit export"),
-        (format!("{local} --format teams"), "slack, discord"),
+        (format!("{local} --format irc"), "slack, discord"),
+        (format!("{local} --format pagerduty"), "--routing-key-file"),
+        (format!("{local} -H 'Host: {PATH}'"), "sets host itself"),
         (format!("{local} --alive-every 31d"), "31d"),
         (format!("{local} --on alive --alive-every off"), "turned off"),
         (format!("{local} --console-url console"), "https://"),
@@ -227,4 +229,77 @@ fn failing_or_suspended_receiver_shows_everywhere_until_it_is_fixed() {
     lab.until("notify get ops", |now| now["receiver"]["state"] == "active");
     wait_for("the sign of life", || hook.last("cluster.alive").is_some());
     assert!(!lab.run("cluster status").has("E271"));
+}
+
+#[test]
+fn headers_and_passwords_reach_only_their_url_and_never_show() {
+    let (lab, hook) = (lab(), Hook::start());
+    let url = hook.url.replace("://", "://ann:s3cret%40word@");
+    lab.sh(r"printf '\xef\xbb\xbfX-Team: s3cret-team\r\n' > headers.txt").ok();
+    lab.ok(format!("notify create ops --url {url} --loopback -H @headers.txt --on backup"));
+    lab.ok("notify create ops --replace --loopback --on approval");
+    lab.ok("notify test ops");
+    let test = hook.last("receiver.test").unwrap();
+    assert_eq!(test.header("authorization"), "Basic YW5uOnMzY3JldEB3b3Jk");
+    assert_eq!(test.header("x-team"), "s3cret-team");
+    assert!(test.body.contains("/console/"), "a test has a link, as real messages do");
+    let shown = "palyra notify get ops; palyra notify ls -o json; palyra journal ls -o json; palyra export";
+    let shown = lab.sh(shown).ok() + &lab.log(1);
+    assert!(shown.contains("authorization, x-team") && !shown.contains("s3cret"), "{shown}");
+    assert_eq!(lab.sh("grep -rlF -e s3cret -e YW5uOnMzY3JldEB3b3Jk r1/").code, 1);
+
+    lab.ok(format!("notify create ops --replace --url {}/other --loopback", hook.url));
+    lab.ok("notify test ops");
+    let head = hook.last("receiver.test").unwrap().head;
+    assert!(head.contains("/other") && !head.contains("x-team") && !head.contains("Basic"), "{head}");
+}
+
+#[test]
+fn discord_is_asked_to_confirm_and_a_deleted_webhook_is_gone() {
+    let (lab, hook) = (lab(), Hook::start());
+    let url = format!("{}/api/webhooks/1/x?thread_id=2", hook.url);
+    lab.ok(format!("notify create d --url '{url}' --loopback --format discord --console-url https://r1:7440"));
+    lab.ok("notify test d");
+    let test = hook.last("embeds").unwrap();
+    assert!(test.head.contains("/api/v10/webhooks/1/x?thread_id=2&wait=true "), "{}", test.head);
+    assert!(!test.body.contains("https://r1"), "{}", test.body);
+    hook.status.store(404, Ordering::SeqCst);
+    lab.run("notify test d").exits(14, "gone for good");
+}
+
+#[test]
+fn pagerduty_incident_is_resolved_when_the_last_node_is_back() {
+    let (mut lab, hook) = (lab(), Hook::start());
+    let json = |text| serde_json::from_str::<serde_json::Value>(&hook.last(text).unwrap().body).unwrap();
+    let options = format!("--url {} --loopback --on node.offline --offline-after 1s", hook.url);
+    lab.ok(format!("notify create pager {options} --format pagerduty --routing-key-file - <<< R0UT1NG"));
+    lab.ok(format!("notify create plain {options}"));
+    for name in ["till-1", "till-2"] {
+        lab.add_node(name);
+        lab.ok(format!("node stop --data-dir {name}"));
+        wait_for("a trigger", || hook.last(&format!(r#""summary":"{name} is offline""#)).is_some());
+    }
+    lab.spawn("first", "palyra node run --data-dir till-1");
+    wait_for("the first node", || hook.last("node.online").is_some());
+    // Both receivers get their messages in one pass, so a wrong `resolve` would be sent or queued by now.
+    lab.until("notify get pager", |now| now["receiver"]["unsent"] == 0);
+    assert!(hook.last("resolve").is_none());
+    lab.spawn("second", "palyra node run --data-dir till-2");
+    wait_for("the resolution", || hook.last("resolve").is_some());
+    assert_eq!(json("resolve")["dedup_key"], json("trigger")["dedup_key"]);
+    assert_eq!(json("resolve")["routing_key"], "R0UT1NG");
+}
+
+#[test]
+fn proxy_gets_a_receivers_name_only_if_an_admin_asks_for_it() {
+    let (mut lab, proxy) = (lab(), Hook::start());
+    lab.lose(&[1]);
+    let address = proxy.url.trim_end_matches(PATH);
+    lab.serve("proxied", format!("env no_proxy= http_proxy={address} palyrad run --config r1/palyrad.toml"));
+    let create = "notify create ops --replace --url http://hooks.invalid/x";
+    lab.retry(format!("{create} --proxy-resolves"));
+    lab.ok("notify test ops");
+    assert!(proxy.last("receiver.test").unwrap().head.starts_with("POST http://hooks.invalid/x "));
+    lab.ok(create);
+    lab.run("notify test ops").exits(14, "cannot be resolved");
 }

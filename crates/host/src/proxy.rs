@@ -71,11 +71,7 @@ impl Proxy {
             .rsplit_once('@')
             .map_or((None, rest), |(user, server)| (Some(user), server));
         let (host, port) = host_and_port(server.trim_end_matches('/')).ok_or_else(|| wrong(""))?;
-        let authorization = user.map(|user| {
-            let (name, password) = user.split_once(':').unwrap_or((user, ""));
-            let pair = [percent_decode(name), percent_decode(password)].join(&b':');
-            format!("Basic {}", STANDARD.encode(pair))
-        });
+        let authorization = user.map(basic_authorization);
         Ok(Proxy {
             source: source.to_owned(),
             host,
@@ -142,6 +138,14 @@ fn host_and_port(server: &str) -> Option<(String, u16)> {
         port => port.strip_prefix(':')?.parse().ok().filter(|port| *port != 0)?,
     };
     Some((host.to_ascii_lowercase(), port))
+}
+
+/// The header value of Basic authentication, for the `USER[:PASSWORD]` of a URL. Both may be percent-encoded.
+#[must_use]
+pub fn basic_authorization(user: &str) -> String {
+    let (name, password) = user.split_once(':').unwrap_or((user, ""));
+    let pair = [percent_decode(name), percent_decode(password)].join(&b':');
+    format!("Basic {}", STANDARD.encode(pair))
 }
 
 /// Decodes `%XX`. A `%` without two hexadecimal digits stands for itself.

@@ -38,6 +38,7 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
     schedules::field_level(command)
         .max(tasks::field_level(command))
         .max(models::field_level(command))
+        .max(notify::field_level(command))
 }
 
 /// Stops a record of one of these features whose operator has lost the right to it, and returns its description.

@@ -107,6 +107,8 @@ features! {
     BundleUsers = 6,
     /// A stored selector may compare numbers and versions.
     Comparisons = 6,
+    /// A receiver may have sealed headers, let a proxy resolve its host, and use the formats for Teams and PagerDuty.
+    ReceiverHeaders = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

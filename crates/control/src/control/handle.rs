@@ -182,6 +182,11 @@ impl Handle {
         self.0.wall_time_estimate()
     }
 
+    /// This replica's id.
+    pub(crate) fn replica_id(&self) -> u64 {
+        self.0.replica_id()
+    }
+
     /// Whether this replica is the leader and in contact with a quorum.
     pub(crate) fn acts_as_leader(&self) -> bool {
         self.0.acts_as_leader()

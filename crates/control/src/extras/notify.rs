@@ -3,6 +3,7 @@
 
 pub(crate) mod calls;
 pub(crate) mod deliver;
+mod destination;
 pub mod events;
 mod export;
 pub mod format;

@@ -11,6 +11,7 @@ fn rendered(format: Format, event: &Event) -> Rendered {
         ..Receiver::default()
     };
     receiver.spec.set_format(format);
+    receiver.spec.address = "https://hooks.slack.com".to_owned();
     receiver.spec.console_url = "https://palyra.example/console".to_owned();
     let message = Message {
         sequence: 1,
@@ -100,6 +101,26 @@ fn check_discord(message: &Value) {
     }
 }
 
+fn check_teams(message: &Value) {
+    let blocks = message["attachments"][0]["content"]["body"].as_array().unwrap();
+    assert!(blocks.iter().all(|it| it["inlines"][0]["type"] == "TextRun"));
+    assert!(!blocks.is_empty() && message.to_string().len() < 28_000);
+}
+
+#[test]
+fn slack_format_has_the_whole_message_in_text_for_other_servers() {
+    let mut receiver = Receiver::default();
+    receiver.spec.set_format(Format::Slack);
+    receiver.spec.console_url = "https://palyra.example".to_owned();
+    let message = Message {
+        body: Some(Body::Event(event("``` @all", 1))),
+        ..Message::default()
+    };
+    let body: Value = serde_json::from_str(&render(&receiver, "msg_1", &message).body).unwrap();
+    let quiet = "''' @\u{200b}all";
+    assert_eq!(body["text"], format!("{quiet}\n```\n{quiet}\n```\nhttps://palyra.example/console/nodes"));
+}
+
 fn check_ntfy(message: &Rendered) {
     // ntfy turns a longer body into an attachment.
     assert!((1..4_096).contains(&message.body.len()));
@@ -147,6 +168,8 @@ fn any_text_stays_text_within_the_limits() {
         check_slack(&body(Format::Slack, &event));
         check_discord(&body(Format::Discord, &event));
         check_ntfy(&rendered(Format::Ntfy, &event));
+        check_teams(&body(Format::Teams, &event));
+        assert!((1..=1_024).contains(&length(&body(Format::Pagerduty, &event)["payload"]["summary"])));
         assert_eq!(body(Format::Json, &event)["data"]["title"], text);
     }
 }

@@ -137,6 +137,11 @@ impl Client {
         Box::pin(self.send_by(&addresses, request)).await
     }
 
+    /// Whether a request to this URL goes through a proxy.
+    pub(crate) fn is_proxied(&self, uri: &http::Uri) -> Result<bool> {
+        Ok(proxy::choose(&self.proxies, &Origin::of(uri)?, None)?.is_some())
+    }
+
     async fn send_by(
         &self,
         addresses: &[Option<SocketAddr>],

@@ -71,6 +71,20 @@ pub(crate) async fn resolve(
     Ok(addresses)
 }
 
+/// Sends a request for a receiver to `target`, under the rules of its route.
+pub(crate) async fn send_on(
+    client: &Client,
+    route: &palyra_control::ReceiverRoute,
+    target: &Target,
+    request: Request<bytes::Bytes>,
+) -> Result<http::Response<axum::body::Body>> {
+    if route.proxy_resolves && client.is_proxied(request.uri())? {
+        return client.send(request).await;
+    }
+    let addresses = resolve(target, route.allowlist.as_ref(), &route.listeners).await?;
+    client.send_to(&addresses, request).await
+}
+
 async fn send(call: ProviderRequest) -> Result<Upstream> {
     let uri: Uri = call.url.parse()?;
     let addresses = resolve(&call.target, call.allowlist.as_ref(), &call.listeners).await?;

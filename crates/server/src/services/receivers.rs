@@ -4,7 +4,6 @@
 //! rules allow. An error names at most the host and port, because the rest of the URL is a secret.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +11,7 @@ use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request};
-use palyra_control::{ReceiverObject, ReceiverRequest, ReceiverResponse, ReceiverRoute, ReceiverTransport};
+use palyra_control::{ReceiverObject, ReceiverRequest, ReceiverResponse, ReceiverTransport};
 
 use crate::net::outbound::{Client, Trust, certificates};
 use crate::services::backup::s3::{Bucket, Settings};
@@ -30,12 +29,6 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// Returns the client for a route, and the addresses that it may connect to.
-    pub(crate) async fn open(&self, route: &ReceiverRoute) -> Result<(Client, Vec<SocketAddr>)> {
-        let addresses = providers::resolve(&route.target, route.allowlist.as_ref(), &route.listeners).await?;
-        Ok((self.client(&route.ca)?, addresses))
-    }
-
     fn client(&self, ca: &str) -> Result<Client> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(client) = clients.get(ca) {
@@ -54,14 +47,14 @@ impl Http {
     }
 
     async fn send(&self, message: ReceiverRequest) -> Result<ReceiverResponse> {
-        let (client, addresses) = self.open(&message.route).await?;
+        let (client, route) = (self.client(&message.route.ca)?, &message.route);
         let mut request = Request::post(message.url.as_str());
         for (name, value) in &message.headers {
             let mut value = HeaderValue::from_bytes(value.as_bytes())?;
             value.set_sensitive(true);
             request = request.header(name, value);
         }
-        let response = client.send_to(&addresses, request.body(message.body)?).await?;
+        let response = providers::send_on(&client, route, &route.target, request.body(message.body)?).await?;
         let (parts, body) = response.into_parts();
         let (mut pieces, mut body) = (body.into_data_stream(), Vec::new());
         let read = async {
@@ -99,7 +92,7 @@ async fn store(object: ReceiverObject) -> Result<()> {
         (bucket, object)
     };
     let (bucket, object) = tokio::task::spawn_blocking(open).await?;
-    bucket?.put_once(object.route, &object.key, object.body).await
+    bucket?.put_once(object.route, object.headers, &object.key, object.body).await
 }
 
 impl ReceiverTransport for Http {

@@ -75,9 +75,25 @@ pub enum Format {
     Ntfy = 3,
     /// Batches of journal rows with their hash chain: an audit export.
     Journal = 4,
+    /// An Adaptive Card, for a workflow of Microsoft Teams. Needs feature level 6.
+    Teams = 5,
+    /// An event of PagerDuty's Events API v2. Needs feature level 6.
+    Pagerduty = 6,
 }
 
 named!(Format);
+
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    let crate::Command::Notify(Command {
+        action: Some(Action::Set(Set { spec, .. })),
+    }) = command
+    else {
+        return 0;
+    };
+    let is_newer = spec.format > Format::Journal.into() || !spec.headers.is_empty() || spec.proxy_resolves;
+    crate::Feature::ReceiverHeaders.level_if(is_newer)
+}
 
 /// The settings of a receiver.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -115,6 +131,12 @@ pub struct Spec {
     /// Certificates in PEM to trust for this address; may be empty.
     #[prost(string, tag = "11")]
     pub ca: String,
+    /// The names of the headers whose values are sealed with the URL. Needs feature level 6.
+    #[prost(string, repeated, tag = "12")]
+    pub headers: Vec<String>,
+    /// Whether a proxy gets the host's name, so that no rule for addresses applies. Needs feature level 6.
+    #[prost(bool, tag = "13")]
+    pub proxy_resolves: bool,
     /// The store, if `address` is `s3://BUCKET/PREFIX`.
     #[prost(message, optional, tag = "20")]
     pub s3: Option<S3>,

@@ -41,10 +41,21 @@ pub(crate) struct Create {
     /// A file with the URL, which keeps a secret URL out of the shell's history
     #[arg(long, value_name = "FILE", conflicts_with = "url")]
     url_file: Option<PathBuf>,
+    /// A header for each request, such as 'Authorization: Bearer TOKEN', or @FILE with one on each line. Can be
+    /// repeated. Stored like the URL, which may also have USER:PASSWORD@ for Basic authentication
+    #[arg(short = 'H', long = "header", value_name = "NAME: VALUE")]
+    headers: Vec<String>,
+    /// With --format pagerduty: read the service's integration key from this file. Use - for standard input
+    #[arg(long, value_name = "FILE")]
+    routing_key_file: Option<PathBuf>,
+    /// Give a replica's HTTP proxy the host's name instead of its address. The proxy then decides what it reaches
+    #[arg(long)]
+    proxy_resolves: bool,
     /// The events to send, separated by commas. Can be repeated
     #[arg(long, visible_alias = "events", value_name = "EVENT")]
     on: Vec<String>,
-    /// json, slack, discord, ntfy, or journal for an audit export. Default: the format of a well-known host, else json
+    /// json, slack, mattermost, discord, ntfy, teams, pagerduty, or journal for an audit export. Default: the format of
+    /// a well-known host, else json
     #[arg(long)]
     format: Option<String>,
     /// Send events about nodes only for those with these labels or facts, such as site=brno. Can be repeated
@@ -117,6 +128,19 @@ pub(super) fn read_secret(path: Option<&Path>) -> Result<String> {
     Ok(text)
 }
 
+fn header_file(header: &str) -> Option<&Path> {
+    header.strip_prefix('@').map(Path::new)
+}
+
+fn read_headers(given: &[String]) -> Result<String> {
+    let read = |header: &String| match header_file(header) {
+        None if header.trim().is_empty() => Err(Failure::usage("--header is empty", "give NAME: VALUE")),
+        None => Ok(header.clone() + "\n"),
+        file => Ok(read_secret(file)? + "\n"),
+    };
+    given.iter().map(read).collect()
+}
+
 /// Reads only the certificates of a PEM file, because it may also contain the server's private key.
 fn read_ca(path: &Path) -> Result<String> {
     let found = layout::certificates_from_pem(&read(path)?).filter(|found| !found.is_empty());
@@ -132,6 +156,8 @@ fn with_option(mut error: palyra_client::Error) -> palyra_client::Error {
             "events" => "on",
             "selector" => "label",
             "secret" => "secret-file",
+            "headers" => "header",
+            "routing_key" => "routing-key-file",
             "s3_secret_key" => "s3-secret-file",
             field => field.trim_end_matches("_ms"),
         };
@@ -147,7 +173,7 @@ impl Create {
         let mut change = client.create_receiver(request).await.map_err(with_option)?;
         let it = change.receiver.clone().unwrap_or_default();
         // Chat services check no signature, so their secret would only be one more thing to keep out of logs.
-        if ["slack", "discord", "ntfy"].contains(&it.spec.unwrap_or_default().format.as_str()) {
+        if ["slack", "discord", "ntfy", "teams", "pagerduty"].contains(&it.spec.unwrap_or_default().format.as_str()) {
             change.secret.clear();
         }
         if is_dry_run && global.output.is_table() && change.outcome != "unchanged" {
@@ -165,8 +191,9 @@ impl Create {
     fn request(self, request_id: String) -> Result<wire::CreateReceiverRequest> {
         let input = Path::new("-");
         let url_file = (self.url_file.as_deref()).or((self.url.as_deref() == Some("-")).then_some(input));
-        let files = [url_file, self.secret_file.as_deref(), self.ca.as_deref()];
-        if files.iter().filter(|file| **file == Some(input)).count() > 1 {
+        let files = [url_file, self.secret_file.as_deref(), self.ca.as_deref(), self.routing_key_file.as_deref()];
+        let files = files.into_iter().chain(self.headers.iter().map(|it| header_file(it)));
+        if files.filter(|file| *file == Some(input)).count() > 1 {
             let cause = "only one option can read standard input";
             return Err(Failure::usage(cause, "put the other value into a file"));
         }
@@ -204,6 +231,7 @@ impl Create {
             console_url: self.console_url.unwrap_or_default(),
             allow_private: self.allow_private,
             loopback: self.loopback,
+            proxy_resolves: self.proxy_resolves,
             ca: self.ca.as_deref().map(read_ca).transpose()?.unwrap_or_default(),
         };
         Ok(wire::CreateReceiverRequest {
@@ -212,6 +240,8 @@ impl Create {
             spec: Some(spec),
             url,
             secret: read_secret(self.secret_file.as_deref())?,
+            headers: read_headers(&self.headers)?,
+            routing_key: read_secret(self.routing_key_file.as_deref())?,
             replace: self.replace,
             dry_run: self.dry_run,
             s3_access_key: store.access_key,

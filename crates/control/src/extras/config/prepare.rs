@@ -408,6 +408,8 @@ impl Context<'_> {
 fn clear_secrets(it: &mut CreateReceiverRequest) -> bool {
     let secrets = [
         &mut it.url,
+        &mut it.headers,
+        &mut it.routing_key,
         &mut it.secret,
         &mut it.s3_access_key,
         &mut it.s3_secret_key,

@@ -49,6 +49,7 @@ fn info(view: &dyn Read, it: &Receiver, now: u64) -> wire::ReceiverInfo {
         pause_reason: it.paused.clone(),
         problem: problem.unwrap_or_default(),
         fix: fix.unwrap_or_default(),
+        headers: it.spec.headers.clone(),
         old_secret_until_at_ms: if is_rotating { it.previous_secret_until } else { 0 },
     }
 }

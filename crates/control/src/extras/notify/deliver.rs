@@ -186,14 +186,13 @@ async fn attempt(
     Err(failure)
 }
 
-/// Builds the event that replaces a rejected one. It repeats no text of that event, because any of it may be the cause.
+/// Builds the event that replaces a rejected one. It repeats neither its text nor its link, which may be the cause.
 fn rejection_notice(id: &str, event: &Event) -> Event {
     Event {
         kind: "message.rejected".to_owned(),
         severity: event.severity.max(Severity::Warning.into()),
         title: format!("This receiver rejected a message about {}", event.kind),
         text: format!("The message {id} is not sent again. The console shows what happened."),
-        path: event.path.clone(),
         count: 1,
         ..Event::default()
     }
@@ -226,7 +225,8 @@ async fn report(handle: &Handle, it: &Receiver, sequence: u64, failure: String) 
 }
 
 /// Sends one event from this replica, past the outbox and without a retry. It changes nothing in the state.
-pub(crate) async fn send_once(handle: &Handle, it: &Receiver, event: Event) -> TestReceiverResponse {
+pub(crate) async fn send_once(handle: &Handle, it: &Receiver, mut event: Event) -> TestReceiverResponse {
+    super::format::add_default_link(&handle.view(), it, handle.replica_id(), &mut event);
     let (began, message_id) = (platform::now(), format!("msg_{}", handle.fresh_id()));
     let message = Message {
         sequence: 0,

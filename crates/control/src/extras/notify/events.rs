@@ -233,3 +233,8 @@ pub fn any_about_nodes(subscribed: &[String]) -> bool {
 fn noun(name: &str) -> &str {
     name.split_once('.').map_or(name, |(noun, _)| noun)
 }
+
+/// The type of problem whose end this type of event reports, if it reports one.
+pub(crate) fn ended_by(kind: &str) -> Option<&'static str> {
+    EVENT_TYPES.iter().find(|it| it.name == kind)?.ends
+}

@@ -1,4 +1,4 @@
-//! Renders an event as the body and headers of a request, for programs, Slack, Discord or ntfy.
+//! Renders an event as the body and headers of a request, for programs, chat services or PagerDuty.
 //!
 //! Names, labels and error messages come from users and machines. Invariants: in every format they stay text, and
 //! cannot mention a person, add markup or add a header; every part stays within its service's documented limit; equal
@@ -7,6 +7,7 @@
 use std::fmt::Write as _;
 
 use palyra_state::notify::{Body, Event, Format, Message, Receiver, Severity};
+use palyra_state::{Read, cluster};
 use serde_json::{Value, json};
 
 /// The detail of an item that chat formats show after its name.
@@ -42,7 +43,9 @@ pub fn render(receiver: &Receiver, id: &str, message: &Message) -> Rendered {
     let link = link(&receiver.spec.console_url, &event.path);
     let body = match receiver.spec.format() {
         Format::Ntfy => return ntfy(event, link),
-        Format::Slack => slack(event, link),
+        Format::Slack => slack(event, link, receiver.spec.address == "https://hooks.slack.com"),
+        Format::Teams => teams(event, link),
+        Format::Pagerduty => pagerduty(event, link, receiver, message.at_ms),
         Format::Discord => discord(event, link, message.at_ms),
         Format::Json | Format::Journal => json!({
             "type": event.kind,
@@ -66,8 +69,17 @@ pub fn render(receiver: &Receiver, id: &str, message: &Message) -> Rendered {
     }
 }
 
+/// Turns the event's page into a link to this replica's console, unless the receiver names a console.
+pub(super) fn add_default_link(view: &dyn Read, receiver: &Receiver, replica: u64, event: &mut Event) {
+    let addresses = cluster::replica(view, replica).unwrap_or_default().addresses;
+    if receiver.spec.console_url.is_empty() && !addresses.http.is_empty() {
+        let host = if addresses.public.is_empty() { addresses.http } else { addresses.public };
+        event.path = link(&format!("https://{host}"), &event.path).unwrap_or_default();
+    }
+}
+
 /// The link to a page of the console. `path` may already be a whole URL. `None` if there is no page or no address.
-pub(super) fn link(console_url: &str, path: &str) -> Option<String> {
+fn link(console_url: &str, path: &str) -> Option<String> {
     let base = console_url.trim_end_matches('/').trim_end_matches("/console");
     let url = match path.chars().next()? {
         '/' if base.is_empty() => return None,
@@ -150,7 +162,7 @@ fn text(event: &Event) -> String {
     }
 }
 
-fn slack(event: &Event, link: Option<String>) -> Value {
+fn slack(event: &Event, link: Option<String>, shows_blocks: bool) -> Value {
     let escape = |one, to: &mut String| match one {
         '&' => to.push_str("&amp;"),
         '<' => to.push_str("&lt;"),
@@ -163,12 +175,18 @@ fn slack(event: &Event, link: Option<String>) -> Value {
         json!({ "type": "header", "text": plain(&title(event), TITLE) }),
         json!({ "type": "section", "text": plain(&text(event), TEXT) }),
     ];
-    blocks.extend(link.map(|url| {
+    blocks.extend(link.as_ref().map(|url| {
         let text = format!("<{}|Open in the console>", url.replace('&', "&amp;"));
         json!({ "type": "context", "elements": [{ "type": "mrkdwn", "text": text, "verbatim": true }] })
     }));
     // Push notifications show only `text`. A zero-width space keeps servers that imitate Slack from resolving `@all`.
-    let preview = fit(&title(event).replace('@', "@\u{200b}"), TEXT, escape);
+    let quiet = |text: String| fit(&text.replace('@', "@\u{200b}").replace('`', "'"), TEXT, escape);
+    let mut preview = quiet(title(event));
+    if !shows_blocks {
+        // Mattermost and others ignore the blocks, and read `text` as Markdown, which a code block turns off.
+        let link = link.unwrap_or_default().replace('&', "%26");
+        preview = format!("{preview}\n```\n{}\n```\n{link}", quiet(text(event)));
+    }
     json!({ "text": preview, "mrkdwn": false, "unfurl_links": false, "unfurl_media": false, "blocks": blocks })
 }
 
@@ -188,10 +206,56 @@ fn discord(event: &Event, link: Option<String>, at_ms: u64) -> Value {
             Severity::Critical => 0x00d1_2f2f,
         },
     });
-    if let Some(url) = link {
+    // Discord refuses the whole message if the link's host has no dot.
+    if let Some(url) = link.filter(|url| url.split('/').nth(2).is_some_and(|host| host.contains('.'))) {
         embed["url"] = url.into();
     }
     json!({ "embeds": [embed], "allowed_mentions": { "parse": [] } })
+}
+
+/// An Adaptive Card. Unlike a `TextBlock`, a `TextRun` is not read as Markdown.
+fn teams(event: &Event, link: Option<String>) -> Value {
+    let block = |run: Value| json!({ "type": "RichTextBlock", "inlines": [run] });
+    let color = match event.severity() {
+        Severity::Info => "Good",
+        Severity::Warning => "Warning",
+        Severity::Critical => "Attention",
+    };
+    let heading = json!({ "type": "TextRun", "text": title(event), "weight": "Bolder", "color": color });
+    let text = fit(&text(event), TEXT, |one, to| to.push(one));
+    let lines = text.lines().take(2 * LISTED).map(|line| json!({ "type": "TextRun", "text": line }));
+    let action = link.map(|url| json!({ "type": "Action.OpenUrl", "title": "Open in the console", "url": url }));
+    let card = json!({
+        "type": "AdaptiveCard",
+        "version": "1.2",
+        "body": Vec::from_iter([heading].into_iter().chain(lines).map(block)),
+        "actions": Vec::from_iter(action),
+    });
+    let attachment = json!({ "contentType": "application/vnd.microsoft.card.adaptive", "content": card });
+    json!({ "type": "message", "attachments": [attachment] })
+}
+
+/// An event without its routing key. Each type of problem has one incident, because the digest that ends some problems
+/// groups them differently from the digests that reported them.
+fn pagerduty(event: &Event, link: Option<String>, receiver: &Receiver, at_ms: u64) -> Value {
+    let ended = super::events::ended_by(&event.kind);
+    let key = format!("palyra-{}-{}", receiver.created_at, ended.unwrap_or(&event.kind));
+    if ended.is_some() {
+        return json!({ "event_action": "resolve", "dedup_key": key });
+    }
+    json!({
+        "event_action": "trigger",
+        "dedup_key": key,
+        "payload": {
+            "summary": title(event),
+            "source": "palyra",
+            "class": event.kind,
+            "severity": event.severity().as_str(),
+            "timestamp": timestamp(at_ms),
+            "custom_details": { "text": fit(&text(event), TEXT, |one, to| to.push(one)), "count": event.count },
+        },
+        "links": Vec::from_iter(link.map(|url| json!({ "href": url, "text": "Open in the console" }))),
+    })
 }
 
 fn ntfy(event: &Event, link: Option<String>) -> Rendered {

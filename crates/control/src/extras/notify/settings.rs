@@ -13,6 +13,7 @@ use palyra_state::{Feature, Read, duration, limits};
 use zeroize::Zeroizing;
 
 use super::deliver::address::{check_address, check_ranges};
+use super::destination::Destination;
 use super::events::{self, CLUSTER_ALIVE, EVENT_TYPES, NODE_OFFLINE};
 use super::{export, seal, unseal};
 use crate::base::error::Error;
@@ -68,15 +69,9 @@ pub(crate) fn set_command(
             .as_ref()
             .and_then(|it| unseal(handle, &name, sealed(it)).ok())
     };
-    let stored_url = stored_text(|it| &it.spec.url_sealed);
-    let url = match (clean_url(&request.url)?, &stored_url) {
-        ("", Some(stored)) => stored.as_str(),
-        ("", None) => {
-            let next = "give the URL that the messages are sent to";
-            return Err(Error::invalid("url", "it is missing", next));
-        }
-        (url, _) => url,
-    };
+    let before = stored_text(|it| &it.spec.url_sealed).map(|text| Destination::parse(&text));
+    let destination = Destination::of(request, before.as_ref())?;
+    let url = destination.url.as_str();
     let allow_private = check_ranges(&asked.allow_private)?;
     let bucket = export::destination(handle, (&name, url), request, stored.as_ref())?;
     let store_url = bucket.as_ref().map_or(url, |bucket| &bucket.store_url);
@@ -87,16 +82,23 @@ pub(crate) fn set_command(
         allow_private,
         loopback: asked.loopback,
         ca: ca_of(&asked.ca, &target)?,
+        headers: destination.headers.keys().cloned().collect(),
+        proxy_resolves: asked.proxy_resolves,
         ..Spec::default()
     };
     if spec.loopback && !spec.allow_private.is_empty() {
         let next = "leave out --allow-private";
         return Err(Error::invalid("allow_private", "the URL is on loopback", next));
     }
+    if spec.proxy_resolves && (spec.loopback || target.host.address().is_some()) {
+        let cause = "the URL has no name for a proxy to resolve";
+        return Err(Error::invalid("proxy_resolves", cause, "leave it out"));
+    }
+    destination.check(spec.format(), bucket.is_some())?;
     export::complete(&mut spec, &asked, bucket, stored.as_ref())?;
     subscribe(view, &mut spec, &asked, stored.as_ref())?;
-    if stored_url.as_ref().is_none_or(|stored| stored.as_str() != url) {
-        spec.url_sealed = seal(handle, &name, url)?;
+    if before.as_ref() != Some(&destination) {
+        spec.url_sealed = seal(handle, &name, &destination.to_text())?;
     }
     let has_generated_secret = stored.is_none() && spec.s3.is_none() && request.secret.trim().is_empty();
     let secret = (stored.is_none() || !request.secret.trim().is_empty())
@@ -136,6 +138,7 @@ pub(crate) fn to_request(it: &Receiver) -> wire::CreateReceiverRequest {
             allow_private: spec.allow_private.clone(),
             loopback: spec.loopback,
             ca: spec.ca.clone(),
+            proxy_resolves: spec.proxy_resolves,
             ..export::to_wire(spec)
         }),
         replace: true,
@@ -155,16 +158,6 @@ pub(super) fn secret_of(typed: &str) -> Result<Zeroizing<String>, Error> {
     Ok(WebhookSecret::parse(typed).ok_or_else(wrong)?.to_text())
 }
 
-/// Removes what surrounds a pasted URL, and its fragment, which is never sent.
-fn clean_url(typed: &str) -> Result<&str, Error> {
-    let url = typed.trim_matches(|one: char| one.is_whitespace() || "\u{feff}\"'<>".contains(one));
-    if url.len() > notify::URL_MAX {
-        let cause = format!("it has {} bytes; the limit is {}", url.len(), notify::URL_MAX);
-        return Err(Error::invalid("url", cause, "give the URL alone"));
-    }
-    Ok(url.split_once('#').map_or(url, |(url, _)| url))
-}
-
 fn address_of(target: &Target) -> String {
     let whole = target.to_string();
     let usual = if target.scheme == "https" { ":443" } else { ":80" };
@@ -173,13 +166,17 @@ fn address_of(target: &Target) -> String {
 
 /// Parses a format. Without one, a well-known service gets the only format that it accepts.
 fn format_of(typed: &str, target: &Target, url: &str) -> Result<Format, Error> {
-    Ok(match (name_of(typed).as_str(), target.host.as_str()) {
+    // Discord's test versions hand out webhooks on hosts of their own.
+    let host = target.host.as_str();
+    let host = host.trim_start_matches("ptb.").trim_start_matches("canary.");
+    Ok(match (name_of(typed).as_str(), host) {
         ("", "hooks.slack.com") | ("mattermost", _) => Format::Slack,
         ("", "discord.com" | "discordapp.com") if url.ends_with("/slack") => Format::Slack,
         ("", "discord.com" | "discordapp.com") => Format::Discord,
         ("", "ntfy.sh") => Format::Ntfy,
         ("" | "webhook", _) => Format::Json,
         ("audit", _) => Format::Journal,
+        ("msteams", _) => Format::Teams,
         (name, _) => Format::parse(name).ok_or_else(|| {
             let next = format!("use one of {}", Format::ALL.map(Format::as_str).join(", "));
             Error::invalid("format", "it is unknown", next)
@@ -229,6 +226,10 @@ fn subscribe(
     let has_old_defaults = stored.is_some_and(|it| it.spec.events == DEFAULT_EVENTS);
     let gets_degraded = palyra_state::cluster::has(view, Feature::NodeProblems) && !has_old_defaults;
     spec.events = events_of(asked, gets_degraded)?;
+    // A daily sign of life must not page anyone, unless it is asked for.
+    if spec.format() == Format::Pagerduty && asked.events.is_empty() && asked.alive_every_ms.is_none() {
+        spec.events.retain(|event| event != CLUSTER_ALIVE);
+    }
     spec.selector = asked.selector.trim().to_owned();
     if !spec.selector.is_empty() {
         let next = "write it as site=berlin,role!=test";

@@ -21,15 +21,15 @@ use palyra_platform as platform;
 use palyra_state::labels::Selector;
 use palyra_state::limits::SECOND;
 use palyra_state::notify::{self, Body, Enqueue, Format, Message, Receiver};
-use palyra_state::{Cursor, Read, cluster, journal};
+use palyra_state::{Cursor, Read, journal};
 
 use self::batch::Batch;
 use self::checks::ScheduleRound;
 use self::conditions::{Findings, Tracker};
 use self::presence::Presence;
 use self::rows::{Page, Rows};
-use super::events::{CLUSTER_ALIVE, NODE_ONLINE};
-use super::format::link;
+use super::events::{CLUSTER_ALIVE, NODE_ONLINE, ended_by};
+use super::format::add_default_link;
 use crate::base::convert::millis;
 use crate::control::background::{PAUSE_MIN, log_failure};
 use crate::control::handle::Handle;
@@ -226,19 +226,27 @@ fn sign_of_life(batch: &mut Batch<'_>, inputs: &Inputs) {
     }
 }
 
-fn command(batch: Batch<'_>, cursor: Cursor, leader: u64) -> Enqueue {
-    // The default link is stored with the message, so that the body is the same whichever replica sends it.
-    let addresses = cluster::replica(batch.view, leader).unwrap_or_default().addresses;
-    let host = if addresses.public.is_empty() {
-        addresses.http.clone()
-    } else {
-        addresses.public
+/// Whether PagerDuty must not get this event, because it would resolve the one incident of its type of problem while
+/// other problems of that type remain.
+fn leaves_problems(batch: &Batch<'_>, event: &notify::Event) -> bool {
+    let Some(problem) = ended_by(&event.kind).filter(|_| batch.receiver.spec.format() == Format::Pagerduty) else {
+        return false;
     };
-    let has_default = batch.receiver.spec.console_url.is_empty() && !addresses.http.is_empty();
-    let messages = batch.events.into_iter().map(|mut event| {
-        if has_default {
-            event.path = link(&format!("https://{host}"), &event.path).unwrap_or_default();
-        }
+    let is_presence = event.kind == NODE_ONLINE;
+    let prefix = if is_presence { presence::PREFIX.to_owned() } else { format!("{problem}/") };
+    let stored = notify::memo_rows(batch.view, batch.receiver.serial, &prefix).into_iter();
+    let changes = batch.memo.iter().filter(|it| it.key.starts_with(&prefix));
+    let changes = changes.map(|it| (it.key.clone(), it.value.clone()));
+    let after = BTreeMap::from_iter(stored.map(|(key, value)| (key, Some(value))).chain(changes));
+    after.values().flatten().any(|note| !is_presence || presence::is_offline(note))
+}
+
+fn command(mut batch: Batch<'_>, cursor: Cursor, leader: u64) -> Enqueue {
+    let mut events = std::mem::take(&mut batch.events);
+    events.retain(|event| !leaves_problems(&batch, event));
+    let messages = events.into_iter().map(|mut event| {
+        // The default link is stored with the message, so that the body is the same whichever replica sends it.
+        add_default_link(batch.view, batch.receiver, leader, &mut event);
         Message {
             body: Some(Body::Event(event)),
             ..Message::default()

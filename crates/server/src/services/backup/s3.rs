@@ -82,6 +82,8 @@ pub(crate) struct Bucket {
     attempts: u32,
     /// The rules that the store's addresses must pass; `None` allows any address.
     route: Option<ReceiverRoute>,
+    /// Further headers of each request, such as those that ask for encryption.
+    headers: Vec<(String, Zeroizing<String>)>,
 }
 
 /// The query parameters of a request, before percent-encoding.
@@ -179,6 +181,7 @@ impl Bucket {
             session_token: Zeroizing::new(session_token.to_owned()),
             attempts: ATTEMPTS,
             route: None,
+            headers: Vec::new(),
         })
     }
 
@@ -188,8 +191,8 @@ impl Bucket {
     }
 
     /// Stores an object with one attempt, and connects only to addresses that `route` allows.
-    pub(crate) async fn put_once(mut self, route: ReceiverRoute, key: &str, bytes: Bytes) -> Result<()> {
-        (self.attempts, self.route) = (1, Some(route));
+    pub(crate) async fn put_once(mut self, route: ReceiverRoute, headers: Vec<(String, Zeroizing<String>)>, key: &str, bytes: Bytes) -> Result<()> {
+        (self.attempts, self.route, self.headers) = (1, Some(route), headers);
         self.put_whole(&self.path(key)?, bytes).await
     }
 
@@ -411,9 +414,7 @@ impl Bucket {
         let (scheme, host) = self.host();
         let target =
             Target::from_url(&format!("{scheme}://{host}")).map_err(|denial| anyhow!(denial.message))?;
-        let addresses =
-            crate::services::providers::resolve(&target, route.allowlist.as_ref(), &route.listeners).await?;
-        self.client.send_to(&addresses, request).await
+        crate::services::providers::send_on(&self.client, route, &target, request).await
     }
 
     fn signed(&self, call: &Call<'_>, now: jiff::Timestamp) -> Result<Request<Bytes>> {
@@ -436,14 +437,17 @@ impl Bucket {
             .uri(format!("{scheme}://{host}{path}?{query}").trim_end_matches('?'))
             .header(header::CONTENT_LENGTH, call.body.len());
         let (mut names, mut headers) = (Vec::new(), String::new());
-        // The signature requires the headers in sorted order.
-        for (name, value) in [
+        let mut signed = vec![
             ("content-md5", call.md5.as_deref().unwrap_or_default()),
             ("host", &host),
             ("x-amz-content-sha256", hash),
             ("x-amz-date", &time),
             ("x-amz-security-token", &self.session_token),
-        ] {
+        ];
+        signed.extend(self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        // The signature requires the headers in sorted order.
+        signed.sort_unstable();
+        for (name, value) in signed {
             if !value.is_empty() {
                 names.push(name);
                 headers += &format!("{name}:{value}\n");

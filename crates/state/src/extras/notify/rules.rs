@@ -63,6 +63,7 @@ fn check_spec(spec: &Spec) -> Result<(), Reject> {
     }
     for (what, list, max) in [
         ("the list of events", &spec.events, EVENTS_MAX),
+        ("the list of headers", &spec.headers, RANGES_MAX),
         ("the list of private ranges", &spec.allow_private, RANGES_MAX),
     ] {
         check::count(what, list.len(), max)?;

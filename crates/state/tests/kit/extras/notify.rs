@@ -232,7 +232,14 @@ fn samples(all: &mut Samples) {
     };
     add(all, "resealed.receiver", &resealed);
     let (formats, severities) = (Format::ALL.map(|it| it as u8), Severity::ALL.map(|it| it as u8));
-    all.insert("enum.receiver.format".to_owned(), formats.into());
+    all.insert("enum.receiver.format".to_owned(), formats[..5].into());
+    all.insert("enum.receiver.format.level_6".to_owned(), formats[5..].into());
+    let authenticated = palyra_state::notify::Spec {
+        headers: vec!["authorization".to_owned()],
+        proxy_resolves: true,
+        ..Default::default()
+    };
+    add(all, "receiver_spec.headers", &authenticated);
     all.insert("enum.receiver.severity".to_owned(), severities.into());
     all.insert("enum.pool.receivers".to_owned(), vec![Pool::Receivers as u8]);
     let rows = (world.state.iter()).filter(|(key, _)| matches!(key[0], 0x9C..=0x9F | 0xB2));

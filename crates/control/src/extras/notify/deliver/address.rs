@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 
 use palyra_state::allowlist::{Allowlist, Target};
+use palyra_state::notify::Spec;
 use palyra_state::{Read, cluster, egress};
 
 use super::transport::ReceiverRoute;
@@ -76,23 +77,18 @@ pub(crate) fn check_address(
 }
 
 /// Returns the route for a request to `url`, under the rules that are in force now.
-pub(crate) fn route(
-    view: &dyn Read,
-    url: &str,
-    loopback: bool,
-    allow_private: &[String],
-    ca: &str,
-) -> Result<ReceiverRoute, String> {
+pub(crate) fn route(view: &dyn Read, url: &str, spec: &Spec) -> Result<ReceiverRoute, String> {
     let members = cluster::replicas(view)
         .into_iter()
         .filter(cluster::Replica::is_member)
         .map(|member| member.addresses);
     Ok(ReceiverRoute {
         target: Target::from_url(url).map_err(|denial| denial.message)?,
-        allowlist: (!loopback).then(|| rules(view, allow_private)),
+        allowlist: (!spec.loopback).then(|| rules(view, &spec.allow_private)),
         listeners: members
             .flat_map(|at| [at.http, at.node, at.enrol, at.peer, at.metrics])
             .collect(),
-        ca: ca.to_owned(),
+        ca: spec.ca.clone(),
+        proxy_resolves: spec.proxy_resolves,
     })
 }

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use palyra_pki::WebhookSecret;
 use palyra_platform as platform;
 use palyra_state::limits;
-use palyra_state::notify::{Message, Receiver};
+use palyra_state::notify::{Format, Message, Receiver};
 use zeroize::Zeroizing;
 
 use super::transport::{ReceiverRequest, ReceiverResponse};
 use super::{Sender, address};
 use crate::control::handle::Handle;
+use crate::extras::notify::destination::{Destination, ROUTING_KEY};
 use crate::extras::notify::{export, unseal};
 
 /// The number of characters of a response's body that an admin is shown.
@@ -27,6 +28,8 @@ const SECRET_PART: usize = 6;
 pub(super) struct Failure {
     /// The HTTP status; 0 if there was no response.
     pub(super) status: u16,
+    /// Whether the URL will never work again.
+    pub(super) is_gone: bool,
     pub(super) cause: String,
     /// The start of the response's body, as one line without the URL.
     pub(super) body: String,
@@ -51,20 +54,23 @@ impl Failure {
         matches!(self.status, 400 | 413 | 422)
     }
 
-    fn of(response: &ReceiverResponse, body: String) -> Failure {
+    fn of(response: &ReceiverResponse, body: String, format: Format) -> Failure {
         let status = response.status;
+        // Discord blocks a sender that keeps posting to a deleted webhook.
+        let is_gone = status == 410 || (status == 404 && format == Format::Discord);
         let meaning = match status {
+            _ if is_gone => ", so the URL is gone for good",
             300..400 => ", a redirect, which is not followed",
             400 | 422 => ", so it does not accept the message or its format",
-            401 | 403 => ", so it does not accept the URL or the signature",
+            401 | 403 => ", so it does not accept the URL, the headers or the signature",
             404 | 405 => ", so the URL's path is wrong",
-            410 => ", so the URL is gone for good",
             413 => ", so the message is too large for it",
             429 => ", so it limits the rate of messages",
             _ => "",
         };
         Failure {
             status,
+            is_gone,
             cause: format!("the receiver returned {status}{meaning}"),
             body,
             retry_after: Duration::from_secs(response.retry_after.unwrap_or(0)),
@@ -72,14 +78,16 @@ impl Failure {
     }
 }
 
-/// Returns the start of a response's body as one line, without the parts of the URL's path and query.
-fn shown(body: &[u8], url: &str) -> String {
+/// Returns the start of a response's body as one line, without the headers' values and the parts of the URL's path and
+/// query.
+fn shown(body: &[u8], destination: &Destination) -> String {
     let mut text = String::from_utf8_lossy(body).replace(char::is_control, " ");
-    let path = url
+    let path = (destination.url)
         .split_once("://")
         .and_then(|(_, rest)| rest.split_once(['/', '?']));
     let parts = path.unwrap_or_default().1.split(['/', '?', '&', '=']);
-    for part in parts.filter(|part| part.len() >= SECRET_PART) {
+    let values = destination.headers.values().flat_map(|value| value.split(' '));
+    for part in parts.chain(values).filter(|part| part.len() >= SECRET_PART) {
         text = text.replace(part, "***");
     }
     text.trim().chars().take(SHOWN).collect()
@@ -92,8 +100,12 @@ fn build(handle: &Handle, it: &Receiver, id: &str, message: &Message) -> Result<
             .map_err(|_| "this replica cannot unseal the receiver's URL and secret")
     };
     let (view, spec) = (handle.view(), &it.spec);
-    let url = open(&spec.url_sealed)?;
-    let rendered = export::render(handle, it, id, message);
+    let mut destination = Destination::parse(&open(&spec.url_sealed)?);
+    let (url, mut rendered) = (destination.url_for(spec.format()), export::render(handle, it, id, message));
+    if let Some(key) = destination.headers.remove(ROUTING_KEY) {
+        let field = format!(r#""{ROUTING_KEY}":{},"#, serde_json::Value::from(key.as_str()));
+        rendered.body.insert_str(1, &field);
+    }
     let body = Bytes::from(rendered.body);
     let timestamp = platform::wall_ms() / 1000;
     let mut signatures = Vec::new();
@@ -108,11 +120,12 @@ fn build(handle: &Handle, it: &Receiver, id: &str, message: &Message) -> Result<
         ("webhook-signature", signatures.join(" ")),
     ];
     let headers = (own.into_iter().chain(rendered.headers))
-        .map(|(name, value)| (name.to_ascii_lowercase(), Zeroizing::new(value)));
+        .map(|(name, value)| (name.to_ascii_lowercase(), Zeroizing::new(value)))
+        .filter(|(name, _)| !destination.headers.contains_key(name));
     Ok(ReceiverRequest {
-        route: address::route(&view, &url, spec.loopback, &spec.allow_private, &spec.ca)?,
+        route: address::route(&view, &url, spec)?,
         url,
-        headers: headers.collect(),
+        headers: headers.chain(destination.headers.clone()).collect(),
         body,
     })
 }
@@ -134,12 +147,13 @@ pub(super) async fn send(
         return Ok((200, String::new()));
     }
     let request = build(handle, it, id, message)?;
-    let url = request.url.clone();
+    // A response may repeat the URL, a header or the routing key.
+    let secrets = unseal(handle, &it.name, &it.spec.url_sealed).unwrap_or_default();
     let response = platform::timeout(timeout, transport.post(request)).await;
     let response = response.map_err(|_| format!("no response within {} s", timeout.as_secs()))??;
-    let body = shown(&response.body, &url);
+    let body = shown(&response.body, &Destination::parse(&secrets));
     match response.status {
         200..300 => Ok((response.status, body)),
-        _ => Err(Failure::of(&response, body)),
+        _ => Err(Failure::of(&response, body, it.spec.format())),
     }
 }

@@ -9,7 +9,7 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(180);
 /// The longest wait that a receiver can ask for with `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
-/// The wait after `410 Gone`. A change by an admin ends it.
+/// The wait after a response that says the URL is gone. A change by an admin ends it.
 const GONE_WAIT: Duration = Duration::from_secs(24 * 3600);
 /// A receiver is reported as failing after this many failures in a row, so that a restart or a rate limit is not.
 const FAILURES_REPORTED: u32 = 3;
@@ -37,9 +37,9 @@ impl Retries {
         } else {
             0
         };
-        match failure.status {
-            410 => GONE_WAIT,
-            _ => backoff.max(failure.retry_after.min(RETRY_AFTER_MAX)),
+        match failure.is_gone {
+            true => GONE_WAIT,
+            false => backoff.max(failure.retry_after.min(RETRY_AFTER_MAX)),
         }
     }
 

@@ -19,6 +19,8 @@ pub struct ReceiverRoute {
     pub listeners: Vec<String>,
     /// Certificates in PEM to trust in addition to the system's. May be empty.
     pub ca: String,
+    /// Whether a proxy, if one applies, gets the host's name. The address rules are then left to the proxy.
+    pub proxy_resolves: bool,
 }
 
 /// One message, as a `POST` request.
@@ -41,6 +43,8 @@ pub struct ReceiverObject {
     pub store: palyra_state::notify::S3,
     /// The access key id, the secret key, and the session token or an empty text.
     pub keys: [Zeroizing<String>; 3],
+    /// Further headers, with names in lower case that start with `x-amz-`.
+    pub headers: Vec<(String, Zeroizing<String>)>,
     /// The bucket's name.
     pub bucket: String,
     /// The object's name.

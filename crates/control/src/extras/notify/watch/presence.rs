@@ -20,7 +20,7 @@ use crate::base::selector::{device_label, with_device_name};
 use crate::extras::notify::events::{NODE_OFFLINE, NODE_ONLINE};
 use crate::extras::notify::format::{one_line, timestamp};
 
-const PREFIX: &str = "node/";
+pub(super) const PREFIX: &str = "node/";
 /// The number of nodes that one pass examines or reads from the index.
 const EXAMINED: usize = 4_000;
 /// The number of memo changes in one log entry. Later entries record the rest of a larger digest.
@@ -239,6 +239,11 @@ impl Presence {
             }
         }
     }
+}
+
+/// Whether a row of the memo says that its node was last reported offline.
+pub(super) fn is_offline(note: &[u8]) -> bool {
+    Note::decode(note).is_ok_and(|note| !note.is_back)
 }
 
 pub(super) fn is_selected(view: &dyn Read, selector: &Selector, id: Id) -> bool {
