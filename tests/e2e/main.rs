@@ -41,6 +41,8 @@ mod mcp_servers;
 mod memory;
 mod moves;
 mod notify_events;
+mod old_scripts;
+mod opaque;
 mod open_url;
 mod operations;
 mod pairing;

@@ -235,33 +235,54 @@ fn failing_or_suspended_receiver_shows_everywhere_until_it_is_fixed() {
 fn headers_and_passwords_reach_only_their_url_and_never_show() {
     let (lab, hook) = (lab(), Hook::start());
     let url = hook.url.replace("://", "://ann:s3cret%40word@");
-    lab.sh(r"printf '\xef\xbb\xbfX-Team: s3cret-team\r\n' > headers.txt").ok();
-    lab.ok(format!("notify create ops --url {url} --loopback -H @headers.txt --on backup"));
+    lab.sh(r"printf '\xef\xbb\xbfX-Team: s3cret-team\r\n' > headers.txt")
+        .ok();
+    lab.ok(format!(
+        "notify create ops --url {url} --loopback -H @headers.txt --on backup"
+    ));
     lab.ok("notify create ops --replace --loopback --on approval");
     lab.ok("notify test ops");
     let test = hook.last("receiver.test").unwrap();
     assert_eq!(test.header("authorization"), "Basic YW5uOnMzY3JldEB3b3Jk");
     assert_eq!(test.header("x-team"), "s3cret-team");
-    assert!(test.body.contains("/console/"), "a test has a link, as real messages do");
+    assert!(
+        test.body.contains("/console/"),
+        "a test has a link, as real messages do"
+    );
     let shown = "palyra notify get ops; palyra notify ls -o json; palyra journal ls -o json; palyra export";
     let shown = lab.sh(shown).ok() + &lab.log(1);
-    assert!(shown.contains("authorization, x-team") && !shown.contains("s3cret"), "{shown}");
+    assert!(
+        shown.contains("authorization, x-team") && !shown.contains("s3cret"),
+        "{shown}"
+    );
     assert_eq!(lab.sh("grep -rlF -e s3cret -e YW5uOnMzY3JldEB3b3Jk r1/").code, 1);
 
-    lab.ok(format!("notify create ops --replace --url {}/other --loopback", hook.url));
+    lab.ok(format!(
+        "notify create ops --replace --url {}/other --loopback",
+        hook.url
+    ));
     lab.ok("notify test ops");
     let head = hook.last("receiver.test").unwrap().head;
-    assert!(head.contains("/other") && !head.contains("x-team") && !head.contains("Basic"), "{head}");
+    assert!(
+        head.contains("/other") && !head.contains("x-team") && !head.contains("Basic"),
+        "{head}"
+    );
 }
 
 #[test]
 fn discord_is_asked_to_confirm_and_a_deleted_webhook_is_gone() {
     let (lab, hook) = (lab(), Hook::start());
     let url = format!("{}/api/webhooks/1/x?thread_id=2", hook.url);
-    lab.ok(format!("notify create d --url '{url}' --loopback --format discord --console-url https://r1:7440"));
+    lab.ok(format!(
+        "notify create d --url '{url}' --loopback --format discord --console-url https://r1:7440"
+    ));
     lab.ok("notify test d");
     let test = hook.last("embeds").unwrap();
-    assert!(test.head.contains("/api/v10/webhooks/1/x?thread_id=2&wait=true "), "{}", test.head);
+    assert!(
+        test.head.contains("/api/v10/webhooks/1/x?thread_id=2&wait=true "),
+        "{}",
+        test.head
+    );
     assert!(!test.body.contains("https://r1"), "{}", test.body);
     hook.status.store(404, Ordering::SeqCst);
     lab.run("notify test d").exits(14, "gone for good");
@@ -271,13 +292,20 @@ fn discord_is_asked_to_confirm_and_a_deleted_webhook_is_gone() {
 fn pagerduty_incident_is_resolved_when_the_last_node_is_back() {
     let (mut lab, hook) = (lab(), Hook::start());
     let json = |text| serde_json::from_str::<serde_json::Value>(&hook.last(text).unwrap().body).unwrap();
-    let options = format!("--url {} --loopback --on node.offline --offline-after 1s", hook.url);
-    lab.ok(format!("notify create pager {options} --format pagerduty --routing-key-file - <<< R0UT1NG"));
+    let options = format!(
+        "--url {} --loopback --on node.offline --offline-after 1s",
+        hook.url
+    );
+    lab.ok(format!(
+        "notify create pager {options} --format pagerduty --routing-key-file - <<< R0UT1NG"
+    ));
     lab.ok(format!("notify create plain {options}"));
     for name in ["till-1", "till-2"] {
         lab.add_node(name);
         lab.ok(format!("node stop --data-dir {name}"));
-        wait_for("a trigger", || hook.last(&format!(r#""summary":"{name} is offline""#)).is_some());
+        wait_for("a trigger", || {
+            hook.last(&format!(r#""summary":"{name} is offline""#)).is_some()
+        });
     }
     lab.spawn("first", "palyra node run --data-dir till-1");
     wait_for("the first node", || hook.last("node.online").is_some());
@@ -295,11 +323,20 @@ fn proxy_gets_a_receivers_name_only_if_an_admin_asks_for_it() {
     let (mut lab, proxy) = (lab(), Hook::start());
     lab.lose(&[1]);
     let address = proxy.url.trim_end_matches(PATH);
-    lab.serve("proxied", format!("env no_proxy= http_proxy={address} palyrad run --config r1/palyrad.toml"));
+    lab.serve(
+        "proxied",
+        format!("env no_proxy= http_proxy={address} palyrad run --config r1/palyrad.toml"),
+    );
     let create = "notify create ops --replace --url http://hooks.invalid/x";
     lab.retry(format!("{create} --proxy-resolves"));
     lab.ok("notify test ops");
-    assert!(proxy.last("receiver.test").unwrap().head.starts_with("POST http://hooks.invalid/x "));
+    assert!(
+        proxy
+            .last("receiver.test")
+            .unwrap()
+            .head
+            .starts_with("POST http://hooks.invalid/x ")
+    );
     lab.ok(create);
     lab.run("notify test ops").exits(14, "cannot be resolved");
 }

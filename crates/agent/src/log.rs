@@ -7,7 +7,10 @@ use palyra_output::hint;
 /// Sets up the agent's log: one line per event, filtered by `PALYRA_LOG` (default: info).
 pub(crate) fn log_to_stderr() {
     use tracing_subscriber::EnvFilter;
-    let filter = EnvFilter::try_from_env("PALYRA_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    let asked = std::env::var("PALYRA_LOG").ok();
+    let filter =
+        asked.and_then(|it| EnvFilter::try_new(palyra_host::log_filter::with_moved_modules(&it)).ok());
+    let filter = filter.unwrap_or_else(|| EnvFilter::new("info"));
     let logging = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| Localised)

@@ -173,9 +173,17 @@ impl Manifest {
     #[must_use]
     pub fn oldest_agent(&self) -> Option<&'static str> {
         // Agents reject the keys of a capability that they do not know.
-        let is_newer = |entry: &toml::Value| ["data_paths", "output"].iter().any(|key| entry.get(key).is_some());
+        let is_newer = |entry: &toml::Value| {
+            ["data_paths", "output"]
+                .iter()
+                .any(|key| entry.get(key).is_some())
+        };
         let tables: toml::Table = toml::from_str(&self.capabilities).unwrap_or_default();
-        let has_newer_key = tables.values().filter_map(toml::Value::as_array).flatten().any(is_newer);
+        let has_newer_key = tables
+            .values()
+            .filter_map(toml::Value::as_array)
+            .flatten()
+            .any(is_newer);
         (self.lowest_format() == FORMAT_2 || has_newer_key).then_some("0.4.0")
     }
 

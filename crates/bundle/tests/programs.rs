@@ -170,8 +170,16 @@ fn pack_names_what_it_leaves_out_and_warns_of_git_versions() {
 
 #[test]
 fn bundle_with_a_newer_key_names_the_oldest_agent_and_keeps_its_format() {
-    let source = read("1", r#"printf '[[capability]]\nname = "a"\noutput = "text"' >>bundle.toml"#).0.unwrap();
-    assert_eq!((source.manifest().format, source.manifest().oldest_agent()), (1, Some("0.4.0")));
+    let source = read(
+        "1",
+        r#"printf '[[capability]]\nname = "a"\noutput = "text"' >>bundle.toml"#,
+    )
+    .0
+    .unwrap();
+    assert_eq!(
+        (source.manifest().format, source.manifest().oldest_agent()),
+        (1, Some("0.4.0"))
+    );
 }
 
 #[test]

@@ -129,9 +129,19 @@ mod tests {
             if depth == 0 || kind > 1 {
                 return atoms[random(atoms.len())].to_owned();
             }
-            let key = |at: usize| if kind == 0 { format!("\"{}.0\":", 9 - at) } else { String::new() };
+            let key = |at: usize| {
+                if kind == 0 {
+                    format!("\"{}.0\":", 9 - at)
+                } else {
+                    String::new()
+                }
+            };
             let items = Vec::from_iter((0..count).map(|at| key(at) + &document(random, depth - 1))).join(",");
-            if kind == 0 { format!("{{{items}}}") } else { format!("[{items}]") }
+            if kind == 0 {
+                format!("{{{items}}}")
+            } else {
+                format!("[{items}]")
+            }
         }
         let mut seed = 0x5eed_u64;
         let mut random = |below: usize| {

@@ -7,6 +7,7 @@ pub mod count;
 pub mod duration;
 pub mod files;
 pub mod json;
+pub mod log_filter;
 pub mod proxy;
 pub mod schema;
 pub mod size;

@@ -100,6 +100,9 @@ impl BytesFormats {
     }
 }
 
+/// Decides whether a field is written.
+pub type FieldFilter = fn(&FieldDescriptor) -> bool;
+
 /// Serialises a message as JSON.
 #[derive(Debug)]
 pub struct MessageJson<'a> {
@@ -109,6 +112,8 @@ pub struct MessageJson<'a> {
     pub forms: &'a BytesFormats,
     /// The name of a top-level field to omit, or empty.
     pub without: &'a str,
+    /// Selects the fields at every depth.
+    pub shows: FieldFilter,
 }
 
 impl Serialize for MessageJson<'_> {
@@ -119,7 +124,7 @@ impl Serialize for MessageJson<'_> {
             let is_choice = field
                 .containing_oneof()
                 .is_some_and(|oneof| !oneof.is_synthetic());
-            if field.name() == self.without || is_choice && !is_set {
+            if field.name() == self.without || !(self.shows)(&field) || is_choice && !is_set {
                 continue;
             }
             if field.supports_presence() && !is_set {
@@ -131,6 +136,7 @@ impl Serialize for MessageJson<'_> {
                 value: &value,
                 field: &field,
                 forms: self.forms,
+                shows: self.shows,
             };
             map.serialize_entry(field.name(), &part)?;
         }
@@ -142,6 +148,7 @@ struct Part<'a> {
     value: &'a Value,
     field: &'a FieldDescriptor,
     forms: &'a BytesFormats,
+    shows: FieldFilter,
 }
 
 impl<'a> Part<'a> {
@@ -174,6 +181,7 @@ impl Serialize for Part<'_> {
                 message,
                 forms: self.forms,
                 without: "",
+                shows: self.shows,
             }
             .serialize(to),
             Value::List(items) => to.collect_seq(items.iter().map(|item| self.with(item))),
@@ -184,12 +192,16 @@ impl Serialize for Part<'_> {
                 // Sorted, so that equal maps produce equal text.
                 let sorted: BTreeMap<String, &Value> =
                     map.iter().map(|(key, value)| (key_text(key), value)).collect();
-                let forms = self.forms;
-                to.collect_map(
-                    sorted
-                        .into_iter()
-                        .map(|(key, value)| (key, Part { value, field, forms })),
-                )
+                to.collect_map(sorted.into_iter().map(|(key, value)| {
+                    (
+                        key,
+                        Part {
+                            value,
+                            field,
+                            ..*self
+                        },
+                    )
+                }))
             }
         }
     }

@@ -21,7 +21,10 @@ pub(crate) fn yaml<T: Serialize>(item: &T) -> Result<String> {
 pub fn toml(mut value: Value) -> Result<String> {
     super::without_nulls(&mut value);
     let fits = |number: &str| number.parse::<toml::Value>().is_ok();
-    Ok(json::restore_if(&escaped(value, r"\u0001", toml::to_string)?, fits))
+    Ok(json::restore_if(
+        &escaped(value, r"\u0001", toml::to_string)?,
+        fits,
+    ))
 }
 
 /// Whether a character must be escaped because it is unsafe for a terminal.

@@ -24,6 +24,7 @@ impl<M: Message> Serialize for Wire<'_, M> {
             message: &message,
             forms: formats,
             without,
+            shows: |_| true,
         };
         json.serialize(to)
     }

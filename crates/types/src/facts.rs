@@ -1,6 +1,6 @@
 //! The names of facts, which describe a node's machine, and the digest by which an agent and a replica compare them.
 //!
-//! Invariant: a selector name that starts with [`PREFIX`] always means a fact, never a label.
+//! Invariant: the name of a fact always means the fact, never a label.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +27,12 @@ pub const BUNDLE: &str = "bundle.";
 #[must_use]
 pub fn bundle(name: &str) -> String {
     format!("{BUNDLE}{name}")
+}
+
+/// The fact that a name in a selector means, without [`PREFIX`]. `None` if there is no such fact.
+#[must_use]
+pub fn named(key: &str) -> Option<&str> {
+    (key.strip_prefix(PREFIX)).filter(|name| NAMES.contains(name) || name.starts_with(BUNDLE))
 }
 
 /// The facts that selectors can use, without [`PREFIX`].

@@ -80,7 +80,7 @@ impl Requirement {
 
     /// The name of the fact that the requirement is about, if it is about one.
     fn fact(&self) -> Option<&str> {
-        self.key.strip_prefix(facts::PREFIX)
+        facts::named(&self.key)
     }
 
     /// The name of the fact that decides the requirement on a node that has no label of this name.
@@ -103,10 +103,6 @@ impl Requirement {
     /// Rejects a misspelt fact or address, because with `!=` it would select every node.
     fn check(self) -> Result<Requirement, String> {
         let Some(fact) = self.fact() else { return Ok(self) };
-        if !facts::NAMES.contains(&fact) && !fact.starts_with(facts::BUNDLE) {
-            let known = facts::NAMES.join(", ");
-            return Err(format!("there is no fact {fact:?}; the facts are: {known}"));
-        }
         if let (facts::ADDRESS, Test::In(values) | Test::NotIn(values)) = (fact, &self.test)
             && let Some(wrong) = values.iter().find(|text| Network::parse(text).is_none())
         {
@@ -157,7 +153,33 @@ impl Selector {
     /// # Errors
     /// A message that describes the mistake and the correct syntax.
     pub fn parse(text: &str) -> Result<Selector, String> {
+        Selector::parse_any_name(text)?.known()
+    }
+
+    /// Like [`Selector::parse`], but takes an unknown `fact.NAME` for a label, which a node may claim.
+    ///
+    /// # Errors
+    /// A message that describes the mistake and the correct syntax.
+    pub fn parse_any_name(text: &str) -> Result<Selector, String> {
         Selector::read(Rest(characters(text), true))
+    }
+
+    fn known(self) -> Result<Selector, String> {
+        let refusal = self.unknown_facts().next().map(|(_, refusal)| refusal);
+        refusal.map_or(Ok(self), Err)
+    }
+
+    /// For each `fact.NAME` that is no fact: a selector for the nodes with such a label, and the message if none has.
+    pub fn unknown_facts(&self) -> impl Iterator<Item = (Selector, String)> {
+        let unknown = self.requirements.iter().filter(|it| it.fact().is_none());
+        unknown.filter_map(|it| {
+            let (fact, known) = (it.key.strip_prefix(facts::PREFIX)?, facts::NAMES.join(", "));
+            let requirements = vec![Requirement::new(it.key.clone(), Test::Present)];
+            Some((
+                Selector { requirements },
+                format!("there is no fact {fact:?}; the facts are: {known}"),
+            ))
+        })
     }
 
     /// Parses the selector of a stored record, which an earlier release may have accepted with a condition inside an
@@ -166,7 +188,9 @@ impl Selector {
     pub fn stored(text: &str) -> Option<Selector> {
         match text {
             "" => Some(Selector::default()),
-            _ => Selector::read(Rest(characters(text), false)).ok(),
+            _ => Selector::read(Rest(characters(text), false))
+                .and_then(Selector::known)
+                .ok(),
         }
     }
 

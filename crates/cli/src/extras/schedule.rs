@@ -33,7 +33,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra schedule ls --state paused"
     )]
     Ls {
-        /// Show only schedules in this state: active, blocked, failing, paused, unapproved, overdue or ahead
+        /// Show only these states, separated by commas: active, blocked, failing, paused, unapproved, overdue or ahead
         #[arg(long, visible_alias = "status")]
         state: Option<String>,
         #[command(flatten)]

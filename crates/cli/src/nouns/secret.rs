@@ -94,6 +94,9 @@ pub(crate) struct Set {
     /// To update a secret, give its currently active version. Omitted options keep the values of that version
     #[arg(long, alias = "expect-version", value_name = "N")]
     version: Option<u64>,
+    /// Treat the current value and scope like a change, which needs --version and adds a version
+    #[arg(long)]
+    even_if_same: bool,
     /// Read the value from this file. Default: standard input
     #[arg(long, short, default_value = "-", hide_default_value = true)]
     file: PathBuf,
@@ -189,6 +192,7 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
         header: args.header.unwrap_or_default(),
         tools: args.tool,
         plain: args.plain,
+        even_if_same: args.even_if_same,
         reason: args.reason,
     };
     if args.dry_run.is_on {

@@ -18,7 +18,8 @@ use crate::shared::pages::Limit;
 pub(crate) struct Labels {
     /// Filter by the labels and facts of nodes. Examples: role=web,site!=brno; 'role in (web,db)'; '!role';
     /// fact.os=debian. If repeated, all selectors must match
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
 }
 

@@ -118,11 +118,13 @@ pub(super) fn json(parameters: &[Parameter], given: &Params, raw: &str) -> Resul
     }
     let mut input: Map<String, Value> = match raw {
         "" => Map::new(),
-        raw => json::parse(raw.as_bytes()).and_then(serde_json::from_value).map_err(|cause| {
-            invalid(format!(
-                "beside fields, the JSON input must be an object: {cause}"
-            ))
-        })?,
+        raw => json::parse(raw.as_bytes())
+            .and_then(serde_json::from_value)
+            .map_err(|cause| {
+                invalid(format!(
+                    "beside fields, the JSON input must be an object: {cause}"
+                ))
+            })?,
     };
     for (parameter, name) in parameters.iter().zip(&names) {
         let wrong = |cause: &str| invalid(format!("“{}” {cause}", visible(&parameter.name)));
@@ -139,7 +141,11 @@ pub(super) fn json(parameters: &[Parameter], given: &Params, raw: &str) -> Resul
 /// Converts the text of one field. The error continues a sentence that starts with the field's name.
 fn value(kind: &Kind, text: &str) -> std::result::Result<Value, String> {
     let whole = || (text.parse::<i64>().map(Value::from).ok()).or(text.parse::<u64>().map(Value::from).ok());
-    let exact = || json::parse(text.as_bytes()).ok().filter(|it| json::number(it).is_some());
+    let exact = || {
+        json::parse(text.as_bytes())
+            .ok()
+            .filter(|it| json::number(it).is_some())
+    };
     match kind {
         Kind::String => Ok(text.into()),
         Kind::Integer => whole()

@@ -31,7 +31,7 @@ use directory::{Directory, Entry};
 pub(crate) use kinds::Kind;
 use kinds::Source;
 use order::Order;
-pub(crate) use query::{Query, selector as parse_selector};
+pub(crate) use query::{Query, selector as parse_selector, selector_with};
 pub(crate) use summary::Summary;
 
 /// The fields of a record that filters and sorting use.

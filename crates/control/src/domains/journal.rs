@@ -176,7 +176,7 @@ impl Tail {
 
     fn wants(&self, row: &Row) -> bool {
         journal::has_prefix(&row.action, &self.request.action_prefix)
-            && lists::journal::is_about(row, &self.subjects)
+            && lists::journal::is_about(row, &self.subjects, self.request.exact_subject)
     }
 
     /// Returns the next batch, or `None` at the end. In follow mode the end comes only when this replica stops.

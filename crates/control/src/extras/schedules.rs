@@ -228,8 +228,11 @@ impl Control {
         _: &Caller,
         request: wire::ListSchedulesRequest,
     ) -> Result<wire::ListSchedulesResponse, Error> {
-        let state = name_of(&request.state);
-        if !state.is_empty() && !health::STATES.contains(&state.as_str()) {
+        let states = Vec::from_iter(request.state.split(',').map(name_of).filter(|it| !it.is_empty()));
+        if states
+            .iter()
+            .any(|state| !health::STATES.contains(&state.as_str()))
+        {
             return Err(Error::invalid(
                 "state",
                 "it is unknown",
@@ -249,7 +252,9 @@ impl Control {
                 ..tasks::without_texts(it)
             });
         Ok(wire::ListSchedulesResponse {
-            schedules: brief.filter(|it| state.is_empty() || it.state == state).collect(),
+            schedules: brief
+                .filter(|it| states.is_empty() || states.contains(&it.state))
+                .collect(),
             page: Some(PageInfo {
                 next,
                 ..PageInfo::default()

@@ -118,7 +118,10 @@ fn slack_format_has_the_whole_message_in_text_for_other_servers() {
     };
     let body: Value = serde_json::from_str(&render(&receiver, "msg_1", &message).body).unwrap();
     let quiet = "''' @\u{200b}all";
-    assert_eq!(body["text"], format!("{quiet}\n```\n{quiet}\n```\nhttps://palyra.example/console/nodes"));
+    assert_eq!(
+        body["text"],
+        format!("{quiet}\n```\n{quiet}\n```\nhttps://palyra.example/console/nodes")
+    );
 }
 
 fn check_ntfy(message: &Rendered) {

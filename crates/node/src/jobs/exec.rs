@@ -154,8 +154,11 @@ fn result_of(output: &[u8], run: &Run<'_>) -> Result<Vec<u8>, (&'static str, Str
 
 /// The result of a program that has failed. If its output would not be a valid result, the end of it is kept as text.
 fn output_of_failure(output: &[u8], run: &Run<'_>) -> String {
-    let whole = result_of(output, run).ok().filter(|_| output.len() <= run.max_output);
-    let end = || String::from_utf8_lossy(&output[output.len().saturating_sub(run.max_output.min(FAILED_END))..]);
+    let whole = result_of(output, run)
+        .ok()
+        .filter(|_| output.len() <= run.max_output);
+    let end =
+        || String::from_utf8_lossy(&output[output.len().saturating_sub(run.max_output.min(FAILED_END))..]);
     match whole {
         _ if output.trim_ascii().is_empty() => String::new(),
         Some(json) => String::from_utf8_lossy(&json).into_owned(),

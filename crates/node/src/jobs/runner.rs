@@ -111,7 +111,11 @@ impl Outcome {
                 String::new(),
                 String::new(),
             ),
-            Self::Failed { code, message, output } => ("failed", output, code, message),
+            Self::Failed {
+                code,
+                message,
+                output,
+            } => ("failed", output, code, message),
             Self::Rejected { code, message } => ("rejected", String::new(), code, message),
             Self::Cancelled { code, message } => ("cancelled", String::new(), code, message),
             Self::NotBegun | Self::Rebooting => return None,

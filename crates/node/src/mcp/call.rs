@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use palyra_worker::output::text::is_json;
 use palyra_host::json as exact;
+use palyra_worker::output::text::is_json;
 use serde_json::{Map, Value, json};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, sleep_until};

@@ -379,8 +379,21 @@ fn follow_signals() -> Result<(watch::Receiver<bool>, watch::Receiver<()>)> {
     let mut signals = Signals::new(ignored).map_err(failed)?;
     let (stop, stopped) = watch::channel(false);
     let (hang_up, hangups) = watch::channel(());
+    let reloads = match std::env::var("PALYRA_SIGHUP")
+        .unwrap_or_default()
+        .trim()
+        .to_lowercase()
+        .as_str()
+    {
+        "" | "reload" => true,
+        "stop" => false,
+        other => {
+            tracing::warn!("PALYRA_SIGHUP is {other:?}, not stop or reload, so SIGHUP reloads");
+            true
+        }
+    };
     tokio::spawn(async move {
-        while signals.next().await == Signal::Hangup {
+        while signals.next().await == Signal::Hangup && reloads {
             hang_up.send_replace(());
         }
         tracing::info!("asked to stop");

@@ -109,7 +109,9 @@ pub(crate) fn level() -> Option<LogLevel> {
 }
 
 fn parse(filter: &str) -> EnvFilter {
-    EnvFilter::new(quiet_raft(&add_layers(filter)))
+    EnvFilter::new(quiet_raft(&add_layers(
+        &palyra_host::log_filter::with_moved_modules(filter),
+    )))
 }
 
 /// The modules that hold all others, as declared in `lib.rs`.

@@ -92,7 +92,9 @@ async fn store(object: ReceiverObject) -> Result<()> {
         (bucket, object)
     };
     let (bucket, object) = tokio::task::spawn_blocking(open).await?;
-    bucket?.put_once(object.route, object.headers, &object.key, object.body).await
+    bucket?
+        .put_once(object.route, object.headers, &object.key, object.body)
+        .await
 }
 
 impl ReceiverTransport for Http {

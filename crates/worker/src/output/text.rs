@@ -31,7 +31,10 @@ pub fn to_json(mut output: Vec<u8>, most: usize) -> Result<Vec<u8>, (&'static st
 }
 
 fn unfit(output: &[u8], what: &str) -> (&'static str, String) {
-    ("output_not_json", format!("its output of {} bytes is {what}", output.len()))
+    (
+        "output_not_json",
+        format!("its output of {} bytes is {what}", output.len()),
+    )
 }
 
 /// Like [`to_json`], but takes all output as text.

@@ -173,7 +173,9 @@ impl Create {
         let mut change = client.create_receiver(request).await.map_err(with_option)?;
         let it = change.receiver.clone().unwrap_or_default();
         // Chat services check no signature, so their secret would only be one more thing to keep out of logs.
-        if ["slack", "discord", "ntfy", "teams", "pagerduty"].contains(&it.spec.unwrap_or_default().format.as_str()) {
+        if ["slack", "discord", "ntfy", "teams", "pagerduty"]
+            .contains(&it.spec.unwrap_or_default().format.as_str())
+        {
             change.secret.clear();
         }
         if is_dry_run && global.output.is_table() && change.outcome != "unchanged" {
@@ -191,8 +193,15 @@ impl Create {
     fn request(self, request_id: String) -> Result<wire::CreateReceiverRequest> {
         let input = Path::new("-");
         let url_file = (self.url_file.as_deref()).or((self.url.as_deref() == Some("-")).then_some(input));
-        let files = [url_file, self.secret_file.as_deref(), self.ca.as_deref(), self.routing_key_file.as_deref()];
-        let files = files.into_iter().chain(self.headers.iter().map(|it| header_file(it)));
+        let files = [
+            url_file,
+            self.secret_file.as_deref(),
+            self.ca.as_deref(),
+            self.routing_key_file.as_deref(),
+        ];
+        let files = files
+            .into_iter()
+            .chain(self.headers.iter().map(|it| header_file(it)));
         if files.filter(|file| *file == Some(input)).count() > 1 {
             let cause = "only one option can read standard input";
             return Err(Failure::usage(cause, "put the other value into a file"));

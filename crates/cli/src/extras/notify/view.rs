@@ -51,7 +51,10 @@ fn facts(it: &ReceiverInfo) -> Vec<(&'static str, String)> {
         ("failing since", moment("", it.failing_since_at_ms)),
         ("address", it.address.clone()),
         ("headers", it.headers.join(", ")),
-        ("resolved by", if spec.proxy_resolves { "the proxy" } else { "" }.to_owned()),
+        (
+            "resolved by",
+            if spec.proxy_resolves { "the proxy" } else { "" }.to_owned(),
+        ),
         ("s3 endpoint", spec.s3_endpoint),
         ("s3 region", spec.s3_region),
         ("format", spec.format),

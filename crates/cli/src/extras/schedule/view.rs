@@ -21,6 +21,7 @@ use crate::shared::output::{Record, Source, clock, note, wire};
 pub(super) struct ScheduleView {
     name: String,
     state: String,
+    plain_state: String,
     rhythm: String,
     zone: String,
     overlap: String,
@@ -93,6 +94,7 @@ impl From<ScheduleInfo> for ScheduleView {
             },
             name: it.name,
             state: it.state,
+            plain_state: it.plain_state,
             rhythm: it.rhythm,
             zone: it.zone,
             overlap: it.overlap,

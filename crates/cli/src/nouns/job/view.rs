@@ -192,7 +192,8 @@ impl JobView {
     /// The labelled lines that describe this job in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
-        let pretty = |value: &Option<Value>| value.as_ref().map(palyra_host::json::pretty).unwrap_or_default();
+        let pretty =
+            |value: &Option<Value>| value.as_ref().map(palyra_host::json::pretty).unwrap_or_default();
         let error = match (self.error_code.is_empty(), self.error_message.is_empty()) {
             (true, true) => String::new(),
             _ => format!("{} {}", self.error_code, self.error_message)

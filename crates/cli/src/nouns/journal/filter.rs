@@ -46,6 +46,9 @@ pub(super) struct FilterArgs {
     /// Show only rows about this device (and its jobs), pairing code, job or operator. Give a name, id or partial id
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     subject: String,
+    /// With --subject: leave out rows that only refer to it, such as those of a device's jobs
+    #[arg(long, requires = "subject")]
+    exact_subject: bool,
     /// Show only the actions of the operator or node with this name. `operator` matches all operators
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     actor: String,
@@ -63,6 +66,7 @@ pub(super) struct Filter {
     /// Prefixes of actions, separated by commas.
     action: String,
     subjects: BTreeSet<String>,
+    exact_subject: bool,
     actors: BTreeSet<String>,
     /// The search words, in lower case.
     text: String,
@@ -83,6 +87,7 @@ impl FilterArgs {
         let subjects = subjects(client, &self.subject).await?;
         Ok(Filter {
             subjects,
+            exact_subject: self.exact_subject,
             actors: actors(client, &self.actor).await,
             since: moment("--since", self.since.as_deref())?,
             until: moment("--until", self.until.as_deref())?,
@@ -129,6 +134,7 @@ impl Filter {
         let mut about = journal::subjects(&row.subject, &row.detail);
         has_prefix(&row.action, &self.action)
             && (self.subjects.is_empty() || about.any(|one| self.subjects.contains(one)))
+            && (!self.exact_subject || self.subjects.contains(&row.subject))
             && (self.actors.is_empty()
                 || [&row.actor, kind, name]
                     .iter()
@@ -150,6 +156,7 @@ impl Filter {
             page: Some(Page { after, limit }),
             action_prefix: self.action.clone(),
             subject: self.subjects.iter().cloned().collect(),
+            exact_subject: self.exact_subject,
             actor: self.actors.iter().cloned().collect(),
             query: Some(Query {
                 text: self.text.clone(),

@@ -265,7 +265,8 @@ impl RunView {
     /// The labelled lines that describe this run in table output.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
-        let pretty = |value: &Option<Value>| value.as_ref().map(palyra_host::json::pretty).unwrap_or_default();
+        let pretty =
+            |value: &Option<Value>| value.as_ref().map(palyra_host::json::pretty).unwrap_or_default();
         let pairs = |map: &BTreeMap<String, String>| {
             let rendered: Vec<String> = map.iter().map(|(key, value)| format!("{key}={value}")).collect();
             rendered.join(",")

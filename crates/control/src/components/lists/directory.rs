@@ -56,7 +56,7 @@ impl Entry {
         let mut labels = Vec::with_capacity(node.map_or(0, |node| node.labels.len()) + device.labels.len());
         parts.push(device.name.as_str());
         // The same rule as in `nodes::merge_labels`, without copying the labels.
-        let has_effect = |key: &str| !key.starts_with(facts::PREFIX) && !device.labels.contains_key(key);
+        let has_effect = |key: &str| facts::named(key).is_none() && !device.labels.contains_key(key);
         let claimed = node.into_iter().flat_map(|node| &node.labels);
         let claimed = claimed
             .filter(|(key, _)| has_effect(key))

@@ -35,9 +35,11 @@ pub(crate) fn check_prefixes(prefixes: &str) -> Result<(), Error> {
     at_most("action_prefix", prefixes.len(), PREFIXES_MAX, "bytes")
 }
 
-/// Whether a row is about one of these subjects. Every row matches an empty set.
-pub(crate) fn is_about(row: &Row, subjects: &BTreeSet<String>) -> bool {
-    subjects.is_empty() || journal::subjects(&row.subject, &row.detail).any(|one| subjects.contains(one))
+/// Whether a row is about one of these subjects. If `is_exact`, its details do not count. Every row
+/// matches an empty set.
+pub(crate) fn is_about(row: &Row, subjects: &BTreeSet<String>, is_exact: bool) -> bool {
+    let in_details = || journal::subjects(&row.subject, &row.detail).any(|one| subjects.contains(one));
+    subjects.is_empty() || subjects.contains(&row.subject) || (!is_exact && in_details())
 }
 
 /// Returns the page of rows that a request asks for. Set `redacted` for a viewer.
@@ -68,7 +70,7 @@ pub(crate) fn search(
         }
         let (kind, name) = row.actor.split_once('/').unwrap_or((&row.actor, ""));
         let matches = journal::has_prefix(&row.action, &request.action_prefix)
-            && is_about(&row, &subjects)
+            && is_about(&row, &subjects, request.exact_subject)
             && (actors.is_empty() || [&row.actor, kind, name].iter().any(|one| actors.contains(*one)))
             && words.occur(None, texts(&row), &mut buffer);
         let wanted = matches && actions.wants(&row.action);

@@ -167,12 +167,20 @@ pub(super) fn at_most(field: &'static str, size: usize, limit: usize, unit: &str
 
 /// Parses the selector of a request. An empty text selects everything.
 pub(crate) fn selector(text: &str) -> Result<Selector, Error> {
+    selector_with(text, Selector::parse)
+}
+
+/// Like [`selector`], with the given parser.
+pub(crate) fn selector_with(
+    text: &str,
+    parse: fn(&str) -> Result<Selector, String>,
+) -> Result<Selector, Error> {
     at_most("selector", text.len(), QUERY_SELECTOR, "bytes")?;
     if text.trim().is_empty() {
         return Ok(Selector::default());
     }
     let next = "write it as role=web,site in (brno,praha),!spare";
-    Selector::parse(text).map_err(|cause| Error::invalid("selector", cause, next))
+    parse(text).map_err(|cause| Error::invalid("selector", cause, next))
 }
 
 pub(super) fn created(query: &wire::Query) -> Range<u64> {

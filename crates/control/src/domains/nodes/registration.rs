@@ -8,6 +8,7 @@ use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::get_nodes_response::Answer;
 use palyra_state::access::Role;
+use palyra_state::labels::Selector;
 use palyra_state::nodes::{self as records, Capability, Register};
 use palyra_state::{Code, Feature, Id, Reject, Reply, tables};
 
@@ -15,7 +16,7 @@ use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
 use crate::base::{convert, selector, viewer};
 use crate::components::endpoints::Endpoint;
-use crate::components::lists::{Query, kinds};
+use crate::components::lists::{Query, Summary, kinds, selector_with};
 use crate::control::Control;
 use crate::domains::nodes::info::{add_facts, node_info};
 use crate::domains::nodes::liveness::LastSeen;
@@ -118,14 +119,21 @@ impl Control {
         caller: &Caller,
         request: wire::ListNodesRequest,
     ) -> Result<wire::ListNodesResponse, Error> {
-        let mut query = Query::new(
-            &kinds::NODES,
-            request.query,
-            request.page.as_ref(),
-            &request.status,
-        )?;
+        let mut asked = request.query.unwrap_or_default();
+        let selector = selector_with(&std::mem::take(&mut asked.selector), Selector::parse_any_name)?;
+        let mut query = Query::new(&kinds::NODES, Some(asked), request.page.as_ref(), &request.status)?;
         let (view, info) = self.read(request.read).await?;
-        query.selector = query.selector.and(request.labels.into());
+        for (labelled, refusal) in Vec::from_iter(selector.unknown_facts()) {
+            let summary = Summary::new(labelled, "", false, true);
+            if self.lists().summarize(self.replica(), &view, summary).await.nodes == 0 {
+                return Err(Error::invalid(
+                    "selector",
+                    refusal,
+                    "see them with: palyra node labels --facts",
+                ));
+            }
+        }
+        query.selector = selector.and(request.labels.into());
         viewer::check_selector(caller, &query.selector)?;
         let with_facts = query.selector.facts().next().is_some();
         let mut found = self.search(&view, query).await;

@@ -60,9 +60,11 @@ impl Control {
         let request_id = self.request_id(&request.request_id)?;
         // Catch up with the leader first, so that after a rekey the value is never encrypted with the old key.
         self.barrier().await?;
-        let value = Zeroizing::new(request.value.clone());
+        let (value, even_if_same) = (Zeroizing::new(request.value.clone()), request.even_if_same);
         let command = seal(&self.kek()?, request)?;
-        if let Some(response) = self.already_set(request_id, caller, &command, input::value(&value)?) {
+        if !even_if_same
+            && let Some(response) = self.already_set(request_id, caller, &command, input::value(&value)?)
+        {
             return Ok(response);
         }
         let written = self.propose(request_id, caller.actor(), command).await?;

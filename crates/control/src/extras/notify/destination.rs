@@ -49,12 +49,18 @@ impl Destination {
     }
 
     /// Reads a request. A user and password in its URL become Basic authentication.
-    pub(super) fn of(request: &CreateReceiverRequest, stored: Option<&Destination>) -> Result<Destination, Error> {
+    pub(super) fn of(
+        request: &CreateReceiverRequest,
+        stored: Option<&Destination>,
+    ) -> Result<Destination, Error> {
         let (url, user) = split_user(clean_url(&request.url)?);
         let mut headers = parse_headers(&request.headers)?;
         let basic = user.map(|user| ("authorization", palyra_host::proxy::basic_authorization(user)));
         let key = Some(request.routing_key.trim()).filter(|key| !key.is_empty());
-        for (name, value) in basic.into_iter().chain(key.map(|key| (ROUTING_KEY, key.to_owned()))) {
+        for (name, value) in basic
+            .into_iter()
+            .chain(key.map(|key| (ROUTING_KEY, key.to_owned())))
+        {
             add(&mut headers, name, &value)?;
         }
         let url = match stored {
@@ -65,20 +71,39 @@ impl Destination {
                 }
                 stored.url.clone()
             }
-            None => return Err(Error::invalid("url", "it is missing", "give the URL that the messages are sent to")),
+            None => {
+                return Err(Error::invalid(
+                    "url",
+                    "it is missing",
+                    "give the URL that the messages are sent to",
+                ));
+            }
         };
         let it = Destination { url, headers };
         if it.to_text().len() > it.url.len() + HEADERS_MAX {
-            return Err(wrong(&format!("together they have more than {HEADERS_MAX} bytes")));
+            return Err(wrong(&format!(
+                "together they have more than {HEADERS_MAX} bytes"
+            )));
         }
         Ok(it)
     }
 
     /// Refuses headers that cannot take effect with this format or a bucket, and a missing routing key.
     pub(super) fn check(&self, format: Format, is_bucket: bool) -> Result<(), Error> {
-        match (format == Format::Pagerduty, self.headers.contains_key(ROUTING_KEY)) {
-            (true, false) => Err(Error::invalid("routing_key", "it is missing", "give the service's integration key")),
-            (false, true) => Err(Error::invalid("routing_key", "it needs the format pagerduty", "leave it out")),
+        match (
+            format == Format::Pagerduty,
+            self.headers.contains_key(ROUTING_KEY),
+        ) {
+            (true, false) => Err(Error::invalid(
+                "routing_key",
+                "it is missing",
+                "give the service's integration key",
+            )),
+            (false, true) => Err(Error::invalid(
+                "routing_key",
+                "it needs the format pagerduty",
+                "leave it out",
+            )),
             _ if is_bucket && self.headers.keys().any(|name| !name.starts_with("x-amz-")) => {
                 Err(wrong("a bucket takes only headers that start with x-amz-"))
             }
@@ -104,12 +129,18 @@ impl Destination {
 }
 
 fn wrong(cause: &str) -> Error {
-    Error::invalid("headers", cause, "write each on a line, as in Authorization: Bearer TOKEN")
+    Error::invalid(
+        "headers",
+        cause,
+        "write each on a line, as in Authorization: Bearer TOKEN",
+    )
 }
 
 fn add(headers: &mut BTreeMap<String, Zeroizing<String>>, name: &str, value: &str) -> Result<(), Error> {
     if value.is_empty() || !value.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
-        return Err(wrong(&format!("the value of {name} is empty, or is not printable ASCII")));
+        return Err(wrong(&format!(
+            "the value of {name} is empty, or is not printable ASCII"
+        )));
     }
     match headers.insert(name.to_owned(), value.to_owned().into()) {
         Some(_) => Err(wrong(&format!("{name} is given twice"))),
@@ -119,10 +150,17 @@ fn add(headers: &mut BTreeMap<String, Zeroizing<String>>, name: &str, value: &st
 
 fn parse_headers(text: &str) -> Result<BTreeMap<String, Zeroizing<String>>, Error> {
     let is_name = |name: &str| {
-        (1..=63).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        (1..=63).contains(&name.len())
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
     let mut headers = BTreeMap::new();
-    for line in text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim().is_empty()) {
+    for line in text
+        .trim_start_matches('\u{feff}')
+        .lines()
+        .filter(|line| !line.trim().is_empty())
+    {
         let header = line.split_once(':').filter(|(name, _)| is_name(name.trim()));
         let (name, value) = header.ok_or_else(|| wrong("a line does not start with a name and a colon"))?;
         let name = name.trim().to_ascii_lowercase();
@@ -165,7 +203,8 @@ mod tests {
             headers: headers.to_owned(),
             ..Default::default()
         };
-        let it = Destination::of(&request, stored.map(Destination::parse).as_ref()).map_err(|it| it.to_string())?;
+        let it = Destination::of(&request, stored.map(Destination::parse).as_ref())
+            .map_err(|it| it.to_string())?;
         assert!(Destination::parse(&it.to_text()) == it);
         Ok(it.to_text().to_string())
     }
@@ -177,13 +216,23 @@ mod tests {
         assert_eq!(typed.unwrap(), stored);
         assert_eq!(read("", "", Some(stored)).unwrap(), stored);
         assert_eq!(read("", "a: b", Some(stored)).unwrap(), "https://a/t@b\na: b");
-        assert_eq!(read("https://other/", "", Some(stored)).unwrap(), "https://other/");
+        assert_eq!(
+            read("https://other/", "", Some(stored)).unwrap(),
+            "https://other/"
+        );
     }
 
     #[test]
     fn mistake_in_a_header_is_refused_without_its_value() {
         let long = format!("a: {}", "s3cret".repeat(700));
-        for headers in ["s3cret", "Bearer s3cret: x", "a: s3cret\rb", "Host: s3cret", "Authorization: s3cret", &long] {
+        for headers in [
+            "s3cret",
+            "Bearer s3cret: x",
+            "a: s3cret\rb",
+            "Host: s3cret",
+            "Authorization: s3cret",
+            &long,
+        ] {
             let refusal = read("https://ann:s3cret@a/", headers, None).unwrap_err();
             assert!(!refusal.contains("s3cret"), "{refusal}");
         }

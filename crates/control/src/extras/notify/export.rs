@@ -249,13 +249,17 @@ pub(super) fn object(
     let keys =
         unseal(handle, &it.name, &s3.keys_sealed).map_err(|_| "this replica cannot unseal the S3 keys")?;
     let (view, spec) = (handle.view(), &it.spec);
-    let sealed = unseal(handle, &it.name, &spec.url_sealed).map_err(|_| "this replica cannot unseal the URL")?;
+    let sealed =
+        unseal(handle, &it.name, &spec.url_sealed).map_err(|_| "this replica cannot unseal the URL")?;
     let (bucket, prefix) = bucket_of(&spec.address).ok_or("the address is not that of a bucket")?;
     let (rendered, url) = (palyra_audit::render(&view, it, message), store_url(s3, bucket));
     let mut keys = keys.split('\n').map(|key| Zeroizing::new(key.to_owned()));
     Ok(ReceiverObject {
         route: address::route(&view, &url, spec)?,
-        headers: super::destination::Destination::parse(&sealed).headers.into_iter().collect(),
+        headers: super::destination::Destination::parse(&sealed)
+            .headers
+            .into_iter()
+            .collect(),
         store: s3.clone(),
         keys: std::array::from_fn(|_| keys.next().unwrap_or_default()),
         bucket: bucket.to_owned(),

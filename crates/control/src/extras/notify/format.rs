@@ -73,7 +73,11 @@ pub fn render(receiver: &Receiver, id: &str, message: &Message) -> Rendered {
 pub(super) fn add_default_link(view: &dyn Read, receiver: &Receiver, replica: u64, event: &mut Event) {
     let addresses = cluster::replica(view, replica).unwrap_or_default().addresses;
     if receiver.spec.console_url.is_empty() && !addresses.http.is_empty() {
-        let host = if addresses.public.is_empty() { addresses.http } else { addresses.public };
+        let host = if addresses.public.is_empty() {
+            addresses.http
+        } else {
+            addresses.public
+        };
         event.path = link(&format!("https://{host}"), &event.path).unwrap_or_default();
     }
 }
@@ -223,8 +227,12 @@ fn teams(event: &Event, link: Option<String>) -> Value {
     };
     let heading = json!({ "type": "TextRun", "text": title(event), "weight": "Bolder", "color": color });
     let text = fit(&text(event), TEXT, |one, to| to.push(one));
-    let lines = text.lines().take(2 * LISTED).map(|line| json!({ "type": "TextRun", "text": line }));
-    let action = link.map(|url| json!({ "type": "Action.OpenUrl", "title": "Open in the console", "url": url }));
+    let lines = text
+        .lines()
+        .take(2 * LISTED)
+        .map(|line| json!({ "type": "TextRun", "text": line }));
+    let action =
+        link.map(|url| json!({ "type": "Action.OpenUrl", "title": "Open in the console", "url": url }));
     let card = json!({
         "type": "AdaptiveCard",
         "version": "1.2",

@@ -229,16 +229,24 @@ fn sign_of_life(batch: &mut Batch<'_>, inputs: &Inputs) {
 /// Whether PagerDuty must not get this event, because it would resolve the one incident of its type of problem while
 /// other problems of that type remain.
 fn leaves_problems(batch: &Batch<'_>, event: &notify::Event) -> bool {
-    let Some(problem) = ended_by(&event.kind).filter(|_| batch.receiver.spec.format() == Format::Pagerduty) else {
+    let Some(problem) = ended_by(&event.kind).filter(|_| batch.receiver.spec.format() == Format::Pagerduty)
+    else {
         return false;
     };
     let is_presence = event.kind == NODE_ONLINE;
-    let prefix = if is_presence { presence::PREFIX.to_owned() } else { format!("{problem}/") };
+    let prefix = if is_presence {
+        presence::PREFIX.to_owned()
+    } else {
+        format!("{problem}/")
+    };
     let stored = notify::memo_rows(batch.view, batch.receiver.serial, &prefix).into_iter();
     let changes = batch.memo.iter().filter(|it| it.key.starts_with(&prefix));
     let changes = changes.map(|it| (it.key.clone(), it.value.clone()));
     let after = BTreeMap::from_iter(stored.map(|(key, value)| (key, Some(value))).chain(changes));
-    after.values().flatten().any(|note| !is_presence || presence::is_offline(note))
+    after
+        .values()
+        .flatten()
+        .any(|note| !is_presence || presence::is_offline(note))
 }
 
 fn command(mut batch: Batch<'_>, cursor: Cursor, leader: u64) -> Enqueue {

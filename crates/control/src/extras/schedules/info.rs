@@ -99,6 +99,10 @@ fn info(checker: &mut Checker<'_>, it: Schedule) -> wire::ScheduleInfo {
     }
     wire::ScheduleInfo {
         state: health.state.to_owned(),
+        plain_state: match health.state {
+            "blocked" | "failing" => "active".to_owned(),
+            other => other.to_owned(),
+        },
         problem: health.problem,
         fix: health.fix,
         token_expires_at_ms: token.as_ref().map_or(0, |token| token.expires_at),

@@ -67,7 +67,8 @@ pub(super) fn function_name(name: &str) -> String {
 fn arguments_of(function: &Value) -> Result<&str, String> {
     let given = Some(text(&function["arguments"]).trim()).filter(|given| !given.is_empty());
     let given = given.unwrap_or("{}");
-    palyra_host::json::parse(given.as_bytes()).map_err(|cause| format!("the arguments are no JSON: {cause}"))?;
+    palyra_host::json::parse(given.as_bytes())
+        .map_err(|cause| format!("the arguments are no JSON: {cause}"))?;
     json::check("arguments", given.as_bytes()).map_err(|error| error.to_string())?;
     Ok(given)
 }

@@ -18,8 +18,9 @@ use futures::stream;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use palyra_control::Error;
+use palyra_json::FieldFilter;
 use palyra_state::Checksum;
-use prost_reflect::{DynamicMessage, Value};
+use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -27,7 +28,7 @@ use super::auth::Principal;
 use super::calls::Call;
 use super::json::MessageJson;
 use super::problem::Problem;
-use super::{Api, rpc, text_of};
+use super::{Api, released, rpc, text_of};
 
 /// Responses shorter than this many bytes are not compressed.
 const SMALL: usize = 1_024;
@@ -68,11 +69,12 @@ impl Api {
         message: &DynamicMessage,
         parts: &Parts,
     ) -> Result<Response, Problem> {
+        let shows = released::asked(&parts.headers).map_err(|error| self.fail(&error))?;
         let answer = self.ask(call, Arc::clone(&principal.peer), message).await;
         self.confirm_read(call, principal)
             .map_err(|error| self.fail(&error))?;
         let answer = answer.map_err(|status| self.refused(&status, message))?;
-        let mut text = self.text(&answer, READ);
+        let mut text = self.text(&answer, READ, shows);
         let mut headers = HeaderMap::new();
         if call.method == Method::GET {
             let tag = weak_tag(&text);
@@ -93,12 +95,16 @@ impl Api {
         } else {
             put(&mut headers, header::CACHE_CONTROL, "no-store");
         }
-        if let Some(read) = answer.get_field_by_name(READ)
+        if answer
+            .descriptor()
+            .get_field_by_name(READ)
+            .is_some_and(|field| shows(&field))
+            && let Some(read) = answer.get_field_by_name(READ)
             && let Some(read) = read.as_message()
         {
             text.pop();
             let comma: &[u8] = if text.len() > 1 { b"," } else { b"" };
-            text.extend_from_slice(&[comma, b"\"read\":", &self.text(read, ""), b"}"].concat());
+            text.extend_from_slice(&[comma, b"\"read\":", &self.text(read, "", shows), b"}"].concat());
         }
         text.push(b'\n');
         let packed = (text.len() >= SMALL && takes_gzip(&parts.headers)).then(|| gzip(&text));
@@ -113,6 +119,7 @@ impl Api {
         message: &DynamicMessage,
         asked: &HeaderMap,
     ) -> Result<Response, Problem> {
+        let shows = released::asked(asked).map_err(|error| self.fail(&error))?;
         let ended = self.watch(&principal).map_err(|error| self.fail(&error))?;
         let told = |status: Status| self.refused(&status, message);
         let mut answers = self
@@ -137,6 +144,7 @@ impl Api {
             api: Arc::clone(self),
             call: Arc::clone(call),
             form,
+            shows,
             answers,
             first,
             ended,
@@ -165,11 +173,12 @@ impl Api {
         Problem::from_status(status, self.control.replica_id())
     }
 
-    fn text(&self, message: &DynamicMessage, without: &str) -> Vec<u8> {
+    fn text(&self, message: &DynamicMessage, without: &str, shows: FieldFilter) -> Vec<u8> {
         let shown = MessageJson {
             message,
             forms: &self.forms,
             without,
+            shows,
         };
         // Serialisation fails only for maps with non-string keys, and all keys here are strings.
         serde_json::to_vec(&shown).unwrap_or_default()
@@ -202,6 +211,7 @@ struct EventStream {
     api: Arc<Api>,
     call: Arc<Call>,
     form: Form,
+    shows: FieldFilter,
     answers: Streaming<Bytes>,
     first: Option<Bytes>,
     ended: BoxFuture<'static, Error>,
@@ -239,13 +249,13 @@ impl EventStream {
                 if message.has_field_by_name("heartbeat") {
                     event.push_str("event: heartbeat\n");
                 }
-                let text = self.api.text(message, "");
+                let text = self.api.text(message, "", self.shows);
                 let _ = writeln!(event, "data: {}", String::from_utf8_lossy(&text));
                 event.push('\n');
                 event.into()
             }
             _ => {
-                let mut line = self.api.text(message, "");
+                let mut line = self.api.text(message, "", self.shows);
                 line.push(b'\n');
                 line.into()
             }

@@ -16,6 +16,9 @@ use serde_json::value::RawValue;
 /// The maximum nesting depth of a query parameter or message.
 const DEPTH: usize = 16;
 
+/// The fields of a JSON object, each with its text.
+type Object<'a> = BTreeMap<String, &'a RawValue>;
+
 /// A validation error in an HTTP request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct BadRequest {
@@ -46,107 +49,72 @@ impl Reader<'_> {
             return Ok(());
         }
         let wrong = |error| BadRequest::new("", format!("the body is not a JSON object: {error}"));
-        let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(text).map_err(wrong)?;
-        let mut others = serde_json::Map::new();
-        for (name, raw) in fields {
-            match field_of(&into.descriptor(), &name).filter(|field| !field.is_list()) {
-                Some(field) if self.forms.format_of(&field) == BytesFormat::Json => {
-                    into.set_field(&field, Value::Bytes(raw.get().to_owned().into()));
-                }
-                _ => {
-                    others.insert(name, serde_json::from_str(raw.get()).map_err(wrong)?);
-                }
-            }
-        }
-        self.read_object(into, &Json::Object(others), "")
+        self.read_object(into, serde_json::from_slice(text).map_err(wrong)?, "")
     }
 
     /// Copies the fields of a JSON object into a message.
-    fn read_object(&self, into: &mut DynamicMessage, json: &Json, at: &str) -> Result<(), BadRequest> {
-        let Some(object) = json.as_object() else {
-            return Err(BadRequest::new(
-                at,
-                format!("it is {}, not an object", kind_of(json)),
-            ));
-        };
-        for (name, value) in object {
-            let at = join(at, name);
-            let field = field_of(&into.descriptor(), name).ok_or_else(|| unknown(&into.descriptor(), &at))?;
-            if value.is_null() {
+    fn read_object(&self, into: &mut DynamicMessage, object: Object<'_>, at: &str) -> Result<(), BadRequest> {
+        for (name, raw) in object {
+            let (is_top, at) = (at.is_empty(), join(at, &name));
+            let field =
+                field_of(&into.descriptor(), &name).ok_or_else(|| unknown(&into.descriptor(), &at))?;
+            let takes_null = is_top && !field.is_list() && self.forms.format_of(&field) == BytesFormat::Json;
+            if raw.get() == "null" && !takes_null {
                 into.clear_field(&field);
                 continue;
             }
-            let value = self.read(&field, value, &at)?;
+            let value = self.read(&field, raw, &at)?;
             into.set_field(&field, value);
         }
         Ok(())
     }
 
-    fn read(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, BadRequest> {
-        if field.is_map() {
-            return self.read_map(field, json, at);
+    fn read(&self, field: &FieldDescriptor, raw: &RawValue, at: &str) -> Result<Value, BadRequest> {
+        if let Some(entry) = field.kind().as_message().filter(|_| field.is_map()) {
+            let value_field = entry.map_entry_value_field();
+            let pairs = parts::<Object<'_>>(raw, at, "an object")?
+                .into_iter()
+                .map(|(key, raw)| {
+                    let value = self.read_one(&value_field, raw, &join(at, &key))?;
+                    Ok((MapKey::String(key), value))
+                });
+            return Ok(Value::Map(pairs.collect::<Result<_, _>>()?));
         }
         if field.is_list() {
-            let Some(items) = json.as_array() else {
-                return Err(BadRequest::new(
-                    at,
-                    format!("it is {}, not a list", kind_of(json)),
-                ));
-            };
-            let items = items.iter().enumerate();
+            let items = parts::<Vec<&RawValue>>(raw, at, "a list")?
+                .into_iter()
+                .enumerate();
             let items =
                 items.map(|(number, item)| self.read_one(field, item, &join(at, &number.to_string())));
             return Ok(Value::List(items.collect::<Result<_, _>>()?));
         }
-        self.read_one(field, json, at)
+        self.read_one(field, raw, at)
     }
 
-    fn read_map(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, BadRequest> {
-        let kind = field.kind();
-        let (Some(entry), Some(object)) = (kind.as_message(), json.as_object()) else {
-            return Err(BadRequest::new(
-                at,
-                format!("it is {}, not an object", kind_of(json)),
-            ));
-        };
-        let value_field = entry.map_entry_value_field();
-        let pairs = object.iter().map(|(key, value)| {
-            let value = self.read_one(&value_field, value, &join(at, key))?;
-            Ok((MapKey::String(key.clone()), value))
-        });
-        Ok(Value::Map(pairs.collect::<Result<_, _>>()?))
-    }
-
-    fn read_one(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, BadRequest> {
-        match (field.kind(), json) {
-            (Kind::Message(kind), json) if !json.is_string() => {
+    fn read_one(&self, field: &FieldDescriptor, raw: &RawValue, at: &str) -> Result<Value, BadRequest> {
+        let wanted = match field.kind() {
+            Kind::Bytes if self.forms.format_of(field) == BytesFormat::Json => {
+                return Ok(Value::Bytes(raw.get().to_owned().into()));
+            }
+            Kind::Message(kind) if !raw.get().starts_with('"') => {
                 if at.matches('.').count() > DEPTH {
                     return Err(BadRequest::new(at, "it is nested too deeply"));
                 }
                 let mut message = DynamicMessage::new(kind);
-                self.read_object(&mut message, json, at)?;
-                Ok(Value::Message(message))
+                self.read_object(&mut message, parts(raw, at, "an object")?, at)?;
+                return Ok(Value::Message(message));
             }
-            (Kind::Bytes, json) if self.forms.format_of(field) == BytesFormat::Json => {
-                Ok(Value::Bytes(json.to_string().into_bytes().into()))
-            }
-            (_, Json::String(text)) => self.read_text(field, text, at),
-            (Kind::Bool, Json::Bool(value)) => Ok(Value::Bool(*value)),
-            (Kind::String | Kind::Bytes | Kind::Bool, json) => {
-                let wanted = if field.kind() == Kind::Bool {
-                    "true or false"
-                } else {
-                    "a text"
-                };
-                Err(BadRequest::new(
-                    at,
-                    format!("it is {}, not {wanted}", kind_of(json)),
-                ))
-            }
-            (_, Json::Number(number)) => self.read_text(field, &whole(number), at),
-            (_, json) => Err(BadRequest::new(
+            Kind::Bool => "true or false",
+            Kind::String | Kind::Bytes => "a text",
+            _ => "a number",
+        };
+        match parts(raw, at, wanted)? {
+            Json::String(text) => self.read_text(field, &text, at),
+            Json::Bool(value) if wanted == kind_of(raw) => Ok(Value::Bool(value)),
+            Json::Number(number) if wanted == kind_of(raw) => self.read_text(field, &whole(&number), at),
+            _ => Err(BadRequest::new(
                 at,
-                format!("it is {}, not a number", kind_of(json)),
+                format!("it is {}, not {wanted}", kind_of(raw)),
             )),
         }
     }
@@ -381,15 +349,23 @@ fn whole(number: &serde_json::Number) -> String {
     }
 }
 
-fn kind_of(json: &Json) -> &'static str {
-    match json {
-        Json::Null => "null",
-        Json::Bool(_) => "true or false",
-        Json::Number(_) => "a number",
-        Json::String(_) => "a string",
-        Json::Array(_) => "a list",
-        Json::Object(_) => "an object",
+fn kind_of(raw: &RawValue) -> &'static str {
+    match raw.get().bytes().next() {
+        Some(b'n') => "null",
+        Some(b't' | b'f') => "true or false",
+        Some(b'"') => "a string",
+        Some(b'[') => "a list",
+        Some(b'{') => "an object",
+        _ => "a number",
     }
+}
+
+/// Parses a value that must be of the kind `wanted`.
+fn parts<'a, T: serde::Deserialize<'a>>(raw: &'a RawValue, at: &str, wanted: &str) -> Result<T, BadRequest> {
+    serde_json::from_str(raw.get()).map_err(|error| match error.is_data() {
+        true => BadRequest::new(at, format!("it is {}, not {wanted}", kind_of(raw))),
+        false => BadRequest::new(at, format!("it cannot be read: {error}")),
+    })
 }
 
 fn join(at: &str, name: &str) -> String {

@@ -20,6 +20,7 @@ mod models;
 mod oidc;
 mod openapi;
 mod problem;
+mod released;
 mod request;
 mod rpc;
 mod serve;

@@ -43,7 +43,11 @@ pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
     let mut schemas = Map::new();
     for (name, message) in answered.iter().chain(&asked) {
         let always = !asked.contains_key(name);
-        let schema = schema_of(message, forms, &mut texts, always);
+        let mut schema = schema_of(message, forms, &mut texts, always);
+        // A request with an unknown field is refused, but a later release may add fields to a response.
+        if !answered.contains_key(name) {
+            schema["additionalProperties"] = false.into();
+        }
         schemas.insert(short(message), schema);
     }
     schemas.insert("Problem".to_owned(), problem());
@@ -162,7 +166,7 @@ fn reachable(from: impl Iterator<Item = MessageDescriptor>) -> BTreeMap<String, 
 }
 
 /// Shortens a message name: `palyra.node.v1.NodeInfo` becomes `node.NodeInfo`.
-fn short(message: &MessageDescriptor) -> String {
+pub(super) fn short(message: &MessageDescriptor) -> String {
     let name = message.full_name();
     let name = name.strip_prefix("palyra.").unwrap_or(name);
     name.replacen(".v1.", ".", 1)
@@ -182,7 +186,7 @@ fn schema_of(message: &MessageDescriptor, forms: &BytesFormats, texts: &mut Text
         }
         properties.insert(field.name().to_owned(), schema);
     }
-    let mut schema = json!({ "type": "object", "properties": properties, "additionalProperties": false });
+    let mut schema = json!({ "type": "object", "properties": properties });
     if !required.is_empty() {
         schema["required"] = required.into();
     }

@@ -152,6 +152,7 @@ fn embedded_json_payload_is_preserved_with_exact_numbers_and_key_order() {
         message,
         forms,
         without: "",
+        shows: |_| true,
     })
     .unwrap();
     assert!(

@@ -1,8 +1,8 @@
 //! The fixed tools. One table gives each tool's description and input schema, and checks its [`Arguments`].
 
 use futures::future::BoxFuture;
-use palyra_proto::calls;
 use palyra_host::json as exact;
+use palyra_proto::calls;
 use serde_json::{Map, Value, json};
 
 use self::Kind::{Flag, Json, Number, Text, Texts};
@@ -278,7 +278,11 @@ impl Kind {
             (Number, value) => {
                 let number = exact::number(&unquoted.unwrap_or(value))?;
                 let rounded = number.parse::<serde_json::Number>().ok()?.to_string();
-                rounded.trim_end_matches(".0").parse::<u64>().ok().map(Value::from)
+                rounded
+                    .trim_end_matches(".0")
+                    .parse::<u64>()
+                    .ok()
+                    .map(Value::from)
             }
             (Flag, value) => Some(unquoted.unwrap_or(value)).filter(Value::is_boolean),
             (Json, value) => Some(unquoted.filter(Value::is_object).unwrap_or(value)),

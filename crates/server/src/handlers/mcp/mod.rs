@@ -80,10 +80,7 @@ pub(crate) fn serve(
             until: Instant::now() + WAIT_MAX.min(Duration::from_millis(request.wait_ms.into())),
         };
         let reply = exchange.respond(&request.message, None).await?;
-        let message = reply
-            .map(|reply| reply.text())
-            .unwrap_or_default()
-            .into();
+        let message = reply.map(|reply| reply.text()).unwrap_or_default().into();
         Ok(CallMcpResponse { message })
     })
 }

@@ -79,12 +79,17 @@ fn is_object(schema: &Value) -> bool {
 /// APIs refuse a tool that combines schemas at its top, or has an argument with an unusual name.
 fn is_flat(schema: &Value) -> bool {
     let is_plain = |name: &String| {
-        (1..=64).contains(&name.len()) && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
+        (1..=64).contains(&name.len())
+            && name
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
     };
     let keywords = ["oneOf", "anyOf", "allOf", "not", "enum", "const", "if", "$ref"];
     is_object(schema)
         && keywords.iter().all(|keyword| schema.get(keyword).is_none())
-        && schema["properties"].as_object().is_none_or(|all| all.keys().all(is_plain))
+        && schema["properties"]
+            .as_object()
+            .is_none_or(|all| all.keys().all(is_plain))
 }
 
 /// The name of Palyra's argument for the idempotency key. It gives way to a parameter of the capability.
@@ -230,7 +235,10 @@ mod tests {
             let schema = tool_schema(text);
             assert_eq!(schema["required"], json!(["input"]), "{schema}");
             assert!(is_flat(&schema) && schema.pointer("/properties/input/$defs/a").is_some());
-            assert!(schema.to_string().contains("#/properties/input/$defs/a"), "{schema}");
+            assert!(
+                schema.to_string().contains("#/properties/input/$defs/a"),
+                "{schema}"
+            );
         }
         let own = tool_schema(r#"{"properties":{"idempotency_key":{"type":"integer"}}}"#);
         assert_eq!(own["properties"][KEY]["type"], "integer");

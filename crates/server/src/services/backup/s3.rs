@@ -191,7 +191,13 @@ impl Bucket {
     }
 
     /// Stores an object with one attempt, and connects only to addresses that `route` allows.
-    pub(crate) async fn put_once(mut self, route: ReceiverRoute, headers: Vec<(String, Zeroizing<String>)>, key: &str, bytes: Bytes) -> Result<()> {
+    pub(crate) async fn put_once(
+        mut self,
+        route: ReceiverRoute,
+        headers: Vec<(String, Zeroizing<String>)>,
+        key: &str,
+        bytes: Bytes,
+    ) -> Result<()> {
         (self.attempts, self.route, self.headers) = (1, Some(route), headers);
         self.put_whole(&self.path(key)?, bytes).await
     }
@@ -444,7 +450,11 @@ impl Bucket {
             ("x-amz-date", &time),
             ("x-amz-security-token", &self.session_token),
         ];
-        signed.extend(self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        signed.extend(
+            self.headers
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.as_str())),
+        );
         // The signature requires the headers in sorted order.
         signed.sort_unstable();
         for (name, value) in signed {

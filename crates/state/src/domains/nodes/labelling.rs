@@ -1,7 +1,7 @@
 //! Labels that operators set, and how they combine with the labels that a node claims and with its facts.
 //!
 //! Operator labels are stored in the device's record, which no command of a node changes. Invariants: an operator label
-//! overrides the node's label of the same name; no label with the prefix of facts is ever effective.
+//! overrides the node's label of the same name; no label with the prefix of facts decides where work runs.
 
 use std::collections::BTreeMap;
 
@@ -121,13 +121,13 @@ fn claimed_labels(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
     node.unwrap_or_default().labels
 }
 
-/// Combines the labels that a node claims with those that operators set, into its effective labels.
+/// Combines the labels that a node claims with those that operators set, into the labels that lists show.
 #[must_use]
 pub fn merge_labels(
     mut claimed: BTreeMap<String, String>,
     by_operators: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    claimed.retain(|name, _| !name.starts_with(PREFIX));
+    claimed.retain(|name, _| palyra_types::facts::named(name).is_none());
     claimed.extend(by_operators);
     claimed
 }
@@ -135,7 +135,9 @@ pub fn merge_labels(
 /// A device's effective labels: those that its node claims, overridden by those that operators set.
 #[must_use]
 pub fn labels(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
-    merge_labels(claimed_labels(r, device_id), operator_labels(r, device_id))
+    let mut claimed = claimed_labels(r, device_id);
+    claimed.retain(|name, _| !name.starts_with(PREFIX));
+    merge_labels(claimed, operator_labels(r, device_id))
 }
 
 /// The map that a selector is matched against: the effective labels, and each fact under its name with the prefix.

@@ -101,7 +101,10 @@ fn build(handle: &Handle, it: &Receiver, id: &str, message: &Message) -> Result<
     };
     let (view, spec) = (handle.view(), &it.spec);
     let mut destination = Destination::parse(&open(&spec.url_sealed)?);
-    let (url, mut rendered) = (destination.url_for(spec.format()), export::render(handle, it, id, message));
+    let (url, mut rendered) = (
+        destination.url_for(spec.format()),
+        export::render(handle, it, id, message),
+    );
     if let Some(key) = destination.headers.remove(ROUTING_KEY) {
         let field = format!(r#""{ROUTING_KEY}":{},"#, serde_json::Value::from(key.as_str()));
         rendered.body.insert_str(1, &field);

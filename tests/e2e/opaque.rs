@@ -1,0 +1,118 @@
+//! A job's input and result keep their values along every path.
+
+use palyra_tests::lab::Lab;
+
+/// Values that a parser would change: by rounding, by dropping zeros, or by overflow.
+const NUMBERS: &str = "1.10 89420310123456789012 1180591620717411303425 94.52706955539223 -0.0 1e400 1E3 100.000 \
+    0.1234567890123456789012345 -9223372036854775809";
+const TEXTS: [&str; 5] = [r#""1.10""#, r#""=1+1""#, r#""no""#, r#""žluť🦀""#, "null"];
+
+const CAPABILITIES: &str = r#"
+    [[capability]]
+    name = "cat"
+    program = "/usr/bin/tee"
+    args = ["-a", "received"]
+    effect = "once"
+
+    [[capability]]
+    name = "version"
+    program = "/bin/echo"
+    args = ["1.10"]
+    output = "text"
+    effect = "once"
+
+    [[capability]]
+    name = "fail"
+    program = "/bin/sh"
+    args = ["-c", "echo 2 of 3 done; exit 1"]
+    effect = "once"
+"#;
+
+fn lab() -> Lab {
+    let mut lab = Lab::new(1);
+    std::fs::write(lab.path().join("capabilities.toml"), CAPABILITIES).unwrap();
+    lab.pair("web", "node run --capabilities capabilities.toml");
+    lab.await_job_on("web");
+    lab
+}
+
+/// Compact JSON whose keys are not sorted. It differs for each seed.
+fn awkward(mut seed: u64) -> String {
+    let first = format!(r#""z":{seed}"#);
+    let mut next = || {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        seed >> 11
+    };
+    let mut values = Vec::from_iter(NUMBERS.split(' ').chain(TEXTS).map(str::to_owned));
+    values.extend((0..20).map(|_| format!("{}.{:015}", next() % 1_000, next() % 10u64.pow(15))));
+    values.sort_by_cached_key(|_| next());
+    let (list, rest) = values.split_at(10);
+    let fields = rest.iter().map(|value| format!(r#""k{}":{value}"#, next()));
+    format!(
+        r#"{{{first},"list":[{}],{}}}"#,
+        list.join(","),
+        Vec::from_iter(fields).join(",")
+    )
+}
+
+/// Each line sends `$IN` to the capability `cat`, and prints the result.
+const PATHS: [&str; 11] = [
+    r#"palyra node invoke web cat --input "$IN" --wait"#,
+    r#"palyra node invoke web cat --input "$IN" --wait -o json"#,
+    r#"palyra job get "$(palyra node invoke web cat --input "$IN" --wait -o name)" -o jsonl"#,
+    r#"curl -sS --cacert roots.pem -H "authorization: Bearer $(cat token)" "$API/v1/jobs" \
+        -d '{"device_id":"web","capability":"cat","wait_ms":60000,"payload":'"$IN}""#,
+    r#"echo "$CALL"'"invoke","arguments":{"node":"web","capability":"cat","input":'"$IN}}}" | palyra mcp"#,
+    r#"echo "$CALL"'"web__cat","arguments":'"$IN}}" | palyra mcp --capability web:cat"#,
+    r#"palyra rollout start cat --node web --input "$IN" --name r --yes --wait >&2
+        palyra rollout results r -o csv | sed 's/""/"/g'"#,
+    r#"palyra task tape "$(palyra task start --model echo --capability web:cat "/call web_cat $IN" -o name)" >&2
+        palyra job get "$(palyra job ls -o name | sort | tail -1)" -o json"#,
+    r#"palyra schedule create s --every 1h --node web --capability cat --input "$IN" >&2; ran s"#,
+    r#"curl -sS --cacert roots.pem -H "authorization: Bearer $(cat token)" "$API/v1/schedules" --fail-with-body >&2 \
+        -d '{"name":"h","rhythm":"@daily","job":{"device_id":"web","capability":"cat","payload":'"$IN}}"; ran h"#,
+    r#"echo '{"set":"a","schedules":{"a":{"every":"1h","job":{"node":"web","capability":"cat","input":'"$IN}}}}" >a.json
+        palyra apply -f a.json --yes >&2; palyra diff -f a.json >&2; ran a"#,
+];
+
+#[test]
+fn awkward_values_arrive_unchanged_along_every_path() {
+    let lab = lab();
+    lab.ok("provider set trial --url test --model echo");
+    lab.sh("palyra ca export > roots.pem; palyra token create t --role operator -o name > token")
+        .ok();
+    let start = format!(
+        r#"API=https://127.0.0.1:{}; CALL='{{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{{"name":'
+        ran() {{
+            palyra schedule run "$1" >&2
+            until grep -qF "$IN" received; do sleep 0.1; done
+            palyra job wait "$(palyra job ls -o name | sort | tail -1)" -o json
+        }}"#,
+        lab.port(1, 0)
+    );
+    for (seed, path) in (1..).zip(PATHS) {
+        let input = awkward(seed);
+        let printed = lab.sh(format!("{start}\nIN='{input}'\n{path}")).ok();
+        let received = std::fs::read_to_string(lab.path().join("received")).unwrap();
+        assert!(
+            received.trim_end().ends_with(&input),
+            "{path}\n{input}\n{received}"
+        );
+        let printed = printed.replace(char::is_whitespace, "");
+        assert!(printed.contains(&input), "{path}\n{input}\n{printed}");
+    }
+}
+
+#[test]
+fn text_output_stays_text_and_a_failed_programs_output_is_shown() {
+    let lab = lab();
+    assert_eq!(
+        lab.json("node invoke web version --wait")["result"]
+            .as_str()
+            .unwrap()
+            .trim(),
+        "1.10"
+    );
+    let failed = lab.run("node invoke web fail --wait");
+    assert!(failed.code == 13 && failed.has("2 of 3 done"), "{failed}");
+}
