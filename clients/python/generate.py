@@ -46,6 +46,16 @@ def annotation(schema: Json) -> str:
     return SCALARS.get(schema.get("type", ""), "Any")
 
 
+def raw_fields(schema: Json) -> Json | bool:
+    """Returns `True` for a user's JSON, which has no type, and otherwise the fields that lead to such values."""
+    if not schema.keys() - {"description"}:
+        return True
+    schema = resolve(schema)
+    if inner := schema.get("items") or schema.get("anyOf", [None])[0]:
+        return raw_fields(inner)
+    return {name: raw for name, it in schema.get("properties", {}).items() if (raw := raw_fields(it))}
+
+
 def docstring(text: str, indent: str) -> str:
     text = text.strip().replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\n" + indent)
     return f'{indent}"""{text}"""\n' if text else ""
@@ -103,9 +113,11 @@ def method(verb: str, path: str, operation: Json) -> str:
     name, fields = snake(operation["operationId"].partition("_")[2]), fields_of(operation)
     content = operation["responses"]["200"]["content"]
     if "application/json" in content:
-        read, result = "json", annotation(content["application/json"]["schema"])
+        schema = content["application/json"]["schema"]
+        read, result = "json", annotation(schema)
     elif "application/x-ndjson" in content:
-        read, result = "lines", f"Iterator[{annotation(content['application/x-ndjson']['x-item-schema'])}]"
+        schema = content["application/x-ndjson"]["x-item-schema"]
+        read, result = "lines", f"Iterator[{annotation(schema)}]"
     else:
         read, result = "chunks", "Iterator[builtins.bytes]"
     uploads = "application/octet-stream" in operation.get("requestBody", {}).get("content", {})
@@ -114,9 +126,10 @@ def method(verb: str, path: str, operation: Json) -> str:
         if values := [f"{it['name']!r}: {snake(it['name'])}" for it in fields if it["in"] == place]:
             request.append(f"{place}={{{', '.join(values)}}}")
     request += ["content=content"] if uploads else []
+    request += [f"raw={raw}"] if read != "chunks" and (raw := raw_fields(schema)) else []
     text = signature(name, fields, result, operation["description"], uploads)
     text += f"        return self._transport.{read}(Request({', '.join(request)}))\n"
-    return text + (pager(name, fields, resolve(content["application/json"]["schema"])) if read == "json" else "")
+    return text + (pager(name, fields, resolve(schema)) if read == "json" else "")
 
 
 def pager(name: str, fields: list[Json], response: Json) -> str:

@@ -1,8 +1,10 @@
 """Tests the installed package against the three replicas and the node web-1 that tests/suites/python starts."""
 
+import enum
 import hashlib
 import io
 import itertools
+import multiprocessing
 import os
 import re
 import select
@@ -16,7 +18,7 @@ from pathlib import Path
 import pytest
 
 import palyra
-from palyra import transport
+from palyra import proxy, transport
 
 REPOSITORY = Path(__file__).parents[3]
 ENDPOINTS = os.environ["PALYRA_ENDPOINTS"].split(",")
@@ -60,7 +62,7 @@ def through_lossy_relay(*others):
 
 
 def jobs_with(client, payload):
-    jobs = (client.job.get(job["id"])["dispatch"] for job in client.job.iter())
+    jobs = (client.job.get(job["id"])["dispatch"] for job in client.job.iter() if job["capability"] == "echo")
     return [job for job in jobs if job["payload"] == payload]
 
 
@@ -90,6 +92,105 @@ def test_invoke_returns_the_result_or_raises(client):
     with pytest.raises(palyra.JobFailed, match="on web-1 ended as failed") as failed:
         client.invoke("web-1", "fail")
     assert failed.value.job["state"] == "failed"
+
+
+@pytest.mark.parametrize("text", ["1.10", "1234e56", "89420310123456789012", "-0", r'"cut \ud83d"', "null", "9" * 5000])
+def test_raw_json_passes_unchanged(text):
+    client = palyra.Client(raw_json=True)
+    for payload in map(palyra.RawJson, [text, f'{{"result": [{text}, "]é\\u00e9"], "result": {text}}}']):
+        assert client.invoke("web-1", "cat", payload) == payload
+    assert client.invoke("web-1", "cat", [palyra.RawJson(text), 1]).text == f"[{text},1]"
+
+
+def test_raw_json_applies_only_to_inputs_and_results(client):
+    payload, raw = palyra.RawJson("1.10"), palyra.Client(raw_json=True)
+    job = client.wait_for_job(client.job.invoke(device_id="web-1", capability="cat", payload=payload)["dispatch"]["id"])
+    assert job["result"] == 1.1
+    assert raw.job.get(job["id"])["dispatch"] == {**job, "payload": payload, "result": payload}
+    raw.rollout.start_rollout(name="raw", spec={"capability": "cat", "all": True, "input": [1]})
+    raw.wait_for_rollout("raw")
+    assert [it["result"]["output"] for it in raw.rollout.iter_rollout_targets("raw")] == [palyra.RawJson("[1]")]
+    for text in ('1, "capability": "fail"', "NaN", ""):
+        with pytest.raises(ValueError, match="one JSON value"):
+            palyra.RawJson(text)
+
+
+def test_python_values_pass_unchanged(client):
+    payload = [89420310123456789012, 94.52706955539223, 1234e56, "cut \ud83d"]
+    assert client.invoke("web-1", "cat", payload) == payload
+    assert client.invoke("web-1", "cat", palyra.RawJson('"\ud83d"')) == "\ud83d"
+
+
+def test_forked_process_opens_its_own_connection():
+    relay = Relay(ENDPOINTS[0])
+    client = palyra.Client([relay.address, ENDPOINTS[1]], timeout=5)
+
+    def replica():
+        return client.cluster.status()["read"]["served_by"]
+
+    assert replica() == 1
+    # The relay serves only the parent's connection, so a new connection ends up at the second replica.
+    child = multiprocessing.get_context("fork").Process(target=lambda: sys.exit(replica()))
+    child.start()
+    child.join()
+    assert (child.exitcode, replica()) == (2, 1)
+
+
+@pytest.mark.parametrize("base", [str, None])
+def test_enum_is_sent_as_its_value(client, base):
+    names = enum.Enum("Names", {"NODE": "web-1", "STATE": "online", "CAPABILITY": "echo", "UP": ".."}, type=base)
+    assert client.fleet.get_node(names.NODE)["node"]["name"] == "web-1"
+    assert len(client.fleet.list_nodes(text=names.NODE, states=[names.STATE])["nodes"]) == 1
+    assert client.invoke(names.NODE, names.CAPABILITY, [names.STATE]) == ["online"]
+    with pytest.raises(ValueError):
+        client.fleet.get_node(names.UP)
+
+
+def test_url_may_have_a_path_prefix():
+    assert palyra.Client(f"https://{ENDPOINTS[0]}/palyra/").access.who_am_i()["operator"]["role"] == "admin"
+    with pytest.raises(palyra.Error):
+        palyra.Client(f"https://{ENDPOINTS[0]}/other", retry_for=0).access.who_am_i()
+
+
+@pytest.fixture
+def no_proxy_variables(monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+
+
+@pytest.mark.parametrize(
+    ("no_proxy", "direct", "proxied"),
+    [
+        ("", "localhost a.localhost. 127.0.0.2 [::1] [::ffff:127.0.0.1] 0.0.0.0", "notlocalhost 10.0.0.1"),
+        (".Corp.example,10.0.0.1/8", "corp.example A.corp.example. 10.9.9.9", "xcorp.example 11.0.0.1 [a00::]"),
+        ("'*.a.example; [fd00::]/8 0.1 x/y'", "b.a.example [fd12::1]", "10.0.0.1 [fe00::1]"),
+        ("a.example:443,10.0.0.1:7440,[fd00::1]:1", "a.example 10.0.0.1:7440 [fd00::1]:1", "a.example:1 10.0.0.1"),
+        ("a.example, *", "b.example 10.0.0.1", ""),
+    ],
+)
+def test_no_proxy_and_loopback_are_reached_directly(no_proxy_variables, monkeypatch, no_proxy, direct, proxied):
+    monkeypatch.setenv("HTTPS_PROXY", "proxy.example:3128")
+    monkeypatch.setenv("NO_PROXY", no_proxy)
+    assert [host for host in f"{direct} {proxied}".split() if proxy.proxy_for(f"https://{host}")] == proxied.split()
+
+
+def test_proxy_variables_have_an_order(no_proxy_variables, monkeypatch):
+    for name, value, chosen in [
+        ("ALL_PROXY", "socks5://a.example", None),
+        ("ALL_PROXY", "a.example", "http://a.example"),
+        ("HTTPS_PROXY", ' "http://b.example" ', "http://b.example"),
+        ("https_proxy", "", "http://b.example"),
+        ("https_proxy", "c.example", "http://c.example"),
+    ]:
+        monkeypatch.setenv(name, value)
+        assert proxy.proxy_for("https://r1.example") == chosen
+
+
+def test_loopback_replica_is_not_proxied(no_proxy_variables, monkeypatch):
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("HTTPS_PROXY", f"127.0.0.1:{refusing.getsockname()[1]}")
+        assert palyra.Client(retry_for=0).access.who_am_i()["operator"]["role"] == "admin"
 
 
 def test_refusal_has_a_code_and_a_next_step(client):

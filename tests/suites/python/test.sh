@@ -36,17 +36,22 @@ program = "/bin/false"
 effect = "once"
 
 [[capability]]
+name = "cat"
+program = "/bin/cat"
+effect = "once"
+
+[[capability]]
 name = "hang"
 program = "/bin/sleep"
 effect = "once"
 args = ["600"]
 END
 {
-    birth
+    PALYRAD_HTTP_PATH_PREFIX=/palyra birth
     await 60 "feature level 5" says '; feature level [5-9]' palyra cluster status
     pair web-1 --capabilities capabilities.toml
 } >setup.log
 palyra ca export >ca.pem
 token=$(palyra token create --name python --role admin -o name)
-no_proxy=$host PALYRA_TOKEN=$token PALYRA_CACERT=$run/ca.pem PALYRA_ENDPOINTS=$host:$(port 1 0),$host:$(port 2 0),$host:$(port 3 0) \
+PALYRA_TOKEN=$token PALYRA_CACERT=$run/ca.pem PALYRA_ENDPOINTS=$host:$(port 1 0),$host:$(port 2 0),$host:$(port 3 0) \
     timeout 900 "$venv/bin/pytest" -q -p no:cacheprovider "$source/tests"

@@ -27,13 +27,14 @@ POLL_MS = 20_000
 
 
 class Client(Api):
-    """A connection to a cluster. Threads may share it.
+    """A connection to a cluster. Threads and forked processes may share it.
 
     endpoints: the replicas' HTTP addresses, as a list or with commas. Default: PALYRA_ENDPOINTS.
     token: an API token. Default: PALYRA_TOKEN.
     cacert: a file with the output of `palyra ca export`. Default: PALYRA_CACERT, or the system's trust store.
     timeout: the seconds for which a replica may be silent before the next one is tried.
     retry_for: the seconds for which a call is retried. Each replica is tried at least once.
+    raw_json: return the inputs and results of jobs, runs and rollouts as `RawJson`, with their exact text.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class Client(Api):
         *,
         timeout: float = 15,
         retry_for: float = 60,
+        raw_json: bool = False,
     ) -> None:
         endpoints = os.environ.get("PALYRA_ENDPOINTS", "") if endpoints is None else endpoints
         addresses = re.findall(r"[^\s,\ufeff]+", endpoints if isinstance(endpoints, str) else ",".join(endpoints))
@@ -57,7 +59,7 @@ class Client(Api):
             tls = ssl.create_default_context(cadata=certificates(Path(trust).expanduser()) if trust else None)
         except (OSError, ValueError) as error:
             raise ValueError(f"cannot read certificates from {trust}: {error}; see `palyra ca export`") from error
-        self._transport = Transport(addresses, token, tls, timeout, retry_for)
+        self._transport = Transport(addresses, token, tls, timeout, retry_for, raw_json)
         self._heartbeat_ms = int(min(60, max(1, timeout / 3)) * 1000)
         super().__init__(self._transport)
 

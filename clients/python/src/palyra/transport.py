@@ -8,22 +8,25 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import random
 import re
 import ssl
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, BinaryIO
 from urllib.parse import quote, unquote, urlencode, urlsplit
-from urllib.request import getproxies, proxy_bypass
 
 import urllib3
 from urllib3.exceptions import ConnectTimeoutError, HTTPError, ProxyError, SSLError
 
 from palyra.errors import ApiError, Error, Unreachable
+from palyra.proxy import proxy_for
+from palyra.raw import decode, encode
 
 KEY = "Idempotency-Key"
 DEFAULT_PORT = 7440
@@ -31,7 +34,7 @@ DEFAULT_PORT = 7440
 
 @dataclass
 class Request:
-    """One call. Values that are `None` are left out."""
+    """One call. Values that are `None` are left out. `raw` names the response's fields that hold a user's JSON."""
 
     verb: str
     route: str
@@ -40,15 +43,16 @@ class Request:
     header: dict[str, Any] = field(default_factory=dict)
     body: dict[str, Any] | None = None
     content: bytes | BinaryIO | None = None
+    raw: dict[str, Any] | None = None
 
     def target(self) -> str:
         for name, value in self.path.items():
             # Such a value would address another route.
-            if value in ("", ".", "..", None):
+            if value is None or as_text(value) in ("", ".", ".."):
                 raise ValueError(f"{name} cannot be {value!r}")
-        path = self.route.format_map({name: quote(str(value), safe="") for name, value in self.path.items()})
-        query = {name: str(it).lower() if isinstance(it, bool) else it for name, it in given(self.query).items()}
-        return f"{path}?{urlencode(query, doseq=True)}" if query else path
+        path = self.route.format_map({name: quote(as_text(value), safe="") for name, value in self.path.items()})
+        query = [(name, as_text(item)) for name, value in given(self.query).items() for item in items_of(value)]
+        return f"{path}?{urlencode(query)}" if query else path
 
     def wait(self) -> float:
         """The seconds for which the request asks the replica to hold its response."""
@@ -59,21 +63,33 @@ def given(values: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-def origin(endpoint: str) -> str:
-    """The URL for `HOST`, `HOST:PORT` or `https://HOST[:PORT]`."""
+def as_text(value: object) -> str:
+    """A value as it is written in a URL. `str` alone would give an enum's name, `True` and `b'web-1'`."""
+    if isinstance(value, Enum):
+        return as_text(value.value)
+    if isinstance(value, bytes):
+        return value.decode()
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def items_of(value: object) -> Iterable[object]:
+    return value if isinstance(value, Iterable) and not isinstance(value, (str, bytes, Enum)) else [value]
+
+
+def base_url(endpoint: str) -> str:
+    """The URL for `HOST[:PORT][/PREFIX]`, with or without `https://`."""
     has_scheme = "://" in endpoint
     url = urlsplit(endpoint if has_scheme else f"https://{endpoint}")
     is_address = re.fullmatch(r"(\[[^]]+\]|[^:@]+)(:[0-9]{1,5})?", url.netloc)
-    if url.scheme != "https" or not is_address or url.path.strip("/") or url.query:
+    if url.scheme != "https" or not is_address or url.query or url.fragment:
         raise ValueError(f"{endpoint!r} is not the address of a replica; write HOST:PORT or https://HOST:PORT")
-    return f"https://{url.netloc}" + ("" if url.port or has_scheme else f":{DEFAULT_PORT}")
+    return f"https://{url.netloc}" + ("" if url.port or has_scheme else f":{DEFAULT_PORT}") + url.path.rstrip("/")
 
 
-def pool_for(url: str, tls: ssl.SSLContext) -> urllib3.PoolManager:
-    proxy = getproxies().get("https")
-    if not proxy or proxy_bypass(urlsplit(url).netloc):
+def pool_for(proxy: str | None, tls: ssl.SSLContext) -> urllib3.PoolManager:
+    if not proxy:
         return urllib3.PoolManager(ssl_context=tls, maxsize=8)
-    parts = urllib3.util.parse_url(proxy if "://" in proxy else f"http://{proxy}")
+    parts = urllib3.util.parse_url(proxy)
     headers = urllib3.make_headers(proxy_basic_auth=unquote(parts.auth)) if parts.auth else None
     return urllib3.ProxyManager(parts._replace(auth=None).url, proxy_headers=headers, ssl_context=tls, maxsize=8)
 
@@ -88,21 +104,30 @@ def refusal(url: str, response: urllib3.BaseHTTPResponse) -> Error:
 
 
 class Transport:
-    """The connections to the replicas. Threads may share it."""
+    """The connections to the replicas. Threads and forked processes may share it."""
 
-    def __init__(self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext, timeout: float, retry_for: float):
-        self._pools = [(url, pool_for(url, tls)) for url in map(origin, endpoints)]
+    def __init__(
+        self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext, timeout: float, retry_for: float, raw: bool
+    ) -> None:
+        self._proxies = [(url, proxy_for(url)) for url in map(base_url, endpoints)]
+        self._tls = tls
+        self._open_pools()
+        self._raw = raw
         self._token = token
         self._timeout = timeout
         self._retry_for = retry_for
         self._current = 0
+
+    def _open_pools(self) -> None:
+        self._pools = [(url, pool_for(proxy, self._tls)) for url, proxy in self._proxies]
+        self._pid = os.getpid()
 
     def close(self) -> None:
         for _, pool in self._pools:
             pool.clear()
 
     def json(self, request: Request) -> Any:
-        return self._send(request, stream=False).json()
+        return decode(self._send(request, stream=False).data, request.raw if self._raw else None)
 
     def chunks(self, request: Request) -> Iterator[bytes]:
         return self._read(self._send(request, stream=True))
@@ -111,7 +136,8 @@ class Transport:
         rest = b""
         for chunk in self.chunks(request):
             *lines, rest = (rest + chunk).split(b"\n")
-            for value in map(json.loads, filter(bytes.strip, lines)):
+            for line in filter(bytes.strip, lines):
+                value = decode(line, request.raw if self._raw else None)
                 if isinstance(problem := value.get("error"), dict):
                     raise ApiError(problem.get("status", 500), problem)
                 yield value
@@ -125,6 +151,9 @@ class Transport:
 
     def _send(self, request: Request, stream: bool) -> urllib3.BaseHTTPResponse:
         """Tries the replicas in turn, starting with the one that answered last, and pauses after each round."""
+        # A forked process inherits the open connections. On those, it could read the response to another process.
+        if self._pid != os.getpid():
+            self._open_pools()
         headers = {"Authorization": f"Bearer {self._token}", **given(request.header)}
         if KEY in request.header:
             headers.setdefault(KEY, str(uuid.uuid4()))
@@ -162,7 +191,7 @@ class Transport:
     ) -> urllib3.BaseHTTPResponse | Error:
         (url, pool), body = self._pools[index], request.content
         if request.body is not None:
-            body = json.dumps(given(request.body), allow_nan=False, separators=(",", ":")).encode()
+            body = encode(given(request.body))
             headers = {**headers, "Content-Type": "application/json"}
         elif body is not None and not isinstance(body, bytes):
             headers = {**headers, "Content-Length": str(body.seek(0, io.SEEK_END))}
