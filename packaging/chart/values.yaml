@@ -1,3 +1,6 @@
+# If true, an unknown key or an unquoted numeric image.tag is refused. Otherwise Helm's notes warn about it.
+strict: false
+
 image:
   # Required: the repository that you pushed the image to. packaging/image builds the image.
   repository: ""

@@ -35,13 +35,44 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 {{- end }}
 
-{{/* YAML reads 1.10 as the number 1.1, and the text is lost. --set passes whole numbers exactly. */}}
+{{/* One line for each value that is probably a mistake. A template cannot read the keys from values.schema.json. */}}
+{{- define "palyra.warnings" -}}
+{{- $sections := dict
+  "image" (list "repository" "tag" "pullPolicy" "pullSecrets")
+  "storage" (list "size" "className")
+  "external" (list "domain" "quic" "annotations")
+  "public" (list "host" "port" "type" "annotations" "proxyProtocolFrom")
+  "resources" (list "requests" "limits" "claims") }}
+{{- $others := list "global" "enabled" "strict" "replicas" "updateStrategy" "config" "maintenance" "clusterDomain"
+  "ipv6" "antiAffinity" "nodeSelector" "tolerations" "priorityClassName" "podAnnotations" "podSecurityContext"
+  "extraEnv" "extraVolumes" "extraVolumeMounts" }}
+{{- range $key, $value := .Values }}
+{{- if hasKey $sections $key }}
+{{- range $inner, $_ := $value }}
+{{- if not (has $inner (get $sections $key)) }}
+warning: unknown key {{ $key }}.{{ $inner }}
+{{- end }}
+{{- end }}
+{{- else if not (has $key $others) }}
+warning: unknown key {{ $key }}
+{{- end }}
+{{- end }}
+{{- if kindIs "float64" .Values.image.tag }}
+warning: image.tag was read as the number {{ int64 .Values.image.tag }}: put it in quotes
+{{- end }}
+{{- end }}
+
+{{/* YAML reads 1.10 as the number 1.1, and the text is lost. Whole numbers of up to 15 digits are exact. */}}
 {{- define "palyra.image" -}}
 {{- $repository := required "set image.repository to the repository that you pushed the image to" .Values.image.repository }}
-{{- if kindIs "float64" .Values.image.tag }}
+{{- $tag := .Values.image.tag }}
+{{- if kindIs "float64" $tag }}
+{{- $tag = toJson $tag }}
+{{- if not (regexMatch "^[0-9]{1,15}$" $tag) }}
 {{- fail "image.tag was read as a number: put it in quotes, or use --set-string" }}
 {{- end }}
-{{- printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- end }}
+{{- printf "%s:%v" $repository ($tag | default .Chart.AppVersion) }}
 {{- end }}
 
 {{- define "palyra.pullSecrets" -}}

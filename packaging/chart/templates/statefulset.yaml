@@ -2,6 +2,9 @@
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" .Release.Name) }}
 {{- fail "the release name must begin with a letter and have at most 52 lower-case letters, digits and hyphens" }}
 {{- end }}
+{{- if and .Values.strict (include "palyra.warnings" .) }}
+{{- fail (print "strict is true, and the values have warnings:" (include "palyra.warnings" .)) }}
+{{- end }}
 {{- $selector := dict "matchLabels" (include "palyra.labels" . | fromYaml) }}
 {{- $machine := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector -}}
 apiVersion: apps/v1

@@ -87,13 +87,27 @@ chart() {
     fails 1 'set image.repository' render --set image.repository=
     fails 1 'must be one of' render --set replicas=2
     fails 1 "managed by the chart" render --set config.listen.base_port=9000
-    for values in replicaCount=5 persistence.size=1Gi storage.storageClass=fast storage.size=10GB podAnnotations.a=1; do
+    for values in storage.size=10GB podAnnotations.a=1; do
         fails 1 'schema' render --set $values
     done
-    for values in 20261225 1.10; do
-        echo "image: {tag: $values}" >"$run/values.yaml"
-        fails 1 'put it in quotes' render -f "$run/values.yaml"
+    # `helm template` does not print the notes, so a copy of the chart has them in a manifest.
+    cp -r packaging/chart "$run/chart"
+    echo 'notes: {{ include "palyra/templates/NOTES.txt" . | toJson }}' >"$run/chart/templates/notes.yaml"
+    notes() { "$helm" template palyra "$run/chart" --kube-version 1.26.0 --set image.repository=palyra "$@"; }
+    lacks warning: notes --set strict=true -f $scripts/values.yaml
+    for values in nameOverride persistence storage.storageClass; do
+        says "warning: unknown key $values" notes --set $values=x
+        fails 1 "unknown key $values" render --set strict=true,$values=x
     done
+    for values in 1.10 12345678901234567890; do
+        fails 1 'put it in quotes' render -f <(echo "image: {tag: $values}")
+    done
+    says 'image: "palyra:20261225"' render -f <(echo 'image: {tag: 20261225}')
+    fails 1 'put it in quotes' render --set strict=true -f <(echo 'image: {tag: 42}')
+    for values in 10000000000 1e10 .5Ti; do
+        says "storage: \"$values\"" render --set storage.size=$values
+    done
+    says '(POD_NAME).Fleet.Example' render --set external.domain=Fleet.Example
     says 'image: "palyra:20261225"' render --set image.tag=20261225
     says 'imagePullSecrets: ..."*name":"regcred"' render --set 'image.pullSecrets={regcred}'
     for values in 1palyra palyra.prod "$(printf 'p%.0s' {1..53})"; do
