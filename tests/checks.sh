@@ -21,6 +21,7 @@ check quick   e2e               cluster_tests e2e
 check quick   released          cluster_tests released
 check default short-simulation  simulation 1..5
 check default readme            suite readme
+check default compat            suite compat
 check default demo              demo
 check default models-basics     suite models basics
 check default egress            suite egress
@@ -117,7 +118,7 @@ lint_scripts() {
 }
 
 lint_python() {
-    local venv=$cache/lint-tools sources=(tests/suites/locomo cluster/example/web-server) output
+    local venv=$cache/lint-tools sources=(tests/suites/{compat,locomo} cluster/example/web-server) output
     output=$({ python3 -m venv "$venv" && "$venv/bin/pip" install -q ruff==0.17.8 mypy==2.5.0; } 2>&1) ||
         { echo "skipped: ruff and mypy: they cannot be installed: ${output##*$'\n'}"; return; }
     "$venv/bin/ruff" check --no-cache tests cluster/example/web-server \

@@ -1,0 +1,164 @@
+# shellcheck shell=bash disable=SC2154
+# The commands and routes of the transcripts, with one function for each release. A release's transcript has its own
+# steps and all earlier ones. The steps depend on each other's state, so do not change those of a recorded release.
+
+# Steps that depend on no state. The self-test repeats them.
+stateless_steps() {
+    cli whoami
+    cli node describe missing
+}
+
+steps_6d513a2() {
+    local id scope=(--host api.example --header 'Authorization: Bearer {}' --tool bot)
+    stateless_steps
+    cli version
+    cli context ls
+    cli context describe local
+    cli config set time_zone UTC
+    cli config ls
+    cli node ls
+    cli node ls --no-such-option
+    cli --context missing node ls
+
+    cli pairing ticket --name web-1 --file web-1.ticket
+    cat >capabilities.toml <<END
+capability = [
+    {name = "fail", program = "/bin/false", effect = "once"},
+    {name = "hang", program = "/bin/sh", args = ["-c", "touch $run/started; exec sleep 600"], effect = "once"},
+]
+END
+    start web-1 bin/palyra node run --data-dir web-1 --ticket-file web-1.ticket --capabilities capabilities.toml \
+        --label role=web,fact.rack=7 --transport grpc
+    cli pairing approve web-1 --wait --yes
+    await 60 "the node" says web-1 palyra node ls --state online
+    cli node invoke web-1 echo --input '{"text":"é","list":[1,null]}' --timeout 2m
+    id=$(last id)
+    cli job describe "$id"
+    cli job wait "$id"
+    cli job logs "$id"
+    cli job cancel "$id"
+    http GET "/v1/jobs/$id" "/v1/jobs/$id/wait"
+    cli node invoke web-1 fail --timeout 2m
+    cli node invoke web-1 missing
+    cli node invoke web-1 echo --input '{'
+    id=$(palyra node invoke web-1 hang --no-wait --timeout 10m -o name)
+    await 60 "the job to start" test -e started
+    palyra job cancel "$id" >/dev/null
+    cli job wait "$id"
+    post /v1/jobs '{"device_id":"web-1","capability":"echo","payload":[1],"timeout_ms":120000,"wait_ms":60000}'
+    post /v1/jobs '{"device_id":"web-1","unknown":1}'
+    cli job ls
+    cli job ls --state failed
+    cli node describe web-1
+    cli node ls -l role=web
+    cli node ls -l fact.rack=7
+    cli node check capabilities.toml
+    cli device ls
+    cli device describe web-1
+    cli device policy
+    cli pairing ls
+    cli pairing code
+    cli journal --action pairing.
+    cli journal --subject web-1 --action dispatch.finished
+
+    cli schedule create leap --cron '0 0 29 2 *' --node web-1 --capability echo
+    cli schedule create leap --cron '0 0 29 2 *' --node web-1 --capability fail
+    cli schedule create bad --cron never --node web-1 --capability echo
+    cli schedule pause leap
+    cli schedule resume leap
+    cli node cordon web-1
+    cli schedule describe leap
+    cli schedule ls --state active
+    cli node uncordon web-1
+
+    cli operator add ann --role operator --out ann.json
+    cli operator describe ann
+    cli operator ls
+    cli token create ci --role viewer
+    token=$(last token) post /v1/jobs '{"device_id":"web-1","capability":"echo"}'
+    token=wrong http GET /v1/debug/replicas
+    cli token describe ci
+    cli token revoke ci
+    cli token ls
+    cli session ls
+
+    echo one >secret.txt
+    cli secret set api -f secret.txt "${scope[@]}"
+    cli secret set api -f secret.txt "${scope[@]}"
+    cli secret set api --version 1 -f secret.txt
+    cli secret describe api
+    cli secret ls
+    cli vault status
+    cli egress policy show
+    cli egress ls
+
+    cli grant create --run new --tool resize --summary 'ticket 42'
+    cli cluster status
+    cli approval ls
+    id=$(palyra approval ls -o name)
+    cli approval decide "$id" --allow --yes
+    cli approval wait "$id"
+    cli approval policy show
+    cli grant ls
+    cli worker ls
+    cli worker fleet
+    cli worker policy show
+    cli run ls
+    cli lease ls
+
+    cli provider set trial --url test --model echo
+    cli project set support --member ann
+    cli budget set all --tokens 50M --per month
+    cli model ls
+    cli task ls
+    echo 'permit (principal, action, resource);' >policy.cedar
+    cli policy set -f policy.cedar --yes
+    cli policy get
+    cli policy history
+    cli ca status
+    cli backup status
+    cli journal verify
+
+    http GET /v1/{whoami,cluster,ca,nodes,nodes/web-1,nodes/missing,devices,devices/web-1,'jobs?limit=2',fleet} \
+        /v1/{operators,tokens,sessions,pairing/codes,pairing/requests,approvals,grants,workers,runs,leases,tasks} \
+        /v1/{schedules,schedules/leap,secrets,secrets/api,vault,egress/policy,providers,projects,budgets,backups} \
+        /v1/{policy,policies/approvals,policies/certificates,policies/fleet,models,missing,'nodes?limit=x'} \
+        '/v1/journal/rows?action_prefix=secret.'
+    http DELETE /v1/budgets/all /v1/schedules/leap /v1/schedules/leap
+    cli policy remove --yes
+    cli secret rm api --yes
+    cli operator remove ann --reason left
+    cli node rename web-1 web-2
+}
+
+steps_f36e38c() {
+    cli node label web-2 site=brno
+    cli rollout start echo --all --dry-run
+    cli rollout start echo --all --name good --input '[1]' --timeout 2m --yes
+    cli rollout start fail --all --name bad --timeout 2m --yes
+    cli rollout start echo -l site=oslo --yes
+    cli rollout describe good
+    cli rollout results bad
+    cli rollout ls
+    cli pairing key create shops --uses 3 --label site=oslo --file shops.key
+    cli pairing key extend shops --uses 5
+    cli pairing key ls
+    cli limit set admin --jobs 100/s
+    cli blob put secret.txt
+    cli blob ls
+    cli bundle ls
+    cli memory add 'The tills restart on Monday.'
+    cli memory ls
+    cli journal retention
+    printf '[budgets.daily]\ntokens = "1M"\nper = "day"\n' >config.toml
+    cli diff -f config.toml
+    cli apply -f config.toml
+    cli diff -f config.toml
+    # This URL is the replica's own listener for metrics.
+    cli notify create ops --url "http://$host:$(port 1 5)/hook" --loopback --dry-run
+    cli notify ls
+    http GET /v1/{rollouts,rollouts/good,rollouts/good/targets,rollouts/bad/results,pairing/keys,blobs,bundles} \
+        /v1/{receivers,memory,config,config/sets,journal/retention}
+    cli pairing key revoke shops --yes
+    cli device revoke web-2 --reason retired --yes
+}
