@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod agents;
+mod client_v0_2;
+mod client_v0_3;
 mod day;
 mod files;
 mod folders;

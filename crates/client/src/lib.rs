@@ -5,6 +5,12 @@
 //!
 //! A mutation keeps its request id across retries, so it is never applied twice. A rejection is never retried, and an
 //! unknown outcome is reported as unknown.
+//!
+//! # Compatibility
+//!
+//! Requests and responses are the structs of `palyra-proto`, and any release may add fields to them. End each struct
+//! literal with `..Default::default()`, and each pattern with `..`. Code that names every field stops compiling when a
+//! field is added. `tests/released/client_v0_2.rs` is a complete example.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod bearer;
