@@ -16,7 +16,7 @@ fi
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_CONTEXT PALYRA_ENDPOINTS PALYRA_OUTPUT
 unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 PALYRA_BASE_PORT=$(. cluster/lib.sh; own_ports "${PALYRA_BASE_PORT:-20540}")
-PALYRA_CLUSTER_DIR=$(mktemp -d "${TMPDIR:-/tmp}/palyra-compat.XXXXXX")
+PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d "${TMPDIR:-/tmp}/palyra-compat.XXXXXX")")
 suite=$PWD/tests/suites/compat
 . cluster/lib.sh
 . tests/lib.sh

@@ -165,6 +165,7 @@ def help_pages(programs: Path) -> Transcript:
 
 
 def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
+    label = path.lstrip(".") or "all"
     if isinstance(old, dict) and isinstance(new, dict):
         for key in sorted(old):
             yield from differences(old[key], new.get(key, MISSING), f"{path}.{key}")
@@ -173,9 +174,9 @@ def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
             yield from differences(pair[0], pair[1], f"{path}[{index}]")
     elif isinstance(old, list) and isinstance(new, list) and all(isinstance(item, str) for item in old + new):
         removed, added = [it for it in old if it not in new], [it for it in new if it not in old]
-        yield f"{path.lstrip('.')}: removed {show(removed)}, added {show(added)}"
+        yield f"{label}: removed {show(removed)}, added {show(added)}"
     elif type(old) is not type(new) or old != new:
-        yield f"{path.lstrip('.')}: {show(old)} -> {show(new)}"
+        yield f"{label}: {show(old)} -> {show(new)}"
 
 
 def show(value: Any) -> str:
