@@ -26,7 +26,9 @@ fn victim() {
     let engine = RocksEngine::open(Path::new(&dir), Options::default()).unwrap();
     // Write unbuffered and bypass the test harness's capture, so that the parent sees each step at once.
     let mut out = std::fs::File::options().append(true).open("/dev/stdout").unwrap();
-    for number in survived(&engine) + 1..=STEPS {
+    // Count from the start of this run: on a busy machine, earlier victims got far before they were killed.
+    let before = survived(&engine);
+    for number in before + 1..=before + STEPS {
         engine.write(batch(number)).unwrap();
         writeln!(out, "\nwritten {number}").unwrap();
         if number.is_multiple_of(SYNC_EVERY) {
