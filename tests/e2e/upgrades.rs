@@ -244,7 +244,9 @@ fn agent_is_not_stopped_if_the_installed_program_would_refuse_to_boot() {
     // The installed program checks the files as at a first start, so it stands for one that tolerates no fault.
     fleet.upgrade("2").ok();
     let lab = &fleet.lab;
-    lab.sh("echo 'timeuot = 5' >>own.toml; palyra node stop --data-dir till-1; palyra node start --data-dir till-1")
+    lab.sh("echo 'timeuot = 5' >>own.toml; palyra node stop --data-dir till-1")
+        .ok();
+    lab.sh("PALYRA_AT_BOOT=1 palyra node start --data-dir till-1")
         .ok();
     lab.sh("touch till-1/run/start-with-machine").ok();
     lab.repeat("doctor", |doctor| doctor.has("E1533"));

@@ -20,9 +20,11 @@ fn agent_connects_without_a_faulty_part_and_is_not_stopped_for_one() {
         .exits(0, "unavailable*n1.toml*timeuot");
     site.run("doctor").exits(14, "E1533*n1");
 
-    // The script for machines without systemd uses `start`.
+    // `start` shows a person the fault, but the script for machines without systemd must bring the agent up.
     site.switch_off("n1");
-    site.ok("node start --data-dir n1 --capabilities n1.toml");
+    let start = "palyra node start --data-dir n1 --capabilities n1.toml";
+    site.sh(start).exits(2, "timeuot");
+    site.sh(format!("PALYRA_AT_BOOT=1 {start}")).ok();
     site.ok("node stop --data-dir n1");
     site.sh(r"cp good.toml n1.toml; rmdir n1-files; printf '\377\300\0' >n1.ticket")
         .ok();

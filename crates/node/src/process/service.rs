@@ -161,11 +161,12 @@ pub async fn start(config: StartConfig) -> Result<AgentStatus> {
     if DirLock::agent(&data)?.is_none() {
         return Err(runs_already(&data)?);
     }
-    setup::check_with(
-        data.dir(),
-        &config.options,
-        &setup::tolerance_at_start(&data, &config.options),
-    )?;
+    if std::env::var_os(super::unit::AT_BOOT).is_some() {
+        let tolerance = setup::tolerance_at_start(&data, &config.options);
+        setup::check_with(data.dir(), &config.options, &tolerance)?;
+    } else {
+        setup::check(data.dir(), &config.options)?;
+    }
     launch(&data, config).await
 }
 

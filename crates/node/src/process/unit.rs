@@ -18,6 +18,8 @@ use crate::{DataDir, Error, Kind, Result};
 
 /// The script, in the data directory, that starts the agent on a machine without systemd.
 pub(crate) const BOOT_SCRIPT: &str = "run/start-with-machine";
+/// The variable by which that script tells `start` that nobody may be there to correct a fault.
+pub(crate) const AT_BOOT: &str = "PALYRA_AT_BOOT";
 /// The unit's name, here and in the Debian package.
 const NAME: &str = "palyra-node.service";
 const USER_TARGET: &str = "default.target";
@@ -243,7 +245,7 @@ fn start_script(data: &DataDir, config: &StartConfig) -> String {
     let wait = config.wait.as_secs().max(1);
     // Use `start` rather than `run`, so that the agent's output goes to its log file.
     let command = command_line(data, config, "node", "start", &options, shell_quote);
-    format!("{FIRST_LINE}exec {command} --timeout {wait}s\n")
+    format!("{FIRST_LINE}export {AT_BOOT}=1\nexec {command} --timeout {wait}s\n")
 }
 
 fn command_line(

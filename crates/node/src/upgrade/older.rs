@@ -10,6 +10,7 @@ use std::time::Duration;
 use palyra_bundle::{Store, Version};
 
 use super::launcher;
+use crate::process::unit;
 use crate::{DataDir, Options};
 
 /// The directory, in the data directory, that stands in for it.
@@ -44,11 +45,13 @@ pub(super) async fn check(
     check_files(program, data, options).await
 }
 
-/// Returns the cause if the machine boots through a script, and the older program that the owner installed would refuse
-/// the configuration. The script's `start` reads the files before the launcher chooses a version.
+/// Returns the cause if the machine boots through a script, and the program that the owner installed would refuse the
+/// configuration. The script's `start` reads the files before the launcher chooses a version, and tolerates no fault if
+/// the program or the script is older.
 pub(crate) async fn check_boot(data: &DataDir, options: &Options) -> Result<(), String> {
     let this = &*launcher::THIS;
-    if this.installed >= this.version || !data.dir().join(crate::process::unit::BOOT_SCRIPT).exists() {
+    let is_strict = |script: String| this.installed < this.version || !script.contains(unit::AT_BOOT);
+    if !std::fs::read_to_string(data.dir().join(unit::BOOT_SCRIPT)).is_ok_and(is_strict) {
         return Ok(());
     }
     let checked = check_files(&this.launcher, data, options).await;
