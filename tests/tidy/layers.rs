@@ -24,7 +24,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         "palyra-console",
         &["palyra-calendar", "palyra-host", "palyra-proto", "palyra-types"],
     ),
-    ("palyra-egress", &["palyra-fault", "palyra-types", "palyra-pki"]),
+    (
+        "palyra-egress",
+        &["palyra-fault", "palyra-host", "palyra-types", "palyra-pki"],
+    ),
     ("palyra-audit", &["palyra-state"]),
     ("palyra-backup", &["palyra-pki"]),
     ("palyra-bundle", &["palyra-fault", "palyra-host", "palyra-types"]),
