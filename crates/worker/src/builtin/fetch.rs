@@ -7,6 +7,8 @@
 
 mod charset;
 mod html;
+mod markup;
+mod style;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +36,10 @@ const BODY_MAX: usize = 512 << 10;
 const EXCERPT_MAX: usize = 32 << 10;
 const REDIRECTS_MAX: usize = 10;
 const HEADERS_MAX: usize = 16;
+/// The most headers in a response. The proxy forwards up to 500.
+const RESPONSE_HEADERS_MAX: usize = 512;
+/// The content encodings that change a body. Servers also put other words there, such as `UTF-8` or `none`.
+const ENCODINGS: &str = "gzip x-gzip br zstd deflate compress x-compress dcb dcz aes128gcm";
 /// The default and maximum time for all requests together, in seconds.
 const TIMEOUT_S: u64 = 30;
 const TIMEOUT_MAX_S: u64 = 300;
@@ -199,7 +205,11 @@ async fn get(
     let mut request = Request::get(url.resource()).body(String::new())?;
     *request.headers_mut() = headers;
     let socket = tokio::net::TcpStream::connect(proxy).await?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+    let mut builder = hyper::client::conn::http1::Builder::new();
+    let (mut sender, connection) = builder
+        .max_headers(RESPONSE_HEADERS_MAX)
+        .handshake(TokioIo::new(socket))
+        .await?;
     tokio::spawn(connection);
     Ok(sender.send_request(request).await?)
 }
@@ -239,6 +249,8 @@ async fn read_body(
     fetched: &mut Fetched,
 ) -> Result<Vec<u8>, String> {
     let encoding = header_text(&response, "content-encoding").to_ascii_lowercase();
+    let names = encoding.split(',').map(str::trim);
+    let encoding = Vec::from_iter(names.filter(|name| markup::is_in(ENCODINGS, name))).join(", ");
     let is_gzip = matches!(encoding.as_str(), "gzip" | "x-gzip");
     // A gzip stream can be endless and still produce nothing, so its own size is limited too.
     let limit = if is_gzip { 2 * BODY_MAX } else { most };
@@ -257,7 +269,7 @@ async fn read_body(
             Err(error) if !fetched.truncated => return Err(format!("its gzip data is damaged: {error}")),
             _ => fetched.truncated |= body.len() > most,
         }
-    } else if !is_gzip && !matches!(encoding.as_str(), "" | "identity") {
+    } else if !is_gzip && !encoding.is_empty() {
         fetched.note = Some(format!("the content encoding {encoding} is not supported"));
     }
     body.truncate(most);
@@ -277,7 +289,8 @@ fn store(body: &[u8], base: Option<&Url>, out: &Path, fetched: &mut Fetched) -> 
         return Ok(());
     }
     let content_type = fetched.content_type.to_ascii_lowercase();
-    let mut text = match charset::decode(body, &content_type, fetched.truncated) {
+    let mut notes = Vec::new();
+    let mut text = match charset::decode(body, &content_type, fetched.truncated, &mut notes) {
         Ok(text) => text,
         Err(why) => {
             fetched.note = Some(why);
@@ -286,13 +299,14 @@ fn store(body: &[u8], base: Option<&Url>, out: &Path, fetched: &mut Fetched) -> 
     };
     if let Some(base) = base {
         if html::is_html(&content_type, &text) {
-            text = html::to_text(&text, base, BODY_MAX);
+            text = html::to_text(&text, base, BODY_MAX, &mut notes);
         }
         fetched.truncated |= cut(&mut text, BODY_MAX);
         fetched.file = write("body.txt", text.as_bytes())?;
     }
     fetched.body_truncated = cut(&mut text, EXCERPT_MAX);
     fetched.body = Some(text);
+    fetched.note = (!notes.is_empty()).then(|| notes.join(". "));
     Ok(())
 }
 

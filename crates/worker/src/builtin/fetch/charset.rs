@@ -1,101 +1,161 @@
-//! Decodes a response body as text: UTF-8, UTF-16, or windows-1252, which the web also means by Latin-1 and ASCII.
+//! Decodes a response body as text, in any character set that browsers read.
 //!
-//! A byte order mark decides first, then the `Content-Type` header, then a declaration at the start of the document.
+//! A byte order mark decides first, then the `Content-Type` header, then a declaration in the document.
+//!
+//! Invariant: a note reports every guess, and every byte that was replaced.
 
-/// The characters of windows-1252 for the bytes 0x80 to 0x9F. The other bytes have their Unicode values.
-const HIGH: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
-/// The names of windows-1252 and its subsets, without punctuation.
-const WESTERN: [&str; 7] = [
-    "windows1252",
-    "cp1252",
-    "iso88591",
-    "latin1",
-    "l1",
-    "usascii",
-    "ascii",
-];
+use encoding_rs::{Encoding, ISO_2022_JP, UTF_8, WINDOWS_1252};
 
-pub(super) fn windows_1252(byte: u8) -> char {
-    let high = byte
-        .checked_sub(0x80)
-        .and_then(|index| HIGH.chars().nth(index.into()));
-    high.unwrap_or(char::from(byte))
-}
+use super::html::is_html;
+use super::markup::{Token, Tokens};
 
 /// Decodes `body`. `content_type` is in lower case. If the body `is_cut`, an incomplete last character is dropped.
 ///
 /// Errors: the body is binary, or its character set is not supported.
-pub(super) fn decode(body: &[u8], content_type: &str, is_cut: bool) -> Result<String, String> {
-    let is_text = ["text/", "json", "xml", "javascript"]
-        .iter()
-        .any(|word| content_type.contains(word));
-    let (label, body) = match body {
-        [0xEF, 0xBB, 0xBF, rest @ ..] => ("utf-8".to_owned(), rest),
-        [0xFF, 0xFE, rest @ ..] => ("utf-16le".to_owned(), rest),
-        [0xFE, 0xFF, rest @ ..] => ("utf-16be".to_owned(), rest),
-        _ => {
-            let label = value_of("charset", content_type).or_else(|| declared(body, content_type));
-            (label.unwrap_or_default(), body)
-        }
-    };
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = body.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let western = || body.iter().copied().map(windows_1252).collect();
-    let is_utf8 =
-        std::str::from_utf8(body).map_or_else(|error| is_cut && error.error_len().is_none(), |_| true);
+pub(super) fn decode(
+    body: &[u8],
+    content_type: &str,
+    is_cut: bool,
+    notes: &mut Vec<String>,
+) -> Result<String, String> {
+    let (as_utf8, is_damaged) = decode_as(UTF_8, body, is_cut);
+    let invalid = as_utf8.matches(char::REPLACEMENT_CHARACTER).count();
+    let valid = as_utf8.chars().filter(|c| !c.is_ascii()).count() - invalid;
+    let is_html = is_html(content_type, &as_utf8);
+    let is_text = is_html
+        || ["text/", "json", "xml", "javascript"]
+            .iter()
+            .any(|it| content_type.contains(it));
+    let (in_header, in_body) = (value_of("charset", content_type), declared(&as_utf8, is_html));
+    let marked = Encoding::for_bom(body).map(|(encoding, _)| encoding);
+    // A declaration that could be read as ASCII is not in UTF-16.
+    let own = in_body
+        .as_deref()
+        .and_then(named)
+        .filter(|it| it.is_ascii_compatible() || *it == ISO_2022_JP);
+    let known = marked.or(in_header.as_deref().and_then(named)).or(own);
+    let unknown = in_header.or(in_body).filter(|label| named(label).is_none());
     let binary = || "the body is not text".to_owned();
-    let mut text: String = match label.replace(['-', '_'], "").as_str() {
-        "utf8" => String::from_utf8_lossy(body).into_owned(),
-        "utf16" | "utf16le" => utf16(u16::from_le_bytes),
-        "utf16be" => utf16(u16::from_be_bytes),
-        "" if is_utf8 => String::from_utf8_lossy(body).into_owned(),
-        "" if is_text => western(),
-        "" => return Err(binary()),
-        name if WESTERN.contains(&name) => western(),
+    let encoding = match (known, unknown) {
+        (Some(encoding), _) => encoding,
         // Nearly all character sets agree on ASCII. ISO 2022 does not, after an escape.
-        _ if body.is_ascii() && !body.contains(&0x1B) => western(),
-        _ => return Err(format!("the character set {label} is not supported")),
+        (None, Some(label)) if is_damaged || body.contains(&0x1B) => {
+            return Err(format!("the character set {label} is not supported"));
+        }
+        _ if !is_damaged || (valid >= invalid && (is_text || content_type.is_empty())) => UTF_8,
+        _ if is_text => WINDOWS_1252,
+        _ => return Err(binary()),
     };
+    let ((text, has_errors), name) = (decode_as(encoding, body, is_cut), encoding.name());
     if text.contains('\0') {
         return Err(binary());
     }
-    if is_cut && text.ends_with(char::REPLACEMENT_CHARACTER) {
-        text.pop();
+    if known.is_none() && is_damaged {
+        notes.push(format!("no character set is declared; {name} is a guess"));
+    } else if encoding != UTF_8 && !is_damaged && valid > 0 {
+        notes.push(format!(
+            "the body was read as the declared {name}, but may be UTF-8"
+        ));
+    }
+    if has_errors {
+        notes.push(format!(
+            "bytes that are not valid {name} were replaced with U+FFFD"
+        ));
     }
     Ok(text)
 }
 
-/// Finds the character set that an HTML or XML document declares in its first 1024 bytes.
-fn declared(body: &[u8], content_type: &str) -> Option<String> {
-    let start = String::from_utf8_lossy(&body[..body.len().min(1024)]).to_ascii_lowercase();
-    let is_html = super::html::is_html(content_type, &start);
-    let label = start
-        .split('<')
-        .skip(1)
-        .find_map(|tag| match tag.split_once('>')?.0 {
-            tag if tag.starts_with("meta") && is_html => value_of("charset", tag),
-            tag if tag.starts_with("?xml") && start.starts_with("<?xml") => value_of("encoding", tag),
-            _ => None,
-        });
-    // A declaration that could be read as ASCII is not in UTF-16.
-    label.filter(|label| !label.starts_with("utf-16"))
+/// Returns the text, and whether it has replacements for invalid bytes.
+fn decode_as(encoding: &'static Encoding, body: &[u8], is_cut: bool) -> (String, bool) {
+    let mut decoder = encoding.new_decoder_with_bom_removal();
+    let mut text = String::with_capacity(decoder.max_utf8_buffer_length(body.len()).unwrap_or_default());
+    let (_, _, has_errors) = decoder.decode_to_string(body, &mut text, !is_cut);
+    (text, has_errors)
+}
+
+/// Finds a character set by its name, also with unusual punctuation as in `latin-1` or `utf16`.
+fn named(label: &str) -> Option<&'static Encoding> {
+    let bare = label.replace(['-', '_'], "");
+    let (letters, digits) = bare.split_at(bare.find(|c: char| c.is_ascii_digit()).unwrap_or(0));
+    let spellings = [
+        label,
+        &label.replace('_', "-"),
+        &bare,
+        &format!("{letters}-{digits}"),
+    ];
+    spellings
+        .iter()
+        .find_map(|it| Encoding::for_label_no_replacement(it.as_bytes()))
+}
+
+/// Finds the character set that an XML declaration, or a `<meta>` anywhere in an HTML page, names.
+fn declared(text: &str, is_html: bool) -> Option<String> {
+    let xml = text.strip_prefix("<?xml").and_then(|rest| rest.split_once('>'));
+    let mut labels = Tokens::new(if is_html { text } else { "" }).filter_map(|token| match token {
+        Token::Tag(tag) if tag.name == "meta" => tag.attribute("charset").or_else(|| {
+            tag.attribute("http-equiv")?;
+            value_of("charset", &tag.attribute("content")?.to_ascii_lowercase())
+        }),
+        _ => None,
+    });
+    let in_meta = || labels.find_map(|label| word(&label));
+    xml.and_then(|(head, _)| value_of("encoding", head))
+        .or_else(in_meta)
 }
 
 /// Returns the word after `key=`, without quotes.
 fn value_of(key: &str, text: &str) -> Option<String> {
     let value = text.split_once(key)?.1.trim_start().strip_prefix('=')?;
+    word(value)
+}
+
+fn word(value: &str) -> Option<String> {
     let word = value.trim_start_matches([' ', '"', '\'']).chars();
     let word: String = word
         .take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c))
+        .take(40)
         .collect();
     Some(word).filter(|word| !word.is_empty())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    fn decode(body: &[u8], content_type: &str, is_cut: bool) -> Result<String, String> {
+        super::decode(body, content_type, is_cut, &mut Vec::new())
+    }
+
+    #[test]
+    fn guessed_character_set_and_replaced_bytes_are_reported() {
+        let late = format!("<script>'<meta charset=koi8-r>'{}</script>", " ".repeat(1200));
+        let late = [late.as_bytes(), b"<meta charset=windows-1250>P\xF8\xEDli\x9A"].concat();
+        let equiv =
+            b"<!--<meta charset=gbk>--><meta http-equiv=content-type content='a;charset=cp1251'>\xEC\xE8\xF0";
+        let cases: [(&[u8], &str, &str, &str); 9] = [
+            (&late, "", "Příliš", ""),
+            (equiv, "; charset=none", "мир", ""),
+            (
+                b"<?xml version='1.0' encoding='Shift_JIS'?>\x93\xFA",
+                "",
+                "日",
+                "",
+            ),
+            (b"<meta charset=utf-16>\xC3\xB6", "", "ö", ""),
+            (b"K\xF6ln", "; charset=latin-1", "Köln", ""),
+            (b"K\xC3\xB6ln \xA9", "", "Köln \u{fffd}", "UTF-8 is a guess"),
+            (b"\xEC\xE8\xF0", "", "ìèð", "windows-1252 is a guess"),
+            (b"K\xF6ln", "; charset=utf-8", "K\u{fffd}ln", "not valid UTF-8"),
+            (b"\xC3\xB6", "; charset=latin1", "Ã¶", "may be UTF-8"),
+        ];
+        for (body, parameter, end, note) in cases {
+            let mut notes = Vec::new();
+            let text = super::decode(body, &format!("text/html{parameter}"), false, &mut notes).unwrap();
+            assert!(text.ends_with(end), "{text}");
+            assert!(
+                notes.concat().contains(note) && notes.is_empty() == note.is_empty(),
+                "{end}: {notes:?}"
+            );
+        }
+    }
 
     #[test]
     fn fetched_text_is_decoded_by_mark_header_or_declaration() {
@@ -133,6 +193,6 @@ mod tests {
         let why = |body: &[u8], content_type| decode(body, content_type, false).unwrap_err();
         assert!(why(b"\x89PNG", "image/png").contains("not text"));
         assert!(why(b"a\0b", "text/plain").contains("not text"));
-        assert!(why(b"\x93\xFA", "text/html; charset=shift_jis").contains("shift_jis is not supported"));
+        assert!(why(b"\x93\xFA", "text/html; charset=ibm037").contains("ibm037 is not supported"));
     }
 }

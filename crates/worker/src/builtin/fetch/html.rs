@@ -1,13 +1,12 @@
 //! Converts HTML to readable text in one pass, without building a tree. Headings, lists, table rows and links are kept.
 //!
 //! Invariants: any input gives some text, in time proportional to its length; the text has no control characters other
-//! than newlines and tabs.
+//! than newlines and tabs; deleted and inserted text is marked; a note reports text that was left out.
 
-use super::charset::windows_1252;
+use super::markup::{self, Tag, Token, Tokens, starts_with};
+use super::style::{Elements, Style};
 use crate::builtin::url::Url;
 
-/// Elements whose content is not shown. It is skipped up to the end tag, because a script can contain anything.
-const HIDDEN: &str = "script style template svg iframe";
 /// Elements that have an empty line before and after them.
 const PARAGRAPHS: &str = "p title h1 h2 h3 h4 h5 h6 pre blockquote table dl figure hr";
 /// Elements that have their own lines.
@@ -15,20 +14,10 @@ const LINES: &str = "div li tr dt dd caption figcaption section article aside he
                      details summary option fieldset";
 /// The deepest indentation of a list, in levels.
 const DEPTH_MAX: usize = 8;
-/// The entities for U+00A0 to U+00FF, in order.
-const LATIN: &str = "nbsp iexcl cent pound curren yen brvbar sect uml copy ordf laquo not shy reg macr deg plusmn sup2 \
-    sup3 acute micro para middot cedil sup1 ordm raquo frac14 frac12 frac34 iquest Agrave Aacute Acirc Atilde Auml \
-    Aring AElig Ccedil Egrave Eacute Ecirc Euml Igrave Iacute Icirc Iuml ETH Ntilde Ograve Oacute Ocirc Otilde Ouml \
-    times Oslash Ugrave Uacute Ucirc Uuml Yacute THORN szlig agrave aacute acirc atilde auml aring aelig ccedil egrave \
-    eacute ecirc euml igrave iacute icirc iuml eth ntilde ograve oacute ocirc otilde ouml divide oslash ugrave uacute \
-    ucirc uuml yacute thorn yuml";
-/// Other common entities, each followed by its character. An unknown entity stays as it is.
-const COMMON: &str = "amp& lt< gt> quot\" apos' ndash– mdash— lsquo‘ rsquo’ sbquo‚ ldquo“ rdquo” bdquo„ lsaquo‹ \
-    rsaquo› hellip… bull• dagger† euro€ trade™ minus− larr← uarr↑ rarr→ darr↓ harr↔ le≤ ge≥ ne≠ infin∞ check✓ OEligŒ \
-    oeligœ alphaα betaβ gammaγ deltaδ epsilonε zetaζ etaη thetaθ iotaι kappaκ lambdaλ muμ nuν xiξ piπ rhoρ sigmaσ tauτ \
-    upsilonυ phiφ chiχ psiψ omegaω GammaΓ DeltaΔ ThetaΘ LambdaΛ PiΠ SigmaΣ PhiΦ PsiΨ OmegaΩ sum∑ radic√ asymp≈ equiv≡ \
-    prime′ Prime″ permil‰ rArr⇒ hearts♥ ScaronŠ scaronš ensp\u{2002} emsp\u{2003} \
-    thinsp\u{2009} zwnj\u{200c} zwj\u{200d}";
+/// Spans are followed in this many columns of a table.
+const COLUMNS_MAX: usize = 256;
+/// The lines of a table cell up to this size in bytes are joined. A larger cell is probably part of the page's layout.
+const CELL_MAX: usize = 500;
 
 /// Whether a response is HTML. `content_type` is in lower case; if it is empty, the start of `text` decides.
 pub(super) fn is_html(content_type: &str, text: &str) -> bool {
@@ -38,7 +27,7 @@ pub(super) fn is_html(content_type: &str, text: &str) -> bool {
 }
 
 /// Converts a page that came from `base`. Stops soon after the text has grown beyond `most` bytes.
-pub(super) fn to_text(html: &str, base: &Url, most: usize) -> String {
+pub(super) fn to_text(html: &str, base: &Url, most: usize, notes: &mut Vec<String>) -> String {
     let mut page = Page {
         base: base.clone(),
         text: String::new(),
@@ -48,25 +37,43 @@ pub(super) fn to_text(html: &str, base: &Url, most: usize) -> String {
         lists: Vec::new(),
         link: None,
         cell: None,
+        tables: vec![Table::default()],
+        style: Style::Plain,
+        marked: Style::Plain,
         is_preformatted: false,
     };
-    let mut rest = html;
-    while !rest.is_empty() && page.text.len() <= most {
-        let (words, markup) = rest.split_at(rest.find('<').unwrap_or(rest.len()));
-        page.write(&unescape(words));
-        rest = match markup.as_bytes() {
-            [] => "",
-            [_, b'!', b'-', b'-', ..] => after(&markup[2..], "-->"),
-            [_, b'!' | b'?', ..] => after(markup, ">"),
-            [_, b'/', first, ..] | [_, first, ..] if first.is_ascii_alphabetic() => {
-                page.element(&markup[1..])
+    let (mut tokens, mut elements, mut has_hidden) = (Tokens::new(html), Elements::default(), false);
+    while page.text.len() <= most
+        && let Some(token) = tokens.next()
+    {
+        match token {
+            Token::Text(words) => {
+                page.style = elements.style();
+                has_hidden |=
+                    matches!(page.style, Style::Invisible | Style::Hidden) && !words.trim().is_empty();
+                page.write(&words);
             }
-            _ => {
-                page.write("<");
-                &markup[1..]
+            Token::Tag(tag) => {
+                page.style = elements.follow(&tag);
+                if page.style < Style::Hidden {
+                    page.element(&tag);
+                }
             }
-        };
+        }
     }
+    if has_hidden {
+        notes.push("text that the page hides was left out".to_owned());
+    }
+    let is_foreign = elements.style() == Style::Foreign;
+    if let Some(construct) = tokens
+        .unclosed
+        .or(is_foreign.then(|| "<svg> or <template>".to_owned()))
+    {
+        notes.push(format!(
+            "the rest of the page was skipped, because it is inside an unclosed {construct}"
+        ));
+    }
+    page.end_mark();
     page.end_link();
     page.text.truncate(page.text.trim_end().len());
     page.text
@@ -86,11 +93,47 @@ struct Page {
     link: Option<(String, usize)>,
     /// Where the text of the current row's last cell starts.
     cell: Option<usize>,
+    /// The open tables, after one for cells outside of any table.
+    tables: Vec<Table>,
+    /// The style of the words being written, and that of the mark that is open in the text.
+    style: Style,
+    marked: Style,
     is_preformatted: bool,
+}
+
+#[derive(Default)]
+struct Table {
+    row: usize,
+    /// The first column after the row's last cell, and the number of columns that the row's text has.
+    column: usize,
+    written: usize,
+    /// For each column, the first row that no cell from above spans.
+    free_from: Vec<usize>,
+}
+
+impl Table {
+    /// Places the row's next cell, and returns its column.
+    fn place(&mut self, cell: &Tag<'_>) -> usize {
+        let span = |name| cell.attribute(name)?.trim().parse::<u16>().ok().map(usize::from);
+        let spanned = self.free_from.iter().skip(self.column);
+        let column = self.column + spanned.take_while(|row| **row > self.row).count();
+        self.column = (column + span("colspan").unwrap_or(1).max(1)).min(COLUMNS_MAX);
+        // A span of 0 reaches to the end of the row group.
+        let end = span("rowspan").map_or(0, |rows| if rows == 0 { usize::MAX } else { self.row + rows });
+        self.free_from.resize(self.free_from.len().max(self.column), 0);
+        for row in &mut self.free_from[column..self.column] {
+            *row = end.max(*row);
+        }
+        column
+    }
 }
 
 impl Page {
     fn write(&mut self, words: &str) {
+        if self.style >= Style::Invisible {
+            self.space |= self.style == Style::Invisible;
+            return;
+        }
         for symbol in words.chars() {
             if symbol == '\n' && self.is_preformatted {
                 self.newlines += usize::from(self.newlines < 2);
@@ -101,12 +144,23 @@ impl Page {
                 if self.cell == Some(self.text.len()) {
                     self.newlines = 0;
                 }
+                if self.newlines > 0 || self.style != self.marked {
+                    self.end_mark();
+                }
                 if !self.text.is_empty() {
                     let is_spaced = self.space && self.newlines == 0;
                     self.text
                         .push_str(if is_spaced { " " } else { &"\n\n"[..self.newlines] });
                 }
                 self.text.push_str(&self.marker);
+                match (self.style, std::mem::replace(&mut self.marked, self.style)) {
+                    (Style::Deleted, Style::Plain) => self.text.push_str("[deleted: "),
+                    (Style::Inserted, Style::Plain) => self.text.push_str("[inserted: "),
+                    _ => {}
+                }
+                if symbol == '|' && self.cell.is_some() {
+                    self.text.push('\\');
+                }
                 self.text.push(symbol);
                 self.marker.clear();
                 (self.newlines, self.space) = (0, false);
@@ -114,19 +168,25 @@ impl Page {
         }
     }
 
-    /// Handles the tag whose `<` precedes `markup`. Returns the input that follows.
-    fn element<'a>(&mut self, markup: &'a str) -> &'a str {
-        let (tag, rest) = Tag::read(markup);
-        let name = tag.name.as_str();
-        let is_in = |names: &str| names.split(' ').any(|one| one == name);
-        if is_in(HIDDEN) && !tag.is_end && !(tag.is_empty && name == "svg") {
-            let end = rest
-                .match_indices("</")
-                .find(|(at, _)| starts_with(&rest[at + 2..], name));
-            return end.map_or("", |(at, _)| after(&rest[at..], ">"));
+    fn end_mark(&mut self) {
+        if std::mem::take(&mut self.marked) != Style::Plain {
+            self.text.push(']');
         }
+    }
+
+    fn element(&mut self, tag: &Tag<'_>) {
+        let name = tag.name.as_str();
+        let is_in = |names: &str| markup::is_in(names, name);
         if is_in("tr table") && self.cell.take().is_some() {
             self.newlines = 1;
+        }
+        let is_nested = self.tables.len() > 1;
+        match (name, tag.is_end, self.tables.last_mut()) {
+            ("table", false, _) if !tag.is_empty => self.tables.push(Table::default()),
+            ("table", true, _) if is_nested => drop(self.tables.pop()),
+            ("tr", false, Some(table)) => (table.row, table.column) = (table.row + 1, 0),
+            ("thead" | "tbody" | "tfoot", _, Some(table)) => table.free_from.clear(),
+            _ => {}
         }
         let is_list = is_in("ul ol menu");
         if is_list && tag.is_end {
@@ -138,6 +198,7 @@ impl Page {
         }
         match (name, tag.is_end) {
             ("br", _) => self.newlines += usize::from(self.newlines < 2),
+            ("pre" | "ul" | "menu" | "ol", _) if tag.is_empty => {}
             ("pre", _) => self.is_preformatted = !tag.is_end,
             ("ul" | "menu", false) => self.lists.push(None),
             ("ol", false) => {
@@ -149,10 +210,11 @@ impl Page {
                 self.marker = "#".repeat(usize::from(name.as_bytes()[1] - b'0')) + " ";
             }
             ("li" | "tr" | "h1" | "h2" | "h3" | "h4" | "h5" | "h6", _) => self.marker.clear(),
-            ("td" | "th", false) => self.begin_cell(),
+            ("td" | "th", false) => self.begin_cell(tag),
             ("button" | "select" | "textarea", _) => self.space = true,
             // Without a mark, 10<sup>6</sup> would read as 106.
             ("sup", false) => self.write("^"),
+            ("sub", false) if self.text.ends_with(|c: char| c.is_ascii_digit()) => self.write("_"),
             ("img", false) => self.write(&format!(" {} ", tag.attribute("alt").unwrap_or_default())),
             ("a", _) => {
                 self.end_link();
@@ -165,15 +227,27 @@ impl Page {
             }
             _ => {}
         }
-        rest
     }
 
-    fn begin_cell(&mut self) {
-        if self.cell.is_some() {
-            self.newlines = 0;
+    /// Starts a cell in its column. Columns that other cells span are written as empty cells.
+    fn begin_cell(&mut self, tag: &Tag<'_>) {
+        self.end_mark();
+        let Some(table) = self.tables.last_mut() else {
+            return;
+        };
+        let column = table.place(tag);
+        match self.cell.take() {
+            Some(start) if self.text.len() - start <= CELL_MAX || !self.text[start..].contains('\n') => {
+                let cell = self.text.split_off(start);
+                self.text.push_str(&cell.replace("\n\n", " ").replace('\n', " "));
+                self.newlines = 0;
+            }
+            // After a long cell or a nested table, the row continues on a new line.
+            _ => (table.written, self.newlines) = (0, self.newlines.max(1)),
         }
-        self.space = true;
-        self.write("| ");
+        let bars = (column + 1).saturating_sub(table.written).max(1);
+        (table.written, self.space, self.style) = (column + 1, true, Style::Plain);
+        self.write(&"| ".repeat(bars));
         self.cell = Some(self.text.len());
     }
 
@@ -200,113 +274,106 @@ impl Page {
     }
 }
 
-struct Tag<'a> {
-    /// The name, in lower case.
-    name: String,
-    is_end: bool,
-    /// Whether the tag ends with `/>`.
-    is_empty: bool,
-    attributes: Vec<(&'a str, &'a str)>,
-}
-
-impl<'a> Tag<'a> {
-    /// Reads a tag from after its `<`. Returns it and the input after its `>`.
-    fn read(markup: &'a str) -> (Tag<'a>, &'a str) {
-        let until = |text: &'a str, ends: &str| {
-            let end = text.find(|c: char| c.is_ascii_whitespace() || ends.contains(c));
-            text.split_at(end.unwrap_or(text.len()))
-        };
-        let (name, mut rest) = until(markup.trim_start_matches('/'), "/>");
-        let mut attributes = Vec::new();
-        loop {
-            rest = rest.trim_start_matches(|c: char| c.is_ascii_whitespace() || c == '/');
-            if rest.is_empty() || rest.starts_with('>') {
-                break;
-            }
-            let (key, more) = until(rest, "/>=");
-            rest = more.trim_ascii_start();
-            if let Some(more) = rest.strip_prefix('=').map(str::trim_ascii_start) {
-                let (value, more) = match more.chars().next() {
-                    Some(quote @ ('"' | '\'')) => more[1..].split_once(quote).unwrap_or_default(),
-                    _ => until(more, ">"),
-                };
-                attributes.push((key, value));
-                rest = more;
-            }
-        }
-        let tag = Tag {
-            name: name.to_ascii_lowercase(),
-            is_end: markup.starts_with('/'),
-            is_empty: markup[..markup.len() - rest.len()].ends_with('/'),
-            attributes,
-        };
-        (tag, after(rest, ">"))
-    }
-
-    fn attribute(&self, name: &str) -> Option<String> {
-        let found = self
-            .attributes
-            .iter()
-            .find(|(key, _)| key.eq_ignore_ascii_case(name));
-        found.map(|(_, value)| unescape(value))
-    }
-}
-
-fn after<'a>(text: &'a str, mark: &str) -> &'a str {
-    text.split_once(mark).map_or("", |(_, rest)| rest)
-}
-
-fn starts_with(text: &str, prefix: &str) -> bool {
-    text.get(..prefix.len())
-        .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-}
-
-/// Replaces entities such as `&amp;` and `&#228;`.
-fn unescape(text: &str) -> String {
-    let mut pieces = text.split('&');
-    let mut plain = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let known = piece
-            .split_once(';')
-            .and_then(|(name, rest)| Some((entity(name)?, rest)));
-        let (symbol, rest) = known.unwrap_or(('&', piece));
-        plain.push(symbol);
-        plain.push_str(rest);
-    }
-    plain
-}
-
-fn entity(name: &str) -> Option<char> {
-    if let Some(digits) = name.strip_prefix('#') {
-        let (digits, radix) = digits
-            .strip_prefix(['x', 'X'])
-            .map_or((digits, 10), |hex| (hex, 16));
-        let number = u32::from_str_radix(digits, radix).ok()?;
-        // HTML reads the numbers 128 to 159 as windows-1252.
-        return u8::try_from(number)
-            .ok()
-            .map(windows_1252)
-            .or(char::from_u32(number));
-    }
-    let common = COMMON
-        .split(' ')
-        .find_map(|entry| entry.strip_prefix(name)?.parse().ok());
-    common.or_else(|| {
-        LATIN
-            .split(' ')
-            .zip('\u{a0}'..)
-            .find(|(one, _)| *one == name)
-            .map(|(_, symbol)| symbol)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::builtin::url::tests::random_texts;
 
     fn text(html: &str) -> String {
-        to_text(html, &Url::parse("https://a.test/docs/page").unwrap(), 10_000)
+        noted(html).0
+    }
+
+    fn noted(html: &str) -> (String, String) {
+        let (base, mut notes) = (Url::parse("https://a.test/docs/page").unwrap(), Vec::new());
+        (to_text(html, &base, 10_000, &mut notes), notes.concat())
+    }
+
+    #[test]
+    fn deleted_and_inserted_text_is_marked() {
+        for (html, expected) in [
+            (
+                "Price <del>20</del><ins>15</ins> EUR",
+                "Price [deleted: 20][inserted: 15] EUR",
+            ),
+            ("<STRIKE>2<b>0</b> </strike>15", "[deleted: 20] 15"),
+            (
+                "<b style='Text-Decoration: red line-through'>20</b>15",
+                "[deleted: 20]15",
+            ),
+            ("<del><p>a<li>b</del>c", "[deleted: a]\n- [deleted: b]c"),
+            (
+                "<tr style=text-decoration:line-through><td>a<td>b<tr><td>c",
+                "| [deleted: a] | [deleted: b]\n| c",
+            ),
+        ] {
+            assert_eq!(noted(html), (expected.to_owned(), String::new()));
+        }
+    }
+
+    #[test]
+    fn hidden_text_is_left_out_and_reported() {
+        for (html, expected) in [
+            (
+                "<s>in stock</s> <span hidden>sold out</span>",
+                "[deleted: in stock]",
+            ),
+            (
+                "a<div style='DISPLAY : none!important'><div>x</div><a href=/>x</a></div>b",
+                "ab",
+            ),
+            ("<p hidden>x<p>a<ul><li hidden>x<ul><li>x</ul><li>b", "a\n\n- b"),
+            (
+                "<body hidden><input hidden><img hidden alt=x><i hidden/>a<dialog>x</dialog>",
+                "a",
+            ),
+            (
+                "<table><tr hidden><td>x<tr><td style=visibility:hidden>x<td>a</table>b",
+                "| | a\n\nb",
+            ),
+        ] {
+            let note = "text that the page hides was left out";
+            assert_eq!(noted(html), (expected.to_owned(), note.to_owned()));
+        }
+    }
+
+    #[test]
+    fn self_closing_elements_are_empty_and_a_skipped_remainder_is_reported() {
+        for html in [
+            "<script src=\"a.js\"/><style/><iframe/><template/>a<script>x</script><![CDATA[<b]]>",
+            "<script src='a.js'/>x</script><script src=/a/>x</scripts></script>a&lt;b",
+            "<svg><svg></svg>x<style/></svg><template><template></template>x</template>a&lt;b",
+        ] {
+            assert_eq!(noted(html), ("a<b".to_owned(), String::new()), "{html}");
+        }
+        for start in ["<script>", "<!--", "<a href='>", "<svg>", "<![CDATA["] {
+            let (text, note) = noted(&format!("a{start}<p>b"));
+            assert!(
+                text == "a" && note.contains("rest of the page was skipped"),
+                "{start}"
+            );
+        }
+    }
+
+    #[test]
+    fn table_cells_stay_in_their_columns() {
+        for (rows, expected) in [
+            ("<td rowspan=2>a<td>b<tr><td>c<tr><td>d", "| a | b\n| | c\n| d"),
+            (
+                "<td>a<td colspan=2 rowspan=2>b<td>c<tr><td>d<td>e",
+                "| a | b | | c\n| d | | | e",
+            ),
+            (
+                "<td rowspan=0>a<tr><td>b<tbody><tr><td colspan=999>c",
+                "| a\n| | b\n| c",
+            ),
+            ("<td>a<br>b<p>c|d<td>e", "| a b c\\|d | e"),
+            (
+                "<td rowspan=2><table><tr><td>a</table><td>b<tr><td>c",
+                "|\n\n| a\n\n| | b\n| | c",
+            ),
+        ] {
+            assert_eq!(text(&format!("<table><tr>{rows}</table>")), expected);
+        }
     }
 
     #[test]
@@ -343,7 +410,8 @@ mod tests {
     #[test]
     fn any_html_gives_text_without_control_characters() {
         let pieces = "<,>,</,/>,<a href=,<pre>,<li>,<ol>,</ol>,<h1>,<td>,<br>,<!--,-->,<svg,=,\",',&,&#,27;,;,ü, ,\n,\
-                      \u{1b},\u{a0},word,<img alt=,</a>";
+                      \u{1b},\u{a0},word,<img alt=,</a>,<del>,</del>,<ins>,<p hidden>,<tr>,<table>,\
+                      </table>,<td rowspan=2 colspan=255>,<style/>,<![CDATA[";
         for html in random_texts(&pieces.split(',').collect::<Vec<_>>(), 3000) {
             let plain = text(&html);
             assert!(!plain.contains(|c: char| c.is_control() && c != '\n'), "{html:?}");

@@ -149,3 +149,24 @@ async fn fetch_refuses_invalid_parameters_before_any_request() {
         assert!(why.contains(cause), "{why}");
     }
 }
+
+#[tokio::test]
+async fn fetch_ignores_false_content_encodings_and_notes_its_guesses() {
+    let params = r#"{"url":"https://a.test/","text":true}"#;
+    let guesses =
+        "no character set is declared; windows-1252 is a guess. text that the page hides was left out";
+    for (encoding, body, note) in [
+        ("UTF-8", Some("Köln"), guesses),
+        ("identity, none", Some("Köln"), guesses),
+        ("UTF-8, br", None, "the content encoding br is not supported"),
+    ] {
+        let cookies = "Set-Cookie: a=b\n".repeat(150);
+        let head = format!("200 OK\n{cookies}Content-Type: text/html\nContent-Encoding: {encoding}");
+        let page = response(&head, b"K\xF6ln<p hidden>x");
+        let fetched = exchange(params, vec![page], b"").await.result.unwrap();
+        assert_eq!(
+            (fetched.body.as_deref(), fetched.note.as_deref()),
+            (body, Some(note))
+        );
+    }
+}
