@@ -233,10 +233,8 @@ impl Signature {
             .and_then(|rest| rest.strip_suffix(END));
         let body: String = body.ok_or_else(malformed)?.split_ascii_whitespace().collect();
         let bytes = STANDARD.decode(body).map_err(|_| malformed())?;
-        let [key, namespace, reserved, hash, value] = fields(&bytes).ok_or_else(malformed)?;
-        if !reserved.is_empty() {
-            return Err(malformed());
-        }
+        // The format requires that the reserved field is ignored. As in OpenSSH, it is empty in the signed data.
+        let [key, namespace, _reserved, hash, value] = fields(&bytes).ok_or_else(malformed)?;
         Ok(Signature {
             key: PublicKey::decode(key)
                 .ok_or_else(|| format!("a signature's key is not supported; {SUPPORTED}"))?,

@@ -143,3 +143,17 @@ fn ssh_keygen_accepts_our_test_signatures_and_those_of_emulated_tokens() {
         assert!(!both_accept(dir.path(), &armor(&bytes), b"manifest"));
     }
 }
+
+#[test]
+fn reserved_field_of_a_signature_is_ignored() {
+    if is_missing("reserved_field_of_a_signature_is_ignored") {
+        return;
+    }
+    let mut bytes = Key::new(1).raw(NAMESPACE, b"manifest");
+    let empty = wire(&[NAMESPACE.as_bytes(), b""]);
+    let at = bytes.windows(empty.len()).position(|it| it == empty).unwrap();
+    bytes.splice(at..at + empty.len(), wire(&[NAMESPACE.as_bytes(), b"later"]));
+    let dir = tempfile::tempdir().unwrap();
+    assert!(both_accept(dir.path(), &armor(&bytes), b"manifest"));
+    assert!(!both_accept(dir.path(), &armor(&bytes), b"altered"));
+}
