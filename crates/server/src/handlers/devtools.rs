@@ -3,9 +3,6 @@
 //! The browser is untrusted. Every response has a size limit and a timeout, only a validated id from it becomes part of
 //! a request, and its text never becomes part of an error.
 
-mod websocket;
-
-use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -13,6 +10,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::upgrade::Upgraded;
@@ -22,9 +20,10 @@ use palyra_pki::PeerIdentity;
 use palyra_state::Id;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
+use tokio_websockets::{ClientBuilder, Limits, Message};
 
 /// The timeout of each exchange with the browser.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,6 +33,8 @@ const HEADERS_MAX: usize = 64 * 1024;
 const JSON_MAX: usize = 1 << 20;
 /// The maximum size of a screenshot in base64, in bytes.
 const SCREENSHOT_MAX: usize = 16 << 20;
+/// The most pings during a screenshot. Each queues a pong, which stays in memory if the browser does not read.
+const PINGS_MAX: usize = 100;
 /// The first bytes of every PNG file: its signature and the start of its header chunk.
 const PNG: &[u8] = b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR";
 /// The only command of a screenshot. It neither activates nor resizes the page, so a script does not notice it.
@@ -43,6 +44,7 @@ const CAPTURE: &str = "Page.captureScreenshot";
 const CAPTURE_BACKOFF: Duration = Duration::from_millis(200);
 const CAPTURE_SILENCE: Duration = Duration::from_secs(2);
 const NOT_CHROMIUM: &str = "sent a response that is not valid or too large";
+const CLOSED: &str = "closed the connection";
 
 /// An HTTP/1.1 connection to a session's DevTools server. Dropping it closes the stream.
 pub(crate) struct DevTools {
@@ -127,7 +129,7 @@ impl DevTools {
             .insert(header::HOST, HeaderValue::from_static("localhost"));
         let failed = |error: hyper::Error| match error.is_parse() {
             true => NOT_CHROMIUM,
-            false => "closed the connection",
+            false => CLOSED,
         };
         self.requests.ready().await.map_err(failed)?;
         Ok(self
@@ -177,19 +179,12 @@ impl DevTools {
         let targets: Vec<Target> = self.json("/json/list").await?;
         let page = targets.iter().find(|target| target.r#type == "page");
         let page = page.ok_or("has no open page")?;
-        let key = HeaderValue::try_from(BASE64_STANDARD.encode(random::<16>())).map_err(|_| NOT_CHROMIUM)?;
+        let mut key = [0; 16];
+        palyra_platform::fill_random(&mut key);
+        let key = HeaderValue::try_from(BASE64_STANDARD.encode(key)).map_err(|_| NOT_CHROMIUM)?;
         let handshake = HeaderMap::from_iter([(header::SEC_WEBSOCKET_KEY, key)]);
         let (_, socket) = self.upgrade("page", &page.id, handshake).await?;
-        let ((from, to), refused) = (tokio::io::split(socket), Notify::new());
-        let image = tokio::select! {
-            biased;
-            image = read_image(from, &refused) => image,
-            error = request_images(to, &refused) => Err(error),
-        };
-        let image = image.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData | io::ErrorKind::FileTooLarge => NOT_CHROMIUM,
-            _ => "closed the connection",
-        })?;
+        let image = take_image(socket).await?;
         let png = BASE64_STANDARD
             .decode(image.data)
             .ok()
@@ -199,15 +194,26 @@ impl DevTools {
     }
 }
 
+/// Takes a screenshot over a page's WebSocket, whose handshake is complete.
+async fn take_image(socket: impl AsyncRead + AsyncWrite + Unpin) -> Result<Image, &'static str> {
+    let limits = Limits::default().max_payload_len(Some(SCREENSHOT_MAX));
+    let (to, from) = ClientBuilder::new().limits(limits).take_over(socket).split();
+    let refused = Notify::new();
+    tokio::select! {
+        biased;
+        image = read_image(from, &refused) => image,
+        () = request_images(to, &refused) => Err(CLOSED),
+    }
+}
+
 /// Repeats the screenshot command until it is cancelled or a write fails.
-async fn request_images(mut to: WriteHalf<TokioIo<Upgraded>>, refused: &Notify) -> io::Error {
+async fn request_images(mut to: impl Sink<Message> + Unpin, refused: &Notify) {
     let mut id = 0;
     loop {
         id += 1;
         let command = serde_json::json!({ "id": id, "method": CAPTURE, "params": { "format": "png" } });
-        let frame = websocket::short_text(&command.to_string(), random());
-        if let Err(error) = to.write_all(&frame).await.and(to.flush().await) {
-            return error;
+        if to.send(Message::text(command.to_string())).await.is_err() {
+            return;
         }
         if tokio::time::timeout(CAPTURE_SILENCE, refused.notified())
             .await
@@ -219,10 +225,24 @@ async fn request_images(mut to: WriteHalf<TokioIo<Upgraded>>, refused: &Notify) 
 }
 
 /// Returns the first image that the page sends, and reports each error response to `refused`.
-async fn read_image(mut from: ReadHalf<TokioIo<Upgraded>>, refused: &Notify) -> io::Result<Image> {
+async fn read_image(
+    mut from: impl Stream<Item = Result<Message, tokio_websockets::Error>> + Unpin,
+    refused: &Notify,
+) -> Result<Image, &'static str> {
+    let mut pings = 0;
     loop {
-        let message = websocket::read_text(&mut from, SCREENSHOT_MAX).await?;
-        let captured: Captured = serde_json::from_slice(&message).map_err(|_| io::ErrorKind::InvalidData)?;
+        let message = from.next().await.ok_or(CLOSED)?.map_err(|error| match error {
+            tokio_websockets::Error::Io(_) => CLOSED,
+            _ => NOT_CHROMIUM,
+        })?;
+        pings += usize::from(message.is_ping());
+        let text = match message.as_text() {
+            Some(text) => text,
+            None if message.is_close() => return Err(CLOSED),
+            None if message.is_binary() || pings > PINGS_MAX => return Err(NOT_CHROMIUM),
+            None => continue,
+        };
+        let captured: Captured = serde_json::from_str(text).map_err(|_| NOT_CHROMIUM)?;
         match (captured.id, captured.result) {
             (Some(_), Some(image)) => return Ok(image),
             (Some(_), None) => refused.notify_one(),
@@ -230,12 +250,6 @@ async fn read_image(mut from: ReadHalf<TokioIo<Upgraded>>, refused: &Notify) -> 
             (None, _) => {}
         }
     }
-}
-
-fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    palyra_platform::fill_random(&mut bytes);
-    bytes
 }
 
 /// Applies the timeout to an exchange, and turns the cause of its failure into an error.
@@ -253,4 +267,26 @@ pub(crate) fn screenshot(
     id: Id,
 ) -> BoxFuture<'static, Result<Bytes, Error>> {
     Box::pin(async move { limited(id, DevTools::open(&control, &peer, &source, id).await?.capture()).await })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn screenshot_is_read_from_fragments_and_within_limits() {
+        let fragments = b"\x81\x02{}\x01\x08{\"id\":1,\x89\x00\x80\x16\"result\":{\"data\":\"x\"}}";
+        let cases: [(&[u8], _); 6] = [
+            (fragments, Ok("x")),
+            (&fragments[..20], Err(CLOSED)),
+            (b"\x88\x00", Err(CLOSED)),
+            (b"\x82\x02{}", Err(NOT_CHROMIUM)),
+            (b"\x81\x7f\0\0\0\0\x01\0\0\x01", Err(NOT_CHROMIUM)),
+            (&b"\x89\x00".repeat(PINGS_MAX + 1), Err(NOT_CHROMIUM)),
+        ];
+        for (frames, expected) in cases {
+            let image = take_image(tokio::io::join(frames, tokio::io::sink())).await;
+            assert_eq!(image.map(|it| it.data), expected.map(str::to_owned), "{frames:?}");
+        }
+    }
 }

@@ -2,7 +2,6 @@
 //!
 //! At most one part of a file is in memory, the signature covers every byte sent, and every wait has a timeout.
 
-mod md5;
 #[cfg(test)]
 pub(super) mod mock;
 mod reply;
@@ -20,6 +19,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use http::uri::Authority;
 use http::{Method, Request, Response, StatusCode, Uri, header};
+use md5::{Digest as _, Md5};
 use palyra_control::ReceiverRoute;
 use palyra_state::allowlist::Target;
 use tokio::fs::File;
@@ -111,7 +111,7 @@ impl<'a> Call<'a> {
 
     async fn with_body(mut self, body: Bytes) -> Result<Call<'a>> {
         self.body = body.clone();
-        let digests = move || (sha256(&body), Some(STANDARD.encode(md5::md5(&body))));
+        let digests = move || (sha256(&body), Some(STANDARD.encode(Md5::digest(&body))));
         (self.sha256, self.md5) = tokio::task::spawn_blocking(digests).await?;
         Ok(self)
     }

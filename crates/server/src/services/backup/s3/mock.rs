@@ -164,7 +164,7 @@ impl State {
         if head.method != Method::PUT {
             return None;
         }
-        if signed("content-md5") != Some(&super::STANDARD.encode(super::md5::md5(body))) {
+        if signed("content-md5") != Some(&super::STANDARD.encode(<md5::Md5 as md5::Digest>::digest(body))) {
             return Some(error(400, "InvalidRequest", "Content-MD5 is required"));
         }
         let is_full = self
