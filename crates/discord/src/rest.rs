@@ -15,6 +15,7 @@ use hyper::http::response::Parts;
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
 use palyra_client::{Class, Error};
+use palyra_host::proxy::Proxies;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::{Value, json};
@@ -107,6 +108,7 @@ pub(crate) struct Rest {
     api: String,
     pub(crate) token: String,
     tls: TlsConnector,
+    proxies: Proxies,
     /// The earliest time of the bot's next request.
     next: Mutex<Instant>,
     /// The same for each method and channel. A request holds its lock until the response arrives.
@@ -133,18 +135,23 @@ impl Rest {
             api: config.api.clone(),
             token: token.to_owned(),
             tls: Arc::new(tls).into(),
+            proxies: Proxies::read(&|name| std::env::var(name).ok()),
             next: Mutex::new(Instant::now()),
             routes: Mutex::default(),
         })
     }
 
-    /// Connects to the host of `uri`, always with TLS.
+    /// Connects to the host of `uri`, always with TLS, and through the proxy that the variables name.
     pub(crate) async fn connect(&self, uri: &Uri) -> Result<TlsStream<TcpStream>, Cause> {
-        let host = uri
-            .host()
-            .ok_or("the address has no host")?
-            .trim_matches(['[', ']']);
-        let socket = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
+        let bracketed = uri.host().ok_or("the address has no host")?;
+        let (host, port) = (bracketed.trim_matches(['[', ']']), uri.port_u16().unwrap_or(443));
+        let socket = match self
+            .proxies
+            .choose(true, &host.to_ascii_lowercase(), host.parse().ok(), port)?
+        {
+            Some(proxy) => proxy.tunnel(&format!("{bracketed}:{port}")).await?,
+            None => TcpStream::connect((host, port)).await?,
+        };
         socket.set_nodelay(true)?;
         Ok(self
             .tls

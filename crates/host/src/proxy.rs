@@ -1,5 +1,4 @@
-//! HTTP proxies: their URLs, the proxy variables, `NO_PROXY`, and the text of a `CONNECT` exchange. Callers own the
-//! sockets.
+//! HTTP proxies: their URLs, the proxy variables, `NO_PROXY`, and `CONNECT` tunnels. Callers set the timeouts.
 //!
 //! Invariant: no message and no `Debug` output quotes a proxy's URL, because it may contain a password.
 
@@ -9,6 +8,9 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 #[cfg(test)]
 mod tests;
@@ -73,7 +75,7 @@ impl Proxy {
         let (host, port) = host_and_port(server.trim_end_matches('/')).ok_or_else(|| wrong(""))?;
         let authorization = user.map(|user| {
             let (name, password) = user.split_once(':').unwrap_or((user, ""));
-            let pair = [percent_decode(name), percent_decode(password)].join(&b':');
+            let pair = Vec::from_iter(percent_decode_str(&format!("{name}:{password}")));
             format!("Basic {}", STANDARD.encode(pair))
         });
         Ok(Proxy {
@@ -100,6 +102,40 @@ impl Proxy {
         let credentials = self.authorization.as_ref();
         let header = credentials.map_or_else(String::new, |it| format!("Proxy-Authorization: {it}\r\n"));
         format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{header}\r\n")
+    }
+
+    /// Asks for a tunnel to `target` on a connection to the proxy, and consumes none of the tunnel's data.
+    ///
+    /// # Errors
+    /// The connection fails, or the response is not HTTP.
+    pub async fn ask(&self, socket: &mut TcpStream, target: &str) -> io::Result<Response> {
+        socket.write_all(self.request(target).as_bytes()).await?;
+        let mut head = Vec::new();
+        loop {
+            head.push(socket.read_u8().await?);
+            if let Some(response) = Response::parse(&head)? {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Connects to the proxy, and opens a tunnel to `target`, which is `HOST:PORT`.
+    ///
+    /// # Errors
+    /// A message that names the proxy and the cause.
+    pub async fn tunnel(&self, target: &str) -> io::Result<TcpStream> {
+        let failed = |cause| io::Error::other(format!("{self} opened no tunnel to {target}: {cause}"));
+        let mut socket = TcpStream::connect((&*self.host, self.port))
+            .await
+            .map_err(failed)?;
+        let response = self.ask(&mut socket, target).await.map_err(failed)?;
+        if (200..300).contains(&response.status) {
+            return Ok(socket);
+        }
+        let (status, advice) = (response.status, self.advice(&response));
+        Err(io::Error::other(format!(
+            "{self} returned {status} for {target}; {advice}"
+        )))
     }
 
     /// Returns what to do about `response`, which refused a request.
@@ -142,22 +178,6 @@ fn host_and_port(server: &str) -> Option<(String, u16)> {
         port => port.strip_prefix(':')?.parse().ok().filter(|port| *port != 0)?,
     };
     Some((host.to_ascii_lowercase(), port))
-}
-
-/// Decodes `%XX`. A `%` without two hexadecimal digits stands for itself.
-fn percent_decode(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let digits = part.get(..2).filter(|digits| !digits.starts_with('+'));
-        let (byte, rest) = match digits.map(|digits| u8::from_str_radix(digits, 16)) {
-            Some(Ok(byte)) => (byte, &part[2..]),
-            _ => (b'%', part),
-        };
-        bytes.push(byte);
-        bytes.extend(rest.as_bytes());
-    }
-    bytes
 }
 
 /// A proxy's response to a `CONNECT`.
@@ -238,6 +258,23 @@ impl Proxies {
                 .map(str::to_ascii_lowercase)
                 .collect(),
         }
+    }
+
+    /// Returns the proxy for a connection, or `None` for a direct one. `ip` is as in [`Proxies::exempts`].
+    ///
+    /// # Errors
+    /// The variable that applies is invalid. The connection must then fail, and not bypass the proxy.
+    pub fn choose(
+        &self,
+        is_tls: bool,
+        host: &str,
+        ip: Option<IpAddr>,
+        port: u16,
+    ) -> Result<Option<Proxy>, String> {
+        if is_loopback(host, ip) || self.exempts(host, ip, port) {
+            return Ok(None);
+        }
+        if is_tls { &self.https } else { &self.http }.clone().transpose()
     }
 
     /// Returns whether `NO_PROXY` lists the host. `ip` is its address, if the host is one or the caller resolved it.

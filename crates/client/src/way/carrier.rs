@@ -4,19 +4,17 @@
 //! inspecting proxy presents its own, and it carries nothing but the caller's TLS, which is verified.
 
 use std::fmt::Debug;
-use std::io;
 use std::sync::Arc;
 
 use hyper::StatusCode;
 use hyper::header::{HeaderValue, SEC_WEBSOCKET_PROTOCOL, USER_AGENT};
-use palyra_host::proxy::{Proxy, Response};
 use palyra_pki::tls::provider;
 use palyra_pki::{Address, layout};
 use palyra_quic::tunnel::{self, Tunnel};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
@@ -70,7 +68,7 @@ pub(super) async fn open(path: &Path) -> Result<TcpStream, String> {
     let socket = dial::tcp(&address).await;
     let mut socket = socket.map_err(|error| unreachable(plain_io(&error)))?;
     let since = Instant::now();
-    let response = ask(proxy, &mut socket, &authority(&path.address)).await;
+    let response = proxy.ask(&mut socket, &authority(&path.address)).await;
     let response = response.map_err(|error| format!("{proxy} opened no tunnel: {}", plain_io(&error)))?;
     let status = StatusCode::from_u16(response.status).unwrap_or(StatusCode::BAD_GATEWAY);
     if status.is_success() {
@@ -87,17 +85,6 @@ pub(super) async fn open(path: &Path) -> Result<TcpStream, String> {
 
 fn authority(address: &Address) -> String {
     layout::address(address.plain_host(), address.port(), 0)
-}
-
-async fn ask(proxy: &Proxy, socket: &mut TcpStream, target: &str) -> io::Result<Response> {
-    socket.write_all(proxy.request(target).as_bytes()).await?;
-    let mut head = Vec::new();
-    loop {
-        head.push(socket.read_u8().await?);
-        if let Some(response) = Response::parse(&head)? {
-            return Ok(response);
-        }
-    }
 }
 
 /// Opens a WebSocket to the HTTP listener at `address`, over a connection to that address.
