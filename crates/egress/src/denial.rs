@@ -65,7 +65,13 @@ pub(crate) fn upstream(target: &Target, mut error: &(dyn Error + 'static)) -> De
         Some(io::ErrorKind::TimedOut) => TIMEOUT,
         _ => UPSTREAM,
     };
-    Denial::new(code, "upstream", format!("{target} gave no response: {error}"))
+    let is_invalid = error.downcast_ref().is_some_and(hyper::Error::is_parse);
+    let fault = if is_invalid {
+        "sent a response that is not valid HTTP"
+    } else {
+        "gave no response"
+    };
+    Denial::new(code, "upstream", format!("{target} {fault}: {error}"))
 }
 
 /// Whether to report the denial to the cluster. Errors, and denials that can repeat endlessly, are not reported.

@@ -129,7 +129,7 @@ pub(crate) fn serve_http(lease: &Arc<Shared>, stream: Stream, via: Via) -> BoxFu
             via,
         };
         let mut connection =
-            std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), handler));
+            std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream.escaped()), handler));
         if lease
             .ended
             .run_until_cancelled(async { drop(connection.as_mut().await) })

@@ -8,6 +8,7 @@
 mod authority;
 mod body;
 mod denial;
+mod escape;
 mod headers;
 mod lease;
 mod network;
@@ -22,6 +23,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use palyra_host::proxy::Proxies;
 use palyra_types::allowlist::{Allowlist, Denial};
 use rustls::pki_types::CertificateDer;
 use zeroize::Zeroizing;
@@ -40,6 +42,8 @@ pub struct Options {
     pub dialer: Arc<dyn Dialer>,
     /// Root CAs to trust in addition to the system's. Certificates that cannot be parsed are skipped.
     pub extra_roots: Vec<CertificateDer<'static>>,
+    /// The HTTP proxies that connections go through. They are asked for tunnels to checked addresses, never to names.
+    pub upstream: Proxies,
 }
 
 impl Default for Options {
@@ -48,6 +52,7 @@ impl Default for Options {
             resolver: Arc::new(System),
             dialer: Arc::new(System),
             extra_roots: Vec::new(),
+            upstream: Proxies::default(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Resolves a name once, checks all its addresses against the allowlist, and connects to one of them.
 //!
-//! Invariant: a [`Dialer`] receives only addresses, so DNS rebinding cannot bypass the check.
+//! Invariant: a [`Dialer`] or an upstream proxy receives only addresses, so DNS rebinding cannot bypass the check.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use palyra_host::proxy::Proxies;
 use palyra_types::allowlist::{Denial, Target};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -64,6 +65,7 @@ impl Dialer for System {
 pub(crate) struct Network {
     resolver: Arc<dyn Resolver>,
     dialer: Arc<dyn Dialer>,
+    upstream: Proxies,
     pub(crate) tls_http1: TlsConnector,
     pub(crate) tls_either: TlsConnector,
 }
@@ -84,13 +86,25 @@ impl Network {
         Network {
             resolver: options.resolver,
             dialer: options.dialer,
+            upstream: options.upstream,
             tls_http1: Arc::new(http1).into(),
             tls_either: Arc::new(either).into(),
         }
     }
 
+    async fn connect(&self, target: &Target, ip: IpAddr) -> io::Result<TcpStream> {
+        let (is_tls, address) = (target.scheme == "https", SocketAddr::new(ip, target.port));
+        let proxy = self
+            .upstream
+            .choose(is_tls, target.host.as_str(), Some(ip), target.port);
+        match proxy.map_err(io::Error::other)? {
+            Some(proxy) => proxy.tunnel(&address.to_string()).await,
+            None => self.dialer.dial(address).await,
+        }
+    }
+
     /// Connects to the first address that responds. Attempts overlap and alternate between IPv4 and IPv6.
-    async fn race(&self, addresses: &[IpAddr], port: u16) -> io::Result<TcpStream> {
+    async fn race(&self, addresses: &[IpAddr], target: &Target) -> io::Result<TcpStream> {
         let (preferred, others): (Vec<IpAddr>, Vec<IpAddr>) = addresses
             .iter()
             .partition(|address| address.is_ipv4() == addresses[0].is_ipv4());
@@ -102,7 +116,7 @@ impl Network {
         let mut failure = io::ErrorKind::AddrNotAvailable.into();
         loop {
             if let Some(address) = waiting.next() {
-                attempts.push(self.dialer.dial(SocketAddr::new(address.to_canonical(), port)));
+                attempts.push(self.connect(target, address.to_canonical()));
             }
             tokio::select! {
                 attempt = attempts.next() => match attempt {
@@ -207,7 +221,7 @@ impl Route {
         } else {
             &self.addresses
         };
-        let socket = in_time(lease.network.race(addresses, self.target.port)).await;
+        let socket = in_time(lease.network.race(addresses, &self.target)).await;
         let socket = socket.map_err(|error| denial::upstream(&self.target, &error))?;
         let idle = Duration::from_millis(terms.allowlist.limits().idle_ms);
         let side = Side::Server {

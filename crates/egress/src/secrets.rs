@@ -186,13 +186,9 @@ fn contains(text: &[u8], part: &[u8]) -> bool {
         .any(|window| window.eq_ignore_ascii_case(part))
 }
 
-fn percent_decoded(mut text: &[u8]) -> Zeroizing<Vec<u8>> {
+fn percent_decoded(text: &[u8]) -> Zeroizing<Vec<u8>> {
+    // The vector must not grow, which would leave a copy in freed memory.
     let mut decoded = Zeroizing::new(Vec::with_capacity(text.len()));
-    while let [first, rest @ ..] = text {
-        let digits = rest.get(..2).filter(|_| *first == b'%');
-        let escaped = digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok());
-        decoded.push(escaped.unwrap_or(*first));
-        text = if escaped.is_some() { &rest[2..] } else { rest };
-    }
+    decoded.extend(percent_encoding::percent_decode(text));
     decoded
 }

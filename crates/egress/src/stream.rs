@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::escape::Escaper;
 use crate::lease::Shared;
 use crate::network::Route;
 
@@ -25,6 +26,7 @@ pub(crate) struct Stream {
     io: Pin<Box<dyn Io>>,
     /// Bytes that were read ahead for inspection. The next read returns them first.
     pub(crate) unread: Vec<u8>,
+    escaper: Option<Escaper>,
 }
 
 impl Stream {
@@ -32,6 +34,15 @@ impl Stream {
         Stream {
             io: Box::pin(io),
             unread: Vec::new(),
+            escaper: None,
+        }
+    }
+
+    /// Wraps a stream that is at the start of a request, so that reads pass through an [`Escaper`].
+    pub(crate) fn escaped(self) -> Stream {
+        Stream {
+            escaper: Some(Escaper::default()),
+            ..Stream::new(self)
         }
     }
 }
@@ -48,12 +59,23 @@ impl AsyncRead for Stream {
             self.unread = later.to_vec();
             return Poll::Ready(Ok(()));
         }
-        Poll::Ready(match ready!(self.io.as_mut().poll_read(cx, buf)) {
+        let before = buf.filled().len();
+        match ready!(self.io.as_mut().poll_read(cx, buf)) {
             // Treat this as a normal EOF, since many servers omit TLS close_notify. HTTP framing still detects
             // truncation.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-            read => read,
-        })
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
+            read => read?,
+        }
+        if let Some(escaped) = self
+            .escaper
+            .as_mut()
+            .and_then(|it| it.escape(&buf.filled()[before..]))
+        {
+            buf.set_filled(before);
+            self.unread = escaped;
+            return self.poll_read(cx, buf);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

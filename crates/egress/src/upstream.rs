@@ -21,6 +21,9 @@ use crate::network::{Route, in_time};
 use crate::request::Exchange;
 use crate::stream::Stream;
 
+/// The most headers in a response. Sites that set many cookies exceed hyper's default of 100.
+const HEADERS_MAX: usize = 500;
+
 /// The highest HTTP version that the proxy offers to the server.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Offer {
@@ -236,7 +239,14 @@ async fn handshake(
         return Ok(Sender::Http2(sender));
     }
     let mut builder = http1::Builder::new();
-    builder.title_case_headers(true).max_buf_size(HEAD_MAX as usize);
+    // Lenient parsing cannot smuggle a response, because the tool gets headers and framing that the proxy writes.
+    builder
+        .title_case_headers(true)
+        .max_buf_size(HEAD_MAX as usize)
+        .max_headers(HEADERS_MAX)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true);
     let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
     lease.spawn(connection.with_upgrades());
     Ok(Sender::Http1(sender))

@@ -27,6 +27,8 @@ pub(crate) struct State {
     /// The results of the next DNS lookups. After them, every name resolves to 10.1.0.1.
     pub(crate) answers: Vec<&'static str>,
     pub(crate) lookups: usize,
+    /// The upstream proxies of the next [`Rig::at_new_proxy`].
+    pub(crate) upstream: palyra_host::proxy::Proxies,
     pub(crate) dialled: Vec<String>,
     /// The secrets to return. `None` simulates an unavailable cluster.
     pub(crate) vault: Option<Vec<Secret>>,
@@ -36,7 +38,7 @@ pub(crate) struct State {
 
 pub(crate) struct World {
     state: Mutex<State>,
-    listener: TcpListener,
+    pub(crate) listener: TcpListener,
     pub(crate) reporting: Notify,
     /// A test holds this lock to keep a refusal from being recorded.
     pub(crate) journal: tokio::sync::Mutex<()>,
@@ -164,6 +166,7 @@ impl Rig {
             resolver: world.clone(),
             dialer: world.clone(),
             extra_roots,
+            upstream: world.state.lock().unwrap().upstream.clone(),
         });
         Rig {
             lease: proxy.lease(lease, world.clone()),

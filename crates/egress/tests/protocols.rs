@@ -232,3 +232,112 @@ async fn grpc_trailers_are_forwarded_with_and_without_tls() {
         soon(server).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn irregular_response_headers_are_repaired_or_explained() {
+    let rig = Rig::new().await;
+    let mut tool = rig.tool();
+    tool.send("GET http://www.example/ HTTP/1.1\n\n").await;
+    let mut server = rig.server().await;
+    server.head().await;
+    let cookies = "Set-Cookie: a=b\n".repeat(150);
+    let headers = "Folded: a\n\tb\nX-Frame-Options : DENY\nNo Name: c\nContent-Length : 2";
+    server
+        .send(&format!("HTTP/1.1 200 OK\n{cookies}{headers}\n\nok"))
+        .await;
+    let response = tool.response(200).await;
+    for part in ["Folded: a b\n", "X-Frame-Options: DENY\n", &cookies, "\n\nok"] {
+        assert!(response.contains(part), "{response}");
+    }
+    tool.send("POST http://www.example/ HTTP/1.1\n\n").await;
+    server.head().await;
+    server.send("HTTP/1.1 200 OK\nContent-Length: many\n\n").await;
+    assert!(
+        tool.response(502)
+            .await
+            .contains("not valid HTTP: invalid content-length")
+    );
+}
+
+#[tokio::test]
+async fn unescaped_url_is_escaped_and_headers_and_bodies_are_unchanged() {
+    let rig = Rig::new().await;
+    let (mut tool, mut server, mut seed) = (rig.tunnel("www.example:80").await, rig.server().await, 7_usize);
+    let mut below = |bound: usize| {
+        seed = seed.wrapping_mul(1_103_515_245).wrapping_add(12_345);
+        (seed >> 16) % bound
+    };
+    for round in 0..=50 {
+        let pieces = ["GET /<a>?\" ", "<", " ", "\n", "\n\n", "Content-Length: 1"];
+        let body = String::from_iter((0..below(20)).map(|_| pieces[below(pieces.len())])) + "end";
+        let length = body.replace('\n', "\r\n").len();
+        let (framing, chunk, last) = match round {
+            50 => (
+                "Transfer-Encoding: chunked".to_owned(),
+                format!("{length:x}\n"),
+                "\n0\n\n",
+            ),
+            _ => (format!("content-LENGTH: {length}"), String::new(), ""),
+        };
+        let headers = format!("Host: www.example\nLink: <a b>\n{framing}");
+        let line = "POST /<`\">?query=up{job=\"a\"}&x=<1> HTTP/1.1";
+        tool.send(&format!("{line}\n{headers}\n\n{chunk}{body}{last}"))
+            .await;
+        let head = server.head().await;
+        assert!(
+            head.starts_with("POST /%3C%60\"%3E?query=up{job=%22a%22}&x=%3C1%3E "),
+            "{head}"
+        );
+        assert!(head.contains("Link: <a b>\n"), "{head}");
+        if round == 50 {
+            assert!(!server.until("\n0\n\n").await.contains('%'));
+        } else {
+            assert_eq!(server.until("end").await, body);
+        }
+        server.send(OK).await;
+        tool.response(200).await;
+    }
+}
+
+#[tokio::test]
+async fn upstream_proxy_is_asked_only_for_checked_addresses() {
+    let first = Rig::new().await;
+    let url = format!("http://ann:pw@{}", first.world.listener.local_addr().unwrap());
+    first.state().upstream = palyra_host::proxy::Proxies::read(&|name| match name {
+        "all_proxy" => Some(url.clone()),
+        "no_proxy" => Some("direct.example".to_owned()),
+        _ => None,
+    });
+    let rig = Rig::at_new_proxy(first.world.clone(), "lease-2");
+    let mut tool = rig.tool();
+    rig.state().answers = vec!["10.2.0.1"];
+    tool.send("GET http://private.example/ HTTP/1.1\n\n").await;
+    tool.response(403).await;
+
+    tool.send("GET http://www.example/ HTTP/1.1\n\n").await;
+    let mut upstream = rig.server().await;
+    assert!(upstream.head().await.starts_with("CONNECT 10.1.0.1:80 "));
+    upstream.send("HTTP/1.1 407 No\n\n").await;
+    let refusal = tool.response(502).await;
+    assert!(
+        refusal.contains("refused the user or password") && !refusal.contains("ann:"),
+        "{refusal}"
+    );
+
+    tool.send("GET http://www.example/ HTTP/1.1\n\n").await;
+    let mut upstream = rig.server().await;
+    assert!(
+        upstream
+            .head()
+            .await
+            .contains("Proxy-Authorization: Basic YW5uOnB3\n")
+    );
+    upstream.send("HTTP/1.1 200 OK\n\n").await;
+    assert_eq!(upstream.head().await, "GET / HTTP/1.1\nHost: www.example\n\n");
+    upstream.send(OK).await;
+    tool.response(200).await;
+    assert!(rig.state().dialled.is_empty());
+
+    tool.send("GET http://direct.example/ HTTP/1.1\n\n").await;
+    assert!(rig.server().await.head().await.starts_with("GET / "));
+}

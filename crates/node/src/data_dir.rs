@@ -110,6 +110,8 @@ pub struct NodeConfig {
     pub transport: Option<String>,
     /// The HTTP proxy, `http://[USER:PASSWORD@]HOST:PORT`, or `none`. Default: the proxy variables.
     pub proxy: Option<String>,
+    /// The HTTP proxy through which an egress proxy reaches servers: a URL, `environment` or `none`. Default: `none`.
+    pub egress_upstream_proxy: Option<String>,
     /// The kind of link: `standard` or `metered`. Default: `standard`.
     pub link: Option<String>,
     /// The limit on the sum of all file transfers, such as `2MB/s`. Default: `none`.

@@ -8,9 +8,12 @@ mod served;
 use std::io;
 use std::net::SocketAddr;
 
+use palyra_client::way::NamedProxy;
+use palyra_host::proxy::Proxies;
 use palyra_worker::egress::uplink::Uplink;
 
 use crate::DataDir;
+use crate::data_dir::NodeConfig;
 #[cfg(all(target_os = "linux", not(feature = "jobs-only")))]
 pub(crate) use proxy::start;
 
@@ -45,4 +48,47 @@ pub(crate) fn uplink(data: &DataDir) -> Uplink {
         credential.endpoints = addresses.collect();
         Ok(credential)
     })
+}
+
+/// Returns the proxies that `egress_upstream_proxy` selects. Without that key, the proxy variables have no effect,
+/// because they may be meant only for the connection to the cluster.
+pub(crate) fn upstream(
+    config: &NodeConfig,
+    variables: &dyn Fn(&str) -> Option<String>,
+) -> crate::Result<Proxies> {
+    let mut proxies = Proxies::read(variables);
+    let setting = config.egress_upstream_proxy.as_deref().unwrap_or("none");
+    if !setting.trim().eq_ignore_ascii_case("environment") {
+        let named = NamedProxy::parse("`egress_upstream_proxy` in node.toml", setting)?;
+        proxies.https = named.proxy().cloned().map(Ok);
+        proxies.http = proxies.https.clone();
+    }
+    Ok(proxies)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn egress_uses_an_upstream_proxy_only_by_its_setting() {
+        let chosen = |file: &str| {
+            let variables = |name: &str| (name == "HTTPS_PROXY").then(|| "variable.test:1".to_owned());
+            let proxies = upstream(&toml::from_str(file).unwrap(), &variables).ok()?;
+            let proxy = proxies.choose(true, "a.test", None, 443).unwrap();
+            Some(proxy.map_or("direct".to_owned(), |proxy| proxy.host))
+        };
+        for (file, expected) in [
+            ("proxy = 'cluster.test:1'", Some("direct")),
+            ("egress_upstream_proxy = 'none'", Some("direct")),
+            ("egress_upstream_proxy = 'environment'", Some("variable.test")),
+            (
+                "egress_upstream_proxy = 'http://named.test:1'",
+                Some("named.test"),
+            ),
+            ("egress_upstream_proxy = 'socks5://named.test:1'", None),
+        ] {
+            assert_eq!(chosen(file).as_deref(), expected, "{file}");
+        }
+    }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use nix::sys::resource::{Resource, setrlimit};
 use palyra_client::connect::wall_clock;
+use palyra_host::proxy::Proxies;
 use palyra_pki::attestation::{self, EgressBinding};
 use palyra_pki::tls::{self, SharedIdentity, SharedTrust};
 use palyra_pki::{Credential, KeyPair, PeerIdentity, Role};
@@ -78,6 +79,7 @@ pub(crate) async fn start(data: &DataDir, config: &ProxyConfig) -> Result<JoinSe
         extra_roots: CertificateDer::pem_slice_iter(config.roots.as_bytes())
             .flatten()
             .collect(),
+        upstream: upstream(data)?,
         ..Default::default()
     };
     let proxy = Arc::new(Proxy {
@@ -92,6 +94,24 @@ pub(crate) async fn start(data: &DataDir, config: &ProxyConfig) -> Result<JoinSe
     tasks.spawn(Arc::clone(&proxy).stay_attested());
     tasks.spawn(proxy.listen(listener));
     Ok(tasks)
+}
+
+/// Reads the upstream proxies, and warns if the operator probably expects another route.
+fn upstream(data: &DataDir) -> Result<Proxies> {
+    let (config, variables) = (data.config()?, |name: &str| std::env::var(name).ok());
+    let are_set = |proxies: &Proxies| proxies.https.is_some() || proxies.http.is_some();
+    let proxies = super::upstream(&config, &variables)?;
+    match config.egress_upstream_proxy.as_deref().map(str::trim) {
+        None if are_set(&Proxies::read(&variables)) => tracing::warn!(
+            "the egress proxy ignores HTTPS_PROXY, HTTP_PROXY and ALL_PROXY, and connects to servers directly; set \
+             egress_upstream_proxy in node.toml to \"environment\" to use them, or to \"none\""
+        ),
+        Some(setting) if setting.eq_ignore_ascii_case("environment") && !are_set(&proxies) => tracing::warn!(
+            "egress_upstream_proxy is \"environment\", but no proxy variable is set; the egress proxy connects directly"
+        ),
+        _ => {}
+    }
+    Ok(proxies)
 }
 
 fn internal(error: impl std::fmt::Display) -> Error {
