@@ -263,7 +263,7 @@ fn open(archive: &Archive, scratch: &Scratch) -> Result<File> {
 }
 
 impl Config {
-    /// As in `.gitignore`, a pattern with a slash before its end starts at the bundle's root, and any other at any depth.
+    /// As in `.gitignore`, a pattern with a slash before its end starts at the root, and any other at any depth.
     fn patterns(&self) -> std::result::Result<Vec<glob::Pattern>, String> {
         let parse = |typed: &String| {
             let text = typed.trim_end_matches('/');
