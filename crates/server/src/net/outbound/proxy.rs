@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use http::StatusCode;
 pub(super) use palyra_host::proxy::{Proxies, Proxy};
-use palyra_host::proxy::{Response, is_loopback};
+use palyra_host::proxy::Response;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -61,14 +61,6 @@ pub(super) fn choose(
 ) -> Result<Option<Proxy>> {
     let host = &origin.host;
     let ip = address.map(|address| address.ip()).or_else(|| host.parse().ok());
-    if is_loopback(host, ip) || proxies.exempts(host, ip, origin.port) {
-        return Ok(None);
-    }
-    let named = if origin.is_https {
-        &proxies.https
-    } else {
-        &proxies.http
-    };
     let invalid = |why| anyhow!("{why}; correct it and restart palyrad, or add {host} to NO_PROXY");
-    named.clone().transpose().map_err(invalid)
+    proxies.choose(origin.is_https, host, ip, origin.port).map_err(invalid)
 }
