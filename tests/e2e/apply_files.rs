@@ -271,6 +271,14 @@ const MISTAKES: &[(&str, &str, u64, &str)] = &[
     ("yaml", "set: a\n---\nset: b", 3, "each set on its own"),
     ("yaml", "# é\ndevice_policy:\n  # recovery: 1d", 2, "is empty"),
     ("yaml", "- a", 1, "needs a table"),
+    (
+        "yaml",
+        "notifications:\n  c:\n    events: []",
+        3,
+        "`events` is empty",
+    ),
+    ("toml", "[notifications.d]\non = ' , '", 2, "`on` is empty"),
+    ("json", "{\n\"labels\": ]", 2, "invalid JSON"),
 ];
 
 #[test]
@@ -280,8 +288,25 @@ fn mistakes_get_their_line_and_cause() {
     let bomb = format!("x-0: &a0 [x]\n{}", String::from_iter(levels));
     let wide = format!("x-a: &a {}\nx-b: [{}]", "x".repeat(100_000), "*a,".repeat(10_000));
     let (deep, large) = (format!("a: {}", "[".repeat(500_000)), "#".repeat(5 << 20));
+    let digits = format!(
+        "x-a: &a 0.{}\nx-b: [{}]",
+        "1".repeat(100_000),
+        "*a,".repeat(30_000)
+    );
+    let quoted = format!("x-a: {}", "[\"]\",".repeat(60_000));
+    let chain = String::from_iter((1..200).map(|n| format!("x-{n}: &a{n} [*a{}]\n", n - 1)));
+    let chain = format!("x-0: &a0 x\n{chain}");
+    let key = ["a"; 70].join(".");
+    let keys = format!("x-a = {}1{}", format!("{{{key} = ").repeat(70), "}".repeat(70));
+    let tables = String::from_iter((0..4000).map(|n| format!("x-{n}.{key} = 1\n")));
     let mut cases = MISTAKES.to_vec();
     cases.extend([
+        ("yaml", digits.as_str(), 2, "too many values"),
+        ("yaml", &quoted, 1, "nested too deeply"),
+        ("yaml", &chain, 129, "nested too deeply"),
+        ("json", &deep[3..], 1, "nested too deeply"),
+        ("toml", &keys, 1, "nested too deeply"),
+        ("toml", &tables, u64::MAX, "too many values"),
         ("yaml", bomb.as_str(), u64::MAX, "too many values"),
         ("yaml", &wide, u64::MAX, "too many values"),
         ("yaml", &deep, 1, "nested too deeply"),
@@ -306,6 +331,62 @@ fn mistakes_get_their_line_and_cause() {
         );
     }
     assert!(!json!(problems).to_string().contains("hunter2"));
+}
+
+#[test]
+fn repeated_mistakes_do_not_fill_the_memory() {
+    let dir = Dir::new();
+    let keys = String::from_iter((0..1000).map(|n| format!("k{n} = 1\n")));
+    dir.write("a.toml", format!("[budgets.{}]\n{keys}", "a".repeat(1 << 20)));
+    let problems = dir.problems("a.toml");
+    assert!(
+        problems.len() < 10
+            && problems
+                .iter()
+                .any(|it| it.to_string().contains("the rest was not read"))
+    );
+}
+
+#[test]
+fn input_keeps_its_digits_and_the_order_of_its_keys() {
+    let dir = Dir::new();
+    let input = r#"{"z":1.10,"sim":89420310123456789012,"b":[1234e56,-0,94.52706955539223,1E+2],"a":0.5}"#;
+    let job = format!(
+        r#"{{"schedules":{{"s":{{"every":"1h","job":{{"node":"n","capability":"c","input":{input}}}}}}}}}"#
+    );
+    let toml = job[1..job.len() - 1]
+        .replace(':', "=")
+        .replace("0.5", "+0.5")
+        .replace("1234e", "1_234e");
+    for (name, text) in [
+        ("a.json", job.clone()),
+        ("a.yaml", job.replace("0.5", ".5")),
+        ("a.toml", toml),
+    ] {
+        dir.write(name, text);
+        for format in ["toml", "yaml", "json"] {
+            let again = dir.read(&format!("again.{format}"), dir.convert(name, format));
+            assert_eq!(
+                again["schedules"]["s"]["job"]["input"], input,
+                "{name} through {format}"
+            );
+        }
+    }
+}
+
+#[test]
+fn directory_names_the_json_configuration_that_it_skips() {
+    let dir = Dir::new();
+    dir.write("d/a.toml", "[labels.a]\nx = 1");
+    dir.write("d/b.json", r#"{"labels": {"b": {"x": "\ud83d\ude00"}}}"#);
+    dir.write("d/schema.json", r#"{"type": "object"}"#);
+    let skipped = dir.palyra("apply --offline -f d").err;
+    assert!(
+        skipped.contains("d/b.json is skipped") && !skipped.contains("schema.json"),
+        "{skipped}"
+    );
+    let both = dir.palyra("apply --offline -f d -f d/b.json -o yaml");
+    assert!(both.out.contains('😀') && both.err.is_empty(), "{}", both.err);
 }
 
 #[test]
@@ -385,15 +466,7 @@ fn random_configurations_survive_every_format() {
             "job": { "node": "n", "capability": "c", "input": random.table(2).to_string() },
         });
     }
-    // JSON is YAML too, once the characters that YAML forbids are escaped.
-    let escape = |symbol: char| match symbol {
-        '\u{7f}'..='\u{ffff}' => format!("\\u{:04x}", u32::from(symbol)),
-        _ => symbol.to_string(),
-    };
-    let first = dir.read(
-        "given.json",
-        String::from_iter(given.to_string().chars().map(escape)),
-    );
+    let first = dir.read("given.json", given.to_string());
     assert_eq!(first["labels"], given["labels"]);
     for (name, schedule) in given["schedules"].as_object().unwrap() {
         let read = &first["schedules"][name];

@@ -12,6 +12,7 @@ mod report;
 mod tree;
 mod wire;
 mod write;
+mod yaml;
 
 use std::path::{Path, PathBuf};
 
@@ -33,7 +34,7 @@ use crate::shared::output::{Format, Out, confirm, note, pretty};
 /// The options of `palyra diff`, which `palyra apply` has too.
 #[derive(Debug, Args)]
 pub(crate) struct Input {
-    /// A TOML or YAML file, a directory of such files, or - for standard input. Can be repeated
+    /// A TOML, YAML or JSON file, a directory of TOML and YAML files, or - for standard input. Can be repeated
     #[arg(short, long = "file", value_name = "FILE|DIR", required = true, num_args = 1..)]
     files: Vec<PathBuf>,
     /// The configuration set, which remembers the objects that it creates. Default: `set` in the files, or default

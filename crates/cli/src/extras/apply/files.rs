@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 use palyra_host::text;
 use palyra_proto::config::v1::Object;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 
 use super::format::{KINDS, Kind};
 use super::read::{self, Missing, Reader};
 use super::tree::{self, Node, Shape};
-use super::wire;
+use super::{wire, yaml};
 use crate::shared::failure::{Failure, Result};
+use crate::shared::output::note;
 
 /// The maximum size of one file. The labels of 20,000 nodes fit.
 const FILE_MAX: u64 = 4 << 20;
@@ -22,6 +24,8 @@ const FILE_MAX: u64 = 4 << 20;
 const TOTAL_MAX: usize = 16 << 20;
 /// The most entries that are looked at in directories, so that `-f /` is refused quickly.
 const ENTRIES_MAX: usize = 50_000;
+/// The most memory for problems. Aliases can repeat one mistake in every object.
+const PROBLEMS_MAX: usize = 4 << 20;
 /// The error code of a mistake that is found without the cluster.
 pub(super) const INVALID: &str = "E2830";
 const NO_OBJECTS: &str = "E2831";
@@ -98,6 +102,7 @@ pub(super) struct Files {
     positions: BTreeMap<String, usize>,
     text_bytes: usize,
     object_bytes: usize,
+    problem_bytes: usize,
 }
 
 fn too_much(what: &str) -> Failure {
@@ -115,7 +120,18 @@ fn has_extension(path: &Path, known: &[&str]) -> bool {
 struct Search {
     found: Vec<PathBuf>,
     seen: BTreeSet<PathBuf>,
+    /// The JSON files in directories. They are not read, because schemas and reports are JSON too.
+    skipped: Vec<PathBuf>,
     entries: usize,
+}
+
+/// Whether a JSON file has the key of a kind at its top level, or cannot be checked quickly.
+fn may_have_objects(path: &Path) -> bool {
+    let text = text::read_argument(path, FILE_MAX / 16).unwrap_or_default();
+    match serde_json::from_str::<BTreeMap<String, IgnoredAny>>(&text) {
+        Ok(top) => (top.keys()).any(|key| KINDS.iter().any(|kind| kind.key == read::spelling(key))),
+        Err(error) => !error.is_data(),
+    }
 }
 
 impl Search {
@@ -145,12 +161,25 @@ impl Search {
         for path in inside {
             if has_extension(&path, &["toml", "yaml", "yml"]) || path.is_dir() {
                 has_any |= self.add(&path)?;
+            } else if has_extension(&path, &["json"]) && path.is_file() {
+                self.skipped.push(path);
             } else if let Err(error) = path.metadata() {
                 // A broken link may have led to a directory of configuration files.
                 return Err(Failure::file("read", &path, &error));
             }
         }
         Ok(has_any)
+    }
+
+    /// Names the skipped files whose objects `--prune` could remove.
+    fn warn(&self) {
+        let is_read = |path: &Path| path.canonicalize().is_ok_and(|path| self.seen.contains(&path));
+        for path in (self.skipped.iter()).filter(|path| !is_read(path) && may_have_objects(path)) {
+            let path = path.display();
+            note(&format!(
+                "warning: {path} is skipped, because a directory's JSON files are not read; add -f {path}"
+            ));
+        }
     }
 }
 
@@ -168,12 +197,14 @@ impl Files {
                     .map_err(|error| Failure::file("read", path, &error))?;
             }
             if !search.add(path)? {
+                search.warn();
                 return Err(empty(format!(
                     "{} has no .toml, .yaml or .yml file",
                     path.display()
                 )));
             }
         }
+        search.warn();
         let mut files = Files {
             set: set.unwrap_or_default().trim().to_owned(),
             set_by: "--set".to_owned(),
@@ -211,7 +242,7 @@ impl Files {
                 let is_yaml = has_extension(path, &["yaml", "yml", "json"])
                     || (!has_extension(path, &["toml"]) && tree::looks_like_yaml(&text));
                 if is_yaml {
-                    tree::yaml(&text)
+                    yaml::read(&text, has_extension(path, &["json"]))
                 } else {
                     tree::toml(&text)
                 }
@@ -229,9 +260,26 @@ impl Files {
         Ok(())
     }
 
+    /// Records a problem. The first one past [`PROBLEMS_MAX`] is the last, and says so.
+    fn report(&mut self, mut it: Problem) {
+        if self.is_full() {
+            return;
+        }
+        self.problem_bytes += size_of::<Problem>() + it.file.len() + it.object.len() + it.message.len();
+        if self.is_full() {
+            self.has_gaps = true;
+            it.message += "; there are too many problems, so the rest was not read";
+        }
+        self.problems.push(it);
+    }
+
+    fn is_full(&self) -> bool {
+        self.problem_bytes > PROBLEMS_MAX
+    }
+
     fn gap(&mut self, file: &str, line: usize, message: String) {
         self.has_gaps = true;
-        self.problems.push(problem(file, line, message));
+        self.report(problem(file, line, message));
     }
 
     fn document(&mut self, file: &str, dir: &Path, document: &Node) -> Result {
@@ -240,6 +288,9 @@ impl Files {
             &[]
         });
         for (key, node) in sections {
+            if self.is_full() {
+                break;
+            }
             let spelt = read::spelling(key);
             match (KINDS.iter().find(|kind| kind.key == spelt), read::entries(node)) {
                 (None, _) if spelt == "set" => self.name_set(file, node),
@@ -290,10 +341,13 @@ impl Files {
                 self.set, self.set_by
             ),
         };
-        self.problems.push(problem(file, node.line, message));
+        self.report(problem(file, node.line, message));
     }
 
     fn object(&mut self, file: &str, dir: &Path, kind: &Kind, name: &str, node: &Node) -> Result {
+        if self.is_full() {
+            return Ok(());
+        }
         let mut reader = Reader {
             dir,
             mistakes: Vec::new(),
@@ -313,13 +367,13 @@ impl Files {
             missing: reader.missing,
             has_mistakes: !reader.mistakes.is_empty(),
         };
-        for (line, message) in reader.mistakes {
-            self.problems.push(origin.problem(line, message));
+        for (line, message) in reader.mistakes.into_iter().take(read::MISTAKES_MAX) {
+            self.report(origin.problem(line, message));
         }
         let position = *(self.positions.entry(origin.title.to_lowercase())).or_insert(self.objects.len());
         if let Some(first) = self.origins.get(position) {
             let message = format!("is already defined at {}:{}", first.file, first.line);
-            self.problems.push(origin.problem(origin.line, message));
+            self.report(origin.problem(origin.line, message));
         } else {
             self.objects.push(object);
             self.origins.push(origin);

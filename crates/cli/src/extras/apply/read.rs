@@ -6,10 +6,12 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::rc::Rc;
 
 use palyra_host::schema::{InputSchema, compact};
 use palyra_host::{count, text};
 use palyra_types::allowlist::PRIVATE_RANGES;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::format::{Field, Form, Kind};
@@ -24,6 +26,8 @@ use crate::shared::values::parse_size;
 
 /// The maximum size of a file that a key names.
 const NAMED_FILE_MAX: u64 = 1 << 20;
+/// The rest of an object with this many mistakes is not read.
+pub(super) const MISTAKES_MAX: usize = 100;
 
 type Parsed<T> = Result<T, String>;
 
@@ -78,7 +82,7 @@ pub(super) fn scalar(node: &Node) -> Parsed<&str> {
     }
 }
 
-pub(super) fn entries(node: &Node) -> Parsed<&[(String, Node)]> {
+pub(super) fn entries(node: &Node) -> Parsed<&[(Rc<str>, Node)]> {
     match &node.shape {
         Shape::Table(entries) => Ok(entries),
         Shape::Null => Ok(&[]),
@@ -167,12 +171,29 @@ impl Reader<'_> {
         if rollout["window"].is_string() && rollout["zone"].is_null() && plain["zone"].is_string() {
             plain["rollout"]["zone"] = plain["zone"].clone();
         }
+        // The cluster reads an empty list as the default events. An audit export has no events in either case.
+        let (spec, is_blank) = (&plain["spec"], |name: &Value| {
+            name.as_str()
+                .is_some_and(|name| name.split(',').all(|part| part.trim().is_empty()))
+        });
+        let is_export = spec["format"] == "journal" || self.lines.contains_key("s3_access_key");
+        if let (Some(events), Some((key, line))) = (spec["events"].as_array(), self.lines.get("events"))
+            && events.iter().all(is_blank)
+            && !is_export
+        {
+            let message =
+                format!("`{key}` is empty; name an event, or remove the key to get the default events");
+            self.mistakes.push((*line, message));
+        }
         json!({ kind.wire: plain })
     }
 
     fn table(&mut self, fields: &'static [Field], node: &Node) -> Parsed<Value> {
         let (mut plain, mut given, mut has_unknown) = (json!({}), BTreeMap::new(), false);
         for (key, value) in entries(node)? {
+            if self.mistakes.len() >= MISTAKES_MAX {
+                break;
+            }
             let Some(field) = fields.iter().find(|field| field.key == spelling(key)) else {
                 let known = Vec::from_iter(fields.iter().map(|field| (field.key, field.wire)));
                 self.mistakes.push((value.line, unknown(key, &known)));
@@ -192,6 +213,9 @@ impl Reader<'_> {
                 (None, Ok(read)) => *place(&mut plain, field.wire) = read,
                 (None, Err(cause)) => self.mistakes.push((value.line, format!("`{key}`: {cause}"))),
             }
+        }
+        if self.mistakes.len() >= MISTAKES_MAX {
+            return Ok(plain);
         }
         for field in fields.iter().filter(|field| !given.contains_key(field.wire)) {
             // A key that seems to be missing is usually the one that was misspelt.
@@ -243,11 +267,15 @@ impl Reader<'_> {
                 list(node, true)?.into_iter().map(port).collect::<Parsed<_>>()?
             }
             (Form::Json | Form::Schema, Shape::Null) => return Err("has no value".to_owned()),
-            (Form::Json, Shape::Scalar(text, Value::String(_))) => serde_json::from_str::<Value>(text)
-                .map(|_| text.as_str())
+            (Form::Json, Shape::Scalar(text, None)) => serde_json::from_str::<IgnoredAny>(text)
+                .map(|_| &**text)
                 .map_err(|error| format!("needs a table or JSON text: {error}"))?
                 .into(),
-            (Form::Json, _) => node.to_json().to_string().into(),
+            (Form::Json, _) => {
+                let mut text = String::new();
+                node.write_json(&mut text);
+                text.into()
+            }
             (Form::Schema, Shape::Scalar(text, _)) => InputSchema::from_text(text).load(self.dir)?.into(),
             (Form::Schema, _) => compact(&node.to_json())?.into(),
             (form, _) => word(form, scalar(node)?.trim())?,
@@ -258,7 +286,7 @@ impl Reader<'_> {
         let mut labels = Table::new();
         for (name, value) in entries(node)? {
             match (scalar(value), &value.shape) {
-                (Ok(text), _) => drop(labels.insert(name.clone(), text.into())),
+                (Ok(text), _) => drop(labels.insert(name.to_string(), text.into())),
                 (Err(cause), shape) => {
                     let is_table = matches!(shape, Shape::Table(_));
                     let hint = if is_table {
