@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::builder::StyledStr;
-use clap::{Arg, Command, CommandFactory, FromArgMatches, Parser};
+use clap::{Arg, ArgAction, Command, CommandFactory, FromArgMatches, Parser};
 use palyra_node::{Error, Kind};
 use palyra_output::failure::Failure;
 use palyra_output::time::parse_limit;
@@ -25,7 +25,7 @@ Example:
 /// The agent of a Palyra node: pairs this machine with a cluster, and runs its jobs.
 #[derive(Debug, Parser)]
 #[command(name = "palyra-agent", version = palyra_version::FULL)]
-#[command(after_help = FIRST_STEPS, disable_help_subcommand = true)]
+#[command(after_help = FIRST_STEPS, mut_subcommands = with_yes)]
 struct Line {
     #[command(subcommand)]
     verb: OwnVerb,
@@ -68,6 +68,31 @@ const HEADING: &str = "Global options";
 pub(crate) fn lacks(cause: &str, next: &str) -> Failure {
     let message = format!("{cause}, and this program runs neither workers nor egress proxies");
     Error::new(Kind::Usage, "N1190", message, next).into()
+}
+
+/// Lets a command, or all those below it, accept `--yes` and `-y`, so that a script need not know which of them ask.
+pub fn with_yes(command: Command) -> Command {
+    if command.has_subcommands() {
+        return command.mut_subcommands(with_yes);
+    }
+    let has = |long| command.get_arguments().any(|arg| arg.get_long() == Some(long));
+    if has("yes") {
+        return command.mut_args(|arg| match arg.get_long() {
+            Some("yes") => arg.short('y'),
+            _ => arg,
+        });
+    }
+    // Help mentions the option only where a user would expect a question.
+    let is_shown = match command.get_name() {
+        "set" | "rm" | "remove" | "revoke" | "policy" | "quota" | "model" => true,
+        name => name == "create" && has("replace"),
+    };
+    let yes = Arg::new("yes")
+        .long("yes")
+        .short('y')
+        .action(ArgAction::SetTrue)
+        .hide(!is_shown);
+    command.arg(yes.help("Has no effect, because this command asks for no confirmation"))
 }
 
 /// The command tree, whose help names this program.

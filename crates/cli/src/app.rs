@@ -27,9 +27,12 @@ use args::{Cli, Command};
 pub(crate) fn main() -> ExitCode {
     complete::answer();
     let words: Vec<OsString> = std::env::args_os().collect();
-    let matches = args::tree()
-        .try_get_matches_from(&words)
-        .unwrap_or_else(|error| program::exit_with(&with_equals_tip(error, &words)));
+    let matches = args::tree().try_get_matches_from(&words).unwrap_or_else(|error| {
+        program::exit_with(&args::uniform::with_rm_tip(
+            with_equals_tip(error, &words),
+            &words,
+        ))
+    });
     let mut cli = read(&matches);
     if let Command::Core(nouns::Command::Worker(nouns::worker::Verb::Warden(warden))) = &cli.command {
         return match &warden.builtin {

@@ -5,6 +5,7 @@
 pub(crate) mod admins;
 pub(crate) mod bearer;
 pub(crate) mod bulk;
+pub(crate) mod describe;
 pub(crate) mod dry_run;
 pub(crate) mod features;
 pub(crate) mod files;

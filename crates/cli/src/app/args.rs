@@ -1,6 +1,7 @@
 //! The clap command tree and the layout of `--help`. Each noun declares its own verbs in its module.
 
 pub(super) mod man;
+pub(super) mod uniform;
 
 use std::path::PathBuf;
 
@@ -53,7 +54,7 @@ const GROUPS: &[(&str, &[&str])] = &[(
 /// A replicated control plane for a fleet of machines: enrol them, monitor them and run work on them.
 #[derive(Debug, Parser)]
 #[command(name = "palyra", version = palyra_version::FULL, about, after_help = overview())]
-#[command(disable_help_subcommand = true, mut_subcommands = with_yes)]
+#[command(mut_subcommands = uniform::apply)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -125,6 +126,7 @@ pub(crate) fn tree() -> Tree {
         arg.hide(everywhere)
     };
     let root = Cli::command().mut_args(hidden).mut_subcommands(with_footer);
+    let root = root.mut_subcommand("node", with_node_groups);
     let template = format!(
         "{{before-help}}{{about}}\n\n{{usage-heading}} {{usage}}\n\n{FIRST_STEPS}\n\n{}{{after-help}}",
         grouped(&root).trim_end()
@@ -133,41 +135,31 @@ pub(crate) fn tree() -> Tree {
         .after_help(format!("{FOOTER}\n{DEFAULTS}"))
 }
 
-/// Lets every verb that sets or removes accept `--yes` and `-y`, so that a script need not know which of them ask.
-fn with_yes(command: Tree) -> Tree {
-    if command.has_subcommands() {
-        return command.mut_subcommands(with_yes);
-    }
-    let has = |long| command.get_arguments().any(|arg| arg.get_long() == Some(long));
-    let accepts = match command.get_name() {
-        "set" | "rm" | "remove" | "revoke" | "policy" | "quota" | "model" => true,
-        "create" => has("replace"),
-        _ => false,
-    };
-    if !accepts {
-        return command;
-    }
-    if has("yes") {
-        return command.mut_args(|arg| {
-            if arg.get_long() == Some("yes") {
-                arg.short('y')
-            } else {
-                arg
-            }
-        });
-    }
-    let yes = Arg::new("yes")
-        .long("yes")
-        .short('y')
-        .action(clap::ArgAction::SetTrue);
-    command.arg(yes.help("Has no effect, because this command asks for no confirmation"))
-}
-
 fn with_footer(command: Tree) -> Tree {
     let help = command.get_after_help().map_or_else(String::new, |help| {
         crate::shared::hint::folded(&help.to_string()) + "\n"
     });
     command.mut_subcommands(with_footer).after_help(help + FOOTER)
+}
+
+/// Lists the verbs of `palyra node` under two headings, because some ask the cluster and others act on this machine.
+fn with_node_groups(node: Tree) -> Tree {
+    let head = node.get_styles().get_header();
+    let section = |title: &str, is_local: bool| {
+        let is_listed = |verb: &&Tree| palyra_agent::Verb::has_subcommand(verb.get_name()) == is_local;
+        let rows = node.get_subcommands().filter(is_listed).cloned();
+        let list = Tree::new("node").subcommands(rows).disable_help_subcommand(true);
+        format!(
+            "{head}{title}:{head:#}\n{}",
+            list.help_template("{subcommands}").render_help()
+        )
+    };
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{}\n{}\n{head}Options:{head:#}\n{{options}}{{after-help}}",
+        section("Fleet commands, which ask the cluster", false),
+        section("Commands for the agent on this machine", true),
+    );
+    node.help_template(template)
 }
 
 /// The top-level commands, grouped by help heading in the order in which the headings first appear.
@@ -218,7 +210,7 @@ mod reference;
 mod tests {
     use super::*;
 
-    fn leaves(command: &clap::Command, path: &str, out: &mut Vec<(String, clap::Command)>) {
+    pub(super) fn leaves(command: &clap::Command, path: &str, out: &mut Vec<(String, clap::Command)>) {
         let path = format!("{path} {}", command.get_name());
         if command.get_subcommands().next().is_none() {
             out.push((path.clone(), command.clone()));

@@ -52,7 +52,8 @@ pub(crate) fn script(global: &Global, shell: Shell) -> Result {
 
 /// The command tree, with completers attached to its arguments.
 fn tree() -> Command {
-    with_values(args::tree(), &[])
+    // Completion builds the whole tree, and `help` would repeat it below each noun.
+    with_values(args::tree().disable_help_subcommand(true), &[])
 }
 
 fn with_values(command: Command, path: &[&str]) -> Command {

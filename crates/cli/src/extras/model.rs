@@ -16,6 +16,7 @@ use palyra_proto::model::v1 as wire;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::shared::describe;
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
 use crate::shared::output::table::{self, Field, column};
@@ -30,6 +31,12 @@ pub(crate) enum Verb {
     /// List the models, each with its providers in failover order
     #[command(visible_alias = "list", after_help = "Example:\n  palyra model ls")]
     Ls,
+    /// Show the providers of one model
+    #[command(after_help = "Example:\n  palyra model describe echo")]
+    Describe {
+        /// The model's name
+        name: String,
+    },
     /// Send a prompt to a model and stream the response
     #[command(after_help = "Example:\n  palyra model ask echo 'Good morning'")]
     Ask {
@@ -67,7 +74,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     match verb {
         Verb::Proxy(options) => return proxy::serve(global, session, options).await,
-        Verb::Ls => list(global, &session.client).await?,
+        Verb::Ls => list(global, &session.client, None).await?,
+        Verb::Describe { name } => list(global, &session.client, Some(name)).await?,
         Verb::Ask {
             model,
             prompt,
@@ -108,7 +116,7 @@ pub(crate) fn printable(written: &str) -> String {
     written.split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
-async fn list(global: &Global, client: &Client) -> Result {
+async fn list(global: &Global, client: &Client, only: Option<String>) -> Result {
     let (answer, mut all) = (
         client.list_providers().await?,
         BTreeMap::<String, Vec<String>>::new(),
@@ -124,7 +132,10 @@ async fn list(global: &Global, client: &Client) -> Result {
         .into_iter()
         .map(|(name, providers)| ModelView { name, providers })
         .collect();
-    global.out().list(&all, answer.read.into())
+    match only {
+        Some(name) => describe::row(global.out(), "model", &name, &all, answer.read.into()),
+        None => global.out().list(&all, answer.read.into()),
+    }
 }
 
 /// Tracks whether a model's response is complete.

@@ -20,7 +20,11 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  palyra backup save monday.backup")]
     Save {
         /// The file to write, or - for standard output. An existing file is overwritten only if it is a backup
-        file: PathBuf,
+        #[arg(required_unless_present = "out")]
+        file: Option<PathBuf>,
+        /// The same as FILE
+        #[arg(long, value_name = "FILE", conflicts_with = "file")]
+        out: Option<PathBuf>,
     },
     /// Show a backup's metadata. Needs no cluster and no key
     #[command(visible_aliases = ["describe", "get"], after_help = "Example:\n  palyra backup inspect monday.backup")]
@@ -56,7 +60,7 @@ pub(crate) enum Verb {
 
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
-        Verb::Save { file } => file::save(global, &file).await,
+        Verb::Save { file, out } => file::save(global, &file.or(out).unwrap_or_default()).await,
         Verb::Inspect { file } => file::inspect(global, &file),
         Verb::Verify { file, kek } => file::verify(global, &file, kek.as_deref()).await,
         Verb::Restore(options) => restore::run(global, &options),

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use palyra_client::context::read_text;
 use palyra_client::{Class, Client};
+use palyra_host::files::{Folder, Mode, replace};
 use palyra_pki::KeyPair;
 use palyra_proto::ca::v1::{
     AdvanceRootRequest, BeginRootRequest, RevertRootRequest, RotateAuthorityRequest, StatusResponse,
@@ -42,7 +43,11 @@ pub(crate) enum Verb {
     },
     /// Print the cluster's root certificates as PEM, for clients of the HTTP API
     #[command(after_help = "Example:\n  palyra ca export > palyra-ca.pem")]
-    Export,
+    Export {
+        /// The file to write. Default: standard output
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
     /// Rotate the intermediate CAs or the root CA, without downtime
     #[command(subcommand)]
     Rotate(Rotate),
@@ -150,7 +155,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let client = &session.client;
     match verb {
         Verb::Ls => view::list(global.out(), &client.ca_status(0).await?)?,
-        Verb::Export => {
+        Verb::Export { out } => {
             let roots = match session.stored() {
                 // Read the credential again: `follow_trust` has just rewritten it if the roots changed.
                 Ok(stored) => stored.context.credential(&stored.home)?.roots.clone(),
@@ -166,7 +171,11 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                     ))
                 }
             };
-            global.out().write(&roots)?;
+            match out.filter(|path| path != Path::new("-")) {
+                Some(path) => replace(&path, roots.as_bytes(), Mode::Umask(0o666), Folder::Any)
+                    .map_err(|error| Failure::file("write", &path, &error))?,
+                None => global.out().write(&roots)?,
+            }
         }
         Verb::Status { all } => status(global, client, all).await?,
         Verb::Rotate(Rotate::Authority(ask)) => rotate_authority(global, client, ask).await?,

@@ -27,6 +27,9 @@ pub(crate) enum Verb {
     Bundle {
         /// The archive to create. It must not exist. Default: palyra-debug-TIME.tar.gz
         file: Option<PathBuf>,
+        /// The same as FILE
+        #[arg(long, value_name = "FILE", conflicts_with = "file")]
+        out: Option<PathBuf>,
     },
 }
 
@@ -83,7 +86,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let done = match verb {
         Verb::LogLevel(options) => log_level(global, &session.client, options).await,
-        Verb::Bundle { file } => bundle::write(global, &session.client, file).await,
+        Verb::Bundle { file, out } => bundle::write(global, &session.client, file.or(out)).await,
     };
     session.close().await;
     done

@@ -1,7 +1,7 @@
 //! `palyra device`: lists, revokes and removes the identities of paired machines.
 
 mod certificates;
-mod revoke;
+pub(super) mod revoke;
 
 use clap::{Args, Subcommand};
 use palyra_client::{Client, wall_ms};

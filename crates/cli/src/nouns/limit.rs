@@ -4,6 +4,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use palyra_proto::limit::v1::{LimitInfo, PoolInfo, Rate, SetLimitRequest};
 use serde::Serialize;
 
+use crate::shared::describe;
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
@@ -24,6 +25,12 @@ pub(crate) enum Verb {
     /// List the limits that were set, and the defaults for your role
     #[command(visible_alias = "list", after_help = "Example:\n  palyra limit ls")]
     Ls,
+    /// Show the limits that were set for one principal
+    #[command(after_help = "Example:\n  palyra limit describe anna/ci")]
+    Describe {
+        /// OPERATOR, OPERATOR/TOKEN, or '*' for the setting that applies to all operators
+        principal: String,
+    },
     /// Remove the limits of an operator or a token, so that the defaults apply
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra limit rm anna/ci")]
     Rm {
@@ -156,6 +163,17 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let answer = client.set_limit(request(global, limit)).await?;
             let view = serde_json::json!({ "removed": principal });
             out.one(&view, answer.write.into(), &[("removed", principal)])?;
+        }
+        Verb::Describe { principal } => {
+            let answer = client.list_limits().await?;
+            let all = Vec::from_iter(
+                answer
+                    .limits
+                    .into_iter()
+                    .chain(answer.defaults)
+                    .map(LimitView::from),
+            );
+            describe::row(out, "limit", &principal, &all, answer.read.into())?;
         }
         Verb::Ls => {
             let answer = client.list_limits().await?;

@@ -12,6 +12,7 @@ use clap::{Args, Subcommand};
 use palyra_client::Client;
 use palyra_proto::node::v1::{GetNodeRequest, ListNodesRequest};
 
+use super::device::revoke;
 use crate::shared::bulk::{self, SELECTED, Selection};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -69,6 +70,9 @@ pub(crate) enum Verb {
             01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
     )]
     Rename(rename::Rename),
+    /// Remove a node whose device is revoked. The same as `palyra device remove`
+    #[command(after_help = "Example:\n  palyra node rm web-2 --revoke --reason \"scrapped\"")]
+    Rm(revoke::Remove),
     /// Set or remove labels of nodes. A node cannot override these labels
     #[command(
         after_help = "Example:\n  palyra node label web-1 site=oslo role=web\n  palyra node label web-1 role-\n  \
@@ -156,6 +160,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Describe { node } => describe(client, out, node).await?,
         Verb::Upgrade(upgrade) => upgrade::run(global, client, upgrade).await?,
         Verb::Rename(rename) => rename::run(global, client, rename).await?,
+        Verb::Rm(remove) => revoke::remove(global, client, remove).await?,
         Verb::Label(change) => label::change(global, client, &change).await?,
         Verb::Labels(count) => label::count(client, out, count).await?,
         Verb::Cordon(targets) => targets.apply(bulk::CORDON, global, client).await?,

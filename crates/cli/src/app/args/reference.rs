@@ -76,7 +76,7 @@ fn describe(command: &Tree, path: &str, page: &mut String) {
 
 #[test]
 fn cli_reference_is_current() {
-    let mut root = Cli::command();
+    let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
     let mut page = format!("{INTRO}\n| Group | Commands |\n|---|---|\n");
     for (title, names) in groups() {

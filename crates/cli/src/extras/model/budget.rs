@@ -7,6 +7,7 @@ use palyra_proto::model::v1::{BudgetInfo, SetBudgetRequest, WindowUsage};
 use serde::Serialize;
 
 use super::{removal, show_change};
+use crate::shared::describe;
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
@@ -25,6 +26,12 @@ pub(crate) enum Verb {
     /// List the budgets and their current usage
     #[command(visible_alias = "list", after_help = "Example:\n  palyra budget ls")]
     Ls,
+    /// Show one budget with its current usage
+    #[command(after_help = "Example:\n  palyra budget describe all")]
+    Describe {
+        /// The budget's name
+        name: String,
+    },
     /// Show a budget's usage in its last 60 windows, oldest first
     #[command(after_help = "Example:\n  palyra budget history all")]
     History {
@@ -163,6 +170,28 @@ impl UsageView {
     }
 }
 
+fn facts_of(it: &BudgetInfo) -> Vec<(&'static str, String)> {
+    let limit = |limit: Option<u64>| {
+        limit
+            .map(|limit| format!("{limit} per {}", it.per))
+            .unwrap_or_default()
+    };
+    let usage = |row: UsageView| {
+        format!(
+            "{}: {} tokens, {} requests\n",
+            row.scope(),
+            row.spent_tokens,
+            row.requests
+        )
+    };
+    vec![
+        ("name", it.name.clone()),
+        ("tokens", limit(it.tokens)),
+        ("requests", limit(it.requests)),
+        ("used", views_of(it).map(usage).collect()),
+    ]
+}
+
 fn used_of(used: u64, limit: Option<u64>) -> String {
     limit.map_or(used.to_string(), |limit| format!("{used} of {limit}"))
 }
@@ -189,10 +218,7 @@ impl Record for WindowView {
 }
 
 fn history_of(all: &[BudgetInfo], name: &str) -> Result<Vec<WindowView>> {
-    let Some(budget) = all.iter().find(|one| one.name.eq_ignore_ascii_case(name.trim())) else {
-        let cause = format!("there is no budget {name:?}");
-        return Err(Failure::local(Class::NotFound, cause, "run `palyra budget ls`"));
-    };
+    let budget = describe::find("budget", name, all, |it| it.name.clone())?;
     if budget.history.is_empty() {
         return Err(Failure::local(
             Class::Precondition,
@@ -237,6 +263,13 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             global
                 .out()
                 .list(&history_of(&answer.budgets, &name)?, answer.read.into())?;
+        }
+        Verb::Describe { name } => {
+            let answer = client.list_budgets().await?;
+            let found = describe::find("budget", &name, &answer.budgets, |it| it.name.clone())?;
+            global
+                .out()
+                .message(found, answer.read.into(), &facts_of(found))?;
         }
         Verb::Ls => {
             let answer = client.list_budgets().await?;

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use palyra_proto::model::v1::{ProjectInfo, SetProjectRequest};
 
 use super::{removal, show_change};
+use crate::shared::describe;
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
@@ -34,6 +35,12 @@ pub(crate) enum Verb {
     /// List projects
     #[command(visible_alias = "list", after_help = "Example:\n  palyra project ls")]
     Ls,
+    /// Show one project with its members
+    #[command(after_help = "Example:\n  palyra project describe support")]
+    Describe {
+        /// The project's name
+        name: String,
+    },
     /// Delete a project. Fails if a budget refers to it, or if it has memory items
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra project rm support")]
     Rm {
@@ -73,6 +80,12 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             &name,
             client.remove_project(removal(global, &name)).await?,
         )?,
+        Verb::Describe { name } => {
+            let answer = client.list_projects().await?;
+            let found = describe::find("project", &name, &answer.projects, |it| it.name.clone())?;
+            let facts = [("name", found.name.clone()), ("members", found.members.join(","))];
+            global.out().message(found, answer.read.into(), &facts)?;
+        }
         Verb::Ls => {
             let answer = client.list_projects().await?;
             global

@@ -9,6 +9,7 @@ use palyra_types::Feature;
 use serde::Serialize;
 
 use super::{removal, show_change};
+use crate::shared::describe;
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::features;
@@ -28,6 +29,12 @@ pub(crate) enum Verb {
     /// List the providers in failover order
     #[command(visible_alias = "list", after_help = "Example:\n  palyra provider ls")]
     Ls,
+    /// Show one provider with its settings
+    #[command(after_help = "Example:\n  palyra provider describe trial")]
+    Describe {
+        /// The provider's name
+        name: String,
+    },
     /// Delete a provider. Calls in progress continue
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra provider rm trial")]
     Rm {
@@ -181,6 +188,14 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             &name,
             client.remove_provider(removal(global, &name)).await?,
         )?,
+        Verb::Describe { name } => {
+            let answer = client.list_providers().await?;
+            tell_problem(describe::find("provider", &name, &answer.providers, |it| {
+                it.name.clone()
+            })?);
+            let all = Vec::from_iter(answer.providers.into_iter().map(ProviderView::from));
+            describe::row(global.out(), "provider", &name, &all, answer.read.into())?;
+        }
         Verb::Ls => {
             let answer = client.list_providers().await?;
             let all: Vec<_> = answer.providers.iter().cloned().map(ProviderView::from).collect();
