@@ -126,6 +126,35 @@ fn export_applied_to_a_fresh_cluster_leaves_an_empty_diff() {
 }
 
 #[test]
+fn applied_objects_are_described_and_removed_by_name() {
+    let mut lab = new_lab();
+    lab.add_node("web-1");
+    lab.add_viewer("ann");
+    write(&lab, "example.toml", example());
+    (lab.sh(format!(
+        "NOTIFY_OPS_URL={} palyra apply -f example.toml",
+        hook(&lab)
+    )))
+    .ok();
+    lab.ok("limit set ann --jobs 5/s");
+    for (noun, name, fact) in [
+        ("provider", "trial", "echo"),
+        ("model", "echo", "trial"),
+        ("project", "SUPPORT", "ann"),
+        ("budget", "support", "1500000 per day"),
+        ("limit", "ann", "5/s"),
+    ] {
+        lab.run(format!("{noun} describe {name}")).exits(0, fact);
+        assert_eq!(lab.ok(format!("{noun} get {name} -o name")), name.to_lowercase());
+        lab.run(format!("{noun} show other")).exits(8, "there is no");
+    }
+    lab.sh("palyra ca export --out ca.pem && palyra ca export | cmp - ca.pem")
+        .ok();
+    lab.ok("node rm web-1 --revoke --reason scrapped -y");
+    assert_eq!(lab.ok("node ls -o name"), "");
+}
+
+#[test]
 fn guide_applies_changes_and_prunes() {
     let (lab, steps) = (new_lab(), blocks(GUIDE, "sh"));
     let first = lab.sh(&steps[0]);

@@ -193,8 +193,9 @@ fn measure_toml(lines: &Lines<'_>) -> Result<(), Mistake> {
             }
             _ => continue,
         }
-        if depth > DEPTH_MAX || values > EXPANDED_MAX / NODE_COST {
-            let cause = if depth > DEPTH_MAX { TOO_DEEP } else { TOO_MANY };
+        let is_deep = depth + dots > DEPTH_MAX;
+        if is_deep || values > EXPANDED_MAX / NODE_COST {
+            let cause = if is_deep { TOO_DEEP } else { TOO_MANY };
             return Err((lines.at(token.span().start()), cause.to_owned()));
         }
     }

@@ -3,7 +3,7 @@
 //! The parser reports events with their positions. This module resolves types, aliases and merge keys. An alias counts
 //! against the limits with the full size and depth of its anchor, although it shares the anchor's memory.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
@@ -47,7 +47,8 @@ struct Open {
 #[derive(Default)]
 struct Builder {
     open: Vec<Open>,
-    anchors: HashMap<usize, Built>,
+    /// By the parser's number for the anchor. `None` until its value is complete.
+    anchors: Vec<Option<Built>>,
     /// The expanded size of the file so far.
     size: usize,
     /// The size of all keys that `<<` has copied. Nested merges copy a key several times.
@@ -161,7 +162,9 @@ fn repair(text: &mut String, at: usize, error: &ErrorKind) -> Option<()> {
         // Two files that start with %YAML, joined without `...`.
         ErrorKind::MissingDocumentEndBeforeDirective if rest.starts_with("%YAML") => text.insert(at, '#'),
         // Lines inside brackets that are indented with tabs, as pasted JSON often is.
-        ErrorKind::TabInBlockIndentation if before.trim_end().ends_with(['[', '{', ',']) => {
+        ErrorKind::TabInBlockIndentation
+            if before.trim_end().ends_with(['[', '{', ',']) || rest.starts_with([']', '}']) =>
+        {
             let start = before.rfind('\n')? + 1;
             let lines = text[start..].split_inclusive('\n');
             let spaced = String::from_iter(lines.map_while(|line| {
@@ -251,7 +254,7 @@ impl Builder {
                 self.scalar(shape, text, !is_plain && tag.is_none(), line, anchor_id)
             }
             Event::Alias { anchor_id, .. } => {
-                let built = self.anchors.get(&anchor_id).cloned();
+                let built = self.anchors.get(anchor_id).cloned().flatten();
                 let built = built.ok_or("invalid YAML: an alias is inside its own anchor")?;
                 self.size += built.size;
                 self.add(built, line, 0)
@@ -355,7 +358,8 @@ impl Builder {
     fn add(&mut self, built: Built, line: usize, anchor: usize) -> Result<(), String> {
         self.check(built.depth)?;
         if anchor != 0 {
-            self.anchors.insert(anchor, built.clone());
+            self.anchors.resize(self.anchors.len().max(anchor + 1), None);
+            self.anchors[anchor] = Some(built.clone());
         }
         let Some(parent) = self.open.last_mut() else {
             self.documents.push(built.node);

@@ -113,6 +113,7 @@ fn forms_that_only_libyaml_allows_are_read_like_libyaml() {
     for text in [
         "a: 'b'#c\nd: [e]#f",
         "a: [cat, -]",
+        "a: ['b'\n\t]",
         "a:\n  b: {\n\t\"c\": [\n\t\t\"1\"\n\t],\n\n\t\"d\": \"\t\"\n}\ne: |\n  f\n  \tg",
         "a: &x b\n*x: c\nd: {*x: e}",
         "a: '{\n  \"b\": 1\n}'",
