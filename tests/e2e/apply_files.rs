@@ -312,10 +312,12 @@ fn mistakes_get_their_line_and_cause() {
         ("yaml", &deep, 1, "nested too deeply"),
         ("toml", &large, 0, "larger than"),
     ]);
+    let mut paths = Vec::new();
     for (at, (extension, text, ..)) in cases.iter().enumerate() {
-        dir.write(&format!("all/{at}.{extension}"), text);
+        paths.push(format!("all/{at}.{extension}"));
+        dir.write(&paths[at], text);
     }
-    let problems = dir.problems("all");
+    let problems = dir.problems(&paths.join(" "));
     for (at, (extension, _, line, cause)) in cases.iter().enumerate() {
         let own = Vec::from_iter(
             problems

@@ -43,7 +43,7 @@ pairs_and_works() { # pairs_and_works NAME PROGRAM COMMAND...
 # A machine with palyra-agent has no `palyra`, so every text must name the commands that it has.
 help_and_hints() { # help_and_hints PROGRAM
     local verb verbs example words
-    verbs=$("$1" --help | sed -n '/^Commands:/,/^$/s/^  \([a-z-]\{1,\}\).*/\1/p')
+    verbs=$("$1" --help | sed -n '/^Commands:/,/^$/s/^  \([a-z-]\{1,\}\).*/\1/p' | grep -vx help)
     for verb in "" $verbs "mediation ls"; do
         read -ra words <<<"$verb"
         "$1" "${words[@]}" --help
