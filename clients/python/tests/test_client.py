@@ -107,9 +107,9 @@ def test_raw_json_applies_only_to_inputs_and_results(client):
     job = client.wait_for_job(client.job.invoke(device_id="web-1", capability="cat", payload=payload)["dispatch"]["id"])
     assert job["result"] == 1.1
     assert raw.job.get(job["id"])["dispatch"] == {**job, "payload": payload, "result": payload}
-    raw.rollout.start_rollout(name="raw", spec={"capability": "cat", "all": True, "input": [1]})
+    raw.rollout.start_rollout(name="raw", spec={"capability": "cat", "all": True, "input": payload})
     raw.wait_for_rollout("raw")
-    assert [it["result"]["output"] for it in raw.rollout.iter_rollout_targets("raw")] == [palyra.RawJson("[1]")]
+    assert [it["result"]["output"] for it in raw.rollout.iter_rollout_targets("raw")] == [payload]
     for text in ('1, "capability": "fail"', "NaN", ""):
         with pytest.raises(ValueError, match="one JSON value"):
             palyra.RawJson(text)

@@ -350,8 +350,8 @@ fn request(values: &Params) -> Result<Params> {
             "waves" => waves(value)
                 .iter()
                 .fold(request, |request, size| request.and(field, size)),
-            "max-in-flight" => match value.replace([',', ' '], "").parse::<u32>() {
-                Ok(most @ 1..) => request.and(field, most),
+            "max-in-flight" => match palyra_host::count::parse(value).map(u32::try_from) {
+                Ok(Ok(most @ 1..)) => request.and(field, most),
                 _ => return Err(wrong(&format!("{value:?} is not a number above 0"))),
             },
             _ if field.ends_with("_ms") => {
@@ -386,7 +386,10 @@ fn command(values: &Params) -> String {
     for Setting { name, .. } in SETTINGS.iter().filter(|it| values.has(it.name)) {
         match *name {
             "waves" => option(name, &waves(values.get(name)).join(",")),
-            "max-in-flight" => option(name, &values.get(name).replace([',', ' '], "")),
+            "max-in-flight" => match palyra_host::count::parse(values.get(name)) {
+                Ok(most) => option(name, &most.to_string()),
+                Err(_) => option(name, values.get(name)),
+            },
             _ => option(name, values.get(name)),
         }
     }

@@ -335,7 +335,10 @@ const MEMORY: &[Field] = fields! {
 const RECEIVER: &[Field] = fields! {
     url: Secret, "The address. Without it, an existing receiver keeps its own.";
     secret: Secret, "The signing secret. Without it, an existing receiver keeps its own, and a new one gets one.";
-    format => "spec.format": Word(&["json", "slack", "discord", "ntfy", "journal"]), "The format of the messages.";
+    headers: Secret, "Headers for each request, one `NAME: VALUE` on a line. Give them whenever you give `url`.";
+    routing_key: Secret, "The integration key of a PagerDuty service. Give it whenever you give `url`.";
+    format => "spec.format": Word(&["json", "slack", "discord", "ntfy", "teams", "pagerduty", "journal"]),
+        "The format of the messages.";
     events => "spec.events": List, "The events to send, such as node.offline or `node.*`.";
     on => "spec.events": List, "Another name for `events`.";
     selector => "spec.selector": Text, "Limit the events about nodes to these labels.";
@@ -344,6 +347,7 @@ const RECEIVER: &[Field] = fields! {
     console_url => "spec.console_url": Text, "The base of links to the console.";
     allow_private => "spec.allow_private": Private, "The private address ranges that the host may resolve to.";
     loopback => "spec.loopback": Flag, "The address is on the localhost of the replica that sends.";
+    proxy_resolves => "spec.proxy_resolves": Flag, "Give an HTTP proxy the host's name instead of its address.";
     ca => "spec.ca": Text, "The certificate of a private CA, as PEM.";
     ca_file => "spec.ca": File, "A file that has that certificate.";
     start => "spec.start": Word(&["oldest", "now"]), "The first row of an audit export.";

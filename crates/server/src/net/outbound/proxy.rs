@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use http::StatusCode;
-pub(super) use palyra_host::proxy::{Proxies, Proxy};
 use palyra_host::proxy::Response;
+pub(super) use palyra_host::proxy::{Proxies, Proxy};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -62,5 +62,7 @@ pub(super) fn choose(
     let host = &origin.host;
     let ip = address.map(|address| address.ip()).or_else(|| host.parse().ok());
     let invalid = |why| anyhow!("{why}; correct it and restart palyrad, or add {host} to NO_PROXY");
-    proxies.choose(origin.is_https, host, ip, origin.port).map_err(invalid)
+    proxies
+        .choose(origin.is_https, host, ip, origin.port)
+        .map_err(invalid)
 }
