@@ -57,7 +57,7 @@ impl Writer {
                 format!("{style}{end}\n{indent}one\n{indent}# two\n\n{indent}  three")
             }
             (..3, _) => self.pick(SCALARS).to_owned(),
-            _ => self.collection(kind > 4, depth - 1, indent.filter(|_| kind % 2 == 0)),
+            _ => self.collection(kind > 4, depth - 1, indent.filter(|_| kind.is_multiple_of(2))),
         };
         if self.below(4) > 0 {
             return text;
