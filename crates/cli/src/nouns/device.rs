@@ -167,7 +167,7 @@ async fn show(client: &Client, out: Out, device: String) -> Result {
         ("device", view.id.clone()),
         ("name", view.name.clone()),
         ("status", view.status.clone()),
-        ("labels", super::node::view::pairs(&view.labels, "", ",")),
+        ("labels", crate::shared::labels::pairs(&view.labels, "", ",")),
         (
             "paired",
             format!("{} by {}", view.paired_at.to_text(now), view.paired_by),

@@ -2,6 +2,8 @@
 //!
 //! Replicas of earlier releases support only `key=value` selectors, so the result is filtered again here.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 pub(crate) use palyra_agent::labels::{GivenLabels, parse_given};
 use palyra_client::Client;
@@ -76,6 +78,11 @@ pub(crate) fn check_single(name: &str, value: &str, option: &str) -> Result {
         format!("the value {value:?} of the label {name:?} looks like several labels"),
         format!("write {option}site=oslo {option}role=web without quotes, or {option}site=oslo,role=web"),
     ))
+}
+
+/// Formats labels or facts as `key=value`, each with a prefix.
+pub(crate) fn pairs(map: &BTreeMap<String, String>, prefix: &str, separator: &str) -> String {
+    Vec::from_iter(map.iter().map(|(key, value)| format!("{prefix}{key}={value}"))).join(separator)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use palyra_proto::files::v1::FileSpec;
 use palyra_proto::node::v1::{Capability, Condition, LinkInfo, NodeInfo};
 use serde::Serialize;
 
+use crate::shared::labels::pairs;
 use crate::shared::output::table::{Field, column, prefixed, text, wide};
 use crate::shared::output::time::{Moment, span};
 use crate::shared::output::{Record, view};
@@ -231,11 +232,6 @@ impl CapabilityView {
             self.parameters
         )
     }
-}
-
-/// Formats labels or facts as `key=value`, each with a prefix.
-pub(crate) fn pairs(map: &BTreeMap<String, String>, prefix: &str, separator: &str) -> String {
-    Vec::from_iter(map.iter().map(|(key, value)| format!("{prefix}{key}={value}"))).join(separator)
 }
 
 impl NodeView {

@@ -175,7 +175,7 @@ pub(super) fn explanation(response: &wire::ExplainPolicyResponse) -> Vec<(&'stat
         ("labels", labels.join(",")),
         (
             "set by operators",
-            crate::nouns::node::view::pairs(&response.operator_labels, "", ","),
+            crate::shared::labels::pairs(&response.operator_labels, "", ","),
         ),
     ];
     if response.version > 0 {

@@ -24,7 +24,8 @@ fn assert_agrees_with_libyaml(text: &str) {
 
 /// Scalars that mean the same inside and outside brackets.
 const SCALARS: &str = "a|b c|é😀|no|on|null|~|True|FALSE|tRue|0|-7|+7|007|-01|0x1F|-0x1f|0x|0o17|0b11|1_000|1.10|.5|5.|\
-    -.5e3|01.5|1e3|1E+3|1e|.|1234e567|inf|nan|1.2.3|2026-01-02|1:30|a#b|-a|'1'|''|'it''s'|'a\n\n b'|\"]\\t\\u00e9\\x41\"|\
+    -.5e3|01.5|1e3|1E+3|1e|.|1234e567|inf|nan|1.2.3|2026-01-02|1:30|a#b|-a|'1'|''|'it''s'|'a\n\n b'|\
+    \"]\\t\\u00e9\\x41\"|\
     \"a\\\n b\"|!!str 1|!!int '5'|!!float 1.5|!!bool true|!!null ~|!!binary aGk=|!<tag:a,2026:b> 1";
 
 /// Writes random YAML. Each anchor has a new name, because `serde_yaml_ng` confuses anchors after a reused one.
