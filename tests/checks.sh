@@ -223,7 +223,8 @@ rust_tests_named() { # rust_tests_named NAME
     mapfile -t targets < <(targets_of "${files[@]}")
     if printf '%s\n' "${files[@]}" | grep -E "^($harness)/" >/dev/null; then
         PALYRA_NEEDS=faults need_packages || return
-        selection=(--lib --bins)
+        selection=()
+        mapfile -t targets < <(printf '%s\n' --lib --bins "${targets[@]}" | sort -u)
     fi
     : >"$scratch/programs"
     [ ${#targets[@]} = 0 ] || build_tests "${selection[@]}" "${targets[@]}"

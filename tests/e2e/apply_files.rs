@@ -214,7 +214,7 @@ fn spellings_of_one_configuration_give_the_same_objects() {
 const MISTAKES: &[(&str, &str, u64, &str)] = &[
     ("toml", "\n[budget.a]", 2, "did you mean `budgets`?"),
     ("toml", "[budgets.a]\n\ntokns = 1", 3, "did you mean `tokens`?"),
-    ("toml", "[budgets.b]\ntokens = '1,5M'", 2, "such as 5000"),
+    ("toml", "[budgets.b]\ntokens = '1,5M'", 2, "comma with a unit"),
     ("toml", "[budgets.c]\ntokens = 5", 1, "`per` is missing"),
     ("toml", "[[budgets]]\nname = 'a'", 1, "one table for each name"),
     ("toml", "a = 1\nb = “x”\n", 2, "typographic quote"),

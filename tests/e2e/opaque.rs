@@ -64,10 +64,10 @@ const PATHS: [&str; 11] = [
         -d '{"device_id":"web","capability":"cat","wait_ms":60000,"payload":'"$IN}""#,
     r#"echo "$CALL"'"invoke","arguments":{"node":"web","capability":"cat","input":'"$IN}}}" | palyra mcp"#,
     r#"echo "$CALL"'"web__cat","arguments":'"$IN}}" | palyra mcp --capability web:cat"#,
-    r#"palyra rollout start cat --node web --input "$IN" --name r --yes --wait >&2
+    r#"palyra rollout start cat --node web --input "$IN" --name r --yes >&2
         palyra rollout results r -o csv | sed 's/""/"/g'"#,
-    r#"palyra task tape "$(palyra task start --model echo --capability web:cat "/call web_cat $IN" -o name)" >&2
-        palyra job get "$(palyra job ls -o name | sort | tail -1)" -o json"#,
+    r#"palyra task start --model echo --capability web:cat "/call web_cat $IN" >&2
+        palyra job get "$(newest)" -o json"#,
     r#"palyra schedule create s --every 1h --node web --capability cat --input "$IN" >&2; ran s"#,
     r#"curl -sS --cacert roots.pem -H "authorization: Bearer $(cat token)" "$API/v1/schedules" --fail-with-body >&2 \
         -d '{"name":"h","rhythm":"@daily","job":{"device_id":"web","capability":"cat","payload":'"$IN}}"; ran h"#,
@@ -83,17 +83,18 @@ fn awkward_values_arrive_unchanged_along_every_path() {
         .ok();
     let start = format!(
         r#"API=https://127.0.0.1:{}; CALL='{{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{{"name":'
+        newest() {{ palyra job ls -o name | sort | tail -1; }}
         ran() {{
-            palyra schedule run "$1" >&2
-            until grep -qF "$IN" received; do sleep 0.1; done
-            palyra job wait "$(palyra job ls -o name | sort | tail -1)" -o json
+            before=$(newest); palyra schedule run "$1" >&2
+            until [ "$(newest)" != "$before" ]; do :; done
+            palyra job wait "$(newest)" -o json
         }}"#,
         lab.port(1, 0)
     );
     for (seed, path) in (1..).zip(PATHS) {
         let input = awkward(seed);
         let printed = lab.sh(format!("{start}\nIN='{input}'\n{path}")).ok();
-        let received = std::fs::read_to_string(lab.path().join("received")).unwrap();
+        let received = std::fs::read_to_string(lab.path().join("web/received")).unwrap();
         assert!(
             received.trim_end().ends_with(&input),
             "{path}\n{input}\n{received}"
@@ -113,6 +114,5 @@ fn text_output_stays_text_and_a_failed_programs_output_is_shown() {
             .trim(),
         "1.10"
     );
-    let failed = lab.run("node invoke web fail --wait");
-    assert!(failed.code == 13 && failed.has("2 of 3 done"), "{failed}");
+    lab.run("node invoke web fail --wait").exits(1, "2 of 3 done");
 }
