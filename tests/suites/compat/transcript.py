@@ -147,7 +147,7 @@ def help_page(programs: Path, command: str) -> Transcript:
                     page["options"][name] = {**details, "takes_value": bool(option[3]), "env": variables}
             elif title == "Arguments" and entry:
                 page["arguments"][str(len(page["arguments"]) + 1)] = details
-            elif entry and (title == "Commands" or command == "palyra"):
+            elif entry and ("commands" in title.lower() or command == "palyra"):
                 page["commands"][entry.split()[0]] = True
                 page["aliases"] |= dict.fromkeys([entry.split()[0], *aliases], True)
     return page
