@@ -24,7 +24,7 @@ const CAPABILITIES: &str = r#"
     [[capability]]
     name = "fail"
     program = "/bin/sh"
-    args = ["-c", "echo 2 of 3 done; exit 1"]
+    args = ["-c", "echo 2 of 3 done by $$; exit 1"]
     effect = "once"
 "#;
 
@@ -106,7 +106,7 @@ fn awkward_values_arrive_unchanged_along_every_path() {
 
 #[test]
 fn text_output_stays_text_and_a_failed_programs_output_is_shown() {
-    let lab = lab();
+    let mut lab = lab();
     assert_eq!(
         lab.json("node invoke web version --wait")["result"]
             .as_str()
@@ -115,4 +115,16 @@ fn text_output_stays_text_and_a_failed_programs_output_is_shown() {
         "1.10"
     );
     lab.run("node invoke web fail --wait").exits(1, "2 of 3 done");
+    lab.pair("db", "node run --capabilities capabilities.toml");
+    lab.await_job_on("db");
+    let all = lab.run("rollout start fail --all --name f --waves 100% --max-failures 100% --yes");
+    assert!(all.has("2 failed*exit code 1") && !all.has("2 of 3"), "{all}");
+    assert!(lab.run("rollout results f --per-node").has("2 of 3 done"));
+    let yaml = lab.ok(r#"node invoke web cat --input '{"on":"NO","at":"16:34","a":"b"}' -o yaml"#);
+    assert!(
+        [r#""on": "NO""#, r#"at: "16:34""#, "a: b"]
+            .iter()
+            .all(|it| yaml.contains(it)),
+        "{yaml}"
+    );
 }

@@ -241,6 +241,11 @@ fn headers_and_passwords_reach_only_their_url_and_never_show() {
         "notify create ops --url {url} --loopback -H @headers.txt --on backup"
     ));
     lab.ok("notify create ops --replace --loopback --on approval");
+    lab.sh(format!(
+        "palyra export -f all.toml; NOTIFY_OPS_URL={} palyra apply -f all.toml",
+        hook.url
+    ))
+    .exits(0, "unchanged");
     lab.ok("notify test ops");
     let test = hook.last("receiver.test").unwrap();
     assert_eq!(test.header("authorization"), "Basic YW5uOnMzY3JldEB3b3Jk");
@@ -307,13 +312,18 @@ fn pagerduty_incident_is_resolved_when_the_last_node_is_back() {
             hook.last(&format!(r#""summary":"{name} is offline""#)).is_some()
         });
     }
+    let resolves = || {
+        let requests = hook.requests.lock().unwrap();
+        requests.iter().filter(|it| it.body.contains("resolve")).count()
+    };
+    assert_eq!(resolves(), 1, "the second node pages with a new incident");
     lab.spawn("first", "palyra node run --data-dir till-1");
     wait_for("the first node", || hook.last("node.online").is_some());
     // Both receivers get their messages in one pass, so a wrong `resolve` would be sent or queued by now.
     lab.until("notify get pager", |now| now["receiver"]["unsent"] == 0);
-    assert!(hook.last("resolve").is_none());
+    assert_eq!(resolves(), 1);
     lab.spawn("second", "palyra node run --data-dir till-2");
-    wait_for("the resolution", || hook.last("resolve").is_some());
+    wait_for("the resolution", || resolves() == 2);
     assert_eq!(json("resolve")["dedup_key"], json("trigger")["dedup_key"]);
     assert_eq!(json("resolve")["routing_key"], "R0UT1NG");
 }

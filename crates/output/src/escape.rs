@@ -13,7 +13,24 @@ use crate::failure::Result;
 
 pub(crate) fn yaml<T: Serialize>(item: &T) -> Result<String> {
     let value = json::to_value(item).map_err(|error| encoding(&error))?;
-    Ok(json::restore(&escaped(value, r"\x01", serde_yaml_ng::to_string)?))
+    Ok(json::restore(&escaped(
+        value,
+        r"\x01",
+        is_typed_in_yaml_1_1,
+        serde_yaml_ng::to_string,
+    )?))
+}
+
+/// Whether PyYAML and other readers of YAML 1.1 take this text for a boolean, a number, a date or an operator.
+fn is_typed_in_yaml_1_1(text: &str) -> bool {
+    let is_numeric = text
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || b"_:.+-".contains(&byte));
+    let is_date = text.len() == 10 && text.matches('-').count() == 2;
+    "y n yes no on off = <<"
+        .split(' ')
+        .any(|word| word.eq_ignore_ascii_case(text))
+        || (is_numeric && text.matches('.').count() < 2 && (text.contains(['_', ':']) || is_date))
 }
 
 /// Serialises `value` as TOML with unsafe characters escaped. TOML has neither null nor long integers, so null fields
@@ -22,7 +39,7 @@ pub fn toml(mut value: Value) -> Result<String> {
     super::without_nulls(&mut value);
     let fits = |number: &str| number.parse::<toml::Value>().is_ok();
     Ok(json::restore_if(
-        &escaped(value, r"\u0001", toml::to_string)?,
+        &escaped(value, r"\u0001", |_| false, toml::to_string)?,
         fits,
     ))
 }
@@ -33,19 +50,25 @@ pub fn needs_escape(c: char) -> bool {
 }
 
 /// Serialises `value` with `render`, escaping unsafe characters. `marker` is the text that `render` writes for U+0001.
+/// A text that `needs_quotes` gets a marker without a code.
 fn escaped<E: std::fmt::Display>(
     mut value: Value,
     marker: &str,
+    needs_quotes: fn(&str) -> bool,
     render: impl Fn(&Value) -> std::result::Result<String, E>,
 ) -> Result<String> {
     let tag = palyra_client::new_ulid();
-    mark(&mut value, &tag);
+    mark(&mut value, &tag, needs_quotes);
     let text = render(&value).map_err(|error| encoding(&error))?;
+    let text = text.replace(&format!("{marker}{tag}Q"), "");
     Ok(text.replace(&format!("{marker}{tag}"), r"\u"))
 }
 
-fn mark(value: &mut Value, tag: &str) {
+fn mark(value: &mut Value, tag: &str, needs_quotes: fn(&str) -> bool) {
     let marked = |text: &str| {
+        if needs_quotes(text) {
+            return format!("\u{1}{tag}Q{text}");
+        }
         let mut marked = String::with_capacity(text.len());
         for c in text.chars() {
             if needs_escape(c) {
@@ -58,10 +81,10 @@ fn mark(value: &mut Value, tag: &str) {
     };
     match value {
         Value::String(text) => *text = marked(text),
-        Value::Array(items) => items.iter_mut().for_each(|item| mark(item, tag)),
+        Value::Array(items) => items.iter_mut().for_each(|item| mark(item, tag, needs_quotes)),
         Value::Object(fields) => {
             for (name, mut field) in std::mem::take(fields) {
-                mark(&mut field, tag);
+                mark(&mut field, tag, needs_quotes);
                 fields.insert(marked(&name), field);
             }
         }

@@ -109,6 +109,8 @@ features! {
     Comparisons = 6,
     /// A receiver may have sealed headers, let a proxy resolve its host, and use the formats for Teams and PagerDuty.
     ReceiverHeaders = 6,
+    /// Requests may ask for the behaviour of release 0.2, with `even_if_same` and `exact_subject`.
+    OlderBehaviour = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

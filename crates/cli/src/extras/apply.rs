@@ -142,6 +142,11 @@ impl Input {
     /// applied, because the stand-ins are not in `files`, and [`require_secrets`] refuses it.
     async fn dry_run(&self, client: &Client, files: &Files) -> Result<ApplyConfigResponse> {
         let mut request = self.request(files);
+        for object in &request.objects {
+            if let Some(Spec::Receiver(receiver)) = &object.spec {
+                crate::shared::features::require_for_receiver(client, receiver).await?;
+            }
+        }
         if files.origins.iter().any(|origin| !origin.missing.is_empty()) {
             let known = client.list_receivers(Default::default()).await?.receivers;
             for (object, origin) in request.objects.iter_mut().zip(&files.origins) {

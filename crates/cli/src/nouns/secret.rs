@@ -183,6 +183,10 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
         ));
     }
     forbid_core_dumps();
+    if args.even_if_same {
+        crate::shared::features::require(client, palyra_types::Feature::OlderBehaviour, "--even-if-same")
+            .await?;
+    }
     let request = wire::SetSecretRequest {
         value: read_value(&args.file)?,
         request_id: global.request_id(),

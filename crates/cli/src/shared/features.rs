@@ -1,6 +1,7 @@
 //! Checks that a cluster has a [`Feature`] before a command uses it, because an older replica would drop the option.
 
 use palyra_client::{Class, Client};
+use palyra_proto::notify::v1::CreateReceiverRequest;
 use palyra_types::Feature;
 
 use crate::shared::failure::{Failure, Result};
@@ -19,6 +20,19 @@ pub(crate) async fn require(client: &Client, feature: Feature, option: &str) -> 
         return Ok(());
     }
     Err(too_old(feature, option))
+}
+
+/// Fails if a receiver has headers or `proxy_resolves`, and a replica would send its messages without them.
+pub(crate) async fn require_for_receiver(client: &Client, it: &CreateReceiverRequest) -> Result {
+    if it.headers.is_empty() && !it.spec.as_ref().is_some_and(|spec| spec.proxy_resolves) {
+        return Ok(());
+    }
+    require(
+        client,
+        Feature::ReceiverHeaders,
+        "a receiver with headers or --proxy-resolves",
+    )
+    .await
 }
 
 /// The error for an option that the cluster does not know.

@@ -5,16 +5,18 @@
 //! reported; the deadline also covers the waits for a slot and for the user; a job starts with the definition that is
 //! current after those waits, and keeps it through a reload.
 
+mod outcome;
+
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use palyra_client::{new_ulid, wall_ms};
+use palyra_client::wall_ms;
 use palyra_worker::output::Output;
-use palyra_worker::output::text::plain;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+pub(crate) use self::outcome::Outcome;
 use crate::bundles::{self, Bundles};
 use crate::capability::{Action, Builtin, Capability, Effect, Program};
 use crate::jobs::files::{self, Programs, Workspace};
@@ -28,8 +30,6 @@ use crate::process::lock;
 use crate::process::reload::Reloads;
 use crate::process::service::AgentStatus;
 
-/// The maximum length of an error message, in bytes.
-const MESSAGE_MAX: usize = 4_000;
 /// The bytes of a job's input that a prompt shows.
 const SHOWN: usize = 4096;
 
@@ -40,101 +40,6 @@ pub(crate) enum Stop {
     Cancelled,
     /// The agent is shutting down.
     Agent,
-}
-
-/// The outcome of a job.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// The job succeeded, with this JSON output.
-    Succeeded(Vec<u8>),
-    /// The job failed or could not be started.
-    Failed {
-        /// A stable error code.
-        code: String,
-        /// A human-readable explanation.
-        message: String,
-        /// The program's standard output as JSON; empty if there is none.
-        output: String,
-    },
-    /// The node declined to run the job.
-    Rejected {
-        /// A stable error code.
-        code: String,
-        /// A human-readable explanation.
-        message: String,
-    },
-    /// The job was cancelled, before or after it started.
-    Cancelled {
-        /// A stable error code.
-        code: String,
-        /// A human-readable explanation.
-        message: String,
-    },
-    /// The agent stopped before the job started, so the next agent may run it.
-    NotBegun,
-    /// The agent stopped while the job was to reboot the machine. The next agent reports the outcome.
-    Rebooting,
-    /// The job has run, and this is its result with its output files.
-    Stored(Box<StoredResult>),
-}
-
-impl Outcome {
-    pub(crate) fn failed(code: &str, message: impl Into<String>) -> Self {
-        Self::Failed {
-            code: code.to_owned(),
-            message: message.into(),
-            output: String::new(),
-        }
-    }
-
-    pub(crate) fn rejected(code: &str, message: impl Into<String>) -> Self {
-        Self::Rejected {
-            code: code.to_owned(),
-            message: message.into(),
-        }
-    }
-
-    pub(crate) fn cancelled(code: &str, message: impl Into<String>) -> Self {
-        Self::Cancelled {
-            code: code.to_owned(),
-            message: message.into(),
-        }
-    }
-
-    /// The result to report; `None` when there is none to report.
-    pub(crate) fn into_result(self, id: &str) -> Option<StoredResult> {
-        let (outcome, payload, error_code, error_message) = match self {
-            // Successful output has been validated as JSON, so it is UTF-8.
-            Self::Succeeded(bytes) => (
-                "succeeded",
-                String::from_utf8_lossy(&bytes).into_owned(),
-                String::new(),
-                String::new(),
-            ),
-            Self::Failed {
-                code,
-                message,
-                output,
-            } => ("failed", output, code, message),
-            Self::Rejected { code, message } => ("rejected", String::new(), code, message),
-            Self::Cancelled { code, message } => ("cancelled", String::new(), code, message),
-            Self::NotBegun | Self::Rebooting => return None,
-            Self::Stored(result) => return Some(*result),
-        };
-        Some(StoredResult {
-            id: id.to_owned(),
-            request_id: new_ulid(),
-            outcome: outcome.to_owned(),
-            payload,
-            error_code,
-            // Replace control characters such as newlines, because the control plane rejects a result that contains
-            // them.
-            error_message: plain(&error_message, MESSAGE_MAX),
-            log_tail: String::new(),
-            attempt: 0,
-            files: None,
-        })
-    }
 }
 
 /// One job to execute.
@@ -581,18 +486,6 @@ pub(crate) fn deadline_in(remaining_ms: u64) -> Instant {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn job_error_message_is_one_line_of_limited_length() {
-        let result = Outcome::failed("c", format!("a\nb\t\u{1b}[31m{}", "ü".repeat(5000))).into_result("A");
-        let message = result.unwrap().error_message;
-        assert!(
-            message.starts_with("a b  [31mü") && message.len() <= MESSAGE_MAX,
-            "{}",
-            message.len()
-        );
-        assert!(!message.chars().any(char::is_control));
-    }
 
     #[test]
     fn truncated_job_input_shows_how_many_bytes_are_hidden() {

@@ -141,7 +141,10 @@ pub(super) fn outcome(answer: Result<Value, Fault>, server: &str, limit: usize) 
     };
     let (texts, media): (Vec<Value>, Vec<Value>) =
         blocks.into_iter().partition(|block| block["type"] == "text");
-    let texts: Vec<&str> = texts.iter().filter_map(|block| block["text"].as_str()).collect();
+    let texts: Vec<&str> = texts
+        .iter()
+        .filter_map(|block| exact::string(&block["text"]))
+        .collect();
     let (text, structured) = (texts.join("\n"), result["structuredContent"].take());
     if result["isError"] == true {
         let message = match (text.trim(), &structured) {

@@ -250,7 +250,7 @@ async fn job_gets_its_progress_and_log_and_an_unreadable_answer_fails_it() {
         peer.log(b"working");
         hear(
             &peer,
-            &format!(r#"{{"result":{{"half":"\ud83d"}},"id":{}}}"#, request["id"]),
+            &format!(r#"{{"result":{{"number":NaN}},"id":{}}}"#, request["id"]),
         )
         .await;
     };

@@ -37,9 +37,12 @@ fn unfit(output: &[u8], what: &str) -> (&'static str, String) {
     )
 }
 
-/// Like [`to_json`], but takes all output as text.
+/// Like [`to_json`], but takes all output as text, and removes only its last line break.
 pub fn text_to_json(output: &[u8], most: usize) -> Result<Vec<u8>, (&'static str, String)> {
-    let text = std::str::from_utf8(output.trim_ascii_end());
+    let line = output
+        .strip_suffix(b"\r\n")
+        .or_else(|| output.strip_suffix(b"\n"));
+    let text = std::str::from_utf8(line.unwrap_or(output));
     let text = text.map_err(|_| unfit(output, "neither JSON nor text in UTF-8"))?;
     let string = serde_json::Value::from(text).to_string();
     if string.len() > most {

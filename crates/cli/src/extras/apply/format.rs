@@ -335,9 +335,9 @@ const MEMORY: &[Field] = fields! {
 const RECEIVER: &[Field] = fields! {
     url: Secret, "The address. Without it, an existing receiver keeps its own.";
     secret: Secret, "The signing secret. Without it, an existing receiver keeps its own, and a new one gets one.";
-    headers: Secret, "Headers for each request, one `NAME: VALUE` on a line. Give them whenever you give `url`.";
-    routing_key: Secret, "The integration key of a PagerDuty service. Give it whenever you give `url`.";
-    format => "spec.format": Word(&["json", "slack", "discord", "ntfy", "teams", "pagerduty", "journal"]),
+    headers: Secret, "Headers for each request, one `NAME: VALUE` on a line. Without them, a URL keeps its own.";
+    routing_key: Secret, "The integration key of a PagerDuty service. Without it, a URL keeps its own.";
+    format => "spec.format": Word(&["json", "slack", "mattermost", "discord", "ntfy", "teams", "pagerduty", "journal"]),
         "The format of the messages.";
     events => "spec.events": List, "The events to send, such as node.offline or `node.*`.";
     on => "spec.events": List, "Another name for `events`.";

@@ -68,6 +68,9 @@ pub(super) fn document(set: &str, mut objects: Vec<Written>) -> Table {
             }
             let reference = |key: &str| json!({ "env": format!("{prefix}{}", key.to_ascii_uppercase()) });
             table.shift_insert(0, "url".to_owned(), reference("url"));
+            if table.get("format").is_some_and(|format| format == "pagerduty") {
+                table.insert("routing_key".to_owned(), reference("routing_key"));
+            }
             if table.contains_key("s3_region") {
                 table.extend(["s3_access_key", "s3_secret_key"].map(|key| (key.to_owned(), reference(key))));
             }

@@ -13,6 +13,7 @@ use palyra_types::labels::Selector;
 use super::view;
 use crate::nouns::rollout::start::selector;
 use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::output::time::millis;
@@ -41,7 +42,7 @@ pub(crate) struct Create {
     /// A file with the URL, which keeps a secret URL out of the shell's history
     #[arg(long, value_name = "FILE", conflicts_with = "url")]
     url_file: Option<PathBuf>,
-    /// A header for each request, such as 'Authorization: Bearer TOKEN', or @FILE with one on each line. Can be
+    /// A header for each request, such as 'Authorization: Bearer TOKEN', @FILE with one on each line, or none. Can be
     /// repeated. Stored like the URL, which may also have USER:PASSWORD@ for Basic authentication
     #[arg(short = 'H', long = "header", value_name = "NAME: VALUE")]
     headers: Vec<String>,
@@ -169,6 +170,7 @@ fn with_option(mut error: palyra_client::Error) -> palyra_client::Error {
 impl Create {
     pub(super) async fn run(self, global: &Global, client: &Client) -> Result {
         let request = self.request(global.request_id())?;
+        features::require_for_receiver(client, &request).await?;
         let is_dry_run = request.dry_run;
         let mut change = client.create_receiver(request).await.map_err(with_option)?;
         let it = change.receiver.clone().unwrap_or_default();

@@ -84,6 +84,9 @@ impl FilterArgs {
     ///
     /// Fails on an invalid time or an ambiguous partial id.
     pub(super) async fn resolve(self, client: &Client) -> Result<Filter> {
+        if self.exact_subject {
+            crate::shared::features::require(client, Feature::OlderBehaviour, "--exact-subject").await?;
+        }
         let subjects = subjects(client, &self.subject).await?;
         Ok(Filter {
             subjects,

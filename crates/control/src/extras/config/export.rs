@@ -170,7 +170,13 @@ fn all_labels(view: &dyn Read, is_wanted: &dyn Fn(Kind, &str) -> bool) -> Vec<wi
 fn note(view: &dyn Read, kind: Kind, name: &str) -> Option<String> {
     let is_paused = match kind {
         Kind::Schedule => !schedules::schedule(view, name)?.paused.is_empty(),
-        Kind::Receiver => !notify::receiver(view, name)?.is_active(),
+        Kind::Receiver => {
+            let it = notify::receiver(view, name)?;
+            if it.is_active() && it.spec.headers.iter().any(|header| header != "routing_key") {
+                return Some(format!("receiver {name} needs its `headers` in another cluster"));
+            }
+            !it.is_active()
+        }
         Kind::Provider => {
             let secrets = Vec::from_iter(tables::PROVIDERS.get(view, name)?.secrets().cloned()).join(", ");
             let note =

@@ -48,13 +48,15 @@ impl Destination {
         text
     }
 
-    /// Reads a request. A user and password in its URL become Basic authentication.
+    /// Reads a request. A user and password in its URL become Basic authentication. While the URL stays, so do the
+    /// stored headers and routing key, unless the request has others or `none`.
     pub(super) fn of(
         request: &CreateReceiverRequest,
         stored: Option<&Destination>,
     ) -> Result<Destination, Error> {
         let (url, user) = split_user(clean_url(&request.url)?);
-        let mut headers = parse_headers(&request.headers)?;
+        let removes = request.headers.trim().eq_ignore_ascii_case("none");
+        let mut headers = parse_headers(if removes { "" } else { &request.headers })?;
         let basic = user.map(|user| ("authorization", palyra_host::proxy::basic_authorization(user)));
         let key = Some(request.routing_key.trim()).filter(|key| !key.is_empty());
         for (name, value) in basic
@@ -63,22 +65,21 @@ impl Destination {
         {
             add(&mut headers, name, &value)?;
         }
-        let url = match stored {
-            _ if !url.is_empty() => url.into(),
-            Some(stored) => {
-                if headers.is_empty() {
-                    headers.clone_from(&stored.headers);
-                }
-                stored.url.clone()
+        let kept = stored.filter(|it| url.is_empty() || *it.url == url);
+        let has_others = headers.keys().any(|name| name != ROUTING_KEY);
+        for (name, value) in kept.iter().filter(|_| !removes).flat_map(|it| &it.headers) {
+            if !has_others || name == ROUTING_KEY {
+                headers.entry(name.clone()).or_insert_with(|| value.clone());
             }
-            None => {
-                return Err(Error::invalid(
-                    "url",
-                    "it is missing",
-                    "give the URL that the messages are sent to",
-                ));
-            }
-        };
+        }
+        let url = kept.map_or_else(|| url.into(), |it| it.url.clone());
+        if url.is_empty() {
+            return Err(Error::invalid(
+                "url",
+                "it is missing",
+                "give the URL that the messages are sent to",
+            ));
+        }
         let it = Destination { url, headers };
         if it.to_text().len() > it.url.len() + HEADERS_MAX {
             return Err(wrong(&format!(
@@ -177,10 +178,21 @@ fn clean_url(typed: &str) -> Result<&str, Error> {
     let url = typed.trim_matches(|one: char| one.is_whitespace() || "\u{feff}\"'<>".contains(one));
     let cause = match url.len() {
         _ if url.contains(char::is_control) => "it has several lines".to_owned(),
+        _ if has_split_password(url) => "write /, ? and # in a password as %2F, %3F and %23".to_owned(),
         length if length > URL_MAX => format!("it has {length} bytes; the limit is {URL_MAX}"),
         _ => return Ok(url.split_once('#').map_or(url, |(url, _)| url)),
     };
     Err(Error::invalid("url", cause, "give the URL alone"))
+}
+
+/// Whether a password seems to contain a character that ends the host, so that the user would be taken for the host.
+fn has_split_password(url: &str) -> bool {
+    let rest = url.split_once("://").unwrap_or_default().1;
+    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let port = authority
+        .split_once(':')
+        .filter(|_| !authority.contains(['@', '[']));
+    path.contains('@') && port.is_some_and(|(_, port)| port.parse::<u16>().is_err() || path.starts_with('#'))
 }
 
 /// Returns the URL without its `USER:PASSWORD@`, and that part.
@@ -215,6 +227,8 @@ mod tests {
         let typed = read("https://ann:p%40ss@a/t@b", "\u{feff}X-Team : a: b\r\n\r\n", None);
         assert_eq!(typed.unwrap(), stored);
         assert_eq!(read("", "", Some(stored)).unwrap(), stored);
+        assert_eq!(read("https://a/t@b", "", Some(stored)).unwrap(), stored);
+        assert_eq!(read("", "None", Some(stored)).unwrap(), "https://a/t@b");
         assert_eq!(read("", "a: b", Some(stored)).unwrap(), "https://a/t@b\na: b");
         assert_eq!(
             read("https://other/", "", Some(stored)).unwrap(),
@@ -236,6 +250,8 @@ mod tests {
             let refusal = read("https://ann:s3cret@a/", headers, None).unwrap_err();
             assert!(!refusal.contains("s3cret"), "{refusal}");
         }
-        assert!(read("https://a/\nb: c", "", None).is_err());
+        for url in ["https://a/\nb: c", "https://ann:ab/cd@a/", "https://ann:12#34@a/"] {
+            assert!(read(url, "", None).is_err(), "{url}");
+        }
     }
 }

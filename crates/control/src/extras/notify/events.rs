@@ -238,3 +238,8 @@ fn noun(name: &str) -> &str {
 pub(crate) fn ended_by(kind: &str) -> Option<&'static str> {
     EVENT_TYPES.iter().find(|it| it.name == kind)?.ends
 }
+
+/// The type of event that reports the end of this type of problem, if there is one.
+pub(crate) fn end_of(problem: &str) -> Option<&'static str> {
+    Some(EVENT_TYPES.iter().find(|it| it.ends == Some(problem))?.name)
+}

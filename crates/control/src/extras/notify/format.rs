@@ -45,7 +45,7 @@ pub fn render(receiver: &Receiver, id: &str, message: &Message) -> Rendered {
         Format::Ntfy => return ntfy(event, link),
         Format::Slack => slack(event, link, receiver.spec.address == "https://hooks.slack.com"),
         Format::Teams => teams(event, link),
-        Format::Pagerduty => pagerduty(event, link, receiver, message.at_ms),
+        Format::Pagerduty => pagerduty(event, link, receiver, message),
         Format::Discord => discord(event, link, message.at_ms),
         Format::Json | Format::Journal => json!({
             "type": event.kind,
@@ -119,6 +119,15 @@ pub(super) fn one_line(text: &str, max: usize) -> String {
     let is_hidden =
         |one: char| one.is_control() || matches!(one, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     fit(text.replace(is_hidden, " ").trim(), max, |one, to| to.push(one))
+}
+
+/// Like [`one_line`], but cuts out the middle, because a program's error message is usually at the end of its output.
+pub(super) fn one_line_with_end(text: &str, max: usize) -> String {
+    let line = one_line(text, usize::MAX);
+    if line.len() <= max {
+        return line;
+    }
+    one_line(&line, max / 3) + &line[line.ceil_char_boundary(line.len() - max * 2 / 3)..]
 }
 
 /// Escapes each character, and shortens the result to `max` bytes without splitting an escape sequence.
@@ -245,9 +254,13 @@ fn teams(event: &Event, link: Option<String>) -> Value {
 
 /// An event without its routing key. Each type of problem has one incident, because the digest that ends some problems
 /// groups them differently from the digests that reported them.
-fn pagerduty(event: &Event, link: Option<String>, receiver: &Receiver, at_ms: u64) -> Value {
+fn pagerduty(event: &Event, link: Option<String>, receiver: &Receiver, message: &Message) -> Value {
     let ended = super::events::ended_by(&event.kind);
-    let key = format!("palyra-{}-{}", receiver.created_at, ended.unwrap_or(&event.kind));
+    let mut key = format!("palyra-{}-{}", receiver.created_at, ended.unwrap_or(&event.kind));
+    if ended.is_none() && super::events::end_of(&event.kind).is_none() {
+        // Nothing resolves this incident, so the next event of its type needs another.
+        let _ = write!(key, "-{}-{}", message.at_ms, message.sequence);
+    }
     if ended.is_some() {
         return json!({ "event_action": "resolve", "dedup_key": key });
     }
@@ -259,7 +272,7 @@ fn pagerduty(event: &Event, link: Option<String>, receiver: &Receiver, at_ms: u6
             "source": "palyra",
             "class": event.kind,
             "severity": event.severity().as_str(),
-            "timestamp": timestamp(at_ms),
+            "timestamp": timestamp(message.at_ms),
             "custom_details": { "text": fit(&text(event), TEXT, |one, to| to.push(one)), "count": event.count },
         },
         "links": Vec::from_iter(link.map(|url| json!({ "href": url, "text": "Open in the console" }))),

@@ -325,6 +325,10 @@ fn console_url_of(typed: &str) -> Result<String, Error> {
 
 fn notes(spec: &Spec, target: &Target, stored: Option<&Receiver>) -> Vec<String> {
     let mut notes = Vec::new();
+    let before = stored.iter().flat_map(|it| &it.spec.headers);
+    for name in before.filter(|name| !spec.headers.contains(name)) {
+        notes.push(format!("the header {name} is no longer sent"));
+    }
     if target.scheme == "http" && !spec.loopback {
         notes.push("an http URL and its messages travel unencrypted".to_owned());
     }

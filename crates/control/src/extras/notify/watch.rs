@@ -28,7 +28,7 @@ use self::checks::ScheduleRound;
 use self::conditions::{Findings, Tracker};
 use self::presence::Presence;
 use self::rows::{Page, Rows};
-use super::events::{CLUSTER_ALIVE, NODE_ONLINE, ended_by};
+use super::events::{CLUSTER_ALIVE, NODE_OFFLINE, NODE_ONLINE, end_of, ended_by};
 use super::format::add_default_link;
 use crate::base::convert::millis;
 use crate::control::background::{PAUSE_MIN, log_failure};
@@ -226,21 +226,16 @@ fn sign_of_life(batch: &mut Batch<'_>, inputs: &Inputs) {
     }
 }
 
-/// Whether PagerDuty must not get this event, because it would resolve the one incident of its type of problem while
-/// other problems of that type remain.
-fn leaves_problems(batch: &Batch<'_>, event: &notify::Event) -> bool {
-    let Some(problem) = ended_by(&event.kind).filter(|_| batch.receiver.spec.format() == Format::Pagerduty)
-    else {
-        return false;
-    };
-    let is_presence = event.kind == NODE_ONLINE;
+/// Whether the receiver knows of problems of this type, once `changes` are made to its memo.
+fn has_problems(batch: &Batch<'_>, problem: &str, changes: &[notify::MemoChange]) -> bool {
+    let is_presence = problem == NODE_OFFLINE;
     let prefix = if is_presence {
         presence::PREFIX.to_owned()
     } else {
         format!("{problem}/")
     };
     let stored = notify::memo_rows(batch.view, batch.receiver.serial, &prefix).into_iter();
-    let changes = batch.memo.iter().filter(|it| it.key.starts_with(&prefix));
+    let changes = changes.iter().filter(|it| it.key.starts_with(&prefix));
     let changes = changes.map(|it| (it.key.clone(), it.value.clone()));
     let after = BTreeMap::from_iter(stored.map(|(key, value)| (key, Some(value))).chain(changes));
     after
@@ -249,9 +244,28 @@ fn leaves_problems(batch: &Batch<'_>, event: &notify::Event) -> bool {
         .any(|note| !is_presence || presence::is_offline(note))
 }
 
+/// Adapts an event to PagerDuty, which has one incident for each type of problem. The incident is resolved with the
+/// last problem. It is also resolved before a further problem, because an open incident would not page anyone again.
+fn for_pagerduty(batch: &Batch<'_>, event: notify::Event) -> Vec<notify::Event> {
+    if ended_by(&event.kind).is_some_and(|problem| has_problems(batch, problem, &batch.memo)) {
+        return Vec::new();
+    }
+    let end = end_of(&event.kind).filter(|_| has_problems(batch, &event.kind, &[]));
+    let end = end.map(|kind| notify::Event {
+        kind: kind.to_owned(),
+        ..event.clone()
+    });
+    end.into_iter().chain([event]).collect()
+}
+
 fn command(mut batch: Batch<'_>, cursor: Cursor, leader: u64) -> Enqueue {
     let mut events = std::mem::take(&mut batch.events);
-    events.retain(|event| !leaves_problems(&batch, event));
+    if batch.receiver.spec.format() == Format::Pagerduty {
+        events = events
+            .into_iter()
+            .flat_map(|event| for_pagerduty(&batch, event))
+            .collect();
+    }
     let messages = events.into_iter().map(|mut event| {
         // The default link is stored with the message, so that the body is the same whichever replica sends it.
         add_default_link(batch.view, batch.receiver, leader, &mut event);

@@ -265,7 +265,7 @@ mod tests {
                     pieces[below(pieces.len())].bytes(),
                 );
             }
-            let sent: Value = serde_json::from_slice(&text).unwrap_or_default();
+            let sent: Value = palyra_host::json::parse(&text).unwrap_or_default();
             match parse(&text, Some(&headers(&HEADERS))) {
                 Ok(Some(request)) => {
                     assert!(request.is_current && request.method == "tools/call", "{sent}");

@@ -1,7 +1,7 @@
 //! Handlers that read a rollout's results: grouped by equal outcome, or one row for each target.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use palyra_platform as platform;
 use palyra_proto::common::v1::PageInfo;
@@ -115,10 +115,28 @@ fn target_info(view: &dyn Read, id: Id, target: Target, omit_result: bool) -> wi
 
 fn group(view: &dyn Read, id: Id, limit: usize) -> wire::GroupRolloutResultsResponse {
     let mut groups: BTreeMap<(TargetState, String, Option<Digest>), Names> = BTreeMap::new();
+    // Equal errors form one group, whatever else the programs printed. The first result with an error stands for all.
+    let (mut stands_for, mut by_error, mut mixed) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
     for target in targets(view, id, None) {
-        let key = (target.state(), reason(&target).to_owned(), target.output);
+        let output = target.output.map(|key| {
+            *stands_for.entry(key).or_insert_with(|| {
+                let stored = (target.state() == TargetState::Failed).then(|| rollouts::output(view, id, key));
+                let error = stored.flatten().and_then(|it| it.error);
+                let first = error.map_or(key, |it| *by_error.entry((it.code, it.message)).or_insert(key));
+                mixed.extend((first != key).then_some(first));
+                first
+            })
+        });
+        let key = (target.state(), reason(&target).to_owned(), output);
         groups.entry(key).or_default().add(target.name);
     }
+    let result = |key| {
+        let mut it = result(view, id, key, GROUP_OUTPUT)?;
+        if mixed.contains(&key) || (it.truncated && !it.error_code.is_empty()) {
+            (it.output, it.size, it.truncated) = Default::default();
+        }
+        Some(it)
+    };
     let mut groups = Vec::from_iter(groups);
     // Among groups of one size, list failures first, so that the limit does not hide them behind distinct successes.
     groups.sort_by_cached_key(|((state, ..), names)| {
@@ -137,7 +155,7 @@ fn group(view: &dyn Read, id: Id, limit: usize) -> wire::GroupRolloutResultsResp
             reason,
             count: names.count,
             nodes: names.into_vec(),
-            result: output.and_then(|key| result(view, id, key, GROUP_OUTPUT)),
+            result: output.and_then(result),
         };
         bytes += group.encoded_len();
         response.groups.push(group);

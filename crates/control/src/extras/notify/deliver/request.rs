@@ -124,7 +124,10 @@ fn build(handle: &Handle, it: &Receiver, id: &str, message: &Message) -> Result<
     ];
     let headers = (own.into_iter().chain(rendered.headers))
         .map(|(name, value)| (name.to_ascii_lowercase(), Zeroizing::new(value)))
-        .filter(|(name, _)| !destination.headers.contains_key(name));
+        .filter(|(name, _)| {
+            !destination.headers.contains_key(name.as_str())
+                && !destination.headers.contains_key(name.trim_start_matches("x-"))
+        });
     Ok(ReceiverRequest {
         route: address::route(&view, &url, spec)?,
         url,

@@ -9,7 +9,7 @@ use palyra_state::{Cursor, Read, limits};
 use prost::Message;
 
 use crate::extras::notify::events;
-use crate::extras::notify::format::{SUMMARY, one_line};
+use crate::extras::notify::format::{SUMMARY, one_line, one_line_with_end};
 
 /// The quiet time that closes a digest.
 pub(super) const QUIET: u64 = 2 * SECOND;
@@ -85,7 +85,7 @@ impl Report {
         if !value.is_empty() {
             self.item
                 .details
-                .insert(name.to_owned(), one_line(value, limits::DETAIL_VALUE));
+                .insert(name.to_owned(), one_line_with_end(value, limits::DETAIL_VALUE));
         }
         self
     }
