@@ -4,6 +4,7 @@
 #
 #   ./tests/run compat                            prints each difference that differences.txt does not list
 #   tests/suites/compat/test.sh --record COMMIT   writes the transcript of a release, with its own programs
+# shellcheck disable=SC2218 # cluster/lib.sh defines palyra, and the self-test replaces it.
 set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 releases=(6d513a2 f36e38c)
