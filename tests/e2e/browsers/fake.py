@@ -45,7 +45,9 @@ class DevTools(BaseHTTPRequestHandler):
             image = base64.b64encode(b"<script>" if "hostile" in URL else png).decode()
             for message in ({"method": "Page.loadEventFired"}, {"id": 1, "result": {"data": image}}):
                 text = json.dumps(message).encode()
-                self.wfile.write(b"\x81\x7f" + len(text).to_bytes(8, "big") + text)
+                # A frame must use the shortest form of its length. No message here needs the 16-bit form.
+                length = bytes([len(text)]) if len(text) < 126 else b"\x7f" + len(text).to_bytes(8, "big")
+                self.wfile.write(b"\x81" + length + text)
         else:
             self.reply("from the tool")
 
