@@ -251,6 +251,7 @@ fn agent_is_not_stopped_if_the_installed_program_would_refuse_to_boot() {
     lab.sh("touch till-1/run/start-with-machine").ok();
     lab.repeat("doctor", |doctor| doctor.has("E1533"));
     fleet.fails("3", "nothing was stopped*the installed version*timeuot");
+    lab.ok("node stop --data-dir till-1");
 }
 
 #[test]
