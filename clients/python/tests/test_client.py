@@ -177,7 +177,7 @@ def test_no_proxy_and_loopback_are_reached_directly(no_proxy_variables, monkeypa
 def test_proxy_variables_have_an_order(no_proxy_variables, monkeypatch):
     for name, value, chosen in [
         ("ALL_PROXY", "socks5://a.example", None),
-        ("ALL_PROXY", "a.example", "http://a.example"),
+        ("ALL_PROXY", "a.example", None),
         ("HTTPS_PROXY", ' "http://b.example" ', "http://b.example"),
         ("https_proxy", "", "http://b.example"),
         ("https_proxy", "c.example", "http://c.example"),

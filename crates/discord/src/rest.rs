@@ -29,6 +29,8 @@ use crate::{Backoff, locked, log, text};
 
 /// The time between two requests of the bot. Discord allows 50 a second.
 const SPACING: Duration = Duration::from_millis(25);
+/// How long a direct connection may take before the proxy is tried.
+const DIRECT_WAIT: Duration = Duration::from_secs(3);
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_MAX: usize = 8 << 20;
 const AGENT: &str = concat!("DiscordBot (palyra-discord, ", env!("CARGO_PKG_VERSION"), ")");
@@ -141,16 +143,23 @@ impl Rest {
         })
     }
 
-    /// Connects to the host of `uri`, always with TLS, and through the proxy that the variables name.
+    /// Connects to the host of `uri`, always with TLS. Like an agent, it uses the proxy that the variables name only if
+    /// a direct connection fails, because they may be meant for other programs.
     pub(crate) async fn connect(&self, uri: &Uri) -> Result<TlsStream<TcpStream>, Cause> {
         let bracketed = uri.host().ok_or("the address has no host")?;
         let (host, port) = (bracketed.trim_matches(['[', ']']), uri.port_u16().unwrap_or(443));
+        let name = host.to_ascii_lowercase();
+        let direct = TcpStream::connect((host, port));
         let socket = match self
             .proxies
-            .choose(true, &host.to_ascii_lowercase(), host.parse().ok(), port)?
+            .choose(true, &name, host.parse().ok(), port)
+            .transpose()
         {
-            Some(proxy) => proxy.tunnel(&format!("{bracketed}:{port}")).await?,
-            None => TcpStream::connect((host, port)).await?,
+            None => direct.await?,
+            Some(proxy) => match tokio::time::timeout(DIRECT_WAIT, direct).await {
+                Ok(Ok(socket)) => socket,
+                _ => proxy?.tunnel(&format!("{bracketed}:{port}")).await?,
+            },
         };
         socket.set_nodelay(true)?;
         Ok(self

@@ -19,9 +19,8 @@ def proxy_for(url: str) -> str | None:
         return None
     if any(exempts(entry, host, parts.port or 443) for entry in re.findall(r"[^\s,;\"']+", variable("no_proxy"))):
         return None
-    # ALL_PROXY often names a SOCKS proxy that is meant for other programs.
-    fallback = "" if variable("all_proxy").lower().startswith("socks") else variable("all_proxy")
-    proxy = variable("https_proxy") or fallback
+    # ALL_PROXY is ignored, because it is often meant for other programs.
+    proxy = variable("https_proxy")
     if not proxy and not proxy_bypass(parts.netloc):
         # The system settings of Windows and macOS.
         proxy = getproxies().get("https", "").strip()

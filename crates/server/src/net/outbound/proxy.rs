@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use http::StatusCode;
 use palyra_host::proxy::Response;
 pub(super) use palyra_host::proxy::{Proxies, Proxy};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -20,16 +19,7 @@ const TUNNEL: Duration = Duration::from_secs(10);
 
 /// Turns a connection to `proxy` into a tunnel to `target`, which is `HOST:PORT`.
 pub(super) async fn tunnel(proxy: &Proxy, socket: &mut TcpStream, target: &str) -> Result<()> {
-    let exchange = async {
-        socket.write_all(proxy.request(target).as_bytes()).await?;
-        let mut head = Vec::new();
-        loop {
-            head.push(socket.read_u8().await?);
-            if let Some(response) = Response::parse(&head)? {
-                return Ok(response);
-            }
-        }
-    };
+    let exchange = async { anyhow::Ok(proxy.ask(socket, target).await?) };
     let Response { status, only_scheme } = timeout(TUNNEL, exchange)
         .await
         .unwrap_or_else(|_| Err(anyhow!("no answer within {} s", TUNNEL.as_secs())))
