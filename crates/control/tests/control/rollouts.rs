@@ -1,11 +1,14 @@
 //! Tests of rollouts: their calls, the leader's loop, the delivery of their jobs, and the batches of their results.
 
+use std::time::Duration;
+
 use futures::future::{join_all, select_all};
-use palyra_control::{Error, Outbound};
+use palyra_control::{Error, Outbound, TokenSecret};
 use palyra_proto::common::v1::Page;
 use palyra_proto::dispatch::v1::{CancelRequest, GetRequest, WaitRequest};
 use palyra_proto::policy::v1::SetAccessPolicyRequest;
 use palyra_proto::rollout::v1::{self as wire, RolloutSpec};
+use palyra_state::access::{CompanyIdentity, Role, TokenKind};
 use palyra_state::limits::{HOUR, MINUTE};
 use palyra_state::{Code, rollouts};
 
@@ -302,6 +305,41 @@ async fn access_policy_judges_each_target_in_the_preview_and_the_rollout() {
         .invoke(&admin, agents[1].machine.invoke("echo", "{}"))
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn offline_target_is_denied_after_a_sign_in_has_demoted_the_owner() {
+    let (cluster, _) = fleet(&[]).await;
+    let (control, machine) = (&cluster.control, cluster.node("van").await);
+    register(&cluster, &machine, "a").await;
+    let sign_in = async |role| {
+        let anna = request!(CompanyIdentity, issuer = "i", subject = "1", login = "anna");
+        let session = control.company_sign_in(
+            anna,
+            Some(role),
+            Duration::from_millis(HOUR),
+            [127, 0, 0, 1].into(),
+        );
+        let secret = TokenSecret::parse(TokenKind::Session, &session.await.unwrap().unwrap());
+        control
+            .admit_operator(&control.identify(secret).unwrap(), role)
+            .unwrap()
+    };
+    let anna = sign_in(Role::Admin).await;
+    let request = request!(wire::StartRolloutRequest, name = "up", spec = all());
+    control.start_rollout(&anna, request).await.unwrap();
+    wait_state(&cluster, "up", "running").await;
+    // The policy comes after the start, because a demotion cancels a rollout that started under one.
+    let text = r#"permit (principal in Role::"admin", action, resource);"#;
+    control
+        .set_access_policy(&cluster.operator(), request!(SetAccessPolicyRequest, text = text))
+        .await
+        .unwrap();
+    sign_in(Role::Operator).await;
+
+    let _agent = Agent::connect(control, machine).await;
+    wait(control, "up", |it| it.targets.unwrap().pending == 0).await;
+    assert_eq!(groups(&cluster, "up").await, ["skipped/denied: van"]);
 }
 
 #[tokio::test]
