@@ -316,3 +316,27 @@ fn ephemeral_node_is_removed_once_it_is_offline() {
     );
     lab.await_job_on("stays");
 }
+
+#[test]
+#[ignore = "slow: ./tests/run slow-e2e"]
+fn ephemeral_node_gets_time_to_connect_after_an_outage_of_the_cluster() {
+    let mut lab = lab(1);
+    lab.ok("pairing key create ci --uses 9 --approve --ephemeral 10s --file ci.key");
+    lab.ok(enrol("late", "ci.key"));
+    lab.lose(&[1]);
+    lab.sh(r#"printf '[timers]\nsuspect_for = "1h"\n' >>r1/palyrad.toml"#)
+        .ok();
+    lab.start_replica(1);
+    // No event shows that the leader has left the device alone, so the test outlasts the key's limit.
+    std::thread::sleep(std::time::Duration::from_secs(14));
+    assert_eq!(lab.json("pairing key get ci")["devices"], 1);
+}
+
+#[test]
+fn pairing_again_names_the_new_device_and_how_to_revoke_the_old_one() {
+    let lab = lab(1);
+    lab.ok("pairing key create shops --uses 2 --approve --file shops.key");
+    lab.ok(enrol("till", "shops.key"));
+    lab.run(format!("{} --replace", enrol("till", "shops.key")))
+        .exits(0, "now the device till-*palyra device revoke");
+}

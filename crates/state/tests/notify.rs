@@ -221,6 +221,19 @@ fn failure_is_a_warning_until_a_message_is_delivered() {
 }
 
 #[test]
+fn receiver_stops_with_its_creator_after_another_admin_has_paused_and_resumed_it() {
+    let mut world = World::born();
+    world.raise_level(palyra_state::limits::FEATURE_LEVEL);
+    world.accept(operator("root"), commands::add_operator("ann", Role::Admin));
+    world.accept(operator("ann"), set("ops"));
+    by_root(&mut world, "set_paused");
+    by_root(&mut world, "resume");
+    let (actor, remove, _) = crate::script::parse(&mut world, "root access.remove_operator name=ann");
+    world.accept(actor, remove);
+    assert_eq!(ops(&world).state(), State::Suspended);
+}
+
+#[test]
 fn suspended_receiver_continues_where_it_stopped_for_the_admin_who_resumes_it() {
     let mut world = World::born();
     world.raise_level(5);

@@ -75,3 +75,31 @@ fn schedule_installs_a_bundle_after_a_new_signature_and_a_damaged_one_is_reporte
         node.has("unavailable*app*greet differs")
     });
 }
+
+#[test]
+fn restore_names_what_it_halts_and_doubts_only_earlier_machines() {
+    let mut site = Site::new(1);
+    site.ok("rollout start wipe -l site=oslo --follow-selector --name follow --yes --no-wait");
+    site.until("rollout get follow", |now| {
+        now["rollout"]["targets"]["succeeded"] == 1
+    });
+    site.ok("pairing key create shops --uses 2 --file shops.key");
+    site.lab.spawn(
+        "waits",
+        "palyra node run --data-dir waits --name waits --ticket-file shops.key",
+    );
+    site.repeat("pairing ls", |requests| requests.has("waits"));
+    site.lab.restore_from_backup();
+    let report = site.run("backup restore one.backup --kek kek.key --dry-run");
+    report.exits(0, "enrolment keys are suspended (shops)");
+    report.exits(0, "rollouts are paused (follow)");
+    site.retry("rollout resume follow --no-wait");
+    site.run("pairing approve waits --yes").exits(7, "E2104");
+
+    site.lab.pair("later", &super::agent("n1"));
+    site.until("rollout get follow", |now| {
+        let targets = &now["rollout"]["targets"];
+        targets["succeeded"] == 2 || targets["unknown"] == 1
+    });
+    assert_ne!(site.runs("later"), "");
+}

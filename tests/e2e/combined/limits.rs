@@ -127,3 +127,29 @@ fn node_that_a_schedule_has_lost_keeps_its_place_at_the_next_occurrence() {
     });
     assert_eq!(site.runs("n2"), "");
 }
+
+#[test]
+fn schedule_starts_with_the_node_that_its_last_occurrence_left_out() {
+    let site = Site::new(2);
+    // The first failure pauses each rollout until it expires.
+    site.sh("touch n{1,2}/broken").ok();
+    let limits = "--max-in-flight 1 --max-failures 0 --until 10s";
+    site.ok(format!(
+        "schedule create s --cron @yearly --all --capability mark --input 1 {limits}"
+    ));
+    site.ok("schedule run s");
+    site.until("rollout get s-1", |now| now["rollout"]["state"] == "failed");
+    site.ok("schedule run s");
+    site.until("rollout get s-2", |now| now["rollout"]["targets"]["failed"] == 1);
+    assert_eq!([site.runs("n1"), site.runs("n2")], ["1", "1"]);
+}
+
+#[test]
+fn schedule_warns_if_its_window_closes_during_a_soak() {
+    let pace = "--window 22:00-23:00 --waves 1,100% --soak 2h";
+    Site::new(1)
+        .run(format!(
+            "schedule create s --cron '0 22 * * *' --all --capability mark {pace}"
+        ))
+        .exits(0, "the last wave cannot start");
+}

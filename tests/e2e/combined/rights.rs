@@ -90,3 +90,42 @@ fn token_reads_only_its_own_files_and_a_forbid_always_applies() {
     );
     bot(&format!("job get {own} --out again")).exits(3, "E0220");
 }
+
+#[test]
+fn viewer_sees_no_selector_of_addresses_in_schedules_or_approvals() {
+    let site = Site::new(1);
+    site.add_viewer("eve");
+    site.ok("approval policy set --rollouts-above 0");
+    let nodes = "-l fact.address!=192.0.2.7";
+    site.ok(format!(
+        "schedule create s --cron @yearly {nodes} --capability mark"
+    ));
+    site.ok(format!("rollout start mark {nodes} --yes --no-wait"));
+    for command in ["schedule ls", "schedule get s", "approval ls"] {
+        site.repeat(format!("{command} -o json"), |shown| shown.has("192.0.2.7"));
+        let shown = site.ok(format!("--context eve {command} -o json"));
+        assert!(!shown.contains("192.0.2.7"), "{command}: {shown}");
+    }
+}
+
+#[test]
+fn rollout_that_is_cancelled_before_its_approval_advises_no_retry() {
+    let site = Site::new(1);
+    site.ok("approval policy set --rollouts-above 0");
+    site.ok("rollout start mark --all --name w --yes --no-wait");
+    site.until("rollout get w", |now| {
+        now["rollout"]["state"] == "awaiting_approval"
+    });
+    site.ok("rollout cancel w");
+    let shown = site.run("rollout get w --wait");
+    assert!(shown.has("cancelled") && !shown.has("rollout retry"), "{shown}");
+}
+
+#[test]
+fn revoking_the_only_selected_node_names_and_blocks_the_schedule() {
+    let site = Site::new(1);
+    site.ok("schedule create nightly --cron @yearly -l site=oslo --capability mark");
+    site.run("device revoke n1 --reason lost --yes")
+        .exits(0, "nightly");
+    assert_eq!(site.field("schedule get nightly", "state"), "blocked");
+}
