@@ -13,3 +13,4 @@ pub mod schema;
 pub mod size;
 pub mod sys;
 pub mod text;
+pub mod url;

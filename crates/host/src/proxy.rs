@@ -50,12 +50,9 @@ impl Proxy {
     /// A message that names `source` and does not quote `value`.
     pub fn parse(source: &str, value: &str) -> Result<Proxy, String> {
         let value = value.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''));
-        let (scheme, rest) = match value.split_once("://") {
-            Some((scheme, rest)) if scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()) => (scheme, rest),
-            _ => ("http", value),
-        };
+        let url = crate::url::Parts::of(value);
         let wrong = |why: &str| format!("{source} must be http://[USER:PASSWORD@]HOST:PORT{why}");
-        match scheme.to_ascii_lowercase().as_str() {
+        match url.scheme_or("http") {
             "http" => {}
             "https" => {
                 return Err(wrong(
@@ -69,9 +66,11 @@ impl Proxy {
             }
             _ => return Err(wrong("")),
         }
-        let (user, server) = rest
+        // A proxy has no path, so an unescaped `/`, `?` or `#` can only be a part of the password.
+        let (user, server) = url
+            .rest
             .rsplit_once('@')
-            .map_or((None, rest), |(user, server)| (Some(user), server));
+            .map_or((None, url.rest), |(user, server)| (Some(user), server));
         let (host, port) = host_and_port(server.trim_end_matches('/')).ok_or_else(|| wrong(""))?;
         let authorization = user.map(basic_authorization);
         Ok(Proxy {

@@ -25,9 +25,9 @@ pub(crate) struct Console {
 
 /// Normalises an address that the user entered to an HTTPS base URL, without a trailing `/console`.
 pub(crate) fn base_url(text: &str) -> std::result::Result<String, String> {
-    let (scheme, rest) = text.trim().split_once("://").unwrap_or(("https", text.trim()));
-    let rest = rest.trim_end_matches('/').trim_end_matches("/console");
-    if !scheme.eq_ignore_ascii_case("https") || rest.is_empty() || rest.contains(['#', '?', '@', ' ']) {
+    let url = palyra_host::url::Parts::of(text.trim());
+    let rest = url.rest.trim_end_matches('/').trim_end_matches("/console");
+    if url.scheme_or("https") != "https" || rest.is_empty() || rest.contains(['#', '?', '@', ' ']) {
         return Err("write it as https://HOST:7440, or https://HOST/PATH behind a proxy".to_owned());
     }
     Ok(format!("https://{rest}"))

@@ -38,14 +38,12 @@ impl Url {
                 .map_err(|_| "the host is not a valid international domain name")?
         };
         let origin = Target::new(scheme, &host, port).map_err(|denial| denial.message)?;
-        let rest = &text[scheme.len() + "://".len()..];
-        let (rest, fragment) = split_before(rest, '#');
-        let (rest, query) = split_before(rest, '?');
+        let parts = palyra_host::url::Parts::of(text);
         let url = Url {
             origin,
-            path: without_dot_segments(&encode(split_before(rest, '/').1)),
-            query: encode(query),
-            fragment: encode(fragment),
+            path: without_dot_segments(&encode(parts.path)),
+            query: encode(parts.query),
+            fragment: encode(parts.fragment),
         };
         if url.to_string().len() > URL_MAX {
             return Err(format!("a URL has at most {URL_MAX} bytes"));
@@ -99,10 +97,6 @@ fn scheme(text: &str) -> Option<&str> {
     let (name, _) = text.split_once(':')?;
     let legal = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
     (name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.chars().all(legal)).then_some(name)
-}
-
-fn split_before(text: &str, mark: char) -> (&str, &str) {
-    text.split_at(text.find(mark).unwrap_or(text.len()))
 }
 
 /// Percent-encodes the bytes that a URL may not contain. Existing escapes stay as they are.

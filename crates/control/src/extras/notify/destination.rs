@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use palyra_host::url::Parts;
 use palyra_proto::notify::v1::CreateReceiverRequest;
 use palyra_state::notify::{Format, URL_MAX};
 use zeroize::Zeroizing;
@@ -187,20 +188,17 @@ fn clean_url(typed: &str) -> Result<&str, Error> {
 
 /// Whether a password seems to contain a character that ends the host, so that the user would be taken for the host.
 fn has_split_password(url: &str) -> bool {
-    let rest = url.split_once("://").unwrap_or_default().1;
-    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-    let port = authority
-        .split_once(':')
-        .filter(|_| !authority.contains(['@', '[']));
+    let url = Parts::of(url);
+    let (path, port) = (url.tail(), url.server.split_once(':'));
+    let port = port.filter(|_| url.user.is_none() && !url.server.contains('['));
     path.contains('@') && port.is_some_and(|(_, port)| port.parse::<u16>().is_err() || path.starts_with('#'))
 }
 
 /// Returns the URL without its `USER:PASSWORD@`, and that part.
 fn split_user(url: &str) -> (String, Option<&str>) {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    let authority = rest.split(['/', '?', '\\']).next().unwrap_or_default();
-    match authority.rsplit_once('@') {
-        Some((user, _)) => (format!("{scheme}://{}", &rest[user.len() + 1..]), Some(user)),
+    let parts = Parts::of(url);
+    match parts.scheme.as_ref().zip(parts.user) {
+        Some((scheme, user)) => (format!("{scheme}://{}{}", parts.server, parts.tail()), Some(user)),
         None => (url.to_owned(), None),
     }
 }

@@ -4,6 +4,7 @@
 //! are in no reply or error.
 
 use bytes::Bytes;
+use palyra_host::url::Parts;
 use palyra_proto::notify::v1 as wire;
 use palyra_state::limits;
 use palyra_state::notify::{Format, Message, Receiver, S3, Spec};
@@ -18,10 +19,9 @@ use crate::control::handle::Handle;
 
 /// Returns the bucket and the prefix of an `s3://` URL.
 fn bucket_of(url: &str) -> Option<(&str, &str)> {
-    let (scheme, path) = url.split_once("://")?;
-    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    scheme
-        .eq_ignore_ascii_case("s3")
+    let url = Parts::of(url);
+    let (bucket, prefix) = url.rest.split_once('/').unwrap_or((url.rest, ""));
+    (url.scheme? == "s3")
         .then(|| (bucket, prefix.trim_matches('/')))
 }
 
@@ -127,15 +127,15 @@ pub(super) fn destination(
 
 fn endpoint_of(typed: &str) -> Result<String, Error> {
     let typed = typed.trim().trim_end_matches('/').to_ascii_lowercase();
-    let (scheme, host) = typed.split_once("://").unwrap_or(("https", &typed));
-    if host.contains(['/', '?', '#', '@']) {
+    let url = Parts::of(&typed);
+    if !url.is_origin() {
         let next = "write it as https://HOST:PORT, and give the bucket in the URL";
         return Err(Error::invalid("s3_endpoint", "it has a path or a user", next));
     }
     Ok(if typed.is_empty() {
         String::new()
     } else {
-        format!("{scheme}://{host}")
+        format!("{}://{}", url.scheme_or("https"), url.server)
     })
 }
 

@@ -76,9 +76,10 @@ impl HttpSection {
 /// Normalises an origin: lower case, no trailing slash and no default port.
 fn origin(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
-    let (scheme, host) = text.trim_end_matches('/').split_once("://")?;
+    let url = palyra_host::url::Parts::of(&text);
+    let (scheme, host) = (url.scheme.as_deref()?, url.server);
     let usual = match scheme {
-        _ if host.contains(['/', '*', '@', '?', '#']) => return None,
+        _ if !url.is_origin() || host.contains('*') => return None,
         "https" => 443,
         "http" => 80,
         _ => return None,

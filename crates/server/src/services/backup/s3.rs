@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use http::uri::Authority;
-use http::{Method, Request, Response, StatusCode, Uri, header};
+use http::{Method, Request, Response, StatusCode, header};
 use md5::{Digest as _, Md5};
 use palyra_control::ReceiverRoute;
 use palyra_state::allowlist::Target;
@@ -494,21 +494,16 @@ fn is_name(name: &str) -> bool {
 
 /// Parses an endpoint URL without a path. Drops the default port, because stores verify signatures without it.
 fn origin(url: &str) -> Option<(&'static str, Authority)> {
-    let url = match url.contains("://") {
-        true => url.to_ascii_lowercase(),
-        false => format!("https://{url}"),
-    };
-    let url: Uri = url.parse().ok()?;
-    let (scheme, usual) = match url.scheme_str()? {
+    let url = palyra_host::url::Parts::of(url);
+    let (scheme, usual) = match url.scheme_or("https") {
         "https" => ("https", ":443"),
         "http" => ("http", ":80"),
         _ => return None,
     };
-    let host = url.authority()?.as_str();
-    let is_plain = !host.contains('@') && url.path() == "/" && url.query().is_none();
-    let port_is_valid = url.port().is_some() || url.host() == Some(host);
-    let authority = host.strip_suffix(usual).unwrap_or(host).parse().ok()?;
-    (is_plain && port_is_valid).then_some((scheme, authority))
+    let host = url.server.strip_suffix(usual).unwrap_or(url.server);
+    let authority: Authority = host.to_ascii_lowercase().parse().ok()?;
+    let port_is_valid = authority.port().is_some() || authority.host() == authority.as_str();
+    (url.is_origin() && port_is_valid).then_some((scheme, authority))
 }
 
 /// Runs a network operation with a timeout. All failures count as transient.

@@ -97,10 +97,9 @@ fn first_page(url: &str) -> Result<&str, String> {
     if url.is_empty() || url.eq_ignore_ascii_case(BLANK) {
         return Ok(BLANK);
     }
-    let is_web = url.split_once("://").is_some_and(|(scheme, rest)| {
-        matches!(scheme.to_ascii_lowercase().as_str(), "http" | "https")
-            && rest.starts_with(|first: char| first.is_alphanumeric() || first == '[')
-    });
+    let parts = palyra_host::url::Parts::of(url);
+    let is_web = matches!(parts.scheme_or(""), "http" | "https")
+        && parts.rest.starts_with(|first: char| first.is_alphanumeric() || first == '[');
     if is_web && !url.contains(|it: char| it.is_whitespace() || it.is_control()) {
         return Ok(url);
     }

@@ -82,10 +82,8 @@ impl Failure {
 /// query.
 fn shown(body: &[u8], destination: &Destination) -> String {
     let mut text = String::from_utf8_lossy(body).replace(char::is_control, " ");
-    let path = (destination.url)
-        .split_once("://")
-        .and_then(|(_, rest)| rest.split_once(['/', '?']));
-    let parts = path.unwrap_or_default().1.split(['/', '?', '&', '=']);
+    let tail = palyra_host::url::Parts::of(&destination.url).tail();
+    let parts = tail.split(['/', '?', '&', '=']);
     let values = destination.headers.values().flat_map(|value| value.split(' '));
     for part in parts.chain(values).filter(|part| part.len() >= SECRET_PART) {
         text = text.replace(part, "***");

@@ -4,6 +4,8 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
+use http::Uri;
+
 use super::mock::{BUCKET, Mock};
 use super::*;
 
