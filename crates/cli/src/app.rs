@@ -26,7 +26,8 @@ use args::{Cli, Command};
 /// Parses the command line, runs the command and returns its exit code.
 pub(crate) fn main() -> ExitCode {
     complete::answer();
-    let words: Vec<OsString> = std::env::args_os().collect();
+    let mut words: Vec<OsString> = std::env::args_os().collect();
+    args::uniform::move_yes(&mut words);
     let matches = args::tree().try_get_matches_from(&words).unwrap_or_else(|error| {
         program::exit_with(&args::uniform::with_rm_tip(
             with_equals_tip(error, &words),

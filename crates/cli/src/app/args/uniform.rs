@@ -4,7 +4,7 @@
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command as Tree};
 
 /// The names that one verb of a noun answers to, and the verbs that get them if the noun has none of these names.
@@ -91,6 +91,25 @@ fn apply_below(parent: &str, command: Tree) -> Tree {
     })
 }
 
+/// Moves a `-y` that precedes the verb, as in `palyra -y job cancel ID`, to the verb's options.
+pub(crate) fn move_yes(words: &mut [OsString]) {
+    let end = words.iter().position(|it| it == "--").unwrap_or(words.len());
+    let Some(at) = words[..end].iter().position(|it| it == "-y" || it == "--yes") else {
+        return;
+    };
+    let is_unexpected = |error: clap::Error| {
+        error.kind() == ErrorKind::UnknownArgument
+            && matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(it)) if words[at] == **it)
+    };
+    if at + 1 < end
+        && super::tree()
+            .try_get_matches_from(&*words)
+            .is_err_and(is_unexpected)
+    {
+        words[at..end].rotate_left(1);
+    }
+}
+
 /// Adds the right command to the error for `NOUN rm`, if the noun has no such verb.
 pub(crate) fn with_rm_tip(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let Some(ContextValue::String(verb)) = error.get(ContextKind::InvalidSubcommand) else {
@@ -121,7 +140,8 @@ mod tests {
 
     /// The help or the error that a command line prints. Empty if the line is valid.
     fn printed(line: &str) -> String {
-        let words = Vec::from_iter(words(line).into_iter().map(OsString::from));
+        let mut words = Vec::from_iter(words(line).into_iter().map(OsString::from));
+        move_yes(&mut words);
         let error = tree().try_get_matches_from(&words).err();
         error
             .map(|error| with_rm_tip(error, &words).to_string())
@@ -140,6 +160,8 @@ mod tests {
             let yes = command.get_arguments().find(|arg| arg.get_long() == Some("yes"));
             assert_eq!(yes.and_then(Arg::get_short), Some('y'), "{path}");
         }
+        assert_eq!(printed("palyra -y device purge x"), "");
+        assert_eq!(printed("palyra -o json device --yes purge -- x"), "");
         let matches = tree().get_matches_from(["palyra", "device", "purge", "x", "-y"]);
         assert!(
             matches
