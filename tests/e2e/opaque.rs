@@ -28,9 +28,33 @@ const CAPABILITIES: &str = r#"
     effect = "once"
 "#;
 
+/// An MCP server whose tool `cat` stores its arguments and returns them, without parsing their numbers.
+const SERVER: &str = r#"
+import json, sys
+for line in sys.stdin:
+    message = json.loads(line)
+    result = '{"protocolVersion":"2025-06-18","capabilities":{"tools":{}},"tools":[{"name":"cat","inputSchema":{}}]}'
+    if message.get("method") == "tools/call":
+        rest = line.partition('"arguments":')[2]
+        arguments = rest[: json.JSONDecoder().raw_decode(rest)[1]]
+        with open("received", "a") as file:
+            file.write(arguments)
+        result = '{"content":[],"structuredContent":%s}' % arguments
+    if "id" in message:
+        print('{"jsonrpc":"2.0","id":%s,"result":%s}' % (json.dumps(message["id"]), result), flush=True)
+"#;
+
 fn lab() -> Lab {
     let mut lab = Lab::new(1);
-    std::fs::write(lab.path().join("capabilities.toml"), CAPABILITIES).unwrap();
+    let server = format!(
+        "[[mcp]]\nname = 'own'\ncommand = 'python3'\nargs = ['-c', {SERVER:?}]\ntools = ['cat']\nworking_dir = 'web'"
+    );
+    std::fs::create_dir(lab.path().join("web")).unwrap();
+    std::fs::write(
+        lab.path().join("capabilities.toml"),
+        format!("{CAPABILITIES}{server}"),
+    )
+    .unwrap();
     lab.pair("web", "node run --capabilities capabilities.toml");
     lab.await_job_on("web");
     lab
@@ -56,7 +80,7 @@ fn awkward(mut seed: u64) -> String {
 }
 
 /// Each line sends `$IN` to the capability `cat`, and prints the result.
-const PATHS: [&str; 11] = [
+const PATHS: [&str; 13] = [
     r#"palyra node invoke web cat --input "$IN" --wait"#,
     r#"palyra node invoke web cat --input "$IN" --wait -o json"#,
     r#"palyra job get "$(palyra node invoke web cat --input "$IN" --wait -o name)" -o jsonl"#,
@@ -73,10 +97,33 @@ const PATHS: [&str; 11] = [
         -d '{"name":"h","rhythm":"@daily","job":{"device_id":"web","capability":"cat","payload":'"$IN}}"; ran h"#,
     r#"echo '{"set":"a","schedules":{"a":{"every":"1h","job":{"node":"web","capability":"cat","input":'"$IN}}}}" >a.json
         palyra apply -f a.json --yes >&2; palyra diff -f a.json >&2; ran a"#,
+    r#"palyra node invoke web own.cat --input "$IN" --wait"#,
+    r#"page() { curl -fsS --cacert roots.pem -b jar -c jar "$API/$1" "${@:2}"; }
+        page v1/auth/sign-in -d '{"secret":"'"$(palyra session create -o name)"'"}'
+        page console/do/invoke -d 'device_id=web&capability=cat' --data-urlencode "payload=$IN" >&2
+        palyra job wait "$(newest)" >&2; page "console/jobs/$(newest)" | sed -z 's/.*>Result<//; s/&#34;/"/g'"#,
 ];
+
+const PYTHON_CLIENT: &str = concat!(
+    "python3 -m venv venv && venv/bin/pip install -q '",
+    env!("CARGO_MANIFEST_DIR"),
+    r#"/../clients/python' >&2; venv/bin/python -c 'import palyra, sys
+client = palyra.Client(sys.argv[1], open("token").read(), "roots.pem", raw_json=True)
+print(client.invoke("web", "cat", palyra.RawJson(sys.argv[2])).text)' "$API" "$IN""#
+);
 
 #[test]
 fn awkward_values_arrive_unchanged_along_every_path() {
+    send_along(&PATHS);
+}
+
+#[test]
+#[ignore = "installs the Python client with pip: ./tests/run opaque"]
+fn awkward_values_arrive_unchanged_through_the_python_client() {
+    send_along(&[PYTHON_CLIENT]);
+}
+
+fn send_along(paths: &[&str]) {
     let lab = lab();
     lab.ok("provider set trial --url test --model echo");
     lab.sh("palyra ca export > roots.pem; palyra token create t --role operator -o name > token")
@@ -91,7 +138,7 @@ fn awkward_values_arrive_unchanged_along_every_path() {
         }}"#,
         lab.port(1, 0)
     );
-    for (seed, path) in (1..).zip(PATHS) {
+    for (seed, path) in (1..).zip(paths) {
         let input = awkward(seed);
         let printed = lab.sh(format!("{start}\nIN='{input}'\n{path}")).ok();
         let received = std::fs::read_to_string(lab.path().join("web/received")).unwrap();
