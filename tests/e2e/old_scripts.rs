@@ -31,6 +31,16 @@ fn options_bring_back_secrets_schedules_subjects_and_labels() {
     assert_eq!(found["items"][0]["labels"], serde_json::json!({"fact.rack": "7"}));
     assert_eq!(lab.ok("node ls -l fact.rack=8 -o name"), "");
     lab.run("node ls -l fact.rakc!=7").exits(2, "there is no fact");
+    lab.run("node invoke -l fact.rack=7 echo").exits(0, "1 succeeded");
+    lab.ok("grant create --run new --tool t -l fact.rack=7");
+    for line in [
+        "node invoke echo",
+        "run start --tool t",
+        "schedule create s --every 1h --tool t",
+    ] {
+        lab.run(format!("{line} -l fact.rakc=7"))
+            .exits(2, "there is no fact");
+    }
 
     lab.ok("schedule create ping --every 1h --node web --capability echo");
     lab.ok("node cordon web");

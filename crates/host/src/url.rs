@@ -25,7 +25,10 @@ impl<'a> Parts<'a> {
     /// Splits any text. A backslash ends the server, as it does in browsers.
     #[must_use]
     pub fn of(text: &'a str) -> Parts<'a> {
-        let is_scheme = |name: &str| name.chars().all(|it| it.is_ascii_alphanumeric() || "+-.".contains(it));
+        let is_scheme = |name: &str| {
+            name.chars()
+                .all(|it| it.is_ascii_alphanumeric() || "+-.".contains(it))
+        };
         let (scheme, rest) = match text.split_once("://") {
             Some((scheme, rest)) if is_scheme(scheme) => (Some(scheme.to_ascii_lowercase()), rest),
             _ => (None, text),
@@ -34,8 +37,18 @@ impl<'a> Parts<'a> {
         let (start, fragment) = before(rest, &['#']);
         let (start, query) = before(start, &['?']);
         let (authority, path) = before(start, &['/', '\\']);
-        let (user, server) = authority.rsplit_once('@').map_or((None, authority), |it| (Some(it.0), it.1));
-        Parts { scheme, rest, user, server, path, query, fragment }
+        let (user, server) = authority
+            .rsplit_once('@')
+            .map_or((None, authority), |it| (Some(it.0), it.1));
+        Parts {
+            scheme,
+            rest,
+            user,
+            server,
+            path,
+            query,
+            fragment,
+        }
     }
 
     /// The scheme, or `default` if the text has none.
@@ -64,7 +77,10 @@ mod tests {
     #[test]
     fn user_ends_at_the_last_at_sign_before_the_path() {
         let it = Parts::of("HTTPS://ann:p@ss@[::1]:8/a@b?c=x://y#d?");
-        assert_eq!((it.scheme_or(""), it.user, it.server), ("https", Some("ann:p@ss"), "[::1]:8"));
+        assert_eq!(
+            (it.scheme_or(""), it.user, it.server),
+            ("https", Some("ann:p@ss"), "[::1]:8")
+        );
         assert_eq!((it.path, it.query, it.fragment), ("/a@b", "?c=x://y", "#d?"));
         assert_eq!(Parts::of("a/?b=x://y").scheme, None);
     }
@@ -75,7 +91,11 @@ mod tests {
         for number in 0..8usize.pow(5) {
             let text = String::from_iter((0..5).map(|place| pieces[number >> (3 * place) & 7]));
             let it = Parts::of(&text);
-            let scheme = it.scheme.as_ref().map(|name| format!("{name}://")).unwrap_or_default();
+            let scheme = it
+                .scheme
+                .as_ref()
+                .map(|name| format!("{name}://"))
+                .unwrap_or_default();
             let user = it.user.map(|name| format!("{name}@")).unwrap_or_default();
             assert_eq!(format!("{scheme}{user}{}{}", it.server, it.tail()), text);
             assert!(!it.server.contains(['/', '?', '#', '@']), "{text}");

@@ -111,6 +111,8 @@ features! {
     ReceiverHeaders = 6,
     /// Requests may ask for the behaviour of release 0.2, with `even_if_same` and `exact_subject`.
     OlderBehaviour = 6,
+    /// Runs and stored selectors match a node's label `fact.NAME` if there is no fact of that name.
+    LabelsNamedLikeFacts = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -153,7 +153,9 @@ impl Selector {
     /// # Errors
     /// A message that describes the mistake and the correct syntax.
     pub fn parse(text: &str) -> Result<Selector, String> {
-        Selector::parse_any_name(text)?.known()
+        let selector = Selector::parse_any_name(text)?;
+        let refusal = selector.unknown_facts().next().map(|(_, refusal)| refusal);
+        refusal.map_or(Ok(selector), Err)
     }
 
     /// Like [`Selector::parse`], but takes an unknown `fact.NAME` for a label, which a node may claim.
@@ -162,11 +164,6 @@ impl Selector {
     /// A message that describes the mistake and the correct syntax.
     pub fn parse_any_name(text: &str) -> Result<Selector, String> {
         Selector::read(Rest(characters(text), true))
-    }
-
-    fn known(self) -> Result<Selector, String> {
-        let refusal = self.unknown_facts().next().map(|(_, refusal)| refusal);
-        refusal.map_or(Ok(self), Err)
     }
 
     /// For each `fact.NAME` that is no fact: a selector for the nodes with such a label, and the message if none has.
@@ -188,9 +185,7 @@ impl Selector {
     pub fn stored(text: &str) -> Option<Selector> {
         match text {
             "" => Some(Selector::default()),
-            _ => Selector::read(Rest(characters(text), false))
-                .and_then(Selector::known)
-                .ok(),
+            _ => Selector::read(Rest(characters(text), false)).ok(),
         }
     }
 

@@ -60,7 +60,8 @@ pub(crate) struct Create {
     #[arg(long)]
     format: Option<String>,
     /// Send events about nodes only for those with these labels or facts, such as site=brno. Can be repeated
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
     /// How long a node must be offline before it is reported. Default: 5m
     #[arg(long, value_name = "DURATION", value_parser = palyra_host::duration::parse)]

@@ -91,7 +91,8 @@ pub(crate) struct Create {
     limits: Vec<(String, String)>,
     /// Start a rollout on the nodes with these labels or facts, such as role=web,site=brno. With --tool: run only on a
     /// worker that has all of these labels. Can be repeated
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
     #[command(flatten)]
     placement: Placement,

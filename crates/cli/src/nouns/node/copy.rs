@@ -26,7 +26,8 @@ pub(crate) struct Cp {
     /// NODE:PATH, or a file on this machine. A directory gets the file under its own name
     destination: String,
     /// Copy to or from all nodes with these labels or facts, as a rollout. Downloads go to DESTINATION/NODE
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
     /// Copy to or from all nodes, as a rollout
     #[arg(long, conflicts_with = "labels")]

@@ -43,7 +43,8 @@ pub(crate) struct Invoke {
     #[arg(required_unless_present = "many")]
     capability: Option<String>,
     /// Run on all nodes with these labels or facts, as a rollout. Examples: role=web,site!=brno; fact.os=debian
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
     /// Run on all nodes, as a rollout
     #[arg(long)]

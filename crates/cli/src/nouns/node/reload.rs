@@ -17,7 +17,8 @@ pub(crate) struct Reload {
     #[arg(conflicts_with_all = ["labels", "all"])]
     node: Option<String>,
     /// Reload all nodes with these labels or facts, as a rollout
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
     /// Reload all nodes, as a rollout
     #[arg(long, conflicts_with = "labels")]

@@ -46,7 +46,8 @@ pub(crate) struct Start {
 pub(crate) struct RolloutArgs {
     /// Run on the nodes with these labels or facts. Examples: role=web,site!=brno; fact.os=debian. If repeated, all
     /// selectors must match
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
     /// Run on all nodes
     #[arg(long)]

@@ -65,6 +65,7 @@ pub(crate) fn claimed(tool: &ClaimedCapability) -> &'static str {
 
 /// Checks that the cluster can honour a run's options, and warns if no worker offers its isolation.
 pub(crate) async fn check(client: &Client, run: &StartRequest) -> Result {
+    super::terms::check_facts(client, run).await?;
     if run.min_isolation.is_empty() {
         return if run.prefer_local {
             features::require(client, Feature::Isolation, "--prefer-local").await

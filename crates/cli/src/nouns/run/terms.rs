@@ -5,6 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use palyra_client::Client;
+use palyra_proto::common::v1::Query;
+use palyra_proto::node::v1::ListNodesRequest;
 use palyra_proto::run::v1::{Limits, StartRequest, WorkspaceScope};
 use palyra_types::labels::Selector;
 
@@ -54,7 +57,8 @@ pub(crate) struct Terms {
     #[arg(long, value_name = "EVIDENCE", value_parser = one_of(&["self-reported", "supervisor", "hardware"]))]
     evidence: Option<String>,
     /// Run only on a worker that has all of these labels, such as role=web,site=brno. Can be repeated
-    #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE")]
+    #[arg(value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
     #[command(flatten)]
     placement: Placement,
@@ -88,6 +92,23 @@ pub(crate) fn labels(given: &[Selector]) -> Result<BTreeMap<String, String>> {
         let message = format!("a run cannot select a worker with {selector}");
         Failure::usage(message, "give each label a value: -l role=web,site=brno")
     })
+}
+
+/// Refuses a misspelt `fact.NAME`, for which a run would wait in vain. The cluster knows if a node has such a label.
+pub(crate) async fn check_facts(client: &Client, run: &StartRequest) -> Result {
+    for (labelled, _) in Vec::from_iter(Selector::from(run.labels.clone()).unknown_facts()) {
+        let query = Query {
+            selector: labelled.to_string(),
+            ..Query::default()
+        };
+        client
+            .list_nodes(ListNodesRequest {
+                query: Some(query),
+                ..Default::default()
+            })
+            .await?;
+    }
+    Ok(())
 }
 
 pub(crate) fn params(given: Option<&str>) -> Result<Vec<u8>> {

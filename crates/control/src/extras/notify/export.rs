@@ -21,8 +21,7 @@ use crate::control::handle::Handle;
 fn bucket_of(url: &str) -> Option<(&str, &str)> {
     let url = Parts::of(url);
     let (bucket, prefix) = url.rest.split_once('/').unwrap_or((url.rest, ""));
-    (url.scheme? == "s3")
-        .then(|| (bucket, prefix.trim_matches('/')))
+    (url.scheme? == "s3").then(|| (bucket, prefix.trim_matches('/')))
 }
 
 fn is_plain(name: &str) -> bool {

@@ -136,7 +136,7 @@ pub fn merge_labels(
 #[must_use]
 pub fn labels(r: &dyn Read, device_id: Id) -> BTreeMap<String, String> {
     let mut claimed = claimed_labels(r, device_id);
-    claimed.retain(|name, _| !name.starts_with(PREFIX));
+    claimed.retain(|name, _| !name.starts_with(PREFIX) || cluster::has(r, Feature::LabelsNamedLikeFacts));
     merge_labels(claimed, operator_labels(r, device_id))
 }
 

@@ -99,7 +99,9 @@ fn first_page(url: &str) -> Result<&str, String> {
     }
     let parts = palyra_host::url::Parts::of(url);
     let is_web = matches!(parts.scheme_or(""), "http" | "https")
-        && parts.rest.starts_with(|first: char| first.is_alphanumeric() || first == '[');
+        && parts
+            .rest
+            .starts_with(|first: char| first.is_alphanumeric() || first == '[');
     if is_web && !url.contains(|it: char| it.is_whitespace() || it.is_control()) {
         return Ok(url);
     }

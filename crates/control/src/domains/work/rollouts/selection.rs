@@ -30,7 +30,13 @@ impl Matcher {
 
 /// Checks a selector that will be stored, and so evaluated by whichever replica leads.
 pub(crate) fn check(view: &dyn Read, typed: &str, next: &'static str) -> Result<(), Error> {
-    let selector = Selector::parse(typed).map_err(|cause| Error::invalid("selector", cause, next))?;
+    let selector =
+        Selector::parse_any_name(typed).map_err(|cause| Error::invalid("selector", cause, next))?;
+    for (labelled, refusal) in selector.unknown_facts() {
+        if !fleet(view, None).any(|id| labelled.matches(&nodes::labels(view, id))) {
+            return Err(Error::invalid("selector", refusal, next));
+        }
+    }
     if selector.has_comparison() && !cluster::has(view, Feature::Comparisons) {
         let cause = "a stored comparison needs feature level 6";
         return Err(Error::invalid(
