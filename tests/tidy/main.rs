@@ -26,7 +26,7 @@ fn files(endings: &[&str]) -> Vec<(PathBuf, String)> {
         .into_iter()
         .filter_entry(|entry| {
             let name = entry.file_name().to_string_lossy();
-            name != "target" && name != ".git" && name != ".run"
+            name != "target" && name != ".git" && name != ".run" && name != ".lab"
         })
         .filter_map(Result::ok)
         .filter(|entry| entry.file_type().is_file())
