@@ -29,6 +29,7 @@ pack_archive() { # pack_archive DIRECTORY FILE
 # Writes a Debian package. Standard input has the last fields of its control file.
 pack_deb() { # pack_deb ROOT PACKAGE ARCHITECTURE FILE
     local root=$1 documents=$1/usr/share/doc/$2
+    sed -i -e '\|^\. packaging/removal.sh$| { r packaging/removal.sh' -e 'd; }' "$root"/DEBIAN/{postinst,prerm,postrm}
     (cd "$root" && find etc -type f | sort | sed 's|^|/|') >"$root/DEBIAN/conffiles"
     # Debian's forms of documents.
     gzip -9n "$documents"/{changelog.md,THIRD-PARTY-NOTICES}

@@ -112,8 +112,8 @@ lint_scripts() {
     mapfile -t suites < <(printf '%s\n' tests/suites/*/*.sh |
         grep -vE '/(api|console|deploy|egress|kernel|models|observe|readme)/test.sh')
     shellcheck --external-sources "${suites[@]}" tests/{run,steps.sh,checks.sh,released/programs} .ci/{run,rustc} \
-        cluster/{progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
-        crates/server/src/handlers/api/install.sh \
+        cluster/{lab,lab-packages,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
+        crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
         packaging/{build-agent,build-windows-agent,package-agent,lib.sh,agent/{setup,postinst,prerm,postrm}}
 }
 

@@ -30,8 +30,9 @@ cp -R "%{agent_root}"/. "%{buildroot}"
 sh /usr/share/palyra-agent/setup
 
 %preun
+%include %{agent_removal}
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
-    systemctl disable --now palyra-agent.service || true
+    for unit in $(own_units palyra-agent /usr/bin/palyra-agent); do systemctl disable --now "$unit" || true; done
 fi
 
 %postun
