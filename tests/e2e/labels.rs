@@ -177,6 +177,7 @@ async fn polling_node_cannot_flood_the_log_with_facts() {
         let request = ReportFactsRequest {
             device_id: device_id.clone(),
             facts: [("kernel".to_owned(), kernel.to_string())].into(),
+            ..ReportFactsRequest::default()
         };
         node.clone().report_facts(request).await
     };

@@ -9,14 +9,14 @@ use palyra_tests::skip;
 use serde_json::Value;
 
 /// A receiver on loopback that keeps the bodies. It answers requests for `/down` with 503 until it is repaired.
-struct Hook {
+pub(crate) struct Hook {
     url: String,
     /// The bodies, and whether `/down` was repaired.
     shared: Arc<Mutex<(Vec<String>, bool)>>,
 }
 
 impl Hook {
-    fn start() -> Hook {
+    pub(crate) fn start() -> Hook {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let hook = Hook {
@@ -59,14 +59,14 @@ impl Hook {
         )
     }
 
-    fn subscribe(&self, lab: &Lab, name: &str, options: &str) {
+    pub(crate) fn subscribe(&self, lab: &Lab, name: &str, options: &str) {
         lab.ok(format!(
             "notify create {name} --url {}/{name} --loopback {options}",
             self.url
         ));
     }
 
-    fn events(&self) -> Vec<Value> {
+    pub(crate) fn events(&self) -> Vec<Value> {
         let bodies = self.shared.lock().unwrap().0.clone();
         bodies
             .iter()
@@ -76,7 +76,7 @@ impl Hook {
 
     /// Waits for a message of this type that contains `text`, and returns its `data`.
     #[track_caller]
-    fn expect(&self, kind: &str, text: &str) -> Value {
+    pub(crate) fn expect(&self, kind: &str, text: &str) -> Value {
         let is_wanted = |event: &Value| event["type"] == kind && event.to_string().contains(text);
         wait_for(&format!("{kind} with {text:?}"), || {
             self.events().iter().any(is_wanted)

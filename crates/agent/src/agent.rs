@@ -3,6 +3,9 @@
 //! The agent itself is in `palyra_node`.
 
 pub mod join;
+#[cfg(target_os = "linux")]
+pub mod manage;
+mod status;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,13 +13,14 @@ use std::time::Duration;
 use clap::Args;
 use palyra_client::Class;
 use palyra_node::run::WorkerConfig;
-use palyra_node::service::{self, AgentStatus, STOP_WAIT, ServiceStatus, StartConfig};
+use palyra_node::service::{self, AgentStatus, STOP_WAIT, StartConfig};
 use palyra_node::{Options, PairConfig, Paired, RunConfig};
 use palyra_output::failure::{Failure, Result};
-use palyra_output::time::{Moment, parse_duration, span};
-use palyra_output::{Out, hint, link, note, table};
+use palyra_output::time::{Moment, parse_duration};
+use palyra_output::{Out, hint, note, table};
 use serde::Serialize;
 
+pub use self::status::status;
 use super::options::{Offer, Relaunch};
 use super::proof::{PairingProgress, Proof, TicketFile, identity};
 use crate::Global;
@@ -48,6 +52,15 @@ impl DataDir {
     /// Adds this `--data-dir` to the commands in a hint.
     fn hint(&self, text: &str) -> String {
         hint::localised(&hint::with_data_dir(text, self.data_dir.as_deref()))
+    }
+
+    /// Without `--data-dir`, selects the service's agent if the default directory has none.
+    #[must_use]
+    pub fn existing(&self) -> DataDir {
+        let found = || Some(palyra_node::data_dir::existing_dir()).filter(|dir| *dir != self.dir());
+        DataDir {
+            data_dir: self.data_dir.clone().or_else(found),
+        }
     }
 
     /// The directory as an absolute path, so that it is also valid in a background process.
@@ -250,7 +263,11 @@ pub async fn pair(global: &Global, pair: Pair) -> Result {
         ));
     }
     palyra_node::remember_too(&pair.folder.dir(), options)?;
-    print_paired(global.out(), paired, &pair.folder.hint("palyra node start"))
+    let unit = service::unit_for(&pair.folder.dir());
+    let next = unit.map_or(pair.folder.hint("palyra node start"), |unit| {
+        format!("sudo systemctl enable --now {unit}")
+    });
+    print_paired(global.out(), paired, &next)
 }
 
 /// Runs the agent until it is stopped. Pairs first if a secret is given and the node is not paired yet.
@@ -372,19 +389,15 @@ pub async fn start(global: &Global, start: Start) -> Result {
 }
 
 /// Stops the agent and starts it again.
-pub async fn restart(global: &Global, start: Start) -> Result {
+pub async fn restart(global: &Global, mut start: Start) -> Result {
+    start.folder = start.folder.existing();
     let folder = start.folder.clone();
     let (config, file) = start_of(global, start).await?;
-    let keeper = service::keeper(&config.data_dir)?;
     let restarted = patiently(service::restart(config, global.timeout.unwrap_or(STOP_WAIT))).await;
     let restarted = restarted.map_err(|error| file.unwrap_or_default().explain(error))?;
     print_started(global.out(), &restarted, &folder)?;
     if restarted.state == "restarting" {
         note("the agent restarts when this job has finished");
-    } else if let Some(start) = keeper {
-        note(&folder.hint(&format!(
-            "systemd does not supervise this agent; to hand it back: palyra node stop, then {start}"
-        )));
     }
     Ok(())
 }
@@ -431,104 +444,6 @@ pub async fn stop(global: &Global, stop: Stop) -> Result {
         },
         &text,
     )
-}
-
-#[derive(Serialize)]
-struct StatusView {
-    #[serde(flatten)]
-    status: ServiceStatus,
-    #[serde(rename = "proxy_setting")]
-    proxy: String,
-}
-
-/// Prints the agent's status. Exits with code 7 if it is not running.
-pub async fn status(out: Out, folder: DataDir) -> Result {
-    let status = service::status(&folder.dir()).await?;
-    let proxy = palyra_node::network::describe_proxy(&folder.dir());
-    let text = hint::localised(&table::facts(&status_facts(&status, &proxy)));
-    let view = StatusView { status, proxy };
-    out.plain(&view, &text)?;
-    view.status.running.then_some(()).ok_or(Failure::Silent(7))
-}
-
-fn status_facts(status: &ServiceStatus, proxy: &str) -> Vec<(&'static str, String)> {
-    let mut facts = vec![(
-        "agent",
-        if status.running { "running" } else { "stopped" }.to_owned(),
-    )];
-    if let Some(agent) = &status.agent {
-        let session = if agent.replica_id == 0 {
-            agent.state.clone()
-        } else {
-            format!(
-                "{} to replica {} ({}) over {}",
-                agent.state, agent.replica_id, agent.endpoint, agent.transport
-            )
-        };
-        facts.extend([
-            ("process", format!("{}, up {}", agent.pid, span(agent.uptime_ms))),
-            ("device", agent.device_id.clone()),
-            ("name", agent.name.clone()),
-            ("session", session),
-            ("way", way_text(agent)),
-            ("fallback", agent.fallback.clone()),
-        ]);
-        facts.extend(link::facts(&agent.link));
-        facts.extend([
-            (
-                "heard",
-                Moment(agent.last_heard_at_ms).to_text(palyra_client::wall_ms()),
-            ),
-            ("running", agent.running.join(" ")),
-            ("awaiting consent", agent.mediation.join(" ")),
-            ("unreported", agent.unreported.join(" ")),
-            ("worker", agent.worker.clone()),
-            ("capabilities", agent.capabilities.join(" ")),
-            ("MCP servers", super::check::servers(&agent.mcp)),
-            ("trusted keys", agent.trusted_keys.clone()),
-            ("bundles", super::bundles::summary(&agent.bundles)),
-            ("cannot be run", agent.obstacles.join("\n")),
-            ("reload failed", agent.reload_error.clone()),
-            ("input schemas", agent.schema_warning.clone()),
-            (
-                "certificate",
-                format!("{} expires {}", agent.fingerprint, end_text(agent.not_after_ms)),
-            ),
-            ("renewals", renewals(agent)),
-            ("certificate problem", agent.certificate_problem.clone()),
-            ("last error", agent.last_error.clone()),
-        ]);
-    }
-    facts.push(("proxy", proxy.to_owned()));
-    facts.push(("log", status.log_file.display().to_string()));
-    facts.push((
-        "installed",
-        status
-            .installed
-            .as_ref()
-            .map(|path| path.display().to_string())
-            .unwrap_or_default(),
-    ));
-    facts
-}
-
-fn way_text(agent: &AgentStatus) -> String {
-    match agent.replica_id {
-        0 => String::new(),
-        _ => format!("{}{}", agent.way, table::prefixed(" through ", &agent.proxy)),
-    }
-}
-
-fn renewals(agent: &AgentStatus) -> String {
-    match (agent.renewals, agent.renewed_at_ms) {
-        (0, 0) => String::new(),
-        (count, 0) => format!("{count}, none since the agent's start"),
-        (count, at_ms) => format!("{count}, the last {}", end_text(at_ms)),
-    }
-}
-
-fn end_text(at_ms: u64) -> String {
-    Moment(at_ms).to_text(palyra_client::wall_ms())
 }
 
 #[derive(Serialize)]

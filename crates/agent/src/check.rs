@@ -117,6 +117,8 @@ impl From<Reviewed> for CheckedView {
             view.effect = capability.effect.as_str().to_owned();
             view.timeout_ms = u64::try_from(capability.timeout.as_millis()).unwrap_or(u64::MAX);
             match capability.action {
+                Action::Program(program)
+                    if palyra_node::capability::standard_call(&program.args).is_some() => {}
                 Action::Program(program) => (view.program, view.args) = (program.path, program.args),
                 Action::McpServer(server) => {
                     view.description = "MCP server".to_owned();

@@ -100,6 +100,18 @@ pub enum Verb {
         after_help = "Example:\n  palyra node install --system --capabilities /etc/palyra/capabilities.toml"
     )]
     Install(agent::Install),
+    /// Let the cluster manage services, logs, updates and reboots here. The agent becomes unprivileged
+    #[cfg(target_os = "linux")]
+    #[command(
+        after_help = "Example:\n  palyra node manage --units till,cups\n  palyra node manage\n\n\
+        Run it as root, on a paired machine with systemd. The node keeps its identity.\n\
+        Without --units, it installs only the root runner, for your own capabilities with `user`."
+    )]
+    Manage(agent::manage::Manage),
+    /// Internal: the root runner, which systemd starts for each request
+    #[cfg(target_os = "linux")]
+    #[command(hide = true, after_help = "Example:\n  palyra node runner")]
+    Runner,
     /// Remove the service that `install` created. The node's identity and data are kept
     #[command(after_help = "Example:\n  palyra node uninstall")]
     Uninstall(agent::DataDir),
@@ -129,11 +141,18 @@ pub async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Start(start) => agent::start(global, start).await,
         Verb::Stop(stop) => agent::stop(global, stop).await,
         Verb::Restart(start) => agent::restart(global, start).await,
-        Verb::Status(folder) => agent::status(out, folder).await,
-        Verb::Bundles(folder) => bundles::run(out, &folder).await,
+        Verb::Status(folder) => agent::status(out, folder.existing()).await,
+        Verb::Bundles(folder) => bundles::run(out, &folder.existing()).await,
         Verb::Check(check) => check::run(out, &check).await,
         Verb::CheckNetwork(check) => check_network::run(out, check).await,
         Verb::Install(install) => agent::install(global, install).await,
+        #[cfg(target_os = "linux")]
+        Verb::Manage(manage) => agent::manage::run(global, manage).await,
+        #[cfg(target_os = "linux")]
+        Verb::Runner => {
+            log::log_to_stderr();
+            Ok(palyra_node::root::serve::run().await?)
+        }
         Verb::Uninstall(folder) => agent::uninstall(out, &folder),
         Verb::Mediation(verb) => mediation::run(out, verb).await,
     }

@@ -7,7 +7,7 @@ use crate::agent::DataDir;
 
 /// Reloads the agent in `folder`.
 pub async fn run(out: Out, folder: &DataDir) -> Result {
-    let done = palyra_node::service::reload(&folder.dir()).await?;
+    let done = palyra_node::service::reload(&folder.existing().dir()).await?;
     let is_same = done.added.is_empty() && done.changed.is_empty() && done.removed.is_empty();
     let registered = match done.registered {
         true => "yes",

@@ -41,14 +41,33 @@ pub(crate) fn unpack_into(
     from: &mut dyn Read,
     dir: &Path,
 ) -> Result<()> {
+    fill(manifest, platform, dir, &mut |archive| {
+        read(archive, from, Some(dir))
+    })
+}
+
+/// Like [`unpack`], but reads the bare contents of the files, in the order of the manifest.
+pub(crate) fn copy_into(verified: &Verified, platform: &str, from: &mut dyn Read, dir: &Path) -> Result<()> {
+    let mut buffer = vec![0; 1 << 17];
+    let mut copy = |file: &FileEntry| read_file(file, from, Some(dir), &mut buffer);
+    fill(verified, platform, dir, &mut |archive| {
+        archive.files.iter().try_for_each(&mut copy)
+    })
+}
+
+fn fill(
+    manifest: &Manifest,
+    platform: &str,
+    dir: &Path,
+    write: &mut dyn FnMut(&Archive) -> Result<()>,
+) -> Result<()> {
     let archive = manifest.archive_for(platform)?;
     let failed = |error: io::Error| Error::io("unpack into", dir, &error);
     files::make_dir(dir, 0o755, Folder::Data).map_err(failed)?;
     if fs::read_dir(dir).map_err(failed)?.next().is_some() {
         return Err(failed(ErrorKind::DirectoryNotEmpty.into()));
     }
-    let result =
-        read(archive, from, Some(dir)).and_then(|()| complete(manifest, archive, dir).map_err(failed));
+    let result = write(archive).and_then(|()| complete(manifest, archive, dir).map_err(failed));
     if result.is_err() {
         let _ = fs::remove_dir_all(dir);
     }
@@ -230,23 +249,28 @@ fn read_entries(archive: &Archive, from: &mut dyn Read, dir: Option<&Path>) -> R
     let mut buffer = vec![0; 1 << 17];
     while let Some(entry) = read_header(from).map_err(unreadable)? {
         let file = admit(&entry, expected.remove(entry.path.as_str()))?;
-        let mut limited = from.take(file.size);
-        let mut content = Hashing::new(&mut limited);
-        if let Some(dir) = dir {
-            write_file(&dir.join(&file.path), file.mode, &mut content, &mut buffer)?;
-        }
-        if !has_digest(file, &content.finish().map_err(unreadable)?.0) {
-            return Err(altered(format!(
-                "the file {:?} differs from the signed manifest",
-                file.path
-            )));
-        }
+        read_file(file, from, dir, &mut buffer)?;
         skip_padding(from, file.size).map_err(unreadable)?;
     }
     let missing = expected.keys().next();
     missing.map_or(Ok(()), |path| {
         Err(altered(format!("the archive lacks the file {path:?}")))
     })
+}
+
+fn read_file(file: &FileEntry, from: &mut dyn Read, dir: Option<&Path>, buffer: &mut [u8]) -> Result<()> {
+    let mut limited = from.take(file.size);
+    let mut content = Hashing::new(&mut limited);
+    if let Some(dir) = dir {
+        write_file(&dir.join(&file.path), file.mode, &mut content, buffer)?;
+    }
+    if !has_digest(file, &content.finish().map_err(unreadable)?.0) {
+        return Err(altered(format!(
+            "the file {:?} differs from the signed manifest",
+            file.path
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the manifest's description of an archive entry, if the two agree.

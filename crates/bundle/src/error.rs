@@ -29,6 +29,8 @@ pub mod code {
     pub const IO: &str = "N1250";
     /// `ssh-keygen` is missing or did not sign.
     pub const SIGNING: &str = "N1251";
+    /// The bundle needs root, and its signers may not act as root.
+    pub const ROOT: &str = "N1323";
 }
 
 /// The result of this crate's operations.

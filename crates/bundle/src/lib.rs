@@ -27,7 +27,7 @@ pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unp
 pub use error::{Error, Result, code};
 pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
 pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
-pub use names::{AGENT, ANY, NAME_MAX, check_name, check_path, platform};
+pub use names::{AGENT, ANY, KEYS, KEYS_FILE, NAME_MAX, check_name, check_path, platform};
 pub use palyra_types::Version;
 pub use signing::{Scratch, sign};
 pub use source::Source;

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::names::{ANY, check_name, check_paths, is_word};
-use crate::{AGENT, Error, Result, Version, code, links};
+use crate::{AGENT, Error, KEYS, Result, Version, code, links};
 
 /// The format number of a bundle that every release reads.
 pub const FORMAT: u32 = 1;
@@ -37,7 +37,7 @@ pub struct Manifest {
     pub version: Version,
     /// One line for people. May be empty.
     pub description: String,
-    /// The text of a capability file, with `[[capability]]` and `[[mcp]]` entries. May be empty.
+    /// The text of a capability file, with `[[capability]]`, `[[mcp]]` and `[[check]]` entries. May be empty.
     pub capabilities: String,
     /// The `[[tools]]` entries for a worker, as TOML. May be empty.
     pub tools: String,
@@ -174,17 +174,39 @@ impl Manifest {
     pub fn oldest_agent(&self) -> Option<&'static str> {
         // Agents reject the keys of a capability that they do not know.
         let is_newer = |entry: &toml::Value| {
-            ["data_paths", "output"]
+            ["data_paths", "output", "params", "interruptible"]
                 .iter()
                 .any(|key| entry.get(key).is_some())
         };
+        let has_newer_key = self.has_entry(is_newer) || self.needs_root() || !self.check_names().is_empty();
+        (self.lowest_format() == FORMAT_2 || has_newer_key).then_some("0.4.0")
+    }
+
+    /// Whether the bundle needs a machine's root runner, and therefore signers who may act as root.
+    #[must_use]
+    pub fn needs_root(&self) -> bool {
+        let is_standard = |name: &str| {
+            ["service.", "logs.", "packages.", "machine."]
+                .iter()
+                .any(|it| name.starts_with(it))
+        };
+        let asks = |it: &toml::Value| {
+            it.get("user").is_some()
+                || it
+                    .get("builtin")
+                    .and_then(toml::Value::as_str)
+                    .is_some_and(is_standard)
+        };
+        self.name == KEYS || self.has_entry(asks)
+    }
+
+    fn has_entry(&self, is_wanted: impl Fn(&toml::Value) -> bool) -> bool {
         let tables: toml::Table = toml::from_str(&self.capabilities).unwrap_or_default();
-        let has_newer_key = tables
+        tables
             .values()
             .filter_map(toml::Value::as_array)
             .flatten()
-            .any(is_newer);
-        (self.lowest_format() == FORMAT_2 || has_newer_key).then_some("0.4.0")
+            .any(is_wanted)
     }
 
     pub(crate) fn lowest_format(&self) -> u32 {
@@ -253,6 +275,12 @@ impl Manifest {
             .into_iter()
             .chain(servers)
             .collect()
+    }
+
+    /// The names of the declared health checks.
+    #[must_use]
+    pub fn check_names(&self) -> Vec<String> {
+        names(&self.capabilities, "check")
     }
 
     /// The names of the declared tools, for display.

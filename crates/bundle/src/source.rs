@@ -36,6 +36,7 @@ struct Config {
     platforms: Option<Table>,
     capability: Option<Value>,
     mcp: Option<Value>,
+    check: Option<Value>,
     tools: Option<Value>,
 }
 
@@ -96,6 +97,9 @@ impl Source {
         let config: Config = toml::from_str(&text)
             .map_err(|error| Error::toml(code::SOURCE, &text, &error).at(path.display()))?;
         let mut manifest = config.manifest(&text).map_err(invalid)?;
+        if manifest.name == crate::KEYS {
+            crate::Trust::read(&dir.join(crate::KEYS_FILE))?;
+        }
         let left_out = LeftOut {
             own: [Some(path.as_path()), out].map(|path| fs::canonicalize(path?).ok()),
             patterns: config.patterns().map_err(invalid)?,
@@ -175,7 +179,7 @@ impl Source {
                 )
             }),
             self.manifest.oldest_agent().map(|release| {
-                format!("Links, build metadata, `output` and `data_paths` need Palyra {release} or later on the nodes.")
+                format!("Some features of this bundle need Palyra {release} or later on the nodes.")
             }),
         ];
         notes.into_iter().flatten().collect()
@@ -288,7 +292,14 @@ impl Config {
             name: self.name.clone(),
             version,
             description: self.description.clone(),
-            capabilities: sections(text, &[("capability", &self.capability), ("mcp", &self.mcp)])?,
+            capabilities: sections(
+                text,
+                &[
+                    ("capability", &self.capability),
+                    ("mcp", &self.mcp),
+                    ("check", &self.check),
+                ],
+            )?,
             tools: sections(text, &[("tools", &self.tools)])?,
             archives: Vec::new(),
         })
@@ -330,7 +341,7 @@ fn sections(text: &str, wanted: &[(&str, &Option<Value>)]) -> std::result::Resul
         let key = header
             .and_then(|header| header.split(['.', ']']).next())
             .map(str::trim);
-        if let Some(key @ ("capability" | "mcp" | "tools" | "platforms")) = key {
+        if let Some(key @ ("capability" | "mcp" | "check" | "tools" | "platforms")) = key {
             keeping = wanted.iter().any(|(name, _)| *name == key);
         }
         kept.push_str(if keeping { line } else { "" });

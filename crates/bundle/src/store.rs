@@ -257,6 +257,40 @@ impl Store {
         archive: &mut dyn Read,
         accept: Accept<'_>,
     ) -> Result<Change> {
+        self.add(
+            new,
+            platform,
+            &mut |dir| unpack(new, platform, &mut *archive, dir),
+            accept,
+        )
+    }
+
+    /// Like [`Store::install`], but reads the bare contents of the files, in the order of the manifest.
+    ///
+    /// # Errors
+    /// Those of [`Store::install`].
+    pub fn import(
+        &self,
+        new: &Verified,
+        platform: &str,
+        files: &mut dyn Read,
+        accept: Accept<'_>,
+    ) -> Result<Change> {
+        self.add(
+            new,
+            platform,
+            &mut |dir| crate::archive::copy_into(new, platform, files, dir),
+            accept,
+        )
+    }
+
+    fn add(
+        &self,
+        new: &Verified,
+        platform: &str,
+        fill: &mut dyn FnMut(&Path) -> Result<()>,
+        accept: Accept<'_>,
+    ) -> Result<Change> {
         let (name, state) = (&new.name, self.state(&new.name)?);
         let intact = self.intact(&state, new, platform)?;
         let copy = intact.cloned().unwrap_or_else(|| self.fresh(&state, new));
@@ -266,7 +300,7 @@ impl Store {
                 .map_err(|error| Error::io("create", &home, &error))?;
             // A killed process may have created the two directories without syncing their names.
             sync(&self.dir).and_then(|()| sync(&home))?;
-            unpack(new, platform, archive, &dir)?;
+            fill(&dir)?;
         }
         let prepared = accept(new, &dir).and_then(|()| write(&dir.join(HEAD_FILE), &new.head().encode()));
         if prepared.is_err() && intact.is_none() {

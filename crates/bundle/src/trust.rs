@@ -11,7 +11,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::names::is_word;
-use crate::{Error, Head, Manifest, PublicKey, Result, SIGNATURES_MAX, Signature, code};
+use crate::{AGENT, Error, Head, KEYS, Manifest, PublicKey, Result, SIGNATURES_MAX, Signature, code};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -27,6 +27,8 @@ struct List {
 struct Entry {
     public_key: Spanned<String>,
     bundles: Spanned<Vec<String>>,
+    #[serde(default)]
+    root: bool,
 }
 
 /// A bundle name, or the start of names followed by `*`.
@@ -64,6 +66,8 @@ impl Pattern {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trust {
     keys: Vec<(PublicKey, Vec<Pattern>)>,
+    /// The names for which each key may act as root.
+    root: Vec<(PublicKey, Vec<Pattern>)>,
     required: Vec<(Pattern, usize)>,
 }
 
@@ -132,8 +136,13 @@ impl Trust {
             Error::new(code::TRUST, format!("line {line}: {why}"))
         };
         let mut trust = Trust::default();
-        for Entry { public_key, bundles } in list.key {
-            let key = public_key
+        for Entry {
+            public_key,
+            bundles,
+            root,
+        } in list.key
+        {
+            let key: PublicKey = public_key
                 .get_ref()
                 .parse()
                 .map_err(|why| invalid(public_key.span(), why))?;
@@ -141,6 +150,11 @@ impl Trust {
             for name in bundles.get_ref() {
                 patterns.push(Pattern::parse(name).map_err(|why| invalid(bundles.span(), why))?);
             }
+            // Whoever signs these two bundles controls the runner, so naming one of them is a grant too.
+            let granted = patterns
+                .iter()
+                .filter(|it| root || [AGENT, KEYS].contains(&it.0.as_str()));
+            trust.root.push((key.clone(), granted.cloned().collect()));
             trust.keys.push((key, patterns));
         }
         for (name, count) in list.signatures {
@@ -197,6 +211,38 @@ impl Trust {
     /// # Errors
     /// [`code::SIGNATURE`], [`code::TOO_FEW`], [`code::NAME`] or [`code::UNTRUSTED`]: the first that applies.
     pub fn verify(&self, head: &Head) -> Result<Verified> {
+        match head.manifest().needs_root() {
+            true => self.verify_for_root(head),
+            false => self.count_signatures(head),
+        }
+    }
+
+    /// Like [`Trust::verify`], but counts only the keys that may act as root. No wildcard allows the bundle [`KEYS`].
+    ///
+    /// # Errors
+    /// Those of [`Trust::verify`], or [`code::ROOT`].
+    pub fn verify_for_root(&self, head: &Head) -> Result<Verified> {
+        self.count_signatures(head)?;
+        let (name, id) = (&head.manifest().name, head.manifest().id());
+        let mut keys = self.root.clone();
+        keys.iter_mut()
+            .for_each(|(_, patterns)| patterns.retain(|it| name != KEYS || it.0 == KEYS));
+        let grant = match name.as_str() {
+            AGENT | KEYS => format!("{name:?} to `bundles`"),
+            _ => "root = true".to_owned(),
+        };
+        Trust { keys, ..self.clone() }
+            .count_signatures(head)
+            .map_err(|_| Error {
+                code: code::ROOT,
+                message: format!(
+                    "{id} needs root, which the list of trusted keys does not grant to its signers"
+                ),
+                next: format!("the machine's owner can add {grant} in the key's entry"),
+            })
+    }
+
+    fn count_signatures(&self, head: &Head) -> Result<Verified> {
         let (name, id) = (&head.manifest().name, head.manifest().id());
         let (mut signers, mut others, mut invalid) = (Vec::new(), Vec::new(), None);
         for text in head.signatures() {

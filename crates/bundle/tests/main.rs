@@ -8,3 +8,4 @@ mod parsers;
 #[cfg(unix)]
 mod programs;
 mod refusals;
+mod root;

@@ -14,6 +14,7 @@ pub(crate) const GROUPS: &[(&str, &[Area])] = &[
     ]),
     ("Machines", &[
         ("nodes", "Nodes", 'n'),
+        ("health", "Health", '9'),
         ("devices", "Devices", 'd'),
         ("labels", "Labels", 'b'),
         ("keys", "Enrolment keys", 'k'),

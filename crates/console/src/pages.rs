@@ -10,6 +10,7 @@ mod diagnosis;
 pub(crate) mod egress;
 mod files;
 mod grants;
+mod health;
 mod jobs;
 mod journal;
 mod keys;
@@ -47,6 +48,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("nodes", "") => nodes::nodes(visit, view).await,
         ("devices", "") => nodes::devices(visit, view).await,
         ("nodes" | "devices", id) => node::page(visit, id).await,
+        ("health", "") => health::page(visit, view).await,
         ("labels", "") => labels::page(visit, view).await,
         ("bundles", "") => bundles::page(visit, view).await,
         ("jobs", "") => jobs::list(visit, view).await,

@@ -384,10 +384,12 @@ pub(crate) fn tone(state: &str) -> &'static str {
         | "overdue"
         | "ahead"
         | "degraded"
+        | "warning"
         | "unattested"
         | "ending" => "warn",
         "offline" | "failed" | "timed_out" | "session_lost" | "revoked" | "quarantined" | "unreachable"
-        | "refused" | "rejected" | "denied" | "false" | "broken" | "failing" | "blocked" | "missing" => "bad",
+        | "refused" | "rejected" | "denied" | "false" | "broken" | "failing" | "blocked" | "missing"
+        | "critical" => "bad",
         _ => "idle",
     }
 }

@@ -41,6 +41,7 @@ pub(crate) mod identity {
 pub(crate) mod nodes {
     pub(crate) mod drain;
     pub(crate) mod endpoints;
+    pub(crate) mod health;
     pub(crate) mod info;
     pub(crate) mod labels;
     pub(crate) mod links;

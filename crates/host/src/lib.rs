@@ -13,4 +13,5 @@ pub mod schema;
 pub mod size;
 pub mod sys;
 pub mod text;
+pub mod unit;
 pub mod url;

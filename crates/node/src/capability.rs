@@ -5,11 +5,14 @@
 
 mod builtin;
 mod files;
+pub(crate) mod health;
 mod load;
 mod mcp;
 pub(crate) mod measure;
+mod params;
 mod program;
 mod review;
+pub(crate) mod standard;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,8 +33,10 @@ pub use load::load;
 pub(crate) use load::{Fault, load_usable};
 pub use mcp::McpServer;
 pub use measure::MEASURE;
+pub use params::Params;
 pub(crate) use program::look_up;
 pub use review::{Reviewed, review};
+pub use standard::standard_call;
 
 /// The name of the capability that ships with the agent and that the owner switches on; see [`Action::OpenUrl`].
 pub const OPEN_URL: &str = "desktop.open_url";
@@ -147,7 +152,7 @@ pub enum Builtin {
 }
 
 /// How to run a program.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Program {
     /// The program's absolute path.
     pub path: PathBuf,
@@ -159,6 +164,16 @@ pub struct Program {
     pub env: Vec<String>,
     /// The paths that the program never executes, so that [`FILE_PUT`] may write them.
     pub data_paths: Vec<PathBuf>,
+}
+
+/// The user as whom the root runner starts a program, and where the runner finds its definition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunAs {
+    /// The user's name.
+    pub name: String,
+    pub(crate) file: PathBuf,
+    /// The name and the manifest's digest of the bundle that has the file.
+    pub(crate) bundle: Option<(String, String)>,
 }
 
 /// The control plane's retry policy for an idempotent capability.
@@ -205,6 +220,26 @@ pub struct Capability {
     pub files: Files,
     /// The built-in function or program to run.
     pub action: Action,
+    /// The rules for a job's input. `None`: the program gets any input.
+    pub params: Option<Params>,
+    /// Set if the root runner starts the program.
+    pub user: Option<RunAs>,
+    /// Whether a timeout, a cancellation or a shutdown may stop the program.
+    pub interruptible: bool,
+    /// The interval of a health check. `None` for a capability that the cluster can invoke.
+    pub every: Option<Duration>,
+}
+
+impl Capability {
+    /// Enforces the parameters. Returns `program` as it runs with this input, and its standard input.
+    pub(crate) fn bind(&self, program: &Program, input: &[u8]) -> Result<(Program, Vec<u8>), String> {
+        match &self.params {
+            Some(params) => params
+                .bind(program, input)
+                .map_err(|why| format!("{} did not run: {why}", self.name)),
+            None => Ok((program.clone(), input.to_vec())),
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -214,6 +249,8 @@ struct File {
     capability: Vec<Spanned<Entry>>,
     #[serde(default)]
     mcp: Vec<Spanned<mcp::ServerEntry>>,
+    #[serde(default)]
+    check: Vec<Spanned<health::CheckEntry>>,
 }
 
 /// How the agent reads a program's standard output.
@@ -262,20 +299,37 @@ struct Entry {
     #[serde(default)]
     directories: Vec<PathBuf>,
     max_size: Option<files::Size>,
+    params: Option<Params>,
+    user: Option<String>,
+    interruptible: Option<bool>,
+    #[serde(default)]
+    units: Vec<String>,
+    #[serde(skip)]
+    check: Option<Box<health::CheckEntry>>,
     #[serde(skip)]
     mcp: Option<mcp::Keys>,
 }
 
-/// Builds the capability for an entry with `builtin`.
-fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capability, String> {
-    if [FILE_GET, FILE_PUT].contains(&builtin) {
-        return files::copying(entry, builtin);
+/// Builds the capability for an entry of any kind in `file`.
+fn check(mut entry: Entry, file: &Path) -> Result<Capability, String> {
+    if let Some(check) = entry.check {
+        let (entry, every) = check.expand()?;
+        let program = check_program(entry, file)?;
+        return Ok(Capability {
+            name: [health::PREFIX, &program.name].concat(),
+            every: Some(every),
+            ..program
+        });
     }
-    if builtin != OPEN_URL {
-        return Err(format!(
-            "`builtin` must be {OPEN_URL:?}, {FILE_GET:?} or {FILE_PUT:?}, not {builtin:?}"
-        ));
+    match entry.builtin.take().as_deref() {
+        None => check_program(entry, file),
+        Some(builtin @ (FILE_GET | FILE_PUT)) => files::copying(entry, builtin),
+        Some(OPEN_URL) => check_open_url(entry),
+        Some(other) => check_program(standard::expand(entry, other)?, file),
     }
+}
+
+fn check_open_url(mut entry: Entry) -> std::result::Result<Capability, String> {
     if entry.local_mediation.take() == Some(false) {
         return Err(format!(
             "{OPEN_URL} always asks the person at the machine: remove `local_mediation`"
@@ -288,21 +342,13 @@ fn check_builtin(mut entry: Entry, builtin: &str) -> std::result::Result<Capabil
         return Err("an entry with `builtin` can set only `timeout`: remove the other keys".to_owned());
     }
     Ok(Capability {
-        name: OPEN_URL.to_owned(),
-        description: "opens a web page in the browser".to_owned(),
         input_schema: URL_INPUT.to_owned(),
         effect: Effect::Once,
         timeout,
         concurrency: 1,
-        queue_limit: 0,
-        retry: Retry::default(),
-        grace: DEFAULT_GRACE,
         local_mediation: true,
-        reboots: false,
-        max_output: MAX_OUTPUT,
-        prints_text: false,
-        files: Files::default(),
         action: Action::OpenUrl,
+        ..builtin::make(OPEN_URL, "opens a web page in the browser", Builtin::Echo)
     })
 }
 
@@ -314,10 +360,38 @@ fn check_timeout(text: Option<&str>, default: Duration) -> std::result::Result<D
     Ok(timeout)
 }
 
-fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
-    if let Some(builtin) = entry.builtin.take() {
-        return check_builtin(entry, &builtin);
-    }
+/// Refuses keys that cannot take effect together.
+fn check_combination(entry: &Entry) -> Result<(), String> {
+    let has_files = !entry.input_files.is_empty() || !entry.output_files.is_empty();
+    let rules = [
+        (
+            entry.reboots && entry.effect != Some(Effect::Once),
+            "a capability with `reboots = true` must have `effect = \"once\"`",
+        ),
+        (
+            entry.params.is_some() && !entry.input_schema.is_none(),
+            "`params` yield the schema: remove `input_schema`",
+        ),
+        (
+            entry.user.is_some() && has_files,
+            "a capability with `user` cannot have `input_files` or `output_files`",
+        ),
+        (
+            entry.interruptible == Some(false) && entry.user.is_none(),
+            "`interruptible = false` needs `user`",
+        ),
+        (
+            !entry.units.is_empty(),
+            "`units` needs a `builtin` such as \"service.restart\"",
+        ),
+    ];
+    rules
+        .into_iter()
+        .find(|rule| rule.0)
+        .map_or(Ok(()), |rule| Err(rule.1.to_owned()))
+}
+
+fn check_program(mut entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
     let name = entry.name.take().ok_or("missing field `name`")?;
     let program = entry.program.take().ok_or_else(|| match name.as_str() {
         OPEN_URL => {
@@ -328,9 +402,7 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
     let effect = entry.effect.ok_or("missing field `effect`")?;
     check_name(&name)?;
     check_texts(&entry)?;
-    if entry.reboots && effect != Effect::Once {
-        return Err("a capability with `reboots = true` must have `effect = \"once\"`".to_owned());
-    }
+    check_combination(&entry)?;
     let default = if entry.reboots {
         REBOOT_TIMEOUT
     } else {
@@ -354,16 +426,14 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
     if !(1..=MAX_OUTPUT).contains(&max_output) {
         return Err(format!("`max_output` must be between 1 and {MAX_OUTPUT} bytes"));
     }
-    let folder = file
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
+    let folder = palyra_host::files::folder_of(file);
+    let schema = entry.params.as_ref().map(|it| it.schema(&entry.args));
     let action = action(&mut entry, &name, program, folder)?;
     Ok(Capability {
         files: files::of_program(&mut entry)?,
         name,
         description: entry.description,
-        input_schema: entry.input_schema.load(folder)?,
+        input_schema: schema.unwrap_or_else(|| entry.input_schema.load(folder))?,
         effect,
         timeout,
         concurrency,
@@ -375,6 +445,14 @@ fn check(mut entry: Entry, file: &Path) -> std::result::Result<Capability, Strin
         max_output,
         prints_text: entry.output == Some(OutputFormat::Text),
         action,
+        params: entry.params,
+        user: entry.user.map(|name| RunAs {
+            name,
+            file: file.to_owned(),
+            bundle: None,
+        }),
+        interruptible: entry.interruptible.unwrap_or(true),
+        every: None,
     })
 }
 
@@ -395,14 +473,24 @@ fn action(
     if let Some(keys) = entry.mcp.take() {
         return keys.action(name, program, folder);
     }
-    program.path = find_program(&program.path, folder)?;
+    // The agent's user may not see what another user can run. The runner checks those paths.
+    let is_hidden = |path: &Path| entry.user.is_some() && path.is_absolute() && path.try_exists().is_err();
+    if !is_hidden(&program.path) {
+        program.path = find_program(&program.path, folder)?;
+    }
     crate::sys::program::check_arguments(&program.path, &program.args)?;
     if entry.grace.is_some() && !crate::sys::HAS_SIGNALS {
         return Err("`grace` has no effect on Windows, which ends a program at once; remove it".to_owned());
     }
     program.working_dir = program
         .working_dir
-        .map(|dir| find_folder(&dir, folder))
+        .map(|dir| {
+            if is_hidden(&dir) {
+                Ok(dir)
+            } else {
+                find_folder(&dir, folder)
+            }
+        })
         .transpose()?;
     Ok(Action::Program(program))
 }

@@ -139,6 +139,13 @@ pub fn default_dir() -> PathBuf {
     sys::default_dir()
 }
 
+/// The default directory if it holds a node, or else that of a service which this user can read.
+pub fn existing_dir() -> PathBuf {
+    let mut all = std::iter::once(default_dir()).chain(SERVICE_DIRS.map(PathBuf::from));
+    all.find(|dir| dir.join(MARK).exists())
+        .unwrap_or_else(default_dir)
+}
+
 impl DataDir {
     /// Opens the directory, and initialises it first if it is missing or empty.
     ///
@@ -235,7 +242,7 @@ impl DataDir {
         let path = self.dir.join("node.toml");
         let text = match read_text(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(NodeConfig::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             Err(error) => return Err(Error::io("read", &path, &error)),
         };
         let mut config: NodeConfig = toml::from_str(&text).map_err(|error| {
@@ -257,6 +264,9 @@ impl DataDir {
             .transpose()?;
         for file in &mut config.capabilities {
             *file = self.dir.join(&*file);
+        }
+        if crate::root::Settings::of(&self.dir).is_some() {
+            config.capabilities = crate::root::with_definitions(config.capabilities);
         }
         Ok(config)
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use palyra_client::{Connection, link};
 use palyra_proto::node::v1::ReportFactsRequest;
-use palyra_types::facts::{MCP_FAILING, UNAVAILABLE, digest};
+use palyra_types::facts::{MCP_FAILING, UNAVAILABLE, check_of, digest};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -62,9 +62,23 @@ pub(crate) struct Extra {
 }
 
 impl Extra {
-    /// Replaces these facts.
+    /// Replaces these facts, except those of the health checks.
     pub(crate) fn set(&self, facts: Facts) {
+        self.replace(facts, false);
+    }
+
+    /// Replaces the facts of the health checks.
+    pub(crate) fn set_checks(&self, facts: Facts) {
+        self.replace(facts, true);
+    }
+
+    fn replace(&self, mut facts: Facts, are_checks: bool) {
         self.facts.send_if_modified(|old| {
+            facts.extend(
+                old.clone()
+                    .into_iter()
+                    .filter(|(name, _)| check_of(name).is_some() != are_checks),
+            );
             let is_new = *old != facts;
             // Without a session, the next one begins with a report.
             self.is_pending
@@ -102,14 +116,39 @@ impl Reporter {
         let (extra, own) = (Arc::clone(&self.1), Arc::clone(&self.1));
         let mut changes = extra.facts.subscribe();
         extra.is_pending.send_replace(false);
-        let send = move |facts| {
+        let turn = Arc::new(tokio::sync::Mutex::new(()));
+        let send = move |facts: Facts| {
             let (connection, device_id, extra) = (connection.clone(), device_id.clone(), Arc::clone(&extra));
-            async move {
-                let answer = connection.report_facts(ReportFactsRequest { device_id, facts });
+            let report = async move {
+                let sent = facts.clone();
+                let (checks, facts): (Facts, _) =
+                    facts.into_iter().partition(|(name, _)| check_of(name).is_some());
+                let has_checks = !checks.is_empty();
+                let answer = connection.report_facts(ReportFactsRequest {
+                    device_id,
+                    facts,
+                    checks,
+                });
                 let answer = timeout(link::stretch(CALL), answer).await;
                 tracing::debug!(?answer, "reported the facts");
-                extra.is_pending.send_replace(false);
-                matches!(answer, Ok(Ok(_)))
+                if extra
+                    .facts
+                    .borrow()
+                    .iter()
+                    .all(|(name, value)| sent.get(name) == Some(value))
+                {
+                    extra.is_pending.send_replace(false);
+                }
+                // A cluster that is still being upgraded gets the checks with a retry.
+                matches!(answer, Ok(Ok(stored)) if stored.has_checks || !has_checks)
+            };
+            let turn = Arc::clone(&turn);
+            async move {
+                // A further change must not cancel a report, because the replica would refuse the next for a while.
+                let turn = turn.lock_owned().await;
+                tokio::spawn(async move { (report.await, drop(turn)).0 })
+                    .await
+                    .unwrap_or(false)
             }
         };
         let read = move || {

@@ -12,7 +12,7 @@ pub(crate) mod ledger;
 pub(crate) mod long;
 pub mod mediation;
 pub(crate) mod open_url;
-mod reboot;
+pub(crate) mod reboot;
 pub(crate) mod runner;
 pub(crate) mod slots;
 
@@ -60,8 +60,8 @@ struct Running {
     attempt: u32,
     /// The prompt, while the job waits for the local user.
     waiting: Option<String>,
-    /// Whether the job only waits for the machine to reboot, and so must not delay the agent's shutdown.
-    is_rebooting: bool,
+    /// Whether the job goes on without the agent, and so must not delay the agent's shutdown.
+    is_detached: bool,
     input: usize,
     output: Arc<Output>,
     /// When to send the pending output. `None` if there is none.
@@ -217,6 +217,33 @@ impl Jobs {
                 .chain(result.map(|result| report(&result, self.epoch)))
                 .collect();
         }
+        let (task, stopped) = self.hold(assignment);
+        self.tasks.spawn(Arc::clone(&self.runner).perform(task, stopped));
+        vec![ack]
+    }
+
+    /// Takes over the jobs that an earlier agent gave to the root runner. Call it before the first session.
+    pub(crate) fn resume(&mut self) {
+        let open = self
+            .ledger
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .unfinished();
+        for (dispatch_id, reboots) in open {
+            // The runner and the cluster enforce the real deadline.
+            let (task, stopped) = self.hold(wire::Assignment {
+                dispatch_id,
+                remaining_ms: u64::MAX,
+                ..Default::default()
+            });
+            self.tasks
+                .spawn(Arc::clone(&self.runner).resume(task, reboots, stopped));
+        }
+    }
+
+    /// Enters a job into the table as running.
+    fn hold(&mut self, assignment: wire::Assignment) -> (Task, watch::Receiver<Option<Stop>>) {
+        let (id, input) = (assignment.dispatch_id, assignment.payload.len());
         let (stop, stopped) = watch::channel(None);
         let output = self.runner.output(&id);
         let task = Task {
@@ -238,15 +265,14 @@ impl Jobs {
             stop,
             attempt: assignment.attempt,
             waiting: None,
-            is_rebooting: false,
+            is_detached: false,
             input,
             output,
             output_at: None,
             output_sent: None,
         });
         self.held.insert(id, running);
-        self.tasks.spawn(Arc::clone(&self.runner).perform(task, stopped));
-        vec![ack]
+        (task, stopped)
     }
 
     /// Handles the redelivery of a job in the table. Returns `None` if the job must start: it is unknown, or this is a
@@ -308,9 +334,9 @@ impl Jobs {
                 }
                 vec![body]
             }
-            Event::Rebooting(id) => {
+            Event::Detached(id) => {
                 if let Some(State::Running(running)) = self.held.get_mut(&id) {
-                    running.is_rebooting = true;
+                    running.is_detached = true;
                 }
                 Vec::new()
             }
@@ -440,7 +466,7 @@ impl Jobs {
     pub(crate) fn is_busy(&self) -> bool {
         self.held
             .values()
-            .any(|state| matches!(state, State::Running(running) if !running.is_rebooting))
+            .any(|state| matches!(state, State::Running(running) if !running.is_detached))
     }
 
     /// Asks all running jobs to stop.

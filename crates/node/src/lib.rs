@@ -15,9 +15,11 @@ pub mod capability;
 pub mod data_dir;
 pub mod egress;
 pub mod mcp;
+pub mod root;
 pub mod worker;
 
 mod agent;
+mod checks;
 mod config;
 mod connection;
 mod facts;

@@ -1,11 +1,13 @@
 //! The agent as a process: running it, starting it in the background or under systemd, and its control socket.
 
-mod installed;
+pub(crate) mod installed;
 pub(crate) mod lock;
 pub(crate) mod reload;
-mod restart;
+pub(crate) mod restart;
 pub mod run;
 pub mod service;
 pub(crate) mod socket;
+#[cfg(target_os = "linux")]
+pub(crate) mod systemd;
 #[cfg(target_os = "linux")]
 pub(crate) mod unit;

@@ -181,8 +181,8 @@ pub(crate) async fn perform(
         }
     };
     // As during a reboot, the job stays open without a result, and does not delay the agent's stop.
-    if outcome == Outcome::Rebooting {
-        let _ = runner.events.send(Event::Rebooting(task.id.clone()));
+    if outcome == Outcome::Detached {
+        let _ = runner.events.send(Event::Detached(task.id.clone()));
         runner.upgrades.handover.notify_one();
     }
     outcome
@@ -202,7 +202,7 @@ fn go_back_after(outcome: Outcome, data: &DataDir) -> Outcome {
     if let Err(error) = change(data, |record| record.decide(Some(failure))) {
         tracing::error!(%error, "the end of the trial could not be stored");
     }
-    Outcome::Rebooting
+    Outcome::Detached
 }
 
 /// The new version's part: steps 2 and 3.
@@ -216,6 +216,7 @@ async fn prove(job: Job, data: DataDir, trial: Trial) -> std::result::Result<Val
             let reason = format!("did not connect within {limit:?} at its second start");
             return Err(Outcome::failed("not_connected", reason));
         }
+        prepare::upgrade_runner(&job, &data, &trial).await?;
         return report(
             change(&data, |record| record.decide(None)).map_err(unstored)?,
             &data,
@@ -235,7 +236,7 @@ async fn prove(job: Job, data: DataDir, trial: Trial) -> std::result::Result<Val
     until(&job, is_connected).await;
     reach(Stage::Passed).map_err(unstored)?;
     drop(timeout(LAST_JOBS, idle(&job)).await);
-    Err(Outcome::Rebooting)
+    Err(Outcome::Detached)
 }
 
 /// Checks that this version can start what the old one could, and runs the owner's program.

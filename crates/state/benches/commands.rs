@@ -218,6 +218,8 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::notify_report_failure("notify.report_failure")]
 #[bench::config_apply("config.apply")]
 #[bench::history_record("history.record")]
+#[bench::health_silence("health.silence")]
+#[bench::health_unsilence("health.unsilence")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod dispatch;
 pub mod egress;
 pub mod files;
+pub mod health;
 pub mod identity;
 pub mod journal;
 pub mod nodes;

@@ -29,6 +29,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     notify::hooks::EXTRA,
     config::hooks::EXTRA,
     history::EXTRA,
+    crate::health::EXTRA,
     crate::bundles::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
 ];

@@ -89,6 +89,7 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
             world.accept(by, kit::notify::set("ops"));
             return "ops".to_owned();
         }
+        Kind::Silence => "ME health.silence",
         Kind::Grant => "ME approvals.create_grant grant=it run=run tool=sum approval=asked",
         Kind::Job => "ME dispatch.submit id=it device=n0 capability=echo timeout=86400000",
         Kind::Run => {
@@ -141,6 +142,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
         }
         Kind::PairingRequest => !pairing::pending(state, now).is_empty(),
         Kind::Schedule | Kind::ResumedSchedule => tick(world).paused.is_empty(),
+        Kind::Silence => !palyra_state::health::silences(state, now).is_empty(),
         Kind::Receiver => kit::notify::ops(world).is_active(),
         Kind::Grant => grant_status(id) == GrantState::Pending,
         Kind::Job => !dispatch::dispatch(state, id).unwrap().state().is_terminal(),

@@ -23,6 +23,53 @@ pub const UNAVAILABLE: &str = "unavailable";
 /// limits of their own, and an agent reports a change of them at once.
 pub const BUNDLE: &str = "bundle.";
 
+/// The start of the name of a fact that holds the [`Health`] of a check: `check.NAME`.
+pub const CHECK: &str = "check.";
+/// The start of the name of a fact that says why a check is not `ok`: `cause.NAME`. Selectors cannot use it.
+pub const CAUSE: &str = "cause.";
+
+/// The name of the check that a fact is about. These facts have limits of their own.
+#[must_use]
+pub fn check_of(fact: &str) -> Option<&str> {
+    fact.strip_prefix(CHECK).or_else(|| fact.strip_prefix(CAUSE))
+}
+
+/// The state of a health check, from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// The program exited with 0.
+    Ok,
+    /// The program exited with 1.
+    Warning,
+    /// The program could not run, took too long, or had another exit code.
+    Unknown,
+    /// The program exited with 2.
+    Critical,
+}
+
+impl Health {
+    /// All states, in the order of their exit codes in Nagios plugins.
+    pub const ALL: [Health; 4] = [Health::Ok, Health::Warning, Health::Critical, Health::Unknown];
+
+    /// The state that a program's exit code stands for.
+    #[must_use]
+    pub fn of_exit_code(code: i32) -> Health {
+        Health::ALL[usize::try_from(code).map_or(3, |code| code.min(3))]
+    }
+
+    /// The value of the fact.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        ["ok", "warning", "unknown", "critical"][self as usize]
+    }
+
+    /// Reads the value of a fact.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Health> {
+        Health::ALL.into_iter().find(|it| it.as_str() == text)
+    }
+}
+
 /// The name of the fact that holds the installed version of the bundle `name`.
 #[must_use]
 pub fn bundle(name: &str) -> String {
@@ -32,7 +79,8 @@ pub fn bundle(name: &str) -> String {
 /// The fact that a name in a selector means, without [`PREFIX`]. `None` if there is no such fact.
 #[must_use]
 pub fn named(key: &str) -> Option<&str> {
-    (key.strip_prefix(PREFIX)).filter(|name| NAMES.contains(name) || name.starts_with(BUNDLE))
+    (key.strip_prefix(PREFIX))
+        .filter(|name| NAMES.contains(name) || name.starts_with(BUNDLE) || name.starts_with(CHECK))
 }
 
 /// The facts that selectors can use, without [`PREFIX`].

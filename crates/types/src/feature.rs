@@ -113,6 +113,8 @@ features! {
     OlderBehaviour = 6,
     /// Runs and stored selectors match a node's label `fact.NAME` if there is no fact of that name.
     LabelsNamedLikeFacts = 6,
+    /// Nodes report the states of health checks, and offline nodes do not make a schedule fail.
+    HealthChecks = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -110,6 +110,13 @@ impl Requirement {
                 "{wrong:?} is not an IP address or network; write fact.address=10.1.2.3 or fact.address=10.1.0.0/16"
             ));
         }
+        if let (true, Test::In(values) | Test::NotIn(values)) = (fact.starts_with(facts::CHECK), &self.test)
+            && let Some(wrong) = values.iter().find(|text| facts::Health::parse(text).is_none())
+        {
+            return Err(format!(
+                "{wrong:?} is not the state of a check; write ok, warning, critical or unknown"
+            ));
+        }
         Ok(self)
     }
 }

@@ -255,6 +255,22 @@ pub const BUNDLE_FACTS: usize = 64;
 pub const BUNDLE_FACTS_BURST: u64 = 64;
 /// The time after which a node may report a change of its bundles once more.
 pub const BUNDLE_FACTS_INTERVAL: u64 = MINUTE;
+/// The longest cause of a health check's state, in bytes. A node's checks count among its [`CAPABILITIES`].
+pub const CHECK_CAUSE: usize = 200;
+/// How often a node may report a change of its checks in a row: enough for the first result of each.
+pub const CHECK_FACTS_BURST: u64 = 64;
+/// The time after which a node may report a change of its checks once more.
+pub const CHECK_FACTS_INTERVAL: u64 = MINUTE;
+/// The maximum number of silences of health checks. Every read of a node's health evaluates those of its checks.
+pub const SILENCES: usize = 400;
+/// One operator's share of [`SILENCES`].
+pub const SILENCES_OF_OPERATOR: usize = 100;
+/// The longest silence, so that a forgotten one ends.
+pub const SILENCE_MAX: u64 = 90 * DAY;
+/// The longest selector of a silence, in bytes. It fits into a journal row.
+pub const SILENCE_SELECTOR: usize = DETAIL_VALUE;
+/// How long offline nodes get their turn in `node invoke -l` by default. A one-off command should not run days later.
+pub const ONE_OFF_UNTIL: u64 = 10 * MINUTE;
 /// Longest description of a capability.
 pub const DESCRIPTION_MAX: usize = 256;
 /// The maximum size of one input schema, as compact JSON.

@@ -16,6 +16,31 @@ pub const FILE_GET: &str = "file.get";
 pub const UPGRADE: &str = "agent.upgrade";
 /// The capabilities that change a machine's bundles. Their results say whether anything changed.
 pub const BUNDLE_CAPABILITIES: [&str; 4] = [INSTALL, ROLLBACK, UNINSTALL, UPGRADE];
+/// The standard capability that stops a systemd unit.
+pub const SERVICE_STOP: &str = "service.stop";
+/// The standard capabilities that change the state of a systemd unit.
+pub const SERVICE_CHANGES: [&str; 3] = ["service.start", "service.restart", SERVICE_STOP];
+/// The standard capability that installs updates.
+pub const PACKAGES_UPGRADE: &str = "packages.upgrade";
+/// The standard capability that reboots the machine.
+pub const MACHINE_REBOOT: &str = "machine.reboot";
+/// The capabilities whose jobs cannot undo each other, whatever their inputs are.
+pub const UNORDERED: [&str; 5] = [
+    FILE_GET,
+    "logs.read",
+    "service.status",
+    "packages.version",
+    PACKAGES_UPGRADE,
+];
+
+/// The capabilities that change the same kind of thing as this one: files, bundles or units. Empty for any other.
+#[must_use]
+pub fn family(capability: &str) -> &'static [&'static str] {
+    let all: [&[&str]; 3] = [&[FILE_PUT], &BUNDLE_CAPABILITIES, &SERVICE_CHANGES];
+    all.into_iter()
+        .find(|it| it.contains(&capability))
+        .unwrap_or_default()
+}
 
 /// The principal of a budget that gives each operator an allowance of their own.
 pub const EACH: &str = "*";

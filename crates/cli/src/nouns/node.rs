@@ -1,6 +1,7 @@
 //! `palyra node`: the operators' commands for the fleet, and those of `palyra_agent` for this machine's agent.
 
 mod copy;
+mod health;
 pub(crate) mod invoke;
 mod label;
 mod reload;
@@ -53,6 +54,24 @@ pub(crate) enum Verb {
              session lost or still running"
     )]
     Invoke(Box<invoke::Invoke>),
+    /// Show the health checks that are not ok, the worst first
+    #[command(
+        after_help = "Example:\n  palyra node health\n  palyra node health till-1\n  \
+        palyra node health --all --check disk -l site=brno\n\n\
+        The state of a node that is not online is its last report, and is marked as stale."
+    )]
+    Health(health::List),
+    /// Stop the notifications and warnings of a health check for a time
+    #[command(
+        after_help = "Example:\n  palyra node silence disk -l site=brno --for 2h --reason \"new disks\""
+    )]
+    Silence(health::Silence),
+    /// End a silence. Without --node or -l, this ends all silences of the check
+    #[command(after_help = "Example:\n  palyra node unsilence disk -l site=brno")]
+    Unsilence(health::Scope),
+    /// List the silences of health checks
+    #[command(after_help = "Example:\n  palyra node silences")]
+    Silences,
     /// Copy a file to or from a directory that the machine's owner has listed
     #[command(
         visible_alias = "copy",
@@ -159,6 +178,10 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { node } => describe(client, out, node).await?,
         Verb::Upgrade(upgrade) => upgrade::run(global, client, upgrade).await?,
+        Verb::Health(list) => health::list(client, out, list).await?,
+        Verb::Silence(it) => health::silence(global, client, it).await?,
+        Verb::Unsilence(it) => health::unsilence(global, client, it).await?,
+        Verb::Silences => health::silences(client, out).await?,
         Verb::Rename(rename) => rename::run(global, client, rename).await?,
         Verb::Rm(remove) => revoke::remove(global, client, remove).await?,
         Verb::Label(change) => label::change(global, client, &change).await?,

@@ -1,5 +1,6 @@
 //! `palyra rollout`: runs one capability on many nodes, and follows, pauses and retries such a rollout.
 
+pub(crate) mod fields;
 mod follow;
 mod groups;
 mod progress;
@@ -18,6 +19,7 @@ use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::pages::Limit;
 use crate::shared::values::one_of;
+use fields::TableArgs;
 use follow::Patience;
 
 const STATES: &[&str] = &[
@@ -131,7 +133,15 @@ impl Continued {
             return self.named.print(global, &change);
         }
         let patience = Patience::until_timeout(global);
-        follow::after_change(global.out(), client, change, &self.named.rollout, patience).await
+        follow::after_change(
+            global.out(),
+            client,
+            change,
+            &self.named.rollout,
+            patience,
+            &TableArgs::default(),
+        )
+        .await
     }
 }
 
@@ -169,7 +179,15 @@ async fn dispatch(global: &Global, client: &Client, verb: Verb) -> Result {
                 answer.rollout.unwrap_or_default(),
                 Patience::until_timeout(global),
             );
-            follow::to_end(global.out(), client, it, &rollout, patience).await
+            follow::to_end(
+                global.out(),
+                client,
+                it,
+                &rollout,
+                patience,
+                &TableArgs::default(),
+            )
+            .await
         }
         Verb::Results(options) => options.run(global.out(), client).await,
         Verb::Pause(named) => named.print(global, &client.pause_rollout(named.request(global)).await?),

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use palyra_host::json;
+use serde_json::Value;
 
 use crate::shared::failure::{Failure, Result};
 
@@ -24,6 +26,57 @@ pub(crate) struct InputArgs {
     /// Read the job's input from this file. Use - for standard input
     #[arg(long, value_name = "FILE")]
     input_file: Option<PathBuf>,
+    #[command(flatten)]
+    values: SetArgs,
+}
+
+/// The option that gives single values of the input.
+#[derive(Debug, Default, Args)]
+pub(crate) struct SetArgs {
+    /// Set a parameter of the input to a text, as in unit=till. For another type, write NAME:=JSON. Can be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_pair)]
+    set: Vec<(String, Value)>,
+}
+
+fn parse_pair(text: &str) -> std::result::Result<(String, Value), String> {
+    // A script that was saved with CRLF adds a carriage return to its last argument.
+    let pair = text
+        .trim_end_matches('\r')
+        .split_once('=')
+        .filter(|(name, _)| !["", ":"].contains(&name.trim()));
+    let (name, value) = pair.ok_or("write NAME=VALUE, as in --set unit=till")?;
+    match name.trim().strip_suffix(':') {
+        None => Ok((name.trim().to_owned(), value.into())),
+        Some(name) => Ok((
+            name.to_owned(),
+            json::parse(value.as_bytes()).map_err(|it| format!("it is not JSON: {it}"))?,
+        )),
+    }
+}
+
+impl SetArgs {
+    /// Adds the values to the JSON text `input`.
+    pub(crate) fn add_to(&self, input: Vec<u8>) -> Result<Vec<u8>> {
+        if self.set.is_empty() {
+            return Ok(input);
+        }
+        let Ok(Value::Object(mut all)) = json::parse(&input) else {
+            return Err(Failure::usage(
+                "--set needs an input that is an object",
+                "leave out --input or --set",
+            ));
+        };
+        for (at, (name, value)) in self.set.iter().enumerate() {
+            if self.set[..at].iter().any(|other| other.0 == *name) {
+                return Err(Failure::usage(
+                    format!("--set names {name} twice"),
+                    "run one command for each value",
+                ));
+            }
+            all.insert(name.clone(), value.clone());
+        }
+        Ok(json::write(&all.into()).into_bytes())
+    }
 }
 
 impl InputArgs {
@@ -43,7 +96,7 @@ impl InputArgs {
             (None, None) => ("{}".to_owned(), String::new()),
         };
         match serde_json::from_str::<serde::de::IgnoredAny>(&text) {
-            Ok(_) => Ok(text.into_bytes()),
+            Ok(_) => self.values.add_to(text.into_bytes()),
             Err(error) => {
                 let next = "inputs are JSON; quote them for the shell: --input '{\"key\":\"value\"}'";
                 Err(Failure::usage(
@@ -75,6 +128,7 @@ mod tests {
         let args = InputArgs {
             input: input.map(str::to_owned),
             input_file: file.map(Path::to_owned),
+            values: SetArgs::default(),
         };
         args.read()
     }

@@ -7,6 +7,15 @@ use super::{Action, Damage, Input};
 const REASON: Input = Input::Optional("reason", "Reason (recorded in the journal)");
 const WHY: Input = Input::Required("reason", "Reason (recorded in the journal)");
 const MACHINE_NAME: Input = Input::Optional("device_name", "Name of the machine");
+const SILENCE_TIME: Input = Input::Choice(
+    "duration_ms",
+    "For",
+    &[
+        ("7200000", "two hours"),
+        ("86400000", "a day"),
+        ("604800000", "a week"),
+    ],
+);
 const CODE_LIFE: Input = Input::Choice(
     "ttl_ms",
     "Valid for",
@@ -251,6 +260,14 @@ actions! {
         Target::Selection("node"), None, [REASON],
         "New jobs are accepted again."
         "palyra node uncordon {ids} --reason {reason}" => Results "nodes";
+    SILENCE "silence" "Silence" "CheckService/SilenceCheck",
+        Target::Named("check"), None, [Input::Given("node"), SILENCE_TIME, REASON],
+        "This check of the machine causes no notifications or warnings. It keeps running."
+        "palyra node silence {check} --node {node} --for {duration_ms}ms --reason {reason}" => Back "health";
+    UNSILENCE "unsilence" "End" "CheckService/UnsilenceCheck",
+        Target::Named("check"), None, [Input::Given("node"), Input::Given("selector")],
+        "The check causes notifications again. Ending a silence for all nodes ends the check's other silences too."
+        "palyra node unsilence {check} --node {node} --selector {selector}" => Back "health";
     LABEL "label" "Label" "BulkService/LabelNodes",
         Target::Selection("node"), None, [Input::Labels, REASON],
         "Write site=oslo to set a label, and site- to remove it. A node cannot override these labels."

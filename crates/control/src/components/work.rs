@@ -37,6 +37,8 @@ pub struct WorkReport {
     pub status: WorkStatus,
     /// The warnings for the cluster status.
     pub warnings: Vec<String>,
+    /// The number of online nodes for each check and state, without `ok` and silenced ones.
+    pub checks: std::collections::BTreeMap<(String, String), u64>,
 }
 
 #[derive(Default)]

@@ -8,6 +8,7 @@ mod authorisation;
 mod authorities;
 mod beginning;
 mod certificates;
+mod checks;
 mod config;
 mod config_support;
 mod depth;

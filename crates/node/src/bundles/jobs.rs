@@ -19,6 +19,7 @@ use super::{Keys, names, refusal};
 use crate::capability::{Builtin, Capability, long};
 use crate::jobs::long::Job;
 use crate::jobs::runner::Outcome;
+use crate::root;
 
 const NAME_INPUT: &str = concat!(
     r#"{"type":"object","properties":{"name":{"type":"string","description":"The bundle's name"}},"#,
@@ -69,7 +70,7 @@ pub(crate) fn run(builtin: Builtin, job: Job) -> BoxFuture<'static, Result<Value
         let (own, keys) = (name.clone(), job.runner.bundles.keys());
         let step = move |store: &Store, accept: Accept<'_>| match builtin {
             Builtin::BundleRollback => store.rollback(&own, &keys.read()?, &platform(), accept),
-            _ => store.remove(&own),
+            _ => root::client::remove(&own).and_then(|()| store.remove(&own)),
         };
         change(&job, &name, Box::new(step)).await
     }
@@ -127,7 +128,7 @@ async fn change(job: &Job, name: &str, step: Step) -> Result<Value, Outcome> {
         let mut accept = |new: &Verified, dir: &Path| {
             // The owner may have withdrawn a key during a long download.
             offer.keys.read()?.verify(new.head())?;
-            offer.add(new, dir).map(drop)
+            offer.add(new, dir).and_then(|_| root::client::install(new, dir))
         };
         let old = store.current(&own).ok();
         let change = match step(store, &mut accept) {
@@ -158,6 +159,13 @@ async fn change(job: &Job, name: &str, step: Step) -> Result<Value, Outcome> {
         "previous": change.previous,
         "changed": change.changed,
     });
+    if name == palyra_bundle::KEYS {
+        output["not_offered"] = all
+            .iter()
+            .filter(|it| !it.problem.is_empty())
+            .map(|it| it.name.as_str())
+            .collect();
+    }
     if affects_tools {
         output["next"] = json!(match is_worker {
             true =>

@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
-use palyra_bundle::{CAPABILITIES_FILE, Error, Manifest, Result, Store, platform};
+use palyra_bundle::{CAPABILITIES_FILE, Error, Manifest, Result, Store, Verified, platform};
 use palyra_worker::config::Config;
 
 use super::{Keys, names, refusal};
-use crate::capability::{self, Action, Capability, FILE_GET, FILE_PUT, MAX_CAPABILITIES, OPEN_URL};
+use crate::capability::{self, Action, Capability, FILE_GET, FILE_PUT, MAX_CAPABILITIES, OPEN_URL, health};
 
 /// The names that built-in capabilities have or may get, whether or not this node offers them.
 const RESERVED: [&str; 7] = [
@@ -81,6 +81,12 @@ impl Offer {
 
     fn take(&mut self, manifest: &Manifest) {
         let names = manifest.capability_names().into_iter();
+        let names = names.chain(
+            manifest
+                .check_names()
+                .into_iter()
+                .map(|it| [health::PREFIX, &it].concat()),
+        );
         let holder = format!("the bundle {}", manifest.name);
         self.taken.extend(names.map(|name| (name, holder.clone())));
     }
@@ -105,7 +111,7 @@ impl Offer {
     /// Adds a bundle whose files are in `dir`, and returns its capabilities and MCP servers.
     ///
     /// Errors: a name is taken (N1271), or an entry is invalid or cannot run here (N1272).
-    pub(super) fn add(&mut self, manifest: &Manifest, dir: &Path) -> Result<Vec<Capability>> {
+    pub(super) fn add(&mut self, manifest: &Verified, dir: &Path) -> Result<Vec<Capability>> {
         for name in manifest.capability_names() {
             self.check_free(manifest, &name)?;
         }
@@ -115,9 +121,14 @@ impl Offer {
             let loaded = loaded.map_err(|error| unusable(manifest, &error.message))?;
             entries.extend(loaded.into_iter().skip(capability::builtins().len()));
         }
-        for entry in &entries {
+        for entry in &mut entries {
+            if let Some(user) = &mut entry.user {
+                user.bundle = Some((manifest.name.clone(), manifest.head().manifest_digest()));
+            }
             self.check_free(manifest, &pattern(entry))?;
             let obstacle = match &entry.action {
+                // The runner checks these as it takes its copy.
+                Action::Program(_) if entry.user.is_some() => None,
                 Action::Program(program) => program.obstacle(),
                 Action::McpServer(server) => server.program().err(),
                 _ => None,

@@ -6,7 +6,7 @@ use super::{Action, Builtin, Capability, DEFAULT_GRACE, Effect, MAX_OUTPUT, NO_I
 
 const ANY_INPUT: &str = r#"{"type":"object","properties":{},"additionalProperties":true}"#;
 
-fn make(name: &str, description: &str, builtin: Builtin) -> Capability {
+pub(super) fn make(name: &str, description: &str, builtin: Builtin) -> Capability {
     Capability {
         name: name.to_owned(),
         description: description.to_owned(),
@@ -28,6 +28,10 @@ fn make(name: &str, description: &str, builtin: Builtin) -> Capability {
         prints_text: false,
         files: super::Files::default(),
         action: Action::Builtin(builtin),
+        params: None,
+        user: None,
+        interruptible: true,
+        every: None,
     }
 }
 

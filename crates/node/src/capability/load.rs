@@ -86,7 +86,7 @@ fn usable_entries(path: &Path, faults: &mut Vec<Fault>) -> Result<Vec<(usize, En
     // Each part is one entry, after enough empty lines to keep its line numbers.
     let mut parts = vec![String::new()];
     for (number, line) in text.split_inclusive('\n').enumerate() {
-        if ["[[capability]]", "[[mcp]]"]
+        if ["[[capability]]", "[[mcp]]", "[[check]]"]
             .iter()
             .any(|it| line.trim_start().starts_with(it))
         {
@@ -128,7 +128,9 @@ fn parse(path: &Path, text: &str) -> Result<Vec<(usize, Entry)>> {
     let entries = entries.map(|entry| (line_of(text, entry.span().start), entry.into_inner()));
     let servers = parsed.mcp.into_iter();
     let servers = servers.map(|entry| (line_of(text, entry.span().start), entry.into_inner().into()));
-    Ok(entries.chain(servers).collect())
+    let checks = parsed.check.into_iter();
+    let checks = checks.map(|entry| (line_of(text, entry.span().start), entry.into_inner().into()));
+    Ok(entries.chain(servers).chain(checks).collect())
 }
 
 /// The capability names already in use on this node.
@@ -172,7 +174,10 @@ fn read(path: &Path) -> Result<String> {
             ),
         ));
     }
-    read_text(path).map_err(|error| Error::io("read", path, &error))
+    // The parser would keep a carriage return inside a multi-line string, and so inside a script.
+    read_text(path)
+        .map(|text| text.replace("\r\n", "\n"))
+        .map_err(|error| Error::io("read", path, &error))
 }
 
 fn line_of(text: &str, offset: usize) -> usize {

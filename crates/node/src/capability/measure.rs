@@ -48,6 +48,10 @@ pub(crate) fn capability(role: Role<'_>) -> Option<Capability> {
         max_output: MAX_OUTPUT,
         prints_text: false,
         files: super::Files::default(),
+        params: None,
+        user: None,
+        interruptible: true,
+        every: None,
         action: Action::Program(Program {
             path: std::env::current_exe().ok()?,
             args,

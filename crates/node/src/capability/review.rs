@@ -49,10 +49,12 @@ pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
             let taken = names.take(entry, file);
             let problem = match &taken {
                 Err(why) => Some(why.clone()),
-                Ok(Capability {
-                    action: Action::Program(program),
-                    ..
-                }) => program.obstacle(),
+                Ok(
+                    it @ Capability {
+                        action: Action::Program(program),
+                        ..
+                    },
+                ) => it.obstacle(program),
                 Ok(_) => None,
             };
             all.push(Reviewed {

@@ -130,3 +130,43 @@ fn open_url_is_off_by_default_and_its_consent_cannot_be_switched_off() {
         assert!(refusal(&text).contains(cause), "{text}");
     }
 }
+
+#[test]
+fn keys_that_cannot_take_effect_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = "[[capability]]\nname = 'a'\nprogram = '/bin/true'\neffect = 'once'";
+    let (stop, disk) = (
+        "[[capability]]\nbuiltin = 'service.stop'",
+        "[[check]]\nbuiltin = 'disk'",
+    );
+    for (start, rest, cause) in [
+        (program, "interruptible = false", "needs `user`"),
+        (
+            program,
+            "user = 'root'\ninput_files = [{ name = 'a' }]",
+            "cannot have `input_files`",
+        ),
+        (
+            program,
+            "params = {}\ninput_schema = '{}'",
+            "remove `input_schema`",
+        ),
+        (stop, "", "needs a list of units"),
+        (stop, "units = ['t*']", "not the name of one unit"),
+        (stop, "units = ['palyra-node.service']", "might not come back"),
+        (stop, "units = ['till']\nuser = 'ann'", "takes only"),
+        (disk, "every = '4s'", "between 5s and 24h"),
+        (disk, "warning = 20\ncritical = 10", "must not be above"),
+        (disk, disk, "exists already"),
+        (
+            "[[check]]",
+            "name = 'a'\nprogram = '/bin/true'",
+            "missing field `every`",
+        ),
+    ] {
+        let file = dir.path().join("a.toml");
+        std::fs::write(&file, format!("{start}\n{rest}")).unwrap();
+        let message = load(&[file]).unwrap_err().message;
+        assert!(message.contains(cause), "{rest}: {message}");
+    }
+}

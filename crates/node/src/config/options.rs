@@ -124,7 +124,12 @@ impl Options {
 ///
 /// Errors: the directory does not exist.
 pub fn remembered(data_dir: &Path) -> Result<Options> {
-    let arguments: Option<Vec<String>> = DataDir::open(data_dir)?.read_json(REMEMBERED)?;
+    let data = DataDir::open(data_dir)?;
+    #[cfg(target_os = "linux")]
+    if let Some(unit) = crate::process::systemd::Unit::unprivileged(&data) {
+        return Ok(unit.options());
+    }
+    let arguments: Option<Vec<String>> = data.read_json(REMEMBERED)?;
     Ok(Options::parse(&arguments.unwrap_or_default()))
 }
 
@@ -142,6 +147,13 @@ pub fn remember_too(data_dir: &Path, options: Options) -> Result<()> {
 pub(crate) fn remember(data: &DataDir, options: &Options) -> Result<()> {
     let arguments = options.arguments();
     let arguments: Vec<_> = arguments.iter().map(|text| text.to_string_lossy()).collect();
+    // An agent must be able to start on a full disk.
+    if data
+        .read_json::<Vec<String>>(REMEMBERED)
+        .is_ok_and(|old| old.is_some_and(|old| old == arguments))
+    {
+        return Ok(());
+    }
     data.write_json(REMEMBERED, &arguments, 0o600)
 }
 

@@ -51,6 +51,7 @@ impl Setup {
         let files: Vec<PathBuf> = owners
             .capabilities
             .iter()
+            .filter(|file| !options.capabilities.contains(file))
             .chain(&options.capabilities)
             .cloned()
             .collect();
@@ -97,23 +98,12 @@ impl Setup {
 
     /// Lists the capabilities that are left out or whose program cannot be started, each with the reason.
     pub(crate) fn obstacles(&self) -> Vec<String> {
-        let programs = self
-            .capabilities
-            .iter()
-            .filter_map(|capability| match &capability.action {
-                Action::Program(program) => Some((&capability.name, program.obstacle()?)),
-                Action::OpenUrl => Some((&capability.name, crate::jobs::open_url::opener().err()?)),
-                Action::Builtin(_) | Action::Copy { .. } | Action::McpServer(_) | Action::McpTool { .. } => {
-                    None
-                }
-            });
         let faults = self
             .faults
             .iter()
-            .map(|it| (&it.name, format!("{}: {}", it.error.code, it.error.message)));
+            .map(|it| format!("{}: {}: {}", it.name, it.error.code, it.error.message));
         faults
-            .chain(programs)
-            .map(|(name, why)| format!("{name}: {why}"))
+            .chain(self.capabilities.iter().filter_map(obstacle))
             .collect()
     }
 
@@ -126,6 +116,18 @@ impl Setup {
     pub(crate) fn has_fault(&self, fault: &Fault) -> bool {
         self.faults.iter().any(|it| it.name == fault.name)
     }
+}
+
+/// The capability's name and the reason, if its program cannot be started.
+pub(crate) fn obstacle(capability: &Capability) -> Option<String> {
+    let why = match &capability.action {
+        Action::Program(program) => capability.obstacle(program)?,
+        Action::OpenUrl => crate::jobs::open_url::opener().err()?,
+        Action::Builtin(_) | Action::Copy { .. } | Action::McpServer(_) | Action::McpTool { .. } => {
+            return None;
+        }
+    };
+    Some(format!("{}: {why}", capability.name))
 }
 
 /// Decides whether the agent may run without a faulty part.

@@ -9,7 +9,6 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use palyra_worker::output::Output;
 use palyra_worker::output::text::{text_to_json, to_json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
@@ -17,7 +16,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::capability::{MAX_OUTPUT, Program};
+use crate::capability::{Capability, MAX_OUTPUT, MAX_TIMEOUT, Program, standard_call};
 use crate::jobs::reboot;
 use crate::jobs::runner::{Outcome, Stop, stopped};
 use crate::sys::{self, Tree};
@@ -31,6 +30,9 @@ const TEMPORARY: i32 = 75;
 const DRAIN: Duration = Duration::from_secs(2);
 /// How many bytes are kept of a failed program's output that is too large, or is not text.
 const FAILED_END: usize = 16 * 1024;
+
+/// Takes pieces of a log.
+pub(crate) type Log = Arc<dyn Fn(&[u8]) + Send + Sync>;
 
 /// The parameters for one run of a program.
 pub(crate) struct Run<'a> {
@@ -47,7 +49,7 @@ pub(crate) struct Run<'a> {
     /// The time between SIGTERM and SIGKILL.
     pub(crate) grace: Duration,
     /// Receives the program's stderr.
-    pub(crate) output: Arc<Output>,
+    pub(crate) log: Log,
     /// The maximum size of stdout, in bytes.
     pub(crate) max_output: usize,
     /// Whether the output is text even if it looks like JSON.
@@ -56,6 +58,51 @@ pub(crate) struct Run<'a> {
     pub(crate) extra_env: &'a [(&'a str, &'a str)],
     /// Set if the program reboots the machine. It is called when only the reboot remains to be awaited.
     pub(crate) on_reboot: Option<&'a (dyn Fn() + Sync)>,
+    /// A command that executes the program, such as one that changes the user.
+    pub(crate) prefix: &'a [&'a str],
+    /// If false, the program runs to its end despite every limit and stop.
+    pub(crate) interruptible: bool,
+    /// Whether every exit is a success, with the code and the output as the result.
+    pub(crate) is_check: bool,
+}
+
+impl<'a> Run<'a> {
+    /// A run within the capability's limits, without input or a log.
+    pub(crate) fn of(capability: &Capability, program: &'a Program, data: &'a Path) -> Run<'a> {
+        Run {
+            program,
+            data,
+            input: &[],
+            deadline: Instant::now() + MAX_TIMEOUT,
+            timeout: capability.timeout,
+            grace: capability.grace,
+            log: Arc::new(|_| ()),
+            max_output: capability.max_output,
+            prints_text: capability.prints_text,
+            extra_env: &[],
+            on_reboot: None,
+            prefix: &[],
+            interruptible: capability.interruptible,
+            is_check: capability.every.is_some(),
+        }
+    }
+
+    fn command(&self) -> Command {
+        let mut program = self.program.clone();
+        if let Some((first, rest)) = self.prefix.split_first() {
+            let own = std::mem::replace(&mut program.path, first.into())
+                .display()
+                .to_string();
+            program
+                .args
+                .splice(0..0, rest.iter().map(ToString::to_string).chain([own]));
+        }
+        command(
+            &program,
+            self.data,
+            &[self.extra_env, bundle_env(self.program)].concat(),
+        )
+    }
 }
 
 enum End {
@@ -82,8 +129,7 @@ pub(crate) async fn run(
     stop: &mut watch::Receiver<Option<Stop>>,
     spawned: impl FnOnce(u32),
 ) -> Outcome {
-    let extra_env = [run.extra_env, bundle_env(run.program)].concat();
-    let (mut child, tree) = match Tree::spawn(&mut command(run.program, run.data, &extra_env)) {
+    let (mut child, tree) = match Tree::spawn(&mut run.command()) {
         Ok(started) => started,
         Err(error) => {
             let path = run.program.path.display();
@@ -109,23 +155,25 @@ pub(crate) async fn run(
         std::future::pending::<()>().await;
     };
     let (full, overflow) = oneshot::channel();
-    let output = Collector::start(stdout, keep_bounded(run.max_output, full));
-    let heard = Arc::clone(&run.output);
-    let tail = Collector::start(stderr, move |kept, piece| {
-        heard.write(piece);
-        keep_tail(kept, piece)
+    let mut output = Collector::start(stdout, keep_bounded(run.max_output, full));
+    let heard = Arc::clone(&run.log);
+    let mut tail = Collector::start(stderr, move |kept, piece| {
+        heard(piece);
+        keep_tail(kept, piece);
     });
     let begun = Instant::now();
     let end = tokio::select! {
         status = child.wait() => End::Exited(status),
-        () = tokio::time::sleep_until(run.deadline) => End::Deadline,
-        () = tokio::time::sleep(run.timeout) => End::Timeout,
-        () = overflowed(overflow) => End::Overflow,
-        reason = stopped(stop) => End::Stopped(reason),
+        () = tokio::time::sleep_until(run.deadline), if run.interruptible => End::Deadline,
+        () = tokio::time::sleep(run.timeout), if run.interruptible => End::Timeout,
+        () = overflowed(overflow), if run.interruptible => End::Overflow,
+        reason = stopped(stop), if run.interruptible => End::Stopped(reason),
         () = feed => End::Deadline,
     };
     let killed = !matches!(end, End::Exited(_)) && terminate(&mut child, &tree, run.grace).await;
-    if let Some(notify) = run.on_reboot.filter(|_| end.may_reboot()) {
+    if let Some(notify) = run.on_reboot.filter(|_| end.may_reboot())
+        && !reboot::is_declined(&output.read(Instant::now() + DRAIN).await)
+    {
         notify();
         // The process group stays alive meanwhile, because the program may have left the reboot to a child.
         return reboot::wait(begun, run.deadline.min(begun + run.timeout), stop).await;
@@ -136,7 +184,7 @@ pub(crate) async fn run(
     };
     drop(tree);
     let until = Instant::now() + DRAIN;
-    let (output, tail) = (output.finish(until).await, tail.finish(until).await);
+    let (output, tail) = (output.read(until).await, tail.read(until).await);
     let mut outcome = judge(end, &output, &tail, &run, &stopped);
     if let Outcome::Failed { output: kept, .. } = &mut outcome {
         *kept = output_of_failure(&output, &run);
@@ -147,6 +195,10 @@ pub(crate) async fn run(
 /// Converts a program's standard output to the job's result.
 fn result_of(output: &[u8], run: &Run<'_>) -> Result<Vec<u8>, (&'static str, String)> {
     match run.prints_text {
+        // A log may hold any bytes.
+        true if standard_call(&run.program.args).is_some() => {
+            text_to_json(String::from_utf8_lossy(output).as_bytes(), MAX_OUTPUT)
+        }
         true => text_to_json(output, MAX_OUTPUT),
         false => to_json(output.to_vec(), MAX_OUTPUT),
     }
@@ -247,10 +299,10 @@ struct Collector {
 }
 
 impl Collector {
-    /// Starts reading `pipe`. The `keep` callback adds each chunk to the buffer, and returns whether to continue.
+    /// Starts reading `pipe`. The `keep` callback adds each chunk to the buffer.
     fn start(
         pipe: Option<impl AsyncRead + Send + Unpin + 'static>,
-        mut keep: impl FnMut(&mut Vec<u8>, &[u8]) -> bool + Send + 'static,
+        mut keep: impl FnMut(&mut Vec<u8>, &[u8]) + Send + 'static,
     ) -> Self {
         let kept = Arc::new(Mutex::new(Vec::new()));
         let into = Arc::clone(&kept);
@@ -259,18 +311,18 @@ impl Collector {
             let mut piece = vec![0u8; 8192];
             while let Ok(count @ 1..) = pipe.read(&mut piece).await {
                 let mut kept = into.lock().unwrap_or_else(PoisonError::into_inner);
-                if !keep(&mut kept, &piece[..count]) {
-                    return;
-                }
+                keep(&mut kept, &piece[..count]);
             }
         });
         Self { kept, reading }
     }
 
     /// Waits until the pipe closes or the time `until` is reached, and returns the bytes read.
-    async fn finish(mut self, until: Instant) -> Vec<u8> {
-        let _ = timeout_at(until, &mut self.reading).await;
-        std::mem::take(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner))
+    async fn read(&mut self, until: Instant) -> Vec<u8> {
+        if !self.reading.is_finished() {
+            let _ = timeout_at(until, &mut self.reading).await;
+        }
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -281,32 +333,30 @@ impl Drop for Collector {
 }
 
 /// Keeps up to `limit + 1` bytes. The extra byte shows that the limit was exceeded.
-fn keep_bounded(limit: usize, full: oneshot::Sender<()>) -> impl FnMut(&mut Vec<u8>, &[u8]) -> bool {
+fn keep_bounded(limit: usize, full: oneshot::Sender<()>) -> impl FnMut(&mut Vec<u8>, &[u8]) {
     let mut full = Some(full);
     move |kept, piece| {
         let room = (limit + 1).saturating_sub(kept.len());
         kept.extend_from_slice(&piece[..piece.len().min(room)]);
-        if kept.len() <= limit {
-            return true;
-        }
-        if let Some(full) = full.take() {
+        if let Some(full) = full.take_if(|_| kept.len() > limit) {
             // The receiver is dropped if the run has already finished.
             let _ = full.send(());
         }
-        false
     }
 }
 
-fn keep_tail(kept: &mut Vec<u8>, piece: &[u8]) -> bool {
+fn keep_tail(kept: &mut Vec<u8>, piece: &[u8]) {
     kept.extend_from_slice(piece);
     if kept.len() > STDERR_TAIL {
         kept.drain(..kept.len() - STDERR_TAIL);
     }
-    true
 }
 
 fn judge(end: End, output: &[u8], tail: &[u8], run: &Run<'_>, stopped: &Stopped) -> Outcome {
-    let path = run.program.path.display();
+    let standard = standard_call(&run.program.args).and_then(|call| call.first());
+    let path = standard.map_or(run.program.path.display().to_string(), |name| {
+        name.replace('_', ".")
+    });
     let status = match end {
         End::Deadline => {
             let message = format!("the deadline came while {path} ran: {}", stopped.words(run.grace));
@@ -327,6 +377,18 @@ fn judge(end: End, output: &[u8], tail: &[u8], run: &Run<'_>, stopped: &Stopped)
         End::Exited(Err(error)) => return Outcome::failed("program_lost", format!("{path}: {error}")),
         End::Exited(Ok(status)) => status,
     };
+    if let Some(code) = status.code().filter(|_| run.is_check) {
+        let text = if output.trim_ascii().is_empty() {
+            tail
+        } else {
+            output
+        };
+        return Outcome::Succeeded(
+            serde_json::json!([code, String::from_utf8_lossy(text)])
+                .to_string()
+                .into_bytes(),
+        );
+    }
     if status.code() == Some(TEMPORARY) {
         let message = format!("{path}: exit code {TEMPORARY}, try again later");
         return Outcome::failed("temporary_failure", with_tail(message, tail));

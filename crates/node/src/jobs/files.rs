@@ -10,7 +10,7 @@ mod programs;
 mod protect;
 
 pub use copy::{FILE_MODE, name_with_mode};
-pub(crate) use programs::Programs;
+pub(crate) use programs::{Programs, mentions};
 pub(crate) use protect::Machine;
 
 use std::ffi::OsStr;

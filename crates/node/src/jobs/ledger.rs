@@ -6,8 +6,8 @@
 //!
 //! Invariants: a `once` start is on disk before [`Ledger::begin`] returns; a result is on disk before
 //! [`Ledger::finish`] returns, and is kept until [`Ledger::forget`]; a `once` job interrupted by a crash is reported as
-//! failed, unless it was to reboot the machine, and is never rerun; entries and bytes are bounded; after a failed
-//! write, all writes fail until a restart, unless the cause was a full disk.
+//! failed, unless it was to reboot the machine or the root runner has it, and is never rerun; entries and bytes are
+//! bounded; after a failed write, all writes fail until a restart, unless the cause was a full disk.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::capability::Effect;
 use crate::jobs::reboot;
-use crate::{Error, Kind, Result};
+use crate::{Error, Kind, Result, root};
 
 /// The maximum number of jobs in the ledger.
 pub(crate) const MAX_HELD: usize = 1024;
@@ -146,7 +146,9 @@ impl Ledger {
             Err(error) => return Err(Error::io("read", &path, &error)),
         };
         let mut held = BTreeMap::new();
-        for line in parse(&bytes).map_err(|line| damaged(&path, line))? {
+        let lines = parse(&bytes).map_err(|line| damaged(&path, line))?;
+        let is_whole = lines.len() == bytes.split_inclusive(|byte| *byte == b'\n').count() && path.exists();
+        for line in lines {
             replay(&mut held, line);
         }
         let left: Vec<Started> = held
@@ -154,9 +156,9 @@ impl Ledger {
             .filter(|one| one.result.is_none())
             .filter_map(|one| one.process.clone())
             .collect();
-        held.retain(|_, one| one.once || one.result.is_some());
+        held.retain(|id, one| one.once || one.result.is_some() || root::has_job(id));
         for (id, one) in &mut held {
-            if one.result.is_none() {
+            if one.result.is_none() && !root::has_job(id) {
                 let of_reboot = |boot: &String| reboot::outcome(boot, &boot_id_file).into_result(id);
                 let result = one.boot.as_ref().and_then(of_reboot);
                 one.result = Some(Arc::new(result.unwrap_or_else(|| interrupted(id))));
@@ -164,7 +166,11 @@ impl Ledger {
         }
         // Rewrite the file, which also saves the results of interrupted jobs, so their request ids survive restarts.
         let text = render(&held).map_err(|error| Error::io("write", &path, &error))?;
-        write_atomic(&path, &text, 0o600)?;
+        let text = match write_atomic(&path, &text, 0o600) {
+            // On a full disk, the old file serves as well, unless new lines would follow a torn one.
+            Err(_) if is_whole && std::fs::read(&path).is_ok_and(|now| now == bytes) => bytes,
+            written => written.map(|()| text)?,
+        };
         let file = open_append(&path)?;
         let bytes = held.values().map(size_of_held).sum();
         Ok((
@@ -285,6 +291,12 @@ impl Ledger {
         self.held.values().filter_map(|one| one.result.clone()).collect()
     }
 
+    /// Returns the jobs without a result, and whether each reboots the machine.
+    pub(crate) fn unfinished(&self) -> Vec<(String, bool)> {
+        let open = self.held.iter().filter(|(_, one)| one.result.is_none());
+        open.map(|(id, one)| (id.clone(), one.boot.is_some())).collect()
+    }
+
     fn append(&mut self, line: &Line, durable: bool) -> io::Result<()> {
         if self.broken {
             return Err(io::Error::other(
@@ -323,7 +335,7 @@ impl Ledger {
     }
 }
 
-fn interrupted(id: &str) -> StoredResult {
+pub(crate) fn interrupted(id: &str) -> StoredResult {
     StoredResult {
         id: id.to_owned(),
         request_id: palyra_client::ids::new_ulid(),

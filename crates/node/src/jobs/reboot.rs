@@ -1,7 +1,7 @@
 //! Jobs that reboot the machine. The ledger stores the boot id with the job's start, and the next agent compares it.
 //!
-//! Invariant: such a job succeeds only when an agent starts with a different boot id. Its program's exit code 0, or a
-//! restart of the agent alone, is never a success.
+//! Invariant: such a job succeeds only when an agent starts with a different boot id, or if its program says that it
+//! does not reboot. The program's exit code 0, or a restart of the agent alone, is never a success.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,6 +49,13 @@ pub(crate) fn may_follow(status: ExitStatus) -> bool {
     status.success() || sys::is_ended_by_shutdown(status)
 }
 
+/// Whether the program has decided not to reboot: its output, or the last line of it, has `"rebooted": false`.
+pub(crate) fn is_declined(output: &[u8]) -> bool {
+    let last = output.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+    let declines = |text| palyra_host::json::parse(text).is_ok_and(|it| it["rebooted"] == false);
+    declines(output) || last.is_some_and(declines)
+}
+
 /// Waits for the shutdown to stop the agent. The job's program was started at `begun`.
 pub(crate) async fn wait(
     begun: Instant,
@@ -58,7 +65,7 @@ pub(crate) async fn wait(
     tokio::select! {
         biased;
         reason = stopped(stop) => match reason {
-            Stop::Agent => Outcome::Rebooting,
+            Stop::Agent => Outcome::Detached,
             Stop::Cancelled => Outcome::cancelled("stopped", "its program has run, so the machine may still reboot"),
         },
         () = sleep_until(until) => {

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until};
 pub(crate) use self::outcome::Outcome;
 use crate::bundles::{self, Bundles};
 use crate::capability::{Action, Builtin, Capability, Effect, Program};
+use crate::checks::Checks;
 use crate::jobs::files::{self, Programs, Workspace};
 use crate::jobs::ledger::{Ledger, Refused, StoredResult};
 use crate::jobs::mediation::{Pending, Prompts};
@@ -29,9 +30,12 @@ use crate::mcp::{Call, Servers};
 use crate::process::lock;
 use crate::process::reload::Reloads;
 use crate::process::service::AgentStatus;
+use crate::root;
 
 /// The bytes of a job's input that a prompt shows.
 const SHOWN: usize = 4096;
+/// From this attempt, a program that the agent's stop interrupts is not run again, because it may be the cause.
+const INTERRUPTED_MAX: u32 = 4;
 
 /// The reason for stopping a job early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,8 +76,8 @@ pub(crate) enum Event {
     },
     /// The job with this id has new output.
     Output(String),
-    /// The program of the job with this id has exited, and the job waits for the machine to reboot.
-    Rebooting(String),
+    /// The job with this id goes on if the agent stops: it waits for a reboot, or the root runner has it.
+    Detached(String),
 }
 
 /// Executes jobs. One instance is shared by all of the agent's jobs.
@@ -82,6 +86,7 @@ pub(crate) struct Runner {
     pub(crate) reloads: Reloads,
     pub(crate) upgrades: crate::upgrade::Upgrades,
     pub(crate) bundles: Bundles,
+    pub(crate) checks: Checks,
     pub(crate) programs: Mutex<Programs>,
     servers: Arc<Servers>,
     ledger: Arc<Mutex<Ledger>>,
@@ -109,6 +114,7 @@ impl Runner {
             reloads: Reloads::default(),
             upgrades: crate::upgrade::Upgrades::default(),
             bundles: Bundles::open(&data),
+            checks: Checks::default(),
             programs: Mutex::default(),
             servers,
             ledger,
@@ -145,10 +151,26 @@ impl Runner {
         })
     }
 
-    /// Executes the job. The last event is [`Event::Finished`], [`Event::Gone`] or [`Event::Rebooting`].
+    /// Executes the job. The last event is [`Event::Finished`], [`Event::Gone`] or [`Event::Detached`].
     pub(crate) async fn perform(self: Arc<Self>, task: Task, mut stop: watch::Receiver<Option<Stop>>) {
         let outcome = self.attempt(&task, &mut stop).await;
-        if outcome == Outcome::Rebooting {
+        self.conclude(&task, outcome).await;
+    }
+
+    /// Like [`Runner::perform`], for a job that an earlier agent gave to the root runner.
+    pub(crate) async fn resume(
+        self: Arc<Self>,
+        task: Task,
+        reboots: bool,
+        mut stop: watch::Receiver<Option<Stop>>,
+    ) {
+        let outcome = root::client::resume(&self, &task, reboots, &mut stop).await;
+        Checks::refresh(&self, &outcome).await;
+        self.conclude(&task, outcome).await;
+    }
+
+    async fn conclude(self: &Arc<Self>, task: &Task, outcome: Outcome) {
+        if outcome == Outcome::Detached {
             // The job stays open in the ledger.
             return;
         }
@@ -202,6 +224,10 @@ impl Runner {
         slot: &CapabilitySlots,
         stop: &mut watch::Receiver<Option<Stop>>,
     ) -> Result<Option<(OwnedSemaphorePermit, Option<Call>)>, Outcome> {
+        // Nobody is asked to consent to an input that will be refused.
+        if let Action::Program(program) = &slot.capability.action {
+            slot.capability.bind(program, &task.payload).map_err(bad_input)?;
+        }
         let shown = match slot.capability.action {
             Action::OpenUrl => Opening::prepare(&task.payload)?.shown(),
             _ => excerpt(&task.payload) + &files::describe(task),
@@ -356,6 +382,13 @@ impl Runner {
                 let status = self.status.borrow().clone();
                 builtin::run(*builtin, &task.payload, &self.data, &status)
             }
+            Action::Program(_) if capability.user.is_some() => {
+                let outcome = Box::pin(root::client::run(self, task, capability, stop)).await;
+                if !capability.interruptible {
+                    Checks::refresh(self, &outcome).await;
+                }
+                outcome
+            }
             Action::Program(program) => {
                 let directories = workspace.map(|it| it.environment());
                 self.run_program(task, capability, program, directories, stop)
@@ -375,7 +408,17 @@ impl Runner {
             Outcome::Failed { code, .. }
                 if code == "agent_stopped" && effect_of(task, capability) != Effect::Once =>
             {
-                Outcome::NotBegun
+                if task.attempt < INTERRUPTED_MAX.max(capability.retry.attempts)
+                    || !matches!(capability.action, Action::Program(_))
+                {
+                    return Outcome::NotBegun;
+                }
+                let message = format!(
+                    "the agent was stopped during attempt {} of this job. If its program restarts the agent, give \
+                     the capability a `user`, so that it runs outside the agent",
+                    task.attempt
+                );
+                Outcome::failed("agent_keeps_stopping", message)
             }
             other => other,
         }
@@ -401,19 +444,19 @@ impl Runner {
                 .flatten()
                 .map(|(name, path)| (*name, path.as_str())),
         );
-        let on_reboot = || drop(self.events.send(Event::Rebooting(task.id.clone())));
+        let on_reboot = || drop(self.events.send(Event::Detached(task.id.clone())));
+        let (program, input) = match capability.bind(program, &task.payload) {
+            Ok(bound) => bound,
+            Err(why) => return bad_input(why),
+        };
+        let output = Arc::clone(&task.output);
         let run = exec::Run {
             on_reboot: capability.reboots.then_some(&on_reboot),
-            program,
-            data: &self.data,
-            input: &task.payload,
+            input: &input,
             deadline: task.deadline,
-            timeout: capability.timeout,
-            grace: capability.grace,
-            output: Arc::clone(&task.output),
-            max_output: capability.max_output,
-            prints_text: capability.prints_text,
+            log: Arc::new(move |piece| output.write(piece)),
             extra_env: &environment,
+            ..exec::Run::of(capability, &program, &self.data)
         };
         let (ledger, id) = (Arc::clone(&self.ledger), task.id.clone());
         let note = move |pid| {
@@ -439,6 +482,10 @@ pub(super) fn effect_of(task: &Task, capability: &Capability) -> Effect {
     } else {
         capability.effect
     }
+}
+
+fn bad_input(why: String) -> Outcome {
+    Outcome::rejected("bad_input", why)
 }
 
 pub(crate) fn not_begun(reason: Stop) -> Outcome {

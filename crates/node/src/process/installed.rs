@@ -8,6 +8,10 @@ use crate::{DataDir, Result};
 
 /// The file in the data directory that holds an [`Installed`].
 pub(crate) const RECORD: &str = "run/installed.json";
+/// The script, in the data directory, that starts the agent on a machine without systemd.
+pub(crate) const BOOT_SCRIPT: &str = "run/start-with-machine";
+/// The variable by which that script tells `start` that nobody may be there to correct a fault.
+pub(crate) const AT_BOOT: &str = "PALYRA_AT_BOOT";
 
 /// The systemd instance to install the unit in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -44,6 +44,25 @@ pub struct Reloaded {
     pub registered: bool,
 }
 
+impl Reloaded {
+    fn between(before: &[Capability], entries: &[Capability], obstacles: Vec<String>) -> Reloaded {
+        let names = |all: &[Capability], is_wanted: &dyn Fn(&Capability) -> bool| {
+            all.iter()
+                .filter(|it| is_wanted(it))
+                .map(|it| it.name.clone())
+                .collect()
+        };
+        let has = |all: &[Capability], one: &Capability| all.iter().any(|it| it.name == one.name);
+        Reloaded {
+            added: names(entries, &|it| !has(before, it)),
+            changed: names(entries, &|it| has(before, it) && !before.contains(it)),
+            removed: names(before, &|it| !has(entries, it)),
+            obstacles,
+            registered: false,
+        }
+    }
+}
+
 /// Makes the agent of this data directory reload its capability files.
 ///
 /// Errors: no agent runs, the agent is too old, or a file is missing or invalid. Nothing has changed then.
@@ -289,13 +308,19 @@ impl Reloader {
             self.runner
                 .bundles
                 .offer(&setup.owners, &self.options, keys, &taken);
+        let mut obstacles = setup.obstacles();
+        obstacles.extend(
+            added
+                .iter()
+                .filter(|it| it.user.is_some())
+                .filter_map(setup::obstacle),
+        );
         for entry in added {
             match entry.mcp_server() {
                 Some(_) => servers.push(entry),
                 None => own.push(entry),
             }
         }
-        let mut obstacles = setup.obstacles();
         let refused = bundles.iter().filter(|bundle| !bundle.problem.is_empty());
         obstacles.extend(refused.map(|bundle| format!("the bundle {}: {}", bundle.name, bundle.problem)));
         for obstacle in &obstacles {
@@ -316,6 +341,9 @@ impl Reloader {
             .programs
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = programs;
+        let (checks, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| it.every.is_some());
+        let fault = setup.faults.iter().find(|it| !it.is_absence);
+        crate::checks::Checks::set(&self.runner, checks, fault.map(|it| it.error.message.as_str()));
         let announced = own.iter().map(announce).collect();
         self.runner.slots.set(own);
         self.servers.set(servers, announced, &self.data);
@@ -324,20 +352,7 @@ impl Reloader {
             status.obstacles.clone_from(&obstacles);
             (status.trusted_keys, status.bundles) = (trusted_keys, bundles);
         });
-        let names = |all: &[Capability], is_wanted: &dyn Fn(&Capability) -> bool| {
-            all.iter()
-                .filter(|it| is_wanted(it))
-                .map(|it| it.name.clone())
-                .collect()
-        };
-        let has = |all: &[Capability], one: &Capability| all.iter().any(|it| it.name == one.name);
-        Reloaded {
-            added: names(entries, &|it| !has(&before, it)),
-            changed: names(entries, &|it| has(&before, it) && !before.contains(it)),
-            removed: names(&before, &|it| !has(entries, it)),
-            obstacles,
-            registered: false,
-        }
+        Reloaded::between(&before, entries, obstacles)
     }
 
     /// Waits for the MCP servers to start and for the cluster to accept the capabilities, and completes the result.

@@ -85,13 +85,24 @@ pub enum RunEnd {
 pub async fn run(config: RunConfig) -> Result<RunEnd> {
     sys::become_agent(config.detached)?;
     let data = DataDir::open_mounted(&config.data_dir)?;
+    #[cfg(target_os = "linux")]
+    if let Some(unit) = super::systemd::Unit::unprivileged(&data) {
+        let (why, next) = (
+            "an agent with a root runner does not run as root",
+            format!("systemctl start {}", unit.name),
+        );
+        return Err(Error::new(Kind::Precondition, "N1320", why, next));
+    }
     // During a trial, the launcher holds the lock and is the recorded agent.
     let lock = match upgrade::is_child() {
         true => None,
         false => Some(lock_data_dir(&data).await?),
     };
-    if lock.is_some() {
-        record_owner(&data)?;
+    // On a full disk the agent must still connect, so that a job can make room.
+    if lock.is_some()
+        && let Err(error) = record_owner(&data)
+    {
+        tracing::warn!(%error, "`palyra node stop` will not find this agent");
     }
     let (signalled, hangups) = follow_signals()?;
     if !Box::pin(launcher::launch(&data, &config, lock.as_ref(), signalled.clone())).await? {
@@ -114,6 +125,7 @@ async fn serve(
     let (stop_agent, stop) = watch::channel(false);
     let prompts = Arc::new(Prompts::default());
     let (mut agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
+    agent.jobs.resume();
     upgrade::resume(&data, &config, &reloader.runner, &mut agent.jobs);
     let (status, reloads) = (agent.status.subscribe(), reloader.runner.reloads.clone());
     tokio::spawn(reloads.clone().follow(hangups));

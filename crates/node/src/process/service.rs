@@ -26,7 +26,9 @@ use crate::{DataDir, Error, Kind, Result, agent, capability, sys};
 pub use crate::process::installed::{Installed, Removed, Scope};
 pub(crate) use crate::process::installed::{RECORD, installed};
 pub use crate::process::reload::{Reloaded, reload};
-pub use crate::sys::boot::{install, keeper, uninstall};
+#[cfg(target_os = "linux")]
+use crate::process::systemd::Unit;
+pub use crate::sys::boot::{install, uninstall};
 pub use crate::sys::check_install;
 
 /// The size at which the log is rotated, at startup and while the agent runs. Three old logs are kept.
@@ -161,11 +163,15 @@ pub async fn start(config: StartConfig) -> Result<AgentStatus> {
     if DirLock::agent(&data)?.is_none() {
         return Err(runs_already(&data)?);
     }
-    if std::env::var_os(super::unit::AT_BOOT).is_some() {
+    if std::env::var_os(super::installed::AT_BOOT).is_some() {
         let tolerance = setup::tolerance_at_start(&data, &config.options);
         setup::check_with(data.dir(), &config.options, &tolerance)?;
     } else {
         setup::check(data.dir(), &config.options)?;
+    }
+    #[cfg(target_os = "linux")]
+    if let Some(unit) = Unit::of(&data)? {
+        return unit.restart(&data, config).await;
     }
     launch(&data, config).await
 }
@@ -177,12 +183,18 @@ fn runs_already(data: &DataDir) -> Result<Error> {
     Ok(Error::new(Kind::Conflict, "N0107", message, next))
 }
 
-async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
+/// Stores what the next agent needs from this command line.
+pub(super) fn remember(data: &DataDir, config: &StartConfig) -> Result<()> {
     options::remember(data, &config.options)?;
     crate::network::keep_proxy(data.dir())?;
     if let Some(mut record) = data.record()? {
         seeds::add(data, &mut record, &config.replicas)?;
     }
+    Ok(())
+}
+
+async fn launch(data: &DataDir, config: StartConfig) -> Result<AgentStatus> {
+    remember(data, &config)?;
     let log_path = data.log_file();
     rotate(&log_path)?;
     let log = open_append(&log_path)?;
@@ -252,7 +264,7 @@ pub(crate) fn spawn(config: &StartConfig, data: &DataDir, log: File) -> Result<C
     sys::spawn_detached(&mut command).map_err(|error| Error::io("start", &config.program, &error))
 }
 
-fn kind_of(code: Option<i32>) -> Kind {
+pub(super) fn kind_of(code: Option<i32>) -> Kind {
     match code {
         Some(2) => Kind::Usage,
         Some(3) => Kind::Auth,
@@ -384,12 +396,32 @@ pub async fn restart(config: StartConfig, stop_wait: Duration) -> Result<AgentSt
         }
         return Err(error);
     }
+    #[cfg(target_os = "linux")]
+    if let Some(unit) = Unit::of(&data)? {
+        return unit.restart(&data, config).await;
+    }
     if restart::is_inside_job(&data)? {
         crate::network::keep_proxy(data.dir())?;
         return restart::request(&data, config).await;
     }
     stop(data.dir(), stop_wait).await?;
     launch(&data, config).await
+}
+
+/// The name of the system unit that starts the agent in this directory.
+pub fn unit_for(_data_dir: &Path) -> Option<String> {
+    #[cfg(target_os = "linux")]
+    return Unit::all_for(_data_dir).pop().map(|unit| unit.name);
+    #[cfg(not(target_os = "linux"))]
+    None
+}
+
+/// The command that shows the agent's log, if systemd has it.
+pub fn log_command(_data_dir: &Path) -> Option<String> {
+    #[cfg(target_os = "linux")]
+    return Some(Unit::of(&DataDir::open(_data_dir).ok()?).ok()??.log_command());
+    #[cfg(not(target_os = "linux"))]
+    None
 }
 
 /// Returns the state of the background process.

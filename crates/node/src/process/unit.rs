@@ -11,15 +11,12 @@ use palyra_worker::files::write_atomic;
 
 use crate::bundles::Keys;
 use crate::config::options::Options;
-use crate::process::lock::owner;
+use crate::process::installed::{AT_BOOT, BOOT_SCRIPT};
 use crate::process::service::{Installed, RECORD, Removed, STOP_WAIT, Scope, StartConfig, installed};
+use crate::process::systemd::Unit;
 use crate::sys::protected::default_keys;
 use crate::{DataDir, Error, Kind, Result};
 
-/// The script, in the data directory, that starts the agent on a machine without systemd.
-pub(crate) const BOOT_SCRIPT: &str = "run/start-with-machine";
-/// The variable by which that script tells `start` that nobody may be there to correct a fault.
-pub(crate) const AT_BOOT: &str = "PALYRA_AT_BOOT";
 /// The unit's name, here and in the Debian package.
 const NAME: &str = "palyra-node.service";
 const USER_TARGET: &str = "default.target";
@@ -34,11 +31,17 @@ const FIRST_LINE: &str = "# Made by `palyra node install`; remove it with `palyr
 /// Errors: the directory does not exist, permission is denied, or an unrelated file has the same path.
 pub fn install(config: &StartConfig, scope: Scope) -> Result<Installed> {
     let data = DataDir::open(&config.data_dir)?;
-    let systemd = Path::new("/run/systemd/system").is_dir();
+    let systemd = crate::root::has_systemd();
+    let packaged = Unit::system(Unit::NAMES[1]);
+    // A second unit for the package's directory would race with the package's own at every boot.
+    if scope == Scope::System && Unit::all_for(data.dir()).contains(&packaged) {
+        let next = format!("systemctl enable {0} && systemctl restart {0}", packaged.name);
+        return store_options(&data, config, &packaged).map(|path| Installed { path, systemd, next });
+    }
     install_at(&data, config, scope, systemd.then(|| unit_dir(scope)))
 }
 
-fn unit_dir(scope: Scope) -> PathBuf {
+pub(super) fn unit_dir(scope: Scope) -> PathBuf {
     let base = || PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/root".into())).join(".config");
     match scope {
         Scope::System => PathBuf::from("/etc/systemd/system"),
@@ -80,6 +83,7 @@ fn install_at(data: &DataDir, config: &StartConfig, scope: Scope, dir: Option<Pa
     };
     data.write_json(RECORD, &made, 0o644)?;
     write_atomic(&made.path, text.as_bytes(), 0o644)?;
+    forget_options(&made.path);
     Ok(made)
 }
 
@@ -106,36 +110,41 @@ fn check_place(data: &DataDir, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the `systemctl start` command if systemd manages the running agent. Restarting such an agent by hand would
-/// take it out of systemd's supervision.
-///
-/// Errors: the directory does not exist.
-pub fn keeper(data_dir: &Path) -> Result<Option<&'static str>> {
-    let Some(pid) = owner(&DataDir::open(data_dir)?)? else {
-        return Ok(None);
-    };
-    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-    Ok(keeper_in(&groups))
+/// Makes the unit start its program with these options from now on, and returns the file that says so.
+pub(super) fn store_options(data: &DataDir, config: &StartConfig, unit: &Unit) -> Result<PathBuf> {
+    let mut config = config.clone();
+    config.program = unit.command_line().first().map_or(config.program, PathBuf::from);
+    let line = command_line(
+        data,
+        &config,
+        config.options.noun(),
+        "run",
+        &config.options,
+        systemd_quote,
+    );
+    let (path, protection) = (unit.drop_in("options"), protection(data, &config, unit.scope));
+    let text =
+        format!("# Made by `palyra node restart`.\n[Service]\nExecStart=\nExecStart={line}\n{protection}");
+    let dir = palyra_host::files::folder_of(&path);
+    let made = make_dir(dir, 0o755, Folder::Config).map_err(|error| Error::io("make", dir, &error));
+    made.and_then(|()| write_atomic(&path, text.as_bytes(), 0o644))
+        .map_err(|error| {
+            let message = format!(
+                "the unit {} keeps the agent's options, and {}",
+                unit.name, error.message
+            );
+            Error::new(Kind::Precondition, "N1322", message, "repeat the command as root")
+        })?;
+    unit.reload().map(|()| path)
 }
 
-/// Derives the `systemctl start` command from the contents of `/proc/<pid>/cgroup`.
-fn keeper_in(groups: &str) -> Option<&'static str> {
-    // The unit of the package palyra-agent.
-    if groups.contains("/system.slice/palyra-agent.service") {
-        return Some("systemctl start palyra-agent");
-    }
-    let group = groups
-        .lines()
-        .find(|line| line.split('/').any(|part| part == NAME))?;
-    let own = group.split('/').any(|part| part.starts_with("user@"));
-    Some(if own {
-        "systemctl --user start palyra-node"
-    } else {
-        "systemctl start palyra-node"
-    })
+/// Removes the file of [`store_options`], which would override a unit that is written later.
+fn forget_options(unit: &Path) {
+    let _ = std::fs::remove_file(unit.with_extension("service.d").join("options.conf"));
 }
 
-/// Removes only what [`install`] wrote. A running agent keeps running. Returns `None` if nothing was installed.
+/// Removes what [`install`] wrote, and its root runner. A running agent keeps running. Returns `None` if nothing was
+/// installed.
 ///
 /// Errors: the directory does not exist, permission is denied, or the file was replaced by another one.
 pub fn uninstall(data_dir: &Path) -> Result<Option<Removed>> {
@@ -168,6 +177,8 @@ pub fn uninstall(data_dir: &Path) -> Result<Option<Removed>> {
         };
         next = format!("systemctl {user}stop palyra-node; systemctl {user}daemon-reload");
         disable(&made.path)?;
+        forget_options(&made.path);
+        crate::root::manage::remove(&data, &Unit::system(Unit::NAMES[0]))?;
     }
     data.remove(RECORD)?;
     Ok(Some(Removed {
@@ -266,7 +277,7 @@ fn command_line(
     words.map(quote).collect::<Vec<_>>().join(" ")
 }
 
-fn systemd_quote(word: &OsStr) -> String {
+pub(crate) fn systemd_quote(word: &OsStr) -> String {
     let mut quoted = String::from("\"");
     for symbol in word.to_string_lossy().chars() {
         match symbol {
@@ -335,27 +346,6 @@ mod tests {
         assert!(removed.path == made.path && removed.next.contains("--user daemon-reload"));
         assert!(!made.path.exists() && std::fs::symlink_metadata(&enabled).is_err());
         assert_eq!(uninstall(data.dir()).unwrap(), None);
-    }
-
-    #[test]
-    fn agent_started_by_systemd_is_recognised_by_its_cgroup() {
-        let groups = |group: &str| format!("1:cpu:/\n0::{group}\n");
-        let own = "/user.slice/user-1000.slice/user@1000.service/app.slice/palyra-node.service";
-        assert_eq!(
-            keeper_in(&groups(own)),
-            Some("systemctl --user start palyra-node")
-        );
-        let system = "/system.slice/palyra-node.service/agent";
-        assert_eq!(keeper_in(&groups(system)), Some("systemctl start palyra-node"));
-        let packaged = groups("/system.slice/palyra-agent.service");
-        assert_eq!(keeper_in(&packaged), Some("systemctl start palyra-agent"));
-        for other in [
-            "/",
-            "/system.slice/cron.service",
-            "/user.slice/user-0.slice/session-1.scope",
-        ] {
-            assert_eq!(keeper_in(&groups(other)), None, "{other}");
-        }
     }
 
     #[test]

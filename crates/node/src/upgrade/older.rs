@@ -10,7 +10,7 @@ use std::time::Duration;
 use palyra_bundle::{Store, Version};
 
 use super::launcher;
-use crate::process::unit;
+use crate::process::installed;
 use crate::{DataDir, Options};
 
 /// The directory, in the data directory, that stands in for it.
@@ -50,8 +50,8 @@ pub(super) async fn check(
 /// the program or the script is older.
 pub(crate) async fn check_boot(data: &DataDir, options: &Options) -> Result<(), String> {
     let this = &*launcher::THIS;
-    let is_strict = |script: String| this.installed < this.version || !script.contains(unit::AT_BOOT);
-    if !std::fs::read_to_string(data.dir().join(unit::BOOT_SCRIPT)).is_ok_and(is_strict) {
+    let is_strict = |script: String| this.installed < this.version || !script.contains(installed::AT_BOOT);
+    if !std::fs::read_to_string(data.dir().join(installed::BOOT_SCRIPT)).is_ok_and(is_strict) {
         return Ok(());
     }
     let checked = check_files(&this.launcher, data, options).await;

@@ -18,10 +18,10 @@ use tokio::time::{Instant, timeout_at};
 use super::launcher::THIS;
 use super::record::{DIR, Record, Release, Stage, Trial};
 use super::{change, failed, idle, obstacles, older, output, trial_time};
-use crate::DataDir;
 use crate::bundles::fetch::{DOWNLOADED, blocking, fetch, outcome};
 use crate::jobs::long::Job;
 use crate::jobs::runner::Outcome;
+use crate::{DataDir, root};
 
 /// The time that a job needs beyond its trial: to stop the new version, start the old one and report.
 const MARGIN: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ struct Request {
     head: Option<Value>,
 }
 
-/// Returns the job's output if the version runs already, and [`Outcome::Rebooting`] once the trial is recorded.
+/// Returns the job's output if the version runs already, and [`Outcome::Detached`] once the trial is recorded.
 pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
     let Request { name, version, head } = job.input()?;
     if name != AGENT {
@@ -99,7 +99,7 @@ pub(super) async fn run(job: Job, data: DataDir) -> Result<Value, Outcome> {
     };
     change(&data, |record| record.trial = Some(trial)).map_err(failed)?;
     job.progress(DOWNLOADED + 1, &format!("starting version {version}"));
-    Err(Outcome::Rebooting)
+    Err(Outcome::Detached)
 }
 
 /// Refuses to go back to a version that cannot read the machine's files. Without a `release`, that is the launcher.
@@ -186,7 +186,10 @@ async fn install(job: &Job, data: &DataDir, store: Store, has_bundle: bool) -> R
         true => Some(fetch(job, &store, job.input()?).await?),
         false => None,
     };
-    let keys = job.runner.bundles.keys();
+    let (keys, has_runner) = (
+        job.runner.bundles.keys(),
+        root::Settings::of(data.dir()).is_some(),
+    );
     let (installed, verified) = blocking(move || {
         let installed = match &fetched {
             Some(new) => {
@@ -204,10 +207,31 @@ async fn install(job: &Job, data: &DataDir, store: Store, has_bundle: bool) -> R
         let installed = installed.ok_or_else(|| unusable("the kept version's files are gone"))?;
         // The list is read again, because the owner may have withdrawn a key during a long download.
         let verified = installed.check(&keys.read()?, &platform())?;
+        if has_runner {
+            keys.read()?.verify_for_root(verified.head())?;
+        }
         Ok((installed, verified))
     })
     .await?;
     release(data.dir(), &installed, &verified).map_err(|error| outcome(&error))
+}
+
+/// Gives the root runner, if there is one, the version that has passed its trial.
+pub(super) async fn upgrade_runner(job: &Job, data: &DataDir, trial: &Trial) -> Result<(), Outcome> {
+    if trial.release.is_none() || root::Settings::of(data.dir()).is_none() {
+        return Ok(());
+    }
+    let (store, keys) = (
+        Store::at(&data.dir().join(DIR).join(trial.version.as_str())),
+        job.runner.bundles.keys(),
+    );
+    let step = move || {
+        let installed = store
+            .current(AGENT)?
+            .ok_or_else(|| unusable("its files are gone"))?;
+        root::client::install(&keys.read()?.verify(&installed.head()?)?, &installed.dir)
+    };
+    blocking(move || step().map_err(|error| error.at("was refused by the root runner"))).await
 }
 
 fn release(data: &Path, installed: &Installed, verified: &Verified) -> palyra_bundle::Result<Release> {

@@ -86,10 +86,11 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
     store(&args, &token, &admitted)?;
     let config = args.data_dir.join(layout::CONFIG);
     println!(
-        "joined cluster {} as replica {replica_id} ({}); start it with: palyrad run --config {}",
+        "joined cluster {} as replica {replica_id} ({}); start it with: {}",
         token.cluster_id,
         args.name,
-        config.display()
+        palyra_host::unit::start_command(&config)
+            .unwrap_or(format!("palyrad run --config {}", config.display()))
     );
     Ok(())
 }

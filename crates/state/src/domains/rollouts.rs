@@ -40,8 +40,8 @@ pub use prune::next_to_prune;
 pub use release::{Readiness, readiness};
 pub(crate) use rules::{apply, stop_for};
 pub use store::{
-    all, batch, by_id_prefix, by_name, input, next_due, open, output, queued, rollout, selection, target,
-    targets, totals,
+    all, batch, by_id_prefix, by_name, input, lacks_only_absent_nodes, next_due, open, output, queued,
+    rollout, selection, target, targets, totals,
 };
 pub use target::{Counts, Output, Retries, Target, TargetState, reasons};
 

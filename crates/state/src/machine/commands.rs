@@ -423,4 +423,8 @@ commands! {
         // Not deduplicated, because a period gets at most one sample.
         1 Record(_) "history.record" 5 Never, Need::Replica, NO_ENUMS;
     }
+    35 Health health {
+        1 Silence(_) "health.silence" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+        2 Unsilence(_) "health.unsilence" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+    }
 }

@@ -355,6 +355,10 @@ tables! {
     0xE2 KEYS_REVOKING "keys_revoking": Present;
     /// Ephemeral devices, and their bans, by (time of the next check, device id).
     0xE3 EPHEMERAL_DUE "ephemeral_due": Present;
+    /// Silences of health checks, by id.
+    0xE5 SILENCES "silences": crate::health::SilenceRecord;
+    /// Ids of the nodes with a health check that is not `ok`.
+    0xE6 NODES_UNHEALTHY "nodes_unhealthy": Present;
     /// Ids of the nodes that report a failing MCP server, and from feature level 6 anything else that they cannot
     /// offer.
     0xE7 NODES_DEGRADED "nodes_mcp_failing": Present;

@@ -3,6 +3,7 @@
 pub mod blobs;
 pub mod bundles;
 pub mod config;
+pub mod health;
 pub mod history;
 pub mod keys;
 pub mod memory;
@@ -30,6 +31,7 @@ pub const EXTRAS: &[Extra] = &[
     config::EXTRA,
     notify::EXTRA,
     history::EXTRA,
+    health::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

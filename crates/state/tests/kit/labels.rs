@@ -56,7 +56,7 @@ pub fn samples(all: &mut Samples) {
         values: map("os=debian"),
         changed_at: 2,
         refilled_at: 3,
-        bundles_refilled_at: 0,
+        ..Facts::default()
     };
     add(all, "record.facts", &facts);
     let device = identity::Device {

@@ -67,19 +67,19 @@ fn schedule_of_a_rollout_needs_level_5() {
 }
 
 #[test]
-fn offline_node_skips_no_occurrence_and_failed_rollouts_pause_the_schedule() {
+fn offline_node_skips_or_fails_no_occurrence_and_failed_rollouts_pause_the_schedule() {
     let mut fleet = Fleet::of(2).scheduled(Overlap::Forbid, Pace::unlimited());
     fleet.fire();
     assert_eq!((&*fleet.it().name, fleet.it().pace.until_ms), ("tick-1", MINUTE));
     fleet.finish(&[0, 1], Outcome::Succeeded);
     fleet.detach(1);
-    for _ in 0..2 {
+    for outcome in [Outcome::Succeeded, Outcome::Failed, Outcome::Failed] {
         fleet.fire();
-        fleet.finish(&[0], Outcome::Succeeded);
+        fleet.finish(&[0], outcome);
     }
-    assert_eq!(fleet.outcomes(), ["succeeded", "failed", ""]);
+    assert_eq!(fleet.outcomes(), ["succeeded", "succeeded", "failed", ""]);
     fleet.wait(MINUTE);
-    assert_eq!(fleet.states(), "succeeded skipped:offline");
+    assert_eq!(fleet.states(), "failed:error skipped:offline");
     assert_eq!(
         (&*tick(&fleet.world).paused, tick(&fleet.world).skipped),
         ("failures in a row: 2", 0)

@@ -266,7 +266,12 @@ mod tests {
         let (fleet, local) = help
             .split_once("Commands for the agent on this machine:")
             .unwrap();
-        for verb in tree().find_subcommand("node").unwrap().get_subcommands() {
+        for verb in tree()
+            .find_subcommand("node")
+            .unwrap()
+            .get_subcommands()
+            .filter(|it| !it.is_hide_set())
+        {
             let row = format!("\n  {} ", verb.get_name());
             assert_ne!(fleet.contains(&row), local.contains(&row), "{row}");
         }

@@ -53,7 +53,7 @@ pub(crate) struct Create {
     all: bool,
     /// Start a task with this prompt, or - to read it from standard input. Takes the options of `palyra task start`
     #[arg(long, visible_alias = "prompt", value_name = "PROMPT", requires = "model")]
-    #[arg(conflicts_with_all = ["node", "all", "labels", "params"])]
+    #[arg(conflicts_with_all = ["node", "all", "labels", "params", "set"])]
     task: Option<String>,
     /// The capability to invoke on --node, or on the nodes that -l or --all selects. With --task: NODE:NAME[=SCHEMA],
     /// which can be repeated
@@ -71,6 +71,8 @@ pub(crate) struct Create {
         allow_hyphen_values = true
     )]
     params: Option<String>,
+    #[command(flatten)]
+    values: crate::shared::input::SetArgs,
     /// What to do if the previous occurrence is still running: forbid (skip), replace or queue-one
     #[arg(long, value_name = "POLICY", default_value = "forbid")]
     overlap: String,
@@ -183,7 +185,7 @@ impl Create {
         task: Option<StartTaskRequest>,
     ) -> Result<CreateScheduleRequest> {
         let (input, timeout_ms) = (
-            params(self.params.as_deref())?.into(),
+            self.values.add_to(params(self.params.as_deref())?)?.into(),
             self.deadline.map_or(0, millis),
         );
         let mut request = CreateScheduleRequest {

@@ -200,7 +200,7 @@ fn verify(global: &Global, Verify { file, trusted_keys }: &Verify) -> Result {
     }
     show(global, file, bundle.head(), trusted_keys.as_deref())?;
     if trusted_keys.is_none() && global.output.is_table() {
-        let entries = entries(&signers, &bundle.head().manifest().name);
+        let entries = entries(&signers, bundle.head().manifest());
         global.out().write(&format!(
             "\nThe bundle is intact. Anybody can sign a bundle, so compare the fingerprint with its author's.\n\
              To trust it, a machine's owner adds this to /etc/palyra/trusted-keys.toml:\n\n{entries}"
@@ -209,8 +209,16 @@ fn verify(global: &Global, Verify { file, trusted_keys }: &Verify) -> Result {
     Ok(())
 }
 
-fn entries(signers: &[PublicKey], name: &str) -> String {
-    let entries: Vec<String> = signers.iter().map(|key| Trust::entry(key, name)).collect();
+fn entries(signers: &[PublicKey], manifest: &palyra_bundle::Manifest) -> String {
+    let root = if manifest.needs_root() {
+        "root = true\n"
+    } else {
+        ""
+    };
+    let entries: Vec<String> = signers
+        .iter()
+        .map(|key| Trust::entry(key, &manifest.name) + root)
+        .collect();
     entries.join("\n")
 }
 
@@ -246,7 +254,7 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         "tools": tools,
         "signers": signed,
         "trusted_by": trusted_by,
-        "trusted_keys_entry": entries(&signers, &manifest.name),
+        "trusted_keys_entry": entries(&signers, manifest),
     });
     let facts = [
         ("name", manifest.name.clone()),

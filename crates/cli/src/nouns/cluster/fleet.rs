@@ -50,6 +50,7 @@ view! {
         nodes_gone_expected: u64,
         nodes_mcp_failing: u64,
         nodes_degraded: u64,
+        nodes_unhealthy: u64,
         oldest_approval_age_ms: u64,
         jobs_awaiting_mediation: u64,
         failed_jobs: u64,

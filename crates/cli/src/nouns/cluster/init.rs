@@ -466,10 +466,13 @@ fn report(global: &Global, init: &Init, newborn: &NewCluster, data_dir: &Path, c
         ),
     ]);
     let next = format!(
-        "\nnext: palyrad run --config {}\nthen: palyra cluster status\n      \
+        "\nnext: {}\nthen: palyra cluster status\n      \
          palyra cluster join-token --name r2   # three replicas tolerate one failure\n      \
          palyra pairing code                   # enrol the first machine\n",
-        crate::shared::hint::quoted(&born.config)
+        palyra_host::unit::start_command(&born.config).unwrap_or(format!(
+            "palyrad run --config {}",
+            crate::shared::hint::quoted(&born.config)
+        ))
     );
     global.out().plain(&born, &(text + &next))
 }

@@ -60,6 +60,8 @@ pub(crate) struct Invoke {
     input: InputArgs,
     #[command(flatten)]
     files: FileArgs,
+    #[command(flatten)]
+    table: crate::nouns::rollout::fields::TableArgs,
     /// Wait for the job's result. This is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
@@ -111,6 +113,12 @@ pub(super) async fn carry_out(
     carry: &Carry,
 ) -> Result {
     let wait = !invoke.no_wait;
+    if invoke.table.is_asked() && (!wait || invoke.capability.is_some()) {
+        return Err(Failure::usage(
+            "--table, --sort and --columns show the results of many nodes",
+            "add -l or --all, without --no-wait",
+        ));
+    }
     let Some(capability) = invoke.capability.clone() else {
         let spec = RolloutSpec {
             // With a selection, the only positional argument is the capability.
@@ -121,7 +129,7 @@ pub(super) async fn carry_out(
             until_ms: invoke.until.map_or(0, millis),
             ..RolloutSpec::default()
         };
-        return short_form(global, client, spec, (wait, invoke.strict), carry).await;
+        return short_form(global, client, spec, (wait, invoke.strict), carry, &invoke.table).await;
     };
     if invoke.until.is_some() {
         crate::nouns::approval::require_binding(client, "--until").await?;

@@ -24,6 +24,7 @@ view! {
         status_reason: String,
         platform: String,
         agent_version: String,
+        revoked: bool,
         labels: BTreeMap<String, String> = info.labels.into_iter().collect(),
         operator_labels: BTreeMap<String, String>,
         overridden_labels: BTreeMap<String, String>,
@@ -352,8 +353,11 @@ impl Record for NodeView {
     const VOLATILE: &'static [&'static str] = &["last_seen"];
     const COLUMNS: &'static [Field<Self>] = &[
         text("NAME").cell(|row, _| row.name.clone()),
-        column("STATUS")
-            .cell(|row, _| row.status.clone() + if row.cordon.is_some() { ",cordoned" } else { "" }),
+        column("STATUS").cell(|row, _| {
+            row.status.clone()
+                + if row.cordon.is_some() { ",cordoned" } else { "" }
+                + if row.revoked { ",revoked" } else { "" }
+        }),
         column("SINCE").cell(|row, now| row.status_since.to_text(now)),
         text("SEEN").cell(|row, _| row.last_seen.to_text()),
         column("JOBS").cell(|row, _| row.open_dispatches.to_string()),

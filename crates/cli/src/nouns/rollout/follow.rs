@@ -10,6 +10,7 @@ use palyra_proto::rollout::v1::{
 };
 use tokio::time::Instant;
 
+use super::fields::TableArgs;
 use super::progress::Progress;
 use super::{groups, view};
 use crate::shared::failure::{Failure, PARTIAL, Result, UNKNOWN};
@@ -79,9 +80,18 @@ pub(super) async fn after_change(
     change: RolloutChange,
     name: &str,
     patience: Patience,
+    table: &TableArgs,
 ) -> Result {
     let client = client.clone().at_least(change.write.unwrap_or_default().index);
-    to_end(out, &client, change.rollout.unwrap_or_default(), name, patience).await
+    to_end(
+        out,
+        &client,
+        change.rollout.unwrap_or_default(),
+        name,
+        patience,
+        table,
+    )
+    .await
 }
 
 /// Shows progress until the wait ends, then prints the results. `name` refers to the rollout in suggested commands.
@@ -91,6 +101,7 @@ pub(super) async fn to_end(
     it: RolloutInfo,
     name: &str,
     patience: Patience,
+    table: &TableArgs,
 ) -> Result {
     let answer = tokio::select! {
         answer = results(client, it, patience) => answer,
@@ -105,7 +116,10 @@ pub(super) async fn to_end(
         ));
     })?;
     let it = answer.rollout.clone().unwrap_or_default();
-    let printed = groups::print(out, &answer, name);
+    let printed = match table.is_asked() {
+        true => super::results::print_table(out, client, &it.id, table).await,
+        false => groups::print(out, &answer, name),
+    };
     note(&view::summary(&it));
     if only_offline_remain(&it) {
         let until = Moment(it.until_at_ms);

@@ -6,6 +6,7 @@ use palyra_client::Client;
 use palyra_proto::common::v1::Page;
 use palyra_proto::rollout::v1::{GroupRolloutResultsRequest, ListRolloutTargetsRequest, TargetInfo};
 
+use super::fields::TableArgs;
 use super::{groups, view};
 use crate::shared::failure::Result;
 use crate::shared::files::{OutArgs, listed};
@@ -49,7 +50,7 @@ const CSV_HEADER: [&str; 12] = [
 ];
 
 /// The options of `palyra rollout results`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Results {
     /// The rollout's name or id
     rollout: String,
@@ -70,6 +71,19 @@ pub(crate) struct Results {
     node: Option<String>,
     #[command(flatten)]
     files: OutArgs,
+    #[command(flatten)]
+    table: TableArgs,
+}
+
+/// Prints the table of a rollout's results.
+pub(super) async fn print_table(out: Out, client: &Client, id: &str, table: &TableArgs) -> Result {
+    Results {
+        rollout: id.to_owned(),
+        table: table.clone(),
+        ..Results::default()
+    }
+    .rows(out, client)
+    .await
 }
 
 impl Results {
@@ -91,7 +105,9 @@ impl Results {
             out.format,
             Format::Wide | Format::Jsonl | Format::Csv | Format::Name
         );
-        if has_rows || self.per_node || !self.state.is_empty() || self.node.is_some() {
+        self.table.check(out)?;
+        if has_rows || self.table.is_asked() || self.per_node || !self.state.is_empty() || self.node.is_some()
+        {
             return self.rows(out, client).await;
         }
         let request = GroupRolloutResultsRequest {
@@ -130,6 +146,12 @@ impl Results {
             let (targets, source) = (answer.targets, Source::from(answer.read));
             after = answer.page.unwrap_or_default().next;
             match out.format {
+                _ if self.table.is_asked() => {
+                    document.extend(targets);
+                    if after.is_empty() {
+                        self.table.print(out, &document)?;
+                    }
+                }
                 Format::Table | Format::Wide => {
                     out.table_page(&targets, COLUMNS, &mut widths)?;
                     if self.node.is_some() {
@@ -156,12 +178,12 @@ impl Results {
     }
 }
 
-fn detail(target: &TargetInfo) -> String {
+pub(super) fn detail(target: &TargetInfo) -> String {
     groups::detail(&target.reason, &target.result.clone().unwrap_or_default())
 }
 
 /// The start of the first line, with an ellipsis if there is more.
-fn abridged(text: &str) -> String {
+pub(super) fn abridged(text: &str) -> String {
     if groups::is_inline(text) {
         return text.to_owned();
     }

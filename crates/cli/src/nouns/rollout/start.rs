@@ -2,8 +2,6 @@
 //!
 //! Invariant: a rollout that the user confirmed never runs on more nodes than the preview showed.
 
-use std::time::Duration;
-
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use palyra_client::{Class, Client, Error};
@@ -13,6 +11,7 @@ use palyra_proto::rollout::v1::{
 use palyra_state::rollouts;
 use palyra_types::labels::Selector;
 
+use super::fields::TableArgs;
 use super::follow::{self, Patience};
 use super::view;
 use crate::shared::failure::{Failure, Result};
@@ -23,9 +22,6 @@ use crate::shared::output::time::millis;
 use crate::shared::output::{clock, confirm, note, table};
 use crate::shared::pace::PaceArgs;
 use crate::shared::wait::{INTERRUPTED, interrupt};
-
-/// How long offline nodes get their turn in the short form by default. A one-off command should not run days later.
-const SHORT_UNTIL: Duration = Duration::from_secs(10 * 60);
 
 /// The options of `palyra rollout start`.
 #[derive(Debug, Args)]
@@ -145,7 +141,7 @@ impl RolloutArgs {
             max_targets,
         };
         let patience = (!self.no_wait).then_some(Patience::Unlimited);
-        submit(global, client, request, patience, carry).await
+        submit(global, client, request, patience, carry, &TableArgs::default()).await
     }
 }
 
@@ -156,10 +152,12 @@ pub(crate) async fn short_form(
     mut spec: RolloutSpec,
     (wait, is_strict): (bool, bool),
     carry: &Carry,
+    table: &TableArgs,
 ) -> Result {
+    table.check(global.out())?;
     spec.timeout_ms = global.timeout.map_or(0, millis);
     if spec.until_ms == 0 {
-        spec.until_ms = millis(SHORT_UNTIL);
+        spec.until_ms = palyra_types::limits::ONE_OFF_UNTIL;
     }
     spec.files = carry.unhashed();
     check_files(client, &spec, carry, false).await?;
@@ -176,6 +174,7 @@ pub(crate) async fn short_form(
         request,
         wait.then_some(Patience::OnlineNodes),
         carry,
+        table,
     )
     .await;
     done.map_err(super::explain_old_replica)
@@ -294,6 +293,7 @@ async fn submit(
     request: StartRolloutRequest,
     patience: Option<Patience>,
     carry: &Carry,
+    table: &TableArgs,
 ) -> Result {
     let again = |id: &str| format!("the same command with --request-id {id}, or: palyra rollout ls");
     let request_id = request.request_id.clone();
@@ -318,7 +318,7 @@ async fn submit(
         .as_ref()
         .map(|it| it.id.clone())
         .unwrap_or_default();
-    match follow::after_change(global.out(), client, change, &name, patience).await {
+    match follow::after_change(global.out(), client, change, &name, patience, table).await {
         // The nodes that have finished have their files, also if others have not.
         Err(Failure::Silent(code)) if code != INTERRUPTED => {
             carry.download_rollout(client, &id, None).await?;

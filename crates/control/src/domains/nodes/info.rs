@@ -19,6 +19,7 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
     let session = record.session.clone();
     wire::NodeInfo {
         device_id: record.device_id.to_string(),
+        revoked: device.status() == palyra_state::identity::DeviceStatus::Revoked,
         name: device.name,
         status,
         status_since_ms: record.status_since,

@@ -6,12 +6,14 @@
 
 use palyra_proto::cluster::v1::WorkStatus;
 use palyra_state::approvals::{self, ApprovalState};
+use palyra_state::health::unhealthy;
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::nodes::{self, NodeStatus};
 use palyra_state::{Read, dispatch, limits, rollouts, schedules};
 
 use crate::components::work::{Finished, WorkReport};
 use crate::control::Control;
+use crate::domains::nodes::health::{Fleet, is_ok};
 use crate::domains::work::rollouts::health::{Trouble, trouble};
 use crate::extras::schedules::health;
 
@@ -72,6 +74,7 @@ impl Control {
             report_rollouts(&view, now, self.wall_time_estimate(), &mut report);
             report_nodes(&view, &mut report);
             report_degraded_nodes(&view, &mut report);
+            report_unhealthy_nodes(&view, now, &mut report);
             report_approvals(&view, now, &mut report);
             report
         };
@@ -79,6 +82,7 @@ impl Control {
             + rollouts::totals(&view).started
             + nodes::totals(&view).gone
             + nodes::degraded(&view, UNCACHED_RECORDS as usize + 1).len() as u64
+            + unhealthy(&view, None, UNCACHED_RECORDS as usize + 1).len() as u64
             + approvals::totals(&view).pending;
         let mut report = if records > UNCACHED_RECORDS {
             self.work().cached(make)
@@ -185,6 +189,34 @@ fn report_nodes(view: &dyn Read, report: &mut WorkReport) {
     report
         .warnings
         .extend(missing.warning("E1530", "node", "gone", next));
+}
+
+/// Counts the failing health checks of online nodes, and warns about the critical ones.
+fn report_unhealthy_nodes(view: &dyn Read, now: u64, report: &mut WorkReport) {
+    // Nodes choose the names of their checks, and must not create any number of metrics.
+    const SERIES: usize = 300;
+    let (fleet, mut critical) = (Fleet::at(view, now), Group::default());
+    for id in unhealthy(view, None, usize::MAX) {
+        let mut checks = fleet.checks(id);
+        checks.retain(|it| !is_ok(it) && !it.stale && it.silenced_until_ms == 0);
+        report.status.nodes_unhealthy += u64::from(!checks.is_empty());
+        if let Some(it) = checks.iter().find(|it| it.state == "critical") {
+            critical.add(|| format!("{} ({}: {})", it.node, it.check, it.cause));
+        }
+        for key in checks.into_iter().map(|it| (it.check, it.state)) {
+            let fits = report.checks.len() < SERIES || report.checks.contains_key(&key);
+            *report
+                .checks
+                .entry(if fits { key } else { (String::new(), key.1) })
+                .or_default() += 1;
+        }
+    }
+    report.warnings.extend(critical.warning(
+        "E1534",
+        "node",
+        "reporting a critical check",
+        "palyra node health",
+    ));
 }
 
 /// Warns about nodes that have stopped offering something. It skips offline nodes, whose facts may be outdated, and

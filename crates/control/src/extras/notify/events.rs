@@ -48,6 +48,8 @@ pub(crate) const NODE_OFFLINE: &str = "node.offline";
 pub(crate) const NODE_ONLINE: &str = "node.online";
 pub(crate) const NODE_DEGRADED: &str = "node.degraded";
 pub(crate) const NODE_REPAIRED: &str = "node.repaired";
+pub(crate) const NODE_UNHEALTHY: &str = "node.unhealthy";
+pub(crate) const NODE_HEALTHY: &str = "node.healthy";
 pub(crate) const JOB_FAILED: &str = "job.failed";
 pub(crate) const SCHEDULE_FAILING: &str = "schedule.failing";
 pub(crate) const SCHEDULE_RECOVERED: &str = "schedule.recovered";
@@ -92,6 +94,19 @@ pub const EVENT_TYPES: &[EventType] = &[
         &[],
     )
     .ending(NODE_DEGRADED)
+    .about_nodes(),
+    EventType::new(
+        NODE_UNHEALTHY,
+        "A health check, or the job of a schedule on many nodes, fails on a node",
+        &["unhealthy", "check.failing", "check.failed"],
+    )
+    .about_nodes(),
+    EventType::new(
+        NODE_HEALTHY,
+        "A check or job that was reported failing on a node succeeds again",
+        &["healthy"],
+    )
+    .ending(NODE_UNHEALTHY)
     .about_nodes(),
     EventType::new(
         JOB_FAILED,

@@ -10,6 +10,7 @@
 mod batch;
 mod checks;
 mod conditions;
+mod health;
 mod presence;
 mod rows;
 
@@ -61,6 +62,7 @@ struct Watch {
     rows: Rows,
     presence: Presence,
     trackers: [Tracker; 6],
+    health: health::Watch,
 }
 
 /// Decides which messages each receiver gets.
@@ -95,6 +97,7 @@ impl Watcher {
                 rows: Rows::new(it.cursor),
                 presence: Presence::default(),
                 trackers: Default::default(),
+                health: health::Watch::default(),
             });
             let mut batch = Batch {
                 view,
@@ -157,6 +160,9 @@ impl Watcher {
             let findings =
                 checks::degraded_nodes(view, &watch.selector, nodes.reported(batch, &conditions::NODES));
             nodes.step(batch, &conditions::NODES, &findings);
+        }
+        if conditions::HEALTH.is_wanted(&it.spec.events) {
+            watch.health.step(batch, &watch.selector);
         }
         if conditions::BACKUPS.is_wanted(&it.spec.events) {
             backups.step(batch, &conditions::BACKUPS, &checks::backups(view, now));

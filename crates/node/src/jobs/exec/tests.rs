@@ -23,17 +23,13 @@ async fn outcome(program: &Program, input: &[u8], limit: Duration) -> Outcome {
 
 fn job<'a>(program: &'a Program, input: &'a [u8], limit: Duration) -> Run<'a> {
     Run {
-        program,
-        data: Path::new("/"),
         input,
         deadline: Instant::now() + LONG,
         timeout: limit,
         grace: Duration::from_millis(500),
-        output: Arc::new(Output::new("x", drop)),
         max_output: 1000,
-        prints_text: false,
         extra_env: &[("PALYRA_DISPATCH_ID", "x")],
-        on_reboot: None,
+        ..Run::of(&crate::capability::reload(), program, Path::new("/"))
     }
 }
 

@@ -100,7 +100,7 @@ fn towards(path: &Path, listed: &Path) -> PathBuf {
 }
 
 /// The paths that a program's entry mentions: its file, working directory, arguments and environment.
-fn mentions(program: &Program, dir: &Path) -> BTreeSet<PathBuf> {
+pub(crate) fn mentions(program: &Program, dir: &Path) -> BTreeSet<PathBuf> {
     let names = (crate::sys::ENVIRONMENT.iter().copied()).chain(program.env.iter().map(String::as_str));
     let value = |name| Some((name, std::env::var_os(name)?.to_string_lossy().into_owned()));
     let env: Vec<_> = names.filter_map(value).collect();
@@ -145,7 +145,19 @@ impl Programs {
         let mut all = Vec::new();
         for entry in &machine.entries {
             let program = match &entry.action {
-                Action::Program(program) => program.clone(),
+                Action::Program(program) if program.data_paths == [Path::new("/")] => continue,
+                Action::Program(program) => {
+                    let mut program = program.clone();
+                    program.args.extend(
+                        entry
+                            .params
+                            .iter()
+                            .flat_map(|it| it.possible_arguments(&program.args))
+                            .collect::<Vec<_>>(),
+                    );
+                    program.working_dir = program.working_dir.or(entry.user.as_ref().map(|_| "/".into()));
+                    program
+                }
                 Action::McpServer(server) => server.program().unwrap_or_else(|_| Program {
                     path: server.directory.join(&server.command.path),
                     working_dir: (server.command.working_dir.as_ref()).map(|it| server.directory.join(it)),

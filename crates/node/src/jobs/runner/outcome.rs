@@ -38,8 +38,8 @@ pub(crate) enum Outcome {
     },
     /// The agent stopped before the job started, so the next agent may run it.
     NotBegun,
-    /// The agent stopped while the job was to reboot the machine. The next agent reports the outcome.
-    Rebooting,
+    /// The job goes on without this agent, as a reboot, an upgrade or in the root runner. The next agent reports it.
+    Detached,
     /// The job has run, and this is its result with its output files.
     Stored(Box<StoredResult>),
 }
@@ -84,7 +84,7 @@ impl Outcome {
             } => ("failed", output, code, message),
             Self::Rejected { code, message } => ("rejected", String::new(), code, message),
             Self::Cancelled { code, message } => ("cancelled", String::new(), code, message),
-            Self::NotBegun | Self::Rebooting => return None,
+            Self::NotBegun | Self::Detached => return None,
             Self::Stored(result) => return Some(*result),
         };
         Some(StoredResult {

@@ -101,10 +101,3 @@ pub fn uninstall(data_dir: &Path) -> Result<Option<Removed>> {
     let next = format!("launchctl bootout {}/{LABEL}", domain(&path));
     Ok(Some(Removed { path, next }))
 }
-
-/// Always `None`: the hint is for systemd.
-///
-/// Errors: none.
-pub fn keeper(_data_dir: &Path) -> Result<Option<&'static str>> {
-    Ok(None)
-}

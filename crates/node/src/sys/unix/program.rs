@@ -62,8 +62,7 @@ impl Program {
         {
             return Some(format!(
                 "{name} gives no rights to what systemd starts with NoNewPrivileges=yes, as \
-                    palyra-node.service does; a \
-                 node that administers its machine runs as root: docs/guides/install.md, What the units limit"
+                    palyra-node.service does; give the capability user = \"root\" instead: docs/guides/operate.md"
             ));
         }
         let mut head = Vec::new();

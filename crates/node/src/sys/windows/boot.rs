@@ -209,13 +209,6 @@ pub fn uninstall(data_dir: &Path) -> Result<Option<Removed>> {
     Ok(Some(Removed { path, next }))
 }
 
-/// Always `None`, because `restart` starts an installed agent through the service manager.
-///
-/// Errors: none.
-pub fn keeper(_data_dir: &Path) -> Result<Option<&'static str>> {
-    Ok(None)
-}
-
 /// Starts the service if it is installed for this directory, and returns whether it is. Call when no agent runs.
 pub(crate) fn start_service(data: &DataDir) -> Result<bool> {
     let Some(service) = open_for(data, "start")? else {

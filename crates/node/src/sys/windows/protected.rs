@@ -49,3 +49,10 @@ pub(crate) fn exposure(path: &Path) -> io::Result<Option<String>> {
     };
     Ok(found.map(|place| format!("the agent's user can change {}", place.display())))
 }
+
+/// Only the root runner needs this, which exists only on Linux.
+pub(crate) fn check_owner(_path: &Path, _user: &str) -> Result<(), String> {
+    Err("`user` works only on Linux".to_owned())
+}
+
+pub(crate) use check_owner as check_not_owned_by;

@@ -3,9 +3,11 @@
 # downloads this script, checks its SHA-256 and runs it. The script holds the SHA-256 of each program.
 #
 #   standard input      the enrolment key
-#   arguments           options of `palyra-agent start`, such as --label, --link and --proxy, and these two:
+#   arguments           options of `palyra-agent start`, such as --label, --link and --proxy, and these:
+#   --manage A,B        run unprivileged with the root runner, and enable the standard capabilities for these units
 #   --trust-key KEY     an SSH public key that may sign upgrades of the agent. Can be repeated
 #   --trust-bundles A,B the bundles that these keys may sign. Default: palyra-agent
+#   --trust-root        these bundles may run programs as root
 #   PALYRA_FROM         the replicas to download from: HOST:PORT, separated by spaces
 #   PALYRA_INSTALL_DIR  the directory for the program. Default: /usr/local/bin for root, else ~/.local/bin
 #
@@ -81,10 +83,15 @@ choose_directories() {
         previous=$word
     done
     [ "$data" = "$usual" ] || export PALYRA_NODE_DIR="$data"
+    # This script made the unit, and --manage has given the directory to the agent's user.
+    if [ "$(id -u)" = 0 ] && [ -e /etc/palyra/runner.toml ] &&
+        grep -qsF "ExecStart=\"$bin/palyra-agent\"" /etc/systemd/system/palyra-node.service; then return; fi
     # The packages run the agent as a user of its own, who could not read the files that root would write.
     [ ! -d "$data" ] || [ -n "$(find "$data/." -prune -user "$(id -u)")" ] || {
         [ -e "$data/identity/node.json" ] || fail "$data belongs to another user; nothing was installed" \
             "as that user: palyra-agent pair --data-dir $(quoted "$data") --ticket-file FILE"
+        [ -z "$units" ] || fail "a package has installed the agent in $data; nothing was changed" \
+            "upgrade the package, then: sudo palyra-agent manage --units $(quoted "$units")"
         say "This machine is already paired, in $data, which belongs to another user. Nothing was changed."
         exit 0
     }
@@ -145,7 +152,9 @@ trusted_list() {
     esac
     names=$(printf '%s' "$bundles" | sed 's/,/", "/g')
     IFS=,
-    for signer in $signers; do printf '[[key]]\npublic_key = "%s"\nbundles = ["%s"]\n\n' "$signer" "$names"; done
+    for signer in $signers; do
+        printf '[[key]]\npublic_key = "%s"\nbundles = ["%s"]\n%b\n' "$signer" "$names" "${root:+root = true\n}"
+    done
 }
 
 # Writes the list as root, so that the agent's user cannot change it. It never replaces the owner's own list.
@@ -172,16 +181,45 @@ with_key() {
     if [ -n "$key" ]; then printf '%s\n' "$key" | "$agent" "$@" --ticket-file -; else "$agent" "$@"; fi
 }
 
+# The cluster refuses a revoked machine only when it connects. A cluster that is away is no reason to fail.
+await_session() {
+    for _ in $(seq 30); do
+        ! "$agent" status --data-dir "$data" -o json 2>/dev/null | grep -q '"state": *"connected"' || return 0
+        if systemctl is-failed --quiet "$unit"; then
+            journalctl --unit "$unit" --lines 20 --output cat | grep -A 1 '^error' | tail -n 2 >&2
+            fail "the service $unit has stopped" "journalctl -u $unit"
+        fi
+        sleep 1
+    done
+    "$agent" status --data-dir "$data" >/dev/null 2>&1 || fail "the service $unit keeps exiting" "journalctl -u $unit"
+    say "warning: the agent has not connected yet, and keeps trying"
+}
+
+check_units() {
+    case $1 in
+        '' | -* | *[!A-Za-z0-9,:@._\ \\-]*) fail "--manage needs systemd units with commas; nothing was installed" \
+            "for example: --manage till,cups or --manage none" ;;
+    esac
+    [ -d /run/systemd/system ] || fail "--manage needs systemd, which does not run here; nothing was installed" \
+        "leave --manage out: the agent and its jobs then run as the user who pastes the line"
+    [ "$(id -u)" = 0 ] || fail "--manage needs root; nothing was installed" "put sudo before sh in the line"
+}
+
 # The agent saves the proxy variables itself, because a service does not inherit them.
 start_agent() {
     if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
         with_key install --system "$@" >/dev/null
         systemctl daemon-reload
-        systemctl enable palyra-node
+        unit=palyra-node
+        [ -e /etc/systemd/system/$unit.service ] || unit=palyra-agent
+        systemctl enable $unit
         # This ends an agent that was started by hand, so that systemd can take over.
-        systemctl is-active --quiet palyra-node || "$agent" stop --data-dir "$data" >/dev/null
-        if [ "$replaced" = yes ]; then systemctl restart palyra-node; else systemctl start palyra-node; fi
-        say "The service palyra-node runs. To check it: $(quoted "$agent") status --data-dir $(quoted "$data")"
+        systemctl is-active --quiet $unit || "$agent" stop --data-dir "$data" >/dev/null
+        [ "$replaced" = no ] || systemctl try-restart $unit
+        [ -z "$units" ] || "$agent" manage --data-dir "$data" --units "$units" >&2
+        systemctl start $unit
+        await_session
+        say "The service $unit runs. To check it: $(quoted "$agent") status --data-dir $(quoted "$data")"
         return
     fi
     if [ "$replaced" = yes ]; then with_key restart "$@"; else with_key start "$@"; fi
@@ -197,19 +235,22 @@ main() {
     umask 022
     # If the line was saved with CRLF, its last option ends with a carriage return.
     cr=$(printf '\r')
-    option='' signers='' bundles='' list='' replaced=no
+    option='' signers='' bundles='' list='' units='' root='' replaced=no
     for word; do
         shift
         [ "$word" != "$cr" ] || continue
         word=$option${word%"$cr"} option=''
         case $word in
-            --trust-key | --trust-bundles) option=$word= ;;
+            --trust-key | --trust-bundles | --manage) option=$word= ;;
+            --manage=*) check_units "${word#*=}" && units=${units:+$units,}${word#*=} ;;
+            --trust-root) root=yes ;;
             --trust-key=*) add_trusted "${word#*=}" ;;
             --trust-bundles=*) bundles=${word#*=} ;;
             *) set -- "$@" "$word" ;;
         esac
     done
-    if [ -n "$option" ] || { [ -n "$bundles" ] && [ -z "$signers" ]; }; then
+    [ "$option" != --manage= ] || check_units ''
+    if [ -n "$option" ] || { [ -n "$bundles$root" ] && [ -z "$signers" ]; }; then
         fail "a --trust option is incomplete; nothing was installed" "write: --trust-key 'ssh-ed25519 AAAA...'"
     fi
     [ -z "$signers" ] || list=$(bundles=${bundles:-palyra-agent} trusted_list)

@@ -166,8 +166,10 @@ impl NodePlane {
         request: wire::ReportFactsRequest,
     ) -> Result<wire::ReportFactsResponse, Error> {
         let caller = self.admit(&from, &request.device_id)?;
-        self.control.report_facts(&caller, request.facts).await?;
-        Ok(wire::ReportFactsResponse {})
+        let (mut facts, has_checks) = (request.facts, self.control.stores_checks());
+        facts.extend(request.checks.into_iter().filter(|_| has_checks));
+        self.control.report_facts(&caller, facts).await?;
+        Ok(wire::ReportFactsResponse { has_checks })
     }
 
     /// Handles `ReportSchemas`: stores the node's input schemas if they have changed.

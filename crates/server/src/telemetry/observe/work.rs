@@ -8,7 +8,8 @@ use palyra_state::notify::State;
 use super::Page;
 
 pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
-    let work = control.work_report().status;
+    let report = control.work_report();
+    let work = report.status;
     let pending = palyra_state::approvals::totals(&replica.view()).pending;
     let memory = palyra_state::memory::totals(&replica.view());
     let unembedded = if memory.model.is_empty() {
@@ -32,6 +33,7 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("rollouts_failed", "Rollouts that failed in the last hour.", work.rollouts_failed),
         ("nodes_gone_expected", "Gone nodes that are revoked or cordoned.", work.nodes_gone_expected),
         ("nodes_degraded", "Online nodes that cannot offer a capability or bundle.", work.nodes_degraded),
+        ("nodes_unhealthy", "Online nodes with a check that is neither ok nor silenced.", work.nodes_unhealthy),
         ("nodes_mcp_failing", "Online nodes with an MCP server that keeps failing.", work.nodes_mcp_failing),
         ("approvals_pending", "Pending approvals of pairings, grants and schedules.", pending),
         ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),
@@ -53,6 +55,7 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
     for (name, help, value) in gauges {
         page.gauge(&format!("palyra_{name}"), help, value);
     }
+    checks(page, &report.checks);
     let (by_status, warned) = control.key_counts();
     page.family("palyra_enrolment_keys", "gauge", "Enrolment keys, by status.");
     for (status, count) in by_status {
@@ -65,5 +68,21 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         page.counter(&format!("palyra_{kind}_finished_total"), &help, counts.finished);
         let help = format!("Finished {kind} that neither succeeded nor were cancelled.");
         page.counter(&format!("palyra_{kind}_failed_total"), &help, counts.failed);
+    }
+}
+
+fn checks(page: &mut Page, counts: &std::collections::BTreeMap<(String, String), u64>) {
+    page.family(
+        "palyra_node_checks",
+        "gauge",
+        "Online nodes by check and state, without ok and silenced ones.",
+    );
+    // The names of checks and states have no character that needs an escape.
+    for ((check, state), count) in counts {
+        page.sample(
+            "palyra_node_checks",
+            &format!("check=\"{check}\",state=\"{state}\""),
+            count,
+        );
     }
 }

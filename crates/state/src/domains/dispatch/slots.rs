@@ -10,7 +10,7 @@ use super::rules::{finish, say_assigned};
 use super::store::{queue_length, update};
 use super::{Dispatch, Load, Mediation, State, WITHDRAWN, dispatch};
 use crate::ids::Id;
-use crate::names::{FILE_PUT, INSTALL, ROLLBACK, UNINSTALL};
+use crate::names::{UPGRADE, family};
 use crate::nodes::{self, Node, Session};
 use crate::read::Read;
 use crate::tables::{self, Text};
@@ -72,15 +72,19 @@ pub(super) fn has_room(r: &dyn Read, node: &Node, capability: &str) -> bool {
         && !awaits_turn(r, node.device_id, capability)
 }
 
-/// Whether a copy, or a change to a bundle, must wait although it has a slot. Such jobs leave the queue one at a time:
-/// if a returning node got them together, the oldest could finish last.
+/// Whether a copy, or a change to a bundle or unit, must wait although it has a slot. Such jobs leave the queue one at
+/// a time: if a returning node got them together, the oldest could finish last.
 fn awaits_turn(r: &dyn Read, device_id: Id, capability: &str) -> bool {
-    let similar: &[&str] = match capability {
-        FILE_PUT => &[FILE_PUT],
-        INSTALL | ROLLBACK | UNINSTALL => &[INSTALL, ROLLBACK, UNINSTALL],
-        _ => return false,
+    let similar = family(capability);
+    if similar.is_empty() || capability == UPGRADE {
+        return false;
+    }
+    let loads = || {
+        similar
+            .iter()
+            .filter(|name| **name != UPGRADE)
+            .map(|name| load(r, device_id, name))
     };
-    let loads = || similar.iter().map(|name| load(r, device_id, name));
     cluster::has(r, Feature::OrderedChanges)
         && loads().any(|it| it.bound > 0)
         && loads().any(|it| it.waiting > 0)

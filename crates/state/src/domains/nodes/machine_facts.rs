@@ -2,12 +2,12 @@
 //!
 //! [`Facts`] has a table of its own, so that the node record, which every job decodes, stays small. Invariants: only a
 //! registered node has facts; they change at most `limits::FACTS_BURST` times in a row, and then once in each
-//! `limits::FACTS_INTERVAL`; the access policy never reads them. The versions of installed bundles are facts with a
-//! higher rate limit of their own, so that an installation shows at once.
+//! `limits::FACTS_INTERVAL`; the access policy never reads them. The versions of installed bundles and the states of
+//! health checks each have a higher rate limit of their own, so that a change shows at once.
 
 use std::collections::BTreeMap;
 
-use palyra_types::facts::BUNDLE;
+use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, check_of};
 
 use crate::ids::Id;
 use crate::read::Read;
@@ -31,6 +31,9 @@ pub struct Facts {
     /// Likewise for reports that change the node's bundles, and `limits::BUNDLE_FACTS_BURST`.
     #[prost(uint64, tag = "4")]
     pub bundles_refilled_at: u64,
+    /// Likewise for reports that change its checks, and `limits::CHECK_FACTS_BURST`. 0: it has never reported one.
+    #[prost(uint64, tag = "5")]
+    pub checks_refilled_at: u64,
 }
 
 /// The name and version of each bundle among these facts.
@@ -40,16 +43,56 @@ fn bundles_in(facts: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &
         .filter_map(|(name, version)| Some((name.strip_prefix(BUNDLE)?, version.as_str())))
 }
 
+fn checks_in(facts: &BTreeMap<String, String>) -> impl Iterator<Item = (&String, &String)> {
+    facts.iter().filter(|(name, _)| check_of(name).is_some())
+}
+
 impl Facts {
     /// The name and version of each bundle that the node has installed.
     pub fn bundles(&self) -> impl Iterator<Item = (&str, &str)> {
         bundles_in(&self.values)
     }
 
-    /// How many milliseconds after `now` the node's bundles may change again.
-    fn bundles_wait(&self, now: u64) -> u64 {
-        let burst = (limits::BUNDLE_FACTS_BURST - 1) * limits::BUNDLE_FACTS_INTERVAL;
-        self.bundles_refilled_at.saturating_sub(now).saturating_sub(burst)
+    /// The name, state and cause of each health check.
+    pub fn checks(&self) -> impl Iterator<Item = (&str, Health, &str)> {
+        // A fact with such a name from below feature level 6 is no check.
+        self.values
+            .iter()
+            .filter(|_| self.checks_refilled_at > 0)
+            .filter_map(|(name, state)| {
+                let name = name.strip_prefix(CHECK)?;
+                let cause = self
+                    .values
+                    .get(&format!("{CAUSE}{name}"))
+                    .map_or("", String::as_str);
+                Some((name, Health::parse(state).unwrap_or(Health::Unknown), cause))
+            })
+    }
+
+    pub(crate) fn is_unhealthy(&self) -> bool {
+        self.checks().any(|(_, state, _)| state != Health::Ok)
+    }
+
+    /// The token bucket that pays for a change to `new`: its state, its size, and the time for one token.
+    fn bucket(&mut self, r: &dyn Read, new: &BTreeMap<String, String>) -> (&mut u64, u64, u64) {
+        let changes_checks =
+            checks_in(&self.values).ne(checks_in(new)) && cluster::has(r, Feature::HealthChecks);
+        self.checks_refilled_at = self.checks_refilled_at.max(changes_checks.into());
+        if self.bundles().ne(bundles_in(new)) {
+            (
+                &mut self.bundles_refilled_at,
+                limits::BUNDLE_FACTS_BURST,
+                limits::BUNDLE_FACTS_INTERVAL,
+            )
+        } else if changes_checks {
+            (
+                &mut self.checks_refilled_at,
+                limits::CHECK_FACTS_BURST,
+                limits::CHECK_FACTS_INTERVAL,
+            )
+        } else {
+            (&mut self.refilled_at, limits::FACTS_BURST, limits::FACTS_INTERVAL)
+        }
     }
 
     /// Whether the node reports an MCP server that keeps failing.
@@ -64,13 +107,6 @@ impl Facts {
         self.values
             .get(palyra_types::facts::UNAVAILABLE)
             .map(String::as_str)
-    }
-
-    /// How many milliseconds after `now` the facts may change again.
-    #[must_use]
-    pub fn wait(&self, now: u64) -> u64 {
-        let burst = (limits::FACTS_BURST - 1) * limits::FACTS_INTERVAL;
-        self.refilled_at.saturating_sub(now).saturating_sub(burst)
     }
 }
 
@@ -99,14 +135,29 @@ impl ReportFacts {
             bundles += 1;
             size -= BUNDLE.len() + name.len() + version.len();
         }
+        let has_checks = cluster::has(r, Feature::HealthChecks);
+        let checks = Vec::from_iter(checks_in(&self.values).filter(|_| has_checks));
+        for (name, value) in &checks {
+            check::text("the result of a check", value, limits::CHECK_CAUSE)?;
+            size -= name.len() + value.len();
+        }
+        check::count("the results of checks", checks.len(), 2 * limits::CAPABILITIES)?;
         check::count("the list of bundles", bundles, limits::BUNDLE_FACTS)?;
-        check::count("the map of facts", self.values.len() - bundles, limits::FACTS)?;
+        check::count(
+            "the map of facts",
+            self.values.len() - bundles - checks.len(),
+            limits::FACTS,
+        )?;
         if size > limits::FACTS_BYTES {
             let cause = format_args!("it has {size} bytes; the limit is {}", limits::FACTS_BYTES);
             return Err(check::invalid("the map of facts", &cause));
         }
         for (name, value) in &self.values {
-            if !check::is_short_name(name.strip_prefix(BUNDLE).unwrap_or(name)) {
+            if !check::is_short_name(
+                name.strip_prefix(BUNDLE)
+                    .or(check_of(name).filter(|_| has_checks))
+                    .unwrap_or(name),
+            ) {
                 let cause = format_args!("{} is not a valid name", check::quoted(name));
                 return Err(check::invalid("a fact", &cause));
             }
@@ -119,12 +170,12 @@ impl ReportFacts {
         if before.values == self.values {
             return Ok(None);
         }
-        let wait = if before.bundles().eq(bundles_in(&self.values)) {
-            before.wait(now)
-        } else {
-            before.bundles_wait(now)
-        };
-        match wait {
+        let mut paying = before.clone();
+        let (refilled_at, burst, interval) = paying.bucket(r, &self.values);
+        match refilled_at
+            .saturating_sub(now)
+            .saturating_sub((burst - 1) * interval)
+        {
             0 => Ok(Some(before)),
             wait => Err(Reject::new(Code::FactsTooFrequent, [&id, &wait])),
         }
@@ -136,18 +187,16 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
     let Some(before) = command.replaces(txn, now)? else {
         return Ok(Reply::done());
     };
-    let mut after = Facts {
-        values: command.values.clone(),
-        changed_at: now,
-        ..before
-    };
-    let (refilled_at, interval) = if before.bundles().eq(after.bundles()) {
-        (&mut after.refilled_at, limits::FACTS_INTERVAL)
-    } else {
-        (&mut after.bundles_refilled_at, limits::BUNDLE_FACTS_INTERVAL)
-    };
+    let mut after = before.clone();
+    let (refilled_at, _, interval) = after.bucket(txn, &command.values);
     *refilled_at = (*refilled_at).max(now).saturating_add(interval);
+    (after.values, after.changed_at) = (command.values.clone(), now);
     txn.put(&tables::FACTS, id, &after);
+    txn.reindex(
+        &tables::NODES_UNHEALTHY,
+        before.is_unhealthy().then_some(id),
+        after.is_unhealthy().then_some(id),
+    );
     let is_degraded = after.unavailable().is_some() && cluster::has(txn, Feature::NodeProblems);
     let listed = (is_degraded || after.has_failing_mcp()).then_some(id);
     txn.reindex(
@@ -173,8 +222,10 @@ pub(crate) fn forget_facts(txn: &mut Txn<'_>, device_id: Id) {
     if tables::FACTS.has(txn, device_id) {
         txn.delete(&tables::FACTS, device_id);
     }
-    if tables::NODES_DEGRADED.has(txn, device_id) {
-        txn.delete(&tables::NODES_DEGRADED, device_id);
+    for index in [&tables::NODES_DEGRADED, &tables::NODES_UNHEALTHY] {
+        if index.has(txn, device_id) {
+            txn.delete(index, device_id);
+        }
     }
 }
 

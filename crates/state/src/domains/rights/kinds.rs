@@ -57,6 +57,8 @@ pub enum Kind {
     Extension = 14,
     /// A schedule that a credential other than its origin has resumed.
     ResumedSchedule = 15,
+    /// A silence of a health check.
+    Silence = 16,
 }
 
 named!(Kind);
@@ -76,6 +78,7 @@ impl Kind {
             Kind::Task => ("failed", Role::Operator),
             Kind::Decision => ("withdrawn", Role::Operator),
             Kind::Rollout => ("cancelled", Role::Operator),
+            Kind::Silence => ("ended", Role::Operator),
             Kind::Receiver => ("paused", Role::Admin),
             Kind::Resumption | Kind::ResumedSchedule => ("paused", Role::Operator),
             Kind::Extension => ("suspended", Role::Operator),
@@ -164,6 +167,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             })
             .collect(),
         Kind::EnrolmentKey => open_keys(r),
+        Kind::Silence => open_silences(r, now),
         Kind::Receiver => open_receivers(r),
         Kind::ResumedSchedule => continued(r, Kind::Schedule, now),
         Kind::Resumption => continued(r, Kind::Rollout, now),
@@ -246,6 +250,12 @@ fn open_keys(r: &dyn Read) -> Vec<Open> {
         .collect()
 }
 
+fn open_silences(r: &dyn Read, now: u64) -> Vec<Open> {
+    let all = crate::health::silences(r, 0).into_iter();
+    all.map(|it| Open::new(it.id, &it.by, it.at, it.until > now))
+        .collect()
+}
+
 fn open_receivers(r: &dyn Read) -> Vec<Open> {
     let all = tables::RECEIVERS.list(r, (), usize::MAX).into_iter();
     all.map(|it| Open::new(&it.name, &it.owner, it.set_at, it.is_active()))
@@ -314,6 +324,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
         Kind::ResumedSchedule => schedules::pause_for(txn, name, reason).map(|()| String::new()),
         Kind::Resumption => crate::rollouts::pause_for(txn, id?, reason),
         Kind::Extension => pairing::suspend_key(txn, pairing::key(txn, id?)?),
+        Kind::Silence => crate::health::end(txn, id?, reason),
         Kind::Receiver => crate::extras::stop(txn, kind, name, reason),
         Kind::Task => tasks::fail(txn, id?, reason),
         Kind::Decision => match name.strip_prefix(APPROVED_RUN) {

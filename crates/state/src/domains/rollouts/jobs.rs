@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use palyra_types::names::BUNDLE_CAPABILITIES;
+use palyra_types::names::{BUNDLE_CAPABILITIES, MACHINE_REBOOT, PACKAGES_UPGRADE};
 
 use super::progress::save;
 use super::{Membership, Report, Reported, ResultAnswer, Rollout, State, Target, TargetState};
@@ -185,12 +185,17 @@ pub(crate) fn on_job_end(txn: &mut Txn<'_>, job: &Dispatch, of: Membership, repo
 /// Whether a job's result shows what the change does to a node. The agent writes the results of its own capabilities,
 /// so their text is fixed.
 fn is_evidence(it: &Rollout, report: &Complete) -> bool {
-    const UNCHANGED: &[u8] = br#""changed":false"#;
-    let is_unchanged = BUNDLE_CAPABILITIES.contains(&it.capability.as_str())
+    let unchanged: &[u8] = match it.capability.as_str() {
+        PACKAGES_UPGRADE => br#"{"upgraded":0,"#,
+        MACHINE_REBOOT => br#"{"rebooted":false}"#,
+        name if BUNDLE_CAPABILITIES.contains(&name) => br#""changed":false"#,
+        _ => b"",
+    };
+    let is_unchanged = !unchanged.is_empty()
         && report
             .result
-            .windows(UNCHANGED.len())
-            .any(|part| part == UNCHANGED);
+            .windows(unchanged.len())
+            .any(|part| part == unchanged);
     match report.outcome() {
         Outcome::Succeeded => !is_unchanged,
         Outcome::Failed => true,

@@ -6,7 +6,7 @@
 
 use std::cmp::Ordering;
 
-use palyra_types::names::{BUNDLE_CAPABILITIES, FILE_PUT};
+use palyra_types::names::family;
 
 use super::progress::save;
 use super::{Rollout, State, Target, TargetState, jobs, limits, reasons, store};
@@ -54,11 +54,11 @@ impl Overlap {
     }
 }
 
-/// Whether the capability is one of the agent's that write a file or change a bundle. A single job of such a
+/// Whether the capability is one of the agent's that change a file, bundle or unit. A single job of such a
 /// capability takes part in the order. Any other program may change nothing, so its job does not.
 #[must_use]
 pub fn is_ordered(capability: &str) -> bool {
-    capability == FILE_PUT || BUNDLE_CAPABILITIES.contains(&capability)
+    !family(capability).is_empty()
 }
 
 /// Compares the rollout's target on this node with those of the overlapping rollouts, and with single jobs.
@@ -92,9 +92,7 @@ pub fn turn(r: &dyn Read, it: &Rollout, overlapping: &[Overlap], device_id: Id) 
         job.rollout.is_none()
             && match is_ordered(&it.capability) {
                 // Such a job either is older, or will supersede this target when it ends.
-                true => {
-                    is_ordered(&job.capability) && (job.capability == FILE_PUT) == (it.capability == FILE_PUT)
-                }
+                true => family(&job.capability) == family(&it.capability),
                 false => {
                     job.capability == it.capability
                         && job.deliver_by != 0

@@ -283,3 +283,18 @@ pub(super) fn put_output(
     txn.put(&tables::ROLLOUT_OUTPUTS, (it.id, key), &output);
     key
 }
+
+/// Whether a rollout has failed only because nodes were offline or cordoned. Of a large one, only the first targets'
+/// reasons for a skip are read, so that the log entry stays short.
+#[must_use]
+pub fn lacks_only_absent_nodes(r: &dyn Read, it: &Rollout) -> bool {
+    let is_absent =
+        |it: &Target| [super::reasons::OFFLINE, super::reasons::CORDONED].contains(&it.reason.as_str());
+    let (counts, first) = (it.counts, || targets(r, it.id, None, 2_000));
+    it.state() == super::State::Failed
+        && counts.succeeded > 0
+        && counts.succeeded + counts.skipped == counts.total()
+        && first()
+            .iter()
+            .all(|it| it.state() == super::TargetState::Succeeded || is_absent(it))
+}

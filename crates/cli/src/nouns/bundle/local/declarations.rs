@@ -53,10 +53,9 @@ fn capabilities(text: &str, archive: &Archive, dir: &Path) -> std::result::Resul
         imitate_windows(archive, dir);
     }
     let table: toml::Table = toml::from_str(text).unwrap_or_default();
-    let entries = table
-        .get("capability")
-        .and_then(toml::Value::as_array)
+    let entries = ["capability", "check"]
         .into_iter()
+        .filter_map(|key| table.get(key)?.as_array())
         .flatten();
     let programs = entries.filter_map(|entry| entry.get("program")?.as_str());
     let is_outside =

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use palyra_state::dispatch::Submit;
 use palyra_state::files::File;
 use palyra_state::limits::REASON_MAX;
-use palyra_state::names::{BUNDLE_CAPABILITIES, FILE_GET, FILE_PUT};
+use palyra_state::names::{BUNDLE_CAPABILITIES, FILE_PUT, SERVICE_CHANGES, SERVICE_STOP, UNORDERED, family};
 use palyra_state::rollouts::{self, Overlap, Rollout, Start, State, TargetState, limits};
 use palyra_state::{Feature, Id, Read, cluster};
 use serde::Deserialize;
@@ -24,6 +24,7 @@ const NEWEST: (u64, u64, Id) = (u64::MAX, 0, Id::from_bytes([0; 16]));
 struct Input {
     name: String,
     path: String,
+    unit: String,
 }
 
 /// The thing that a job changes.
@@ -31,6 +32,7 @@ enum Subject {
     /// Whatever the capability's program changes.
     Capability,
     Bundle(String),
+    Unit(String),
     /// The paths that the file may have: the given one, and then a name in it if that is a directory.
     File(Vec<String>),
 }
@@ -97,7 +99,7 @@ impl<'a> Change<'a> {
         let input = || serde_json::from_slice::<Input>(&self.input).unwrap_or_default();
         match self.capability {
             FILE_PUT => {
-                let Input { name, path } = input();
+                let Input { name, path, .. } = input();
                 let is_directory = ["", "."].contains(&path.rsplit(['/', '\\']).next().unwrap_or_default());
                 let inside = if path.is_empty() {
                     name.clone()
@@ -111,6 +113,10 @@ impl<'a> Change<'a> {
                 Subject::File(paths.iter().flatten().map(|path| normalised(path)).collect())
             }
             name if BUNDLE_CAPABILITIES.contains(&name) => Subject::Bundle(input().name),
+            // An owner's own program of this name may take another input.
+            name if SERVICE_CHANGES.contains(&name) && !input().unit.is_empty() => {
+                Subject::Unit(input().unit.trim_end_matches(".service").to_owned())
+            }
             _ => Subject::Capability,
         }
     }
@@ -123,13 +129,21 @@ impl<'a> Change<'a> {
 
     /// `None` unless the order of this change and the rollout's matters. It does not for equal changes, and for reads.
     pub(super) fn overlap(&self, view: &dyn Read, it: &Rollout) -> Option<Overlap> {
-        let are_bundles = [self.capability, &it.capability].map(|name| BUNDLE_CAPABILITIES.contains(&name));
-        if self.capability == FILE_GET || (self.capability != it.capability && are_bundles != [true; 2]) {
+        let is_similar =
+            self.capability == it.capability || family(self.capability).contains(&it.capability.as_str());
+        if UNORDERED.contains(&self.capability) || !is_similar {
             return None;
         }
         let unless = match (self.subject(), Change::of(view, it).subject()) {
             _ if self.equals(view, it) => return None,
             (Subject::Bundle(own), Subject::Bundle(other)) if own != other => return None,
+            // A start must not replace a restart, and only a stop undoes either.
+            (Subject::Unit(own), Subject::Unit(other)) => (own == other
+                && (self.capability == SERVICE_STOP) != (it.capability == SERVICE_STOP))
+                .then(String::new)?,
+            (Subject::Capability, _) | (_, Subject::Capability) if self.capability != it.capability => {
+                return None;
+            }
             (Subject::File(own), Subject::File(other)) if self.position > it.position() => {
                 files_overlap(&own, &other)?
             }
@@ -154,7 +168,7 @@ impl<'a> Change<'a> {
     pub(super) fn warnings(&self, view: &dyn Read, selected: &[Id]) -> Vec<String> {
         let subject = match self.subject() {
             Subject::Capability => format!("runs {} with another input", self.capability),
-            Subject::Bundle(name) => format!("also changes {name}"),
+            Subject::Bundle(name) | Subject::Unit(name) => format!("also changes {name}"),
             Subject::File(paths) => format!("may also write {}", paths.first().cloned().unwrap_or_default()),
         };
         let describe = |(_, it): (Overlap, Rollout)| {
@@ -195,7 +209,14 @@ impl<'a> Change<'a> {
 /// Returns the rollouts that a single job supersedes, and warnings about the open rollouts that have yet to change
 /// the same thing on its node.
 pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
-    let supersedes = rollouts::is_ordered(&job.capability) && cluster::has(view, Feature::OrderedChanges);
+    let change = Change {
+        capability: &job.capability,
+        input: job.payload.clone(),
+        files: &job.files,
+        position: NEWEST,
+    };
+    let supersedes =
+        !matches!(change.subject(), Subject::Capability) && cluster::has(view, Feature::OrderedChanges);
     let state_of = |id| rollouts::target(view, id, job.device_id).map(|it| it.state());
     let is_pending = |id: &Id| state_of(*id) == Some(TargetState::Pending);
     // Most jobs get no further than the list of open rollouts.
@@ -205,12 +226,6 @@ pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<Str
         among = rollouts::all(view);
         among.retain(|it| state_of(it.id).is_some_and(|state| state != TargetState::Succeeded));
     }
-    let change = Change {
-        capability: &job.capability,
-        input: job.payload.clone(),
-        files: &job.files,
-        position: NEWEST,
-    };
     let (overlaps, mut found): (Vec<_>, Vec<_>) = change.overlapping(view, among).into_iter().unzip();
     found.retain(|it| is_pending(&it.id));
     let warn = |Rollout { name, capability, .. }| match supersedes {

@@ -25,6 +25,19 @@ pub(crate) fn trouble(view: &dyn Read, it: &Rollout, now: u64, wall_ms: u64) -> 
     let counts = it.counts;
     match it.state() {
         State::Paused => Some((Trouble::Paused, it.reason.clone())),
+        // The operator has seen the result of a one-off command, and some nodes of a schedule are always offline.
+        State::Failed
+            if it.schedule.is_empty()
+                && it.pace.until_ms == palyra_state::limits::ONE_OFF_UNTIL
+                && it.pace.waves.is_empty() =>
+        {
+            None
+        }
+        State::Failed
+            if !it.schedule.is_empty() && counts.succeeded > 0 && counts.failed + counts.unknown == 0 =>
+        {
+            None
+        }
         State::Failed if now < it.ended_at + PATIENCE => {
             let cause = match counts.total() {
                 0 => it.reason.clone(),

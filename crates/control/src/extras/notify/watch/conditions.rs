@@ -47,6 +47,13 @@ pub(super) const NODES: Condition = Condition {
     ],
     path: "/nodes",
 };
+pub(super) const HEALTH: Condition = Condition {
+    events: [
+        (names::NODE_UNHEALTHY, "checks of nodes are failing"),
+        (names::NODE_HEALTHY, "checks of nodes have recovered"),
+    ],
+    path: "/health",
+};
 pub(super) const SCHEDULES: Condition = Condition {
     events: [
         (names::SCHEDULE_FAILING, "schedules are failing"),

@@ -1,0 +1,64 @@
+//! `manage`: installs the root runner and the standard capabilities on this machine.
+
+use clap::Args;
+use palyra_node::root::{DEFINITIONS, manage};
+use palyra_node::service::StartConfig;
+use palyra_output::failure::Result;
+use palyra_output::{note, table};
+
+use super::{DataDir, START_WAIT};
+use crate::Global;
+
+/// The options of `palyra node manage`.
+#[derive(Debug, Args)]
+pub struct Manage {
+    #[command(flatten)]
+    folder: DataDir,
+    /// Enable the standard capabilities and health checks. The cluster may control these systemd units and read their
+    /// logs, such as till,cups, or `none`. This replaces an earlier list
+    #[arg(long, visible_alias = "unit", value_name = "UNITS", num_args = 1..)]
+    units: Option<Vec<String>>,
+}
+
+pub(crate) async fn run(global: &Global, options: Manage) -> Result {
+    manage::check_machine()?;
+    let units = options.units.map(|lists| {
+        let all = lists
+            .iter()
+            .flat_map(|list| list.split(','))
+            .flat_map(str::split_whitespace);
+        Vec::from_iter(
+            all.filter(|it| !it.eq_ignore_ascii_case("none"))
+                .map(str::to_owned),
+        )
+    });
+    let config = StartConfig {
+        data_dir: options.folder.existing().dir(),
+        program: std::env::current_exe().unwrap_or_default(),
+        options: palyra_node::Options::default(),
+        replicas: Vec::new(),
+        wait: global.timeout.unwrap_or(2 * START_WAIT),
+    };
+    let done = manage::manage(config, units.as_deref()).await?;
+    if !done.demoted.is_empty() {
+        let (names, user) = (done.demoted.join(", "), &done.user);
+        note(&format!(
+            "warning: these now run as {user}: {names}. Add user = \"root\" to a program that needs root, \
+             and move its entry to {DEFINITIONS}"
+        ));
+    }
+    for unit in units.iter().flatten().filter(|unit| !manage::has_unit(unit)) {
+        note(&format!("warning: this machine has no unit {unit} now"));
+    }
+    let facts = [
+        (
+            "agent",
+            format!("{}, as the user {}", done.agent.state, done.user),
+        ),
+        ("last error", done.agent.last_error.clone()),
+        ("capabilities", done.agent.capabilities.join(" ")),
+        ("cannot be run", done.agent.obstacles.join("\n")),
+        ("definitions", DEFINITIONS.to_owned()),
+    ];
+    global.out().plain(&done.agent, &table::facts(&facts))
+}

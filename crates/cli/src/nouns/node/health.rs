@@ -1,0 +1,186 @@
+//! `palyra node health`, `silence`, `unsilence` and `silences`.
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use palyra_client::Client;
+use palyra_proto::check::v1 as wire;
+use palyra_proto::common::v1::Page;
+use palyra_types::Feature;
+use palyra_types::facts::Health;
+
+use crate::shared::failure::Result;
+use crate::shared::features;
+use crate::shared::global::Global;
+use crate::shared::labels::Labels;
+use crate::shared::output::table::{Field, column, text, wide};
+use crate::shared::output::time::{Moment, millis, parse_limit, span};
+use crate::shared::output::{Out, Source, note};
+
+const CHECKS: &[Field<wire::CheckInfo>] = &[
+    column("NODE").cell(|it, _| it.node.clone()),
+    column("CHECK").cell(|it, _| it.check.clone()),
+    column("STATE").cell(|it, _| {
+        let marks = [(it.stale, ",stale"), (it.silenced_until_ms > 0, ",silenced")];
+        marks
+            .into_iter()
+            .filter(|mark| mark.0)
+            .fold(it.state.clone(), |all, mark| all + mark.1)
+    }),
+    wide("SILENCE ENDS").cell(|it, now| Moment(it.silenced_until_ms).to_text(now)),
+    wide("DEVICE").cell(|it, _| it.device_id.clone()),
+    text("CAUSE").cell(|it, _| it.cause.clone()),
+];
+
+const SILENCES: &[Field<wire::SilenceInfo>] = &[
+    column("CHECK").cell(|it, _| it.check.clone()),
+    column("NODES").cell(|it, _| {
+        [&it.node, &it.selector]
+            .into_iter()
+            .find(|it| !it.is_empty())
+            .map_or("all", |it| it)
+            .to_owned()
+    }),
+    column("ENDS").cell(|it, now| Moment(it.until_ms).to_text(now)),
+    column("BY").cell(|it, _| it.by.clone()),
+    text("REASON").cell(|it, _| it.reason.clone()),
+];
+
+/// The options of `palyra node health`.
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// Show all checks of this node
+    node: Option<String>,
+    #[command(flatten)]
+    labels: Labels,
+    /// Show only the check with this name
+    #[arg(long, value_name = "NAME")]
+    check: Option<String>,
+    /// Include the checks that are ok
+    #[arg(long)]
+    all: bool,
+}
+
+/// A check on some nodes.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("nodes").args(["node", "labels", "all"]).multiple(true))]
+pub(crate) struct Scope {
+    /// The check's name, such as disk
+    check: String,
+    /// Only this node
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+    #[command(flatten)]
+    labels: Labels,
+    /// All nodes
+    #[arg(long, conflicts_with_all = ["node", "labels"])]
+    all: bool,
+}
+
+/// The options of `palyra node silence`.
+#[derive(Debug, Args)]
+pub(crate) struct Silence {
+    #[command(flatten)]
+    scope: Scope,
+    /// How long the silence lasts, up to 90d
+    #[arg(long = "for", visible_alias = "duration", value_name = "DURATION", value_parser = parse_limit)]
+    #[arg(requires = "nodes")]
+    duration: Duration,
+    /// The reason, recorded in the journal
+    #[arg(long)]
+    reason: Option<String>,
+}
+
+async fn require(client: &Client) -> Result {
+    features::require(client, Feature::HealthChecks, "a command for health checks").await
+}
+
+/// Reads pages until there are at least `enough` checks.
+async fn fetch(
+    client: &Client,
+    mut request: wire::ListChecksRequest,
+    enough: usize,
+) -> Result<(Vec<wire::CheckInfo>, Source)> {
+    let mut all = Vec::new();
+    loop {
+        let answer = client.list_checks(request.clone()).await?;
+        all.extend(answer.checks);
+        let after = answer.page.unwrap_or_default().next;
+        if after.is_empty() || all.len() >= enough {
+            return Ok((all, answer.read.into()));
+        }
+        request.page = Some(Page { after, limit: 0 });
+    }
+}
+
+/// Prints the checks, the worst first.
+pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
+    require(client).await?;
+    let request = wire::ListChecksRequest {
+        all: list.all || list.node.is_some(),
+        node: list.node.unwrap_or_default(),
+        selector: list.labels.selector().to_string(),
+        check: list.check.unwrap_or_default(),
+        ..Default::default()
+    };
+    let (mut checks, source) = fetch(client, request.clone(), usize::MAX).await?;
+    checks.sort_by_cached_key(|it| (std::cmp::Reverse(Health::parse(&it.state)), it.node.clone()));
+    out.messages(&checks, CHECKS, source)?;
+    if checks.is_empty() && out.format.is_table() {
+        note(
+            match fetch(client, wire::ListChecksRequest { all: true, ..request }, 1)
+                .await?
+                .0
+                .is_empty()
+            {
+                true => {
+                    "no selected node reports such a check; on a machine: sudo palyra-agent manage --units none"
+                }
+                false => "every check was ok at its node's last report; to list them, add --all",
+            },
+        );
+    }
+    Ok(())
+}
+
+pub(super) async fn silences(client: &Client, out: Out) -> Result {
+    require(client).await?;
+    let answer = client.list_silences(wire::ListSilencesRequest::default()).await?;
+    out.messages(&answer.silences, SILENCES, answer.read.into())
+}
+
+pub(super) async fn silence(global: &Global, client: &Client, it: Silence) -> Result {
+    require(client).await?;
+    let done = format!("{} for {}", it.scope.check, span(millis(it.duration)));
+    let request = wire::SilenceCheckRequest {
+        request_id: global.request_id(),
+        check: it.scope.check,
+        node: it.scope.node.unwrap_or_default(),
+        selector: it.scope.labels.selector().to_string(),
+        all: it.scope.all,
+        duration_ms: millis(it.duration),
+        reason: it.reason.unwrap_or_default(),
+    };
+    let answer = client.silence_check(request).await?;
+    answer
+        .warnings
+        .iter()
+        .for_each(|text| note(&format!("warning: {text}")));
+    global
+        .out()
+        .message(&answer, answer.write.into(), &[("silenced", done)])
+}
+
+pub(super) async fn unsilence(global: &Global, client: &Client, it: Scope) -> Result {
+    require(client).await?;
+    let request = wire::UnsilenceCheckRequest {
+        request_id: global.request_id(),
+        check: it.check.clone(),
+        node: it.node.unwrap_or_default(),
+        selector: it.labels.selector().to_string(),
+    };
+    let answer = client.unsilence_check(request).await?;
+    global
+        .out()
+        .message(&answer, answer.write.into(), &[("unsilenced", it.check)])
+}

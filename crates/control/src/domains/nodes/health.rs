@@ -1,0 +1,258 @@
+//! The handlers for health checks and silences. [`Fleet`] applies the silences for lists, warnings, metrics and
+//! notifications, so that they agree.
+
+use palyra_proto::check::v1 as wire;
+use palyra_proto::common::v1::PageInfo;
+use palyra_state::facts::{CHECK, Health, PREFIX};
+use palyra_state::health::{self, Scope, Silence, SilenceRecord, Unsilence};
+use palyra_state::labels::Selector;
+use palyra_state::nodes::{self, NodeStatus};
+use palyra_state::{Feature, Id, Read, cluster, tables};
+
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::pages::{page_size, page_start};
+use crate::base::{selector, viewer};
+use crate::components::lists::selector_with;
+use crate::control::Control;
+use crate::domains::work::rollouts::selection::{self, Matcher, trusted_name};
+
+/// The most checks on one page, apart from those of its last node.
+const PAGE_ROWS: usize = 4_000;
+
+/// The fleet's health at one moment.
+pub(crate) struct Fleet<'a> {
+    view: &'a dyn Read,
+    silences: Vec<(Matcher, SilenceRecord)>,
+}
+
+impl<'a> Fleet<'a> {
+    pub(crate) fn at(view: &'a dyn Read, now: u64) -> Fleet<'a> {
+        let silences = health::silences(view, now).into_iter();
+        Fleet {
+            view,
+            silences: silences
+                .map(|it| (Matcher::new(&it.scope.selector), it))
+                .collect(),
+        }
+    }
+
+    /// A node's checks. A revoked device has none.
+    pub(crate) fn checks(&self, id: Id) -> Vec<wire::CheckInfo> {
+        let Some(node) = trusted_name(self.view, id) else {
+            return Vec::new();
+        };
+        let stale = nodes::node(self.view, id).is_none_or(|it| it.status() != NodeStatus::Online);
+        let info = |(check, state, cause): (&str, Health, &str)| {
+            let covering = self.silences.iter().filter(|(nodes, it)| {
+                it.scope.check == check
+                    && it.scope.device_id.is_none_or(|only| only == id)
+                    && nodes.matches(self.view, id)
+            });
+            wire::CheckInfo {
+                node: node.clone(),
+                device_id: id.to_string(),
+                check: check.to_owned(),
+                state: state.as_str().to_owned(),
+                cause: cause.to_owned(),
+                stale,
+                silenced_until_ms: covering.map(|(_, it)| it.until).max().unwrap_or(0),
+            }
+        };
+        nodes::reported_facts(self.view, id).checks().map(info).collect()
+    }
+}
+
+pub(crate) fn is_ok(it: &wire::CheckInfo) -> bool {
+    it.state == Health::Ok.as_str()
+}
+
+/// A check's name, which users also write as its fact.
+fn name_of(typed: &str) -> String {
+    let name = typed.trim().to_lowercase();
+    name.strip_prefix(&[PREFIX, CHECK].concat())
+        .unwrap_or(&name)
+        .to_owned()
+}
+
+fn scope_of(view: &dyn Read, check: &str, node: &str, typed: &str) -> Result<Scope, Error> {
+    Ok(Scope {
+        check: name_of(check),
+        selector: selector_with(typed, Selector::parse_any_name)?.to_string(),
+        device_id: (!node.is_empty())
+            .then(|| selector::device(view, node))
+            .transpose()?,
+    })
+}
+
+const TRY_SELECTOR: &str = "try it: palyra node ls -l SELECTOR";
+
+impl Control {
+    /// Whether nodes may report their health checks.
+    #[must_use]
+    pub fn stores_checks(&self) -> bool {
+        self.replica()
+            .look(|state| cluster::has(state, Feature::HealthChecks))
+    }
+
+    /// Lists one page of the nodes' checks.
+    pub async fn list_checks(
+        &self,
+        caller: &Caller,
+        request: wire::ListChecksRequest,
+    ) -> Result<wire::ListChecksResponse, Error> {
+        viewer::check_selector(
+            caller,
+            &selector_with(&request.selector, Selector::parse_any_name)?,
+        )?;
+        let (after, limit) = (
+            page_start(request.page.as_ref())?,
+            page_size(request.page.as_ref()),
+        );
+        let (view, read) = self.read(request.read).await?;
+        let now = self.now_ms(&view);
+        let list = move || {
+            let scope = scope_of(&view, &request.check, &request.node, &request.selector)?;
+            if !scope.selector.is_empty() {
+                selection::check(&view, &scope.selector, TRY_SELECTOR)?;
+            }
+            let ids = match scope.device_id {
+                Some(id) => vec![id],
+                None if request.all => tables::FACTS.ids(&view, (), after, limit + 1),
+                None => health::unhealthy(&view, after, limit + 1),
+            };
+            let (fleet, matcher) = (Fleet::at(&view, now), Matcher::new(&scope.selector));
+            let is_wanted = |it: &wire::CheckInfo| {
+                (request.all || !is_ok(it)) && ["", &it.check].contains(&&*scope.check)
+            };
+            let (mut checks, mut page) = (Vec::new(), PageInfo::default());
+            for (at, id) in ids.iter().enumerate() {
+                if at == limit || checks.len() >= PAGE_ROWS {
+                    page.next = ids[at - 1].to_string();
+                    break;
+                } else if matcher.matches(&view, *id) {
+                    checks.extend(fleet.checks(*id).into_iter().filter(is_wanted));
+                }
+            }
+            Ok(wire::ListChecksResponse {
+                checks,
+                page: Some(page),
+                read: Some(read),
+            })
+        };
+        self.lists().in_turn(list).await
+    }
+
+    /// Lists the silences that have not expired.
+    pub async fn list_silences(
+        &self,
+        caller: &Caller,
+        request: wire::ListSilencesRequest,
+    ) -> Result<wire::ListSilencesResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        let info = |mut it: SilenceRecord| {
+            if viewer::is_viewer(caller) {
+                viewer::hide_selector(&mut it.scope.selector);
+            }
+            wire::SilenceInfo {
+                check: it.scope.check,
+                node: it
+                    .scope
+                    .device_id
+                    .map(|id| selector::name_or_id(&view, id))
+                    .unwrap_or_default(),
+                device_id: it.scope.device_id.map(|id| id.to_string()).unwrap_or_default(),
+                selector: it.scope.selector,
+                until_ms: it.until,
+                by: it.by,
+                reason: it.reason,
+            }
+        };
+        let silences = health::silences(&view, self.now_ms(&view))
+            .into_iter()
+            .map(info)
+            .collect();
+        Ok(wire::ListSilencesResponse {
+            silences,
+            read: Some(read),
+        })
+    }
+
+    /// Silences a check.
+    pub async fn silence_check(
+        &self,
+        caller: &Caller,
+        request: wire::SilenceCheckRequest,
+    ) -> Result<wire::SilenceResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let (view, _) = self.read(None).await?;
+        let scope = scope_of(&view, &request.check, &request.node, &request.selector)?;
+        if [scope.device_id.is_some(), !scope.selector.is_empty(), request.all]
+            .iter()
+            .filter(|it| **it)
+            .count()
+            != 1
+        {
+            return Err(Error::invalid(
+                "selector",
+                "the nodes must be given in one way",
+                "give a node, -l or --all",
+            ));
+        }
+        let own = scope.clone();
+        let warnings = self.lists().in_turn(move || warnings(&view, &own)).await?;
+        let command = Silence {
+            id: self.fresh_id(),
+            scope,
+            duration_ms: request.duration_ms,
+            reason: request.reason,
+        };
+        let written = self.write(request_id, caller.actor(), command).await?;
+        Ok(wire::SilenceResponse {
+            warnings,
+            write: Some(written.info),
+        })
+    }
+
+    /// Ends silences of a check.
+    pub async fn unsilence_check(
+        &self,
+        caller: &Caller,
+        request: wire::UnsilenceCheckRequest,
+    ) -> Result<wire::SilenceResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let scope = scope_of(
+            &self.read(None).await?.0,
+            &request.check,
+            &request.node,
+            &request.selector,
+        )?;
+        let written = self
+            .write(request_id, caller.actor(), Unsilence { scope })
+            .await?;
+        Ok(wire::SilenceResponse {
+            warnings: Vec::new(),
+            write: Some(written.info),
+        })
+    }
+}
+
+/// Checks the selector of a new silence, and warns if the silence may not cover what was meant.
+fn warnings(view: &dyn Read, scope: &Scope) -> Result<Vec<String>, Error> {
+    if !scope.selector.is_empty() {
+        selection::check(view, &scope.selector, TRY_SELECTOR)?;
+    }
+    let (matcher, name) = (Matcher::new(&scope.selector), &scope.check);
+    let has_check =
+        |id| matcher.matches(view, id) && nodes::reported_facts(view, id).checks().any(|it| it.0 == name);
+    let mut all = selection::selector_warnings(view, &scope.selector);
+    if !scope
+        .device_id
+        .map_or_else(|| selection::fleet(view, None).any(has_check), has_check)
+    {
+        all.push(format!(
+            "no selected node has the check {name} now; see `palyra node health --all`"
+        ));
+    }
+    Ok(all)
+}

@@ -1,0 +1,198 @@
+//! [`Checks`]: runs the machine's health checks, with or without a cluster, and reports their states as facts.
+//! [`damping`] decides when a result becomes the reported state.
+//!
+//! Invariants: a check never overlaps itself; the reported states survive a restart, so that it writes no log entry.
+
+mod damping;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use palyra_types::facts::{CAUSE, CHECK, Health};
+use palyra_types::limits::CHECK_CAUSE;
+use palyra_worker::output::text::plain;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::capability::{Action, Capability, health, standard_call};
+use crate::jobs::exec;
+use crate::jobs::runner::{Outcome, Runner};
+use crate::{DataDir, root};
+use damping::{Damper, Reading};
+
+/// The file in the data directory with the reported states.
+const STORED: &str = "run/checks.json";
+/// How long a job waits for the checks that it has made outdated.
+const REFRESH_WAIT: Duration = Duration::from_secs(20);
+
+/// The running checks and their reported states, both by name.
+#[derive(Default)]
+pub(crate) struct Checks {
+    running: Mutex<BTreeMap<String, Running>>,
+    /// `None` until the stored states have been read.
+    states: Mutex<Option<BTreeMap<String, Reading>>>,
+}
+
+struct Running {
+    check: Capability,
+    /// Asks for a run whose result counts at once. The task drops the sender afterwards.
+    requests: mpsc::Sender<oneshot::Sender<()>>,
+    _task: JoinSet<()>,
+}
+
+fn name_of(check: &Capability) -> &str {
+    check.name.trim_start_matches(health::PREFIX)
+}
+
+fn is_shipped(it: &Capability) -> bool {
+    matches!(&it.action, Action::Program(program) if standard_call(&program.args).is_some())
+}
+
+impl Checks {
+    fn running(&self) -> MutexGuard<'_, BTreeMap<String, Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the definitions. An unchanged check keeps running. While the files have a `fault`, a check that is
+    /// missing may be its victim, and so becomes `unknown`.
+    pub(crate) fn set(runner: &Arc<Runner>, checks: Vec<Capability>, fault: Option<&str>) {
+        let mut running = runner.checks.running();
+        running.retain(|_, it| checks.contains(&it.check));
+        for check in checks {
+            running.entry(name_of(&check).to_owned()).or_insert_with(|| {
+                let (mut task, (requests, asked)) = (JoinSet::new(), mpsc::channel(4));
+                task.spawn(repeat(Arc::downgrade(runner), check.clone(), asked));
+                Running {
+                    check,
+                    requests,
+                    _task: task,
+                }
+            });
+        }
+        change(runner, |states| {
+            states.retain(|name, _| running.contains_key(name) || fault.is_some());
+            for (_, lost) in states.iter_mut().filter(|(name, _)| !running.contains_key(*name)) {
+                *lost = Reading {
+                    code: 3,
+                    cause: plain(fault.unwrap_or_default(), CHECK_CAUSE),
+                };
+            }
+        });
+    }
+
+    /// Runs the shipped checks after a job that may have changed packages, and reports their results. The
+    /// operator's next command can then select the machines that need a reboot.
+    pub(crate) async fn refresh(runner: &Runner, job: &Outcome) {
+        if *job == Outcome::Detached {
+            return;
+        }
+        let ask = |it: &Running| {
+            let (done, finished) = oneshot::channel();
+            (is_shipped(&it.check) && it.requests.try_send(done).is_ok()).then_some(finished)
+        };
+        let asked = Vec::from_iter(runner.checks.running().values().filter_map(ask));
+        drop(timeout(REFRESH_WAIT, futures::future::join_all(asked)).await);
+        runner.bundles.facts.sent().await;
+    }
+}
+
+/// Edits the reported states, and stores and reports a change. Blocks on the disk.
+fn change<T>(runner: &Runner, edit: impl FnOnce(&mut BTreeMap<String, Reading>) -> T) -> T {
+    let data = || DataDir::open(&runner.data);
+    let mut states = runner
+        .checks
+        .states
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let stored = || {
+        data()
+            .and_then(|it| it.read_json(STORED))
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+    };
+    let states = states.get_or_insert_with(stored);
+    let before = states.clone();
+    let edited = edit(states);
+    let facts = states.iter().flat_map(|(name, it)| {
+        [
+            (format!("{CHECK}{name}"), it.state().as_str().to_owned()),
+            (format!("{CAUSE}{name}"), it.cause.clone()),
+        ]
+    });
+    runner
+        .bundles
+        .facts
+        .set_checks(facts.filter(|(_, value)| !value.is_empty()).collect());
+    if before != *states
+        && let Err(error) = data().and_then(|it| it.write_json(STORED, states, 0o600))
+    {
+        tracing::warn!(%error, "the states of the checks could not be stored");
+    }
+    edited
+}
+
+async fn repeat(runner: Weak<Runner>, check: Capability, mut asked: mpsc::Receiver<oneshot::Sender<()>>) {
+    let (mut damper, mut request) = (Damper::new(is_shipped(&check)), None);
+    while let Some(runner) = runner.upgrade() {
+        let (begun, name) = (Instant::now(), name_of(&check).to_owned());
+        let reading = measure(&runner, &check).await;
+        let step = move || {
+            // A reload may have removed the check meanwhile.
+            let running = runner.checks.running();
+            change(&runner, |states| {
+                let is_news = damper.admits(states.get(&name), &reading, request.is_some(), begun);
+                if is_news && running.contains_key(&name) {
+                    tracing::info!(
+                        "the check {name} is {} {}",
+                        reading.state().as_str(),
+                        reading.cause
+                    );
+                    states.insert(name, reading);
+                }
+            });
+            drop(request);
+            damper
+        };
+        let Ok(next) = tokio::task::spawn_blocking(step).await else {
+            return;
+        };
+        damper = next;
+        request = tokio::select! {
+            () = sleep_until(begun + check.every.unwrap_or_default()) => None,
+            Some(request) = asked.recv() => Some(request),
+        };
+    }
+}
+
+/// Runs a check once. A program that cannot run, or that takes too long, is `unknown`.
+async fn measure(runner: &Runner, check: &Capability) -> Reading {
+    let _pin = runner.bundles.pin(check);
+    let outcome = match &check.action {
+        _ if check.user.is_some() => root::client::check(check).await,
+        Action::Program(program) => {
+            exec::run(
+                exec::Run::of(check, program, &runner.data),
+                &mut watch::channel(None).1,
+                drop,
+            )
+            .await
+        }
+        _ => Outcome::NotBegun,
+    };
+    let result = outcome.into_result("");
+    let exit = result.as_ref().filter(|it| it.outcome == "succeeded");
+    let (code, text) = match exit.and_then(|it| serde_json::from_str::<(i32, String)>(&it.payload).ok()) {
+        Some(exit) => exit,
+        None => (3, result.map(|it| it.error_message).unwrap_or_default()),
+    };
+    // A plugin's measurements follow a bar, and its details follow the first line.
+    let cause = match text.trim().split(['|', '\n']).next().unwrap_or_default().trim() {
+        _ if Health::of_exit_code(code) == Health::Ok => String::new(),
+        "" => format!("exit code {code}"),
+        line => plain(line, CHECK_CAUSE),
+    };
+    Reading { code, cause }
+}

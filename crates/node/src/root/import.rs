@@ -1,0 +1,142 @@
+//! The root runner's own copies of bundles: those with a `user`, the agent's, and new lists of trusted keys.
+//!
+//! Invariants: the runner checks signatures, digests and the order of versions itself; a list of keys replaces the
+//! present one only if both lists accept its signatures, and never a newer one.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use palyra_bundle::{
+    AGENT, CAPABILITIES_FILE, Error, HEAD_MAX, Head, KEYS, KEYS_FILE, Trust, Verified, code, platform,
+};
+use palyra_host::files::{self, Folder, Mode};
+
+use super::{Request, STORE, Settings, serve, store};
+use crate::bundles::explain;
+use crate::capability::{self, Action};
+use crate::sys::protected::check_owner;
+
+/// Checks that the owner's list, as it is now, lets the bundle's signers act as root.
+pub(super) fn verify(settings: &Settings, head: palyra_bundle::Result<Head>) -> Result<Verified, String> {
+    check_owner(&settings.trusted_keys, "root")?;
+    let verified = Trust::read(&settings.trusted_keys).and_then(|trust| trust.verify_for_root(&head?));
+    verified.map_err(|error| explain(&error))
+}
+
+/// Makes one change to the store at a time, and then deletes the versions that no job uses.
+fn change(step: impl FnOnce() -> Result<String, String>) -> Result<(), String> {
+    let lock = fs::create_dir_all(STORE)
+        .and_then(|()| files::open_append(&Path::new(STORE).join(".lock"), Folder::Any));
+    let _turn = lock
+        .and_then(|it| it.lock().map(|()| it))
+        .map_err(|error| format!("{STORE}: {error}"))?;
+    store().collect(&step()?, &|dir| {
+        File::open(dir).is_ok_and(|it| it.try_lock().is_err())
+    });
+    Ok(())
+}
+
+pub(super) fn install(settings: &Settings, head_size: u64, from: &mut dyn Read) -> Result<(), String> {
+    let mut head = Vec::new();
+    from.take(head_size.min(HEAD_MAX))
+        .read_to_end(&mut head)
+        .map_err(|error| error.to_string())?;
+    change(|| {
+        let new = verify(settings, Head::decode(&head))?;
+        let mut accept = |new: &Verified, dir: &Path| match new.name.as_str() {
+            KEYS => replace_keys(&settings.trusted_keys, new, dir),
+            AGENT => try_runner(&dir.join(AGENT))
+                .map_err(|why| unusable(format!("it does not work as the runner: {why}"))),
+            _ => check_definitions(settings, dir).map_err(unusable),
+        };
+        store()
+            .import(&new, &platform(), from, &mut accept)
+            .map_err(|error| explain(&error))?;
+        tracing::info!("installed {}", new.id());
+        Ok(new.name.clone())
+    })
+}
+
+fn unusable(message: String) -> Error {
+    Error {
+        code: "N1272",
+        message,
+        next: "correct that on the machine, or in a new version".to_owned(),
+    }
+}
+
+/// Checks that the runner could start each of a bundle's programs that has a `user`.
+fn check_definitions(settings: &Settings, dir: &Path) -> Result<(), String> {
+    for it in capability::load(&[dir.join(CAPABILITIES_FILE)]).map_err(|error| error.message)? {
+        if let (Action::Program(program), Some(user)) = (&it.action, &it.user)
+            && let Some(why) = program
+                .obstacle()
+                .or(settings.check_program(program, &user.name).err())
+        {
+            return Err(format!("{}: {why}", it.name));
+        }
+    }
+    Ok(())
+}
+
+/// Sends a harmless request to a new runner. One that cannot respond could not install its own successor either.
+fn try_runner(program: &Path) -> io::Result<()> {
+    let (mut own, other) = UnixStream::pair()?;
+    own.set_read_timeout(Some(serve::PATIENCE))?;
+    writeln!(
+        own,
+        "{}",
+        serde_json::to_string(&Request::Cancel("trial".to_owned()))?
+    )?;
+    let mut child = serve::command(program, "").stdin(OwnedFd::from(other)).spawn()?;
+    let mut response = String::new();
+    let _ = (
+        own.take(4096).read_to_string(&mut response),
+        child.kill(),
+        child.wait(),
+    );
+    response
+        .contains(r#""outcome":"succeeded""#)
+        .then_some(())
+        .ok_or(io::Error::other("it gave no response"))
+}
+
+pub(super) fn remove(name: &str) -> Result<(), String> {
+    if [AGENT, KEYS].contains(&name) {
+        return Err(format!("{name} cannot be removed; install a newer version"));
+    }
+    change(|| {
+        store()
+            .remove(name)
+            .map(|_| name.to_owned())
+            .map_err(|error| explain(&error))
+    })
+}
+
+fn replace_keys(list: &Path, new: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
+    let refuse = |why: &str| Error {
+        next: "pack a newer version, signed by the present and the new keys".to_owned(),
+        ..Error::new(
+            code::TRUST,
+            format!("the trusted keys are unchanged, because {why}"),
+        )
+    };
+    match store().highest(KEYS)? {
+        // The owner may have edited the list since, so a repeated installation leaves it alone.
+        Some(highest) if highest == new.version => return Ok(()),
+        Some(highest) if highest > new.version => {
+            return Err(refuse("an older list could bring back a withdrawn key"));
+        }
+        _ => {}
+    }
+    let file = dir.join(KEYS_FILE);
+    // This proves that somebody has the new keys, so a mistyped key cannot lock everyone out.
+    let proof = Trust::read(&file)?.verify_for_root(new.head());
+    proof.map_err(|error| refuse(&format!("the new list refuses its own bundle: {}", error.message)))?;
+    let written =
+        fs::read(&file).and_then(|text| files::replace(list, &text, Mode::Initial(0o644), Folder::Any));
+    written.map_err(|error| Error::io("write", list, &error))
+}
