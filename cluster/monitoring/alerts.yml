@@ -157,6 +157,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports nodes that cannot offer a capability or bundle.
           runbook: docs/alerts/PalyraNodesDegraded.md
+      - alert: PalyraNodeChecksCritical
+        expr: palyra_node_checks{state="critical"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports nodes whose check {{ $labels.check }} is critical.
+          runbook: docs/alerts/PalyraNodeChecksCritical.md
       - alert: PalyraEmbeddingFailing
         expr: palyra_memory_embedding_failing == 1
         for: 30m

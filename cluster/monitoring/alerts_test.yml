@@ -235,6 +235,18 @@ tests:
               runbook: docs/alerts/PalyraNodesDegraded.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_node_checks{job="palyra",instance="bad",check="disk",state="critical"}', values: 1+0x90}
+      - {series: 'palyra_node_checks{job="palyra",instance="good",check="disk",state="warning"}', values: 1+0x90}
+    alert_rule_test:
+      - alertname: PalyraNodeChecksCritical
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad, check: disk, state: critical}
+            exp_annotations:
+              summary: Replica bad reports nodes whose check disk is critical.
+              runbook: docs/alerts/PalyraNodeChecksCritical.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_backup_kek_unexported{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_backup_kek_unexported{job="palyra",instance="good"}', values: 1+0x90}
       - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="bad"}', values: 5+0x90}
