@@ -1,8 +1,10 @@
 //! Fleet features in combination, as an operator types them, on real agents.
 
 mod faults;
+mod health;
 mod limits;
 mod order;
+mod params;
 mod rights;
 
 use std::ops::Deref;
@@ -94,6 +96,13 @@ impl Site {
     fn await_selection(&self, selector: &str, names: &str) {
         let list = format!("node ls -l '{selector}' | awk 'NR > 1 {{ print $1 }}' | sort | xargs");
         self.repeat(list, |outcome| outcome.code == 0 && outcome.ok() == names);
+    }
+
+    /// Adds entries to the node's capability file, and reloads it.
+    fn define(&self, name: &str, entries: &str) {
+        let path = self.path().join(format!("{name}.toml"));
+        std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + entries).unwrap();
+        self.ok(format!("node reload {name}"));
     }
 
     fn set_policy(&self, rules: &str) {

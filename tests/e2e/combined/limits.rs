@@ -153,3 +153,16 @@ fn schedule_warns_if_its_window_closes_during_a_soak() {
         ))
         .exits(0, "the last wave cannot start");
 }
+
+#[test]
+fn machine_without_updates_does_not_fill_a_wave() {
+    let site = Site::new(3);
+    site.sh(r#"echo '{"upgraded":0,"packages":{}}' >n1/result"#).ok();
+    let entry =
+        "[[capability]]\nname = 'packages.upgrade'\nprogram = 'cat'\nargs = ['result']\neffect = 'once'\n";
+    ["n1", "n2", "n3"]
+        .into_iter()
+        .for_each(|name| site.define(name, entry));
+    let done = site.run("rollout start packages.upgrade --all --waves 1,100% --yes");
+    assert!(done.has("paused*1 failed, 1 pending"), "{done}");
+}

@@ -204,3 +204,28 @@ fn schedule_does_not_downgrade_its_node_and_the_api_warns_of_a_downgrade() {
     ))
     .exits(0, "warnings*will be downgraded from 2*no node has stie=brno");
 }
+
+#[test]
+fn unit_ends_as_the_last_command_asked_and_other_units_are_left_alone() {
+    let mut site = Site::new(1);
+    // The stop is the slowest, so without an order it would finish last.
+    for (verb, delay) in [("stop", 1), ("restart", 0)] {
+        let program =
+            format!("program = '/bin/sh'\nargs = ['-c', 'sleep {delay}; echo {verb}-$0 >>runs', '{{unit}}']");
+        let rest = "effect = 'once'\nparams.unit.pattern = '[a-z.]+'";
+        site.define(
+            "n1",
+            &format!("[[capability]]\nname = 'service.{verb}'\n{program}\n{rest}\n"),
+        );
+    }
+    site.switch_off("n1");
+    let start = |rest: &str| site.run(format!("rollout start --all --yes --no-wait service.{rest}"));
+    start("restart --set unit=cups --name cups").ok();
+    site.retry("rollout pause cups");
+    start("stop --set unit=till.service").ok();
+    start("restart --set unit=till --name last").exits(0, "also changes till");
+    site.switch_on("n1");
+    site.ok("rollout get last --wait");
+    site.ok("rollout resume cups");
+    assert_eq!(site.runs("n1"), "stop-till.service restart-till restart-cups");
+}
