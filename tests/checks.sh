@@ -72,9 +72,10 @@ check long    leader-recover    real recover 60 --target leader
 check long    all-faults        real mix 1800 --nemesis all
 check long    all-scenarios     scenarios
 
-# These run only by name. CI runs the first two, which are parts of suites that take too long without optimisation.
+# These run only by name. CI runs the first three, which are parts of suites that take too long without optimisation.
 check manual  console-basics    suite console form_input_survives
 check manual  api-story         suite api story
+check manual  week-basics       suite week disks services patches root_jobs root_bundles conversion
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
 
@@ -113,6 +114,7 @@ lint_scripts() {
         grep -vE '/(api|console|deploy|egress|kernel|models|observe|readme)/test.sh')
     shellcheck --external-sources "${suites[@]}" tests/{run,steps.sh,checks.sh,released/programs} .ci/{run,rustc} \
         cluster/{lab,lab-packages,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
+        crates/node/src/capability/standard.sh \
         crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
         packaging/{build-agent,build-windows-agent,package-agent,lib.sh,agent/{setup,postinst,prerm,postrm}}
 }
