@@ -109,7 +109,11 @@ fn schedule_starts_a_rollout_at_each_occurrence() {
     let ping = lab.until("schedule get ping", |now| now["started"].as_u64() >= Some(2));
     assert_eq!(
         (&ping["skipped"], &ping["slots"][0]["outcome"]),
-        (&0.into(), &"succeeded".into())
+        (&0.into(), &"failed".into())
+    );
+    assert_eq!(
+        ping["slots"][0]["reason"],
+        "only offline or cordoned nodes missed it"
     );
 }
 

@@ -150,7 +150,7 @@ impl Trust {
             for name in bundles.get_ref() {
                 patterns.push(Pattern::parse(name).map_err(|why| invalid(bundles.span(), why))?);
             }
-            // Whoever signs these two bundles controls the runner, so naming one of them is a grant too.
+            // The signer of either bundle controls the runner, so an entry that names one also grants root for it.
             let granted = patterns
                 .iter()
                 .filter(|it| root || [AGENT, KEYS].contains(&it.0.as_str()));

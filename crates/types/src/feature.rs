@@ -113,7 +113,7 @@ features! {
     OlderBehaviour = 6,
     /// Runs and stored selectors match a node's label `fact.NAME` if there is no fact of that name.
     LabelsNamedLikeFacts = 6,
-    /// Nodes report the states of health checks, and offline nodes do not make a schedule fail.
+    /// Nodes report the states of health checks, and offline nodes do not make a schedule `failing`.
     HealthChecks = 6,
 }
 

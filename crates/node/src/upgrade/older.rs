@@ -97,8 +97,8 @@ fn mirror(data: &DataDir, scratch: &Path) -> Result<(), Box<dyn std::error::Erro
     std::fs::remove_file(scratch.join("node.toml"))?;
     for entry in std::fs::read_dir(data.dir())? {
         let name = entry?.file_name();
-        #[cfg(unix)]
         if name != super::record::DIR && !scratch.join(&name).exists() {
+            #[cfg(unix)]
             std::os::unix::fs::symlink(data.dir().join(&name), scratch.join(&name))?;
         }
     }

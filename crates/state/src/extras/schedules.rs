@@ -131,6 +131,9 @@ pub struct Occurrence {
     /// The work's final state, or why the occurrence was skipped; empty while in progress.
     #[prost(string, tag = "3")]
     pub outcome: String,
+    /// Whether the occurrence failed only because nodes were offline or cordoned.
+    #[prost(bool, tag = "4")]
+    pub only_absent: bool,
 }
 
 /// A time range, inclusive at both ends, in which no occurrence started.
@@ -230,6 +233,14 @@ pub struct Schedule {
 }
 
 impl Schedule {
+    /// The failures since the work last succeeded on every node that could run it.
+    #[must_use]
+    pub fn failures_of_work(&self) -> usize {
+        let mut failed = self.history.iter().rev().filter(|it| it.outcome == "failed");
+        let since_absence = failed.position(|it| it.only_absent);
+        since_absence.unwrap_or(usize::MAX).min(self.failures as usize)
+    }
+
     /// The actor that the schedule's work runs as. It has no real certificate, because schedules outlive certificates.
     #[must_use]
     pub fn actor(&self) -> Actor {

@@ -67,19 +67,32 @@ fn schedule_of_a_rollout_needs_level_5() {
 }
 
 #[test]
-fn offline_node_skips_or_fails_no_occurrence_and_failed_rollouts_pause_the_schedule() {
+fn offline_node_is_no_failure_of_the_work_and_hides_none() {
+    let mut fleet = Fleet::of(2).scheduled(Overlap::Forbid, Pace::unlimited());
+    fleet.detach(1);
+    for (outcome, expected) in [(Outcome::Succeeded, (1, 0)), (Outcome::Failed, (2, 1))] {
+        fleet.fire();
+        fleet.finish(&[0], outcome);
+        fleet.wait(MINUTE);
+        let schedule = tick(&fleet.world);
+        assert_eq!((schedule.failures, schedule.failures_of_work()), expected);
+    }
+}
+
+#[test]
+fn offline_node_skips_no_occurrence_and_failed_rollouts_pause_the_schedule() {
     let mut fleet = Fleet::of(2).scheduled(Overlap::Forbid, Pace::unlimited());
     fleet.fire();
     assert_eq!((&*fleet.it().name, fleet.it().pace.until_ms), ("tick-1", MINUTE));
     fleet.finish(&[0, 1], Outcome::Succeeded);
     fleet.detach(1);
-    for outcome in [Outcome::Succeeded, Outcome::Failed, Outcome::Failed] {
+    for _ in 0..2 {
         fleet.fire();
-        fleet.finish(&[0], outcome);
+        fleet.finish(&[0], Outcome::Succeeded);
     }
-    assert_eq!(fleet.outcomes(), ["succeeded", "succeeded", "failed", ""]);
+    assert_eq!(fleet.outcomes(), ["succeeded", "failed", ""]);
     fleet.wait(MINUTE);
-    assert_eq!(fleet.states(), "failed:error skipped:offline");
+    assert_eq!(fleet.states(), "succeeded skipped:offline");
     assert_eq!(
         (&*tick(&fleet.world).paused, tick(&fleet.world).skipped),
         ("failures in a row: 2", 0)

@@ -309,7 +309,7 @@ impl Checker<'_> {
     }
 
     fn outcome_problem(&self, it: &Schedule) -> Option<Problem> {
-        if it.failures as usize >= IN_A_ROW {
+        if it.failures_of_work() >= IN_A_ROW {
             let fix = format!("fix the cause, then try it: palyra schedule run {}", it.name);
             return Some((format!("its last {} occurrences failed", it.failures), fix));
         }

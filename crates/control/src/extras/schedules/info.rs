@@ -169,6 +169,10 @@ fn slot_info(view: &dyn Read, slot: Occurrence) -> wire::SlotInfo {
     let (outcome, reason) = match slot.work {
         None => ("skipped".to_owned(), slot.outcome),
         Some(_) if slot.outcome.is_empty() => ("started".to_owned(), String::new()),
+        Some(_) if slot.only_absent => (
+            slot.outcome,
+            "only offline or cordoned nodes missed it".to_owned(),
+        ),
         Some(_) => (slot.outcome, String::new()),
     };
     wire::SlotInfo {

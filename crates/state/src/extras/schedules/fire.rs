@@ -181,6 +181,7 @@ fn start(
                     at: occurrence.at,
                     work: Some(id),
                     outcome: String::new(),
+                    only_absent: false,
                 },
             );
             let detail = [
@@ -339,6 +340,7 @@ pub(super) fn count_skipped(txn: &mut Txn<'_>, it: &mut Schedule, at: u64, count
             at,
             work: None,
             outcome,
+            only_absent: false,
         },
     );
     txn.emit(

@@ -1,8 +1,8 @@
 //! Schedules that start a rollout at each occurrence.
 //!
 //! Invariants: such a rollout starts no target after the schedule's next occurrence, so a node that stays offline
-//! neither delays nor fails an occurrence. A rollout that is still paused at that time pauses its schedule. A node
-//! that one rollout has lost keeps its place in the next.
+//! delays no occurrence. A rollout that is still paused at that time pauses its schedule. A node that one rollout has
+//! lost keeps its place in the next.
 
 use super::store::put;
 use super::{Schedule, fire, schedule};
@@ -46,11 +46,14 @@ pub(super) fn on_end(txn: &mut Txn<'_>, ended: &Rollout) {
         fire::pause(txn, &mut it, &reason);
         put(txn, &it.name, Some(&it));
     }
-    let is_fine = cluster::has(txn, Feature::HealthChecks) && rollouts::lacks_only_absent_nodes(txn, ended);
-    let state = if is_fine {
-        rollouts::State::Succeeded
-    } else {
-        ended.state()
-    };
-    fire::on_end(txn, &ended.schedule, ended.id, state.as_str());
+    if cluster::has(txn, Feature::HealthChecks)
+        && rollouts::lacks_only_absent_nodes(txn, ended)
+        && let Some(mut it) = schedule(txn, &ended.schedule).filter(|it| it.current == Some(ended.id))
+    {
+        for occurrence in &mut it.history {
+            occurrence.only_absent |= occurrence.work == Some(ended.id);
+        }
+        put(txn, &it.name, Some(&it));
+    }
+    fire::on_end(txn, &ended.schedule, ended.id, ended.state().as_str());
 }
