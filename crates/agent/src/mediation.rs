@@ -67,7 +67,7 @@ impl Record for QuestionView {
 pub(crate) async fn run(out: Out, verb: Verb) -> Result {
     let (id, folder, allow) = match verb {
         Verb::Ls(folder) => {
-            let pending = list(&folder.dir()).await?;
+            let pending = list(&folder.existing().dir()).await?;
             let items: Vec<QuestionView> = pending.into_iter().map(QuestionView::from).collect();
             out.list(&items, Source::default())?;
             // A table shortens its cells, which could hide the end of a host name.
@@ -82,7 +82,7 @@ pub(crate) async fn run(out: Out, verb: Verb) -> Result {
         Verb::Allow { id, folder } => (id, folder, true),
         Verb::Deny { id, folder } => (id, folder, false),
     };
-    let view = QuestionView::from(decide(&folder.dir(), &id, allow).await?);
+    let view = QuestionView::from(decide(&folder.existing().dir(), &id, allow).await?);
     let word = if allow { "allowed" } else { "denied" };
     out.plain(&view, &format!("{word}: {} ({})\n", view.capability, view.id))
 }

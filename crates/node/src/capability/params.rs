@@ -75,7 +75,8 @@ impl Param {
         let rule = match (&self.one_of, &self.pattern, self.min.zip(self.max)) {
             (Some(all), ..) if all.contains(&text) => return Ok(text.into()),
             (Some(all), ..) => format!("be one of: {}", all.join(", ")),
-            (_, _, Some((min, max))) => match text.parse::<i64>() {
+            // JSON Schema counts 5.0 as an integer.
+            (_, _, Some((min, max))) => match text.strip_suffix(".0").unwrap_or(&text).parse::<i64>() {
                 Ok(number) if (min..=max).contains(&number) => return Ok(number.into()),
                 _ => format!("be a whole number from {min} to {max}"),
             },
