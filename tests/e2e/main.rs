@@ -47,6 +47,7 @@ mod open_url;
 mod operations;
 mod pairing;
 mod policy;
+mod ports;
 mod public;
 mod quic;
 mod receivers;

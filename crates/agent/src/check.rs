@@ -125,6 +125,7 @@ impl From<Reviewed> for CheckedView {
                     (view.program, view.args) = (server.command.path, server.command.args);
                 }
                 Action::McpTool { tool, .. } => view.tool = tool,
+                Action::Port(_) => (view.effect, view.timeout_ms) = (String::new(), 0),
                 Action::Builtin(_) | Action::OpenUrl | Action::Copy { .. } => {}
             }
         }

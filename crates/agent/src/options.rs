@@ -34,6 +34,9 @@ pub(crate) struct Offer {
     /// Limit the sum of this machine's file transfers to a rate, such as 2MB/s, 500k or 10Mbit/s. Default: none
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     transfer_rate: Option<String>,
+    /// List this machine's SSH server as the port `ssh`, for `palyra ssh`. Without a value: 127.0.0.1:22
+    #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "22", value_parser = parse_ssh)]
+    ssh: Option<String>,
     #[command(flatten)]
     keys: Keys,
 }
@@ -67,6 +70,10 @@ fn parse_rate(text: &str) -> std::result::Result<String, &'static str> {
     parsed.map(|_| text.split_whitespace().collect())
 }
 
+fn parse_ssh(text: &str) -> std::result::Result<String, String> {
+    palyra_node::capability::parse_address(text).map(|it| it.to_string())
+}
+
 /// Validates `--lost-after`. The agent receives the text unchanged.
 fn parse_away(text: &str) -> std::result::Result<String, String> {
     palyra_node::parse_lost_after(text).map(|_| text.to_owned())
@@ -83,6 +90,7 @@ impl Offer {
             transport: self.transport,
             link: self.link,
             transfer_rate: self.transfer_rate,
+            ssh: self.ssh,
             ..self.keys.options()
         }
     }
@@ -99,6 +107,7 @@ enum OptionKind {
     Proxy,
     Link,
     TransferRate,
+    Ssh,
     /// `--trusted-keys` and `--allow-writable-keys`
     TrustedKeys,
     /// The worker configuration file, given with `palyra worker run --config`
@@ -135,6 +144,7 @@ impl Relaunch {
                 OptionKind::Link => before.link = None,
                 OptionKind::TransferRate => before.transfer_rate = None,
                 OptionKind::TrustedKeys => (before.trusted_keys, before.allow_writable_keys) = (None, None),
+                OptionKind::Ssh => before.ssh = None,
                 OptionKind::Worker => before.worker = None,
                 OptionKind::All => before = Options::default(),
             }

@@ -144,9 +144,9 @@ pub fn main() -> ExitCode {
         endpoint: line.endpoint,
     };
     program::run(line.output, hint::data_dir(&matches), async {
-        if line.output == Format::Csv {
+        if matches!(line.output, Format::Csv | Format::Ansible) {
             return Err(Failure::usage(
-                "this program prints no CSV",
+                "this program prints no CSV and no inventory",
                 "use -o json or -o jsonl",
             ));
         }

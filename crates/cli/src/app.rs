@@ -27,6 +27,7 @@ use args::{Cli, Command};
 pub(crate) fn main() -> ExitCode {
     complete::answer();
     let mut words: Vec<OsString> = std::env::args_os().collect();
+    nouns::ssh::protect_options(&mut words);
     args::uniform::move_yes(&mut words);
     let matches = args::tree().try_get_matches_from(&words).unwrap_or_else(|error| {
         program::exit_with(&args::uniform::with_rm_tip(
@@ -95,6 +96,16 @@ async fn run(cli: Cli) -> Result {
         return Err(Failure::usage(
             "only `palyra rollout results ROLLOUT` prints CSV",
             "use -o json or -o jsonl",
+        ));
+    }
+    let has_inventory = matches!(
+        cli.command,
+        Command::Core(nouns::Command::Node(nouns::node::Verb::Ls(_)))
+    );
+    if global.output == output::Format::Ansible && !has_inventory {
+        return Err(Failure::usage(
+            "only `palyra node ls` prints an inventory",
+            "use -o json or -o yaml",
         ));
     }
     match cli.command {

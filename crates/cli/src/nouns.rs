@@ -10,6 +10,7 @@ pub(crate) mod browser;
 pub(crate) mod bundle;
 pub(crate) mod ca;
 pub(crate) mod cluster;
+pub(crate) mod connection;
 pub(crate) mod console;
 pub(crate) mod debug;
 pub(crate) mod device;
@@ -28,6 +29,7 @@ pub(crate) mod rollout;
 pub(crate) mod run;
 pub(crate) mod secret;
 pub(crate) mod setup;
+pub(crate) mod ssh;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod vault;
@@ -44,6 +46,15 @@ crate::shared::registry::commands! {
         /// Enrol new machines with pairing codes and tickets
         #[command(subcommand)]
         Pairing(pairing::Verb) => pairing::run,
+        /// Run the system's ssh to a node, through the cluster
+        #[command(after_help = "Example:\n  palyra ssh root@till-1\n  palyra ssh -t till-1 sudo journalctl -f")]
+        Ssh(ssh::Ssh) => ssh::run,
+        /// Print the settings with which ssh, scp, rsync and editors reach NODE.palyra
+        #[command(after_help = "Example:\n  palyra ssh-config >> ~/.ssh/config")]
+        SshConfig(ssh::Route) => ssh::config,
+        /// List and close connections to ports, or ask for their approval
+        #[command(subcommand, alias = "connections")]
+        Connection(connection::Verb) => connection::run,
     }
     "Work" {
         /// List, follow and cancel jobs (calls of a capability on a node)

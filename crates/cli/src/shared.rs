@@ -9,6 +9,7 @@ pub(crate) mod describe;
 pub(crate) mod dry_run;
 pub(crate) mod features;
 pub(crate) mod files;
+pub(crate) mod forward;
 pub(crate) mod global;
 pub(crate) mod input;
 pub(crate) mod labels;

@@ -1,4 +1,4 @@
-//! Byte streams between an operator and a node: [`Client::connect_run`] opens one, and [`accept`] is the node's end.
+//! Byte streams between an operator and a node: [`Client::connect_to`] opens one, and [`accept`] is the node's end.
 //!
 //! Each end has its own TLS connection to one replica, which copies the bytes (`proto/stream.proto`). A client with a
 //! token upgrades an HTTP request instead. A stream that is cut fails the next read, so it never looks complete.
@@ -6,12 +6,13 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use palyra_pki::Address;
 use palyra_pki::tls::{ALPN_H2, ALPN_REPLICA, ALPN_STREAM};
-use palyra_proto::stream::v1::{Accept, Dial, Hello, RunPort, Target, Welcome, hello, target};
+use palyra_proto::stream::v1::{Accept, Dial, Hello, NodePort, RunPort, Target, Welcome, hello, target};
 use prost::Message as _;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -32,12 +33,16 @@ pub const COPY_BUFFER: usize = 64 * 1024;
 const WELCOME_MAX: usize = 16 * 1024;
 /// How long an operator waits for `Welcome`. The replica itself waits 5 s for the node.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(10);
+/// Likewise for a node's port. The replica waits up to 37 s for a node on a slow link.
+const PORT_TIMEOUT: Duration = Duration::from_secs(42);
 /// The mean delay between two rounds over all replicas, in milliseconds.
 const PAUSE_MS: u64 = 200;
 /// How often a node tries each of its endpoints. A load balancer may lead to another replica each time.
 const ROUNDS: usize = 6;
 /// How long a node tries to reach the replica. The ticket has expired by then.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long one direction of a copy continues after a write in the other has failed.
+const LAST_BYTES: Duration = Duration::from_secs(1);
 /// The idle time before a TCP keep-alive probe, and between probes, in seconds.
 const KEEPALIVE_SECONDS: u32 = 10;
 
@@ -57,8 +62,43 @@ impl ByteStream {
         &self.welcome.stream_id
     }
 
+    /// Copies between this stream and a socket until both directions have closed. If one end replies and then resets
+    /// its connection, as a web server does to refuse an upload, the reply is still delivered.
+    ///
+    /// # Errors
+    /// The stream was cut, or the socket failed.
+    pub async fn copy_with(&mut self, socket: &mut tokio::net::TcpStream) -> io::Result<()> {
+        let ((mut from_socket, mut to_socket), (mut from_stream, mut to_stream)) =
+            (socket.split(), tokio::io::split(self));
+        let has_failed = AtomicBool::new(false);
+        let sending = copy(&mut from_socket, &mut to_stream, &has_failed);
+        tokio::try_join!(sending, copy(&mut from_stream, &mut to_socket, &has_failed)).map(drop)
+    }
+
     pub(crate) fn into_parts(self) -> (Box<Tls>, Welcome) {
         (self.tls, self.welcome)
+    }
+}
+
+async fn copy(
+    from: &mut (dyn AsyncRead + Send + Unpin),
+    to: &mut (dyn AsyncWrite + Send + Unpin),
+    has_failed: &AtomicBool,
+) -> io::Result<()> {
+    let mut buffer = vec![0; COPY_BUFFER];
+    loop {
+        let written = match from.read(&mut buffer).await? {
+            // A socket reports its reset once. If a write got that error, the read sees what looks like a normal end.
+            0 if has_failed.load(Relaxed) => return Err(io::ErrorKind::ConnectionReset.into()),
+            // If the receiver has reset its connection, the other direction reports that after its last bytes.
+            0 => return to.shutdown().await.or(Ok(())),
+            length => to.write_all(&buffer[..length]).await.and(to.flush().await),
+        };
+        if written.is_err() {
+            has_failed.store(true, Relaxed);
+            sleep(LAST_BYTES).await;
+            return written;
+        }
     }
 }
 
@@ -86,7 +126,9 @@ impl AsyncWrite for ByteStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tls).poll_shutdown(cx)
+        // Many proxies close both directions at the first FIN, so only TLS announces the end.
+        self.tls.get_mut().1.send_close_notify();
+        Pin::new(&mut self.tls).poll_flush(cx)
     }
 }
 
@@ -103,6 +145,18 @@ impl Client {
         self.connect_to(Target { kind }).await
     }
 
+    /// Opens a stream to a port that a node lists, given the node's name or id and the port's name.
+    ///
+    /// # Errors
+    /// See [`Client::connect_to`].
+    pub async fn connect_node(&self, node: &str, port: &str) -> Result<ByteStream, Error> {
+        let kind = Some(target::Kind::Node(NodePort {
+            node: node.to_owned(),
+            name: port.to_owned(),
+        }));
+        self.connect_to(Target { kind }).await
+    }
+
     /// Opens a stream to `target`. Tries the next replica if one is down or full, or if the node cannot reach it.
     ///
     /// # Errors
@@ -110,13 +164,18 @@ impl Client {
     pub async fn connect_to(&self, target: Target) -> Result<ByteStream, Error> {
         let (pool, since) = (self.pool(), Instant::now());
         let deadline = since + self.timeout();
+        let patience = if let Some(target::Kind::Node(_)) = target.kind {
+            PORT_TIMEOUT
+        } else {
+            WELCOME_TIMEOUT
+        };
         let caller = pool.stream_caller(hello::Body::Open(target));
         let mut outcome = RetryOutcome::default();
         loop {
             // A full replica, or one that the node cannot reach, would give the same response in the next round.
             let mut may_change = false;
             for (index, address) in pool.ordered_addresses() {
-                let until = deadline.min(Instant::now() + crate::link::stretch(WELCOME_TIMEOUT));
+                let until = deadline.min(Instant::now() + crate::link::stretch(patience));
                 match caller.call(&address, until).await {
                     Ok(stream) => {
                         pool.prefer(index);

@@ -15,6 +15,7 @@ pub(crate) const GROUPS: &[(&str, &[Area])] = &[
     ("Machines", &[
         ("nodes", "Nodes", 'n'),
         ("health", "Health", '9'),
+        ("connections", "Connections", '8'),
         ("devices", "Devices", 'd'),
         ("labels", "Labels", 'b'),
         ("keys", "Enrolment keys", 'k'),

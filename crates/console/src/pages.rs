@@ -6,6 +6,7 @@ mod blobs;
 pub(crate) mod browsers;
 mod bundles;
 mod cluster;
+mod connections;
 mod diagnosis;
 pub(crate) mod egress;
 mod files;
@@ -49,6 +50,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("devices", "") => nodes::devices(visit, view).await,
         ("nodes" | "devices", id) => node::page(visit, id).await,
         ("health", "") => health::page(visit, view).await,
+        ("connections", "") => connections::page(visit, view).await,
         ("labels", "") => labels::page(visit, view).await,
         ("bundles", "") => bundles::page(visit, view).await,
         ("jobs", "") => jobs::list(visit, view).await,

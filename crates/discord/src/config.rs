@@ -20,7 +20,7 @@ use crate::{Result, locked};
 const API_PORT: u16 = 7440;
 /// The longest address of the console. Links to it must fit into every message.
 const CONSOLE_MAX: usize = 100;
-const SUBJECTS: [&str; 4] = ["grant", "schedule", "rollout", "pairing"];
+const SUBJECTS: [&str; 5] = ["grant", "schedule", "rollout", "pairing", "connection"];
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -84,7 +84,8 @@ fn discord_api() -> String {
 }
 
 fn all_subjects() -> Vec<String> {
-    SUBJECTS.map(str::to_owned).to_vec()
+    // A channel approves connections only if it names that subject.
+    SUBJECTS.map(str::to_owned)[..4].to_vec()
 }
 
 fn parse_id(text: &str) -> std::result::Result<String, String> {

@@ -10,7 +10,9 @@ mod load;
 mod mcp;
 pub(crate) mod measure;
 mod params;
+pub(crate) mod port;
 mod program;
+mod retry;
 mod review;
 pub(crate) mod standard;
 
@@ -34,6 +36,7 @@ pub(crate) use load::{Fault, load_usable};
 pub use mcp::McpServer;
 pub use measure::MEASURE;
 pub use params::Params;
+pub use port::{Port, parse_address};
 pub(crate) use program::look_up;
 pub use review::{Reviewed, review};
 pub use standard::standard_call;
@@ -119,6 +122,8 @@ pub enum Action {
         /// The directories that the owner has listed; at least one.
         directories: Vec<Directory>,
     },
+    /// A `[[port]]` entry.
+    Port(Port),
     /// An `[[mcp]]` entry. It is not offered itself: the capabilities of its tools take their options from it.
     McpServer(McpServer),
     /// A call of one tool of an MCP server.
@@ -251,6 +256,8 @@ struct File {
     mcp: Vec<Spanned<mcp::ServerEntry>>,
     #[serde(default)]
     check: Vec<Spanned<health::CheckEntry>>,
+    #[serde(default)]
+    port: Vec<Spanned<port::PortEntry>>,
 }
 
 /// How the agent reads a program's standard output.
@@ -308,10 +315,15 @@ struct Entry {
     check: Option<Box<health::CheckEntry>>,
     #[serde(skip)]
     mcp: Option<mcp::Keys>,
+    #[serde(skip)]
+    port: Option<Box<port::PortEntry>>,
 }
 
 /// Builds the capability for an entry of any kind in `file`.
 fn check(mut entry: Entry, file: &Path) -> Result<Capability, String> {
+    if let Some(port) = entry.port {
+        return port.check();
+    }
     if let Some(check) = entry.check {
         let (entry, every) = check.expand()?;
         let program = check_program(entry, file)?;
@@ -417,7 +429,7 @@ fn check_program(mut entry: Entry, file: &Path) -> std::result::Result<Capabilit
     if entry.queue_limit == Some(0) || queue_limit > MAX_QUEUE {
         return Err(format!("`queue_limit` must be between 1 and {MAX_QUEUE}"));
     }
-    let retry = check_retry(&entry)?;
+    let retry = retry::check(&entry)?;
     let grace = entry.grace.as_deref().map_or(Ok(DEFAULT_GRACE), parse_duration)?;
     if grace > MAX_GRACE {
         return Err("`grace` must be at most 30s".to_owned());
@@ -519,49 +531,6 @@ fn check_texts(entry: &Entry) -> std::result::Result<(), String> {
         return Err("an argument holds a NUL character".to_owned());
     }
     Ok(())
-}
-
-fn check_retry(entry: &Entry) -> std::result::Result<Retry, String> {
-    let Some(attempts) = entry.attempts else {
-        if entry.backoff.is_some() || entry.retry_on.is_some() {
-            return Err("`backoff` and `retry_on` need `attempts`".to_owned());
-        }
-        return Ok(Retry::default());
-    };
-    if !(1..=MAX_ATTEMPTS).contains(&attempts) {
-        return Err(format!("`attempts` must be between 1 and {MAX_ATTEMPTS}"));
-    }
-    if attempts > 1 && entry.effect == Some(Effect::Once) {
-        return Err("a capability with the effect `once` is never retried: remove `attempts`".to_owned());
-    }
-    let backoff = entry
-        .backoff
-        .as_deref()
-        .map_or(Ok(DEFAULT_BACKOFF), parse_duration)?;
-    if backoff > MAX_BACKOFF {
-        return Err("`backoff` must be at most 1h".to_owned());
-    }
-    let on = entry.retry_on.clone().unwrap_or_default();
-    let plain = |code: &String| {
-        !code.is_empty()
-            && code.len() <= MAX_NAME
-            && code
-                .bytes()
-                .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
-    };
-    if on.len() > MAX_RETRY_ON || entry.retry_on.as_ref().is_some_and(Vec::is_empty) {
-        return Err(format!("`retry_on` must name 1 to {MAX_RETRY_ON} error codes"));
-    }
-    if let Some(bad) = on.iter().find(|code| !plain(code)) {
-        return Err(format!(
-            "{bad:?} in `retry_on` is not an error code, session_lost or failed"
-        ));
-    }
-    Ok(Retry {
-        attempts,
-        backoff,
-        on,
-    })
 }
 
 fn check_name(name: &str) -> std::result::Result<(), String> {

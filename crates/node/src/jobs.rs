@@ -113,7 +113,7 @@ impl Running {
 
 /// The jobs that this node holds.
 pub(crate) struct Jobs {
-    runner: Arc<Runner>,
+    pub(crate) runner: Arc<Runner>,
     ledger: Arc<Mutex<Ledger>>,
     held: BTreeMap<String, State>,
     tasks: JoinSet<()>,

@@ -55,6 +55,8 @@ pub enum Format {
     Name,
     /// Comma-separated values. Only for `palyra rollout results`
     Csv,
+    /// An inventory for Ansible. Only for `palyra node ls`
+    Ansible,
 }
 
 impl Format {
@@ -326,7 +328,9 @@ impl Out {
             )),
             Format::Yaml => self.write(&format!("---\n{}", yaml(item)?)),
             Format::Name => self.write(&name_line(&item.key())),
-            Format::Json | Format::Jsonl | Format::Toml | Format::Csv => self.write(&json_line(item)?),
+            Format::Json | Format::Jsonl | Format::Toml | Format::Csv | Format::Ansible => {
+                self.write(&json_line(item)?)
+            }
         }
     }
 
@@ -335,7 +339,9 @@ impl Out {
             Format::Yaml => yaml(item),
             Format::Jsonl => json_line(item),
             Format::Toml => toml_text(item),
-            Format::Table | Format::Wide | Format::Json | Format::Name | Format::Csv => pretty(item),
+            Format::Table | Format::Wide | Format::Json | Format::Name | Format::Csv | Format::Ansible => {
+                pretty(item)
+            }
         }
     }
 
@@ -374,7 +380,7 @@ pub fn note(text: &str) {
 
 /// Prints a failure on standard error.
 pub fn report(failure: Failure, format: Format) {
-    let is_text = format.is_table() || format == Format::Csv;
+    let is_text = format.is_table() || matches!(format, Format::Csv | Format::Ansible);
     let Some(text) = failure.render(!is_text) else {
         return;
     };

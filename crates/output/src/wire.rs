@@ -77,7 +77,9 @@ impl Out {
             )),
             Format::Name => Ok(rows.map(|row| name_line(&row[0])).collect()),
             Format::Jsonl => items.iter().map(json_line).collect(),
-            Format::Json | Format::Yaml | Format::Toml | Format::Csv => self.render(&List { items, source }),
+            Format::Json | Format::Yaml | Format::Toml | Format::Csv | Format::Ansible => {
+                self.render(&List { items, source })
+            }
         }
     }
 }

@@ -37,6 +37,12 @@ const STACK: usize = 64 * 1024 * 1024;
 static VALIDATOR: LazyLock<Validator> =
     LazyLock::new(|| Validator::new(SCHEMA.parse::<Schema>().expect("the schema is valid")));
 
+/// The schema of release 0.3, which ends before `connect`. A rule that was valid then stays valid.
+static OLDER_VALIDATOR: LazyLock<Validator> = LazyLock::new(|| {
+    let older = SCHEMA.split("action connect ").next().unwrap_or_default();
+    Validator::new(older.parse::<Schema>().expect("the schema is valid"))
+});
+
 /// The names of the schema's types, parsed once.
 static TYPES: LazyLock<[EntityTypeName; 6]> = LazyLock::new(|| {
     ["Role", "Operator", "Token", "Node", "OperatorLabels", "Action"]
@@ -52,6 +58,8 @@ pub enum Action {
     Run,
     /// The files of another operator's job are downloaded.
     ReadFiles,
+    /// A connection to a port of a node is opened.
+    Connect,
 }
 
 impl Action {
@@ -62,6 +70,7 @@ impl Action {
             Action::Invoke => "invoke",
             Action::Run => "run",
             Action::ReadFiles => "read_files",
+            Action::Connect => "connect",
         }
     }
 }
@@ -77,7 +86,7 @@ pub struct Request<'a> {
     pub role: &'a str,
     /// The action.
     pub action: Action,
-    /// The capability or the tool.
+    /// The capability, tool or port.
     pub name: &'a str,
     /// For [`Action::Invoke`]: the number of nodes in the job's rollout, or 1 for a single job.
     pub targets: u32,
@@ -181,11 +190,29 @@ impl Policy {
     pub fn validate(&self) -> Result<Vec<String>, String> {
         stacker::grow(STACK, || {
             let result = VALIDATOR.validate(&self.rules, ValidationMode::Strict);
-            if let Some(error) = result.validation_errors().min_by_key(|error| offset_of(*error)) {
+            let older = OLDER_VALIDATOR.validate(&self.rules, ValidationMode::Strict);
+            let (errors, of_connect): (Vec<_>, Vec<_>) = result.validation_errors().partition(|error| {
+                older
+                    .validation_errors()
+                    .any(|it| it.policy_id() == error.policy_id())
+            });
+            if let Some(error) = errors.into_iter().min_by_key(|error| offset_of(*error)) {
                 return Err(describe(&self.text, error));
             }
             let warnings = result.validation_warnings();
-            Ok(warnings.map(|warning| describe(&self.text, warning)).collect())
+            let failing = of_connect
+                .into_iter()
+                .filter(|it| !self.is_permit(it.policy_id()));
+            let failing = failing.map(|it| {
+                format!(
+                    "this rule may fail for a connection, and so deny it: {}",
+                    describe(&self.text, it)
+                )
+            });
+            Ok(warnings
+                .map(|warning| describe(&self.text, warning))
+                .chain(failing)
+                .collect())
         })
     }
 
@@ -233,8 +260,23 @@ impl Policy {
         let (request, entities) = to_cedar(request)?;
         let response = Authorizer::new().is_authorized(&request, &self.rules, &entities);
         let diagnostics = response.diagnostics();
+        // A rule for every action, such as `permit (principal, action, resource)`, must open neither other people's
+        // files nor a port.
+        let counts = |id: &PolicyId| {
+            let names_it = |rule: &cedar_policy::Policy| {
+                rule.entity_literals()
+                    .iter()
+                    .any(|it| Some(it) == request.action())
+            };
+            !matches!(action, Action::ReadFiles | Action::Connect)
+                || !self.is_permit(id)
+                || self.rules.policy(id).is_some_and(names_it)
+        };
         let failures = diagnostics
             .errors()
+            .filter(|AuthorizationError::PolicyEvaluationError(it)| {
+                action != Action::Connect || counts(it.policy_id())
+            })
             .map(|AuthorizationError::PolicyEvaluationError(error)| {
                 (self.name_of(error.policy_id()), error.inner().to_string())
             });
@@ -246,18 +288,9 @@ impl Policy {
             });
         }
         let is_permitted = response.decision() == cedar_policy::Decision::Allow;
-        // A rule for every action, such as `permit (principal, action, resource)`, must not open other people's files.
-        let counts = |id: &&PolicyId| {
-            let names_it = |rule: &cedar_policy::Policy| {
-                rule.entity_literals()
-                    .iter()
-                    .any(|it| Some(it) == request.action())
-            };
-            !is_permitted || action != Action::ReadFiles || self.rules.policy(id).is_some_and(names_it)
-        };
         let mut rules: Vec<String> = diagnostics
             .reason()
-            .filter(counts)
+            .filter(|id| counts(id))
             .map(|id| self.name_of(id))
             .collect();
         rules.sort();
@@ -266,6 +299,12 @@ impl Policy {
             rules,
             error: None,
         })
+    }
+
+    fn is_permit(&self, id: &PolicyId) -> bool {
+        self.rules
+            .policy(id)
+            .is_some_and(|it| it.effect() == cedar_policy::Effect::Permit)
     }
 
     fn name_of(&self, id: &PolicyId) -> String {
@@ -316,6 +355,7 @@ fn to_cedar(request: &Request<'_>) -> Result<(cedar_policy::Request, Entities), 
             vec![pair("capability", request.name), ("targets".to_owned(), targets)]
         }
         Action::Run => vec![pair("tool", request.name)],
+        Action::Connect => vec![pair("port", request.name)],
     })?;
     let action = uid(action, request.action.as_str());
     Ok((

@@ -6,6 +6,10 @@ const ALL: &str = "permit (principal, action, resource);";
 
 /// Evaluates the policy for the operator `ann` invoking `echo` on the node `web-1` in zone `b`.
 fn decide(text: &str, token: &str) -> Decision {
+    decide_for(Action::Invoke, text, token)
+}
+
+fn decide_for(action: Action, text: &str, token: &str) -> Decision {
     let policy = Policy::parse(text).unwrap();
     policy.validate().unwrap();
     let site = ("site".to_owned(), "oslo".to_owned());
@@ -14,7 +18,7 @@ fn decide(text: &str, token: &str) -> Decision {
         operator: "ann",
         token,
         role: "operator",
-        action: Action::Invoke,
+        action,
         name: "echo",
         node_id: "N",
         node_name: "web-1",
@@ -126,4 +130,32 @@ fn policy_examples_in_docs_are_valid() {
     for example in examples {
         assert_eq!(Policy::parse(example).unwrap().validate(), Ok(Vec::new()));
     }
+}
+
+#[test]
+fn older_rule_stays_valid_and_never_permits_a_connection() {
+    let named =
+        r#"permit (principal, action == Action::"connect", resource) when { context.port == "echo" };"#;
+    let older =
+        r#"(principal, action, resource) when { action == Action::"run" || context.capability == "x" };"#;
+    for (text, allowed, warnings) in [
+        (ALL.to_owned(), false, 0),
+        (named.to_owned(), true, 0),
+        (format!("{named} permit {older}"), true, 0),
+        (format!("{named} forbid {older}"), false, 1),
+        (format!("{named} forbid (principal, action, resource);"), false, 0),
+    ] {
+        assert_eq!(decide_for(Action::Connect, &text, "").allowed, allowed, "{text}");
+        assert_eq!(
+            Policy::parse(&text).unwrap().validate().unwrap().len(),
+            warnings,
+            "{text}"
+        );
+    }
+    assert!(
+        Policy::parse(&named.replace("port", "tool"))
+            .unwrap()
+            .validate()
+            .is_err()
+    );
 }

@@ -220,6 +220,9 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::history_record("history.record")]
 #[bench::health_silence("health.silence")]
 #[bench::health_unsilence("health.unsilence")]
+#[bench::ports_request_access("ports.request_access")]
+#[bench::ports_cut("ports.cut")]
+#[bench::ports_abandon("ports.abandon")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

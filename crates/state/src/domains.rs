@@ -17,6 +17,7 @@ pub mod nodes;
 pub mod ownership;
 pub mod pairing;
 pub mod policy;
+pub mod ports;
 pub mod rights;
 pub mod rollouts;
 pub mod runs;

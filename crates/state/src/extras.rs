@@ -30,6 +30,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     config::hooks::EXTRA,
     history::EXTRA,
     crate::health::EXTRA,
+    crate::ports::EXTRA,
     crate::bundles::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
 ];
@@ -40,6 +41,7 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         .max(tasks::field_level(command))
         .max(models::field_level(command))
         .max(notify::field_level(command))
+        .max(config::field_level(command))
 }
 
 /// Stops a record of one of these features whose operator has lost the right to it, and returns its description.

@@ -33,6 +33,7 @@ mod memory;
 mod models;
 mod notify;
 mod owners;
+mod ports;
 mod props;
 mod public_address;
 mod requests;

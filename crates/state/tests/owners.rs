@@ -184,3 +184,17 @@ fn token_keeps_what_it_made_before_the_upgrade() {
     world.accept(ci.clone(), upload);
     world.accept(ci, remove("1"));
 }
+
+#[test]
+fn only_its_owner_or_an_admin_closes_a_connection() {
+    crate::ports::play(
+        &mut crate::rights::cluster_at(limits::FEATURE_LEVEL),
+        "ann ports.open
+        ann access.create_token name=ci role=operator connect=1
+        ann/token:ci ports.cut => ForeignConnection
+        root access.remove_operator name=ann
+        root access.add_operator name=ann role=operator cert=ann2
+        ann/ann2 ports.cut => ForeignConnection
+        bob ports.cut",
+    );
+}

@@ -15,7 +15,12 @@ use crate::script::parse;
 /// Applies one line of a script, which must be accepted.
 #[track_caller]
 fn run(world: &mut World, line: &str) -> Applied {
-    let (actor, command, _) = parse(world, line);
+    // An admin's token can make every kind of record.
+    let connects = line.contains("issue=1") && cluster::has(&world.state, palyra_state::Feature::Ports);
+    let (actor, command, _) = parse(
+        world,
+        &format!("{line}{}", if connects { " connect=1" } else { "" }),
+    );
     world.accept(actor, command)
 }
 
@@ -24,7 +29,7 @@ fn actor(world: &mut World, who: &str) -> Actor {
 }
 
 /// A cluster with the admins root, ann and bob, an offline node and a model.
-fn cluster_at(level: u32) -> World {
+pub(crate) fn cluster_at(level: u32) -> World {
     let mut world = World::born();
     world.raise_level(level);
     world.pair("n0");
@@ -90,6 +95,8 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
             return "ops".to_owned();
         }
         Kind::Silence => "ME health.silence",
+        Kind::Connection => "ME ports.open",
+        Kind::PortAccess => "root ports.guard\n ME ports.request_access",
         Kind::Grant => "ME approvals.create_grant grant=it run=run tool=sum approval=asked",
         Kind::Job => "ME dispatch.submit id=it device=n0 capability=echo timeout=86400000",
         Kind::Run => {
@@ -143,6 +150,10 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
         Kind::PairingRequest => !pairing::pending(state, now).is_empty(),
         Kind::Schedule | Kind::ResumedSchedule => tick(world).paused.is_empty(),
         Kind::Silence => !palyra_state::health::silences(state, now).is_empty(),
+        Kind::Connection => !palyra_state::ports::connection(state, id).unwrap().is_revoked,
+        Kind::PortAccess => {
+            approvals::approval(state, id).unwrap().state() == approvals::ApprovalState::Pending
+        }
         Kind::Receiver => kit::notify::ops(world).is_active(),
         Kind::Grant => grant_status(id) == GrantState::Pending,
         Kind::Job => !dispatch::dispatch(state, id).unwrap().state().is_terminal(),
@@ -351,6 +362,7 @@ fn demoting_an_admin_stops_only_the_work_that_needs_the_admin_role() {
             Kind::JoinToken
                 | Kind::Occurrence
                 | Kind::Receiver
+                | Kind::Connection
                 | Kind::Resumption
                 | Kind::Extension
                 | Kind::ResumedSchedule

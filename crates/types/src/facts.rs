@@ -19,6 +19,9 @@ pub const MCP_FAILING: &str = "mcp_failing";
 /// there are none.
 pub const UNAVAILABLE: &str = "unavailable";
 
+/// The fact that lists the names of the node's ports, separated by spaces. Selectors cannot use it.
+pub const PORTS: &str = "ports";
+
 /// The start of the name of a fact that holds the version of an installed bundle: `bundle.NAME`. These facts have
 /// limits of their own, and an agent reports a change of them at once.
 pub const BUNDLE: &str = "bundle.";

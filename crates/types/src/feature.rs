@@ -115,6 +115,8 @@ features! {
     LabelsNamedLikeFacts = 6,
     /// Nodes report the states of health checks, and offline nodes do not make a schedule `failing`.
     HealthChecks = 6,
+    /// Operators may connect to the ports of nodes, and every open stream has a record.
+    Ports = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

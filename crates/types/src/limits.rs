@@ -269,6 +269,12 @@ pub const SILENCES_OF_OPERATOR: usize = 100;
 pub const SILENCE_MAX: u64 = 90 * DAY;
 /// The longest selector of a silence, in bytes. It fits into a journal row.
 pub const SILENCE_SELECTOR: usize = DETAIL_VALUE;
+/// The maximum number of ports of a node, of an approval and of the approval policy.
+pub const PORTS: usize = 16;
+/// The longest name of a port. The name becomes a label of a host name.
+pub const PORT_NAME: usize = 30;
+/// The maximum number of nodes that one approval of connections names. Each takes 20 bytes.
+pub const ACCESS_NODES: usize = 500;
 /// How long offline nodes get their turn in `node invoke -l` by default. A one-off command should not run days later.
 pub const ONE_OFF_UNTIL: u64 = 10 * MINUTE;
 /// Longest description of a capability.

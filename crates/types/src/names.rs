@@ -44,3 +44,24 @@ pub fn family(capability: &str) -> &'static [&'static str] {
 
 /// The principal of a budget that gives each operator an allowance of their own.
 pub const EACH: &str = "*";
+
+/// The port that `palyra ssh` uses.
+pub const SSH_PORT: &str = "ssh";
+/// In the approval policy, the word for every port.
+pub const ALL_PORTS: &str = "all";
+/// In the approval policy, the word for no port.
+pub const NO_PORTS: &str = "off";
+/// The rule of [`is_port`], for errors.
+pub const PORT_RULE: &str =
+    "a port's name starts with a letter, has up to 30 of a-z 0-9 _ -, and is not all, off or none";
+
+/// Whether this is a valid name for a port of a node.
+#[must_use]
+pub fn is_port(name: &str) -> bool {
+    name.len() <= crate::limits::PORT_NAME
+        && name.starts_with(|first: char| first.is_ascii_lowercase())
+        && name
+            .bytes()
+            .all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
+        && ![ALL_PORTS, NO_PORTS, "none"].contains(&name)
+}

@@ -166,7 +166,9 @@ fn with_node_groups(node: Tree) -> Tree {
 fn groups() -> Vec<(&'static str, Vec<String>)> {
     let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
     for (title, names) in [nouns::GROUPS, extras::GROUPS, GROUPS].concat() {
-        let names = names.iter().map(|name| name.to_lowercase());
+        let names = names
+            .iter()
+            .map(|name| name.to_lowercase().replace("sshconfig", "ssh-config"));
         match groups.iter_mut().find(|group| group.0 == title) {
             Some(group) => group.1.extend(names),
             None => groups.push((title, names.collect())),

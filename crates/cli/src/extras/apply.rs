@@ -145,6 +145,8 @@ impl Input {
         for object in &request.objects {
             if let Some(Spec::Receiver(receiver)) = &object.spec {
                 crate::shared::features::require_for_receiver(client, receiver).await?;
+            } else if let Some(Spec::ApprovalPolicy(policy)) = &object.spec {
+                crate::shared::features::require_for_approvals(client, policy).await?;
             }
         }
         if files.origins.iter().any(|origin| !origin.missing.is_empty()) {

@@ -91,7 +91,7 @@ pub(crate) struct List {
         value_name = "SUBJECT",
         default_value = "",
         hide_default_value = true,
-        value_parser = one_of(&["pairing", "grant", "schedule", "rollout"])
+        value_parser = one_of(&["pairing", "grant", "schedule", "rollout", "connection"])
     )]
     subject: String,
     #[command(flatten)]
@@ -259,6 +259,7 @@ async fn withdraw(global: &Global, client: &Client, id: String, reason: String, 
     if !yes {
         let effect = match view.subject.as_str() {
             "rollout" => "and the rollout will be cancelled",
+            "connection" => "and its connections will be closed",
             _ => "together with its unused grants",
         };
         let what = format!("{}: the approval will be withdrawn, {effect}", view.title);

@@ -1,9 +1,12 @@
 //! `palyra node`: the operators' commands for the fleet, and those of `palyra_agent` for this machine's agent.
 
+mod connect;
 mod copy;
 mod health;
+mod inventory;
 pub(crate) mod invoke;
 mod label;
+mod proxy;
 mod reload;
 mod rename;
 mod upgrade;
@@ -11,14 +14,15 @@ pub(crate) mod view;
 
 use clap::{Args, Subcommand};
 use palyra_client::Client;
-use palyra_proto::node::v1::{GetNodeRequest, ListNodesRequest};
+use palyra_proto::node::v1::{GetNodeRequest, ListNodesRequest, NodeInfo};
 
 use super::device::revoke;
 use crate::shared::bulk::{self, SELECTED, Selection};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::labels;
-use crate::shared::output::{Out, note};
+use crate::shared::output::{Format, Out, note};
+use crate::shared::pages::Part;
 use crate::shared::search::{ListFields, Listing, Search};
 use crate::shared::values::one_of;
 use view::NodeView;
@@ -30,7 +34,8 @@ pub(crate) enum Verb {
     #[command(
         visible_alias = "list",
         after_help = "Example:\n  palyra node ls --status online -l site=brno\n  \
-                      palyra node ls --search web --status suspect,offline --sort name\n  palyra node ls -w"
+                      palyra node ls --search web --status suspect,offline --sort name\n  palyra node ls -w\n  \
+                      palyra node ls -o ansible > fleet.yml"
     )]
     Ls(List),
     /// Show one node with its labels, facts and capabilities
@@ -54,6 +59,15 @@ pub(crate) enum Verb {
              session lost or still running"
     )]
     Invoke(Box<invoke::Invoke>),
+    /// Forward a local port to a port that the machine's owner has listed
+    #[command(
+        after_help = "Example:\n  palyra node connect till-1 web --listen 127.0.0.1:8080\n  \
+        palyra node connect till-1 printer --stdio"
+    )]
+    Connect(connect::Connect),
+    /// Run a SOCKS5 proxy to one port of many nodes, with service discovery for Prometheus
+    #[command(after_help = "Example:\n  palyra node proxy metrics --listen 127.0.0.1:9900 -l site=brno")]
+    Proxy(proxy::Options),
     /// Show the health checks that are not ok, the worst first
     #[command(
         after_help = "Example:\n  palyra node health\n  palyra node health till-1\n  \
@@ -175,6 +189,18 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let client = &session.client;
     match verb {
+        Verb::Connect(it) => return connect::run(global, session, it).await,
+        Verb::Proxy(it) => return proxy::run(global, session, it).await,
+        Verb::Ls(list) if out.format == Format::Ansible => {
+            let nodes = list
+                .search
+                .fetch(&list.status, async |asked| page(client, &list, asked).await)
+                .await?;
+            let settings = super::ssh::Route::default().settings(global, &session.name, "%h")?;
+            let (text, warnings) = inventory::render(&nodes, &settings);
+            warnings.iter().for_each(|it| note(&format!("warning: {it}")));
+            out.write(&text)?;
+        }
         Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { node } => describe(client, out, node).await?,
         Verb::Upgrade(upgrade) => upgrade::run(global, client, upgrade).await?,
@@ -204,20 +230,25 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
+async fn page(client: &Client, list: &List, asked: ListFields) -> Result<Part<NodeInfo>> {
+    let selector = list.search.filters.labels.selector();
+    let request = ListNodesRequest {
+        labels: selector.equalities(),
+        status: asked.state,
+        query: asked.query,
+        page: asked.page,
+        read: None,
+    };
+    let mut answer = client.list_nodes(request).await?;
+    answer.nodes.retain(|node| labels::is_selected(&selector, node));
+    Ok((answer.nodes, answer.page, answer.read.into()))
+}
+
 async fn ls(client: &Client, out: Out, list: &List) -> Result {
     let selector = list.search.filters.labels.selector();
     let fetch = async |client: &Client, asked: ListFields| {
-        let request = ListNodesRequest {
-            labels: selector.equalities(),
-            status: asked.state,
-            query: asked.query,
-            page: asked.page,
-            read: None,
-        };
-        let mut answer = client.list_nodes(request).await?;
-        answer.nodes.retain(|node| labels::is_selected(&selector, node));
-        let items = answer.nodes.into_iter().map(NodeView::from).collect();
-        Ok((items, answer.page, answer.read.into()))
+        let (nodes, page, source) = page(client, list, asked).await?;
+        Ok((nodes.into_iter().map(NodeView::from).collect(), page, source))
     };
     let listed = list
         .search

@@ -95,7 +95,7 @@ pub(crate) struct Explain {
     /// The capability that the request would invoke
     #[arg(
         long,
-        required_unless_present = "tool",
+        required_unless_present_any = ["tool", "port"],
         conflicts_with = "tool",
         requires = "node"
     )]
@@ -103,6 +103,9 @@ pub(crate) struct Explain {
     /// The tool that the request would run
     #[arg(long)]
     tool: Option<String>,
+    /// The port that the request would connect to
+    #[arg(long, value_name = "NAME", requires = "node", conflicts_with_all = ["capability", "tool", "targets"])]
+    port: Option<String>,
     /// The target node's name or id. Default: any worker that offers the tool
     #[arg(long, visible_alias = "worker")]
     node: Option<String>,
@@ -226,6 +229,7 @@ async fn explain(global: &Global, client: &Client, args: Explain) -> Result {
         read: None,
         principal: args.principal.unwrap_or_default(),
         capability: args.capability.unwrap_or_default(),
+        port: args.port.unwrap_or_default(),
         tool: args.tool.unwrap_or_default(),
         node: args.node.unwrap_or_default(),
         targets: args.targets.unwrap_or_default(),

@@ -12,7 +12,7 @@ use crate::nouns::approval::require_binding;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::features;
 use crate::shared::global::Global;
-use crate::shared::output::table::{Field, column, yes_no};
+use crate::shared::output::table::{Field, column, wide, yes_no};
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{Format, Record, Source, view};
 
@@ -77,6 +77,22 @@ pub(crate) struct Create {
     /// Forbid the token, and any token or session created with it, to decide approvals. It can still start work
     #[arg(long, conflicts_with = "issue_credentials")]
     no_approve: bool,
+    /// Let the token connect to the ports of nodes, as far as its role and the policies allow
+    #[arg(long)]
+    connect: bool,
+}
+
+impl Create {
+    /// Refuses the options that an older replica would ignore.
+    async fn require_features(&self, client: &palyra_client::Client) -> Result {
+        if self.no_approve {
+            require_binding(client, "--no-approve").await?;
+        }
+        if self.connect {
+            features::require(client, Feature::Ports, "--connect").await?;
+        }
+        Ok(())
+    }
 }
 
 /// The options of `palyra token revoke`.
@@ -98,10 +114,9 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let (client, out) = (&session.client, global.out());
     match verb {
         Verb::Create(create) => {
-            if create.no_approve {
-                require_binding(client, "--no-approve").await?;
-            }
+            create.require_features(client).await?;
             let request = CreateTokenRequest {
+                connect: create.connect,
                 request_id: global.request_id(),
                 name: create.name.or(create.named).unwrap_or_default(),
                 role: create.role.to_string(),
@@ -213,6 +228,7 @@ view! {
         last_used_at: Moment = Moment(info.last_used_at_ms),
         issue_credentials: bool,
         no_approve: bool,
+        connect: bool,
     }
 }
 
@@ -238,6 +254,7 @@ impl TokenView {
             ("expires", self.expires_at.to_text(now)),
             ("last used", self.last_used_at.to_text(now)),
             ("issues credentials", yes_no(self.issue_credentials)),
+            ("connects to ports", yes_no(self.connect)),
         ]
     }
 }
@@ -251,6 +268,7 @@ impl Record for TokenView {
         column("ENDS").cell(|row, now| row.expires_at.to_text(now)),
         column("LAST USED").cell(|row, now| row.last_used_at.to_text(now)),
         column("APPROVES").cell(|row, _| row.approves()),
+        wide("CONNECTS").cell(|row, _| yes_no(row.connect)),
     ];
 
     fn key(&self) -> String {

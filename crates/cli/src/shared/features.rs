@@ -1,6 +1,7 @@
 //! Checks that a cluster has a [`Feature`] before a command uses it, because an older replica would drop the option.
 
 use palyra_client::{Class, Client};
+use palyra_proto::approval::v1::ApprovalPolicy;
 use palyra_proto::notify::v1::CreateReceiverRequest;
 use palyra_types::Feature;
 
@@ -33,6 +34,18 @@ pub(crate) async fn require_for_receiver(client: &Client, it: &CreateReceiverReq
         "a receiver with headers or --proxy-resolves",
     )
     .await
+}
+
+/// Fails if an approval policy requires a second person for connections, and a replica would store it without that.
+pub(crate) async fn require_for_approvals(client: &Client, it: &ApprovalPolicy) -> Result {
+    if it
+        .connections
+        .as_ref()
+        .is_none_or(|it| it == palyra_types::names::NO_PORTS)
+    {
+        return Ok(());
+    }
+    require(client, Feature::Ports, "the approval of connections").await
 }
 
 /// The error for an option that the cluster does not know.

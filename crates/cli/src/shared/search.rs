@@ -134,6 +134,32 @@ impl Search {
             .is_ok_and(|query| query != Query::default())
     }
 
+    fn query(&self, states: &[String]) -> Result<Query> {
+        Ok(Query {
+            sort: self.sort.clone().unwrap_or_default(),
+            descending: self.desc,
+            counts: self.count,
+            ..self.filters.query(states)?
+        })
+    }
+
+    /// Returns a list of nodes, for an output format that the caller prints.
+    pub(crate) async fn fetch<T>(
+        &self,
+        states: &[String],
+        fetch: impl AsyncFn(ListFields) -> Result<Part<T>>,
+    ) -> Result<Vec<T>> {
+        if self.count || self.watch {
+            return Err(Failure::usage(
+                "this output format has neither --count nor --watch",
+                "leave that option out",
+            ));
+        }
+        Ok(gather(&self.query(states)?, Listing::Labelled, self.limit, fetch)
+            .await?
+            .0)
+    }
+
     /// Prints the list, its counts or its changes. Returns the items if it printed a list.
     pub(crate) async fn run<T: Record + Clone>(
         &self,
@@ -143,12 +169,7 @@ impl Search {
         listing: Listing,
         fetch: impl AsyncFn(&Client, ListFields) -> Result<Part<T>>,
     ) -> Result<Option<Vec<T>>> {
-        let query = Query {
-            sort: self.sort.clone().unwrap_or_default(),
-            descending: self.desc,
-            counts: self.count,
-            ..self.filters.query(states)?
-        };
+        let query = self.query(states)?;
         if self.count {
             let (_, page, source) = fetch(
                 client,

@@ -218,6 +218,10 @@ actions! {
         Target::Approval, None, [Input::Fixed("decision", "allow"), SCOPE, REASON],
         "The requested work may start."
         "palyra approval decide {id} --allow --scope {scope} --reason {reason}" => Admitted "approvals";
+    ALLOW_CONNECTIONS "allow-connections" "Allow" "ApprovalService/Decide",
+        Target::Approval, None, [Input::Fixed("decision", "allow"), REASON],
+        "The requester may connect to these ports, from now and for the duration shown."
+        "palyra approval decide {id} --allow --reason {reason}" => Admitted "approvals";
     DENY "deny" "Deny" "ApprovalService/Decide",
         Target::Approval, Some, [Input::Fixed("decision", "deny"), REASON],
         "The requested work does not start."
@@ -268,6 +272,10 @@ actions! {
         Target::Named("check"), None, [Input::Given("node"), Input::Given("selector")],
         "The check causes notifications again. Ending a silence for all nodes ends the check's other silences too."
         "palyra node unsilence {check} --node {node} --selector {selector}" => Back "health";
+    CLOSE_CONNECTION "close-connection" "Close" "ConnectionService/CloseConnection",
+        Target::Named("id"), None, [REASON],
+        "The connection is cut, with any shell or copy in it. Its owner can connect again."
+        "palyra connection close {id} --reason {reason}" => Back "connections";
     LABEL "label" "Label" "BulkService/LabelNodes",
         Target::Selection("node"), None, [Input::Labels, REASON],
         "Write site=oslo to set a label, and site- to remove it. A node cannot override these labels."

@@ -319,7 +319,11 @@ pub(crate) fn request_sections(approval: &ApprovalInfo, expires: Span) -> Vec<Se
         let terms = prompt.terms.iter().enumerate();
         let rows = terms.map(|(at, term)| row![at; [text(&term.name)], [mono(&term.value)]]);
         sections.push(Section::table(
-            "What will run",
+            if approval.subject == "connection" {
+                "What will be allowed"
+            } else {
+                "What will run"
+            },
             &["Setting", "Value"],
             rows.collect(),
         ));

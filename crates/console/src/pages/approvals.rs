@@ -103,7 +103,7 @@ pub(super) async fn four_eyes(visit: &Visit<'_>) -> Result<bool> {
 
 /// Whether the request needs a second operator, and the visitor is the one who made it.
 pub(super) fn is_own(visit: &Visit<'_>, approval: &ApprovalInfo, four_eyes: bool) -> bool {
-    (four_eyes || approval.subject == "rollout")
+    (four_eyes || ["rollout", "connection"].contains(&&*approval.subject))
         && approval.requested_by.trim_start_matches("operator/") == visit.operator
 }
 
@@ -115,6 +115,8 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
     let note = |approval: ApprovalInfo| {
         let (no, yes) = if approval.subject == "pairing" {
             (&action::REJECT, &action::APPROVE)
+        } else if approval.subject == "connection" {
+            (&action::DENY, &action::ALLOW_CONNECTIONS)
         } else {
             (&action::DENY, &action::ALLOW)
         };

@@ -108,7 +108,7 @@ async fn tokens(visit: &Visit<'_>) -> Result<Section> {
         row![given;
             [strong(&token.name)],
             [text(&token.operator)],
-            [text(&token.role), quiet("cannot approve").when(token.no_approve)],
+            [text(&token.role), quiet("cannot approve").when(token.no_approve), quiet("connects").when(token.connect)],
             [time(token.last_used_at_ms)],
             [time(token.expires_at_ms)],
             [revoke.off_if(visit.role < Role::Admin, NOT_YOURS).when(visit.role > Role::Viewer)],

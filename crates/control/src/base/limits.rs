@@ -152,7 +152,8 @@ pub const UPLOADS: (u64, u64) = (1_024, 512);
 /// The limit on live console pages: (total, per caller). Each is rendered at least every five seconds.
 pub const LIVE_PAGES: (u64, u64) = (256, 64);
 /// The limit on byte streams: (total, per caller). Each holds two connections and about 0.5 MiB of buffers.
-pub const STREAMS: (u64, u64) = (512, 128);
+/// Two replicas can carry one caller's scrapes of 500 machines.
+pub const STREAMS: (u64, u64) = (1_024, 256);
 /// The limit on byte streams to one target, such as a run's port. A browser opens six connections to one host.
 pub const STREAMS_PER_TARGET: u64 = 64;
 /// The limit on blob transfers: (total, per caller). Each holds about 0.5 MiB of buffers, and an upload twice that.

@@ -85,6 +85,27 @@ pub(crate) fn device(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     one_device(view, "device", selector, found)
 }
 
+/// Like [`device`], but ignores letter case, as ssh does in host names. For a name, it reads the index of all names.
+pub(crate) fn host(view: &dyn Read, selector: &str) -> Result<Id, Error> {
+    let (mut found, wanted) = (Vec::new(), format!("{selector}\0"));
+    if Id::parse(selector).is_none() {
+        let keys = palyra_state::tables::DEVICES_BY_NAME.suffixes(view, (), usize::MAX);
+        let named = keys
+            .iter()
+            .filter_map(|key| key.split_last_chunk())
+            .filter(|it| it.0.eq_ignore_ascii_case(wanted.as_bytes()));
+        found.extend(named.map(|it| Id::from_bytes(*it.1)));
+        found.retain(|id| {
+            identity::device(view, *id).is_some_and(|it| it.status() == identity::DeviceStatus::Trusted)
+        });
+    }
+    if found.is_empty() {
+        device(view, selector)
+    } else {
+        one_device(view, "device", selector, found)
+    }
+}
+
 /// Returns the only device in `found`. If there are several, the error shows each one's status to tell them apart.
 fn one_device(view: &dyn Read, kind: &'static str, selector: &str, found: Vec<Id>) -> Result<Id, Error> {
     let stands = |id: &Id| match (identity::device(view, *id), nodes::node(view, *id)) {
@@ -224,6 +245,18 @@ pub(crate) fn approval(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     not_empty("id", selector, "name an approval: palyra approval ls")?;
     let found = approvals::approvals_by_prefix(view, selector, SHOWN + 1);
     one("approval", selector, found.into_iter().map(|it| it.id).collect())
+}
+
+/// Resolves an open connection's id, or the start or end of one, to the full id.
+pub(crate) fn connection(view: &dyn Read, selector: &str) -> Result<Id, Error> {
+    let part = selector.trim().to_uppercase();
+    if let Some(id) = Id::parse(&part) {
+        return Ok(id);
+    }
+    not_empty("id", &part, "name a connection: palyra connection ls")?;
+    let mut found = palyra_state::tables::CONNECTIONS.ids(view, (), None, usize::MAX);
+    found.retain(|id| id.to_string().starts_with(&part) || id.to_string().ends_with(&part));
+    one("connection", selector, found)
 }
 
 /// Resolves a grant's id or id prefix to the full id.

@@ -45,6 +45,13 @@ impl ConnectionGuard {
         self.id
     }
 
+    /// Keeps the connection open when a renewal replaces its certificate.
+    pub(crate) fn follow_renewals(&self) {
+        if let Some(connection) = self.registry.live.lock().by_id.get_mut(&self.id) {
+            connection.follows_renewals = true;
+        }
+    }
+
     /// Resolves when the connection must be closed, with the reason. Close the socket, then drop the guard.
     pub async fn closed(&self) -> End {
         let Some((at, end)) = self.leaves else {
@@ -83,6 +90,8 @@ struct Connection {
     refused: bool,
     /// The connection carries a byte stream. These have their own limits, and must not evict a node's session.
     is_stream: bool,
+    /// The connection stays open when a renewal replaces its certificate.
+    follows_renewals: bool,
 }
 
 impl Connection {
@@ -158,6 +167,7 @@ impl Connections {
             close,
             refused: false,
             is_stream: false,
+            follows_renewals: false,
         };
         live.by_id.insert(id, connection);
         Ok(ConnectionGuard {
@@ -199,6 +209,13 @@ impl Connections {
         if all.len() > PER_NODE {
             all[0].close.send_replace(Some(End::Superseded));
         }
+    }
+
+    /// Gives a connection its peer's renewed certificate. Returns false if the connection does not follow renewals.
+    pub(crate) fn renew(&self, id: u64, peer: PeerIdentity) -> bool {
+        let mut live = self.live.lock();
+        let following = live.by_id.get_mut(&id).filter(|it| it.follows_renewals);
+        following.map(|it| it.peer = peer).is_some()
     }
 
     /// Closes one connection.

@@ -61,7 +61,7 @@ impl Policies {
 pub(crate) struct Usage {
     pub(crate) principal: Principal,
     pub(crate) action: Action,
-    /// The capability or the tool.
+    /// The capability, tool or port.
     pub(crate) name: String,
 }
 

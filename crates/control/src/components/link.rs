@@ -75,6 +75,11 @@ impl Link {
             }
             _ => self.interval + OUTAGE,
         };
+        self.stretch(base)
+    }
+
+    /// Returns the timeout on this link for an exchange that may take `base` on a fast one.
+    pub(crate) fn stretch(&self, base: Duration) -> Duration {
         let round_trip_ms = self.usage.round_trip_ms.min(LONGEST_ROUND_TRIP_MS);
         base + Duration::from_millis(round_trip_ms.into()) * ROUND_TRIPS
     }

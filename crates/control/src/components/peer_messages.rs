@@ -154,6 +154,9 @@ pub(crate) enum Answer {
     Dialled(bool),
     #[prost(message, tag = "86")]
     Copies(Box<Copies>),
+    /// The `Dial` was queued, and the node may need this many milliseconds to connect. From feature level 6.
+    #[prost(uint64, tag = "87")]
+    DialledWithin(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]

@@ -2,7 +2,7 @@
 //!
 //! A ticket is random, belongs to one device, can be redeemed once, and is valid only while its [`Ticket`] exists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -41,12 +41,15 @@ pub(crate) struct Expected {
 #[derive(Default)]
 pub(crate) struct Streams {
     tickets: Mutex<BTreeMap<Bytes, Expected>>,
+    /// The streams whose end this process will record.
+    pub(crate) live: Mutex<BTreeSet<Id>>,
     pub(crate) bytes_to_nodes: AtomicU64,
     pub(crate) bytes_from_nodes: AtomicU64,
 }
 
-/// An issued ticket. Dropping it invalidates the ticket.
+/// An issued ticket. Dropping it invalidates the ticket, and takes its stream out of [`Streams::live`].
 pub(crate) struct Ticket {
+    stream_id: Id,
     streams: Arc<Streams>,
     pub(crate) secret: Bytes,
     pub(crate) arrival: oneshot::Receiver<Arrival>,
@@ -63,7 +66,9 @@ impl Streams {
             arrive,
         };
         self.tickets.lock().insert(secret.clone(), expected);
+        self.live.lock().insert(stream_id);
         Ticket {
+            stream_id,
             streams: self,
             secret,
             arrival,
@@ -81,5 +86,6 @@ impl Streams {
 impl Drop for Ticket {
     fn drop(&mut self) {
         self.streams.tickets.lock().remove(&self.secret);
+        self.streams.live.lock().remove(&self.stream_id);
     }
 }

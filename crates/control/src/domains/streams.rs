@@ -5,26 +5,31 @@
 //! log nor a session. No byte is copied before the stream's journal row is committed.
 //!
 //! Only `target` and its submodules know what a stream leads to. `handshake` reads and writes the first messages, and
-//! `relay` copies the bytes and cuts a stream that is no longer allowed.
+//! `relay` runs `copy` and cuts a stream that is no longer allowed. `records` lists and closes open streams.
 
+mod copy;
 mod handshake;
+mod node_port;
 mod preview;
+mod records;
 mod relay;
 mod run_port;
 mod target;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_proto::stream::v1 as wire;
 use palyra_state::access::Role;
 use palyra_state::journal::{OpenStream, Stream};
-use palyra_state::{Command, Id, nodes};
+use palyra_state::{Command, Feature, nodes};
 use tokio::io::DuplexStream;
 use tokio::sync::oneshot;
 
+use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::error::stream::StreamRefusal;
 use crate::base::limits::STREAM_BUFFER;
@@ -32,7 +37,7 @@ use crate::base::selector::device_name;
 use crate::components::outbox::Waiting;
 use crate::components::peer_messages::{Answer, AskDial, Call};
 use crate::components::pools::Holder;
-use crate::components::streams::{Party, Pipe, Streams};
+use crate::components::streams::{Party, Pipe, Streams, Ticket};
 use crate::control::Control;
 use relay::{Open, Watch};
 use target::Route;
@@ -99,14 +104,16 @@ impl Control {
         self.check_not_draining()?;
         // Register before the check, so that either the check sees a revocation or the revocation sees the stream.
         let guard = self.connections().enter_stream(peer.clone(), source.to_owned())?;
+        guard.follow_renewals();
         let caller = self.admit_operator(&peer, Role::Operator)?;
         let share = self.pools().streams.take(self.holder_of(&caller))?;
         let commit = Arc::clone(self.committing()).try_acquire_owned();
         let commit = commit.map_err(|_| Error::Unavailable { leader_hint: None })?;
         self.barrier().await?;
-        let view = self.replica().view();
-        let route = Route::resolve(&view, self.now_ms(&view), &caller, target)?;
-        drop(view);
+        let (control, asker, target) = (self.clone(), caller.clone(), target.clone());
+        let route = self
+            .evaluate(move |view, _| Route::resolve(view, control.now_ms(view), &asker, &target))
+            .await?;
         let target_share = self.pools().target_streams.take(Holder::other(&route.name))?;
         let mut watch = Watch::new(self.clone(), Party { peer, guard }, route);
         watch.check().await?;
@@ -114,6 +121,8 @@ impl Control {
             id: self.fresh_id(),
             device_id: watch.route.device_id,
             run_id: watch.route.run_id,
+            port: watch.route.port().unwrap_or_default().to_owned(),
+            has_record: watch.route.port().is_some() || self.replica().has(Feature::Ports),
         };
         let command = Command::from(OpenStream {
             stream: stream.clone(),
@@ -122,21 +131,24 @@ impl Control {
         });
         // At this feature level, every replica understands the peer call that sends the ticket.
         self.await_level(&command).await?;
+        let mut ticket = self.streams().issue(stream.device_id, stream.id);
         let (pipe, node) = tokio::select! {
-            arrived = self.await_node(&watch.route, stream.id) => arrived?,
+            arrived = self.await_node(&watch.route, &mut ticket) => arrived?,
             _ = watch.operator.guard.closed() => {
                 self.may_stay(&watch.operator.peer)?;
                 return Err(Error::Unavailable { leader_hint: None });
             }
         };
         watch.node = Some(node);
-        match self.propose(self.fresh_id(), caller.actor(), command).await {
+        watch.record = stream.has_record.then_some(stream.id);
+        match self.write(self.fresh_id(), caller.actor(), command).await {
             Ok(_) => Ok(Open {
                 pipe,
                 watch,
                 stream,
                 shares: [share, target_share],
                 commit,
+                ticket,
             }),
             // The stream is not opened, so the caller may simply retry, even if the row was written.
             Err(Error::Unknown { .. }) => Err(Error::Unavailable { leader_hint: None }),
@@ -145,10 +157,15 @@ impl Control {
     }
 
     /// Asks the route's node to connect to this replica, and waits until it has.
-    async fn await_node(&self, route: &Route, stream_id: Id) -> Result<(Box<dyn Pipe>, Party), Error> {
+    async fn await_node(&self, route: &Route, ticket: &mut Ticket) -> Result<(Box<dyn Pipe>, Party), Error> {
         let (device_id, limit) = (route.device_id, self.timings().call_timeout);
         let node = || self.replica().look(|state| device_name(state, device_id));
-        let offline = || Error::from(StreamRefusal::NodeOffline { node: node() });
+        let offline = || {
+            Error::from(StreamRefusal::NodeOffline {
+                node: node(),
+                may_return: true,
+            })
+        };
         let session = self
             .replica()
             .look(|state| nodes::node(state, device_id)?.session);
@@ -156,7 +173,6 @@ impl Control {
         let mut endpoints = self.endpoints().into_iter();
         let own = endpoints.find(|endpoint| endpoint.replica_id == self.replica_id());
         let address = own.map(|own| own.node_addr).unwrap_or_default();
-        let mut ticket = self.streams().issue(device_id, stream_id);
         let ask = Box::new(AskDial {
             device_id,
             epoch: session.epoch,
@@ -167,17 +183,18 @@ impl Control {
                 target: Some(route.target.clone()),
             },
         });
-        let until = platform::now() + limit;
-        let is_sent = if session.replica_id == self.replica_id() {
-            self.dial_here(*ask)
+        let began = platform::now();
+        let answer = if session.replica_id == self.replica_id() {
+            Ok(self.dial_here(*ask))
         } else {
-            let answer = self.call_peer(session.replica_id, Call::Dial(ask), limit).await;
-            matches!(answer, Ok(Answer::Dialled(true)))
+            self.call_peer(session.replica_id, Call::Dial(ask), limit).await
         };
-        if !is_sent {
-            return Err(offline());
-        }
-        match platform::timeout_at(until, &mut ticket.arrival).await {
+        let patience = match answer {
+            Ok(Answer::Dialled(true)) => limit,
+            Ok(Answer::DialledWithin(ms)) => Duration::from_millis(ms),
+            _ => return Err(offline()),
+        };
+        match platform::timeout_at(began + patience, &mut ticket.arrival).await {
             Ok(Ok(Ok(arrived))) => Ok(arrived),
             Ok(Ok(Err(cause))) => Err(StreamRefusal::NodeRefused { node: node(), cause }.into()),
             Ok(Err(_)) | Err(_) => Err(StreamRefusal::NodeSilent {
@@ -188,9 +205,16 @@ impl Control {
         }
     }
 
-    /// Queues a `Dial` in a session of this replica. Returns false if the session is not here or its queue is full.
-    pub(crate) fn dial_here(&self, ask: AskDial) -> bool {
+    /// Queues a `Dial` in a session of this replica, unless the session is not here or its queue is full.
+    pub(crate) fn dial_here(&self, ask: AskDial) -> Answer {
         let entry = self.registry().live(ask.device_id, ask.epoch);
-        entry.is_some_and(|entry| entry.outbox.put(Waiting::Dial(Box::new(ask.dial))))
+        let entry = entry.filter(|entry| entry.outbox.put(Waiting::Dial(Box::new(ask.dial))));
+        let patience = entry
+            .as_ref()
+            .and_then(|it| Some(it.link.lock().as_ref()?.stretch(self.timings().call_timeout)));
+        match patience.filter(|_| self.replica().has(Feature::Ports)) {
+            Some(patience) => Answer::DialledWithin(millis(patience)),
+            None => Answer::Dialled(entry.is_some()),
+        }
     }
 }

@@ -77,6 +77,10 @@ impl Control {
             if !self.pause(if changing { STEP } else { PASS }).await {
                 return;
             }
+            log_failure(
+                "connections of an earlier process",
+                self.abandon_connections(self.replica_id()).await,
+            );
             if !self.replica().leads() {
                 leading = None;
                 continue;
@@ -93,6 +97,7 @@ impl Control {
             } else {
                 let status = self.replica().status();
                 log_failure("lost replicas", self.detach_lost(&status, leading).await);
+                log_failure("lost connections", self.abandon_lost(&status, leading).await);
                 log_failure("nodes that are late", self.give_up_late(&status, leading).await);
                 log_failure("membership", self.settle_membership(&status, leading).await);
                 log_failure("feature level", self.raise_level().await);
@@ -213,6 +218,16 @@ impl Control {
                 if self.as_system(command.clone()).await? < limits::DETACH_BATCH {
                     break;
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the end of the connections that lost replicas were relaying.
+    async fn abandon_lost(&self, status: &Status, leading: &Leading) -> Result<(), Error> {
+        for record in self.replica().look(cluster::replicas) {
+            if record.id != self.replica_id() && self.is_lost(&record, status, leading) {
+                self.abandon_connections(record.id).await?;
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ use palyra_proto::rollout::v1::{RolloutRequest, StartRolloutRequest};
 use palyra_proto::schedule::v1::{
     BackfillScheduleRequest, CreateScheduleRequest, ResumeScheduleRequest, ScheduleRequest,
 };
-use palyra_proto::{approval, blob, bundle, enrolment, model, node, run, task};
+use palyra_proto::{approval, blob, bundle, connection, enrolment, model, node, run, task};
 use palyra_state::access::{Role, TokenKind};
 use palyra_state::blobs::{CommitBlob, Holder};
 use palyra_state::bundles::{Content, Part, Push};
@@ -28,14 +28,15 @@ use crate::rollouts_support::{all, fleet, groups, wait_state};
 use crate::support::{Cluster, fresh_id, soon};
 use crate::viewers::Unary;
 
-const ONLY_ANN: &str = r#"permit (principal == Operator::"ann", action, resource);"#;
+const ONLY_ANN: &str = r#"permit (principal == Operator::"ann", action, resource);
+    permit (principal == Operator::"ann", action == Action::"connect", resource);"#;
 const UPLOAD: &[u8] = b"upload";
 
 enum Case {
     Request(Vec<u8>),
     /// The handler only calls the handler of this other call, as the same caller.
     Through(&'static str),
-    /// This test of the state machine has the case, because the call needs a store of blobs.
+    /// This test of the state machine has the case, because the call needs a store of blobs or an open stream.
     InState(&'static str),
 }
 
@@ -74,6 +75,11 @@ fn case(name: &str) -> Option<Case> {
                 tools = tools
             ))
         }
+        "ConnectionService/RequestAccess" => with(request!(
+            connection::v1::RequestAccessRequest,
+            nodes = vec!["n0".to_owned()],
+            ports = vec!["ssh".to_owned()]
+        )),
         "RunService/Start" => with(run),
         "GrantService/Create" => with(request!(
             approval::v1::CreateGrantRequest,
@@ -92,6 +98,9 @@ fn case_without_work(name: &str) -> Option<Case> {
     Some(match name {
         "EnrolmentKeyService/ExtendKey" => {
             with(request!(enrolment::v1::ExtendKeyRequest, name = "k", uses = 9))
+        }
+        "ConnectionService/CloseConnection" => {
+            Case::InState("fn only_its_owner_or_an_admin_closes_a_connection")
         }
         "BundleService/PushBundle" => Case::InState("fn token_changes_only_the_versions_that_it_pushed"),
         "BundleService/RemoveBundle" => with(request!(

@@ -250,20 +250,20 @@ async fn streams_are_limited_per_run_and_per_principal_and_never_evict_the_sessi
     let (control, admin) = (&stage.cluster.control, &stage.cluster.admin);
     let session = control.accept(stage.hand.machine.peer(), "192.0.2.1:1").unwrap();
     let mut runs = vec![stage.run.clone()];
-    for _ in 0..2 {
+    for _ in 0..4 {
         runs.push(stage.cluster.run(StartRequest::default()).await.id);
         stage.hand.takes().await;
     }
     let mut open = Vec::new();
-    for run in &runs[..2] {
+    for run in &runs[..4] {
         for _ in 0..STREAMS_PER_TARGET {
             open.push(stage.open_at(control, admin, run).await);
         }
         assert_eq!(stage.refusal(admin, run).await.code, "E1095");
     }
     assert_eq!(open.len() as u64, STREAMS.1);
-    let refusal = stage.refusal(admin, &runs[2]).await;
-    assert!(refusal.message.starts_with("root may hold 128"), "{refusal:?}");
+    let refusal = stage.refusal(admin, &runs[4]).await;
+    assert!(refusal.message.starts_with("root may hold 256"), "{refusal:?}");
     let _next = control.accept(stage.hand.machine.peer(), "192.0.2.1:2").unwrap();
     assert_eq!(session.closed().now_or_never(), None);
 

@@ -59,7 +59,7 @@ impl Stage {
 
     pub(crate) async fn on(cluster: Cluster) -> Stage {
         cluster.hold_workers_to(policy()).await;
-        let hand = Hand::ready(&cluster, "w", 4).await;
+        let hand = Hand::ready(&cluster, "w", 5).await;
         let start = StartRequest {
             ttl_ms: 60_000,
             ..StartRequest::default()

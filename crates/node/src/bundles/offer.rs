@@ -131,6 +131,7 @@ impl Offer {
                 Action::Program(_) if entry.user.is_some() => None,
                 Action::Program(program) => program.obstacle(),
                 Action::McpServer(server) => server.program().err(),
+                Action::Port(_) => Some("only the machine's owner can list a port".to_owned()),
                 _ => None,
             };
             if let Some(why) = obstacle {

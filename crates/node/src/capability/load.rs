@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use palyra_client::context::read_text;
+use palyra_types::limits::PORTS;
 
-use super::{Capability, Entry, File, MAX_CAPABILITIES, MAX_FILE, builtins, check};
+use super::{Capability, Entry, File, MAX_CAPABILITIES, MAX_FILE, builtins, check, port};
 use crate::{Error, Kind, Result};
 
 /// Returns the built-in capabilities followed by those in `files`. Relative programs and working directories start at
@@ -86,7 +87,7 @@ fn usable_entries(path: &Path, faults: &mut Vec<Fault>) -> Result<Vec<(usize, En
     // Each part is one entry, after enough empty lines to keep its line numbers.
     let mut parts = vec![String::new()];
     for (number, line) in text.split_inclusive('\n').enumerate() {
-        if ["[[capability]]", "[[mcp]]", "[[check]]"]
+        if ["[[capability]]", "[[mcp]]", "[[check]]", "[[port]]"]
             .iter()
             .any(|it| line.trim_start().starts_with(it))
         {
@@ -124,13 +125,20 @@ fn parse(path: &Path, text: &str) -> Result<Vec<(usize, Entry)>> {
         }
         invalid(path, line, &cause)
     })?;
-    let entries = parsed.capability.into_iter();
-    let entries = entries.map(|entry| (line_of(text, entry.span().start), entry.into_inner()));
-    let servers = parsed.mcp.into_iter();
-    let servers = servers.map(|entry| (line_of(text, entry.span().start), entry.into_inner().into()));
-    let checks = parsed.check.into_iter();
-    let checks = checks.map(|entry| (line_of(text, entry.span().start), entry.into_inner().into()));
-    Ok(entries.chain(servers).chain(checks).collect())
+    let all = [
+        numbered(text, parsed.capability),
+        numbered(text, parsed.mcp),
+        numbered(text, parsed.check),
+        numbered(text, parsed.port),
+    ];
+    Ok(all.into_iter().flatten().collect())
+}
+
+fn numbered(text: &str, entries: Vec<toml::Spanned<impl Into<Entry>>>) -> Vec<(usize, Entry)> {
+    entries
+        .into_iter()
+        .map(|entry| (line_of(text, entry.span().start), entry.into_inner().into()))
+        .collect()
 }
 
 /// The capability names already in use on this node.
@@ -149,6 +157,11 @@ impl Names {
         }
         if self.0.len() > MAX_CAPABILITIES {
             return Err(format!("more than {MAX_CAPABILITIES} capabilities on one node"));
+        }
+        if capability.port().is_some()
+            && self.0.iter().filter(|it| it.starts_with(port::PREFIX)).count() > PORTS
+        {
+            return Err(format!("more than {PORTS} ports on one node"));
         }
         Ok(capability)
     }

@@ -26,6 +26,8 @@ pub struct Options {
     pub link: Option<String>,
     /// The limit on the sum of all file transfers, such as `2MB/s`. Overrides `node.toml`.
     pub transfer_rate: Option<String>,
+    /// The address of the port `ssh`, unless a capability file lists that port.
+    pub ssh: Option<String>,
     /// The list of the keys that may sign bundles; an absolute path. Overrides `node.toml`.
     pub trusted_keys: Option<PathBuf>,
     /// Whether to accept a list that the agent's user can change.
@@ -51,6 +53,7 @@ impl Options {
             transport: self.transport.or(before.transport),
             link: self.link.or(before.link),
             transfer_rate: self.transfer_rate.or(before.transfer_rate),
+            ssh: self.ssh.or(before.ssh),
             trusted_keys: self.trusted_keys.or(before.trusted_keys),
             allow_writable_keys: self.allow_writable_keys.or(before.allow_writable_keys),
             worker: self.worker.or(before.worker),
@@ -90,6 +93,7 @@ impl Options {
             .chain(transport)
             .chain(self.link.iter().map(|text| pair("--link", text.into())))
             .chain(rate.map(|text| pair("--transfer-rate", text.into())))
+            .chain(self.ssh.iter().map(|text| pair("--ssh", text.into())))
             .chain(keys)
             .chain(writable)
             .chain(worker);
@@ -112,6 +116,7 @@ impl Options {
                 "--trusted-keys" => options.trusted_keys = Some(value.into()),
                 "--allow-writable-keys" => options.allow_writable_keys = value.parse().ok(),
                 "--transfer-rate" => options.transfer_rate = Some(value.clone()),
+                "--ssh" => options.ssh = Some(value.clone()),
                 "--config" => options.worker = Some(value.into()),
                 _ => {}
             }
@@ -173,6 +178,7 @@ mod tests {
             transfer_rate: Some("2MB/s".to_owned()),
             trusted_keys: Some("/k.toml".into()),
             allow_writable_keys: Some(true),
+            ssh: Some("127.0.0.1:22".to_owned()),
             worker: Some("/w.toml".into()),
         }
     }

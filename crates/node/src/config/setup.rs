@@ -60,6 +60,14 @@ impl Setup {
         if let Some(fault) = faults.iter().find(|fault| !tolerates(fault)) {
             return Err(fault.error.clone());
         }
+        if let Some(address) = &options.ssh {
+            let invalid = |why| Error::new(Kind::Usage, "N0302", why, "correct the option --ssh");
+            let port = capability::port::ssh(address).map_err(invalid)?;
+            // An entry in a file takes precedence, because it may limit the duration.
+            if entries.iter().all(|it| it.name != port.name) {
+                entries.push(port);
+            }
+        }
         let (servers, capabilities): (Vec<_>, Vec<_>) = entries
             .into_iter()
             .partition(|entry| entry.mcp_server().is_some());
@@ -123,7 +131,11 @@ pub(crate) fn obstacle(capability: &Capability) -> Option<String> {
     let why = match &capability.action {
         Action::Program(program) => capability.obstacle(program)?,
         Action::OpenUrl => crate::jobs::open_url::opener().err()?,
-        Action::Builtin(_) | Action::Copy { .. } | Action::McpServer(_) | Action::McpTool { .. } => {
+        Action::Builtin(_)
+        | Action::Port(_)
+        | Action::Copy { .. }
+        | Action::McpServer(_)
+        | Action::McpTool { .. } => {
             return None;
         }
     };

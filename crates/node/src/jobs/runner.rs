@@ -87,6 +87,8 @@ pub(crate) struct Runner {
     pub(crate) upgrades: crate::upgrade::Upgrades,
     pub(crate) bundles: Bundles,
     pub(crate) checks: Checks,
+    /// The listed ports. Each stream to one holds a receiver.
+    pub(crate) ports: watch::Sender<Vec<crate::capability::Port>>,
     pub(crate) programs: Mutex<Programs>,
     servers: Arc<Servers>,
     ledger: Arc<Mutex<Ledger>>,
@@ -112,6 +114,7 @@ impl Runner {
         Arc::new(Self {
             slots,
             reloads: Reloads::default(),
+            ports: watch::Sender::default(),
             upgrades: crate::upgrade::Upgrades::default(),
             bundles: Bundles::open(&data),
             checks: Checks::default(),
@@ -369,6 +372,7 @@ impl Runner {
                 Some(call) => call.run(task, capability, stop).await,
                 None => Outcome::rejected("unknown_capability", "an MCP server is called through its tools"),
             },
+            Action::Port(_) => Outcome::rejected("unknown_capability", "a port cannot be invoked"),
             Action::Builtin(Builtin::SystemReload) => self.reloads.job().await,
             Action::Builtin(
                 it @ (Builtin::BundleInstall | Builtin::BundleRollback | Builtin::BundleRemove),

@@ -285,23 +285,29 @@ impl Reloader {
         Ok(reloaded)
     }
 
-    fn install(&self, setup: &Setup, entries: &mut Vec<Capability>) -> Reloaded {
+    /// The owner's capabilities and the agent's.
+    fn own_capabilities(&self, setup: &Setup, keys: &Keys) -> Vec<Capability> {
         let mut own = setup.capabilities.clone();
         // The owner's capabilities take precedence, so that files with these names or with no room left stay valid.
-        let keys = Keys::of(self.data.dir(), &setup.owners, &self.options);
         let mut extras: Vec<Capability> = self
             .measure
             .iter()
             .cloned()
             .chain([capability::reload()])
             .collect();
-        extras.extend(bundles::jobs::capabilities(&keys));
-        extras.extend(crate::upgrade::capability(&keys));
+        extras.extend(bundles::jobs::capabilities(keys));
+        extras.extend(crate::upgrade::capability(keys));
         for extra in extras {
             if own.len() < capability::MAX_CAPABILITIES && own.iter().all(|it| it.name != extra.name) {
                 own.push(extra);
             }
         }
+        own
+    }
+
+    fn install(&self, setup: &Setup, entries: &mut Vec<Capability>) -> Reloaded {
+        let keys = Keys::of(self.data.dir(), &setup.owners, &self.options);
+        let mut own = self.own_capabilities(setup, &keys);
         let (trusted_keys, mut servers) = (keys.describe(), setup.servers.clone());
         let taken = [own.as_slice(), &servers].concat();
         let (added, bundles, mut facts) =
@@ -335,6 +341,7 @@ impl Reloader {
         });
         let unavailable = [obstacles.clone(), programs.blocked_directories(entries)].concat();
         facts.extend(crate::facts::unavailable(&unavailable));
+        facts.extend(crate::streams::list_ports(&self.runner, &mut own));
         self.runner.bundles.facts.set(facts);
         *self
             .runner

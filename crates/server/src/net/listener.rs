@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palyra_control::{Control, Pipe};
 use palyra_pki::PeerIdentity;
-use palyra_pki::tls::ALPN_STREAM;
+use palyra_pki::tls::{ALPN_H2, ALPN_STREAM};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::sync::{Semaphore, mpsc};
@@ -424,7 +424,13 @@ impl AsyncWrite for Connection {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
-        Pin::new(&mut self.tls).poll_shutdown(cx)
+        if self.tls.get_ref().1.alpn_protocol() == Some(ALPN_H2) {
+            return Pin::new(&mut self.tls).poll_shutdown(cx);
+        }
+        // A byte stream, also one upgraded from HTTP/1.1, may still receive. Many proxies close both directions at the
+        // first FIN, so only TLS announces the end. Dropping the connection sends the FIN.
+        self.tls.get_mut().1.send_close_notify();
+        Pin::new(&mut self.tls).poll_flush(cx)
     }
 }
 

@@ -10,6 +10,7 @@
 //! grant approvals that are pending or standing.
 
 mod approved_run;
+mod connections;
 mod decide;
 mod grants;
 mod pairings;
@@ -24,6 +25,10 @@ mod tests;
 
 pub(crate) use approved_run::check_not_of_task;
 pub use approved_run::{GrantScope, RunSize, run_of_approval, task_of_session};
+pub use connections::PortAccess;
+pub(crate) use connections::{
+    covering_access, open_access, request_access, withdraw_access, withdraw_all_access,
+};
 pub(crate) use decide::void;
 pub(crate) use grants::{
     create as create_grant, end_session, operator_gone, revoke as revoke_grant, use_grant,
@@ -60,6 +65,8 @@ pub enum Subject {
     Schedule = 2,
     /// A rollout above the policy's number of targets.
     Rollout = 3,
+    /// Connections to ports of nodes, for a time.
+    Connection = 4,
 }
 
 named!(Subject);
@@ -221,14 +228,19 @@ pub struct Approval {
     /// The rollout as its approver sees it.
     #[prost(message, optional, boxed, tag = "32")]
     pub rollout: Option<Box<RolloutScope>>,
+    /// The connections as their approver sees them.
+    #[prost(message, optional, boxed, tag = "33")]
+    pub access: Option<Box<PortAccess>>,
 }
 
 impl Approval {
-    /// The digest of the run or rollout that the approval is bound to.
+    /// The digest of the run, rollout or connections that the approval is bound to.
     #[must_use]
     pub fn digest(&self) -> Option<crate::ids::Digest> {
         let of_run = self.binding.as_deref().map(GrantScope::digest);
-        of_run.or_else(|| self.rollout.as_deref().map(RolloutScope::digest))
+        of_run
+            .or_else(|| self.rollout.as_deref().map(RolloutScope::digest))
+            .or_else(|| self.access.as_deref().map(PortAccess::digest))
     }
 }
 
@@ -333,6 +345,10 @@ pub struct Policy {
     /// [`SetPolicy`], `None` keeps the current setting and a negative number removes it. Needs feature level 5.
     #[prost(int32, optional, tag = "7")]
     pub rollouts_above: Option<i32>,
+    /// The ports to which a connection needs a second person's approval: their names with commas, or `all`. In
+    /// [`SetPolicy`], `None` keeps the current setting and `off` removes it. Needs feature level 6.
+    #[prost(string, optional, tag = "8")]
+    pub connections: Option<String>,
 }
 
 /// Index entry that maps a run to its grant.

@@ -172,3 +172,15 @@ pub fn describe(kind: Kind, name: &str) -> String {
     };
     format!("the {noun} {name}").trim_end().to_owned()
 }
+
+/// The feature level that the steps of a configuration need.
+pub(super) fn field_level(command: &crate::Command) -> u32 {
+    let crate::Command::Config(Command {
+        action: Some(Action::Apply(apply)),
+    }) = command
+    else {
+        return 0;
+    };
+    let changes = apply.steps.iter().filter_map(|it| it.change.as_ref());
+    changes.map(|it| it.command().feature_level()).max().unwrap_or(0)
+}

@@ -427,4 +427,10 @@ commands! {
         1 Silence(_) "health.silence" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
         2 Unsilence(_) "health.unsilence" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
     }
+    36 Ports ports {
+        1 RequestAccess(_) "ports.request_access" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+        2 Cut(_) "ports.cut" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+        // Not deduplicated, because it skips the connections that have ended.
+        3 Abandon(_) "ports.abandon" 6 Never, Need::Replica, NO_ENUMS;
+    }
 }

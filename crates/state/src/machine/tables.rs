@@ -347,6 +347,10 @@ tables! {
     0xDB TARGETS_SILENT "targets_silent": Present;
     /// The number of places taken, by (rollout, label value).
     0xDC TARGET_GROUPS "target_groups": u64;
+    /// Open byte streams, by id.
+    0xDD CONNECTIONS "connections": crate::ports::Connection;
+    /// Open byte streams, by (replica, id).
+    0xDE CONNECTIONS_AT "connections_at": Present;
     /// Enrolment keys by id.
     0xE0 ENROLMENT_KEYS "enrolment_keys": pairing::EnrolmentKey;
     /// The trusted devices that keys admitted, by (key id, device id).

@@ -14,6 +14,7 @@ use crate::kit::fingerprint;
 #[allow(clippy::too_many_lines, reason = "one list")]
 pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     let approval = Approval {
+        access: None,
         id: id(1),
         subject: Subject::Grant as i32,
         subject_id: id(2),
@@ -215,6 +216,7 @@ fn policy() -> Policy {
         set_by: text("operator/root"),
         forbid_unbound: None,
         rollouts_above: None,
+        connections: None,
     }
 }
 
@@ -282,9 +284,13 @@ pub(super) fn shapes(samples: &mut BTreeMap<String, Vec<u8>>) {
         (0..64).filter_map(known).collect::<String>().into_bytes()
     }
     let mut subjects = numbers::<Subject>();
-    let later_subjects = subjects.split_off("Pairing=0 Grant=1 Schedule=2 ".len());
+    let mut later_subjects = subjects.split_off("Pairing=0 Grant=1 Schedule=2 ".len());
     let enums = [
         ("approval_subject", subjects),
+        (
+            "approval_subject_from_level_6",
+            later_subjects.split_off("Rollout=3 ".len()),
+        ),
         ("approval_subject_from_level_5", later_subjects),
         ("approval_state", numbers::<ApprovalState>()),
         ("approval_risk", numbers::<Risk>()),

@@ -149,6 +149,7 @@ pub fn create_token(name: &str, ttl_ms: u64) -> access::CreateToken {
         browser: false,
         issue_credentials: false,
         no_approve: false,
+        connect: false,
     }
 }
 

@@ -9,6 +9,7 @@ pub mod keys;
 pub mod memory;
 pub mod models;
 pub mod notify;
+pub mod ports;
 pub mod rollouts;
 pub mod schedules;
 pub mod tasks;
@@ -32,6 +33,7 @@ pub const EXTRAS: &[Extra] = &[
     notify::EXTRA,
     history::EXTRA,
     health::EXTRA,
+    ports::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

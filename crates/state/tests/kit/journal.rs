@@ -45,6 +45,7 @@ fn stream() -> Stream {
         id: Id::from_bytes([1; 16]),
         device_id: Id::from_bytes([2; 16]),
         run_id: Some(Id::from_bytes([3; 16])),
+        ..Stream::default()
     }
 }
 

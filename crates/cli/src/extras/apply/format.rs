@@ -141,6 +141,7 @@ const APPROVAL: &[Field] = fields! {
     #[or "allow"] unbound_grants => "forbid_unbound": Either("allow", "forbid"),
         "Whether to accept grants that restrict neither parameters nor network access.";
     #[or "off"] rollouts_above: Targets, "A rollout on more nodes than this needs a second person.";
+    #[or "off"] connections: Text, "The ports whose connections need a second person: names with commas, or `all`.";
 };
 
 const DEVICE: &[Field] = fields! {

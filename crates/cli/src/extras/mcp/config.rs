@@ -223,6 +223,7 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
         ttl_ms: millis(options.ttl),
         issue_credentials: false,
         no_approve: true,
+        connect: false,
     };
     let created = session
         .client

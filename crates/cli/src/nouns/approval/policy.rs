@@ -6,14 +6,16 @@ use clap::{Args, Subcommand, ValueEnum};
 use palyra_client::{Client, wall_ms};
 use palyra_proto::approval::v1::{ApprovalPolicy, SetApprovalPolicyRequest};
 use palyra_types::Feature;
+use palyra_types::names::{NO_PORTS, is_port};
 use serde::Serialize;
 
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
-use crate::shared::features;
 use crate::shared::global::Global;
 use crate::shared::output::time::{Moment, millis, parse_duration, parse_limit, span};
-use crate::shared::output::view;
+use crate::shared::output::{note, view};
+use crate::shared::pages::ALL;
+use crate::shared::{features, labels};
 
 /// The subcommands of `palyra approval policy`.
 #[derive(Debug, Subcommand)]
@@ -74,6 +76,9 @@ pub(crate) struct Set {
     /// Require a second person for a rollout on more than N nodes, or one that follows its selector. Default: off
     #[arg(long, value_name = "N|off", value_parser = parse_targets)]
     rollouts_above: Option<i32>,
+    /// Require a second person for connections to these ports of nodes, such as ssh,web. Default: off
+    #[arg(long, value_name = "PORTS|all|off")]
+    connections: Option<String>,
 }
 
 /// Parses the value of `--rollouts-above`. The API uses -1 for `off`.
@@ -93,6 +98,7 @@ view! {
         max_timebox_ms: u64,
         forbid_unbound: bool = policy.forbid_unbound(),
         rollouts_above: Option<i32> = policy.rollouts_above.filter(|limit| *limit >= 0),
+        connections: String = policy.connections.unwrap_or(NO_PORTS.to_owned()),
         set_at: Moment = Moment(policy.set_at_ms),
         set_by: String,
     }
@@ -143,6 +149,13 @@ impl PolicyView {
                 .to_owned(),
             ),
             ("rollouts", self.rollouts()),
+            (
+                "connections",
+                match &*self.connections {
+                    NO_PORTS => "need no approval".to_owned(),
+                    ports => format!("need a second person: {ports}"),
+                },
+            ),
             ("set", set),
         ]
     }
@@ -161,6 +174,23 @@ impl PolicyView {
         }
         changed
     }
+}
+
+/// Warns of a mistyped port, which would leave the intended one open.
+async fn warn_of_unlisted(client: &Client, list: &str) -> Result {
+    let mut ports = Vec::from_iter(
+        list.split([',', ' '])
+            .map(str::to_lowercase)
+            .filter(|it| is_port(it)),
+    );
+    if !ports.is_empty() {
+        let (nodes, _) = labels::nodes(client, "", &Default::default(), ALL).await?;
+        ports.retain(|port| !nodes.iter().any(|it| it.ports.contains(port)));
+    }
+    ports
+        .iter()
+        .for_each(|it| note(&format!("warning: no node lists the port {it} now")));
+    Ok(())
 }
 
 pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result {
@@ -182,6 +212,7 @@ pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
     }
     let policy = ApprovalPolicy {
         forbid_unbound,
+        connections: set.connections,
         rollouts_above: set.rollouts_above,
         four_eyes: set
             .four_eyes
@@ -190,6 +221,8 @@ pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
         max_timebox_ms: set.max_timebox.map_or(before.max_timebox_ms, millis),
         ..ApprovalPolicy::default()
     };
+    features::require_for_approvals(client, &policy).await?;
+    warn_of_unlisted(client, policy.connections()).await?;
     let request = SetApprovalPolicyRequest {
         request_id: global.request_id(),
         policy: Some(policy),

@@ -110,6 +110,7 @@ impl ApprovalView {
         match self.subject.as_str() {
             "pairing" => ("pairing", self.subject_id.clone()),
             "rollout" => ("rollout", self.rollout.clone()),
+            "connection" => ("covers", "every connection to these ports".to_owned()),
             "schedule" => (
                 "covers",
                 "every run of the schedule, until the schedule changes".to_owned(),
@@ -178,7 +179,9 @@ impl ApprovalView {
 
     /// Describes the further runs that a session or timeboxed approval covers.
     pub(crate) fn further_runs(&self) -> &'static str {
-        if self.digest.is_empty() {
+        if self.subject == "connection" {
+            "open connections are closed then"
+        } else if self.digest.is_empty() {
             "further runs with any parameters and any network"
         } else {
             "further runs that differ only in parameters and input files"

@@ -34,6 +34,8 @@ view! {
         /// The version of each installed bundle.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         bundles: BTreeMap<String, String>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        ports: Vec<String>,
         capabilities: Vec<CapabilityView> = info.capabilities.into_iter().map(CapabilityView::from).collect(),
         /// The capabilities whose input schemas are not stored. Missing from a list.
         #[serde(skip_serializing_if = "Vec::is_empty")]

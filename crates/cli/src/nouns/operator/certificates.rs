@@ -61,6 +61,10 @@ pub(crate) async fn renew(global: &Global, session: &Session, renew: Renew) -> R
             "the old one",
             "is no longer valid, nor is any copy of it".to_owned(),
         ),
+        (
+            "connections",
+            "to ports stay open: palyra connection ls".to_owned(),
+        ),
     ];
     global
         .out()

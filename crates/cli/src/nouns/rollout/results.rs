@@ -164,7 +164,7 @@ impl Results {
                     out.write(&lines.collect::<String>())?;
                 }
                 Format::Jsonl | Format::Name => out.messages(&targets, COLUMNS, source)?,
-                Format::Json | Format::Yaml | Format::Toml => {
+                Format::Json | Format::Yaml | Format::Toml | Format::Ansible => {
                     document.extend(targets);
                     if after.is_empty() {
                         out.messages(&document, COLUMNS, source)?;

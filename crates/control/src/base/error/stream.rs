@@ -27,6 +27,8 @@ pub enum StreamRefusal {
     NodeOffline {
         /// The node's name.
         node: String,
+        /// Whether the node has only just lost its session, so that a retry may find it connected.
+        may_return: bool,
     },
     /// The node was asked to connect, but did not in time.
     NodeSilent {
@@ -110,6 +112,9 @@ impl StreamRefusal {
             StreamRefusal::NoCopy { silent: 0, .. } => Class::NotFound,
             StreamRefusal::WrongDigest { .. } => Class::Invalid,
             StreamRefusal::CannotStore { .. } => Class::Exhausted,
+            StreamRefusal::NodeOffline {
+                may_return: false, ..
+            } => Class::Precondition,
             StreamRefusal::NodeOffline { .. }
             | StreamRefusal::NoCopy { .. }
             | StreamRefusal::NoMajority { .. }
@@ -125,7 +130,7 @@ impl StreamRefusal {
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(
             self,
-            StreamRefusal::NodeOffline { .. }
+            StreamRefusal::NodeOffline { may_return: true, .. }
                 | StreamRefusal::NodeSilent { .. }
                 | StreamRefusal::UnknownTicket
                 | StreamRefusal::NoCopy { silent: 1.., .. }
@@ -144,7 +149,9 @@ impl StreamRefusal {
             StreamRefusal::NotRunning { run_id, .. } => format!("palyra run describe {run_id}"),
             StreamRefusal::NodeOffline { .. } => "try again when `palyra node ls` shows it online".to_owned(),
             StreamRefusal::NodeSilent { address, .. } => {
-                format!("upgrade the node's agent, and check that it can open TCP connections to {address}")
+                format!(
+                    "check that the node's agent runs, is up to date, and can open TCP connections to {address}"
+                )
             }
             StreamRefusal::NodeRefused { .. } => {
                 "look up the node's error code: palyra explain CODE".to_owned()
@@ -186,7 +193,9 @@ impl fmt::Display for StreamRefusal {
                     "run {run_id} has no active lease to connect to; its state is {state}"
                 )
             }
-            StreamRefusal::NodeOffline { node } => write!(f, "node {node} is not connected to the cluster"),
+            StreamRefusal::NodeOffline { node, .. } => {
+                write!(f, "node {node} is not connected to the cluster")
+            }
             StreamRefusal::NodeSilent { node, address } => write!(
                 f,
                 "node {node} did not connect to {address}: it cannot reach that address, or its agent is too old for \

@@ -30,7 +30,10 @@ struct CallFrame {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnswerFrame {
-    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 80, 85, 86")]
+    #[prost(
+        oneof = "Answer",
+        tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75, 80, 85, 86, 87"
+    )]
     answer: Option<Answer>,
 }
 
@@ -92,7 +95,7 @@ impl Control {
             Call::Kek(ask) => Answer::Kek(self.kek_for_peer(from, &ask.id).await),
             Call::ProbeTarget(schedule) => Answer::TargetProbed(self.probe_target_here(*schedule).await),
             Call::Report(ask) => Answer::Report(Box::new(self.own_report(&ask).await)),
-            Call::Dial(ask) => Answer::Dialled(self.dial_here(*ask)),
+            Call::Dial(ask) => self.dial_here(*ask),
             Call::Copies(ask) => Answer::Copies(Box::new(self.copies_here(&ask))),
             Call::Seen(ask) => Answer::Seen(self.seen_ages(&ask)),
             Call::Output(ask) => {

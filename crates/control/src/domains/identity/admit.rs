@@ -213,6 +213,23 @@ impl Control {
         }
     }
 
+    /// Returns the peer as if it had presented its current certificate, if a renewal has replaced the one that it did
+    /// present. Only an open stream may use this: a replaced certificate opens nothing.
+    pub(crate) fn renewal_of(&self, peer: &PeerIdentity) -> Option<PeerIdentity> {
+        let new = self.replica().look(|state| {
+            let old = identity::certificate_by_fingerprint(state, fingerprint(peer));
+            let old = old.filter(|it| it.status() == CertificateStatus::Superseded)?;
+            let all = identity::certificates_of(state, old.kind(), &old.subject);
+            all.into_iter()
+                .rfind(|it| it.status() == CertificateStatus::Active)
+        })?;
+        Some(PeerIdentity {
+            fingerprint: new.fingerprint.to_bytes(),
+            not_after_ms: new.not_after,
+            ..peer.clone()
+        })
+    }
+
     /// Checks whether a connection may stay open, by authenticating its peer again. Does not require quorum contact.
     pub(crate) fn may_stay(&self, peer: &PeerIdentity) -> Result<(), Error> {
         match peer.id.role() {
@@ -292,6 +309,12 @@ impl Control {
         let candidates = subject.map_or_else(|| connections.all(), |subject| connections.of_subject(subject));
         for (id, peer) in candidates {
             if let Err(error) = self.may_stay(&peer) {
+                if self
+                    .renewal_of(&peer)
+                    .is_some_and(|new| self.may_stay(&new).is_ok() && connections.renew(id, new))
+                {
+                    continue;
+                }
                 let source = connections.source(id).unwrap_or_default();
                 tracing::info!(peer = %peer.id, source, cause = %error, "closing a connection");
                 connections.close(id, end_of(&error));

@@ -423,6 +423,7 @@ impl Control {
             reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
+        self.await_closing(written.index).await;
         let (stopped, stopped_count) = self.stopped(&written);
         Ok(operators::RevokeCertificateResponse {
             stopped,

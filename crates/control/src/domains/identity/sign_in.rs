@@ -124,14 +124,22 @@ impl Control {
             }
         };
         let [.., a, b, c, d] = key.to_bytes();
+        let role = role_or(&request.role, operator_of(caller)?.1)?;
+        // A login stands for the person, so it may connect if the approving session may.
+        let may_connect = self
+            .replica()
+            .look(|state| palyra_state::ports::check_credential(state, caller.actor().credential()).is_ok());
         let command = CreateToken {
             name: format!("login-{:08x}", u32::from_be_bytes([a, b, c, d])),
-            role: role_or(&request.role, operator_of(caller)?.1)? as i32,
+            role: role as i32,
             key,
             ttl_ms,
             browser: false,
             issue_credentials: false,
             no_approve: false,
+            connect: may_connect
+                && role != access::Role::Viewer
+                && self.replica().has(palyra_state::Feature::Ports),
         };
         let request_id = self.request_id(&request.request_id)?;
         let written = self.propose(request_id, caller.actor(), command).await?;

@@ -104,6 +104,7 @@ impl Control {
             browser: false,
             issue_credentials: request.issue_credentials,
             no_approve: request.no_approve,
+            connect: request.connect,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateTokenResponse {
@@ -132,6 +133,7 @@ impl Control {
             browser: true,
             issue_credentials: request.issue_credentials,
             no_approve: request.no_approve,
+            connect: false,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateSignInResponse {
@@ -314,6 +316,7 @@ impl Control {
             wait_ms: PEER_WAIT_MS,
         };
         self.ask_members(Call::Enforce(enforce)).await;
+        self.await_closing(written.index).await;
         Ok(written)
     }
 
@@ -404,6 +407,7 @@ pub(crate) fn token_info((token, last_used_at_ms): (Token, u64)) -> wire::TokenI
         last_used_at_ms,
         issue_credentials: token.issue_credentials,
         no_approve: token.no_approve,
+        connect: token.connect,
     }
 }
 

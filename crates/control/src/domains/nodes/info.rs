@@ -17,6 +17,7 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
     let (slots, places) = (dispatch::device_slots(&record), dispatch::device_queue(&record));
     let status = record.status().as_str().to_owned();
     let session = record.session.clone();
+    let facts = nodes::reported_facts(view, record.device_id);
     wire::NodeInfo {
         device_id: record.device_id.to_string(),
         revoked: device.status() == palyra_state::identity::DeviceStatus::Revoked,
@@ -32,7 +33,8 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
             .collect(),
         labels,
         operator_labels: device.labels,
-        bundles: (nodes::reported_facts(view, record.device_id).bundles())
+        ports: facts.ports().map(str::to_owned).collect(),
+        bundles: (facts.bundles())
             .map(|(name, version)| (name.to_owned(), version.to_owned()))
             .collect(),
         session_epoch: session.as_ref().map_or(0, |session| session.epoch),

@@ -80,6 +80,7 @@ impl Control {
 
     fn redeem(&self, peer: PeerIdentity, source: &str, accept: &Accept) -> Result<(Expected, Party), Error> {
         let guard = self.connections().enter_stream(peer.clone(), source.to_owned())?;
+        guard.follow_renewals();
         let admitted = self.admit_node(&peer);
         let noted =
             admitted.inspect_err(|error| self.note_denial(Some(peer.id.id()), source, "stream", error));

@@ -1,31 +1,27 @@
 //! Copies the bytes of an [`Open`] stream while its [`Watch`] allows it, and journals the stream's end.
 //!
-//! Each direction holds one buffer and reads again only after writing it, so a slow reader delays only its own stream.
 //! A cut drops both connections without `shutdown`, so that neither end mistakes it for the end of the data.
 
-use std::future::{pending, poll_fn};
-use std::io;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::Poll;
+use std::future::pending;
 use std::time::Duration;
 
+use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_state::access::Role;
 use palyra_state::journal::{CloseStream, Stream};
 use palyra_state::policy::{self, Principal, Resource};
-use palyra_state::{Code, Reject};
-use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
+use palyra_state::{Actor, Code, Id, Read, Reject, ports};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::copy::{Copier, HALF_CLOSED};
 use super::target::Route;
+use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
-use crate::base::limits::STREAM_BUFFER;
 use crate::base::refusals::with_names;
-use crate::components::evaluator::Usage;
+use crate::components::evaluator::{Evaluator, Usage};
 use crate::components::pools::Permit;
-use crate::components::streams::{Party, Pipe};
+use crate::components::streams::{Party, Pipe, Ticket};
 use crate::control::Control;
 use crate::domains::identity::admit::end_of;
 
@@ -43,6 +39,8 @@ pub(super) struct Watch {
     /// `None` until the node has connected.
     pub(super) node: Option<Party>,
     pub(super) route: Route,
+    /// The id of the stream's record in the state, once it has one.
+    pub(super) record: Option<Id>,
     /// The inputs with which the access policy last allowed the stream: its version, the principal and the node.
     allowed: Option<(u64, Principal, Resource)>,
 }
@@ -55,18 +53,29 @@ impl Watch {
             node: None,
             route,
             allowed: None,
+            record: None,
         }
     }
 
-    /// Checks this replica's staleness, both credentials, the operator's role and the access policy.
+    /// Checks this replica's staleness, both credentials, the operator's role, and the access and approval policies.
     pub(super) async fn check(&mut self) -> Result<(), Error> {
-        let (control, device_id) = (&self.control, self.route.device_id);
-        let actor = control
-            .admit_operator(&self.operator.peer, Role::Operator)?
-            .actor();
-        if let Some(node) = &self.node {
-            control.admit_node(&node.peer)?;
+        let control = self.control.clone();
+        let as_operator = |peer: &PeerIdentity| control.admit_operator(peer, Role::Operator);
+        let actor = admit_renewed(&control, &mut self.operator.peer, as_operator)?.actor();
+        if let Some(node) = &mut self.node {
+            admit_renewed(&control, &mut node.peer, |peer| control.admit_node(peer))?;
         }
+        self.check_policy(&actor).await?;
+        if let Some(port) = self.route.port() {
+            control.replica().look(|state| {
+                ports::permission(state, &actor, self.route.device_id, port, control.now_ms(state))
+            })?;
+        }
+        Ok(())
+    }
+
+    async fn check_policy(&mut self, actor: &Actor) -> Result<(), Error> {
+        let (control, device_id) = (&self.control, self.route.device_id);
         let head = control.replica().look(policy::head);
         if !head.in_force {
             return Ok(());
@@ -74,7 +83,7 @@ impl Watch {
         let inputs = control.replica().look(|state| {
             Some((
                 head.version,
-                Principal::of(state, &actor)?,
+                Principal::of(state, actor)?,
                 Resource::of(state, device_id)?,
             ))
         });
@@ -86,25 +95,9 @@ impl Watch {
                 action,
                 name,
             };
-            let denied = control.evaluate(move |view, evaluator| {
-                let (decision, name) = (evaluator.decide(&usage, &node), &usage.name);
-                let (verb, flag) = match usage.action {
-                    palyra_policy::Action::Run => ("run", "tool"),
-                    _ => ("invoke", "capability"),
-                };
-                (!decision.allowed).then(|| {
-                    let what = format!("{verb} {name} on node {device_id}");
-                    let flags = format!("--{flag} {name} --node {device_id}");
-                    let (version, who, why) = (evaluator.version, &usage.principal, decision.reason());
-                    with_names(
-                        view,
-                        Reject::new(Code::AccessDenied, [&version, who, &what, &why, &flags]),
-                    )
-                })
-            });
-            if let Some(reject) = denied.await {
-                return Err(reject.into());
-            }
+            control
+                .evaluate(move |view, evaluator| judge(view, evaluator, &usage, &node))
+                .await?;
             self.allowed = Some(inputs);
         }
         Ok(())
@@ -114,17 +107,21 @@ impl Watch {
     async fn reason_to_cut(&mut self) -> Option<&'static str> {
         match self.check().await {
             Err(Error::Stale { .. }) => Some("stale"),
-            Err(Error::Rejected(reject)) if reject.kind() == Code::RoleTooLow => Some("role"),
+            Err(Error::Rejected(it)) if matches!(it.kind(), Code::RoleTooLow | Code::ConnectNeedsAdmin) => {
+                Some("role")
+            }
+            Err(Error::Rejected(reject)) if reject.kind() == Code::ConnectNeedsApproval => Some("approval"),
             Err(Error::Rejected(reject)) if reject.kind() == Code::AccessDenied => Some("policy"),
             Err(error) => Some(end_of(&error).as_str()),
             Ok(()) if self.control.is_draining() || self.control.is_stopping() => Some("draining"),
-            Ok(()) => {
-                let control = &self.control;
-                let is_live = control
-                    .replica()
-                    .look(|state| self.route.is_live(state, control.now_ms(state)));
-                (!is_live).then_some("target_ended")
-            }
+            Ok(()) => self.control.replica().look(|state| {
+                let now = self.control.now_ms(state);
+                if !self.route.is_live(state, now) {
+                    return Some("target_ended");
+                }
+                ports::connection(state, self.record?)
+                    .map_or(Some("replica_lost"), |it| it.reason_to_close(state, now))
+            }),
         }
     }
 
@@ -132,9 +129,11 @@ impl Watch {
     async fn cut(&mut self) -> &'static str {
         let mut journal = self.control.enforced().subscribe();
         loop {
+            // The deadline is fixed first, so that a process that was frozen checks before it copies again.
+            let until = platform::now() + CHECK_MAX;
             let due = async {
                 platform::sleep(CHECK_MIN).await;
-                let _ = platform::timeout(CHECK_MAX - CHECK_MIN, journal.changed()).await;
+                let _ = platform::timeout_at(until, journal.changed()).await;
             };
             let node = self.node.as_ref();
             let node_closed = async {
@@ -156,6 +155,44 @@ impl Watch {
     }
 }
 
+/// Admits one end of a stream, with its current certificate if it has renewed the one that opened the stream.
+fn admit_renewed(
+    control: &Control,
+    peer: &mut PeerIdentity,
+    admit: impl Fn(&PeerIdentity) -> Result<Caller, Error>,
+) -> Result<Caller, Error> {
+    admit(peer).or_else(|error| {
+        *peer = control.renewal_of(peer).ok_or(error)?;
+        admit(peer)
+    })
+}
+
+/// Asks the access policy whether a stream to this node is allowed. May block.
+pub(super) fn judge(
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    usage: &Usage,
+    node: &Resource,
+) -> Result<(), Reject> {
+    let (decision, name, id) = (evaluator.decide(usage, node), &usage.name, node.id);
+    if decision.allowed {
+        return Ok(());
+    }
+    let (verb, flag) = match usage.action {
+        palyra_policy::Action::Connect => ("connect to", "port"),
+        _ => ("run", "tool"),
+    };
+    let (what, flags) = (
+        format!("{verb} {name} on node {id}"),
+        format!("--{flag} {name} --node {id}"),
+    );
+    let (version, who, why) = (evaluator.version, &usage.principal, decision.reason());
+    Err(with_names(
+        view,
+        Reject::new(Code::AccessDenied, [&version, who, &what, &why, &flags]),
+    ))
+}
+
 /// A stream whose node has connected and whose journal row is committed.
 pub(super) struct Open {
     /// The node's connection.
@@ -166,6 +203,8 @@ pub(super) struct Open {
     pub(super) shares: [Permit; 2],
     /// Makes a graceful shutdown wait for the stream's last journal row.
     pub(super) commit: OwnedSemaphorePermit,
+    /// Keeps the stream from being taken for one of an earlier process.
+    pub(super) ticket: Ticket,
 }
 
 impl Open {
@@ -174,38 +213,36 @@ impl Open {
         let (mut watch, began) = (self.watch, platform::now());
         let control = watch.control.clone();
         let totals = control.streams();
-        let (mut bytes_to_node, mut bytes_from_node) = (0, 0);
+        let mut bytes = [0, 0];
         let reason = {
-            let (from_operator, to_operator) = tokio::io::split(operator);
-            let (from_node, to_node) = tokio::io::split(self.pipe);
-            let (up, down) = (
-                (&mut bytes_to_node, &totals.bytes_to_nodes),
-                (&mut bytes_from_node, &totals.bytes_from_nodes),
-            );
-            let up = copy((from_operator, "operator_lost"), (to_node, "node_lost"), up);
-            let down = copy((from_node, "node_lost"), (to_operator, "operator_lost"), down);
+            let copier = Copier {
+                totals: &totals,
+                is_fresh: &|| control.check_fresh().is_ok(),
+                half_closed: watch.route.port().map(|_| HALF_CLOSED),
+            };
+            let copied = copier.run(operator, self.pipe, &mut bytes);
             // Check once more before the first byte, because the wait for the node may have taken seconds.
             match watch.reason_to_cut().await {
                 Some(reason) => reason,
                 None => tokio::select! {
                     biased;
                     reason = watch.cut() => reason,
-                    copied = async { tokio::try_join!(up, down) } => copied.err().unwrap_or("closed"),
+                    reason = copied => reason,
                 },
             }
         };
         let closed = CloseStream {
             stream: self.stream,
             operator: watch.operator.peer.id.id().to_owned(),
-            bytes_to_node,
-            bytes_from_node,
+            bytes_to_node: bytes[0],
+            bytes_from_node: bytes[1],
             duration_ms: millis(began.elapsed()),
             reason: reason.to_owned(),
         };
         // Both connections are closed by now, so a revocation that waits for the registrations may complete.
         drop((watch, self.shares));
         record(&control, closed).await;
-        drop(self.commit);
+        drop((self.commit, self.ticket));
     }
 }
 
@@ -221,45 +258,4 @@ async fn record(control: &Control, closed: CloseStream) {
         }
     }
     tracing::warn!(?closed, "the end of a stream could not be written to the journal");
-}
-
-/// Copies one direction, and passes its end on. Each connection comes with the reason to return if it fails.
-async fn copy(
-    (mut from, read_failed): (ReadHalf<Box<dyn Pipe>>, &'static str),
-    (mut to, write_failed): (WriteHalf<Box<dyn Pipe>>, &'static str),
-    (count, total): (&mut u64, &AtomicU64),
-) -> Result<(), &'static str> {
-    let mut buffer = vec![0; STREAM_BUFFER];
-    loop {
-        let mut read = ReadBuf::new(&mut buffer);
-        let is_open = fill(&mut from, &mut read).await;
-        // Count before writing, so that a cut in the middle of a write cannot hide bytes from the journal.
-        *count += read.filled().len() as u64;
-        total.fetch_add(read.filled().len() as u64, Ordering::Relaxed);
-        to.write_all(read.filled()).await.map_err(|_| write_failed)?;
-        to.flush().await.map_err(|_| write_failed)?;
-        if !is_open.map_err(|_| read_failed)? {
-            // The receiver may have closed its connection already, after sending all its own bytes.
-            let _ = to.shutdown().await;
-            return Ok(());
-        }
-    }
-}
-
-/// Waits for bytes, and reads all that are ready, because TLS returns one record at a time and each write costs a
-/// system call. Returns false at the end of the data.
-async fn fill(from: &mut ReadHalf<Box<dyn Pipe>>, read: &mut ReadBuf<'_>) -> io::Result<bool> {
-    poll_fn(|cx| {
-        while read.remaining() > 0 {
-            let before = read.filled().len();
-            match Pin::new(&mut *from).poll_read(cx, read)? {
-                Poll::Pending if before == 0 => return Poll::Pending,
-                Poll::Pending => break,
-                Poll::Ready(()) if read.filled().len() == before => return Poll::Ready(Ok(false)),
-                Poll::Ready(()) => {}
-            }
-        }
-        Poll::Ready(Ok(true))
-    })
-    .await
 }

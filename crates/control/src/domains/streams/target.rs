@@ -6,7 +6,7 @@ use palyra_policy::Action;
 use palyra_proto::stream::v1::{Target, target::Kind};
 use palyra_state::{Id, Read};
 
-use super::run_port;
+use super::{node_port, run_port};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 
@@ -21,12 +21,12 @@ pub(super) struct Route {
     pub(super) name: String,
     /// The run under which the journal lists the stream, if any.
     pub(super) run_id: Option<Id>,
-    /// The action, and the tool or capability, that the access policy must allow on the node.
+    /// The action, and the tool or port, that the access policy must allow on the node.
     pub(super) needs: (Action, String),
 }
 
 impl Route {
-    /// Finds a target in the state, and checks that it is live and that the caller may reach it.
+    /// Finds a target in the state, and checks that it is live and that the caller may reach it. May block.
     pub(super) fn resolve(
         state: &dyn Read,
         now_ms: u64,
@@ -35,6 +35,7 @@ impl Route {
     ) -> Result<Route, Error> {
         match &target.kind {
             Some(Kind::Run(port)) => run_port::resolve(state, now_ms, caller, port),
+            Some(Kind::Node(port)) => node_port::resolve(state, caller, port),
             None => Err(Error::invalid(
                 "target",
                 "it is empty, or of a kind that this replica does not know",
@@ -43,10 +44,17 @@ impl Route {
         }
     }
 
+    /// The name of the node's port, unless the target is a run.
+    pub(super) fn port(&self) -> Option<&str> {
+        (self.needs.0 == Action::Connect).then_some(&self.needs.1)
+    }
+
     /// Whether the target still exists. Called several times a second for each stream.
     pub(super) fn is_live(&self, state: &dyn Read, now_ms: u64) -> bool {
         match &self.target.kind {
             Some(Kind::Run(port)) => run_port::is_live(state, now_ms, port),
+            // The node closes the streams to a port that it no longer lists.
+            Some(Kind::Node(_)) => true,
             None => false,
         }
     }

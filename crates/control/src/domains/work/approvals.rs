@@ -16,6 +16,8 @@ use palyra_state::approvals::{
     self as records, ApprovalState, CreateGrant, Decide, GrantState, Policy, RevokeGrant, Risk, Scope,
     SetPolicy, Subject, Withdraw,
 };
+use palyra_state::cluster;
+use palyra_state::names::{ALL_PORTS, NO_PORTS};
 use palyra_state::{Code, Feature, Id, Read, Reject, Reply, tables};
 
 use crate::base::caller::Caller;
@@ -188,7 +190,7 @@ impl Control {
     }
 
     /// Commits a command that changes an approval, and returns the updated approval.
-    async fn write_approval(
+    pub(crate) async fn write_approval(
         &self,
         caller: &Caller,
         request_id: Id,
@@ -218,6 +220,7 @@ impl Control {
         let (approval, write) = self
             .write_approval(caller, request_id, approval_id, command)
             .await?;
+        self.await_closing(write.index).await;
         Ok(wire::WithdrawResponse {
             approval: Some(approval),
             write: Some(write),
@@ -262,10 +265,13 @@ impl Control {
         query.is_viewer = viewer::is_viewer(caller);
         query.subject = match request.subject.as_str() {
             "" => None,
-            text => Some(
-                Subject::parse(text)
-                    .ok_or_else(|| bad_word("subject", text, "use pairing, grant, schedule or rollout"))?,
-            ),
+            text => Some(Subject::parse(text).ok_or_else(|| {
+                bad_word(
+                    "subject",
+                    text,
+                    "use pairing, grant, schedule, rollout or connection",
+                )
+            })?),
         };
         let mut found = self.search(&view, query).await;
         let records = found.records(&view, &tables::APPROVALS).into_iter();
@@ -400,7 +406,7 @@ impl Control {
     ) -> Result<wire::SetApprovalPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let asked = request.policy.unwrap_or_default();
-        let policy = policy_of(&asked, self.replica().has(Feature::BoundApprovals));
+        let policy = policy_of(&self.replica().view(), &asked);
         let written = self
             .write(request_id, caller.actor(), SetPolicy { policy })
             .await?;
@@ -411,9 +417,19 @@ impl Control {
     }
 }
 
-/// Builds the approval policy that a caller asks for. `has_level` says whether the cluster has feature level 5.
-pub(crate) fn policy_of(asked: &wire::ApprovalPolicy, has_level: bool) -> Policy {
+/// Builds the approval policy that a caller asks for.
+pub(crate) fn policy_of(view: &dyn Read, asked: &wire::ApprovalPolicy) -> Policy {
+    let has_level = cluster::has(view, Feature::BoundApprovals);
+    let connections = asked
+        .connections
+        .as_ref()
+        .map(|list| match port_names(list).join(",") {
+            list if ["", "none", "never", "no", "false"].contains(&&*list) => NO_PORTS.to_owned(),
+            list if ["*", "on", "always", "yes", "true"].contains(&&*list) => ALL_PORTS.to_owned(),
+            list => list,
+        });
     Policy {
+        connections: connections.filter(|it| it != NO_PORTS || cluster::has(view, Feature::Ports)),
         // Below feature level 5 these settings do not exist and are off, so omit "off" from the command.
         forbid_unbound: asked.forbid_unbound.filter(|forbids| *forbids || has_level),
         rollouts_above: asked.rollouts_above.filter(|limit| *limit >= 0 || has_level),
@@ -423,6 +439,15 @@ pub(crate) fn policy_of(asked: &wire::ApprovalPolicy, has_level: bool) -> Policy
         set_at: 0,
         set_by: String::new(),
     }
+}
+
+/// The sorted names in a list of ports with commas or spaces.
+pub(crate) fn port_names(list: &str) -> Vec<String> {
+    let names = list
+        .split(',')
+        .flat_map(str::split_whitespace)
+        .map(str::to_lowercase);
+    Vec::from_iter(std::collections::BTreeSet::from_iter(names))
 }
 
 /// Returns a field that may be set in the grant request or in its nested `run`. Fails if the two values differ.
@@ -440,9 +465,10 @@ fn either<'a>(field: &'static str, outer: &'a str, nested: &'a str) -> Result<&'
 
 fn approval_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::ApprovalInfo, Error> {
     let found = records::approval(view, id).ok_or_else(|| Reject::new(Code::NoSuchApproval, [&id]))?;
-    let terms = match &found.rollout {
-        Some(scope) => Some(scope.terms(view, found.subject_id)),
-        None => records::run_of_approval(view, id).map(|run| records::terms(&run)),
+    let terms = match (&found.rollout, &found.access) {
+        (Some(scope), _) => Some(scope.terms(view, found.subject_id)),
+        (_, Some(access)) => Some(access.terms(view)),
+        _ => records::run_of_approval(view, id).map(|run| records::terms(&run)),
     };
     let mut info = approval_info(view, found, now);
     if let Some((prompt, terms)) = info.prompt.as_mut().zip(terms) {

@@ -259,26 +259,44 @@ fn asked_principal(view: &dyn Read, actor: &Actor, text: &str) -> Result<Princip
     }
 }
 
+fn action_of(request: &wire::ExplainPolicyRequest) -> Result<(Action, String), Error> {
+    match (
+        request.capability.trim(),
+        request.tool.trim(),
+        request.port.trim(),
+    ) {
+        (name, "", "") if !name.is_empty() => Ok((Action::Invoke, name.to_owned())),
+        ("", name, "") if !name.is_empty() => Ok((Action::Run, name.to_owned())),
+        ("", "", name) if !name.is_empty() => Ok((Action::Connect, name.to_lowercase())),
+        _ => Err(Error::invalid(
+            "capability",
+            "a request has either a capability or a tool, or else a port",
+            "name one of them",
+        )),
+    }
+}
+
+/// Checks the rules for connections that are not in the access policy.
+fn check_connect(view: &dyn Read, usage: &Usage, node: &Resource) -> Result<(), Reject> {
+    let who = &usage.principal;
+    let mut tokens = palyra_state::access::tokens(view, Some(&who.operator)).into_iter();
+    let shown = tokens.find(|(_, it)| it.name == who.token).unwrap_or_default().0;
+    palyra_state::ports::check_principal(view, who, shown)?;
+    palyra_state::ports::approval_for(view, who, node.id, &usage.name, palyra_state::meta(view).clock)
+        .map(drop)
+}
+
 fn explain(
     view: &dyn Read,
     evaluator: &Evaluator,
     actor: &Actor,
     request: &wire::ExplainPolicyRequest,
 ) -> Result<wire::ExplainPolicyResponse, Error> {
-    let (action, name) = match (request.capability.trim(), request.tool.trim()) {
-        (name, "") if !name.is_empty() => (Action::Invoke, name),
-        ("", name) if !name.is_empty() => (Action::Run, name),
-        _ => {
-            return Err(Error::invalid(
-                "capability",
-                "a request has either a capability or a tool",
-                "name one of them",
-            ));
-        }
-    };
+    let (action, name) = action_of(request)?;
     let no_node = |cause| Error::invalid("node", cause, "name a node: `palyra node ls`");
     let node_id = match request.node.trim() {
         "" if action == Action::Invoke => return Err(no_node("a capability needs one")),
+        "" if action == Action::Connect => return Err(no_node("a port needs one")),
         "" => None,
         node => Some(selector::node(view, node)?),
     };
@@ -286,7 +304,7 @@ fn explain(
     let usage = Usage {
         principal,
         action,
-        name: name.to_owned(),
+        name,
     };
     let found = replay::decide_on(view, evaluator, &usage, node_id);
     let (node, mut decision): (Resource, Decision) = found.ok_or_else(|| match node_id {
@@ -300,6 +318,11 @@ fn explain(
     if usage.principal.role() < Role::Operator {
         decision = Decision::default();
         reason = "the role viewer may only read, whatever a policy permits".to_owned();
+    } else if decision.allowed
+        && action == Action::Connect
+        && let Err(reject) = check_connect(view, &usage, &node)
+    {
+        (decision, reason) = (Decision::default(), reject.message());
     }
     let rule = |name: String| wire::PolicyRule {
         text: evaluator.rule_text(&name).unwrap_or_default(),

@@ -141,13 +141,14 @@ impl Context<'_> {
                 })
             }
             Spec::ApprovalPolicy(mut it) => {
-                // The single call keeps what is left out, but an object is complete.
+                // The single call keeps what is left out, but an object is complete. The exception is `connections`,
+                // which an older client cannot send and must not switch off.
                 it.forbid_unbound = it.forbid_unbound.or(Some(false));
                 it.rollouts_above = it.rollouts_above.or(Some(-1));
                 if it.timeout_ms == 0 {
                     it.timeout_ms = limits::APPROVAL_TIMEOUT;
                 }
-                let policy = work::approvals::policy_of(&it, true);
+                let policy = work::approvals::policy_of(view, &it);
                 Change::SetApprovalPolicy(approvals::SetPolicy { policy })
             }
             Spec::DevicePolicy(it) => Change::SetDevicePolicy(identity::SetPolicy {

@@ -164,7 +164,9 @@ impl Programs {
                     ..server.command.clone()
                 }),
                 Action::OpenUrl => helper(Vec::new(), inherited.clone()),
-                Action::Builtin(_) | Action::Copy { .. } | Action::McpTool { .. } => continue,
+                Action::Builtin(_) | Action::Port(_) | Action::Copy { .. } | Action::McpTool { .. } => {
+                    continue;
+                }
             };
             all.push((entry.name.clone(), program));
         }

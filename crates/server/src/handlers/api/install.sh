@@ -3,7 +3,7 @@
 # downloads this script, checks its SHA-256 and runs it. The script holds the SHA-256 of each program.
 #
 #   standard input      the enrolment key
-#   arguments           options of `palyra-agent start`, such as --label, --link and --proxy, and these:
+#   arguments           options of `palyra-agent start`, such as --label, --ssh and --proxy, and these:
 #   --manage A,B        run unprivileged with the root runner, and enable the standard capabilities for these units
 #   --trust-key KEY     an SSH public key that may sign upgrades of the agent. Can be repeated
 #   --trust-bundles A,B the bundles that these keys may sign. Default: palyra-agent
@@ -243,6 +243,7 @@ main() {
         case $word in
             --trust-key | --trust-bundles | --manage) option=$word= ;;
             --manage=*) check_units "${word#*=}" && units=${units:+$units,}${word#*=} ;;
+            --ssh | --ssh=*) replaced=yes && set -- "$@" "$word" ;;
             --trust-root) root=yes ;;
             --trust-key=*) add_trusted "${word#*=}" ;;
             --trust-bundles=*) bundles=${word#*=} ;;

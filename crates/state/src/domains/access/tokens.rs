@@ -73,6 +73,9 @@ pub struct Token {
     /// Whether a project has dropped this token from its members. It then never gains its operator's memory.
     #[prost(bool, tag = "16")]
     pub left_project: bool,
+    /// Whether this API token may connect to the ports of nodes.
+    #[prost(bool, tag = "17")]
+    pub connect: bool,
 }
 
 impl Token {
@@ -126,6 +129,9 @@ pub struct CreateToken {
     /// Forbids the token and its descendants to decide approvals or change the approval policy. Needs feature level 5.
     #[prost(bool, tag = "7")]
     pub no_approve: bool,
+    /// Lets an API token connect to the ports of nodes, if the caller's credential can. Needs feature level 6.
+    #[prost(bool, tag = "8")]
+    pub connect: bool,
 }
 
 /// Exchanges a sign-in secret for a session. Actor: replica. Reply: `Done`.
@@ -241,6 +247,9 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
     if command.issue_credentials {
         check_issuer(txn, shown)?;
     }
+    if command.connect {
+        crate::ports::check_credential(txn, shown)?;
+    }
     let live = forget_expired(txn, owner);
     if TOKENS_OF.has(txn, (Text(owner), name)) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
@@ -282,6 +291,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         issue_credentials: command.issue_credentials,
         source: String::new(),
         no_approve: command.no_approve || parent.is_some_and(|parent| parent.no_approve),
+        connect: command.connect,
         left_project: false,
     };
     store(txn, command.key, &made);
@@ -294,6 +304,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
             ("expires_at", made.expires_at.to_string()),
             ("issue_credentials", made.issue_credentials.to_string()),
             ("no_approve", if made.no_approve { "true" } else { "" }.to_owned()),
+            ("connect", if made.connect { "true" } else { "" }.to_owned()),
         ],
     );
     Ok(Reply::done())
@@ -319,6 +330,9 @@ fn check_fields(command: &CreateToken) -> Result<(), Reject> {
     }
     if command.issue_credentials && command.role() != Role::Admin {
         return Err(check::invalid("issue_credentials", &"it needs the role admin"));
+    }
+    if command.connect && command.role() == Role::Viewer {
+        return Err(check::invalid("connect", &"it needs the role operator or admin"));
     }
     if command.issue_credentials && command.no_approve {
         let cause = "a token that issues credentials could add an operator who approves";
@@ -406,6 +420,7 @@ pub(super) fn open_company_session(
         issue_credentials: false,
         source: command.source.clone(),
         no_approve: false,
+        connect: false,
         left_project: false,
     };
     store(txn, command.key, &session);

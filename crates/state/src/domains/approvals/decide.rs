@@ -124,6 +124,9 @@ pub(super) fn decide(txn: &mut Txn<'_>, command: &Decide) -> Result<Reply, Rejec
     if found.subject() == Subject::Rollout {
         return super::rollouts::decide(txn, found, command).map(|()| Reply::done());
     }
+    if found.subject() == Subject::Connection {
+        return super::connections::decide(txn, found, command).map(|()| Reply::done());
+    }
     if found.subject() != Subject::Grant {
         return Err(Reject::new(Code::ApprovalOfPairing, [&found.id]));
     }
@@ -142,15 +145,8 @@ pub(super) fn decide(txn: &mut Txn<'_>, command: &Decide) -> Result<Reply, Rejec
     }
     let valid_until = validity(txn, command, &found)?;
     let standing = valid_until != 0;
-    if standing && standing_of(txn, &found.requested_by).len() >= limits::STANDING {
-        return Err(Reject::new(
-            Code::TooManyGrants,
-            [
-                &found.requested_by,
-                &limits::STANDING,
-                &"decisions that stand for it",
-            ],
-        ));
+    if standing {
+        check_standing_room(txn, &found)?;
     }
     let allowed = Approval {
         scope: command.scope,
@@ -162,6 +158,21 @@ pub(super) fn decide(txn: &mut Txn<'_>, command: &Decide) -> Result<Reply, Rejec
     close(txn, &found, allowed, ApprovalState::Allowed, &command.reason);
     grants::activate(txn, asked);
     Ok(Reply::done())
+}
+
+/// Rejects a standing decision if its requester has too many.
+pub(super) fn check_standing_room(txn: &Txn<'_>, found: &Approval) -> Result<(), Reject> {
+    if standing_of(txn, &found.requested_by).len() < limits::STANDING {
+        return Ok(());
+    }
+    Err(Reject::new(
+        Code::TooManyGrants,
+        [
+            &found.requested_by,
+            &limits::STANDING,
+            &"decisions that stand for it",
+        ],
+    ))
 }
 
 /// When the decision expires; 0 if it covers only this request.
@@ -299,7 +310,8 @@ pub(super) const VOID: &str = "the decision is void: ";
 pub(crate) fn void(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let found = approval(txn, id).filter(|found| txn.now < found.over_at)?;
     let of_rollout = found.rollout.as_ref().map(|it| format!("rollout {}", it.name));
-    let tool = of_rollout.unwrap_or_else(|| found.tool.clone());
+    let of_ports = found.access.as_ref().map(|it| it.description());
+    let tool = of_rollout.or(of_ports).unwrap_or_else(|| found.tool.clone());
     let reason = format!("{VOID}{reason}");
     if found.valid_until != 0 {
         take_back(txn, found, &reason);

@@ -45,6 +45,7 @@ pub fn policy(r: &dyn Read) -> Policy {
         set_by: String::new(),
         forbid_unbound: None,
         rollouts_above: None,
+        connections: None,
     })
 }
 

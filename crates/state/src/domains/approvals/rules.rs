@@ -62,6 +62,7 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
             .rollouts_above
             .or(before.rollouts_above)
             .filter(|limit| *limit >= 0),
+        connections: super::connections::setting(asked, &before)?,
         ..asked.clone()
     };
     if after == before {
@@ -73,6 +74,11 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
         ..after
     };
     txn.put(&tables::APPROVAL_POLICY, (), &set);
+    record_change(txn, &before, &set);
+    Ok(Reply::done())
+}
+
+fn record_change(txn: &mut Txn<'_>, before: &Policy, set: &Policy) {
     // Empty details are omitted, so the journal row is the same as at feature level 4 unless this setting was used.
     let has_forbidden = set.forbid_unbound() || before.forbid_unbound();
     let forbids = |policy: &Policy| {
@@ -98,11 +104,12 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
             ("four_eyes_before", before.four_eyes.to_string()),
             ("timeout_before", before.timeout.to_string()),
             ("max_timebox_before", before.max_timebox.to_string()),
-            ("forbid_unbound", forbids(&set)),
-            ("forbid_unbound_before", forbids(&before)),
-            ("rollouts_above", limit(&set)),
-            ("rollouts_above_before", limit(&before)),
+            ("forbid_unbound", forbids(set)),
+            ("forbid_unbound_before", forbids(before)),
+            ("rollouts_above", limit(set)),
+            ("rollouts_above_before", limit(before)),
+            ("connections", set.connections().to_owned()),
+            ("connections_before", before.connections().to_owned()),
         ],
     );
-    Ok(Reply::done())
 }

@@ -46,6 +46,14 @@ pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: 
         (true, false) => rights::release(txn, Kind::Decision, after.id),
         _ => {}
     }
+    match (
+        before.is_some_and(Approval::is_open_access),
+        after.is_open_access(),
+    ) {
+        (false, true) => rights::record(txn, Kind::PortAccess, after.id),
+        (true, false) => rights::release(txn, Kind::PortAccess, after.id),
+        _ => {}
+    }
     let waits = |it: &Approval| u64::from(it.state() == ApprovalState::Pending);
     let (waited, waits) = (before.map_or(0, waits), waits(after));
     if waited > waits {
@@ -224,6 +232,9 @@ fn forget_approval(txn: &mut Txn<'_>, old: &Approval) {
         txn.delete(&tables::APPROVAL_RUNS, old.id);
     }
     rights::release(txn, Kind::Decision, old.id);
+    if old.is_open_access() {
+        rights::release(txn, Kind::PortAccess, old.id);
+    }
     txn.delete(&tables::APPROVALS_BY_STATE, (old.state as u32, old.id));
     txn.delete(&tables::APPROVALS_ENDED, (old.over_at, old.id));
     if let Some(due) = approval_due(old) {

@@ -1,12 +1,12 @@
 //! The journal rows of byte streams: [`OpenStream`] and [`CloseStream`].
 //!
-//! A stream lives in one replica's memory, so these commands write no record. That replica has authorised the target;
-//! apply checks only that the operator still has the role and a valid credential.
+//! The relaying replica has authorised the target. From feature level 6, [`ports`] keeps a record of each open stream,
+//! and checks a stream to a node's port again.
 
 use crate::ids::Id;
 use crate::reject::Reject;
 use crate::txn::Txn;
-use crate::{check, limits, policy};
+use crate::{check, limits, policy, ports};
 
 /// Identifies a stream and its target.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -20,6 +20,12 @@ pub struct Stream {
     /// The run whose port is the target, if there is one.
     #[prost(message, optional, tag = "3")]
     pub run_id: Option<Id>,
+    /// The node's port that is the target; empty for a run. Needs feature level 6.
+    #[prost(string, tag = "4")]
+    pub port: String,
+    /// Whether the state has a record of the stream while it is open. Needs feature level 6.
+    #[prost(bool, tag = "5")]
+    pub has_record: bool,
 }
 
 /// Records that an operator opens a stream. The replica relays no byte before this is committed.
@@ -60,11 +66,12 @@ pub struct CloseStream {
 }
 
 impl Stream {
-    fn details(&self) -> [(&'static str, String); 2] {
+    pub(crate) fn details(&self) -> [(&'static str, String); 3] {
         let run = self.run_id.map(|id| id.to_string());
         [
             ("device", self.device_id.to_string()),
             ("run", run.unwrap_or_default()),
+            ("port", self.port.clone()),
         ]
     }
 }
@@ -72,12 +79,15 @@ impl Stream {
 pub(super) fn open(txn: &mut Txn<'_>, command: &OpenStream) -> Result<(), Reject> {
     check::id("the stream id", command.stream.id)?;
     check::text("the source", &command.source, limits::NAME_MAX)?;
-    let [device, run] = command.stream.details();
+    let approval = ports::open(txn, command)?.map(|id| id.to_string());
+    let [device, run, port] = command.stream.details();
     let [token, role, ..] = policy::audit(txn, None);
     let replica = ("replica", command.replica_id.to_string());
     let detail = [
         device,
         run,
+        port,
+        ("approval", approval.unwrap_or_default()),
         replica,
         ("source", command.source.clone()),
         token,
@@ -91,10 +101,15 @@ pub(super) fn close(txn: &mut Txn<'_>, command: &CloseStream) -> Result<(), Reje
     check::id("the stream id", command.stream.id)?;
     check::filled("the operator", &command.operator, limits::NAME_MAX)?;
     check::filled("the reason", &command.reason, limits::NAME_MAX)?;
-    let [device, run] = command.stream.details();
+    // The leader has already recorded the end of a stream whose replica it has lost.
+    if command.stream.has_record && ports::remove(txn, command.stream.id).is_none() {
+        return Ok(());
+    }
+    let [device, run, port] = command.stream.details();
     let detail = [
         device,
         run,
+        port,
         ("operator", command.operator.clone()),
         ("bytes_to_node", command.bytes_to_node.to_string()),
         ("bytes_from_node", command.bytes_from_node.to_string()),

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, check_of};
+use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, PORTS, check_of};
 
 use crate::ids::Id;
 use crate::read::Read;
@@ -28,7 +28,7 @@ pub struct Facts {
     /// When the node may again change its facts `limits::FACTS_BURST` times in a row: the state of a token bucket.
     #[prost(uint64, tag = "3")]
     pub refilled_at: u64,
-    /// Likewise for reports that change the node's bundles, and `limits::BUNDLE_FACTS_BURST`.
+    /// Likewise for reports that change the node's bundles or ports, and `limits::BUNDLE_FACTS_BURST`.
     #[prost(uint64, tag = "4")]
     pub bundles_refilled_at: u64,
     /// Likewise for reports that change its checks, and `limits::CHECK_FACTS_BURST`. 0: it has never reported one.
@@ -69,6 +69,12 @@ impl Facts {
             })
     }
 
+    /// The names of the ports that the node lists.
+    pub fn ports(&self) -> impl Iterator<Item = &str> {
+        let listed = self.values.get(PORTS).into_iter().flat_map(|it| it.split(' '));
+        listed.filter(|it| crate::names::is_port(it))
+    }
+
     pub(crate) fn is_unhealthy(&self) -> bool {
         self.checks().any(|(_, state, _)| state != Health::Ok)
     }
@@ -78,7 +84,8 @@ impl Facts {
         let changes_checks =
             checks_in(&self.values).ne(checks_in(new)) && cluster::has(r, Feature::HealthChecks);
         self.checks_refilled_at = self.checks_refilled_at.max(changes_checks.into());
-        if self.bundles().ne(bundles_in(new)) {
+        let changes_ports = self.values.get(PORTS) != new.get(PORTS) && cluster::has(r, Feature::Ports);
+        if changes_ports || self.bundles().ne(bundles_in(new)) {
             (
                 &mut self.bundles_refilled_at,
                 limits::BUNDLE_FACTS_BURST,
@@ -135,6 +142,10 @@ impl ReportFacts {
             bundles += 1;
             size -= BUNDLE.len() + name.len() + version.len();
         }
+        let ports = self.values.get(PORTS).filter(|_| cluster::has(r, Feature::Ports));
+        size -= ports
+            .map_or(0, String::len)
+            .min(limits::PORTS * (limits::PORT_NAME + 1));
         let has_checks = cluster::has(r, Feature::HealthChecks);
         let checks = Vec::from_iter(checks_in(&self.values).filter(|_| has_checks));
         for (name, value) in &checks {

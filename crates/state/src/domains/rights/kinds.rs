@@ -11,7 +11,7 @@ use crate::policy::{self, Principal};
 use crate::read::Read;
 use crate::runs::{self, RunState};
 use crate::txn::Txn;
-use crate::{Command, cluster, dispatch, schedules, tables, tasks};
+use crate::{Command, cluster, dispatch, ports, schedules, tables, tasks};
 
 /// A kind of record that can act after the request that created it has returned.
 ///
@@ -59,6 +59,10 @@ pub enum Kind {
     ResumedSchedule = 15,
     /// A silence of a health check.
     Silence = 16,
+    /// An open connection to a port of a node or of a run.
+    Connection = 17,
+    /// An approval of connections that is pending or in effect. Its origin is the requester.
+    PortAccess = 18,
 }
 
 named!(Kind);
@@ -79,6 +83,8 @@ impl Kind {
             Kind::Decision => ("withdrawn", Role::Operator),
             Kind::Rollout => ("cancelled", Role::Operator),
             Kind::Silence => ("ended", Role::Operator),
+            Kind::Connection => ("closed", Role::Operator),
+            Kind::PortAccess => ("withdrawn", Role::Operator),
             Kind::Receiver => ("paused", Role::Admin),
             Kind::Resumption | Kind::ResumedSchedule => ("paused", Role::Operator),
             Kind::Extension => ("suspended", Role::Operator),
@@ -122,6 +128,9 @@ pub(super) fn role_needed(txn: &Txn<'_>, kind: Kind, id: &str, operator: &str) -
     let is_judged = matches!(kind, Kind::Job | Kind::Run | Kind::Rollout) && policy::head(txn).in_force;
     // Only an admin continues another's record.
     let is_judged = is_judged || matches!(kind, Kind::Resumption | Kind::Extension | Kind::ResumedSchedule);
+    // Without an access policy, only an admin connects to a node.
+    let is_to_node = |id| ports::connection(txn, id).is_some_and(|it| !it.opened.stream.port.is_empty());
+    let is_judged = is_judged || kind == Kind::Connection && Id::parse(id).is_some_and(is_to_node);
     let caller = is_judged.then(|| Principal::of(txn, txn.actor)).flatten();
     caller.map_or(kind.role(), |caller| caller.role())
 }
@@ -159,15 +168,11 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
     let token_of = |name: &str| schedules::schedule(r, name)?.token;
     match kind {
         Kind::JoinToken => open_join_tokens(r),
-        Kind::PairingCode => (pairing::codes(r).iter())
-            .filter(|it| it.status() == CodeStatus::Open)
-            .map(|it| {
-                let is_active = pairing::code_status(it, now) == CodeStatus::Open;
-                Open::new(it.id, &it.issued_by, it.created_at, is_active)
-            })
-            .collect(),
+        Kind::PairingCode => open_codes(r, now),
         Kind::EnrolmentKey => open_keys(r),
         Kind::Silence => open_silences(r, now),
+        Kind::Connection => open_connections(r),
+        Kind::PortAccess => open_access(r),
         Kind::Receiver => open_receivers(r),
         Kind::ResumedSchedule => continued(r, Kind::Schedule, now),
         Kind::Resumption => continued(r, Kind::Rollout, now),
@@ -244,6 +249,16 @@ fn open_join_tokens(r: &dyn Read) -> Vec<Open> {
         .collect()
 }
 
+fn open_codes(r: &dyn Read, now: u64) -> Vec<Open> {
+    let codes = pairing::codes(r)
+        .into_iter()
+        .filter(|it| it.status() == CodeStatus::Open);
+    let is_active = |it: &pairing::Code| pairing::code_status(it, now) == CodeStatus::Open;
+    codes
+        .map(|it| Open::new(it.id, &it.issued_by, it.created_at, is_active(&it)))
+        .collect()
+}
+
 fn open_keys(r: &dyn Read) -> Vec<Open> {
     let keys = pairing::keys(r).into_iter().filter(|it| it.revoked_at == 0);
     keys.map(|it| Open::new(it.id, &it.owner, it.created_at, true))
@@ -253,6 +268,18 @@ fn open_keys(r: &dyn Read) -> Vec<Open> {
 fn open_silences(r: &dyn Read, now: u64) -> Vec<Open> {
     let all = crate::health::silences(r, 0).into_iter();
     all.map(|it| Open::new(it.id, &it.by, it.at, it.until > now))
+        .collect()
+}
+
+fn open_connections(r: &dyn Read) -> Vec<Open> {
+    let all = ports::connections(r, None, usize::MAX).into_iter();
+    all.map(|it| Open::new(it.opened.stream.id, &it.owner.operator, it.at, !it.is_revoked))
+        .collect()
+}
+
+fn open_access(r: &dyn Read) -> Vec<Open> {
+    let all = approvals::open_access(r).into_iter();
+    all.map(|it| Open::new(it.id, &it.requested_by, it.requested_at, true))
         .collect()
 }
 
@@ -325,6 +352,8 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
         Kind::Resumption => crate::rollouts::pause_for(txn, id?, reason),
         Kind::Extension => pairing::suspend_key(txn, pairing::key(txn, id?)?),
         Kind::Silence => crate::health::end(txn, id?, reason),
+        Kind::Connection => ports::revoke(txn, id?),
+        Kind::PortAccess => approvals::withdraw_access(txn, id?, reason),
         Kind::Receiver => crate::extras::stop(txn, kind, name, reason),
         Kind::Task => tasks::fail(txn, id?, reason),
         Kind::Decision => match name.strip_prefix(APPROVED_RUN) {

@@ -31,6 +31,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             role,
             ttl_ms: args.has("ttl").map_or(3_600_000, |ttl| super::duration(&ttl)),
             issue_credentials: args.has("issue").is_some(),
+            connect: args.has("connect").is_some(),
             ..match args.has("sign_in") {
                 Some(secret) => commands::create_sign_in(&secret, 0),
                 None => commands::create_token(&operator, 0),

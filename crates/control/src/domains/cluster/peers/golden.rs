@@ -89,7 +89,7 @@ fn calls() -> [(&'static str, Call); 15] {
     ]
 }
 
-fn answers() -> [(&'static str, Answer); 14] {
+fn answers() -> [(&'static str, Answer); 15] {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -132,6 +132,7 @@ fn answers() -> [(&'static str, Answer); 14] {
         ("answer.target_probed", Answer::TargetProbed("no".to_owned())),
         ("answer.copies", Answer::Copies(Box::default())),
         ("answer.dialled", Answer::Dialled(true)),
+        ("answer.dialled_within", Answer::DialledWithin(5_000)),
         (
             "answer.seen",
             Answer::Seen(SeenAges {

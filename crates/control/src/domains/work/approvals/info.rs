@@ -120,6 +120,11 @@ pub(crate) fn policy_info(policy: Policy) -> wire::ApprovalPolicy {
         four_eyes: policy.four_eyes,
         forbid_unbound: Some(policy.forbid_unbound()),
         rollouts_above: Some(policy.rollouts_above.unwrap_or(-1)),
+        connections: Some(
+            policy
+                .connections
+                .unwrap_or(palyra_state::names::NO_PORTS.to_owned()),
+        ),
         timeout_ms: policy.timeout,
         max_timebox_ms: policy.max_timebox,
         set_at_ms: policy.set_at,

@@ -76,6 +76,9 @@ impl Tally {
         let device = Id::parse(row.detail("device"));
         let (action, name, node) = match row.action.as_str() {
             "dispatch.submitted" => (Action::Invoke, row.detail("capability"), device),
+            "stream.opened" if !row.detail("port").is_empty() => {
+                (Action::Connect, row.detail("port"), device)
+            }
             "run.submitted" => (
                 Action::Run,
                 row.detail("tool"),

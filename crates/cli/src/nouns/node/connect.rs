@@ -1,0 +1,98 @@
+//! `palyra node connect`: forwards a local port, or standard input and output, to a port that a node lists.
+
+use clap::Args;
+use palyra_client::Class;
+use palyra_proto::node::v1::GetNodeRequest;
+use palyra_proto::policy::v1::ExplainPolicyRequest;
+use palyra_types::Feature;
+use serde_json::json;
+
+use crate::nouns::ssh::parse_port;
+use crate::shared::failure::{Failure, Result};
+use crate::shared::features;
+use crate::shared::forward::{self, Dialer, Listen};
+use crate::shared::global::Global;
+use crate::shared::output::note;
+use crate::shared::session::Session;
+
+/// The options of `palyra node connect`.
+#[derive(Debug, Args)]
+pub(crate) struct Connect {
+    /// The node's name or id
+    node: String,
+    /// The name under which the machine's owner has listed the port, such as ssh
+    #[arg(value_parser = parse_port)]
+    port: String,
+    #[command(flatten)]
+    listen: Listen,
+    /// Do not listen. Connect standard input and output to the port, until its service closes the connection
+    #[arg(long, conflicts_with_all = ["listen", "allow_remote"])]
+    stdio: bool,
+}
+
+pub(super) async fn run(global: &Global, session: Session, it: Connect) -> Result {
+    let (dialer, client, port) = (Dialer::new(global, &session), &session.client, it.port);
+    if it.stdio {
+        let stream = dialer.connect(&it.node, &port).await?;
+        let id = stream.id().to_owned();
+        let (done, ()) = tokio::join!(forward::stdio(stream), session.close());
+        return dialer.explain(&id, &it.node, done).await;
+    }
+    // Ask instead of making a test connection, which sshd would count against every user of the port.
+    features::require(client, Feature::Ports, "a connection to a node").await?;
+    let node = client
+        .get_node(GetNodeRequest {
+            device_id: it.node,
+            read: None,
+        })
+        .await?
+        .node
+        .unwrap_or_default();
+    let (id, name) = (node.device_id, node.name);
+    let ruling = client
+        .explain_policy(ExplainPolicyRequest {
+            node: id.clone(),
+            port: port.clone(),
+            ..Default::default()
+        })
+        .await?;
+    if !ruling.allowed || node.revoked {
+        // The refusal has the error code and the next step.
+        dialer.connect(&id, &port).await?;
+    } else if !node.ports.contains(&port) {
+        let ports = if node.ports.is_empty() {
+            "none".to_owned()
+        } else {
+            node.ports.join(" ")
+        };
+        let message = format!("the owner of {name} has not listed the port {port}; its ports: {ports}");
+        return Err(Failure::local(
+            Class::Precondition,
+            message,
+            "palyra explain N1330",
+        ));
+    } else if node.status != "online" {
+        note(&format!(
+            "warning: {name} is {}, and connections fail until it is online",
+            node.status
+        ));
+    }
+    let listener = it.listen.bind().await?;
+    let local = listener.local_addr()?;
+    let listening =
+        json!({ "node": name, "device_id": id, "name": port, "address": local, "port": local.port() });
+    global.out().plain(
+        &listening,
+        &format!("Forwarding {local} to the port {port} of {name}. Press Ctrl-C to stop.\n"),
+    )?;
+    session.close().await;
+    loop {
+        let (local, dialer, id, port) = (
+            forward::accept(&listener).await,
+            dialer.clone(),
+            id.clone(),
+            port.clone(),
+        );
+        tokio::spawn(async move { forward::copy(local, dialer.connect(&id, &port).await).await });
+    }
+}

@@ -1,0 +1,356 @@
+//! Who may connect to the ports of nodes ([`permission`]), and the record of each open byte stream ([`Connection`]).
+//!
+//! The relaying replica evaluates the access policy, and its pool of streams bounds the number of records. Invariants:
+//! apply and the relay both ask [`permission`]; the entry that deletes a record writes its only `stream.closed` row.
+
+use crate::access::{self, Role, owner::Owner};
+use crate::actor::Actor;
+pub use crate::commands::ports::{Action, Command};
+use crate::extras::Extra;
+use crate::ids::{Fingerprint, Id};
+use crate::invariants::Findings;
+use crate::journal::audience::operators;
+use crate::journal::{self, OpenStream, Stream};
+use crate::policy::{self, Principal};
+use crate::read::Read;
+use crate::reject::{Code, Reject, refusals};
+use crate::reply::{Counted, Reply};
+use crate::rights::{self, Kind};
+use crate::tables::{CONNECTIONS, CONNECTIONS_AT};
+use crate::txn::Txn;
+use crate::{Feature, approvals, check, identity, limits, names};
+
+pub(crate) const EXTRA: Extra = Extra {
+    refusals: REFUSALS,
+    audiences: &[operators("stream.cut", &[]), operators("stream.requested", &[])],
+    class: |_, _| None,
+    unjournaled: &[],
+    invariants,
+    on_restore: |txn, reason| {
+        abandon(txn, &CONNECTIONS.ids(txn, (), None, usize::MAX), "restored");
+        approvals::withdraw_all_access(txn, reason);
+    },
+    on_rollout_end: |_, _| {},
+    on_operator_removed: |_, _| {},
+};
+
+refusals! {
+    3000 ConnectNeedsAdmin Denied:
+        "{0} may not connect to the ports of nodes: without an access policy, only admins may",
+        "ask an admin for an access policy that permits Action::\"connect\"";
+    3001 TokenCannotConnect Denied:
+        "the token {0} was not made for connections to the ports of nodes",
+        "use `palyra login` again, or have a person run `palyra token create NAME --role operator --connect`";
+    3002 ConnectNeedsApproval Denied:
+        "a second person must approve connections of {0} to the port {1}",
+        "run `palyra connection request {2} --port {1} --for 1h`";
+    3003 OwnAccess Denied:
+        "{0} asked for these connections, so another operator must allow them",
+        "ask another operator to run `palyra approval decide {1} --allow`";
+    3004 NoSuchConnection NotFound:
+        "the connection {0} is not open",
+        "list the open connections with `palyra connection ls`";
+    3005 ForeignConnection Denied:
+        "only {0} or an admin may close this connection",
+        "ask one of them to run `palyra connection close {1}`";
+}
+
+/// An open byte stream, to a port of a node or of a run.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Connection {
+    /// The stream, its replica, and the operator's address.
+    #[prost(message, required, tag = "1")]
+    pub opened: OpenStream,
+    /// The operator or token that opened it.
+    #[prost(message, required, tag = "2")]
+    pub owner: Principal,
+    /// When it was opened.
+    #[prost(uint64, tag = "3")]
+    pub at: u64,
+    /// Whether an operator has asked its replica to close it.
+    #[prost(bool, tag = "4")]
+    pub is_cut: bool,
+    /// Whether its owner has lost the role or the credential with which it was opened.
+    #[prost(bool, tag = "5")]
+    pub is_revoked: bool,
+}
+
+impl Connection {
+    /// The reason for which the state requires its replica to close it, if there is one.
+    #[must_use]
+    pub fn reason_to_close(&self, r: &dyn Read, now: u64) -> Option<&'static str> {
+        let Stream { device_id, port, .. } = &self.opened.stream;
+        let is_unapproved = !port.is_empty() && approval_for(r, &self.owner, *device_id, port, now).is_err();
+        let reasons = [
+            (self.is_revoked, "revoked"),
+            (self.is_cut, "cut"),
+            (is_unapproved, "approval"),
+        ];
+        reasons.into_iter().find(|it| it.0).map(|it| it.1)
+    }
+}
+
+/// Asks a second person to let the actor connect to these ports of these nodes. Actor: an operator. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RequestAccess {
+    /// The id of the new approval.
+    #[prost(message, required, tag = "1")]
+    pub approval_id: Id,
+    /// The nodes, at most `limits::ACCESS_NODES`.
+    #[prost(message, repeated, tag = "2")]
+    pub devices: Vec<Id>,
+    /// The names of the ports.
+    #[prost(string, repeated, tag = "3")]
+    pub ports: Vec<String>,
+    /// How long the approval lasts after the decision.
+    #[prost(uint64, tag = "4")]
+    pub duration_ms: u64,
+    /// The requester's note to the approver.
+    #[prost(string, tag = "5")]
+    pub reason: String,
+}
+
+/// Makes a connection's replica close it. Actor: its owner, or an admin. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Cut {
+    /// The stream's id.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// The operator's reason.
+    #[prost(string, tag = "2")]
+    pub reason: String,
+}
+
+/// Records the end of connections whose replica could not, and skips those that have ended. Actor: a replica. Reply:
+/// `Counted`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Abandon {
+    /// The streams' ids, at most `limits::EXPIRE_BATCH`.
+    #[prost(message, repeated, tag = "1")]
+    pub ids: Vec<Id>,
+}
+
+/// The open connection with this id.
+#[must_use]
+pub fn connection(r: &dyn Read, id: Id) -> Option<Connection> {
+    CONNECTIONS.get(r, id)
+}
+
+/// Up to `limit` open connections in the order of their ids, starting after `after`.
+#[must_use]
+pub fn connections(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Connection> {
+    CONNECTIONS.page(r, (), after, limit)
+}
+
+/// The ids of the connections that a replica relays.
+#[must_use]
+pub fn relayed_by(r: &dyn Read, replica_id: u64) -> Vec<Id> {
+    CONNECTIONS_AT.ids(r, replica_id, None, usize::MAX)
+}
+
+/// Checks that every API token in a credential's chain was made for connections. Certificates and sessions pass.
+///
+/// # Errors
+/// [`Code::TokenCannotConnect`].
+pub fn check_credential(r: &dyn Read, shown: Fingerprint) -> Result<(), Reject> {
+    let chain = std::iter::successors(access::token(r, shown), |it| access::token(r, it.parent?));
+    let unfit = chain
+        .take(limits::TOKEN_CHAIN + 1)
+        .find(|it| !it.is_browser() && !it.connect);
+    unfit.map_or(Ok(()), |it| {
+        Err(Reject::new(Code::TokenCannotConnect, [&it.name]))
+    })
+}
+
+/// Checks that a principal with the credential `shown` may connect to any port at all.
+///
+/// # Errors
+/// [`Code::ConnectNeedsAdmin`], [`Code::TokenCannotConnect`].
+pub fn check_principal(r: &dyn Read, who: &Principal, shown: Fingerprint) -> Result<(), Reject> {
+    if who.role() != Role::Admin && !policy::head(r).in_force {
+        return Err(Reject::new(Code::ConnectNeedsAdmin, [who]));
+    }
+    check_credential(r, shown)
+}
+
+pub(crate) fn check_name(port: &str) -> Result<(), Reject> {
+    let invalid = || check::invalid(&format!("the port {}", check::quoted(port)), &names::PORT_RULE);
+    names::is_port(port).then_some(()).ok_or_else(invalid)
+}
+
+pub(crate) fn principal(r: &dyn Read, actor: &Actor) -> Result<Principal, Reject> {
+    Principal::of(r, actor).ok_or_else(|| Reject::new(Code::NotAllowed, [actor, &"connections"]))
+}
+
+/// Checks everything about a connection to a node's port except the rules of the access policy. Returns the approval
+/// that covers it, if it needs one.
+///
+/// # Errors
+/// The port's name is invalid, the actor may not connect, or no approval covers the connection.
+pub fn permission(
+    r: &dyn Read,
+    actor: &Actor,
+    device_id: Id,
+    port: &str,
+    now: u64,
+) -> Result<Option<Id>, Reject> {
+    check_name(port)?;
+    let who = principal(r, actor)?;
+    check_principal(r, &who, actor.credential())?;
+    approval_for(r, &who, device_id, port, now)
+}
+
+/// The approval that covers a connection, if it needs one.
+///
+/// # Errors
+/// [`Code::ConnectNeedsApproval`].
+pub fn approval_for(
+    r: &dyn Read,
+    who: &Principal,
+    device_id: Id,
+    port: &str,
+    now: u64,
+) -> Result<Option<Id>, Reject> {
+    let missing = || {
+        // A machine may have chosen its name, and the next step is meant to be pasted into a shell.
+        let name = identity::device(r, device_id)
+            .map(|it| it.name)
+            .filter(|it| check::is_short_name(it));
+        Reject::new(
+            Code::ConnectNeedsApproval,
+            [who, &port, &name.unwrap_or(device_id.to_string())],
+        )
+    };
+    let covering = || approvals::covering_access(r, who, device_id, port, now).ok_or_else(missing);
+    approvals::policy(r).guards(port).then(covering).transpose()
+}
+
+/// Checks and stores a new connection. Returns the approval that covers it, if it needs one.
+pub(crate) fn open(txn: &mut Txn<'_>, opened: &OpenStream) -> Result<Option<Id>, Reject> {
+    let Stream {
+        id, device_id, port, ..
+    } = &opened.stream;
+    let approval = (!port.is_empty()).then(|| permission(txn, txn.actor, *device_id, port, txn.now));
+    let approval = approval.transpose()?.flatten();
+    // A replica may propose the command again after a change of leader.
+    if opened.stream.has_record && !CONNECTIONS.has(txn, *id) {
+        let new = Connection {
+            opened: opened.clone(),
+            owner: principal(txn, txn.actor)?,
+            at: txn.now,
+            ..Connection::default()
+        };
+        txn.put(&CONNECTIONS, *id, &new);
+        txn.mark(&CONNECTIONS_AT, (opened.replica_id, *id));
+        rights::record(txn, Kind::Connection, id);
+    }
+    Ok(approval)
+}
+
+/// Deletes a connection, and returns it if it was open. The caller writes its last row.
+pub(crate) fn remove(txn: &mut Txn<'_>, id: Id) -> Option<Connection> {
+    let it = connection(txn, id)?;
+    txn.delete(&CONNECTIONS, id);
+    txn.delete(&CONNECTIONS_AT, (it.opened.replica_id, id));
+    rights::release(txn, Kind::Connection, id);
+    Some(it)
+}
+
+/// Makes a replica close a connection whose owner has lost the right to it, and returns its description.
+pub(crate) fn revoke(txn: &mut Txn<'_>, id: Id) -> Option<String> {
+    let it = Connection {
+        is_revoked: true,
+        ..connection(txn, id)?
+    };
+    txn.put(&CONNECTIONS, id, &it);
+    let node = identity::device(txn, it.opened.stream.device_id)
+        .unwrap_or_default()
+        .name;
+    Some(format!("{node} {}", it.opened.stream.port).trim_end().to_owned())
+}
+
+pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
+    match action {
+        Action::RequestAccess(command) => approvals::request_access(txn, command)?,
+        Action::Cut(command) => cut(txn, command)?,
+        Action::Abandon(Abandon { ids }) => {
+            check::count("the connections", ids.len(), limits::EXPIRE_BATCH)?;
+            return Ok(Reply::Counted(Counted {
+                count: abandon(txn, ids, "replica_lost"),
+            }));
+        }
+    }
+    Ok(Reply::done())
+}
+
+fn cut(txn: &mut Txn<'_>, Cut { id, reason }: &Cut) -> Result<(), Reject> {
+    check::text("the reason", reason, limits::REASON_MAX)?;
+    let mut it = connection(txn, *id).ok_or_else(|| Reject::new(Code::NoSuchConnection, [id]))?;
+    if !Owner::of(&it.owner, it.at).yields_to(txn, &principal(txn, txn.actor)?, true) {
+        return Err(Reject::new(Code::ForeignConnection, [&it.owner, id]));
+    }
+    if !std::mem::replace(&mut it.is_cut, true) {
+        txn.put(&CONNECTIONS, *id, &it);
+        emit(txn, "stream.cut", it, reason);
+    }
+    Ok(())
+}
+
+/// The rows have no bytes and no duration, because only the replica knew them.
+fn abandon(txn: &mut Txn<'_>, ids: &[Id], reason: &str) -> u32 {
+    let mut count = 0;
+    for id in ids {
+        if let Some(it) = remove(txn, *id) {
+            emit(txn, "stream.closed", it, reason);
+            count += 1;
+        }
+    }
+    count
+}
+
+fn emit(txn: &mut Txn<'_>, action: &'static str, it: Connection, reason: &str) {
+    let [device, run, port] = it.opened.stream.details();
+    let detail = [
+        device,
+        run,
+        port,
+        ("operator", it.owner.operator),
+        ("reason", reason.to_owned()),
+    ];
+    txn.emit(action, it.opened.stream.id, detail);
+}
+
+/// The feature level that the fields for ports need in the commands of other domains.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    use crate::Command::{Access, Approvals, Journal};
+    let is_new = |it: &Stream| it.has_record || !it.port.is_empty();
+    Feature::Ports.level_if(match command {
+        Access(access::Command {
+            action: Some(access::Action::CreateToken(it)),
+        }) => it.connect,
+        Approvals(approvals::Command {
+            action: Some(approvals::Action::SetPolicy(it)),
+        }) => it.policy.connections.is_some(),
+        Journal(journal::Command {
+            action: Some(journal::Action::OpenStream(it)),
+        }) => is_new(&it.stream),
+        Journal(journal::Command {
+            action: Some(journal::Action::CloseStream(it)),
+        }) => is_new(&it.stream),
+        _ => false,
+    })
+}
+
+fn invariants(r: &dyn Read, findings: &mut Findings) {
+    let all = connections(r, None, usize::MAX);
+    let indexed = all
+        .iter()
+        .filter(|it| CONNECTIONS_AT.has(r, (it.opened.replica_id, it.opened.stream.id)));
+    let found = [indexed.count(), CONNECTIONS_AT.list(r, (), usize::MAX).len()];
+    findings.equal(
+        "connections are indexed by their replica",
+        "the index",
+        found,
+        [all.len(); 2],
+    );
+}
