@@ -1,5 +1,5 @@
 //! The `key` workload: more machines than an enrolment key allows race for it under the seed's faults, and repeat their
-//! proofs. Then an operator revokes the key with its devices. The memory client of [`notes`] runs meanwhile.
+//! proofs. Then an operator revokes the key with its devices. [`notes`] and [`connections`] run meanwhile.
 //!
 //! - `key.exact-uses`: a key admits exactly its number of uses, and exactly the machines that were told so.
 //! - `key.revokes-all`: once the faults are over, no device of a revoked key is trusted.
@@ -16,9 +16,10 @@ use palyra_state::{Actor, Envelope, Id, MemRead, Reject, Reply, limits};
 use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
-use crate::{chance, commands, nemesis, notes, oracle, run};
+use crate::{chance, commands, connections, nemesis, notes, oracle, run};
 
-pub(crate) const CHECKS: [&str; 4] = [
+pub(crate) const CHECKS: [&str; 5] = [
+    "connection.one-end",
     "key.exact-uses",
     "key.revokes-all",
     "memory.own-write",
@@ -46,6 +47,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     let _ = cluster.insist(commands::envelope(Actor::System, raise)).await;
     let operator = spawn_local(rounds(cluster.clone()));
     let writer = spawn_local(notes::client(cluster.clone()));
+    let connector = spawn_local(connections::client(cluster.clone()));
     nemesis::strike(cluster).await;
 
     cluster.phase.set(Phase::Drain);
@@ -53,11 +55,14 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     let keeper = spawn_local(run::keep_up(cluster.clone()));
     let rounds = operator.await.unwrap_or_default();
     let kept = writer.await.ok().flatten();
+    drop(connector.await);
     run::finish_change(cluster).await;
     let end = platform::now() + SETTLE;
     while platform::now() < end {
         let is_busy = cluster.read(cluster.any_member(), |view| {
-            pairing::keys_need_sweep(view, 0) || palyra_state::memory::needs_sweep(view, 0)
+            pairing::keys_need_sweep(view, 0)
+                || palyra_state::memory::needs_sweep(view, 0)
+                || !palyra_state::ports::connections(view, None, 1).is_empty()
         });
         if matches!(is_busy.await, Some((_, false))) {
             break;
@@ -79,9 +84,10 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     if let Some((_, state)) = states.first().filter(|_| !rounds.is_empty()) {
         problems.extend(rounds.iter().flat_map(|round| check(state, round)));
         problems.extend(kept.as_ref().and_then(|kept| notes::check(state, kept)));
+        problems.extend(connections::check(state));
         let made = CHECKS
             .iter()
-            .filter(|check| kept.is_some() || check.starts_with("key."));
+            .filter(|check| kept.is_some() || !check.starts_with("memory."));
         made.for_each(|check| cluster.world.reach(check));
     }
     for problem in problems {

@@ -15,6 +15,7 @@ mod check_names;
 mod clients;
 mod cluster;
 mod commands;
+mod connections;
 mod disk;
 mod enrol;
 mod faults;

@@ -79,7 +79,7 @@ const fn sim(
 
 /// Defines a simulated mutant that needs the `schedule` workload, which `mix` does not include.
 const fn schedule(
-    named: (&'static str, &'static str),
+    named: Named,
     breaks: &'static str,
     nemesis: &'static str,
     checks: &'static [&'static str],
@@ -91,11 +91,7 @@ const fn schedule(
 }
 
 /// Defines a simulated mutant that needs the `task` workload, which `mix` does not include.
-const fn task(
-    named: (&'static str, &'static str),
-    breaks: &'static str,
-    checks: &'static [&'static str],
-) -> Mutant {
+const fn task(named: Named, breaks: &'static str, checks: &'static [&'static str]) -> Mutant {
     Mutant {
         options: &["--workload", "task"],
         ..sim(named, breaks, ("task", "kill"), checks)
@@ -103,23 +99,26 @@ const fn task(
 }
 
 /// Defines a simulated mutant that needs the `notify` workload, which `mix` does not include.
-const fn notify(
-    named: (&'static str, &'static str),
-    breaks: &'static str,
-    checks: &'static [&'static str],
-) -> Mutant {
+const fn notify(named: Named, breaks: &'static str, checks: &'static [&'static str]) -> Mutant {
     Mutant {
         options: &["--workload", "notify"],
         ..sim(named, breaks, ("notify", "kill"), checks)
     }
 }
 
+/// Defines a simulated mutant that needs the `key` workload.
+const fn key(named: Named, breaks: &'static str, checks: &'static [&'static str]) -> Mutant {
+    Mutant {
+        options: &["--workload", "key"],
+        ..sim(named, breaks, ("key", "kill"), checks)
+    }
+}
+
+/// A mutant's id, and its name in the product's code.
+type Named = (&'static str, &'static str);
+
 /// Defines a simulated mutant that needs the `rollout` workload, which `mix` does not include.
-const fn rollout(
-    named: (&'static str, &'static str),
-    breaks: &'static str,
-    checks: &'static [&'static str],
-) -> Mutant {
+const fn rollout(named: Named, breaks: &'static str, checks: &'static [&'static str]) -> Mutant {
     Mutant {
         options: &["--workload", "rollout"],
         ..sim(named, breaks, ("rollout", "none"), checks)
@@ -127,7 +126,7 @@ const fn rollout(
 }
 
 const fn real(
-    named: (&'static str, &'static str),
+    named: Named,
     breaks: &'static str,
     against: (&'static str, &'static str),
     checks: &'static [&'static str],
@@ -139,7 +138,7 @@ const fn real(
 }
 
 const fn proxy(
-    named: (&'static str, &'static str),
+    named: Named,
     breaks: &'static str,
     nemesis: &'static str,
     checks: &'static [&'static str],
@@ -453,15 +452,16 @@ const OWN: &[Mutant] = &[
         "The relay passes on tokens that the budget has no room for",
         &["model.within-budget"],
     ),
-    Mutant {
-        options: &["--workload", "key"],
-        ..sim(
-            ("K1", "key-retry-counted"),
-            "A machine that repeats its proof of an enrolment key takes another use",
-            ("key", "kill"),
-            &["key.exact-uses"],
-        )
-    },
+    key(
+        ("K1", "key-retry-counted"),
+        "A machine that repeats its proof of an enrolment key takes another use",
+        &["key.exact-uses"],
+    ),
+    key(
+        ("K2", "connections-not-swept"),
+        "Nobody records the end of a connection whose replica has crashed",
+        &["connection.one-end"],
+    ),
     notify(
         ("W1", "acknowledged-before-sent"),
         "The leader removes a message from the outbox before the receiver has accepted it",
@@ -513,15 +513,11 @@ const OWN: &[Mutant] = &[
         ("lease", "kill"),
         &["lease.isolation"],
     ),
-    Mutant {
-        options: &["--workload", "key"],
-        ..sim(
-            ("P30", "memory-not-swept"),
-            "The leader does not delete the remaining items of a deleted memory scope",
-            ("key", "kill"),
-            &["memory.forgotten"],
-        )
-    },
+    key(
+        ("P30", "memory-not-swept"),
+        "The leader does not delete the remaining items of a deleted memory scope",
+        &["memory.forgotten"],
+    ),
     task(
         ("P31", "memory-write-not-fenced"),
         "A task's write to memory takes effect again when its step is repeated",
