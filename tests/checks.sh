@@ -6,7 +6,7 @@ names=()
 check() { names+=("$2"); levels[$2]=$1; commands[$2]=${*:3}; } # check LEVEL NAME COMMAND...
 
 previous_release=f36e38c
-quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,W1,W2,W3
+quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,W1,W2,W3
 quick_mutants+=,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34
 
 check lint    rustfmt           lint_format
@@ -75,7 +75,8 @@ check long    all-scenarios     scenarios
 # These run only by name. CI runs the first three, which are parts of suites that take too long without optimisation.
 check manual  console-basics    suite console form_input_survives
 check manual  api-story         suite api story
-check manual  week-basics       suite week disks services patches root_jobs root_bundles conversion
+check manual  week-basics       suite week disks services patches root_jobs root_bundles conversion \
+    logins tools scrapes access cuts
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
 
@@ -113,7 +114,7 @@ lint_scripts() {
     mapfile -t suites < <(printf '%s\n' tests/suites/*/*.sh |
         grep -vE '/(api|console|deploy|egress|kernel|models|observe|readme)/test.sh')
     shellcheck --external-sources "${suites[@]}" tests/{run,steps.sh,checks.sh,released/programs} .ci/{run,rustc} \
-        cluster/{lab,lab-packages,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
+        cluster/{lab,lab-packages,measure-ssh,progress,workers.sh,example/api-call,example/bundle/greet} wasm/build \
         crates/node/src/capability/standard.sh \
         crates/server/src/handlers/api/install.sh packaging/{removal.sh,deb/*} \
         packaging/{build-agent,build-windows-agent,package-agent,lib.sh,agent/{setup,postinst,prerm,postrm}}

@@ -5,7 +5,8 @@
 set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
-parts=${*:-disks services patches root_jobs root_bundles upgrade signers conversion package released_agent}
+parts=${*:-disks services patches root_jobs root_bundles upgrade signers conversion package released_agent
+    logins tools scrapes access cuts}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -15,17 +16,22 @@ source=$PWD
 . tests/suites/week/daily.sh
 . tests/suites/week/root.sh
 . tests/suites/week/installations.sh
+. tests/suites/week/ports.sh
 
 lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT
-stop_all() { stop receiver; [ $EUID != 0 ] || lab down; }
+stop_all() {
+    local name
+    for name in receiver shell request forward prometheus delay tinyproxy; do stop $name; done
+    [ $EUID != 0 ] || lab down
+}
 
 # written PAGE START: prints the first line of a guide that starts with this text.
 written() { awk -v start="$2" 'index($0, start) == 1 { print; exit }' "$source/docs/guides/$1.md" | grep .; }
 guide() { local line; line=$(written "$1" "$2") && eval "$line ${*:3}"; } # guide PAGE START [OPTION...]
-# example PAGE TEXT: prints the block of TOML in a guide that contains this text.
+# example PAGE TEXT: prints the block of TOML or YAML in a guide that contains this text.
 example() {
-    awk -v text="$2" '/^```/ { if (on && index(block, text)) printf "%s", block; on = /toml/; block = ""; next }
+    awk -v text="$2" '/^```/ { if (on && index(block, text)) printf "%s", block; on = /toml|yaml/; block = ""; next }
         { block = block $0 "\n" }' "$source/docs/guides/$1.md" | grep ''
 }
 define() { on "$1" "cat >/etc/palyra/capabilities.d/$2.toml; palyra-agent reload >/dev/null"; } # define MACHINE FILE
@@ -36,7 +42,7 @@ trusted() { echo "--trust-key=$(cat "$1.pub")"; }
 cd "$run"
 for key in old-key new-key plain-key; do ssh-keygen -q -t ed25519 -N '' -f $key; done
 lab up 4 --manage till "$(trusted old-key)" --trust-bundles 'palyra-agent,palyra-trusted-keys,acme-*' --trust-root \
-    >up.log 2>&1 || {
+    --ssh >up.log 2>&1 || {
     [ $? = 77 ] || { cat up.log; exit 1; }
     echo "skipped: week: $(grep -m 1 -o 'this host cannot run a lab.*' up.log)"
     exit
