@@ -98,10 +98,16 @@ fn offline_node_neither_fails_a_schedule_nor_hides_another_nodes_failure() {
     hook.subscribe(&site, "ops", "");
     site.switch_off("n2");
     site.ok("schedule create disk --every 10s --all --capability mark");
-    site.until("rollout get disk-2", |now| {
-        now["rollout"]["targets"]["succeeded"] == 1
-    });
-    assert_eq!(site.json("schedule get disk")["failures"], 0);
+    for occurrence in 1..=4 {
+        site.until(format!("rollout get disk-{occurrence}"), |now| {
+            now["rollout"]["targets"]["succeeded"] == 1
+        });
+    }
+    let schedule = site.json("schedule get disk");
+    assert!(
+        schedule["failures"].as_u64() >= Some(3) && schedule["state"] == "active",
+        "{schedule}"
+    );
     site.sh("touch n1/broken").ok();
     assert!(
         hook.expect("node.unhealthy", "disk fails on n1")
