@@ -109,6 +109,13 @@ impl AsyncRead for ByteStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.tls).poll_read(cx, buf);
+        // TLS returns one record at a time, and the caller pays a system call for each piece that it passes on. After
+        // an error here, the next read fails too.
+        let mut filled = 0;
+        while matches!(read, Poll::Ready(Ok(()))) && buf.remaining() > 0 && buf.filled().len() > filled {
+            filled = buf.filled().len();
+            let _ = Pin::new(&mut self.tls).poll_read(cx, buf);
+        }
         read.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the stream was cut"),
             _ => error,
