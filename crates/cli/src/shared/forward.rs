@@ -24,10 +24,12 @@ use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::session::{Session, renewal};
-use crate::shared::signals::interruptible;
+use crate::shared::signals::until_hangup;
 
 /// The error code for a certificate that a renewal has replaced.
 pub(crate) const SUPERSEDED: &str = "E0312";
+/// The error codes with which a policy refuses a valid credential.
+const DENIED: [&str; 3] = ["E0220", "E3000", "E3002"];
 /// The exit codes for a credential that is refused, for a stream that is cut, and after SIGHUP.
 const AUTH: u8 = 3;
 const UNREACHABLE: u8 = 4;
@@ -135,6 +137,7 @@ impl Dialer {
         let (global, current) = &*self.0;
         let client = current.borrow().clone();
         match call(client).await {
+            Err(error) if DENIED.contains(&&*error.code) => return Err(error.into()),
             Err(error) if error.code == SUPERSEDED || Failure::from(error.clone()).exit_code() == AUTH => {}
             done => return Ok(done?),
         }
@@ -260,16 +263,8 @@ pub(crate) async fn pipe(
 ) -> Result {
     let (from_node, mut to_node) = tokio::io::split(stream);
     let mut from_node = BufReader::with_capacity(COPY_BUFFER, from_node);
-    let (mut input, has_ended) = (
-        BufReader::with_capacity(COPY_BUFFER, input),
-        watch::Sender::new(false),
-    );
     let mut sending = pin!(futures::future::maybe_done(async {
-        let mut has_ended = has_ended.subscribe();
-        tokio::select! {
-            copied = tokio::io::copy_buf(&mut input, &mut to_node) => drop(copied?),
-            _ = has_ended.wait_for(|it| *it) => {}
-        }
+        tokio::io::copy_buf(&mut BufReader::with_capacity(COPY_BUFFER, input), &mut to_node).await?;
         to_node.shutdown().await
     }));
     let receiving = async {
@@ -277,16 +272,15 @@ pub(crate) async fn pipe(
         output.flush().await.and(copied).map(drop).map_err(cut)
     };
     let done = tokio::select! {
-        done = interruptible(receiving) => done,
+        done = until_hangup(receiving) => done,
         never = async { (sending.as_mut().await, std::future::pending().await).1 } => never,
     };
     // ssh ends its ProxyCommand by closing the pipes and sending SIGHUP. The journal should show that as a normal end.
-    // After any other signal the input may be incomplete, so the stream is cut.
+    // If the input does not end in time, the stream is cut, so that the service does not take it for complete.
     if matches!(done, Ok(()) | Err(Failure::Silent(0 | HANGUP))) {
-        has_ended.send_replace(done.is_ok());
         let mut rest = tokio::io::sink();
         let _ = timeout(
-            CLOSING,
+            if done.is_ok() { BACKOFF } else { CLOSING },
             futures::future::join(sending, tokio::io::copy_buf(&mut from_node, &mut rest)),
         )
         .await;
