@@ -7,7 +7,7 @@ use palyra_tests::lab::Lab;
 /// Each noun that is about the cluster, and a page that names one of its commands.
 #[rustfmt::skip]
 const PAGES: &[(&str, &str)] = &[
-    ("node", "nodes"), ("device", "devices"), ("pairing", "keys"),
+    ("node", "nodes"), ("device", "devices"), ("pairing", "keys"), ("connection", "connections"),
     ("job", "jobs"), ("rollout", "rollouts"), ("bundle", "bundles"), ("run", "runs"), ("blob", "blobs"),
     ("worker", "workers"), ("lease", "leases"), ("grant", "grants"), ("approval", "approvals"),
     ("schedule", "schedules"), ("browser", "browsers"),
@@ -24,6 +24,7 @@ const PAGES: &[(&str, &str)] = &[
 const REASONS: &[(&[&str], &str)] = &[
     (&["apply", "diff"], "they read files on the operator's machine; the page of sets shows what was applied"),
     (&["model", "mcp"], "they serve programs on the operator's machine; a task is the console's way to use a model"),
+    (&["ssh", "ssh-config"], "they run or configure ssh on the operator's machine; the page of connections lists it"),
     (&["console", "login", "logout", "whoami"], "they sign in; every page shows the operator and the role"),
     (&["explain"], "it prints the manual's page of an error code"),
     (&["context", "config", "version", "options", "completion", "man"], "they are about the program itself"),
