@@ -1,5 +1,6 @@
 //! The `key` workload: more machines than an enrolment key allows race for it under the seed's faults, and repeat their
-//! proofs. Then an operator revokes the key with its devices. [`notes`] and [`connections`] run meanwhile.
+//! proofs. Then an operator revokes the key with its devices. The clients of [`notes`], [`connections`] and
+//! [`health`] run meanwhile.
 //!
 //! - `key.exact-uses`: a key admits exactly its number of uses, and exactly the machines that were told so.
 //! - `key.revokes-all`: once the faults are over, no device of a revoked key is trusted.
@@ -16,10 +17,11 @@ use palyra_state::{Actor, Envelope, Id, MemRead, Reject, Reply, limits};
 use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
-use crate::{chance, commands, connections, nemesis, notes, oracle, run};
+use crate::{chance, commands, connections, health, nemesis, notes, oracle, run};
 
-pub(crate) const CHECKS: [&str; 5] = [
+pub(crate) const CHECKS: [&str; 6] = [
     "connection.one-end",
+    "health.listed",
     "key.exact-uses",
     "key.revokes-all",
     "memory.own-write",
@@ -48,6 +50,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     let operator = spawn_local(rounds(cluster.clone()));
     let writer = spawn_local(notes::client(cluster.clone()));
     let connector = spawn_local(connections::client(cluster.clone()));
+    let reporter = spawn_local(health::client(cluster.clone()));
     nemesis::strike(cluster).await;
 
     cluster.phase.set(Phase::Drain);
@@ -56,6 +59,7 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
     let rounds = operator.await.unwrap_or_default();
     let kept = writer.await.ok().flatten();
     drop(connector.await);
+    let has_reported = matches!(reporter.await, Ok(Some(())));
     run::finish_change(cluster).await;
     let end = platform::now() + SETTLE;
     while platform::now() < end {
@@ -87,7 +91,8 @@ pub(crate) async fn live(cluster: &Rc<Cluster>) {
         problems.extend(connections::check(state));
         let made = CHECKS
             .iter()
-            .filter(|check| kept.is_some() || !check.starts_with("memory."));
+            .filter(|check| kept.is_some() || !check.starts_with("memory."))
+            .filter(|check| has_reported || !check.starts_with("health."));
         made.for_each(|check| cluster.world.reach(check));
     }
     for problem in problems {

@@ -20,6 +20,7 @@ mod disk;
 mod enrol;
 mod faults;
 mod fork;
+mod health;
 mod history;
 mod judge;
 mod keys;

@@ -462,6 +462,11 @@ const OWN: &[Mutant] = &[
         "Nobody records the end of a connection whose replica has crashed",
         &["connection.one-end"],
     ),
+    key(
+        ("K3", "recovered-node-stays-listed"),
+        "A node stays in the list of unhealthy nodes after its checks have recovered",
+        &["health.listed"],
+    ),
     notify(
         ("W1", "acknowledged-before-sent"),
         "The leader removes a message from the outbox before the receiver has accepted it",

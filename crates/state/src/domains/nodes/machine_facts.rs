@@ -203,9 +203,11 @@ pub(super) fn report(txn: &mut Txn<'_>, command: &ReportFacts) -> Result<Reply, 
     *refilled_at = (*refilled_at).max(now).saturating_add(interval);
     (after.values, after.changed_at) = (command.values.clone(), now);
     txn.put(&tables::FACTS, id, &after);
+    // Deliberate bug for the fault harness: a node that has recovered is not taken out of the index.
+    let was_listed = before.is_unhealthy() && !palyra_fault::planted("recovered-node-stays-listed");
     txn.reindex(
         &tables::NODES_UNHEALTHY,
-        before.is_unhealthy().then_some(id),
+        was_listed.then_some(id),
         after.is_unhealthy().then_some(id),
     );
     let is_degraded = after.unavailable().is_some() && cluster::has(txn, Feature::NodeProblems);

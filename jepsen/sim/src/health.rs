@@ -1,0 +1,80 @@
+//! A client of the `key` workload: a node reports the states of a check, and an operator silences checks.
+//!
+//! - `health.listed`: after each change, a linearizable read at any replica lists the node as unhealthy exactly if its
+//!   check is not `ok`, and has exactly the operator's silences.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use palyra_platform as platform;
+use palyra_state::facts::Health;
+use palyra_state::health::{self, Scope, Silence, Unsilence};
+use palyra_state::nodes::{self, ReportFacts};
+use palyra_state::{Command, Id, Read, limits};
+
+use crate::cluster::{Cluster, Phase};
+use crate::keys::decided;
+use crate::{chance, commands};
+
+/// Sets or ends the silence of a check.
+fn toggle(silenced: &mut BTreeSet<String>, check: String) -> Command {
+    let scope = Scope {
+        check: check.clone(),
+        ..Scope::default()
+    };
+    if silenced.remove(&check) {
+        return Unsilence { scope }.into();
+    }
+    silenced.insert(check);
+    let silence = Silence {
+        id: commands::fresh(),
+        scope,
+        duration_ms: limits::SILENCE_MAX,
+        reason: String::new(),
+    };
+    silence.into()
+}
+
+/// Returns whether the list of unhealthy nodes agrees with the node's facts, and the silenced checks.
+fn stored(view: &dyn Read, id: Id) -> (bool, BTreeSet<String>) {
+    let fails = nodes::reported_facts(view, id)
+        .checks()
+        .any(|it| it.1 != Health::Ok);
+    let silences = health::silences(view, 0).into_iter();
+    (
+        health::unhealthy(view, None, usize::MAX).contains(&id) == fails,
+        silences.map(|it| it.scope.check).collect(),
+    )
+}
+
+/// Runs until the faults end. Returns `None` if it stopped earlier, because a command was refused or got no response.
+pub(crate) async fn client(cluster: Rc<Cluster>) -> Option<()> {
+    let (device_id, mut silenced) = (commands::fresh(), BTreeSet::new());
+    let node = commands::node(device_id, 0);
+    let register = commands::write(node.clone(), device_id, 0);
+    for envelope in commands::pair(device_id, None).into_iter().chain([register]) {
+        decided(&cluster, || envelope.clone()).await?.ok()?;
+    }
+    while cluster.phase.get() == Phase::Faults {
+        let state = Health::ALL[chance::below(3) as usize].as_str();
+        let values = [("check.disk".to_owned(), state.to_owned())].into();
+        let report = commands::envelope(node.clone(), ReportFacts { device_id, values });
+        // The limit on the rate of changes may refuse a report.
+        drop(decided(&cluster, || report.clone()).await?);
+        let change = toggle(&mut silenced, format!("c{}", chance::below(3)));
+        let change = commands::envelope(commands::operator(), change);
+        decided(&cluster, || change.clone()).await?.ok()?;
+        let read = cluster.read(cluster.any_member(), move |view| stored(view, device_id));
+        if let Some((index, (agrees, found))) = read.await
+            && (!agrees || found != silenced)
+        {
+            cluster.problem(format!(
+                "health.listed: at index {index}, the list agrees with the facts: {agrees}; \
+                 the silences are {found:?}, and should be {silenced:?}"
+            ));
+        }
+        platform::sleep(Duration::from_millis(chance::between(200, 1_000))).await;
+    }
+    Some(())
+}
