@@ -106,6 +106,12 @@ fn only_listed_ports_are_reached_and_only_while_they_are_listed() {
         .exits(7, "N1330*echo brief ssh");
     lab.run("node connect quic web")
         .exits(7, "its ports: echo brief ssh");
+    lab.run("--proxy http://ann:secret@127.0.0.1:9 ssh-config")
+        .exits(2, "would contain the password");
+    lab.run("ssh -J jump quic")
+        .exits(2, "would not connect through the cluster");
+    lab.run("ssh --port web -p 2222 -o HostName=grpc.palyra alias")
+        .exits(255, "N1330");
     lab.run("node connect quic 22").exits(2, "starts with a letter");
     lab.run("node connect quic brief --stdio < <(exec sleep 60 2>&-)")
         .exits(4, "the connection to quic was cut");
@@ -132,6 +138,20 @@ fn only_listed_ports_are_reached_and_only_while_they_are_listed() {
 }
 
 #[test]
+fn faulty_entry_for_ssh_does_not_fall_back_to_the_unlimited_option() {
+    let mut lab = cluster(1, &["grpc"]);
+    lab.stop("grpc");
+    lab.sh(r#"printf '[[port]]\nname = "SSH"\naddress = 22\nmax_duraton = "1h"\n' >>ports.toml"#)
+        .ok();
+    lab.spawn(
+        "grpc",
+        "palyra node run --capabilities ports.toml --ssh 22 --data-dir grpc",
+    );
+    let node = lab.until("node get grpc", |node| node["facts"]["unavailable"].is_string());
+    assert_eq!(node["ports"], serde_json::json!(["echo", "brief"]));
+}
+
+#[test]
 fn connection_survives_renewals_and_is_closed_before_a_revocation_returns() {
     let mut lab = cluster(1, &["grpc"]);
     let address = listen(&mut lab, "ann", "palyra --context ann node connect grpc echo");
@@ -152,6 +172,13 @@ fn connection_survives_renewals_and_is_closed_before_a_revocation_returns() {
         "ci",
         &format!("env PALYRA_TOKEN={token} palyra node connect grpc echo"),
     ));
+    let child = lab.sh(format!(
+        "PALYRA_TOKEN={token} palyra token create child --role admin -o name"
+    ));
+    for command in ["node connect grpc echo", "node proxy echo"] {
+        lab.sh(format!("PALYRA_TOKEN={} timeout 60 palyra {command}", child.ok()))
+            .exits(3, "E3001");
+    }
     lab.ok("token revoke ci");
     assert!(!works(&by_token));
     let address = listen(&mut lab, "own", "palyra node connect grpc echo");
@@ -182,6 +209,10 @@ fn both_policies_decide_for_as_long_as_a_connection_is_open() {
         .exits(0, "no node lists the port shh");
     await_cut(&shell);
     lab.run("export | palyra diff -f -").ok();
+    let mistyped = lab.run("export | sed s/shh/sshd/ | palyra diff -f -");
+    assert!(mistyped.has("no node lists the port sshd"), "{mistyped}");
+    lab.run("--context bob connection request grpc --port echo --for 25h")
+        .exits(2, "allows at most 24h");
     lab.run(connect)
         .exits(3, "palyra connection request grpc --port echo");
     lab.run("--context bob connection request grpc --port ssh")
@@ -241,7 +272,7 @@ fn proxy_reaches_only_its_nodes_and_the_console_closes_a_connection() {
     .exits(22, "404");
     let curl = format!("curl -sS --noproxy '' -x socks5h://{address}");
     assert_eq!(
-        lab.sh(format!("{curl} 'http://quic.palyra/[1-3]'")).ok(),
+        lab.sh(format!("{curl} 'http://Quic.palyra/[1-3]'")).ok(),
         "up 1\nup 1\nup 1"
     );
     lab.sh(format!("{curl} http://grpc.palyra/")).exits(97, "SOCKS5");

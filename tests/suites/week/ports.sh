@@ -99,6 +99,9 @@ tools() {
     lacks Welcome on till-2 'cat /etc/motd'
     says '"{{ 6\*7 }} {{ 7\*8 }}"' ansible -i fleet.yml site_brno -m debug \
         -a 'msg="{{ palyra_name }} {{ palyra_labels.note }}"' </dev/null
+    # Ansible's module `synchronize` gives these options to rsync in this way.
+    says '' rsync -a --rsh "ssh $(sed -n 's/.*ssh_common_args: !unsafe //p' fleet.yml | jq -r .)" \
+        playbook.yml root@till-1.palyra:/tmp/
     find .ansible/cp -type s -exec ssh -q -S {} -O exit none.palyra \;
 
     example ssh '"web"' | define till-1 ports

@@ -87,7 +87,7 @@ pub(crate) struct Request {
     #[arg(long, visible_alias = "ports", value_name = "NAME", value_delimiter = ',')]
     #[arg(default_value = SSH_PORT, value_parser = parse_port)]
     port: Vec<String>,
-    /// How long the approval lasts after the decision, up to 7d
+    /// How long the approval lasts after the decision, up to the approval policy's --max-timebox
     #[arg(long = "for", visible_alias = "duration", value_name = "DURATION")]
     #[arg(default_value = "1h", value_parser = parse_limit)]
     duration: Duration,

@@ -196,7 +196,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 .search
                 .fetch(&list.status, async |asked| page(client, &list, asked).await)
                 .await?;
-            let settings = super::ssh::Route::default().settings(global, &session.name, "%h")?;
+            let settings = super::ssh::Route::default().settings_to_save(global, &session.name)?;
             let (text, warnings) = inventory::render(&nodes, &settings);
             warnings.iter().for_each(|it| note(&format!("warning: {it}")));
             out.write(&text)?;

@@ -225,6 +225,9 @@ async fn remove(global: &Global, client: &Client, change: Change) -> Result {
 }
 
 async fn explain(global: &Global, client: &Client, args: Explain) -> Result {
+    if args.port.is_some() {
+        crate::shared::features::require(client, palyra_types::Feature::Ports, "--port").await?;
+    }
     let request = wire::ExplainPolicyRequest {
         read: None,
         principal: args.principal.unwrap_or_default(),

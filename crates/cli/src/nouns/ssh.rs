@@ -3,7 +3,7 @@
 //! Invariant: ssh gives that command to a shell, so it contains only quoted words, and names that pass [`is_plain`].
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,14 @@ use palyra_client::Class;
 use palyra_types::names::{PORT_RULE, SSH_PORT, is_port};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::forward::{self, CLOSING, Dialer};
 use crate::shared::global::Global;
 use crate::shared::hint::quoted;
+use crate::shared::output::note;
+use crate::shared::output::table::harmless;
 
 /// The end of a node's host name.
 pub(super) const SUFFIX: &str = "palyra";
@@ -158,10 +161,21 @@ impl Route {
         host.strip_suffix(&format!(".{}", self.suffix)).unwrap_or(host)
     }
 
-    /// The options of ssh, each as `NAME=VALUE`. `host` is a plain name, or ssh's token `%h`.
+    /// The [`Route::settings`] for a file, which people share.
+    pub(super) fn settings_to_save(&self, global: &Global, context: &str) -> Result<Vec<String>> {
+        if global.proxy.as_ref().is_some_and(|it| it.contains('@')) {
+            return Err(Failure::usage(
+                "the settings would contain the password of --proxy",
+                "leave out --proxy, and set HTTPS_PROXY where ssh runs",
+            ));
+        }
+        self.settings(global, context)
+    }
+
+    /// The options of ssh, each as `NAME=VALUE`.
     ///
     /// The command names this program's path and the context, because an editor has another environment.
-    pub(super) fn settings(&self, global: &Global, context: &str, host: &str) -> Result<Vec<String>> {
+    fn settings(&self, global: &Global, context: &str) -> Result<Vec<String>> {
         let absolute = |path: &Path| std::path::absolute(path).map(|it| it.display().to_string());
         let mut words = Vec::new();
         if ["PALYRA_HOME", "XDG_CONFIG_HOME"]
@@ -200,7 +214,7 @@ impl Route {
         }
         let command =
             Vec::from_iter(words.iter().map(|it| quoted(Path::new(it)).replace('%', "%%"))).join(" ");
-        Ok([format!("ProxyCommand={command} --carry='{host}'")]
+        Ok([format!("ProxyCommand={command} --carry='%h'")]
             .into_iter()
             .chain(SETTINGS.map(str::to_owned))
             .collect())
@@ -209,7 +223,7 @@ impl Route {
 
 /// Runs `palyra ssh-config`.
 pub(crate) async fn config(global: &Global, route: Route) -> Result {
-    let settings = route.settings(global, &global.open()?.name, "%h")?;
+    let settings = route.settings_to_save(global, &global.open()?.name)?;
     let lines = String::from_iter(
         settings
             .iter()
@@ -232,6 +246,16 @@ pub(crate) async fn run(global: &Global, it: Ssh) -> Result {
             "put the options of palyra first: palyra ssh --help",
         ));
     }
+    if options.iter().any(|it| it.starts_with("-J")) {
+        return Err(Failure::usage(
+            "with -J, ssh would not connect through the cluster",
+            "to jump through a node, add the block of `palyra ssh-config`, and run: ssh -J NODE.palyra HOST",
+        ));
+    } else if options.iter().any(|it| it.starts_with("-p")) {
+        note(
+            "warning: -p has no effect, because the machine lists its ports by name; choose one with --port NAME",
+        );
+    }
     let destination =
         destination.ok_or_else(|| Failure::usage("no node is named", "palyra ssh USER@NODE"))?;
     let (user, host) = destination.split_at(destination.rfind('@').map_or(0, |at| at + 1));
@@ -243,7 +267,7 @@ pub(crate) async fn run(global: &Global, it: Ssh) -> Result {
     }
     let host = format!("{}.{}", it.route.node(&host.to_lowercase()), it.route.suffix);
     let session = global.open()?;
-    let settings = it.route.settings(global, &session.name, &host)?;
+    let settings = it.route.settings(global, &session.name)?;
     session.close().await;
     // ssh uses the first value of each setting, so the user's options take precedence.
     let mut ssh = std::process::Command::new("ssh");
@@ -285,8 +309,21 @@ async fn carry(global: &Global, node: &str, port: &str) -> Result {
             Err(_) => forward::stdio(stream).await,
         }
     };
+    // Ctrl-C is for one ssh, but with `ControlPersist` other sessions share this connection.
+    let _ignored = signal(SignalKind::interrupt())?;
     let (done, ()) = tokio::join!(copy, session.close());
-    dialer.explain(&id, node, done).await
+    match dialer.explain(&id, node, done).await {
+        // ssh has put the terminal into raw mode, in which a line feed does not return to the first column.
+        Err(failure) if io::stderr().is_terminal() => {
+            let (code, text) = (
+                failure.exit_code(),
+                harmless(&failure.render(false).unwrap_or_default()),
+            );
+            write!(io::stderr(), "\r\n{}\r\n", text.trim_end().replace('\n', "\r\n"))?;
+            Err(Failure::Silent(code))
+        }
+        done => done,
+    }
 }
 
 /// Enlarges a pipe, so that ssh and this process wake each other less often.

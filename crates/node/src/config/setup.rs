@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use palyra_proto::node::v1 as wire;
 use palyra_types::limits::{BOUND_PER_DEVICE, LABELS, NAME_MAX};
+use palyra_types::names::SSH_PORT;
 
 use crate::capability::{self, Action, Capability, FILE_GET, FILE_PUT, Fault};
 use crate::config::lost_after::lost_after;
@@ -63,8 +64,9 @@ impl Setup {
         if let Some(address) = &options.ssh {
             let invalid = |why| Error::new(Kind::Usage, "N0302", why, "correct the option --ssh");
             let port = capability::port::ssh(address).map_err(invalid)?;
-            // An entry in a file takes precedence, because it may limit the duration.
-            if entries.iter().all(|it| it.name != port.name) {
+            // An entry in a file takes precedence, even a faulty one, because it may limit the duration.
+            let is_same = |it: &Fault| [SSH_PORT, &port.name].contains(&&*it.name.to_lowercase());
+            if entries.iter().all(|it| it.name != port.name) && !faults.iter().any(is_same) {
                 entries.push(port);
             }
         }

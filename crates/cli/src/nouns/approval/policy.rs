@@ -67,7 +67,7 @@ pub(crate) struct Set {
     /// How long a request for a grant or rollout waits for a decision before it expires, from 1s to 7d
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     wait_for: Option<Duration>,
-    /// The maximum --ttl of approvals with --scope session or timeboxed, up to 7d. Use 0 to forbid those scopes
+    /// How long an approval of connections, or with --scope session or timeboxed, may last, up to 7d. 0 forbids them
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     max_timebox: Option<Duration>,
     /// Whether to accept grants that restrict neither parameters nor network access. Older clients need such grants

@@ -1,7 +1,7 @@
 //! `palyra node connect`: forwards a local port, or standard input and output, to a port that a node lists.
 
 use clap::Args;
-use palyra_client::Class;
+use palyra_client::{Class, Client};
 use palyra_proto::node::v1::GetNodeRequest;
 use palyra_proto::policy::v1::ExplainPolicyRequest;
 use palyra_types::Feature;
@@ -30,6 +30,16 @@ pub(crate) struct Connect {
     stdio: bool,
 }
 
+/// Whether the caller may connect. Asking avoids a test connection, which sshd would count against all its users.
+pub(super) async fn is_allowed(client: &Client, node: &str, port: &str) -> Result<bool> {
+    let request = ExplainPolicyRequest {
+        node: node.to_owned(),
+        port: port.to_owned(),
+        ..Default::default()
+    };
+    Ok(client.explain_policy(request).await?.allowed)
+}
+
 pub(super) async fn run(global: &Global, session: Session, it: Connect) -> Result {
     let (dialer, client, port) = (Dialer::new(global, &session), &session.client, it.port);
     if it.stdio {
@@ -38,7 +48,6 @@ pub(super) async fn run(global: &Global, session: Session, it: Connect) -> Resul
         let (done, ()) = tokio::join!(forward::stdio(stream), session.close());
         return dialer.explain(&id, &it.node, done).await;
     }
-    // Ask instead of making a test connection, which sshd would count against every user of the port.
     features::require(client, Feature::Ports, "a connection to a node").await?;
     let node = client
         .get_node(GetNodeRequest {
@@ -49,14 +58,7 @@ pub(super) async fn run(global: &Global, session: Session, it: Connect) -> Resul
         .node
         .unwrap_or_default();
     let (id, name) = (node.device_id, node.name);
-    let ruling = client
-        .explain_policy(ExplainPolicyRequest {
-            node: id.clone(),
-            port: port.clone(),
-            ..Default::default()
-        })
-        .await?;
-    if !ruling.allowed || node.revoked {
+    if !is_allowed(client, &id, &port).await? || node.revoked {
         // The refusal has the error code and the next step.
         dialer.connect(&id, &port).await?;
     } else if !node.ports.contains(&port) {

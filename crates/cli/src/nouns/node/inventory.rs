@@ -4,13 +4,11 @@
 //! because Ansible evaluates templates in other values.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use palyra_client::ids::is_ulid;
 use palyra_proto::node::v1::NodeInfo;
 
 use crate::nouns::ssh::{SUFFIX, is_plain};
-use crate::shared::hint::quoted;
 
 /// The group of all nodes, which has the options of ssh.
 const FLEET: &str = "palyra";
@@ -101,7 +99,9 @@ pub(super) fn render(nodes: &[NodeInfo], settings: &[String]) -> (String, Vec<St
             node.device_id.clone()
         }
     };
-    let options = Vec::from_iter(settings.iter().map(|it| format!("-o {}", quoted(Path::new(it))))).join(" ");
+    // The module `synchronize` passes this to rsync, which knows quotes but no backslash.
+    let option = |it: &String| format!("-o '{}'", it.replace('\'', r#"'"'"'"#));
+    let options = Vec::from_iter(settings.iter().map(option)).join(" ");
     let mut text = format!(
         "{FLEET}:\n  vars:\n    ansible_ssh_common_args: !unsafe {}\n    ansible_ssh_timeout: 60\n  hosts:\n",
         string(&options)

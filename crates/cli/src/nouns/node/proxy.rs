@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use palyra_client::ByteStream;
+use palyra_client::{ByteStream, Client};
 use palyra_proto::node::v1::{GetNodeRequest, NodeInfo};
 use palyra_types::Feature;
 use palyra_types::labels::Selector;
@@ -23,6 +23,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
+use super::connect::is_allowed;
 use super::inventory::identifier;
 use crate::nouns::ssh::{SUFFIX, parse_port};
 use crate::shared::failure::{Failure, Result};
@@ -80,7 +81,9 @@ pub(super) async fn run(global: &Global, session: Session, it: Options) -> Resul
         opening: Semaphore::new(OPENING_MAX),
         failing: Mutex::default(),
     });
-    let (count, listener) = (proxy.refresh().await?, it.listen.bind().await?);
+    let nodes = proxy.refresh().await?;
+    proxy.check_access(&session.client, &nodes).await?;
+    let (count, listener) = (nodes.len(), it.listen.bind().await?);
     let (local, port) = (listener.local_addr()?, &proxy.port);
     let (socks, discovery) = (format!("socks5://{local}"), format!("http://{local}/targets"));
     let text = format!(
@@ -131,8 +134,22 @@ fn targets(nodes: &[NodeInfo]) -> Value {
 }
 
 impl Proxy {
-    /// Reads the targets, and returns their number.
-    async fn refresh(&self) -> Result<usize> {
+    /// Fails if the caller may connect to none of the nodes, so that a wrong token is noticed at once.
+    async fn check_access(&self, client: &Client, nodes: &[NodeInfo]) -> Result {
+        for node in nodes {
+            if is_allowed(client, &node.device_id, &self.port).await? {
+                return Ok(());
+            }
+        }
+        // The refusal has the error code and the next step.
+        match nodes.first() {
+            Some(node) => self.dialer.connect(&node.device_id, &self.port).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the targets, and returns their nodes.
+    async fn refresh(&self) -> Result<Vec<NodeInfo>> {
         let client = self
             .dialer
             .call(|client| async { client.whoami().await.map(|_| client) })
@@ -151,7 +168,7 @@ impl Proxy {
                 "select fewer with -l, and let a larger fleet push its metrics by remote write",
             ));
         }
-        Ok(nodes.len())
+        Ok(nodes)
     }
 
     /// Prints the first failure of `what` since it last worked.
@@ -214,7 +231,7 @@ impl Proxy {
             return timeout(REQUEST_TIMEOUT, self.discover(local)).await?;
         }
         let host = timeout(REQUEST_TIMEOUT, read_socks(&mut local)).await??;
-        let stream = self.report(&host, self.open(&host).await);
+        let stream = self.report(&host, self.open(&host.to_lowercase()).await);
         // The reply is "succeeded" or "host unreachable", with an empty IPv4 address.
         local
             .write_all(&[

@@ -138,9 +138,20 @@ fn check_request(txn: &Txn<'_>, it: &RequestAccess) -> Result<(), Reject> {
     } else if !it.ports.iter().any(|port| policy(txn).guards(port)) {
         "the approval policy requires no second person for these ports, so connect without a request"
     } else {
-        return Ok(());
+        return check_duration(txn, it.duration_ms);
     };
     Err(check::invalid("the request", &cause))
+}
+
+/// Applies the approval policy's limit on standing decisions, which may be lowered while a request waits.
+fn check_duration(r: &dyn Read, duration_ms: u64) -> Result<(), Reject> {
+    let longest = policy(r).max_timebox;
+    let cause = format!(
+        "the approval policy allows at most {}; an admin can change that with --max-timebox",
+        duration(longest)
+    );
+    let is_allowed = duration_ms <= longest;
+    (is_allowed.then_some(())).ok_or_else(|| check::invalid("the duration", &cause))
 }
 
 pub(crate) fn request_access(txn: &mut Txn<'_>, command: &RequestAccess) -> Result<(), Reject> {
@@ -212,6 +223,7 @@ pub(super) fn decide(txn: &mut Txn<'_>, found: Approval, command: &Decide) -> Re
             &"the decision lasts for the duration in the request",
         ));
     }
+    check_duration(txn, access.duration_ms)?;
     decide::check_standing_room(txn, &found)?;
     let valid_until = txn.now + access.duration_ms;
     let allowed = Approval {
