@@ -110,6 +110,33 @@ fn selector_that_would_widen_is_refused_or_warned_of() {
 }
 
 #[test]
+fn schedule_and_apply_give_the_warnings_of_the_preview() {
+    let site = Site::new(3);
+    let pace = "--waves 1,100% --max-failures 1 --soak 1s";
+    let created = site.run(format!(
+        "schedule create p --cron @yearly --all --capability mark {pace}"
+    ));
+    site.sh("palyra export >all.toml; palyra schedule rm p --yes")
+        .ok();
+    let planned = site.run("apply -f all.toml --set s --dry-run");
+    for warning in ["all of the first wave can fail", "to notice a lost node"] {
+        created.exits(0, warning);
+        planned.exits(0, warning);
+    }
+    site.ok("node invoke n1 mark");
+    let only_ann = r#"text = 'permit (principal == Operator::"ann", action, resource);'"#;
+    std::fs::write(
+        site.path().join("policy.toml"),
+        format!("[access_policy]\n{only_ann}"),
+    )
+    .unwrap();
+    site.run("apply -f policy.toml --set p")
+        .exits(0, "would have denied");
+    site.run("apply -f all.toml --set s")
+        .exits(0, "will be blocked*the access policy denies it");
+}
+
+#[test]
 fn node_that_a_schedule_has_lost_keeps_its_place_at_the_next_occurrence() {
     let mut site = Site::new(2);
     let limits = "--per-label site=1 --max-failures 5 --deadline 1m";

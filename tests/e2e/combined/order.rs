@@ -105,6 +105,10 @@ fn no_command_downgrades_a_node_without_saying_so() {
     ] {
         rollback.exits(2, words);
     }
+    site.run(
+        r#"schedule create back --cron @yearly --all --capability bundle.rollback --input '{"name":"app"}'"#,
+    )
+    .exits(0, "1 node will go back from 3: n1");
     site.run("bundle install app@1 --node n2 --yes")
         .exits(0, "will be downgraded from 2");
 
@@ -203,6 +207,17 @@ fn schedule_does_not_downgrade_its_node_and_the_api_warns_of_a_downgrade() {
         r#"curl -sk -H 'Authorization: Bearer {token}' --json '{{"spec":{spec}}}' {url}"#
     ))
     .exits(0, "warnings*will be downgraded from 2*no node has stie=brno");
+
+    let input = site.json("bundle get app@2")["bundle"]["install_input"].to_string();
+    site.ok(format!(
+        "schedule create r --cron @yearly --all --capability bundle.install --input '{input}'"
+    ));
+    let url = url.replace("rollouts", "bundles/app/2");
+    site.sh(format!(
+        "curl -fsk -H 'Authorization: Bearer {token}' -X DELETE {url}"
+    ))
+    .ok();
+    assert_eq!(site.field("schedule get r", "state"), "blocked");
 }
 
 #[test]

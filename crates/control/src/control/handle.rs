@@ -33,6 +33,11 @@ impl Control {
 }
 
 impl Handle {
+    /// See [`Control::notice_ms`].
+    pub(crate) fn notice_ms(&self) -> u64 {
+        self.0.notice_ms()
+    }
+
     /// Proposes a caller's command and waits for its outcome. An empty `request_id` gets a fresh id.
     pub(crate) async fn propose(
         &self,

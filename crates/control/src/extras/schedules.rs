@@ -3,7 +3,7 @@
 pub(crate) mod health;
 mod info;
 pub(super) mod request;
-mod rollouts;
+pub(super) mod rollouts;
 mod scheduler;
 mod tasks;
 

@@ -221,6 +221,19 @@ fn validate(view: &dyn Read, text: &str) -> Result<(Policy, Vec<String>), String
     Ok((policy, warnings))
 }
 
+/// Validates a policy, and returns its warnings. If it is a new one, they include what it would have denied.
+pub(crate) fn warnings(view: &dyn Read, text: &str, now: u64) -> Result<Vec<String>, Error> {
+    let ((parsed, mut warnings), head) = (checked(view, text)?, policy::head(view));
+    if policy::revision(view, head.version).is_none_or(|it| it.text != text) {
+        let denied = replay::replay(view, &Evaluator::new(0, Some(Ok(parsed))), now).denied;
+        warnings.extend((denied > 0).then(|| {
+            let next = "palyra policy set -f FILE --dry-run";
+            format!("this policy would have denied {denied} of the last week's requests: {next}")
+        }));
+    }
+    Ok(warnings)
+}
+
 /// Resolves an operator (`ann`) or an operator's token (`ann/ci`) to a policy principal.
 fn find_principal(view: &dyn Read, text: &str) -> Result<Principal, Reject> {
     let (name, token) = text.split_once('/').unwrap_or((text, ""));
@@ -276,11 +289,20 @@ fn action_of(request: &wire::ExplainPolicyRequest) -> Result<(Action, String), E
     }
 }
 
-/// Checks the rules for connections that are not in the access policy.
-fn check_connect(view: &dyn Read, usage: &Usage, node: &Resource) -> Result<(), Reject> {
-    let who = &usage.principal;
-    let mut tokens = palyra_state::access::tokens(view, Some(&who.operator)).into_iter();
-    let shown = tokens.find(|(_, it)| it.name == who.token).unwrap_or_default().0;
+/// Checks the rules for connections that are not in the access policy. They judge the token that is `asked` about, or
+/// else the actor's own, although a token acts under the name of the oldest one in its chain.
+fn check_connect(
+    view: &dyn Read,
+    (actor, asked): (&Actor, &str),
+    usage: &Usage,
+    node: &Resource,
+) -> Result<(), Reject> {
+    let (who, token) = (&usage.principal, asked.split_once('/').unwrap_or_default().1);
+    let mut tokens = access::tokens(view, Some(&who.operator)).into_iter();
+    let shown = match asked {
+        "" => actor.credential(),
+        _ => tokens.find(|(_, it)| it.name == token).unwrap_or_default().0,
+    };
     palyra_state::ports::check_principal(view, who, shown)?;
     palyra_state::ports::approval_for(view, who, node.id, &usage.name, palyra_state::meta(view).clock)
         .map(drop)
@@ -300,7 +322,8 @@ fn explain(
         "" => None,
         node => Some(selector::node(view, node)?),
     };
-    let principal = asked_principal(view, actor, &request.principal.trim().to_ascii_lowercase())?;
+    let asked = request.principal.trim().to_ascii_lowercase();
+    let principal = asked_principal(view, actor, &asked)?;
     let usage = Usage {
         principal,
         action,
@@ -320,7 +343,7 @@ fn explain(
         reason = "the role viewer may only read, whatever a policy permits".to_owned();
     } else if decision.allowed
         && action == Action::Connect
-        && let Err(reject) = check_connect(view, &usage, &node)
+        && let Err(reject) = check_connect(view, (actor, &asked), &usage, &node)
     {
         (decision, reason) = (Decision::default(), reject.message());
     }

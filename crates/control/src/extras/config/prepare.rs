@@ -11,6 +11,7 @@ use palyra_proto::schedule::v1::CreateScheduleRequest;
 use palyra_proto::transcode;
 use palyra_state::config::{Change, live_key};
 use palyra_state::identity::{self, DeviceStatus};
+use palyra_state::names::is_port;
 use palyra_state::ownership::Kind;
 use palyra_state::pairing::{self, KeyStatus};
 use palyra_state::policy::{self, Principal};
@@ -28,10 +29,12 @@ use crate::components::evaluator::Evaluator;
 use crate::control::handle::Handle;
 use crate::domains::work;
 use crate::domains::work::policy::enforce::Governed as _;
-use crate::domains::work::rollouts::selection::{selected, selector_warnings};
+use crate::domains::work::rollouts::preview;
+use crate::domains::work::rollouts::selection::{fleet, selected};
 use crate::extras::models::{budgets, providers};
 use crate::extras::notify::{settings, unseal};
 use crate::extras::schedules::request::{check_nodes, set_of};
+use crate::extras::schedules::rollouts as scheduled;
 
 /// Work that follows a change once it is written.
 pub(super) enum FollowUp {
@@ -122,7 +125,7 @@ impl Context<'_> {
         let change = match spec {
             Spec::AccessPolicy(it) => {
                 let text = work::policy::text_of(&it.text);
-                warnings = work::policy::checked(view, &text)?.1;
+                warnings = work::policy::warnings(view, &text, self.now)?;
                 Change::SetAccessPolicy(policy::Set {
                     text,
                     expected_version: None,
@@ -149,6 +152,11 @@ impl Context<'_> {
                     it.timeout_ms = limits::APPROVAL_TIMEOUT;
                 }
                 let policy = work::approvals::policy_of(view, &it);
+                // A mistyped port would leave the intended one open.
+                let lists = |id, port| nodes::reported_facts(view, id).ports().any(|it| it == port);
+                let ports = policy.connections.iter().flat_map(|it| it.split(','));
+                let unlisted = ports.filter(|it| is_port(it) && !fleet(view, None).any(|id| lists(id, *it)));
+                warnings.extend(unlisted.map(|port| format!("no node lists the port {port} now")));
                 Change::SetApprovalPolicy(approvals::SetPolicy { policy })
             }
             Spec::DevicePolicy(it) => Change::SetDevicePolicy(identity::SetPolicy {
@@ -269,22 +277,21 @@ impl Context<'_> {
         }
         check_nodes(view, &set.spec)?;
         let head = policy::head(view);
+        let mut warnings = scheduled::warnings(view, &set.spec, set.next_at, self.handle.notice_ms());
         if let Some(principal) = Principal::of(view, self.actor).filter(|_| head.in_force) {
             let evaluator = self.evaluator.get_or_init(|| {
                 let text = policy::revision(view, head.version).unwrap_or_default().text;
                 Evaluator::new(head.version, Some(Policy::parse(&text)))
             });
+            let start = set.spec.rollout.as_ref();
+            let obstacle =
+                start.and_then(|start| preview::obstacle(view, evaluator, start, principal.clone()));
+            warnings.extend(obstacle.map(|cause| format!("the schedule will be blocked: {cause}")));
             set.judge(view, evaluator, principal);
         }
-        let idle = set
-            .spec
-            .rollout
-            .iter()
-            .flat_map(|start| selector_warnings(view, &start.selection.selector));
+        warnings.extend(palyra_calendar::notes(&set.spec.rhythm, &set.spec.zone));
         Ok(Prepared {
-            warnings: idle
-                .chain(palyra_calendar::notes(&set.spec.rhythm, &set.spec.zone))
-                .collect(),
+            warnings,
             hidden,
             ..Change::SetSchedule(set).into()
         })

@@ -52,8 +52,9 @@ impl Control {
     }
 
     pub(super) async fn schedule_infos(&self, view: View, found: Vec<Schedule>) -> Vec<wire::ScheduleInfo> {
-        self.check(view, |checker| {
-            found.into_iter().map(|it| info(checker, it)).collect()
+        let notice_ms = self.notice_ms();
+        self.check(view, move |checker| {
+            found.into_iter().map(|it| info(checker, it, notice_ms)).collect()
         })
         .await
     }
@@ -71,7 +72,7 @@ impl Control {
     }
 }
 
-fn info(checker: &mut Checker<'_>, it: Schedule) -> wire::ScheduleInfo {
+fn info(checker: &mut Checker<'_>, it: Schedule, notice_ms: u64) -> wire::ScheduleInfo {
     let (health, token) = (checker.health(&it), it.expiring_token(checker.view));
     let target = it.spec.target.as_ref();
     let mut work = match (target, &it.spec.rollout) {
@@ -79,12 +80,18 @@ fn info(checker: &mut Checker<'_>, it: Schedule) -> wire::ScheduleInfo {
             input: String::from_utf8_lossy(target.input()).into_owned(),
             ..target_info(checker.view, target)
         },
-        (None, Some(start)) => super::rollouts::info(checker.view, &it, start),
+        (None, Some(start)) => super::rollouts::info(checker.view, start),
         (None, None) => match &it.spec.task {
             Some(start) => super::tasks::info(checker.view, start),
             None => wire::ScheduleInfo::default(),
         },
     };
+    work.notes.extend(super::rollouts::warnings(
+        checker.view,
+        &it.spec,
+        it.next_at,
+        notice_ms,
+    ));
     work.notes
         .extend(palyra_calendar::notes(&it.spec.rhythm, &it.spec.zone));
     let mut slots: Vec<_> = it

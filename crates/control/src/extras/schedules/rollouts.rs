@@ -4,11 +4,11 @@ use palyra_calendar::Expression;
 use palyra_proto::rollout::v1::RolloutSpec;
 use palyra_proto::schedule::v1 as wire;
 use palyra_state::rollouts::{self, Pace, Start, State};
-use palyra_state::schedules::Schedule;
+use palyra_state::schedules::{Schedule, Spec};
 use palyra_state::{Read, approvals, duration};
 
 use crate::base::error::Error;
-use crate::domains::work::rollouts::{pacing, selection, spec, window};
+use crate::domains::work::rollouts::{pacing, preview, spec, window};
 
 /// How many of a new schedule's occurrences are checked against its rollout's pace.
 const CHECKED: usize = 16;
@@ -62,8 +62,22 @@ fn check_pace(pace: &Pace, at: u64, limit: u64) -> Result<(), Error> {
     }
 }
 
+/// The warnings about the rollout of a schedule whose next occurrence is at `next_at`.
+pub(crate) fn warnings(view: &dyn Read, spec: &Spec, next_at: u64, notice_ms: u64) -> Vec<String> {
+    let Some(start) = &spec.rollout else {
+        return Vec::new();
+    };
+    let rhythm =
+        (start.pace.hours.as_ref()).and_then(|_| super::expression_of(&spec.rhythm, &spec.zone).ok());
+    let period = rhythm.and_then(|rhythm| Some(rhythm.after(next_at).next()? - next_at));
+    let limit = period.map(|period| period.min(start.pace.until_ms));
+    let mut warnings = preview::lasting_warnings(view, start, notice_ms);
+    warnings.extend(limit.and_then(|limit| pacing::window_warning(&start.pace, next_at, limit)));
+    warnings
+}
+
 /// The fields that describe a schedule's rollout.
-pub(super) fn info(view: &dyn Read, it: &Schedule, start: &Start) -> wire::ScheduleInfo {
+pub(super) fn info(view: &dyn Read, start: &Start) -> wire::ScheduleInfo {
     let nodes = match start.selection.selector.as_str() {
         "" => "all nodes",
         selector => selector,
@@ -75,18 +89,6 @@ pub(super) fn info(view: &dyn Read, it: &Schedule, start: &Start) -> wire::Sched
         };
         format!("{which} waits for a second person's approval: palyra approval ls --subject rollout")
     });
-    let mut notes = selection::selector_warnings(view, &start.selection.selector);
-    let rhythm = start
-        .pace
-        .hours
-        .as_ref()
-        .and_then(|_| super::expression_of(&it.spec.rhythm, &it.spec.zone).ok());
-    let period = rhythm.and_then(|rhythm| Some(rhythm.after(it.next_at).next()? - it.next_at));
-    notes.extend(
-        period.and_then(|period| {
-            pacing::window_warning(&start.pace, it.next_at, period.min(start.pace.until_ms))
-        }),
-    );
     wire::ScheduleInfo {
         kind: "rollout".to_owned(),
         target: format!("{} on {nodes}", start.capability),
@@ -97,7 +99,7 @@ pub(super) fn info(view: &dyn Read, it: &Schedule, start: &Start) -> wire::Sched
             input: Default::default(),
             ..spec::spec_of(start)
         }),
-        notes: note.into_iter().chain(notes).collect(),
+        notes: note.into_iter().collect(),
         ..wire::ScheduleInfo::default()
     }
 }

@@ -230,8 +230,10 @@ pub(crate) fn obstacle(
     start: &Start,
     owner: Principal,
 ) -> Option<String> {
-    if let Err(Error::Invalid { cause, .. }) = bundles::installed_by(view, start) {
-        return Some(cause);
+    match bundles::installed_by(view, start) {
+        Err(Error::Invalid { cause, .. }) => return Some(cause),
+        Err(removed) => return Some(removed.to_string()),
+        Ok(_) => {}
     }
     // Only the policy needs the number of targets, which takes a pass over the fleet.
     let total = if evaluator.in_force() {
@@ -268,6 +270,24 @@ pub(super) fn findings(view: &dyn Read, start: &Start, selected: &[Id]) -> (Vec<
     warnings.extend(Change::of_start(start).warnings(view, selected));
     warnings.extend(pacing::open_rollout_warning(view, start, selected));
     (warnings, notes)
+}
+
+/// The preview's warnings that also hold for a rollout that starts later, when other nodes may be online.
+pub(crate) fn lasting_warnings(view: &dyn Read, start: &Start, notice_ms: u64) -> Vec<String> {
+    let mut warnings = selection::selector_warnings(view, &start.selection.selector);
+    warnings.extend(pacing::short_soak_warning(&start.pace, notice_ms));
+    if !start.pace.waves.is_empty() || start.pace.max_failures.is_some() {
+        let it = rollout_of(
+            start,
+            Principal::default(),
+            selected(view, &start.selection).count(),
+        );
+        warnings.extend(pacing::coverage_warnings(&it, it.counts.total()));
+    }
+    if start.capability == palyra_state::names::ROLLBACK {
+        warnings.extend(bundles::findings(view, start).0);
+    }
+    warnings
 }
 
 fn preview(
@@ -343,6 +363,11 @@ fn preview(
 }
 
 impl Control {
+    /// How long the cluster needs to notice that a node is lost.
+    pub(crate) fn notice_ms(&self) -> u64 {
+        u64::try_from(self.timings().heartbeat_timeout.as_millis()).unwrap_or(u64::MAX)
+    }
+
     /// Shows what a rollout would do, and changes nothing. Refuses the same options as [`Control::start_rollout`].
     pub async fn preview_rollout(
         &self,
@@ -356,7 +381,7 @@ impl Control {
             self.await_level(&command).await?;
         }
         let (actor, wall_ms) = (caller.actor(), self.wall_time_estimate());
-        let notice_ms = u64::try_from(self.timings().heartbeat_timeout.as_millis()).unwrap_or(u64::MAX);
+        let notice_ms = self.notice_ms();
         let previewed = self.evaluate(move |view, evaluator| {
             let mut start = spec::start_of(view, &request.spec.unwrap_or_default())?;
             check_effect(view, &start, wall_ms)?;
