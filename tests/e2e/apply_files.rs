@@ -350,6 +350,13 @@ fn repeated_mistakes_do_not_fill_the_memory() {
 }
 
 #[test]
+fn phone_number_in_yaml_keeps_its_plus() {
+    let job = "schedules: {s: {every: 1h, job: {node: n, capability: c, input: [+420123456789, +7]}}}";
+    let read = Dir::new().read("a.yaml", job);
+    assert_eq!(read["schedules"]["s"]["job"]["input"], r#"["+420123456789",7]"#);
+}
+
+#[test]
 fn input_keeps_its_digits_and_the_order_of_its_keys() {
     let dir = Dir::new();
     let input = r#"{"z":1.10,"sim":89420310123456789012,"b":[1234e56,-0,94.52706955539223,1E+2],"a":0.5}"#;

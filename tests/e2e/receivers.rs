@@ -291,6 +291,13 @@ fn discord_is_asked_to_confirm_and_a_deleted_webhook_is_gone() {
     assert!(!test.body.contains("https://r1"), "{}", test.body);
     hook.status.store(404, Ordering::SeqCst);
     lab.run("notify test d").exits(14, "gone for good");
+    for (url, format) in [
+        ("ptb.discord.com/api/webhooks/1/x", "discord"),
+        ("discord.com/api/webhooks/1/x/slack/?thread_id=5", "slack"),
+    ] {
+        lab.run(format!("notify create e --url 'https://{url}' --dry-run -o json"))
+            .exits(0, &format!(r#""format": "{format}""#));
+    }
 }
 
 #[test]

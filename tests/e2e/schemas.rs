@@ -199,7 +199,7 @@ fn node_with_the_largest_schemas_works_on_each_transport_and_warns() {
 #[test]
 fn guided_setup_adds_schemas_that_do_not_fit_into_the_pairing_request() {
     let mut lab = lab();
-    let tool = "[[tools]]\nname = 'cat'\nauthority = 'acme'\ncommand = ['/bin/cat']\n";
+    let tool = "[[tools]]\nname = 'cat'\nauthority = 'acme'\ncommand = ['/bin/cat', '-', 'absent']\n";
     let schema = json!({"description": "x".repeat(5_000), "properties": {"word": {"type": "string"}}});
     write(&lab, "plain.toml", tool);
     write(&lab, "worker.toml", &format!("{tool}input_schema = '{schema}'\n"));
@@ -220,5 +220,14 @@ fn guided_setup_adds_schemas_that_do_not_fit_into_the_pairing_request() {
     assert_eq!(
         lab.json("worker policy show")["capabilities"][0]["input_schema"],
         schema
+    );
+    // The tool prints its parameters, and then fails.
+    lab.spawn("run", r#"palyra run start --tool cat --params '{"word":"kept"}'"#);
+    lab.retry("approval decide $(palyra approval ls --state pending -o name) --allow --yes");
+    palyra_tests::lab::wait_for("the run", || lab.exit_code("run").is_some());
+    let failed = lab.output_of("run");
+    assert!(
+        failed.contains("kept") && failed.contains("exit code 1"),
+        "{failed}"
     );
 }

@@ -42,6 +42,17 @@ fn parameters_are_enforced_on_every_path_and_results_form_a_table() {
     site.ok("schedule create s --cron @yearly --node n1 --capability show --set word=later --set n:=1");
     site.ok("schedule run s");
     palyra_tests::lab::wait_for("the schedule's job", || site.runs("n1") == "=a later");
+
+    site.sh("echo 0.5 >n1/app; echo 0.25 >n2/app").ok();
+    for node in ["n1", "n2"] {
+        site.define(
+            node,
+            "[[capability]]\nname = 'load'\nprogram = '/bin/cat'\nargs = ['app']\neffect = 'once'\n",
+        );
+    }
+    site.repeat("node invoke --all load --sort result | xargs", |it| {
+        it.has("n2*0.25*n1*0.5")
+    });
 }
 
 #[test]

@@ -393,6 +393,12 @@ impl Carry {
                 size(bytes),
                 out.display()
             ));
+            if count == 0 && out.extension().is_some() {
+                note(&format!(
+                    "  --out is for the jobs' output files; to save the results, add: > {}",
+                    out.display()
+                ));
+            }
             if failed > 0 {
                 Err(Failure::Silent(PARTIAL))
             } else {

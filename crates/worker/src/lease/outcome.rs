@@ -103,7 +103,7 @@ pub(super) fn outcome(ended: &Execution, out_of_memory: bool) -> Failure {
 }
 
 /// Returns the message of a failed tool that printed `{"palyra_error": "MESSAGE"}` as its result.
-fn stated_error(stdout: &[u8]) -> Option<String> {
+pub(super) fn stated_error(stdout: &[u8]) -> Option<String> {
     let result: serde_json::Value = serde_json::from_slice(stdout).ok()?;
     Some(result.get("palyra_error")?.as_str()?.to_owned())
 }

@@ -8,7 +8,7 @@ use palyra_proto::worker::v1::worker_message::Body;
 use palyra_types::limits::RUN_RESULT;
 use prost::Message;
 
-use super::outcome::{Failure, outcome};
+use super::outcome::{Failure, outcome, stated_error};
 use super::{MESSAGE_MAX, Reply, Task, blocking};
 use crate::output::text::{plain, to_json};
 use crate::sandbox::resources::Resources;
@@ -81,7 +81,8 @@ impl Task {
         if let Exit::Exited(code) = ended.how {
             finish.exit_code = code;
         }
-        if outcome.code.is_empty() {
+        let is_kept = finish.exit_code != 0 && stated_error(&ended.stdout).is_none();
+        if outcome.code.is_empty() || (is_kept && !ended.stdout.trim_ascii().is_empty()) {
             finish.result = to_json(ended.stdout, RUN_RESULT).unwrap_or_default().into();
         }
         if outcome.outcome != "refused" && ended.gone {

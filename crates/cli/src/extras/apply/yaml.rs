@@ -218,8 +218,13 @@ fn resolve(text: &Rc<str>, is_plain: bool, tag: Option<&Tag>) -> Result<Shape, S
         _ if allows("int") || allows("float") => json_number(text),
         _ => None,
     };
-    // A postcode such as 01234 and a commit such as 1234e567 stay text.
+    // A postcode such as 01234, a phone number such as +420123456789 and a commit such as 1234e567 stay text.
     let is_text = || match text.trim_start_matches(['+', '-']).as_bytes() {
+        digits @ [_, _, _, _, _, _, _, ..]
+            if text.starts_with('+') && digits.iter().all(u8::is_ascii_digit) =>
+        {
+            true
+        }
         [b'0', rest @ ..] if !rest.is_empty() && rest.iter().all(u8::is_ascii_digit) => true,
         _ => text.contains(['e', 'E']) && text.parse().is_ok_and(f64::is_infinite),
     };

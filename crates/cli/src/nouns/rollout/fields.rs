@@ -54,6 +54,9 @@ fn row_of(target: &TargetInfo) -> Row {
                 );
             }
         }
+        Ok(number) if target.state == "succeeded" && json::number(&number).is_some() => {
+            row.push(("result".to_owned(), number));
+        }
         _ => row.push(("result".to_owned(), detail(target).into())),
     }
     row

@@ -169,11 +169,13 @@ fn format_of(typed: &str, target: &Target, url: &str) -> Result<Format, Error> {
     // Discord's test versions hand out webhooks on hosts of their own.
     let host = target.host.as_str();
     let host = host.trim_start_matches("ptb.").trim_start_matches("canary.");
+    let path = url.split(['?', '#']).next().unwrap_or(url).trim_end_matches('/');
     Ok(match (name_of(typed).as_str(), host) {
         ("", "hooks.slack.com") | ("mattermost", _) => Format::Slack,
-        ("", "discord.com" | "discordapp.com") if url.ends_with("/slack") => Format::Slack,
+        ("", "discord.com" | "discordapp.com") if path.ends_with("/slack") => Format::Slack,
         ("", "discord.com" | "discordapp.com") => Format::Discord,
         ("", "ntfy.sh") => Format::Ntfy,
+        ("", "events.pagerduty.com" | "events.eu.pagerduty.com") => Format::Pagerduty,
         ("" | "webhook", _) => Format::Json,
         ("audit", _) => Format::Journal,
         ("msteams", _) => Format::Teams,

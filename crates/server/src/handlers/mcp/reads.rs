@@ -91,7 +91,7 @@ fn with_schemas(items: Vec<(Value, &str)>, arguments: &Arguments, only: &str) ->
         item["input_schema"] = match room.checked_sub(schema.len()) {
             Some(left) => {
                 room = left;
-                serde_json::from_str(schema).unwrap_or_default()
+                palyra_host::json::parse(schema.as_bytes()).unwrap_or_default()
             }
             None => format!("omitted; call again with the argument {only}").into(),
         };

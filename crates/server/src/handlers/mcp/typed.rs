@@ -121,7 +121,7 @@ fn adapt(schema: &mut Value, root: &str) {
 
 /// Makes a node's schema one that clients accept. They reject the whole list of tools if one schema is malformed.
 fn tool_schema(text: &str) -> Value {
-    let mut schema = serde_json::from_str(text)
+    let mut schema = palyra_host::json::parse(text.as_bytes())
         .ok()
         .filter(Value::is_object)
         .unwrap_or_else(|| json!({}));
@@ -240,6 +240,9 @@ mod tests {
                 "{schema}"
             );
         }
+        let wide = r#""maximum":89420310123456789012"#;
+        let schema = tool_schema(&format!(r#"{{"properties":{{"sim":{{{wide}}}}}}}"#));
+        assert!(palyra_host::json::write(&schema).contains(wide));
         let own = tool_schema(r#"{"properties":{"idempotency_key":{"type":"integer"}}}"#);
         assert_eq!(own["properties"][KEY]["type"], "integer");
         assert_eq!(own["properties"]["palyra_idempotency_key"]["type"], "string");

@@ -177,7 +177,8 @@ impl Page {
     fn element(&mut self, tag: &Tag<'_>) {
         let name = tag.name.as_str();
         let is_in = |names: &str| markup::is_in(names, name);
-        if is_in("tr table") && self.cell.take().is_some() {
+        if is_in("tr table") && self.cell.is_some() {
+            self.end_cell();
             self.newlines = 1;
         }
         let is_nested = self.tables.len() > 1;
@@ -205,7 +206,8 @@ impl Page {
                 let start = tag.attribute("start").and_then(|start| start.parse::<u16>().ok());
                 self.lists.push(Some(start.map_or(1, usize::from)));
             }
-            ("li", false) => self.begin_item(),
+            ("li", false) => self.begin_item(tag.attribute("value").and_then(|it| it.parse().ok())),
+            ("option", false) if tag.attribute("selected").is_some() => self.write("[selected] "),
             ("h1" | "h2" | "h3" | "h4" | "h5" | "h6", false) => {
                 self.marker = "#".repeat(usize::from(name.as_bytes()[1] - b'0')) + " ";
             }
@@ -229,21 +231,31 @@ impl Page {
         }
     }
 
+    /// Joins the lines of the row's last cell. Returns whether there was one, and it is on a single line now.
+    fn end_cell(&mut self) -> bool {
+        let is_short =
+            |start: &usize| self.text.len() - start <= CELL_MAX || !self.text[*start..].contains('\n');
+        let Some(start) = self.cell.take().filter(is_short) else {
+            return false;
+        };
+        let cell = self.text.split_off(start);
+        self.text.push_str(&cell.replace("\n\n", " ").replace('\n', " "));
+        true
+    }
+
     /// Starts a cell in its column. Columns that other cells span are written as empty cells.
     fn begin_cell(&mut self, tag: &Tag<'_>) {
         self.end_mark();
+        let is_on_line = self.end_cell();
         let Some(table) = self.tables.last_mut() else {
             return;
         };
         let column = table.place(tag);
-        match self.cell.take() {
-            Some(start) if self.text.len() - start <= CELL_MAX || !self.text[start..].contains('\n') => {
-                let cell = self.text.split_off(start);
-                self.text.push_str(&cell.replace("\n\n", " ").replace('\n', " "));
-                self.newlines = 0;
-            }
+        if is_on_line {
+            self.newlines = 0;
+        } else {
             // After a long cell or a nested table, the row continues on a new line.
-            _ => (table.written, self.newlines) = (0, self.newlines.max(1)),
+            (table.written, self.newlines) = (0, self.newlines.max(1));
         }
         let bars = (column + 1).saturating_sub(table.written).max(1);
         (table.written, self.space, self.style) = (column + 1, true, Style::Plain);
@@ -251,11 +263,11 @@ impl Page {
         self.cell = Some(self.text.len());
     }
 
-    fn begin_item(&mut self) {
+    fn begin_item(&mut self, value: Option<u16>) {
         let indent = "  ".repeat(self.lists.len().clamp(1, DEPTH_MAX) - 1);
         self.marker = match self.lists.last_mut() {
             Some(Some(number)) => {
-                *number += 1;
+                *number = value.map_or(*number, usize::from) + 1;
                 format!("{indent}{}. ", *number - 1)
             }
             _ => format!("{indent}- "),
@@ -366,7 +378,7 @@ mod tests {
                 "<td rowspan=0>a<tr><td>b<tbody><tr><td colspan=999>c",
                 "| a\n| | b\n| c",
             ),
-            ("<td>a<br>b<p>c|d<td>e", "| a b c\\|d | e"),
+            ("<td>a<br>b<p>c|d<td>e<br>f", "| a b c\\|d | e f"),
             (
                 "<td rowspan=2><table><tr><td>a</table><td>b<tr><td>c",
                 "|\n\n| a\n\n| | b\n| | c",
@@ -399,6 +411,8 @@ mod tests {
     fn html_keeps_numbers_and_words_apart() {
         let html = "<ol start=3><li>10<sup>6</sup> &mu;s<li><button>Go</button><button>Stop</button></ol>";
         assert_eq!(text(html), "3. 10^6 μs\n4. Go Stop");
+        let html = "<ol><li value=9>&notin;<li>b</ol><select><option>10<option selected>20</select>";
+        assert_eq!(text(html), "9. ∉\n10. b\n\n10\n[selected] 20");
     }
 
     #[test]

@@ -18,6 +18,7 @@ const COMMON: &str = "amp& lt< gt> quot\" apos' ndash– mdash— lsquo‘ rsquo
     rsaquo› hellip… bull• dagger† euro€ trade™ minus− larr← uarr↑ rarr→ darr↓ harr↔ le≤ ge≥ ne≠ infin∞ check✓ OEligŒ \
     oeligœ alphaα betaβ gammaγ deltaδ epsilonε zetaζ etaη thetaθ iotaι kappaκ lambdaλ muμ nuν xiξ piπ rhoρ sigmaσ tauτ \
     upsilonυ phiφ chiχ psiψ omegaω GammaΓ DeltaΔ ThetaΘ LambdaΛ PiΠ SigmaΣ PhiΦ PsiΨ OmegaΩ sum∑ radic√ asymp≈ equiv≡ \
+    isin∈ notin∉ cap∩ cup∪ sub⊂ sup⊃ empty∅ and∧ or∨ forall∀ exist∃ part∂ int∫ prod∏ sim∼ sdot⋅ lArr⇐ hArr⇔ \
     prime′ Prime″ permil‰ rArr⇒ hearts♥ ScaronŠ scaronš ensp\u{2002} emsp\u{2003} \
     thinsp\u{2009} zwnj\u{200c} zwj\u{200d}";
 
