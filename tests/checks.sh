@@ -75,8 +75,8 @@ check long    all-scenarios     scenarios
 # These run only by name. CI runs the first three, which are parts of suites that take too long without optimisation.
 check manual  console-basics    suite console form_input_survives
 check manual  api-story         suite api story
-check manual  week-basics       suite week disks services patches root_jobs root_bundles conversion \
-    logins tools scrapes access cuts
+check manual  week-basics       suite week disks services patches root_jobs root_bundles applications \
+    conversion logins tools scrapes access cuts
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
 
@@ -121,10 +121,10 @@ lint_scripts() {
 }
 
 lint_python() {
-    local venv=$cache/lint-tools sources=(tests/suites/{compat,locomo} cluster/example/web-server) output
+    local venv=$cache/lint-tools sources=(tests/suites/{compat,locomo} cluster/example/{web-server,shop}) output
     output=$({ python3 -m venv "$venv" && "$venv/bin/pip" install -q ruff==0.17.8 mypy==2.5.0; } 2>&1) ||
         { echo "skipped: ruff and mypy: they cannot be installed: ${output##*$'\n'}"; return; }
-    "$venv/bin/ruff" check --no-cache tests cluster/example/web-server \
+    "$venv/bin/ruff" check --no-cache tests cluster/example/{web-server,shop} \
         --exclude=tests/suites/{api,deploy,egress,models,observe} &&
         "$venv/bin/mypy" --strict --cache-dir /dev/null "${sources[@]}"
 }
@@ -301,7 +301,7 @@ bundle_mutants() {
     local only=()
     if ! can_cut_power; then
         echo "skipped: mutants S13 to S15: power cuts need root and FUSE"
-        only=(--only "$(seq -s, -f S%g 12)")
+        only=(--only "$(seq -s, -f S%g 12),S16")
     fi
     jepsen mutants --level bundle "${only[@]}"
 }

@@ -6,6 +6,7 @@ mod limits;
 mod order;
 mod params;
 mod rights;
+mod trials;
 
 use std::ops::Deref;
 

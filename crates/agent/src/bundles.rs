@@ -13,7 +13,7 @@ use crate::agent::DataDir;
 struct BundleView {
     #[serde(flatten)]
     bundle: BundleStatus,
-    /// `offered`, `refused`, `removed`, or `unchecked` while no agent runs.
+    /// `offered`, `trial`, `refused`, `removed`, or `unchecked` while no agent runs.
     state: &'static str,
 }
 
@@ -26,6 +26,7 @@ impl Record for BundleView {
         column("HIGHEST").cell(|row, _| row.bundle.highest.clone()),
         text("CAPABILITIES").cell(|row, _| row.bundle.capabilities.join(" ")),
         text("TOOLS").cell(|row, _| row.bundle.tools.join(" ")),
+        wide("SERVICES").cell(|row, _| row.bundle.services.join(" ")),
         wide("DIRECTORY").cell(|row, _| row.bundle.dir.display().to_string()),
     ];
 
@@ -54,6 +55,7 @@ pub(crate) async fn run(out: Out, folder: &DataDir) -> Result {
         state: match (bundle.problem.is_empty(), bundle.version.is_empty()) {
             (false, _) => "refused",
             (true, true) => "removed",
+            (true, false) if bundle.on_trial => "trial",
             (true, false) => usual,
         },
         bundle,

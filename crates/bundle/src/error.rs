@@ -31,6 +31,8 @@ pub mod code {
     pub const SIGNING: &str = "N1251";
     /// The bundle needs root, and its signers may not act as root.
     pub const ROOT: &str = "N1323";
+    /// The bundle has services, and its signers may not sign any.
+    pub const SERVICES: &str = "N1324";
 }
 
 /// The result of this crate's operations.

@@ -18,9 +18,11 @@ mod manifest;
 mod names;
 mod pem;
 mod records;
+mod service;
 mod signing;
 mod source;
 mod sshsig;
+mod trial;
 mod trust;
 
 pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
@@ -29,10 +31,12 @@ pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
 pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
 pub use names::{AGENT, ANY, KEYS, KEYS_FILE, NAME_MAX, check_name, check_path, platform};
 pub use palyra_types::Version;
+pub use service::Service;
 pub use signing::{Scratch, sign};
 pub use source::Source;
 pub use sshsig::{NAMESPACE, PublicKey, Signature};
 pub use store::{Installed, Store};
+pub use trial::{Failure, Trial};
 pub use trust::{Trust, Verified};
 
 /// Returns the SHA-256 digest of `bytes` as 64 lower-case hex characters.

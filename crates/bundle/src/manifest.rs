@@ -6,11 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::names::{ANY, check_name, check_paths, is_word};
-use crate::{AGENT, Error, KEYS, Result, Version, code, links};
+use crate::{AGENT, Error, KEYS, Result, Service, Trial, Version, code, links, service};
 
 /// The format number of a bundle that every release reads.
 pub const FORMAT: u32 = 1;
-/// The format number of a bundle with links or build metadata. Earlier releases refuse it and ask for an upgrade.
+/// The format number of a bundle with links, build metadata, a trial or services. Earlier releases refuse it.
 const FORMAT_2: u32 = 2;
 /// The largest manifest, in bytes.
 pub const MANIFEST_MAX: usize = 4 << 20;
@@ -41,6 +41,12 @@ pub struct Manifest {
     pub capabilities: String,
     /// The `[[tools]]` entries for a worker, as TOML. May be empty.
     pub tools: String,
+    /// What the version must do before a machine keeps it. A bundle with services has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Trial>,
+    /// The programs that systemd keeps running.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<Service>,
     /// One archive for each platform, sorted by platform.
     pub archives: Vec<Archive>,
 }
@@ -182,7 +188,13 @@ impl Manifest {
         (self.lowest_format() == FORMAT_2 || has_newer_key).then_some("0.4.0")
     }
 
-    /// Whether the bundle needs a machine's root runner, and therefore signers who may act as root.
+    /// Whether the machine's root runner needs its own copy of the bundle.
+    #[must_use]
+    pub fn needs_runner(&self) -> bool {
+        self.name == AGENT || !self.services.is_empty() || self.needs_root()
+    }
+
+    /// Whether the bundle needs signers who may act as root.
     #[must_use]
     pub fn needs_root(&self) -> bool {
         let is_standard = |name: &str| {
@@ -197,7 +209,7 @@ impl Manifest {
                     .and_then(toml::Value::as_str)
                     .is_some_and(is_standard)
         };
-        self.name == KEYS || self.has_entry(asks)
+        self.name == KEYS || self.has_entry(asks) || self.services.iter().any(|it| !it.groups.is_empty())
     }
 
     fn has_entry(&self, is_wanted: impl Fn(&toml::Value) -> bool) -> bool {
@@ -211,7 +223,7 @@ impl Manifest {
 
     pub(crate) fn lowest_format(&self) -> u32 {
         let has_links = self.archives.iter().any(|archive| !archive.links.is_empty());
-        if has_links || self.version.has_build() {
+        if has_links || self.version.has_build() || self.trial.is_some() {
             FORMAT_2
         } else {
             FORMAT
@@ -298,6 +310,15 @@ impl Manifest {
         // The launcher reads the agent's versions, and an upgrade does not replace it.
         if self.name == AGENT && self.version.has_build() {
             return Err(format!("a version of {AGENT} cannot have build metadata"));
+        }
+        service::validate(&self.services, &self.archives)?;
+        match &self.trial {
+            Some(_) if [AGENT, KEYS].contains(&self.name.as_str()) => {
+                return Err(format!("{} can have neither [trial] nor services", self.name));
+            }
+            Some(trial) => trial.validate(&self.check_names(), !self.services.is_empty())?,
+            None if self.services.is_empty() => {}
+            None => return Err("a bundle with services needs a trial".to_owned()),
         }
         if self.description.len() > DESCRIPTION_MAX || self.description.contains(char::is_control) {
             return Err(format!(

@@ -16,9 +16,10 @@ use toml::{Table, Value};
 use crate::archive::{PYTHON_CACHE, is_executable, unpack_into};
 use crate::names::{RESERVED, check_paths, normalise_platform};
 use crate::records::{END, Hashing, header, write_entry};
+use crate::trial::TrialTable;
 use crate::{
     ANY, Archive, Bundle, Error, FILES_MAX, FORMAT, FileEntry, Head, Link, Manifest, Mode, Result, Scratch,
-    code, links, pem,
+    Service, code, links, pem,
 };
 
 const CONFIG: &str = "bundle.toml";
@@ -38,6 +39,9 @@ struct Config {
     mcp: Option<Value>,
     check: Option<Value>,
     tools: Option<Value>,
+    trial: Option<TrialTable>,
+    #[serde(default)]
+    service: Vec<Service>,
 }
 
 /// A directory that is ready to be packed.
@@ -287,7 +291,13 @@ impl Config {
             // As a number, 1.10 would equal 1.1.
             _ => return Err("write the version in quotes, as in version = \"1.4\"".to_owned()),
         };
+        let trial = self
+            .trial
+            .clone()
+            .or((!self.service.is_empty()).then(TrialTable::default));
         Ok(Manifest {
+            trial: trial.map(TrialTable::read).transpose()?,
+            services: self.service.clone(),
             format: FORMAT,
             name: self.name.clone(),
             version,
@@ -341,7 +351,9 @@ fn sections(text: &str, wanted: &[(&str, &Option<Value>)]) -> std::result::Resul
         let key = header
             .and_then(|header| header.split(['.', ']']).next())
             .map(str::trim);
-        if let Some(key @ ("capability" | "mcp" | "check" | "tools" | "platforms")) = key {
+        if let Some(key @ ("capability" | "mcp" | "check" | "tools" | "platforms" | "trial" | "service")) =
+            key
+        {
             keeping = wanted.iter().any(|(name, _)| *name == key);
         }
         kept.push_str(if keeping { line } else { "" });

@@ -1,7 +1,7 @@
 //! [`Store`]: the bundles that are installed on a machine.
 //!
 //! ```text
-//! NAME/state.json              the current version, the kept version, and the highest version ever installed
+//! NAME/state.json              the current, the kept and the highest version, and one that is on trial
 //! NAME/VERSION_N/              the files of one version; N makes the name of each unpacked copy unique
 //! NAME/VERSION_N/.palyra-head  its manifest and signatures
 //! ```
@@ -9,6 +9,8 @@
 //! Invariants: replacing `state.json` is the only step that changes what is installed, and it follows the sync of the
 //! files that it names; the highest version never falls, also through a rollback or a removal; a directory is deleted
 //! only when the durable `state.json` does not name it. The caller allows one change at a time.
+
+mod trial;
 
 use std::fs;
 use std::io::{self, ErrorKind, Read};
@@ -18,6 +20,8 @@ use palyra_host::files::{self, Folder, Mode};
 use serde::{Deserialize, Serialize};
 
 use crate::{AGENT, Error, Head, Result, Trust, Verified, Version, check_files, check_name, code, unpack};
+use trial::OnTrial;
+pub use trial::Verdict;
 
 /// The version is lower than one that was installed, and is not the kept one.
 pub const OLDER: &str = "N1265";
@@ -56,11 +60,30 @@ struct State {
     highest: Option<Release>,
     current: Option<Unpacked>,
     kept: Option<Unpacked>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    trial: Option<OnTrial>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last: Option<Verdict>,
 }
 
 impl State {
     fn copies(&self) -> impl Iterator<Item = &Unpacked> {
-        self.current.iter().chain(&self.kept)
+        let tried = self.trial.iter().map(|it| &it.copy);
+        self.current.iter().chain(&self.kept).chain(tried)
+    }
+
+    /// The version that runs, and the one to go back to.
+    fn running(&self) -> [Option<&Unpacked>; 2] {
+        match &self.trial {
+            Some(trial) => [Some(&trial.copy), self.current.as_ref()],
+            None => [self.current.as_ref(), self.kept.as_ref()],
+        }
+    }
+
+    fn is_current(&self, copy: &Unpacked) -> bool {
+        self.current
+            .as_ref()
+            .is_some_and(|old| old.release == copy.release)
     }
 
     /// Checks that `new` may be installed, and returns the copy of it that the store has already.
@@ -100,10 +123,7 @@ impl State {
 
     /// Returns the state in which `new` is current. The version that it replaces is kept.
     fn with(&self, new: Unpacked) -> State {
-        let is_repair = self
-            .current
-            .as_ref()
-            .is_some_and(|old| old.release == new.release);
+        let is_repair = self.is_current(&new);
         let higher = self
             .highest
             .clone()
@@ -112,6 +132,8 @@ impl State {
             highest: higher.or_else(|| Some(new.release.clone())),
             kept: if is_repair { &self.kept } else { &self.current }.clone(),
             current: Some(new),
+            trial: None,
+            last: self.last.clone(),
         }
     }
 }
@@ -213,12 +235,12 @@ impl Store {
         names
     }
 
-    /// The installed version.
+    /// The installed version, which may be on trial.
     ///
     /// # Errors
     /// [`STATE`] or [`code::IO`]; [`code::MALFORMED`] for an invalid name. The other methods have these errors too.
     pub fn current(&self, name: &str) -> Result<Option<Installed>> {
-        Ok(self.state(name)?.current.map(|copy| self.installed(name, &copy)))
+        Ok(self.state(name)?.running()[0].map(|copy| self.installed(name, copy)))
     }
 
     /// The kept version: the one that was current before. After a rollback, it is the newer one.
@@ -226,7 +248,7 @@ impl Store {
     /// # Errors
     /// Those of [`Store::current`].
     pub fn previous(&self, name: &str) -> Result<Option<Installed>> {
-        Ok(self.state(name)?.kept.map(|copy| self.installed(name, &copy)))
+        Ok(self.state(name)?.running()[1].map(|copy| self.installed(name, copy)))
     }
 
     /// The highest version that was ever installed.
@@ -246,7 +268,8 @@ impl Store {
     }
 
     /// Makes `new` the current version. `archive` is read only if [`Store::needs_archive`]; otherwise it may be empty.
-    /// Installing the current version again repairs its files, and replaces its signatures.
+    /// Installing the current version again repairs its files, and replaces its signatures. Any other version whose
+    /// manifest has a trial is on trial until [`Store::end_trial`].
     ///
     /// # Errors
     /// [`OLDER`], [`REUSED`], and those of [`unpack`] and `accept`.
@@ -307,7 +330,11 @@ impl Store {
             let _ = fs::remove_dir_all(&dir);
         }
         prepared?;
-        self.switch(name, &state, &state.with(copy))
+        // Planted: a version counts as healthy before its trial.
+        if new.trial.is_none() || state.is_current(&copy) || palyra_fault::planted("bundle-trial-skipped") {
+            return self.switch(name, &state, &state.with(copy));
+        }
+        self.switch(name, &state, &state.trying(copy))
     }
 
     /// Goes back to the kept version, which `trust` must still accept. If the kept version is the newer one, the
@@ -355,6 +382,7 @@ impl Store {
             .filter(|_| !palyra_fault::planted("bundle-floor-forgotten"));
         let removed = State {
             highest,
+            last: state.last.clone(),
             ..State::default()
         };
         Ok(Change {
@@ -442,9 +470,10 @@ impl Store {
             // An earlier attempt may have been killed between its rename and its sync.
             sync(&path)?;
         }
+        let [current, previous] = new.running();
         Ok(Change {
-            current: new.current.as_ref().map(|copy| self.installed(name, copy)),
-            previous: new.kept.as_ref().map(|copy| copy.release.version.clone()),
+            current: current.map(|copy| self.installed(name, copy)),
+            previous: previous.map(|copy| copy.release.version.clone()),
             changed: old != new,
         })
     }

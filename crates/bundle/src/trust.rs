@@ -29,6 +29,8 @@ struct Entry {
     bundles: Spanned<Vec<String>>,
     #[serde(default)]
     root: bool,
+    #[serde(default)]
+    services: bool,
 }
 
 /// A bundle name, or the start of names followed by `*`.
@@ -68,6 +70,8 @@ pub struct Trust {
     keys: Vec<(PublicKey, Vec<Pattern>)>,
     /// The names for which each key may act as root.
     root: Vec<(PublicKey, Vec<Pattern>)>,
+    /// The names for which each key may sign services.
+    services: Vec<(PublicKey, Vec<Pattern>)>,
     required: Vec<(Pattern, usize)>,
 }
 
@@ -140,6 +144,7 @@ impl Trust {
             public_key,
             bundles,
             root,
+            services,
         } in list.key
         {
             let key: PublicKey = public_key
@@ -155,6 +160,9 @@ impl Trust {
                 .iter()
                 .filter(|it| root || [AGENT, KEYS].contains(&it.0.as_str()));
             trust.root.push((key.clone(), granted.cloned().collect()));
+            trust
+                .services
+                .extend(services.then(|| (key.clone(), patterns.clone())));
             trust.keys.push((key, patterns));
         }
         for (name, count) in list.signatures {
@@ -209,12 +217,32 @@ impl Trust {
     /// Checks that enough trusted keys have signed the manifest. Other signatures, valid or not, have no effect.
     ///
     /// # Errors
-    /// [`code::SIGNATURE`], [`code::TOO_FEW`], [`code::NAME`] or [`code::UNTRUSTED`]: the first that applies.
+    /// [`code::SIGNATURE`], [`code::TOO_FEW`], [`code::NAME`] or [`code::UNTRUSTED`]: the first that applies. Then
+    /// [`code::SERVICES`] or [`code::ROOT`], if the bundle needs a grant that its signers lack.
     pub fn verify(&self, head: &Head) -> Result<Verified> {
         match head.manifest().needs_root() {
             true => self.verify_for_root(head),
-            false => self.count_signatures(head),
+            false => self.verify_services(head),
         }
+    }
+
+    /// For a bundle with services, counts only the keys that may sign those.
+    fn verify_services(&self, head: &Head) -> Result<Verified> {
+        let verified = self.count_signatures(head)?;
+        if verified.services.is_empty() {
+            return Ok(verified);
+        }
+        let keys = self.services.clone();
+        Trust { keys, ..self.clone() }
+            .count_signatures(head)
+            .map_err(|_| Error {
+                code: code::SERVICES,
+                message: format!(
+                    "{} has services, which the list of trusted keys does not grant to its signers",
+                    verified.id()
+                ),
+                next: "the machine's owner can add services = true in the key's entry".to_owned(),
+            })
     }
 
     /// Like [`Trust::verify`], but counts only the keys that may act as root. No wildcard allows the bundle [`KEYS`].
@@ -222,7 +250,7 @@ impl Trust {
     /// # Errors
     /// Those of [`Trust::verify`], or [`code::ROOT`].
     pub fn verify_for_root(&self, head: &Head) -> Result<Verified> {
-        self.count_signatures(head)?;
+        self.verify_services(head)?;
         let (name, id) = (&head.manifest().name, head.manifest().id());
         let mut keys = self.root.clone();
         keys.iter_mut()

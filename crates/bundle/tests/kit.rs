@@ -130,6 +130,8 @@ pub(crate) fn manifest(files: &[(&str, &str)], archive: &[u8]) -> Manifest {
         description: String::new(),
         capabilities: String::new(),
         tools: String::new(),
+        trial: None,
+        services: Vec::new(),
         archives: vec![Archive {
             platform: "any".to_owned(),
             gzip: archive.starts_with(&[0x1f, 0x8b]),

@@ -9,3 +9,4 @@ mod parsers;
 mod programs;
 mod refusals;
 mod root;
+mod trials;

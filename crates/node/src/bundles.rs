@@ -1,5 +1,6 @@
 //! The bundles on this machine: docs/reference/bundles.md. [`Keys`] is the owner's list of trusted keys, `fetch`
-//! downloads a version, `jobs` changes the [`Store`], and `offer` decides which capabilities the installed ones add.
+//! downloads a version, `jobs` changes the [`Store`], `trial` tries a new version, and `offer` decides which
+//! capabilities the installed ones add.
 //!
 //! Invariants: nothing is unpacked or offered unless the owner's list, as it is at that moment, accepts its signatures;
 //! a problem with a bundle never fails a start or a reload; the files of a running job are not deleted.
@@ -8,6 +9,8 @@ pub(crate) mod fetch;
 pub(crate) mod jobs;
 mod keys;
 mod offer;
+pub(crate) mod services;
+pub(crate) mod trial;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +20,7 @@ use palyra_bundle::{AGENT, Installed, Store, platform};
 use palyra_worker::config::Config;
 use serde::{Deserialize, Serialize};
 
-use crate::capability::{Action, Capability};
+use crate::capability::{Action, Capability, Program};
 use crate::config::options::Options;
 use crate::data_dir::NodeConfig;
 use crate::facts::Extra;
@@ -38,6 +41,8 @@ pub struct BundleStatus {
     pub name: String,
     /// The installed version. Empty if the bundle was removed.
     pub version: String,
+    /// Whether that version is still on trial. `previous` is then the last healthy one.
+    pub on_trial: bool,
     /// The kept version. Empty if there is none.
     pub previous: String,
     /// The highest version that this machine has had.
@@ -48,6 +53,8 @@ pub struct BundleStatus {
     pub capabilities: Vec<String>,
     /// The tools that it declares for a worker.
     pub tools: Vec<String>,
+    /// The units of its services.
+    pub services: Vec<String>,
     /// Why the agent does not offer it, with the next step. Empty if it does.
     pub problem: String,
 }
@@ -62,7 +69,7 @@ pub(crate) struct Bundles {
     pub(crate) facts: Arc<Extra>,
     dir: PathBuf,
     /// The job that changes the store holds this lock.
-    turn: tokio::sync::Mutex<()>,
+    turn: Arc<tokio::sync::Mutex<()>>,
     shared: Mutex<Shared>,
 }
 
@@ -85,7 +92,7 @@ impl Bundles {
             store: Store::open(&dir),
             facts: Arc::default(),
             dir,
-            turn: tokio::sync::Mutex::default(),
+            turn: Arc::default(),
             shared: Mutex::default(),
         }
     }
@@ -119,7 +126,14 @@ impl Bundles {
             match offer.add_installed(&self.store, &bundle.name) {
                 Ok(entries) => {
                     added.extend(entries);
-                    facts.insert(palyra_types::facts::bundle(&bundle.name), bundle.version.clone());
+                    // The cluster learns of a version only when it has passed its trial.
+                    let healthy = if bundle.on_trial {
+                        &bundle.previous
+                    } else {
+                        &bundle.version
+                    };
+                    let fact = (palyra_types::facts::bundle(&bundle.name), healthy.clone());
+                    facts.extend((!healthy.is_empty()).then_some(fact));
                 }
                 Err(error) => bundle.problem = explain(&error),
             }
@@ -133,6 +147,27 @@ impl Bundles {
         let tools = all.iter().filter(has_tools).map(|bundle| bundle.dir.clone());
         shared.tools.get_or_insert_with(|| tools.collect());
         (added, all, facts)
+    }
+
+    /// The names of the checks of the versions that are on trial. Blocks on the disk.
+    pub(crate) fn checks_on_trial(&self) -> Vec<String> {
+        let heads = names(&self.store).filter_map(|name| self.store.trial(&name).ok()??.head().ok());
+        heads.flat_map(|head| head.manifest().check_names()).collect()
+    }
+
+    /// The programs of all services, each with its unit. Blocks on the disk.
+    pub(crate) fn service_programs(&self) -> Vec<(String, Program)> {
+        let mut all = Vec::new();
+        for bundle in names(&self.store).filter_map(|name| self.store.current(&name).ok()?) {
+            let Ok(head) = bundle.head() else { continue };
+            let programs = head
+                .manifest()
+                .services
+                .iter()
+                .map(|it| services::program(&bundle, it));
+            all.extend(units(head.manifest()).into_iter().zip(programs));
+        }
+        all
     }
 
     /// Finds one of the `offered` bundles that a start with these keys would refuse, and says why. Blocks on the disk.
@@ -194,6 +229,14 @@ fn names(store: &Store) -> impl Iterator<Item = String> {
     store.names().into_iter().filter(|name| name != AGENT)
 }
 
+fn units(manifest: &palyra_bundle::Manifest) -> Vec<String> {
+    let labels = manifest
+        .services
+        .iter()
+        .map(|it| services::label(&manifest.name, &it.name));
+    labels.map(|label| services::unit(&label)).collect()
+}
+
 /// Describes the store without checking signatures or files.
 fn stored(store: &Store) -> Vec<BundleStatus> {
     let describe = |name: &str| -> palyra_bundle::Result<BundleStatus> {
@@ -204,7 +247,9 @@ fn stored(store: &Store) -> Vec<BundleStatus> {
         Ok(BundleStatus {
             name: name.to_owned(),
             version: version(&current),
+            on_trial: store.trial(name)?.is_some(),
             previous: version(&store.previous(name)?),
+            services: manifest.map(units).unwrap_or_default(),
             highest: store.highest(name)?.map(String::from).unwrap_or_default(),
             capabilities: manifest.map(|it| it.capability_names()).unwrap_or_default(),
             tools: manifest.map(|it| it.tool_names()).unwrap_or_default(),
@@ -220,7 +265,7 @@ fn stored(store: &Store) -> Vec<BundleStatus> {
         })
     });
     // A first installation that failed leaves an empty directory.
-    all.filter(|it| !it.highest.is_empty() || !it.problem.is_empty())
+    all.filter(|it| it.on_trial || !it.highest.is_empty() || !it.problem.is_empty())
         .collect()
 }
 

@@ -37,6 +37,8 @@ pub(crate) struct Checks {
 
 struct Running {
     check: Capability,
+    /// Whether only a trial runs the check. Its version is still starting, and the reported state stays.
+    is_on_trial: bool,
     /// Asks for a run whose result counts at once. The task drops the sender afterwards.
     requests: mpsc::Sender<oneshot::Sender<()>>,
     _task: JoinSet<()>,
@@ -58,14 +60,18 @@ impl Checks {
     /// Replaces the definitions. An unchanged check keeps running. While the files have a `fault`, a check that is
     /// missing may be its victim, and so becomes `unknown`.
     pub(crate) fn set(runner: &Arc<Runner>, checks: Vec<Capability>, fault: Option<&str>) {
-        let mut running = runner.checks.running();
-        running.retain(|_, it| checks.contains(&it.check));
+        let (on_trial, mut running) = (runner.bundles.checks_on_trial(), runner.checks.running());
+        running.retain(|name, it| checks.contains(&it.check) && it.is_on_trial == on_trial.contains(name));
         for check in checks {
             running.entry(name_of(&check).to_owned()).or_insert_with(|| {
                 let (mut task, (requests, asked)) = (JoinSet::new(), mpsc::channel(4));
-                task.spawn(repeat(Arc::downgrade(runner), check.clone(), asked));
+                let is_on_trial = on_trial.iter().any(|it| it == name_of(&check));
+                if !is_on_trial {
+                    task.spawn(repeat(Arc::downgrade(runner), check.clone(), asked));
+                }
                 Running {
                     check,
+                    is_on_trial,
                     requests,
                     _task: task,
                 }
@@ -80,6 +86,17 @@ impl Checks {
                 };
             }
         });
+    }
+
+    /// Runs a check of a version that is on trial. Only the exit code 0 passes; the error is the cause.
+    pub(crate) async fn probe(runner: &Runner, name: &str) -> Result<(), String> {
+        let check = runner.checks.running().get(name).map(|it| it.check.clone());
+        let reading = measure(
+            runner,
+            &check.ok_or("the agent does not offer it; see `palyra node bundles`")?,
+        )
+        .await;
+        (reading.code == 0).then_some(()).ok_or(reading.cause)
     }
 
     /// Runs the shipped checks after a job that may have changed packages, and reports their results. The

@@ -13,6 +13,8 @@ mod import;
 pub mod manage;
 #[cfg(target_os = "linux")]
 pub mod serve;
+#[cfg(target_os = "linux")]
+mod units;
 
 use std::path::{Path, PathBuf};
 
@@ -28,6 +30,8 @@ const SOCKET: &str = "/run/palyra-runner.sock";
 /// It is in memory, so that a job can clean up a full disk.
 const JOBS: &str = "/run/palyra-runner";
 const STORE: &str = "/var/lib/palyra-runner";
+#[cfg(target_os = "linux")]
+const UNITS: &str = "/etc/systemd/system";
 const SETTINGS: &str = "/etc/palyra/runner.toml";
 /// The agent and the runner both read the `.toml` files in this directory.
 pub const DEFINITIONS: &str = "/etc/palyra/capabilities.d";
@@ -134,6 +138,17 @@ enum Request {
     Install(u64),
     /// Removes the bundle with this name.
     Remove(String),
+    Activate(Activate),
+}
+
+/// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.
+#[derive(Serialize, Deserialize)]
+struct Activate {
+    name: String,
+    /// The manifest's digest. `None` if the agent has no version that needs the runner.
+    digest: Option<String>,
+    /// Whether the version is past its trial.
+    is_healthy: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use palyra_bundle::{AGENT, Version};
+use palyra_bundle::{AGENT, Failure, Version};
 use palyra_proto::node::v1::Assignment;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -36,7 +36,7 @@ use crate::jobs::runner::{Event, Outcome, Runner, Stop, Task};
 use crate::process::service::AgentStatus;
 use crate::{DataDir, Error, Kind, Result, RunConfig, sys};
 use launcher::{LAST_JOBS, THIS};
-use record::{Failure, Record, Stage, Trial, Verdict};
+use record::{Record, Stage, Trial, Verdict};
 
 /// The default, the shortest and the longest `upgrade_timeout`. The longest fits into a rollout's default timeout.
 const TRIAL: Duration = Duration::from_secs(5 * 60);
@@ -192,10 +192,7 @@ pub(crate) async fn perform(
 fn go_back_after(outcome: Outcome, data: &DataDir) -> Outcome {
     let failure = match outcome {
         Outcome::Failed { code, message, .. } if code != "agent_stopped" => Failure::new(&code, message),
-        Outcome::Cancelled { .. } => Failure::new(
-            "cancelled",
-            "was on trial when the job was cancelled or timed out",
-        ),
+        Outcome::Cancelled { .. } => Failure::cancelled(),
         other => return other,
     };
     tracing::error!("version {} {}; going back", THIS.version, failure.reason);
@@ -320,14 +317,13 @@ fn report(mut record: Record, data: &DataDir) -> std::result::Result<Value, Outc
         Ok(()) => prepare::prune(&record, data),
         Err(error) => tracing::warn!(%error, "the end of the upgrade could not be stored"),
     }
-    let Some(Failure { code, reason }) = failure else {
-        return Ok(output(&version, Some(&from), true));
-    };
-    let message = format!(
-        "version {} runs again, because version {version} {reason}",
-        THIS.version
-    );
-    Err(Outcome::failed(&code, message))
+    match failure {
+        Some(it) => Err(Outcome::failed(
+            &it.code,
+            it.message(&version, Some(&THIS.version)),
+        )),
+        None => Ok(output(&version, Some(&from), true)),
+    }
 }
 
 fn output(version: &Version, previous: Option<&Version>, changed: bool) -> Value {

@@ -8,7 +8,7 @@
 use palyra_jepsen_faultfs::{Fault, Keep, PowerLoss};
 
 use crate::machine::Machine;
-use crate::machine::Step::{self, Install, Remove, Rollback};
+use crate::machine::Step::{self, Decide, Install, Remove, Rollback};
 use crate::mounted::Mounted;
 
 /// The worst case for a missing sync.
@@ -88,6 +88,18 @@ fn first_installation() {
 #[test]
 fn upgrade_that_deletes_the_oldest_version() {
     interrupt_everywhere(&[Install(1), Install(2)], Install(3));
+}
+
+#[test]
+fn start_of_a_trial() {
+    interrupt_everywhere(&[Install(1), Install(2)], Install(4));
+}
+
+#[test]
+fn end_of_a_trial() {
+    for has_passed in [false, true] {
+        interrupt_everywhere(&[Install(1), Install(2), Install(4)], Decide(has_passed));
+    }
 }
 
 #[test]

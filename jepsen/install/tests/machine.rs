@@ -4,15 +4,17 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use palyra_bundle::{ANY, Bundle, Result, Scratch, Source, Store, Trust, Verified, sign};
+use palyra_bundle::{ANY, Bundle, Failure, Result, Scratch, Source, Store, Trust, Verified, sign};
 
 const NAME: &str = "hello";
 
 /// A change of the store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
-    /// Installs version 1, 2 or 3.
+    /// Installs version 1, 2, 3 or 4. The last stays on trial.
     Install(usize),
+    /// Ends the trial, which has passed or not.
+    Decide(bool),
     Rollback,
     Remove,
 }
@@ -23,6 +25,7 @@ pub(crate) struct Versions {
     current: Option<String>,
     kept: Option<String>,
     highest: Option<String>,
+    is_on_trial: bool,
 }
 
 pub(crate) struct Machine {
@@ -49,7 +52,12 @@ impl Machine {
         let pack = |version: usize| {
             let config =
                 format!("name = \"{NAME}\"\nversion = {version}\n[[capability]]\nname = \"hello.greet\"\n");
-            fs::write(dir.join("bundle.toml"), config).unwrap();
+            let trial = if version == 4 {
+                "[[check]]\nname = 'up'\n[trial]\ncheck = 'up'"
+            } else {
+                ""
+            };
+            fs::write(dir.join("bundle.toml"), config + trial).unwrap();
             fs::write(dir.join("greet"), format!("version {version}")).unwrap();
             // Several pages, so that a power cut can keep some of them.
             fs::write(dir.join("lib/data"), version.to_string().repeat(10_000)).unwrap();
@@ -60,7 +68,7 @@ impl Machine {
             (trust.verify(&head).unwrap(), Bundle::open(&out).unwrap())
         };
         Machine {
-            bundles: (1..=3).map(pack).collect(),
+            bundles: (1..=4).map(pack).collect(),
             trust,
             _files: files,
         }
@@ -73,6 +81,10 @@ impl Machine {
             Step::Install(version) => {
                 let (verified, bundle) = &self.bundles[version - 1];
                 store.install(verified, ANY, &mut bundle.archive(ANY)?, &mut |_, _| Ok(()))?
+            }
+            Step::Decide(has_passed) => {
+                store.begin_trial(NAME, Some("job"))?;
+                store.end_trial(NAME, (!has_passed).then(Failure::cancelled))?
             }
             Step::Rollback => store.rollback(NAME, &self.trust, ANY, &mut |_, _| Ok(()))?,
             Step::Remove => store.remove(NAME)?,
@@ -93,6 +105,7 @@ impl Machine {
                 current: current.map(|installed| installed.version.to_string()),
                 kept: kept.map(|installed| installed.version.to_string()),
                 highest: store.highest(NAME)?.map(|version| version.to_string()),
+                is_on_trial: store.trial(NAME)?.is_some(),
             })
         };
         let versions = read().map_err(|error| error.message)?;
@@ -100,7 +113,10 @@ impl Machine {
         let directories = entries
             .filter(|entry| entry.as_ref().unwrap().file_type().unwrap().is_dir())
             .count();
-        if directories != versions.current.iter().chain(&versions.kept).count() {
+        // During a trial, the version before the last healthy one stays too.
+        if directories
+            != versions.current.iter().chain(&versions.kept).count() + usize::from(versions.is_on_trial)
+        {
             return Err(format!("{directories} directories are left for {versions:?}"));
         }
         Ok(versions)

@@ -5,8 +5,8 @@
 set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
-parts=${*:-disks services patches root_jobs root_bundles upgrade signers conversion package released_agent
-    logins tools scrapes access cuts}
+parts=${*:-disks services patches root_jobs root_bundles applications upgrade signers conversion package
+    released_agent logins tools scrapes access cuts}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -15,6 +15,7 @@ source=$PWD
 . tests/lib.sh
 . tests/suites/week/daily.sh
 . tests/suites/week/root.sh
+. tests/suites/week/applications.sh
 . tests/suites/week/installations.sh
 . tests/suites/week/ports.sh
 
@@ -41,8 +42,8 @@ trusted() { echo "--trust-key=$(cat "$1.pub")"; }
 
 cd "$run"
 for key in old-key new-key plain-key; do ssh-keygen -q -t ed25519 -N '' -f $key; done
-lab up 4 --manage till "$(trusted old-key)" --trust-bundles 'palyra-agent,palyra-trusted-keys,acme-*' --trust-root \
-    --ssh >up.log 2>&1 || {
+lab up 4 --manage till "$(trusted old-key)" --trust-bundles 'palyra-agent,palyra-trusted-keys,acme-*,shop' \
+    --trust-root --trust-services --ssh >up.log 2>&1 || {
     [ $? = 77 ] || { cat up.log; exit 1; }
     echo "skipped: week: $(grep -m 1 -o 'this host cannot run a lab.*' up.log)"
     exit

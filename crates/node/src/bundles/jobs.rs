@@ -1,7 +1,7 @@
 //! The capabilities `bundle.install`, `bundle.rollback` and `bundle.remove`.
 //!
-//! Invariants: one job at a time changes the store; a job that has begun its change runs to its end; the node offers
-//! the result, and tells the cluster, before the job's result is sent.
+//! Invariants: one job at a time changes the store; a job that has begun its change runs to its end, or undoes it; the
+//! node offers the result, and tells the cluster, before the job's result is sent.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::fetch::{self, DOWNLOADED, Request, blocking, fetch, outcome};
-use super::{Keys, names, refusal};
+use super::services::Patience;
+use super::{Keys, names, refusal, trial};
 use crate::capability::{Builtin, Capability, long};
 use crate::jobs::long::Job;
 use crate::jobs::runner::Outcome;
@@ -94,6 +95,12 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
     let request: Request = job.input()?;
     let name = request.name.clone();
     check_name(&name)?;
+    // An earlier agent may have begun this job, whose trial this agent finishes first.
+    drop(job.runner.bundles.turn.lock().await);
+    if let Some(output) = result_of_trial(job, &name)? {
+        job.runner.bundles.facts.sent().await;
+        return Ok(output);
+    }
     let fetched = fetch(job, &job.runner.bundles.store, request).await?;
     job.progress(DOWNLOADED, &format!("unpacking {}", fetched.verified.id()));
     let step = move |store: &Store, accept: Accept<'_>| {
@@ -113,12 +120,46 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
     change(job, &name, Box::new(step)).await
 }
 
+/// The result of the job, if it is the one whose trial has ended last.
+fn result_of_trial(job: &Job, name: &str) -> Result<Option<Value>, Outcome> {
+    let store = &job.runner.bundles.store;
+    let read = || Ok((store.verdict(name)?, store.current(name)?, store.previous(name)?));
+    let (verdict, current, previous) = read().map_err(|error| outcome(&error))?;
+    let Some(verdict) = verdict.filter(|it| it.job == job.task.id) else {
+        return Ok(None);
+    };
+    if let Some(failure) = verdict.failure {
+        let message = failure.message(&verdict.version, current.as_ref().map(|it| &it.version));
+        return Err(Outcome::failed(&failure.code, message));
+    }
+    let previous = previous.map(|it| it.version);
+    Ok(Some(output_of(
+        name,
+        &Change {
+            current,
+            previous,
+            changed: true,
+        },
+    )))
+}
+
+fn output_of(name: &str, change: &Change) -> Value {
+    json!({
+        "name": name,
+        "version": change.current.as_ref().map(|it| &it.version),
+        "previous": change.previous,
+        "changed": change.changed,
+    })
+}
+
 type Step = Box<dyn FnOnce(&Store, Accept<'_>) -> palyra_bundle::Result<Change> + Send>;
 
 /// Changes the store, offers the result, and returns the job's output.
 async fn change(job: &Job, name: &str, step: Step) -> Result<Value, Outcome> {
     let bundles = &job.runner.bundles;
     let _turn = bundles.turn.lock().await;
+    let patience = Patience::new(&job.runner.data, Some(name));
+    drop(patience.wait(|message| job.progress(DOWNLOADED, message)).await);
     job.commit();
     let (runner, own) = (Arc::clone(&job.runner), name.to_owned());
     let changed = blocking(move || {
@@ -145,20 +186,17 @@ async fn change(job: &Job, name: &str, step: Step) -> Result<Value, Outcome> {
     let (change, affects_tools, is_worker) = changed.await?;
     let refreshed = job.runner.reloads.refresh().await;
     let all = refreshed.map_err(|error| Outcome::failed("agent_stopped", error.message))?;
+    let settled = trial::settle(&job.runner, name, Some(job), &patience).await;
     let runner = Arc::clone(&job.runner);
     let _ = tokio::task::spawn_blocking(move || runner.bundles.collect()).await;
     let change = change.map_err(|error| outcome(&error))?;
+    settled.and_then(|()| result_of_trial(job, name))?;
     if let Some(broken) = all.iter().find(|it| it.name == name && !it.problem.is_empty()) {
         let message = format!("{name} is installed, but is not offered: {}", broken.problem);
         return Err(Outcome::failed("bundle_refused", message));
     }
     bundles.facts.sent().await;
-    let mut output = json!({
-        "name": name,
-        "version": change.current.as_ref().map(|it| &it.version),
-        "previous": change.previous,
-        "changed": change.changed,
-    });
+    let mut output = output_of(name, &change);
     if name == palyra_bundle::KEYS {
         output["not_offered"] = all
             .iter()

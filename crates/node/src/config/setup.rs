@@ -86,6 +86,7 @@ impl Setup {
             queue_limit: limit("queue_limit", owners.queue_limit, capability::MAX_QUEUE)?,
         };
         crate::upgrade::trial_time(&owners)?;
+        crate::bundles::services::max_postpone(&owners)?;
         crate::egress::upstream(&owners, &|_| None)?;
         let choice = choice(&owners, options)?;
         let is_metered = link::is_metered(options.link.as_deref().or(owners.link.as_deref()), choice)?;

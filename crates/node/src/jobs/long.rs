@@ -14,7 +14,7 @@ use palyra_worker::output::text::plain;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{sleep, sleep_until, timeout_at};
 
 use crate::capability::Capability;
 use crate::jobs::runner::{Outcome, Runner, Stop, Task, stopped};
@@ -30,6 +30,7 @@ pub(crate) struct Job {
     /// The agent's services.
     pub(crate) runner: Arc<Runner>,
     is_committed: Arc<AtomicBool>,
+    stop: watch::Receiver<Option<Stop>>,
 }
 
 impl Job {
@@ -57,6 +58,12 @@ impl Job {
     pub(crate) fn commit(&self) {
         self.is_committed.store(true, Ordering::Relaxed);
     }
+
+    /// Waits until the job should end, for a committed job that can undo its change. The deadline cancels it.
+    pub(crate) async fn interrupted(&self) -> Stop {
+        let mut stop = self.stop.clone();
+        (timeout_at(self.task.deadline, stopped(&mut stop)).await).unwrap_or(Stop::Cancelled)
+    }
 }
 
 /// Runs `work` until it returns the job's output, or an outcome as its error, or until the job must stop.
@@ -72,6 +79,7 @@ pub(crate) async fn run(
         task: Arc::new(task.clone()),
         runner: Arc::clone(runner),
         is_committed: Arc::clone(&is_committed),
+        stop: stop.clone(),
     });
     let finish = |result: Result<Value, Outcome>| match result {
         Ok(output) => Outcome::Succeeded(output.to_string().into_bytes()),

@@ -281,7 +281,7 @@ impl Runner {
         };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
         let reboots = slot.capability.reboots;
-        if reboots && let Err(outcome) = self.reloads.check_next_start().await {
+        if reboots && let Err(outcome) = Box::pin(self.prepare_reboot(task, stop)).await {
             return outcome;
         }
         let begin = move |ledger: &mut Ledger| match reboots {
@@ -312,6 +312,24 @@ impl Runner {
         match workspace {
             Some(it) => Box::pin(it.finish(self, (task, &slot.capability), outcome, stop)).await,
             None => outcome,
+        }
+    }
+
+    /// Waits for the applications that postpone a reboot, and checks that the agent can start after it.
+    async fn prepare_reboot(
+        &self,
+        task: &Task,
+        stop: &mut watch::Receiver<Option<Stop>>,
+    ) -> Result<(), Outcome> {
+        let patience = bundles::services::Patience::new(&self.data, None);
+        let report = |message: &str| task.output.write(format!("::progress 0 {message}\n").as_bytes());
+        tokio::select! {
+            biased;
+            _ = patience.wait(report) => self.reloads.check_next_start().await,
+            reason = stopped(stop) => Err(not_begun(reason)),
+            () = sleep_until(task.deadline) => {
+                Err(Outcome::rejected("postponed", "a service held its lock until the job's deadline"))
+            }
         }
     }
 

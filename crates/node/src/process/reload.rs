@@ -338,7 +338,8 @@ impl Reloader {
             owners: &setup.owners,
             options: &self.options,
             entries: entries.iter().collect(),
-        });
+        })
+        .with(self.runner.bundles.service_programs());
         let unavailable = [obstacles.clone(), programs.blocked_directories(entries)].concat();
         facts.extend(crate::facts::unavailable(&unavailable));
         facts.extend(crate::streams::list_ports(&self.runner, &mut own));

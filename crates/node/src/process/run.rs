@@ -125,6 +125,7 @@ async fn serve(
     let (stop_agent, stop) = watch::channel(false);
     let prompts = Arc::new(Prompts::default());
     let (mut agent, reloader) = assemble(&data, &config, Arc::clone(&prompts), stop)?;
+    crate::bundles::trial::resume(&reloader.runner);
     agent.jobs.resume();
     upgrade::resume(&data, &config, &reloader.runner, &mut agent.jobs);
     let (status, reloads) = (agent.status.subscribe(), reloader.runner.reloads.clone());

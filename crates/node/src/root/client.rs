@@ -6,12 +6,13 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use palyra_bundle::{AGENT, Verified, platform};
+use palyra_bundle::{Installed, Verified, platform};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Request, Run, SOCKET, Settings, copies, job_file};
+use super::{Activate, Request, Run, SOCKET, Settings, copies, job_file};
 use crate::capability::{Capability, MAX_GRACE};
 use crate::jobs::ledger::{StoredResult, interrupted};
 use crate::jobs::reboot;
@@ -173,17 +174,40 @@ async fn follow(
 
 /// Gives the runner its own copy of a bundle whose files are in `dir`, if it needs one. Blocks.
 pub(crate) fn install(bundle: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
-    if !bundle.needs_root() && bundle.name != AGENT {
+    if !bundle.needs_runner() {
         return Ok(());
     }
     let (head, archive) = (bundle.head().encode(), bundle.archive_for(&platform())?);
-    exchange(&Request::Install(head.len() as u64), async |stream| {
+    let request = Request::Install(head.len() as u64);
+    Handle::current().block_on(exchange(&request, async |stream| {
         stream.write_all(&head).await?;
         for file in &archive.files {
             tokio::io::copy(&mut tokio::fs::File::open(dir.join(&file.path)).await?, stream).await?;
         }
         Ok(())
-    })
+    }))
+}
+
+/// Tells the runner which version of a bundle the agent in `data` runs, if the runner has one with a trial.
+pub(crate) async fn activate(
+    data: &Path,
+    name: &str,
+    current: Option<Installed>,
+    is_healthy: bool,
+) -> palyra_bundle::Result<()> {
+    let has_trial = |it: &Installed| it.head().is_ok_and(|head| head.manifest().trial.is_some());
+    if Settings::of(data).is_none() || !copies(name).iter().any(has_trial) {
+        return Ok(());
+    }
+    let head = current.map(|it| it.head()).transpose()?;
+    let request = Request::Activate(Activate {
+        name: name.to_owned(),
+        digest: head
+            .filter(|it| it.manifest().needs_runner())
+            .map(|it| it.manifest_digest()),
+        is_healthy,
+    });
+    response(send(&request).await).await
 }
 
 /// Removes the runner's copies of a bundle, if it has any. Blocks.
@@ -191,25 +215,30 @@ pub(crate) fn remove(name: &str) -> palyra_bundle::Result<()> {
     if copies(name).is_empty() || Settings::read().is_err() {
         return Ok(());
     }
-    exchange(&Request::Remove(name.to_owned()), async |_| Ok(()))
+    Handle::current().block_on(exchange(&Request::Remove(name.to_owned()), async |_| Ok(())))
 }
 
-fn exchange(
+async fn exchange(
     request: &Request,
     body: impl AsyncFnOnce(&mut Stream) -> io::Result<()>,
 ) -> palyra_bundle::Result<()> {
-    let done = tokio::runtime::Handle::current().block_on(async {
-        let mut stream = send(request).await?;
+    let mut sent = send(request).await;
+    if let Ok(stream) = &mut sent {
         // The runner stops reading if it refuses the bundle or has its files, and it notices files that are missing.
-        let _ = (body(&mut stream).await, stream.shutdown().await);
-        let result = receive(stream, |_| ()).await.ok_or(NO_ANSWER)?;
-        if result.outcome == "succeeded" {
-            Ok(())
-        } else {
-            Err(result.error_message)
-        }
-    });
-    done.map_err(|message| palyra_bundle::Error {
+        let _ = (body(stream).await, stream.shutdown().await);
+    }
+    response(sent).await
+}
+
+/// Reads the response to a request about a bundle.
+async fn response(sent: Result<Stream, String>) -> palyra_bundle::Result<()> {
+    let done = async {
+        let result = receive(sent?, |_| ()).await.ok_or(NO_ANSWER)?;
+        (result.outcome == "succeeded")
+            .then_some(())
+            .ok_or(result.error_message)
+    };
+    done.await.map_err(|message| palyra_bundle::Error {
         code: "N1321",
         message,
         next: "palyra explain N1321".to_owned(),

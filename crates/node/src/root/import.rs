@@ -1,4 +1,4 @@
-//! The root runner's own copies of bundles: those with a `user`, the agent's, and new lists of trusted keys.
+//! The root runner's own copies of bundles: those with a `user` or services, the agent's, and new lists of trusted keys.
 //!
 //! Invariants: the runner checks signatures, digests and the order of versions itself; a list of keys replaces the
 //! present one only if both lists accept its signatures, and never a newer one.
@@ -10,31 +10,41 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use palyra_bundle::{
-    AGENT, CAPABILITIES_FILE, Error, HEAD_MAX, Head, KEYS, KEYS_FILE, Trust, Verified, code, platform,
+    AGENT, CAPABILITIES_FILE, Error, Failure, HEAD_MAX, Head, KEYS, KEYS_FILE, Trust, Verified, code,
+    platform,
 };
 use palyra_host::files::{self, Folder, Mode};
 
-use super::{Request, STORE, Settings, serve, store};
+use super::{Activate, Request, STORE, Settings, serve, store, units};
 use crate::bundles::explain;
 use crate::capability::{self, Action};
 use crate::sys::protected::check_owner;
 
 /// Checks that the owner's list, as it is now, lets the bundle's signers act as root.
 pub(super) fn verify(settings: &Settings, head: palyra_bundle::Result<Head>) -> Result<Verified, String> {
-    check_owner(&settings.trusted_keys, "root")?;
-    let verified = Trust::read(&settings.trusted_keys).and_then(|trust| trust.verify_for_root(&head?));
-    verified.map_err(|error| explain(&error))
+    with_list(settings, |trust| trust.verify_for_root(&head?))
 }
 
-/// Makes one change to the store at a time, and then deletes the versions that no job uses.
+fn with_list(
+    settings: &Settings,
+    verify: impl FnOnce(Trust) -> palyra_bundle::Result<Verified>,
+) -> Result<Verified, String> {
+    check_owner(&settings.trusted_keys, "root")?;
+    Trust::read(&settings.trusted_keys)
+        .and_then(verify)
+        .map_err(|error| explain(&error))
+}
+
+/// Makes one change to the store at a time, and then deletes the versions that no job or service uses.
 fn change(step: impl FnOnce() -> Result<String, String>) -> Result<(), String> {
     let lock = fs::create_dir_all(STORE)
         .and_then(|()| files::open_append(&Path::new(STORE).join(".lock"), Folder::Any));
     let _turn = lock
         .and_then(|it| it.lock().map(|()| it))
         .map_err(|error| format!("{STORE}: {error}"))?;
-    store().collect(&step()?, &|dir| {
-        File::open(dir).is_ok_and(|it| it.try_lock().is_err())
+    let name = step()?;
+    store().collect(&name, &|dir| {
+        units::uses(&name, dir) || File::open(dir).is_ok_and(|it| it.try_lock().is_err())
     });
     Ok(())
 }
@@ -45,12 +55,18 @@ pub(super) fn install(settings: &Settings, head_size: u64, from: &mut dyn Read) 
         .read_to_end(&mut head)
         .map_err(|error| error.to_string())?;
     change(|| {
-        let new = verify(settings, Head::decode(&head))?;
+        let new = match Head::decode(&head) {
+            // Services run without privileges, so they need only their own grant.
+            Ok(head) if !head.manifest().services.is_empty() => {
+                with_list(settings, |trust| trust.verify(&head))?
+            }
+            head => verify(settings, head)?,
+        };
         let mut accept = |new: &Verified, dir: &Path| match new.name.as_str() {
             KEYS => replace_keys(&settings.trusted_keys, new, dir),
             AGENT => try_runner(&dir.join(AGENT))
                 .map_err(|why| unusable(format!("it does not work as the runner: {why}"))),
-            _ => check_definitions(settings, dir).map_err(unusable),
+            _ => check_definitions(settings, new, dir).map_err(unusable),
         };
         store()
             .import(&new, &platform(), from, &mut accept)
@@ -68,9 +84,13 @@ fn unusable(message: String) -> Error {
     }
 }
 
-/// Checks that the runner could start each of a bundle's programs that has a `user`.
-fn check_definitions(settings: &Settings, dir: &Path) -> Result<(), String> {
-    for it in capability::load(&[dir.join(CAPABILITIES_FILE)]).map_err(|error| error.message)? {
+/// Checks that the runner could start a bundle's services, and each of its programs that has a `user`.
+fn check_definitions(settings: &Settings, new: &Verified, dir: &Path) -> Result<(), String> {
+    new.services
+        .iter()
+        .try_for_each(|it| units::program(it, dir).map(drop))?;
+    let file = Vec::from_iter((!new.capabilities.is_empty()).then(|| dir.join(CAPABILITIES_FILE)));
+    for it in capability::load(&file).map_err(|error| error.message)? {
         if let (Action::Program(program), Some(user)) = (&it.action, &it.user)
             && let Some(why) = program
                 .obstacle()
@@ -104,11 +124,40 @@ fn try_runner(program: &Path) -> io::Result<()> {
         .ok_or(io::Error::other("it gave no response"))
 }
 
-pub(super) fn remove(name: &str) -> Result<(), String> {
+/// Needs no signatures, because it starts only the version that the runner has accepted last, or the healthy one before
+/// it. A machine can therefore go back even if its list of keys is damaged.
+pub(super) fn activate(settings: &Settings, request: &Activate) -> Result<(), String> {
+    let Activate {
+        name,
+        digest,
+        is_healthy,
+    } = request;
+    let is_wanted = |it: &palyra_bundle::Installed| Some(&it.digest) == digest.as_ref();
+    let current = || {
+        match store().trial(name)?.map(|it| is_wanted(&it)) {
+            Some(false) => drop(store().end_trial(name, Some(Failure::cancelled()))?),
+            Some(true) if *is_healthy => drop(store().end_trial(name, None)?),
+            _ => {}
+        }
+        store().current(name)
+    };
+    change(
+        || match current().map_err(|error| explain(&error))?.filter(is_wanted) {
+            None if digest.is_some() => Err(format!(
+                "the root runner lacks this version of {name}; install it again"
+            )),
+            copy => units::install(settings, name, copy.as_ref()).map(|()| name.clone()),
+        },
+    )
+}
+
+pub(super) fn remove(settings: &Settings, name: &str) -> Result<(), String> {
+    palyra_bundle::check_name(name)?;
     if [AGENT, KEYS].contains(&name) {
         return Err(format!("{name} cannot be removed; install a newer version"));
     }
     change(|| {
+        units::install(settings, name, None)?;
         store()
             .remove(name)
             .map(|_| name.to_owned())

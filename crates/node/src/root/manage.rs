@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use palyra_host::files::{self, Folder, Mode};
 
 use super::{
-    DEFINITIONS, NO_SYSTEMD, SETTINGS, SOCKET, Settings, WITHOUT_SYSTEMD, has_systemd, with_definitions,
+    DEFINITIONS, NO_SYSTEMD, SETTINGS, SOCKET, Settings, UNITS, WITHOUT_SYSTEMD, has_systemd,
+    with_definitions,
 };
 use crate::bundles::Keys;
 use crate::capability::{self, Action, Capability, health, standard};
@@ -20,7 +21,6 @@ use crate::process::unit::systemd_quote;
 use crate::sys::protected::{account, check_owner};
 use crate::{DataDir, Error, Kind, Result};
 
-const UNITS: &str = "/etc/systemd/system";
 const SOCKET_UNIT: &str = "palyra-runner.socket";
 
 /// The result of [`manage`].

@@ -27,7 +27,7 @@ use crate::{Error, Result};
 
 /// The version of the runner. It is set for jobs, and for an upgraded runner, which must not choose a version again.
 const VERSION: &str = "PALYRA_RUNNER_VERSION";
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// How long the agent may leave the runner waiting for the rest of a request.
 pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 /// An agent collects its jobs as it starts, so when it starts another job, results of this age have been collected.
@@ -115,7 +115,8 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, String> {
             .map_err(unwritable)?;
         }
         Request::Install(size) => import::install(&settings, size, &mut from)?,
-        Request::Remove(name) => import::remove(&name)?,
+        Request::Remove(name) => import::remove(&settings, &name)?,
+        Request::Activate(request) => import::activate(&settings, &request)?,
     }
     Ok(Outcome::Succeeded(Vec::new()))
 }

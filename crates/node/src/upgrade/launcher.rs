@@ -12,14 +12,14 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use palyra_bundle::Version;
+use palyra_bundle::{Failure, Version};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::record::{Failure, Record, Stage, Trial};
+use super::record::{Record, Stage, Trial};
 use super::starts;
 use crate::capability::Program;
 use crate::config::options;
@@ -30,8 +30,6 @@ use crate::{DataDir, Error, Result, RunConfig, sys};
 
 /// The environment variable that holds a [`Process`] as JSON, in an agent that a launcher has started.
 pub(crate) const VARIABLE: &str = "PALYRA_LAUNCHED";
-/// How often a trial may begin. A version that takes the machine down must not do so at every boot.
-const STARTS: u32 = 3;
 /// How long a version that has passed may wait for its jobs before it leaves the trial.
 pub(super) const LAST_JOBS: Duration = Duration::from_secs(10 * 60);
 /// How long a version that missed its time has to exit, before it is killed.
@@ -197,11 +195,7 @@ pub(crate) fn hand_over(data: &DataDir, config: &RunConfig) -> Result<()> {
 
 /// Counts one more start of the trial, and returns its program.
 fn begin(data: &DataDir, trial: &Trial) -> std::result::Result<PathBuf, Failure> {
-    if trial.starts >= STARTS {
-        let reason =
-            format!("was interrupted {STARTS} times during its trial, by a stop, a kill or a power cut");
-        return Err(Failure::new("interrupted", reason));
-    }
+    Failure::after_starts(trial.starts).map_or(Ok(()), Err)?;
     let program = match &trial.release {
         Some(release) if release.version > THIS.installed => release.intact(data).map_err(not_started)?,
         None if trial.version == THIS.installed => THIS.launcher.clone(),

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use palyra_bundle::Version;
+use palyra_bundle::{Failure, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::{DataDir, Error, Result};
@@ -62,24 +62,6 @@ pub(super) struct Trial {
     pub(super) stage: Stage,
     /// The capabilities that the earlier version could not run either.
     pub(super) obstacles: Vec<String>,
-}
-
-/// Why a trial failed.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Failure {
-    /// The job's error code.
-    pub(super) code: String,
-    /// Continues the sentence "version 3 ...".
-    pub(super) reason: String,
-}
-
-impl Failure {
-    pub(super) fn new(code: &str, reason: impl Into<String>) -> Failure {
-        Failure {
-            code: code.to_owned(),
-            reason: reason.into(),
-        }
-    }
 }
 
 /// The end of the last trial. It stays, so that a job that is delivered again gets the same result.

@@ -88,7 +88,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
 /// Converts an error of the bundle format, and chooses its exit code.
 pub(crate) fn failure(error: Error) -> Failure {
     let class = match error.code {
-        code::UNTRUSTED | code::NAME | code::TOO_FEW => Class::Denied,
+        code::UNTRUSTED | code::NAME | code::TOO_FEW | code::ROOT | code::SERVICES => Class::Denied,
         code::IO | code::SIGNING | code::PLATFORM => Class::Precondition,
         _ => Class::Invalid,
     };
@@ -210,14 +210,19 @@ fn verify(global: &Global, Verify { file, trusted_keys }: &Verify) -> Result {
 }
 
 fn entries(signers: &[PublicKey], manifest: &palyra_bundle::Manifest) -> String {
-    let root = if manifest.needs_root() {
-        "root = true\n"
-    } else {
-        ""
-    };
+    let grants = [
+        ("root", manifest.needs_root()),
+        ("services", !manifest.services.is_empty()),
+    ];
+    let grants = String::from_iter(
+        grants
+            .iter()
+            .filter(|it| it.1)
+            .map(|it| format!("{} = true\n", it.0)),
+    );
     let entries: Vec<String> = signers
         .iter()
-        .map(|key| Trust::entry(key, &manifest.name) + root)
+        .map(|key| Trust::entry(key, &manifest.name) + &grants)
         .collect();
     entries.join("\n")
 }
@@ -243,6 +248,18 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         file.display().to_string(),
         trusted_by.map(|list| list.display().to_string()),
     );
+    let services = Vec::from_iter(manifest.services.iter().map(|it| it.name.as_str()));
+    let trial = manifest.trial.as_ref().map(|it| {
+        let subject = if it.check.is_empty() {
+            "its services"
+        } else {
+            &it.check
+        };
+        format!(
+            "{subject} must be healthy for {}",
+            palyra_types::duration(it.healthy_for_ms)
+        )
+    });
     let item = json!({
         "name": manifest.name,
         "version": manifest.version,
@@ -252,6 +269,8 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         "platforms": archives,
         "capabilities": capabilities,
         "tools": tools,
+        "services": services,
+        "trial": manifest.trial,
         "signers": signed,
         "trusted_by": trusted_by,
         "trusted_keys_entry": entries(&signers, manifest),
@@ -264,6 +283,8 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         ("platforms", platforms.join("\n")),
         ("capabilities", capabilities.join(", ")),
         ("tools", tools.join(", ")),
+        ("services", services.join(", ")),
+        ("trial", trial.unwrap_or_default()),
         ("signed by", keys.join("\n")),
         ("trusted by", trusted_by.unwrap_or_default()),
     ];

@@ -183,6 +183,12 @@ impl Programs {
         Programs(all)
     }
 
+    /// Adds programs that the agent does not start itself.
+    pub(crate) fn with(mut self, others: Vec<(String, Program)>) -> Programs {
+        self.0.extend(others);
+        self
+    }
+
     /// Finds what the programs may load from the directory `listed`, which has no links. Blocks on the disk.
     pub(crate) fn conflicts(&self, listed: &Path) -> Vec<Conflict> {
         let mut found = Vec::new();

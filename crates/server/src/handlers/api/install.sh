@@ -8,6 +8,7 @@
 #   --trust-key KEY     an SSH public key that may sign upgrades of the agent. Can be repeated
 #   --trust-bundles A,B the bundles that these keys may sign. Default: palyra-agent
 #   --trust-root        these bundles may run programs as root
+#   --trust-services    these bundles may have services
 #   PALYRA_FROM         the replicas to download from: HOST:PORT, separated by spaces
 #   PALYRA_INSTALL_DIR  the directory for the program. Default: /usr/local/bin for root, else ~/.local/bin
 #
@@ -153,7 +154,8 @@ trusted_list() {
     names=$(printf '%s' "$bundles" | sed 's/,/", "/g')
     IFS=,
     for signer in $signers; do
-        printf '[[key]]\npublic_key = "%s"\nbundles = ["%s"]\n%b\n' "$signer" "$names" "${root:+root = true\n}"
+        printf '[[key]]\npublic_key = "%s"\nbundles = ["%s"]\n%b\n' "$signer" "$names" \
+            "${root:+root = true\n}${services:+services = true\n}"
     done
 }
 
@@ -235,7 +237,7 @@ main() {
     umask 022
     # If the line was saved with CRLF, its last option ends with a carriage return.
     cr=$(printf '\r')
-    option='' signers='' bundles='' list='' units='' root='' replaced=no
+    option='' signers='' bundles='' list='' units='' root='' services='' replaced=no
     for word; do
         shift
         [ "$word" != "$cr" ] || continue
@@ -245,13 +247,14 @@ main() {
             --manage=*) check_units "${word#*=}" && units=${units:+$units,}${word#*=} ;;
             --ssh | --ssh=*) replaced=yes && set -- "$@" "$word" ;;
             --trust-root) root=yes ;;
+            --trust-services) services=yes ;;
             --trust-key=*) add_trusted "${word#*=}" ;;
             --trust-bundles=*) bundles=${word#*=} ;;
             *) set -- "$@" "$word" ;;
         esac
     done
     [ "$option" != --manage= ] || check_units ''
-    if [ -n "$option" ] || { [ -n "$bundles$root" ] && [ -z "$signers" ]; }; then
+    if [ -n "$option" ] || { [ -n "$bundles$root$services" ] && [ -z "$signers" ]; }; then
         fail "a --trust option is incomplete; nothing was installed" "write: --trust-key 'ssh-ed25519 AAAA...'"
     fi
     [ -z "$signers" ] || list=$(bundles=${bundles:-palyra-agent} trusted_list)

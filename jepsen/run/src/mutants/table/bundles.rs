@@ -106,4 +106,10 @@ pub(super) const BUNDLES: &[Mutant] = &[
         "kill",
         &["crashes.rollback"],
     ),
+    bundle(
+        ("S16", "bundle-trial-skipped"),
+        "A version counts as healthy before its trial",
+        "replay",
+        &["trials.failed_versions_leave_no_trace"],
+    ),
 ];

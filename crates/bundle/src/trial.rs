@@ -1,0 +1,108 @@
+//! Trials: a new version must prove itself on the machine, which otherwise goes back to the last healthy one.
+//! [`Trial`] is the signed rule of a bundle. Upgrades of the agent share [`Failure`].
+
+use serde::{Deserialize, Serialize};
+
+use crate::Version;
+
+/// How often a trial may begin. A single power cut or reboot must not count against the version.
+const STARTS: u32 = 3;
+/// The longest time for each of a trial's two phases. Both fit into a rollout's default timeout.
+const PHASE_MAX_MS: u64 = 10 * 60 * 1_000;
+
+/// What a version must do before a machine keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Trial {
+    /// The name of one of the bundle's checks. Empty if only its services must keep running.
+    pub check: String,
+    /// How long the version may take to become healthy.
+    pub start_within_ms: u64,
+    /// How long it must then stay healthy.
+    pub healthy_for_ms: u64,
+}
+
+/// The table `[trial]` of `bundle.toml`.
+#[derive(Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TrialTable {
+    #[serde(default)]
+    check: String,
+    start_within: Option<String>,
+    healthy_for: Option<String>,
+}
+
+impl TrialTable {
+    pub(crate) fn read(self) -> Result<Trial, String> {
+        let ms = |key: &str, text: Option<String>, usual: &str| {
+            let time = palyra_host::duration::parse(text.as_deref().unwrap_or(usual));
+            let time = time.map_err(|why| format!("`{key}` in [trial]: {why}"))?;
+            Ok::<_, String>(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+        };
+        Ok(Trial {
+            check: self.check,
+            start_within_ms: ms("start_within", self.start_within, "1m")?,
+            healthy_for_ms: ms("healthy_for", self.healthy_for, "30s")?,
+        })
+    }
+}
+
+impl Trial {
+    /// Checks the trial of a bundle that has these checks.
+    pub(crate) fn validate(&self, checks: &[String], has_services: bool) -> Result<(), String> {
+        if self.start_within_ms.max(self.healthy_for_ms) > PHASE_MAX_MS {
+            Err("`start_within` and `healthy_for` in [trial] can each be at most 10m".to_owned())
+        } else if checks.contains(&self.check) || (self.check.is_empty() && has_services) {
+            Ok(())
+        } else {
+            Err(format!(
+                "`check` in [trial] must be the name of one of the bundle's [[check]] entries: {checks:?}"
+            ))
+        }
+    }
+}
+
+/// Why a trial failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// The job's error code.
+    pub code: String,
+    /// Continues the sentence "version 3 ...".
+    pub reason: String,
+}
+
+impl Failure {
+    /// Creates a failure.
+    pub fn new(code: &str, reason: impl Into<String>) -> Failure {
+        Failure {
+            code: code.to_owned(),
+            reason: reason.into(),
+        }
+    }
+
+    /// The failure of a trial that has begun `starts` times, if it may not begin again.
+    #[must_use]
+    pub fn after_starts(starts: u32) -> Option<Failure> {
+        let reason =
+            format!("was interrupted {STARTS} times during its trial, by a stop, a kill or a power cut");
+        (starts >= STARTS).then(|| Failure::new("interrupted", reason))
+    }
+
+    /// The failure of a trial whose job has ended.
+    #[must_use]
+    pub fn cancelled() -> Failure {
+        Failure::new(
+            "cancelled",
+            "was on trial when the job was cancelled or timed out",
+        )
+    }
+
+    /// The job's error message, when `version` has failed and the machine has the version `running`.
+    #[must_use]
+    pub fn message(&self, version: &Version, running: Option<&Version>) -> String {
+        let now = running.map_or("nothing is installed".to_owned(), |it| {
+            format!("version {it} runs again")
+        });
+        format!("{now}, because version {version} {}", self.reason)
+    }
+}
