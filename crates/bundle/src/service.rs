@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::Archive;
 use crate::names::is_word;
+use crate::{Archive, FileEntry, Mode};
 
 /// The most services in one bundle.
 const SERVICES_MAX: usize = 8;
@@ -49,6 +49,7 @@ impl Service {
         let is_variable = |name: &String| {
             name.starts_with(|it: char| !it.is_ascii_digit())
                 && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+                && !name.starts_with("PALYRA_")
         };
         let texts = || {
             let lists = self.args.iter().chain(&self.groups).chain(&self.data_paths);
@@ -57,7 +58,12 @@ impl Service {
                 .chain(self.env.values())
                 .chain([&self.program])
         };
-        let lacks = |path| archives.iter().find(|it| it.paths().all(|other| other != path));
+        let lacks = |path: &str| {
+            let is_plain = |it: &FileEntry| it.path == path && it.mode == Mode::Plain;
+            archives
+                .iter()
+                .find(|it| it.paths().all(|other| other != path) || it.files.iter().any(is_plain))
+        };
         if !is_word(&self.name) || !self.groups.iter().all(|it| is_word(it)) {
             Err("its name and groups must have only a-z 0-9 _ -, and start with a letter".to_owned())
         } else if texts().any(|it| it.contains(char::is_control)) {
@@ -65,12 +71,14 @@ impl Service {
         } else if texts().map(|it| it.len() + 1).sum::<usize>() > TEXT_MAX {
             Err(format!("it has more than {TEXT_MAX} bytes"))
         } else if let Some(name) = self.env.keys().find(|it| !is_variable(it)) {
-            Err(format!("{name:?} in `env` is not the name of a variable"))
-        } else if self.program.is_empty() {
-            Err("`program` is empty".to_owned())
+            Err(format!(
+                "{name:?} in `env` is not the name of a variable, or starts with PALYRA_"
+            ))
+        } else if self.program.is_empty() || self.program.contains(['$', '\'', '"', '\\']) {
+            Err("`program` must be a path without quotes, $ or a backslash".to_owned())
         } else if let Some(archive) = self.own_program().and_then(lacks) {
             Err(format!(
-                "the files for {} lack {}",
+                "the files for {} lack the executable file {}",
                 archive.platform, self.program
             ))
         } else {

@@ -24,7 +24,7 @@ fn on_trial(version: &str) -> Manifest {
 fn with_service(edit: impl FnOnce(&mut Service)) -> Manifest {
     let mut service = Service {
         name: "web".to_owned(),
-        program: "./serve".to_owned(),
+        program: "python3".to_owned(),
         args: vec!["--quiet".to_owned()],
         env: [("PORT".to_owned(), "8090".to_owned())].into(),
         ..Service::default()
@@ -120,13 +120,10 @@ fn service_cannot_add_a_line_to_its_unit() {
         let manifest = with_service(|it| edit(it, format!("a{end}User=root")));
         assert!(Manifest::parse(&manifest.encode()).is_err(), "{manifest:?}");
     }
-    let absent = with_service(|it| it.program = "./absent".to_owned());
-    assert!(
-        Manifest::parse(&absent.encode())
-            .unwrap_err()
-            .message
-            .contains("lack ./absent")
-    );
+    for program in ["./absent", "./serve", "it's"] {
+        let manifest = with_service(|it| it.program = program.to_owned());
+        assert!(Manifest::parse(&manifest.encode()).is_err(), "{program}");
+    }
 }
 
 #[test]

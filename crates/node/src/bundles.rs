@@ -14,6 +14,7 @@ pub(crate) mod trial;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use palyra_bundle::{AGENT, Installed, Store, platform};
@@ -67,6 +68,8 @@ pub(crate) struct Bundles {
     pub(crate) store: Store,
     /// The facts that say which versions are offered, and what is not.
     pub(crate) facts: Arc<Extra>,
+    /// Whether the agent has been asked to stop.
+    pub(crate) is_stopping: AtomicBool,
     dir: PathBuf,
     /// The job that changes the store holds this lock.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -91,6 +94,7 @@ impl Bundles {
         Bundles {
             store: Store::open(&dir),
             facts: Arc::default(),
+            is_stopping: AtomicBool::default(),
             dir,
             turn: Arc::default(),
             shared: Mutex::default(),

@@ -123,7 +123,7 @@ pub struct NodeConfig {
     /// A program and its arguments, which must succeed before a new version of the agent is kept.
     #[serde(default)]
     pub upgrade_check: Vec<String>,
-    /// How long a service may postpone its restart, or a reboot. Default: `10m`.
+    /// How long a service may postpone its restart, or a reboot. Default: `5m`.
     pub max_postpone: Option<String>,
     /// The worker configuration. If present, the node is a worker.
     pub worker: Option<palyra_worker::config::Config>,

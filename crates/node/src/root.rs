@@ -143,12 +143,29 @@ enum Request {
 
 /// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.
 #[derive(Serialize, Deserialize)]
-struct Activate {
-    name: String,
+pub(crate) struct Activate {
+    pub(crate) name: String,
     /// The manifest's digest. `None` if the agent has no version that needs the runner.
-    digest: Option<String>,
+    pub(crate) digest: Option<String>,
     /// Whether the version is past its trial.
-    is_healthy: bool,
+    pub(crate) is_healthy: bool,
+    /// Whether to restore a unit of this version that somebody has edited, stopped or disabled.
+    pub(crate) repairs: bool,
+    /// How long the services may postpone their stop.
+    pub(crate) wait_ms: u32,
+}
+
+impl Activate {
+    /// The request that stops the services of a bundle.
+    pub(crate) fn none(name: &str, wait: std::time::Duration) -> Activate {
+        Activate {
+            name: name.to_owned(),
+            digest: None,
+            is_healthy: true,
+            repairs: false,
+            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+        }
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -75,6 +75,8 @@ fn trial_ends_without_the_cluster_and_after_a_restart_or_a_cancellation() {
         .for_each(|it| site.push_with_trial(it));
     site.ok("bundle install app@1 --all --yes");
 
+    site.run("bundle install app@2 --all --timeout 1s --yes")
+        .exits(12, "raise --timeout");
     site.hold_trial("2");
     site.run("node bundles --data-dir n1").exits(0, "app*2*trial*1");
     site.await_selection("bundle.app=1", "n1");

@@ -55,6 +55,21 @@ applications() {
     says '' palyra bundle rollback shop --node till-1 --yes
     serves till-1 'shop 1.0, visit [3-9]'
 
+    on till-1 "systemctl -q disable --now $unit; systemctl restart palyra-node"
+    await_job till-1
+    on till-1 "! systemctl -q is-active $unit"
+    says '' palyra bundle install shop@1.0 --node till-1 --yes
+    serves till-1 'shop 1.0,'
+
+    # A reboot during a trial does not count against the version. As it exits, this one takes its lock.
+    push_shop 1.2 'import os, signal; signal.signal(15, lambda *_: (count_visit(), os._exit(0)))'
+    says '' palyra bundle install shop@1.2 --node till-3 --name rebooted --yes --no-wait
+    serves till-3 'shop 1.2'
+    on till-3 'systemctl reboot --no-block' || true
+    says '' palyra rollout get rebooted --wait
+    says '' palyra bundle rollback shop --node till-3 --yes
+    lacks 'timed out' on till-3 "journalctl -u $unit"
+
     boot=$(boot_of till-2)
     on till-2 'systemctl -q disable palyra-node; systemctl reboot --no-block' || true
     await 120 "the reboot" has_rebooted till-2 "$boot"

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -13,6 +14,8 @@ use palyra_bundle::{AGENT, Store, Verified, platform};
 use palyra_types::limits::BUNDLE_FACTS;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 use super::fetch::{self, DOWNLOADED, Request, blocking, fetch, outcome};
 use super::services::Patience;
@@ -69,11 +72,16 @@ pub(crate) fn run(builtin: Builtin, job: Job) -> BoxFuture<'static, Result<Value
         let Named { name } = job.input()?;
         check_name(&name)?;
         let (own, keys) = (name.clone(), job.runner.bundles.keys());
+        let (data, patience) = (job.runner.data.clone(), await_idle(&job, &name, None).await);
+        let stop = root::Activate::none(&name, patience.left());
         let step = move |store: &Store, accept: Accept<'_>| match builtin {
             Builtin::BundleRollback => store.rollback(&own, &keys.read()?, &platform(), accept),
-            _ => root::client::remove(&own).and_then(|()| store.remove(&own)),
+            _ => {
+                Handle::current().block_on(root::client::activate(&data, stop))?;
+                root::client::remove(&own).and_then(|()| store.remove(&own))
+            }
         };
-        change(&job, &name, Box::new(step)).await
+        change(&job, &name, &patience, Box::new(step)).await
     }
     .boxed()
 }
@@ -102,6 +110,8 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
         return Ok(output);
     }
     let fetched = fetch(job, &job.runner.bundles.store, request).await?;
+    let patience = await_idle(job, &name, Some(&fetched.verified)).await;
+    check_time(job, &fetched.verified)?;
     job.progress(DOWNLOADED, &format!("unpacking {}", fetched.verified.id()));
     let step = move |store: &Store, accept: Accept<'_>| {
         let new = &fetched.verified;
@@ -117,7 +127,34 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
         }
         store.install(new, &platform(), &mut fetched.archive()?, accept)
     };
-    change(job, &name, Box::new(step)).await
+    change(job, &name, &patience, Box::new(step)).await
+}
+
+fn is_current(job: &Job, new: &Verified) -> bool {
+    let current = job.runner.bundles.store.current(&new.name).ok().flatten();
+    current.is_some_and(|it| it.version == new.version)
+}
+
+/// Waits while the bundle's services are busy, unless they run `new` already. The job can be cancelled meanwhile. The
+/// root runner waits again as it stops them, for the time that is left.
+async fn await_idle(job: &Job, name: &str, new: Option<&Verified>) -> Patience {
+    let patience = Patience::new(&job.runner.data, Some(name));
+    if !new.is_some_and(|it| is_current(job, it)) {
+        patience.wait(|message| job.progress(DOWNLOADED, message)).await;
+    }
+    patience
+}
+
+/// Refuses a version whose trial cannot end before the job's deadline, which would undo it.
+fn check_time(job: &Job, new: &Verified) -> Result<(), Outcome> {
+    let needed = new.trial.as_ref().map_or(0, |it| it.healthy_for_ms);
+    if job.task.deadline - Instant::now() >= Duration::from_millis(needed) || is_current(job, new) {
+        return Ok(());
+    }
+    let (id, needed) = (new.id(), palyra_types::duration(needed));
+    let message =
+        format!("the trial of {id} takes {needed}, and the job has less time left; raise --timeout");
+    Err(Outcome::rejected("too_little_time", message))
 }
 
 /// The result of the job, if it is the one whose trial has ended last.
@@ -155,11 +192,9 @@ fn output_of(name: &str, change: &Change) -> Value {
 type Step = Box<dyn FnOnce(&Store, Accept<'_>) -> palyra_bundle::Result<Change> + Send>;
 
 /// Changes the store, offers the result, and returns the job's output.
-async fn change(job: &Job, name: &str, step: Step) -> Result<Value, Outcome> {
+async fn change(job: &Job, name: &str, patience: &Patience, step: Step) -> Result<Value, Outcome> {
     let bundles = &job.runner.bundles;
     let _turn = bundles.turn.lock().await;
-    let patience = Patience::new(&job.runner.data, Some(name));
-    drop(patience.wait(|message| job.progress(DOWNLOADED, message)).await);
     job.commit();
     let (runner, own) = (Arc::clone(&job.runner), name.to_owned());
     let changed = blocking(move || {
@@ -186,11 +221,16 @@ async fn change(job: &Job, name: &str, step: Step) -> Result<Value, Outcome> {
     let (change, affects_tools, is_worker) = changed.await?;
     let refreshed = job.runner.reloads.refresh().await;
     let all = refreshed.map_err(|error| Outcome::failed("agent_stopped", error.message))?;
-    let settled = trial::settle(&job.runner, name, Some(job), &patience).await;
+    let settled = trial::settle(&job.runner, name, Some(job), patience).await;
     let runner = Arc::clone(&job.runner);
     let _ = tokio::task::spawn_blocking(move || runner.bundles.collect()).await;
     let change = change.map_err(|error| outcome(&error))?;
-    settled.and_then(|()| result_of_trial(job, name))?;
+    match (result_of_trial(job, name), settled) {
+        (Err(Outcome::Failed { code, message, .. }), Err(Outcome::Failed { message: more, .. })) => {
+            return Err(Outcome::failed(&code, format!("{message}. But {more}")));
+        }
+        (verdict, settled) => settled.and(verdict)?,
+    };
     if let Some(broken) = all.iter().find(|it| it.name == name && !it.problem.is_empty()) {
         let message = format!("{name} is installed, but is not offered: {}", broken.problem);
         return Err(Outcome::failed("bundle_refused", message));

@@ -16,8 +16,8 @@ use crate::{DataDir, Error, Kind, Result, root};
 
 /// The directory, below `/run` and `/var/lib`, that has a directory for each service.
 pub(crate) const DIRECTORY: &str = "palyra-apps";
-/// The default of `max_postpone`.
-const POSTPONE: Duration = Duration::from_secs(10 * 60);
+/// The default of `max_postpone`. It leaves half of a reboot's default timeout for the reboot.
+const POSTPONE: Duration = Duration::from_secs(5 * 60);
 const POLL: Duration = Duration::from_millis(200);
 
 /// The name of a service's directories. A bundle's name has no dot, so no two services share one.
@@ -83,10 +83,19 @@ impl Patience {
     pub(crate) fn new(data: &Path, bundle: Option<&str>) -> Patience {
         let limit = || DataDir::open(data).and_then(|it| max_postpone(&it.config()?));
         let limit = root::Settings::of(data).map(|_| limit().unwrap_or(POSTPONE));
+        Patience::of(bundle, limit.unwrap_or_default())
+    }
+
+    /// Like [`Patience::new`], with the time that is left.
+    pub(crate) fn of(bundle: Option<&str>, left: Duration) -> Patience {
         Patience {
             prefix: bundle.map(|name| label(name, "")).unwrap_or_default(),
-            until: Instant::now() + limit.unwrap_or_default(),
+            until: Instant::now() + left.min(MAX_TIMEOUT),
         }
+    }
+
+    pub(crate) fn left(&self) -> Duration {
+        self.until - Instant::now()
     }
 
     /// Takes the locks of all the services, or returns the label of one that is busy.

@@ -4,18 +4,19 @@
 //! of the agent tells the runner again; an agent that stops leaves the trial to the next one.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use palyra_bundle::{Failure, Manifest, Trial};
+use palyra_bundle::{Failure, Installed, Manifest, Trial};
 use tokio::time::{Instant, sleep};
 
 use super::fetch::{DOWNLOADED, blocking, outcome};
+use super::names;
 use super::services::{self, Patience};
-use super::{explain, names};
 use crate::checks::Checks;
 use crate::jobs::long::Job;
 use crate::jobs::runner::{Outcome, Runner, Stop};
-use crate::root;
+use crate::root::{self, Activate};
 
 /// The pause between two probes.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -48,55 +49,86 @@ pub(super) async fn settle(
     patience: &Patience,
 ) -> Result<(), Outcome> {
     let store = runner.bundles.store.clone();
+    let not_running = |error: palyra_bundle::Error| {
+        let version = store
+            .current(name)
+            .ok()
+            .flatten()
+            .map(|it| format!("@{}", it.version));
+        let (version, why) = (version.unwrap_or_default(), error.message);
+        Outcome::failed(
+            "start_failed",
+            format!("{name}{version} is installed, but does not run: {why}"),
+        )
+    };
     let Some(tried) = store.trial(name).map_err(|error| outcome(&error))? else {
-        // At a start, the services are almost always right already, so a busy application delays nothing.
-        let _idle = match job {
-            Some(_) => patience.wait(|_| ()).await,
-            None => Vec::new(),
-        };
-        return activate(runner, name).await.map_err(|error| outcome(&error));
+        return activate(runner, name, job.is_some(), patience.left())
+            .await
+            .map_err(not_running);
     };
     let (own, id) = ((store.clone(), name.to_owned()), job.map(|it| it.task.id.clone()));
     let exhausted = blocking(move || own.0.begin_trial(&own.1, id.as_deref())).await?;
-    let report = |message: &str| job.iter().for_each(|it| it.progress(DOWNLOADED, message));
     let proof = async {
         exhausted.map_or(Ok(()), Err)?;
-        let not_started =
-            |error| Failure::new("start_failed", format!("could not start: {}", explain(&error)));
-        let head = tried.head().map_err(not_started)?;
-        let idle = patience.wait(report).await;
-        activate(runner, name).await.map_err(not_started)?;
-        drop(idle);
-        report(&format!("trying version {}", tried.version));
-        match &head.manifest().trial {
-            Some(trial) => prove(trial, || probe(runner, head.manifest(), trial)).await,
-            None => Ok(()),
+        job.inspect(|it| it.progress(DOWNLOADED, &format!("trying version {}", tried.version)));
+        let proved = start_and_prove(runner, &tried, patience).await;
+        // A shutdown stops services and the agent together, which says nothing about the version.
+        if proved.is_err() {
+            sleep(PAUSE).await;
+            if runner.bundles.is_stopping.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
         }
+        proved
     };
-    let failure = match job {
-        None => proof.await.err(),
+    // A version that has failed cannot postpone its end, but one that is only cancelled can.
+    let (failure, wait) = match job {
+        None => (proof.await.err(), Duration::ZERO),
         Some(job) => tokio::select! {
-            proof = proof => proof.err(),
+            proof = proof => (proof.err(), Duration::ZERO),
             stop = job.interrupted() => match stop {
                 Stop::Agent => return Err(Outcome::failed("agent_stopped", "the node was stopped during a trial")),
-                Stop::Cancelled => Some(Failure::cancelled()),
+                Stop::Cancelled => (Some(Failure::cancelled()), Patience::new(&runner.data, Some(name)).left()),
             },
         },
     };
     if let Some(failure) = &failure {
         tracing::error!("{name} {} {}; going back", tried.version, failure.reason);
     }
-    let own = name.to_owned();
-    let ended = blocking(move || store.end_trial(&own, failure)).await;
-    let activated = activate(runner, name).await;
+    let own = (store.clone(), name.to_owned());
+    let ended = blocking(move || own.0.end_trial(&own.1, failure)).await;
+    let activated = activate(runner, name, true, wait).await;
     drop(runner.reloads.refresh().await);
-    ended.and(activated.map_err(|error| outcome(&error)))
+    ended.and(activated.map_err(not_running))
+}
+
+async fn start_and_prove(runner: &Runner, tried: &Installed, patience: &Patience) -> Result<(), Failure> {
+    let not_started = |error: palyra_bundle::Error| {
+        Failure::new("start_failed", format!("could not start: {}", error.message))
+    };
+    let head = tried.head().map_err(not_started)?;
+    activate(runner, &tried.name, true, patience.left())
+        .await
+        .map_err(not_started)?;
+    match &head.manifest().trial {
+        Some(trial) => prove(trial, || probe(runner, head.manifest(), trial)).await,
+        None => Ok(()),
+    }
 }
 
 /// Makes the root runner run the services of the current version, and keep that version unless it is on trial.
-async fn activate(runner: &Arc<Runner>, name: &str) -> palyra_bundle::Result<()> {
-    let (store, data) = (&runner.bundles.store, &runner.data);
-    root::client::activate(data, name, store.current(name)?, store.trial(name)?.is_none()).await
+async fn activate(runner: &Runner, name: &str, repairs: bool, wait: Duration) -> palyra_bundle::Result<()> {
+    let store = &runner.bundles.store;
+    let head = store.current(name)?.map(|it| it.head()).transpose()?;
+    let request = Activate {
+        digest: head
+            .filter(|it| it.manifest().needs_runner())
+            .map(|it| it.manifest_digest()),
+        is_healthy: store.trial(name)?.is_none(),
+        repairs,
+        ..Activate::none(name, wait)
+    };
+    root::client::activate(&runner.data, request).await
 }
 
 /// Waits until `probe` has succeeded, with the same value, for the trial's time.

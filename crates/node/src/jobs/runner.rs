@@ -14,11 +14,12 @@ use std::time::Duration;
 use palyra_client::wall_ms;
 use palyra_worker::output::Output;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 pub(crate) use self::outcome::Outcome;
 use crate::bundles::{self, Bundles};
-use crate::capability::{Action, Builtin, Capability, Effect, Program};
+use crate::capability::{Action, Builtin, Capability, Effect, MAX_GRACE, Program};
 use crate::checks::Checks;
 use crate::jobs::files::{self, Programs, Workspace};
 use crate::jobs::ledger::{Ledger, Refused, StoredResult};
@@ -281,7 +282,8 @@ impl Runner {
         };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
         let reboots = slot.capability.reboots;
-        if reboots && let Err(outcome) = Box::pin(self.prepare_reboot(task, stop)).await {
+        let mut held = JoinSet::new();
+        if reboots && let Err(outcome) = Box::pin(self.prepare_reboot(task, stop, &mut held)).await {
             return outcome;
         }
         let begin = move |ledger: &mut Ledger| match reboots {
@@ -315,22 +317,29 @@ impl Runner {
         }
     }
 
-    /// Waits for the applications that postpone a reboot, and checks that the agent can start after it.
+    /// Waits for the applications that postpone a reboot, and checks that the agent can start after it. A task in
+    /// `held` keeps their locks for the time that a reboot takes to begin.
     async fn prepare_reboot(
         &self,
         task: &Task,
         stop: &mut watch::Receiver<Option<Stop>>,
+        held: &mut JoinSet<()>,
     ) -> Result<(), Outcome> {
         let patience = bundles::services::Patience::new(&self.data, None);
         let report = |message: &str| task.output.write(format!("::progress 0 {message}\n").as_bytes());
-        tokio::select! {
+        let locks = tokio::select! {
             biased;
-            _ = patience.wait(report) => self.reloads.check_next_start().await,
-            reason = stopped(stop) => Err(not_begun(reason)),
+            locks = patience.wait(report) => locks,
+            reason = stopped(stop) => return Err(not_begun(reason)),
             () = sleep_until(task.deadline) => {
-                Err(Outcome::rejected("postponed", "a service held its lock until the job's deadline"))
+                return Err(Outcome::rejected("postponed", "a service held its lock until the job's deadline"));
             }
-        }
+        };
+        held.spawn(async move {
+            tokio::time::sleep(MAX_GRACE).await;
+            drop(locks);
+        });
+        self.reloads.check_next_start().await
     }
 
     /// Asks the local user, and shows them `payload` as the job's input. Returns `None` if they allow the job.

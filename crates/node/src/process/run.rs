@@ -204,6 +204,7 @@ async fn stop_when(
         Some(restart) = restart => Some(Next::Restart(restart)),
         () = runner.upgrades.handover.notified() => Some(Next::Launcher),
     };
+    (runner.bundles.is_stopping).store(true, std::sync::atomic::Ordering::Relaxed);
     stop.send_replace(true);
     next
 }

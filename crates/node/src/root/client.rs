@@ -189,25 +189,12 @@ pub(crate) fn install(bundle: &Verified, dir: &Path) -> palyra_bundle::Result<()
 }
 
 /// Tells the runner which version of a bundle the agent in `data` runs, if the runner has one with a trial.
-pub(crate) async fn activate(
-    data: &Path,
-    name: &str,
-    current: Option<Installed>,
-    is_healthy: bool,
-) -> palyra_bundle::Result<()> {
+pub(crate) async fn activate(data: &Path, request: Activate) -> palyra_bundle::Result<()> {
     let has_trial = |it: &Installed| it.head().is_ok_and(|head| head.manifest().trial.is_some());
-    if Settings::of(data).is_none() || !copies(name).iter().any(has_trial) {
+    if Settings::of(data).is_none() || !copies(&request.name).iter().any(has_trial) {
         return Ok(());
     }
-    let head = current.map(|it| it.head()).transpose()?;
-    let request = Request::Activate(Activate {
-        name: name.to_owned(),
-        digest: head
-            .filter(|it| it.manifest().needs_runner())
-            .map(|it| it.manifest_digest()),
-        is_healthy,
-    });
-    response(send(&request).await).await
+    response(send(&Request::Activate(request)).await).await
 }
 
 /// Removes the runner's copies of a bundle, if it has any. Blocks.

@@ -8,6 +8,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Duration;
 
 use palyra_bundle::{
     AGENT, CAPABILITIES_FILE, Error, Failure, HEAD_MAX, Head, KEYS, KEYS_FILE, Trust, Verified, code,
@@ -86,9 +87,7 @@ fn unusable(message: String) -> Error {
 
 /// Checks that the runner could start a bundle's services, and each of its programs that has a `user`.
 fn check_definitions(settings: &Settings, new: &Verified, dir: &Path) -> Result<(), String> {
-    new.services
-        .iter()
-        .try_for_each(|it| units::program(it, dir).map(drop))?;
+    new.services.iter().try_for_each(|it| units::check(it, dir))?;
     let file = Vec::from_iter((!new.capabilities.is_empty()).then(|| dir.join(CAPABILITIES_FILE)));
     for it in capability::load(&file).map_err(|error| error.message)? {
         if let (Action::Program(program), Some(user)) = (&it.action, &it.user)
@@ -131,6 +130,7 @@ pub(super) fn activate(settings: &Settings, request: &Activate) -> Result<(), St
         name,
         digest,
         is_healthy,
+        ..
     } = request;
     let is_wanted = |it: &palyra_bundle::Installed| Some(&it.digest) == digest.as_ref();
     let current = || {
@@ -146,7 +146,7 @@ pub(super) fn activate(settings: &Settings, request: &Activate) -> Result<(), St
             None if digest.is_some() => Err(format!(
                 "the root runner lacks this version of {name}; install it again"
             )),
-            copy => units::install(settings, name, copy.as_ref()).map(|()| name.clone()),
+            copy => units::install(settings, request, copy.as_ref()).map(|()| name.clone()),
         },
     )
 }
@@ -157,7 +157,7 @@ pub(super) fn remove(settings: &Settings, name: &str) -> Result<(), String> {
         return Err(format!("{name} cannot be removed; install a newer version"));
     }
     change(|| {
-        units::install(settings, name, None)?;
+        units::install(settings, &Activate::none(name, Duration::ZERO), None)?;
         store()
             .remove(name)
             .map(|_| name.to_owned())

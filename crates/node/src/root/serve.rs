@@ -116,7 +116,11 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, String> {
         }
         Request::Install(size) => import::install(&settings, size, &mut from)?,
         Request::Remove(name) => import::remove(&settings, &name)?,
-        Request::Activate(request) => import::activate(&settings, &request)?,
+        Request::Activate(request) => {
+            // It may wait for a lock, which needs the runtime's timers.
+            let done = tokio::task::spawn_blocking(move || import::activate(&settings, &request)).await;
+            done.map_err(|error| error.to_string())??;
+        }
     }
     Ok(Outcome::Succeeded(Vec::new()))
 }

@@ -1,24 +1,27 @@
 //! The systemd units for the services of bundles.
 //!
 //! Invariants: a unit has only this file's settings, and the signer's words in quotes; it runs the runner's own copy of
-//! the files, as a user that nothing else has; only a unit whose text changes is restarted.
+//! the files, as a user that nothing else has; only a unit whose text changes is stopped.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use palyra_bundle::{Installed, Service};
 use palyra_host::files::{self, Folder, Mode};
+use tokio::runtime::Handle;
 
 use super::serve::PATH;
-use super::{Settings, UNITS};
+use super::{Activate, Settings, UNITS};
 use crate::bundles::explain;
-use crate::bundles::services::{DIRECTORY, label, unit};
+use crate::bundles::services::{DIRECTORY, Patience, label, unit};
 use crate::capability::look_up;
 use crate::process::systemd::call;
 use crate::process::unit::systemd_quote;
 
 /// Finds the service's program, for a bundle whose files are in `dir`.
-pub(super) fn program(service: &Service, dir: &Path) -> Result<PathBuf, String> {
+fn program(service: &Service, dir: &Path) -> Result<PathBuf, String> {
     let (name, dirs) = match service.own_program() {
         Some(path) => (path, dir.as_os_str()),
         None => (service.program.as_str(), PATH.as_ref()),
@@ -29,6 +32,18 @@ pub(super) fn program(service: &Service, dir: &Path) -> Result<PathBuf, String> 
             service.name, service.program
         )
     })
+}
+
+/// Checks that the machine has the service's program and groups.
+pub(super) fn check(service: &Service, dir: &Path) -> Result<(), String> {
+    let is_missing = |group: &&String| call("getent", &["group", group]).is_err();
+    match service.groups.iter().find(is_missing) {
+        Some(group) => Err(format!(
+            "the service {}: the machine has no group {group}",
+            service.name
+        )),
+        None => program(service, dir).map(drop),
+    }
 }
 
 fn text(settings: &Settings, bundle: &Installed, service: &Service) -> Result<String, String> {
@@ -67,7 +82,7 @@ fn text(settings: &Settings, bundle: &Installed, service: &Service) -> Result<St
 }
 
 /// The names and texts of the bundle's present units.
-fn present(bundle: &str) -> Vec<(String, String)> {
+fn present(bundle: &str) -> BTreeMap<String, String> {
     let pattern = unit(&label(bundle, "*"));
     let (prefix, suffix) = pattern.split_once('*').unwrap_or_default();
     let entries = fs::read_dir(UNITS).into_iter().flatten().flatten();
@@ -77,53 +92,94 @@ fn present(bundle: &str) -> Vec<(String, String)> {
     names.map(|name| (name.clone(), read(&name))).collect()
 }
 
-/// Whether a unit of the bundle runs the files in `dir`.
-pub(super) fn uses(bundle: &str, dir: &Path) -> bool {
-    let line = format!("WorkingDirectory={}\n", dir.display());
-    present(bundle).iter().any(|(_, text)| text.contains(&line))
+fn runs(text: &str, dir: &Path) -> bool {
+    text.contains(&format!("\nWorkingDirectory={}\n", dir.display()))
 }
 
-/// Makes the units of the bundle `name` those of `copy`, or removes them.
-pub(super) fn install(settings: &Settings, name: &str, copy: Option<&Installed>) -> Result<(), String> {
-    let systemctl = |words: &[&str]| call("systemctl", words).map(drop).map_err(|error| error.message);
-    let (present, mut wanted) = (present(name), Vec::new());
+/// Whether a unit of the bundle runs the files in `dir`.
+pub(super) fn uses(bundle: &str, dir: &Path) -> bool {
+    present(bundle).iter().any(|(_, text)| runs(text, dir))
+}
+
+fn systemctl(verb: &str, units: &[&str]) -> Result<String, String> {
+    if units.is_empty() {
+        return Ok(String::new());
+    }
+    call(
+        "systemctl",
+        &Vec::from_iter(verb.split(' ').chain(units.iter().copied())),
+    )
+    .map_err(|error| error.message)
+}
+
+/// Makes the units of a bundle those of `copy`, or removes them.
+pub(super) fn install(
+    settings: &Settings,
+    request: &Activate,
+    copy: Option<&Installed>,
+) -> Result<(), String> {
+    let (present, mut wanted) = (present(&request.name), BTreeMap::new());
     if let Some(copy) = copy {
         for service in &copy.head().map_err(|error| explain(&error))?.manifest().services {
-            wanted.push((unit(&label(name, &service.name)), text(settings, copy, service)?));
+            wanted.insert(
+                unit(&label(&copy.name, &service.name)),
+                text(settings, copy, service)?,
+            );
         }
     }
-    // The units that go stop first, because a new one may need their ports.
-    let surplus = Vec::from_iter(
-        present
-            .iter()
-            .filter(|old| wanted.iter().all(|new| new.0 != old.0)),
-    );
-    for (unit, _) in &surplus {
-        systemctl(&["disable", "--now", unit])?;
-        fs::remove_file(Path::new(UNITS).join(unit)).map_err(|error| format!("{unit}: {error}"))?;
+    let is_right = |name: &str| match (present.get(name), wanted.get(name), copy) {
+        (Some(old), Some(new), Some(copy)) => old == new || (!request.repairs && runs(old, &copy.dir)),
+        _ => false,
+    };
+    let outdated = Vec::from_iter(present.keys().map(String::as_str).filter(|it| !is_right(it)));
+    stop(request, &outdated)?;
+    let path = |unit: &str| Path::new(UNITS).join(unit);
+    for unit in outdated.iter().filter(|it| !wanted.contains_key(**it)) {
+        systemctl("disable", &[unit])?;
+        fs::remove_file(path(unit)).map_err(|error| format!("{unit}: {error}"))?;
     }
-    let link = |unit: &str| Path::new(UNITS).join("multi-user.target.wants").join(unit);
-    wanted.retain(|new| !present.contains(new) || !link(&new.0).exists());
-    for (unit, text) in &wanted {
-        let mode = Mode::Initial(0o644);
-        let written = files::replace(&Path::new(UNITS).join(unit), text.as_bytes(), mode, Folder::Any);
+    for (unit, text) in wanted.iter().filter(|it| !is_right(it.0)) {
+        let written = files::replace(&path(unit), text.as_bytes(), Mode::Initial(0o644), Folder::Any);
         written.map_err(|error| format!("{unit}: {error}"))?;
-        systemctl(&["enable", "--no-reload", unit])?;
-        files::sync_parent(&link(unit)).map_err(|error| format!("{unit}: {error}"))?;
     }
-    if !surplus.is_empty() || !wanted.is_empty() {
-        systemctl(&["daemon-reload"])?;
-    }
-    let restart = Vec::from_iter(
-        ["restart"]
-            .into_iter()
-            .chain(wanted.iter().map(|it| it.0.as_str())),
+    let started = Vec::from_iter(
+        wanted
+            .keys()
+            .map(String::as_str)
+            .filter(|it| request.repairs || !is_right(it)),
     );
-    if wanted.is_empty() {
-        Ok(())
-    } else {
-        systemctl(&restart)
+    // This also makes systemd read the files. Its links must be on the disk, so that a power cut ends in a start.
+    systemctl("enable", &started)?;
+    let _ = files::sync_parent(&path("multi-user.target.wants/link"));
+    started.into_iter().try_for_each(start)
+}
+
+/// Stops units once their applications are idle. The locks are free again while they exit, which may need one.
+fn stop(request: &Activate, units: &[&str]) -> Result<(), String> {
+    if request.wait_ms > 0 && !units.is_empty() {
+        let patience = Patience::of(Some(&request.name), Duration::from_millis(request.wait_ms.into()));
+        let _idle = Handle::current().block_on(patience.wait(|_| ()));
+        systemctl("stop --no-block", units)?;
+        // systemd responds before it has sent the signals.
+        let is_active = || {
+            systemctl("show --value -p ActiveState", units)
+                .is_ok_and(|it| it.lines().any(|it| it == "active"))
+        };
+        (0..50)
+            .take_while(|_| is_active())
+            .for_each(|_| std::thread::sleep(Duration::from_millis(100)));
     }
+    systemctl("stop", units).map(drop)
+}
+
+fn start(unit: &str) -> Result<(), String> {
+    systemctl("start", &[unit]).map(drop).map_err(|error| {
+        let cause = match systemctl("show --value -p ExecMainStatus", &[unit]).as_deref() {
+            Ok("203") => "its program cannot be executed; check its interpreter and its line ends",
+            _ => &error,
+        };
+        format!("{unit}: {cause}; its log: journalctl -u {unit}")
+    })
 }
 
 #[cfg(test)]
