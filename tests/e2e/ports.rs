@@ -112,6 +112,13 @@ fn only_listed_ports_are_reached_and_only_while_they_are_listed() {
         .exits(2, "would not connect through the cluster");
     lab.run("ssh --port web -p 2222 -o HostName=grpc.palyra alias")
         .exits(255, "N1330");
+    // Ctrl-C in one session must not end a connection that others share.
+    lab.sh(
+        r#"coproc { exec env --default-signal=INT palyra ssh --carry=quic.palyra; }
+        ask() { echo a >&"${COPROC[1]}" && read -ru "${COPROC[0]}"; }
+        ask && kill -INT "$COPROC_PID" && ask && ask"#,
+    )
+    .ok();
     lab.run("node connect quic 22").exits(2, "starts with a letter");
     lab.run("node connect quic brief --stdio < <(exec sleep 60 2>&-)")
         .exits(4, "the connection to quic was cut");
