@@ -41,7 +41,7 @@ pub struct Manifest {
     pub capabilities: String,
     /// The `[[tools]]` entries for a worker, as TOML. May be empty.
     pub tools: String,
-    /// What the version must do before a machine keeps it. A bundle with services has one.
+    /// The test that the version must pass before a machine keeps it. A bundle with services has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Trial>,
     /// The programs that systemd keeps running.

@@ -10,7 +10,7 @@ const STARTS: u32 = 3;
 /// The longest time for each of a trial's two phases. Both fit into a rollout's default timeout.
 const PHASE_MAX_MS: u64 = 10 * 60 * 1_000;
 
-/// What a version must do before a machine keeps it.
+/// The test that a version must pass before a machine keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Trial {
