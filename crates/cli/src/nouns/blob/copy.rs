@@ -89,14 +89,8 @@ pub(crate) async fn get(global: &Global, client: &Client, ask: Get) -> Result {
         let bar = Bar::new(&path.file_name().unwrap_or_default().to_string_lossy());
         let mut outcome = Ok(());
         for holder in holders(&blob) {
-            // A job may have fetched the file from a machine on which it is private.
-            let mode = if ["job", "rollout"].contains(&&*holder.kind) {
-                0o600
-            } else {
-                0o666
-            };
             outcome = transfers
-                .download_with_mode(&file, &holder, &path, mode, &|progress| bar.show(progress))
+                .download(&file, &holder, &path, &|progress| bar.show(progress))
                 .await;
             if !outcome.as_ref().is_err_and(|error| error.code == NO_SUCH_BLOB) {
                 break;
