@@ -1,5 +1,6 @@
 //! Fleet features in combination, as an operator types them, on real agents.
 
+mod deployments;
 mod faults;
 mod health;
 mod limits;
@@ -53,17 +54,20 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn new(count: usize) -> Site {
-        let (mut lab, author) = (Lab::new(1), Author::new());
+        let (lab, author) = (Lab::new(1), Author::new());
         std::fs::write(lab.path().join("keys.toml"), author.trust(&["app"])).unwrap();
-        for name in (1..=count).map(|number| format!("n{number}")) {
-            let files = lab.path().join(format!("{name}-files"));
-            std::fs::create_dir(&files).unwrap();
-            let text = CAPABILITIES.replace("NODE", files.to_str().unwrap());
-            std::fs::write(lab.path().join(format!("{name}.toml")), text).unwrap();
-            lab.pair(&name, &agent(&name));
-            lab.await_job_on(&name);
-        }
-        Site { lab, author }
+        let mut site = Site { lab, author };
+        (1..=count).for_each(|number| site.add(&format!("n{number}")));
+        site
+    }
+
+    fn add(&mut self, name: &str) {
+        let files = self.path().join(format!("{name}-files"));
+        std::fs::create_dir(&files).unwrap();
+        let text = CAPABILITIES.replace("NODE", files.to_str().unwrap());
+        std::fs::write(self.path().join(format!("{name}.toml")), text).unwrap();
+        self.lab.pair(name, &agent(name));
+        self.await_job_on(name);
     }
 
     /// Kills the agent, and waits until the cluster knows.

@@ -10,6 +10,7 @@
 pub mod store;
 
 mod archive;
+mod config;
 mod error;
 mod extract;
 mod file;
@@ -18,6 +19,7 @@ mod manifest;
 mod names;
 mod pem;
 mod records;
+mod rules;
 mod service;
 mod signing;
 mod source;
@@ -26,11 +28,13 @@ mod trial;
 mod trust;
 
 pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
+pub use config::{Config, Delivery, Report, Rules, secret_of, source};
 pub use error::{Error, Result, code};
 pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
 pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};
 pub use names::{AGENT, ANY, KEYS, KEYS_FILE, NAME_MAX, check_name, check_path, platform};
 pub use palyra_types::Version;
+pub use rules::{Rule, Type, is_value_name};
 pub use service::Service;
 pub use signing::{Scratch, sign};
 pub use source::Source;

@@ -6,11 +6,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::names::{ANY, check_name, check_paths, is_word};
-use crate::{AGENT, Error, KEYS, Result, Service, Trial, Version, code, links, service};
+use crate::{AGENT, Error, KEYS, Result, Rules, Service, Trial, Version, code, links, service};
 
 /// The format number of a bundle that every release reads.
 pub const FORMAT: u32 = 1;
-/// The format number of a bundle with links, build metadata, a trial or services. Earlier releases refuse it.
+/// The format number of a bundle with links, build metadata, a trial, services or settings. Earlier releases
+/// refuse it.
 const FORMAT_2: u32 = 2;
 /// The largest manifest, in bytes.
 pub const MANIFEST_MAX: usize = 4 << 20;
@@ -47,6 +48,9 @@ pub struct Manifest {
     /// The programs that systemd keeps running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<Service>,
+    /// The settings that a deployment may give.
+    #[serde(default, skip_serializing_if = "Rules::is_empty")]
+    pub settings: Rules,
     /// One archive for each platform, sorted by platform.
     pub archives: Vec<Archive>,
 }
@@ -223,7 +227,7 @@ impl Manifest {
 
     pub(crate) fn lowest_format(&self) -> u32 {
         let has_links = self.archives.iter().any(|archive| !archive.links.is_empty());
-        if has_links || self.version.has_build() || self.trial.is_some() {
+        if has_links || self.version.has_build() || self.trial.is_some() || !self.settings.is_empty() {
             FORMAT_2
         } else {
             FORMAT
@@ -312,6 +316,11 @@ impl Manifest {
             return Err(format!("a version of {AGENT} cannot have build metadata"));
         }
         service::validate(&self.services, &self.archives)?;
+        self.check_credentials()?;
+        self.settings.validate()?;
+        if !self.settings.is_empty() && [AGENT, KEYS].contains(&self.name.as_str()) {
+            return Err(format!("{} cannot have [settings]", self.name));
+        }
         match &self.trial {
             Some(_) if [AGENT, KEYS].contains(&self.name.as_str()) => {
                 return Err(format!("{} can have neither [trial] nor services", self.name));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// The name of the bundle that contains the agent.
 pub const AGENT: &str = "palyra-agent";
 /// The name of the bundle whose file [`KEYS_FILE`] replaces a machine's list of trusted keys.
-pub const KEYS: &str = "palyra-trusted-keys";
+pub const KEYS: &str = palyra_types::names::KEYS;
 /// The new list in the bundle [`KEYS`].
 pub const KEYS_FILE: &str = "trusted-keys.toml";
 /// The platform of an archive that fits every machine.

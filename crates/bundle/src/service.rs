@@ -35,6 +35,9 @@ pub struct Service {
     /// The paths that the program never executes, so that `file.put` may write them.
     #[serde(default)]
     pub data_paths: Vec<String>,
+    /// The names of the files that the service finds in `$CREDENTIALS_DIRECTORY`. The vault has their values.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
 }
 
 impl Service {

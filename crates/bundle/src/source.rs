@@ -42,6 +42,8 @@ struct Config {
     trial: Option<TrialTable>,
     #[serde(default)]
     service: Vec<Service>,
+    #[serde(default)]
+    settings: crate::Rules,
 }
 
 /// A directory that is ready to be packed.
@@ -298,6 +300,7 @@ impl Config {
         Ok(Manifest {
             trial: trial.map(TrialTable::read).transpose()?,
             services: self.service.clone(),
+            settings: self.settings.clone(),
             format: FORMAT,
             name: self.name.clone(),
             version,
@@ -351,8 +354,9 @@ fn sections(text: &str, wanted: &[(&str, &Option<Value>)]) -> std::result::Resul
         let key = header
             .and_then(|header| header.split(['.', ']']).next())
             .map(str::trim);
-        if let Some(key @ ("capability" | "mcp" | "check" | "tools" | "platforms" | "trial" | "service")) =
-            key
+        if let Some(
+            key @ ("capability" | "mcp" | "check" | "tools" | "platforms" | "trial" | "service" | "settings"),
+        ) = key
         {
             keeping = wanted.iter().any(|(name, _)| *name == key);
         }

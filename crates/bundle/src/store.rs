@@ -4,12 +4,14 @@
 //! NAME/state.json              the current, the kept and the highest version, and one that is on trial
 //! NAME/VERSION_N/              the files of one version; N makes the name of each unpacked copy unique
 //! NAME/VERSION_N/.palyra-head  its manifest and signatures
+//! NAME/settings-HASH.json      the settings of one version and configuration
 //! ```
 //!
 //! Invariants: replacing `state.json` is the only step that changes what is installed, and it follows the sync of the
 //! files that it names; the highest version never falls, also through a rollback or a removal; a directory is deleted
 //! only when the durable `state.json` does not name it. The caller allows one change at a time.
 
+mod config;
 mod trial;
 
 use std::fs;
@@ -19,7 +21,10 @@ use std::path::{Path, PathBuf};
 use palyra_host::files::{self, Folder, Mode};
 use serde::{Deserialize, Serialize};
 
-use crate::{AGENT, Error, Head, Result, Trust, Verified, Version, check_files, check_name, code, unpack};
+use crate::{
+    AGENT, Config, Error, Head, Result, Trust, Verified, Version, check_files, check_name, code, unpack,
+};
+pub use config::UNFIT;
 use trial::OnTrial;
 pub use trial::Verdict;
 
@@ -51,6 +56,9 @@ struct Release {
 struct Unpacked {
     release: Release,
     dir: String,
+    /// The kept copy has none, because a rollback carries over the present one.
+    #[serde(default, skip_serializing_if = "Config::is_empty")]
+    config: Config,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,9 +136,13 @@ impl State {
             .highest
             .clone()
             .filter(|old| old.version > new.release.version);
+        let kept = if is_repair { &self.kept } else { &self.current }.clone();
         State {
             highest: higher.or_else(|| Some(new.release.clone())),
-            kept: if is_repair { &self.kept } else { &self.current }.clone(),
+            kept: kept.map(|kept| Unpacked {
+                config: Config::default(),
+                ..kept
+            }),
             current: Some(new),
             trial: None,
             last: self.last.clone(),
@@ -149,6 +161,8 @@ pub struct Installed {
     pub digest: String,
     /// The directory with the files.
     pub dir: PathBuf,
+    /// The settings and secrets.
+    pub config: Config,
 }
 
 impl Installed {
@@ -189,6 +203,16 @@ impl Installed {
         })?;
         check_files(&verified, platform, &self.dir).map(|()| verified)
     }
+
+    /// Checks every file against the manifest, and the settings file, but no signatures.
+    ///
+    /// # Errors
+    /// [`code::ALTERED`]; [`code::IO`].
+    pub fn check_contents(&self, platform: &str) -> Result<()> {
+        let head = self.head()?;
+        self.check_settings(head.manifest())?;
+        check_files(head.manifest(), platform, &self.dir)
+    }
 }
 
 /// The result of a change.
@@ -206,13 +230,17 @@ pub struct Change {
 #[derive(Debug, Clone)]
 pub struct Store {
     dir: PathBuf,
+    config: Option<Config>,
 }
 
 impl Store {
     /// Refers to the store in `dir` without changing it, so another process may be using it.
     #[must_use]
     pub fn at(dir: &Path) -> Store {
-        Store { dir: dir.to_owned() }
+        Store {
+            dir: dir.to_owned(),
+            config: None,
+        }
     }
 
     /// Opens the store in `dir`, which need not exist, and deletes what interrupted changes have left.
@@ -268,11 +296,11 @@ impl Store {
     }
 
     /// Makes `new` the current version. `archive` is read only if [`Store::needs_archive`]; otherwise it may be empty.
-    /// Installing the current version again repairs its files, and replaces its signatures. Any other version whose
-    /// manifest has a trial is on trial until [`Store::end_trial`].
+    /// Installing the current version again repairs its files, and replaces its signatures. If the manifest has a
+    /// trial, any other version or configuration is on trial until [`Store::end_trial`].
     ///
     /// # Errors
-    /// [`OLDER`], [`REUSED`], and those of [`unpack`] and `accept`.
+    /// [`OLDER`], [`REUSED`], [`UNFIT`], and those of [`unpack`] and `accept`.
     pub fn install(
         &self,
         new: &Verified,
@@ -316,7 +344,8 @@ impl Store {
     ) -> Result<Change> {
         let (name, state) = (&new.name, self.state(&new.name)?);
         let intact = self.intact(&state, new, platform)?;
-        let copy = intact.cloned().unwrap_or_else(|| self.fresh(&state, new));
+        let mut copy = intact.cloned().unwrap_or_else(|| self.fresh(&state, new));
+        copy.config = self.config_for(new)?;
         let (home, dir) = (self.dir.join(name), self.dir.join(name).join(&copy.dir));
         if intact.is_none() {
             files::make_dir(&home, 0o755, Folder::Data)
@@ -330,11 +359,18 @@ impl Store {
             let _ = fs::remove_dir_all(&dir);
         }
         prepared?;
+        let is_rewritten = self.installed(name, &copy).write_settings(new)?;
+        let is_proved = state.is_current(&copy) && state.current.iter().all(|old| old.config == copy.config);
         // Planted: a version counts as healthy before its trial.
-        if new.trial.is_none() || state.is_current(&copy) || palyra_fault::planted("bundle-trial-skipped") {
-            return self.switch(name, &state, &state.with(copy));
-        }
-        self.switch(name, &state, &state.trying(copy))
+        let next = match new.trial.is_none() || is_proved || palyra_fault::planted("bundle-trial-skipped") {
+            true => state.with(copy),
+            false => state.trying(copy),
+        };
+        let change = self.switch(name, &state, &next)?;
+        Ok(Change {
+            changed: change.changed || is_rewritten,
+            ..change
+        })
     }
 
     /// Goes back to the kept version, which `trust` must still accept. If the kept version is the newer one, the
@@ -364,9 +400,12 @@ impl Store {
         if kept.release.version > current.release.version {
             return self.switch(name, &state, &state);
         }
-        let installed = self.installed(name, kept);
-        accept(&installed.check(trust, platform)?, &installed.dir)?;
-        self.switch(name, &state, &state.with(kept.clone()))
+        let (verified, mut kept) = (self.installed(name, kept).check(trust, platform)?, kept.clone());
+        kept.config = self.config_for(&verified)?;
+        let installed = self.installed(name, &kept);
+        accept(&verified, &installed.dir)?;
+        installed.write_settings(&verified)?;
+        self.switch(name, &state, &state.with(kept))
     }
 
     /// Removes the current and the kept version. The highest version stays. [`Store::collect`] deletes the files.
@@ -391,7 +430,7 @@ impl Store {
         })
     }
 
-    /// Deletes the directories of `name` that are neither current, kept nor `in_use`. A directory that cannot be
+    /// Deletes the directories and settings of `name` that are neither current, kept nor `in_use`. What cannot be
     /// deleted stays for the next call.
     pub fn collect(&self, name: &str, in_use: &dyn Fn(&Path) -> bool) {
         let Ok(state) = self.state(name) else { return };
@@ -401,9 +440,14 @@ impl Store {
             return;
         }
         for entry in fs::read_dir(&home).into_iter().flatten().flatten() {
-            let is_named = state.copies().any(|copy| entry.file_name() == *copy.dir);
-            if !is_named && entry.path().is_dir() && !in_use(&entry.path()) {
-                let _ = fs::remove_dir_all(entry.path());
+            let mut copies = state.copies().map(|copy| self.installed(name, copy));
+            let path = entry.path();
+            if copies.any(|it| it.dir == path || it.settings_file() == path) || in_use(&path) {
+                continue;
+            } else if path.is_dir() {
+                let _ = fs::remove_dir_all(path);
+            } else if entry.file_name().to_string_lossy().starts_with(config::SETTINGS) {
+                let _ = fs::remove_file(path);
             }
         }
     }
@@ -436,6 +480,7 @@ impl Store {
             version: copy.release.version.clone(),
             digest: copy.release.digest.clone(),
             dir: self.dir.join(name).join(&copy.dir),
+            config: copy.config.clone(),
         }
     }
 
@@ -458,6 +503,7 @@ impl Store {
                 digest: new.head().manifest_digest(),
             },
             dir: dirs.find(is_free).unwrap_or_default(),
+            config: Config::default(),
         }
     }
 

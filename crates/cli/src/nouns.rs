@@ -13,6 +13,7 @@ pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod console;
 pub(crate) mod debug;
+pub(crate) mod deployment;
 pub(crate) mod device;
 pub(crate) mod doctor;
 pub(crate) mod egress;
@@ -66,6 +67,9 @@ crate::shared::registry::commands! {
         /// Pack and sign programs, and install them on nodes
         #[command(subcommand, alias = "bundles")]
         Bundle(bundle::Verb) => bundle::run,
+        /// Keep machines at one version of a bundle, with their settings and secrets
+        #[command(subcommand, aliases = ["deployments", "deploy"])]
+        Deployment(deployment::Verb) => deployment::run,
         /// Run tools in a sandbox on workers, with input and output files
         #[command(subcommand, alias = "runs")]
         Run(run::Verb) => run::run,
@@ -89,7 +93,7 @@ crate::shared::registry::commands! {
         /// Control which hosts the tools on workers may connect to
         #[command(subcommand)]
         Egress(egress::Verb) => egress::run,
-        /// Manage secrets (credentials that the egress proxy adds to the HTTP requests of tools)
+        /// Manage secrets (credentials for services, or for the HTTP requests of tools)
         #[command(subcommand, alias = "secrets")]
         Secret(secret::Verb) => secret::run,
         /// Show and rotate the keys that encrypt secrets

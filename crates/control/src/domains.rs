@@ -63,6 +63,7 @@ pub(crate) mod secrets {
 pub(crate) mod work {
     pub(crate) mod approvals;
     pub(crate) mod bulk;
+    pub(crate) mod deployments;
     pub(crate) mod dispatch;
     pub(crate) mod files;
     pub(crate) mod policy;

@@ -1,18 +1,19 @@
 //! The bundles on this machine: docs/reference/bundles.md. [`Keys`] is the owner's list of trusted keys, `fetch`
-//! downloads a version, `jobs` changes the [`Store`], `trial` tries a new version, and `offer` decides which
-//! capabilities the installed ones add.
+//! downloads a version, `jobs` changes the [`Store`], `trial` tries a new version, `drift` notices local changes, and
+//! `offer` decides which capabilities the installed ones add.
 //!
 //! Invariants: nothing is unpacked or offered unless the owner's list, as it is at that moment, accepts its signatures;
 //! a problem with a bundle never fails a start or a reload; the files of a running job are not deleted.
 
+mod drift;
 pub(crate) mod fetch;
 pub(crate) mod jobs;
 mod keys;
-mod offer;
+pub(crate) mod offer;
 pub(crate) mod services;
 pub(crate) mod trial;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -85,6 +86,8 @@ struct Shared {
     pins: Vec<Weak<Vec<PathBuf>>>,
     /// The directories from which the worker took its tools at the start.
     tools: Option<Vec<PathBuf>>,
+    /// The bundles whose files or units differ from what was installed.
+    altered: BTreeSet<String>,
 }
 
 impl Bundles {
@@ -143,6 +146,7 @@ impl Bundles {
             }
         }
         facts.extend(crate::upgrade::bundle_version().map(|it| (palyra_types::facts::bundle(AGENT), it)));
+        facts.extend(all.iter().filter_map(|it| self.state_fact(&it.name)));
         let mut shared = self.shared();
         let directory =
             |entry: &Capability| Some((entry.name.clone(), entry.mcp_server()?.directory.clone()));
@@ -151,6 +155,28 @@ impl Bundles {
         let tools = all.iter().filter(has_tools).map(|bundle| bundle.dir.clone());
         shared.tools.get_or_insert_with(|| tools.collect());
         (added, all, facts)
+    }
+
+    fn state_fact(&self, name: &str) -> Option<(String, String)> {
+        let mut report = self.store.report(name).ok()?;
+        report.is_altered = self.shared().altered.contains(name);
+        let text = Some(report.to_string()).filter(|it| !it.is_empty())?;
+        Some(([palyra_types::facts::STATE, name].concat(), text))
+    }
+
+    /// Reports whether a bundle differs from what was installed. Returns whether that is news.
+    fn set_altered(&self, name: &str, is_altered: bool) -> bool {
+        let is_news = match is_altered {
+            true => self.shared().altered.insert(name.to_owned()),
+            false => self.shared().altered.remove(name),
+        };
+        if is_news && is_altered {
+            tracing::warn!("a file or a unit of the bundle {name} was changed on this machine");
+        }
+        if let Some(fact) = self.state_fact(name).filter(|_| is_news) {
+            self.facts.amend(fact);
+        }
+        is_news
     }
 
     /// The names of the checks of the versions that are on trial. Blocks on the disk.

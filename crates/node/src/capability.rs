@@ -169,6 +169,8 @@ pub struct Program {
     pub env: Vec<String>,
     /// The paths that the program never executes, so that [`FILE_PUT`] may write them.
     pub data_paths: Vec<PathBuf>,
+    /// For a program of a bundle with settings: their file, which it finds in `PALYRA_SETTINGS`.
+    pub settings: Option<PathBuf>,
 }
 
 /// The user as whom the root runner starts a program, and where the runner finds its definition.
@@ -476,6 +478,7 @@ fn action(
     folder: &Path,
 ) -> std::result::Result<Action, String> {
     let mut program = Program {
+        settings: None,
         path,
         args: std::mem::take(&mut entry.args),
         working_dir: entry.working_dir.take(),

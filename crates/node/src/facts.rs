@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use palyra_client::{Connection, link};
 use palyra_proto::node::v1::ReportFactsRequest;
-use palyra_types::facts::{MCP_FAILING, UNAVAILABLE, check_of, digest};
+use palyra_types::facts::{MCP_FAILING, UNAVAILABLE, check_of, digest, is_optional};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -65,6 +65,14 @@ impl Extra {
     /// Replaces these facts, except those of the health checks.
     pub(crate) fn set(&self, facts: Facts) {
         self.replace(facts, false);
+    }
+
+    /// Replaces one of the facts that [`Extra::set`] has set.
+    pub(crate) fn amend(&self, (name, value): (String, String)) {
+        let mut facts = self.facts.borrow().clone();
+        facts.retain(|name, _| check_of(name).is_none());
+        facts.insert(name, value);
+        self.set(facts);
     }
 
     /// Replaces the facts of the health checks.
@@ -121,8 +129,7 @@ impl Reporter {
             let (connection, device_id, extra) = (connection.clone(), device_id.clone(), Arc::clone(&extra));
             let report = async move {
                 let sent = facts.clone();
-                let (checks, facts): (Facts, _) =
-                    facts.into_iter().partition(|(name, _)| check_of(name).is_some());
+                let (checks, facts): (Facts, _) = facts.into_iter().partition(|(name, _)| is_optional(name));
                 let has_checks = !checks.is_empty();
                 let answer = connection.report_facts(ReportFactsRequest {
                     device_id,

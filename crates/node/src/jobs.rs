@@ -260,6 +260,7 @@ impl Jobs {
             deadline: deadline_in(assignment.remaining_ms),
             deadline_at_ms: assignment.deadline_at_ms,
             files: assignment.files.map(Box::new),
+            configuration: assignment.configuration.to_vec(),
         };
         let running = State::Running(Running {
             stop,

@@ -12,13 +12,15 @@ mod import;
 #[cfg(target_os = "linux")]
 pub mod manage;
 #[cfg(target_os = "linux")]
+mod secrets;
+#[cfg(target_os = "linux")]
 pub mod serve;
 #[cfg(target_os = "linux")]
 mod units;
 
 use std::path::{Path, PathBuf};
 
-use palyra_bundle::{Installed, Store};
+use palyra_bundle::{Delivery, Installed, Store};
 use serde::{Deserialize, Serialize};
 
 use crate::capability::{Capability, Program, RunAs};
@@ -139,6 +141,10 @@ enum Request {
     /// Removes the bundle with this name.
     Remove(String),
     Activate(Activate),
+    /// Like `Install`, with the bundle's configuration.
+    Deploy(u64, Delivery),
+    /// Deletes the values of these secrets of this bundle.
+    Forget(String, Vec<String>),
 }
 
 /// Says which version of a bundle the agent runs. The runner ends its trial of any other, and starts the services.
@@ -147,6 +153,9 @@ pub(crate) struct Activate {
     pub(crate) name: String,
     /// The manifest's digest. `None` if the agent has no version that needs the runner.
     pub(crate) digest: Option<String>,
+    /// The digest of its configuration.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) config: String,
     /// Whether the version is past its trial.
     pub(crate) is_healthy: bool,
     /// Whether to restore a unit of this version that somebody has edited, stopped or disabled.
@@ -161,6 +170,7 @@ impl Activate {
         Activate {
             name: name.to_owned(),
             digest: None,
+            config: String::new(),
             is_healthy: true,
             repairs: false,
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),

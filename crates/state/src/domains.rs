@@ -7,6 +7,7 @@ pub mod blobs;
 pub mod bundles;
 pub mod ca;
 pub mod cluster;
+pub mod deployments;
 pub mod dispatch;
 pub mod egress;
 pub mod files;

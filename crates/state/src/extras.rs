@@ -32,6 +32,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     crate::health::EXTRA,
     crate::ports::EXTRA,
     crate::bundles::hooks::EXTRA,
+    crate::deployments::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
 ];
 

@@ -26,6 +26,10 @@ pub const PORTS: &str = "ports";
 /// limits of their own, and an agent reports a change of them at once.
 pub const BUNDLE: &str = "bundle.";
 
+/// The start of the name of a fact that describes a bundle's configuration and its other versions: `state.NAME`.
+/// Selectors cannot use it.
+pub const STATE: &str = "state.";
+
 /// The start of the name of a fact that holds the [`Health`] of a check: `check.NAME`.
 pub const CHECK: &str = "check.";
 /// The start of the name of a fact that says why a check is not `ok`: `cause.NAME`. Selectors cannot use it.
@@ -35,6 +39,12 @@ pub const CAUSE: &str = "cause.";
 #[must_use]
 pub fn check_of(fact: &str) -> Option<&str> {
     fact.strip_prefix(CHECK).or_else(|| fact.strip_prefix(CAUSE))
+}
+
+/// Whether only clusters from feature level 6 store this fact. A report carries such facts apart from the others.
+#[must_use]
+pub fn is_optional(fact: &str) -> bool {
+    check_of(fact).is_some() || fact.starts_with(STATE)
 }
 
 /// The state of a health check, from the best to the worst.

@@ -117,6 +117,8 @@ features! {
     HealthChecks = 6,
     /// Operators may connect to the ports of nodes, and every open stream has a record.
     Ports = 6,
+    /// Deployments, secrets of services, and the fact that describes the state of a bundle.
+    Deployments = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

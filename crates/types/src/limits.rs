@@ -3,6 +3,7 @@
 //! Times are in milliseconds and sizes in bytes, unless the name says otherwise. Replicas that disagree on a limit
 //! diverge, so changing one needs a new feature level.
 
+pub mod deployments;
 pub mod rollouts;
 
 /// One second in milliseconds.
@@ -251,6 +252,8 @@ pub const BUNDLE_VERSIONS: u64 = 2_000;
 pub const RECEIVERS: u64 = 32;
 /// The maximum number of bundles that a node reports, besides its other facts.
 pub const BUNDLE_FACTS: usize = 64;
+/// The maximum size of the facts that describe the states of a node's bundles, in bytes.
+pub const STATE_FACTS_BYTES: usize = 16 * 1024;
 /// How often a node may report a change of its bundles in a row: enough to install all of them on a new machine.
 pub const BUNDLE_FACTS_BURST: u64 = 64;
 /// The time after which a node may report a change of its bundles once more.

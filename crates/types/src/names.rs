@@ -2,6 +2,8 @@
 
 /// The bundle that contains the agent. Only admins push it, because every machine would run it.
 pub const AGENT: &str = "palyra-agent";
+/// The bundle that replaces a machine's list of trusted keys.
+pub const KEYS: &str = "palyra-trusted-keys";
 /// The capability that installs a bundle.
 pub const INSTALL: &str = "bundle.install";
 /// The capability that goes back to the kept version of a bundle.

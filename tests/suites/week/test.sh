@@ -5,8 +5,8 @@
 set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
-parts=${*:-disks services patches root_jobs root_bundles applications upgrade signers conversion package
-    released_agent logins tools scrapes access cuts}
+parts=${*:-disks services patches root_jobs root_bundles applications deployments upgrade signers conversion
+    package released_agent logins tools scrapes access cuts}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -16,6 +16,7 @@ source=$PWD
 . tests/suites/week/daily.sh
 . tests/suites/week/root.sh
 . tests/suites/week/applications.sh
+. tests/suites/week/deployments.sh
 . tests/suites/week/installations.sh
 . tests/suites/week/ports.sh
 

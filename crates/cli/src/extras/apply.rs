@@ -27,6 +27,7 @@ use palyra_proto::config::v1::{
 use palyra_proto::notify::v1::CreateReceiverRequest;
 
 use self::files::{Files, Origin, Problem, title};
+use crate::nouns::deployment;
 use crate::shared::failure::{Failure, PROBLEMS, Result};
 use crate::shared::global::Global;
 use crate::shared::output::{Format, Out, confirm, note, pretty};
@@ -68,6 +69,9 @@ pub(crate) struct Apply {
     /// Write new enrolment keys and signing secrets to files in this directory, instead of printing them
     #[arg(long, value_name = "DIR")]
     secrets_dir: Option<PathBuf>,
+    /// Wait for the deployments in the files, and exit as `palyra deployment wait` does
+    #[arg(long, conflicts_with_all = ["dry_run", "offline"])]
+    wait: bool,
 }
 
 /// The options of `palyra export`.
@@ -147,6 +151,9 @@ impl Input {
                 crate::shared::features::require_for_receiver(client, receiver).await?;
             } else if let Some(Spec::ApprovalPolicy(policy)) = &object.spec {
                 crate::shared::features::require_for_approvals(client, policy).await?;
+            } else if let Some(Spec::Deployment(_)) = &object.spec {
+                crate::shared::features::require(client, palyra_types::Feature::Deployments, "a deployment")
+                    .await?;
             }
         }
         if files.origins.iter().any(|origin| !origin.missing.is_empty()) {
@@ -285,7 +292,8 @@ pub(crate) async fn apply(global: &Global, it: Apply) -> Result {
     }
     if it.dry_run || !plan.changes.iter().any(report::writes) {
         session.close().await;
-        return out.plain(&report::view(&files, &plan)?, &report::summary(&plan, false));
+        out.plain(&report::view(&files, &plan)?, &report::summary(&plan, false))?;
+        return it.await_deployments(global, &plan).await;
     }
     let removed = plan.changes.iter().filter(|change| change.action == "remove");
     let removed = Vec::from_iter(removed.map(|change| title(&change.kind, &change.name)));
@@ -318,7 +326,31 @@ pub(crate) async fn apply(global: &Global, it: Apply) -> Result {
         .iter_mut()
         .map(|change| deliver(it.secrets_dir.as_deref(), change));
     let text = String::from_iter(secrets) + &report::summary(&answer, true);
-    out.plain(&report::view(&files, &answer)?, &text)
+    out.plain(&report::view(&files, &answer)?, &text)?;
+    it.await_deployments(global, &answer).await
+}
+
+impl Apply {
+    /// With `--wait`, follows each deployment in the files, also an unchanged one. Fails as the first that fails.
+    async fn await_deployments(&self, global: &Global, plan: &ApplyConfigResponse) -> Result {
+        let is_declared = |it: &&Change| {
+            self.wait && it.kind == "deployment" && it.index.is_some() && it.action != "skipped"
+        };
+        let (deadline, mut failure) = (global.timeout.map(|it| tokio::time::Instant::now() + it), None);
+        for change in plan.changes.iter().filter(is_declared) {
+            let session = global.open()?;
+            let revision = Some(change.revision).filter(|it| *it > 0);
+            let (answer, code) =
+                deployment::wait::follow(&session.client, (&change.name, revision), deadline).await?;
+            session.close().await;
+            failure = failure.or(Some(code).filter(|code| *code != 0));
+            if global.out().format.is_table() {
+                // A closed pipe must not hide a failure.
+                drop(deployment::view::outcome(global.out(), &answer));
+            }
+        }
+        failure.map_or(Ok(()), |code| Err(Failure::Silent(code)))
+    }
 }
 
 /// Refuses to create an object whose file refers to a secret that is missing.

@@ -1,4 +1,4 @@
-//! `palyra secret`: manages the credentials that the egress proxy adds to the requests of tools.
+//! `palyra secret`: manages the credentials that services get, or that the egress proxy adds to the requests of tools.
 //!
 //! A value is read from standard input or a file, never from an argument, and is never printed.
 
@@ -11,12 +11,13 @@ use clap::{Args, Subcommand};
 use palyra_client::Client;
 use palyra_host::text;
 use palyra_proto::vault::v1 as wire;
+use palyra_types::labels::Selector;
 use serde_json::json;
 
 use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
-use crate::shared::output::{Source, ask_hidden, confirm};
+use crate::shared::output::{Source, ask_hidden, confirm, note};
 use crate::shared::preflight::forbid_core_dumps;
 use view::SecretView;
 
@@ -33,6 +34,7 @@ pub(crate) enum Verb {
         visible_aliases = ["create", "add"],
         after_help = "Example:\n  palyra secret set github --host api.github.com --tool pr-bot \
                       --header 'Authorization: Bearer {}' -f token\n  \
+                      palyra secret set till-brno --bundle till --credential password -l site=brno -f password\n  \
                       palyra secret set github --version 1 < new-token"
     )]
     Set(Set),
@@ -91,6 +93,15 @@ pub(crate) struct Set {
     /// Also send the secret over unencrypted http://
     #[arg(long)]
     plain: bool,
+    /// Give the secret to a service of this bundle, through its deployments
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["host", "header", "tool", "plain"])]
+    bundle: Option<String>,
+    /// The name in the service's `secrets` under which it gets the value
+    #[arg(long, value_name = "NAME")]
+    credential: Option<String>,
+    /// An operator label that a machine must have to get the value. Only admins can then assign it. Can be repeated
+    #[arg(short, long = "label", value_name = "NAME=VALUE", value_parser = Selector::parse_any_name)]
+    labels: Vec<Selector>,
     /// To update a secret, give its currently active version. Omitted options keep the values of that version
     #[arg(long, alias = "expect-version", value_name = "N")]
     version: Option<u64>,
@@ -145,9 +156,12 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Destroy { which, yes } => destroy(global, client, which, yes).await?,
         Verb::Rm { name, reason, yes } => {
             if !yes {
-                get(client, &name).await?;
-                let effect =
-                    format!("all versions of {name} will be deleted, and running tools lose the secret");
+                let current = get(client, &name).await?.secret.and_then(|it| it.current);
+                let loss = match current.and_then(|it| it.service) {
+                    Some(_) => "every machine at once restarts its services without it",
+                    None => "running tools lose the secret",
+                };
+                let effect = format!("all versions of {name} will be deleted, and {loss}");
                 confirm(&effect, &format!("palyra secret rm {name} --yes"))?;
             }
             let request = wire::RemoveSecretRequest {
@@ -187,7 +201,32 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
         crate::shared::features::require(client, palyra_types::Feature::OlderBehaviour, "--even-if-same")
             .await?;
     }
+    let labels = args
+        .labels
+        .into_iter()
+        .fold(Selector::default(), Selector::and)
+        .as_labels();
+    let service = wire::ServiceScope {
+        bundle: args.bundle.unwrap_or_default(),
+        credential: args.credential.unwrap_or_default(),
+        labels: labels.ok_or_else(|| {
+            Failure::usage(
+                "a secret is bound only to labels with their values",
+                "write -l site=brno",
+            )
+        })?,
+    };
+    let service = Some(service).filter(|it| *it != wire::ServiceScope::default());
+    if service.is_some() {
+        crate::shared::features::require(
+            client,
+            palyra_types::Feature::Deployments,
+            "a secret of a service",
+        )
+        .await?;
+    }
     let request = wire::SetSecretRequest {
+        service,
         value: read_value(&args.file)?,
         request_id: global.request_id(),
         name: args.name.clone(),
@@ -203,6 +242,7 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
         return dry_run::show(global, client, Change::Secret(request)).await;
     }
     let answer = client.set_secret(request).await?;
+    answer.notes.iter().for_each(|text| note(text));
     tell(global, &args.name, answer.version, "active", answer.write.into())
 }
 

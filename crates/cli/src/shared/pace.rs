@@ -58,17 +58,25 @@ impl PaceArgs {
         (*self == alone).then(|| self.until.map_or(0, millis))
     }
 
-    /// Copies the options into `spec`. The cluster fills in the defaults.
+    /// Copies the given options into `spec`. The cluster fills in the defaults.
     pub(crate) fn fill(&self, spec: &mut RolloutSpec) {
-        spec.waves = self.waves.clone();
-        spec.soak_ms = self.soak.map_or(0, millis);
-        spec.check = self.check.clone().unwrap_or_default();
-        spec.max_in_flight = self.max_in_flight.unwrap_or(0);
-        spec.per_label = self.per_label.clone().unwrap_or_default();
-        spec.window = self.window.clone().unwrap_or_default();
-        spec.max_failures = self.max_failures.clone().unwrap_or_default();
-        spec.until_ms = self.until.map_or(0, millis);
+        fn put<T>(place: &mut T, given: Option<T>) {
+            if let Some(given) = given {
+                *place = given;
+            }
+        }
+        put(
+            &mut spec.waves,
+            Some(self.waves.clone()).filter(|it| !it.is_empty()),
+        );
+        put(&mut spec.soak_ms, self.soak.map(millis));
+        put(&mut spec.check, self.check.clone());
+        put(&mut spec.max_in_flight, self.max_in_flight);
+        put(&mut spec.per_label, self.per_label.clone());
+        put(&mut spec.window, self.window.clone());
+        put(&mut spec.max_failures, self.max_failures.clone());
+        put(&mut spec.until_ms, self.until.map(millis));
+        put(&mut spec.silence_ms, self.silence_timeout.map(millis));
         spec.follow_selector = self.follow_selector;
-        spec.silence_ms = self.silence_timeout.map_or(0, millis);
     }
 }

@@ -10,6 +10,7 @@ use palyra_proto::access::v1::ListSessionsResponse;
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApprovalsResponse};
 use palyra_proto::backup::v1::{BackupStatus, GetBackupsResponse};
 use palyra_proto::cluster::v1::StatusResponse;
+use palyra_proto::deployment::v1::{DeploymentSpec, GetDeploymentResponse, ListDeploymentsResponse};
 use palyra_proto::dispatch::v1 as dispatch;
 use palyra_proto::node::v1::{DeviceInfo, GetDeviceResponse, ListDevicesResponse};
 use palyra_proto::pairing::v1::{GetRequestResponse, ListRequestsResponse};
@@ -77,6 +78,17 @@ fn hide(reply: &mut dyn Any) {
         it.rollout.iter_mut().for_each(hide_in_rollout);
     } else if let Some(it) = reply.downcast_mut::<GroupRolloutResultsResponse>() {
         it.rollout.iter_mut().for_each(hide_in_rollout);
+    } else if let Some(it) = reply.downcast_mut::<ListDeploymentsResponse>() {
+        it.deployments
+            .iter_mut()
+            .for_each(|it| hide_in_deployment(&mut it.spec));
+    } else if let Some(it) = reply.downcast_mut::<GetDeploymentResponse>() {
+        it.deployment
+            .iter_mut()
+            .for_each(|it| hide_in_deployment(&mut it.spec));
+        it.revisions
+            .iter_mut()
+            .for_each(|it| hide_in_deployment(&mut it.spec));
     } else if let Some(it) = reply.downcast_mut::<ListSchedulesResponse>() {
         it.schedules.iter_mut().for_each(hide_in_schedule);
     } else if let Some(it) = reply.downcast_mut::<GetScheduleResponse>() {
@@ -125,6 +137,11 @@ fn hide_in_rollout(rollout: &mut RolloutInfo) {
         .spec
         .iter_mut()
         .for_each(|spec| hide_selector(&mut spec.selector));
+}
+
+fn hide_in_deployment(spec: &mut Option<DeploymentSpec>) {
+    let rollouts = spec.iter_mut().flat_map(|it| &mut it.rollout);
+    rollouts.for_each(|it| hide_selector(&mut it.selector));
 }
 
 const HIDDEN: &str = "(hidden from viewers)";

@@ -73,6 +73,18 @@ pub(crate) struct Evaluator {
     decisions: Mutex<BTreeMap<(Digest, u32, Usage), Decision>>,
 }
 
+/// A view, with everything else that a decision about a deployment's node needs.
+pub(crate) struct Scene<'a> {
+    pub(crate) view: &'a dyn Read,
+    pub(crate) evaluator: &'a Evaluator,
+    pub(crate) now: u64,
+    pub(crate) wall_ms: u64,
+    /// The wait before the first retry. It also gives a node's facts time to follow its result.
+    pub(crate) retry_ms: u64,
+    /// How long the cluster needs to notice that a node is lost.
+    pub(crate) notice_ms: u64,
+}
+
 impl Evaluator {
     pub(crate) fn new(version: u64, policy: Option<Result<Policy, String>>) -> Evaluator {
         Evaluator {

@@ -128,6 +128,8 @@ pub struct Assignment {
     pub attempt: u32,
     /// The job's files, if its capability declares any.
     pub files: Option<Box<palyra_proto::files::v1::JobFiles>>,
+    /// The settings and the secrets' values for a deployment's job; otherwise empty. Never log it.
+    pub configuration: Bytes,
 }
 
 /// The response to a result that the node reported.
@@ -206,6 +208,8 @@ pub enum Outbound {
     Worker(Box<ToWorker>),
     /// Asks the node to connect to a replica for a byte stream.
     Dial(Box<Dial>),
+    /// Tells the node to delete the secrets with these sources.
+    Forget(Vec<String>),
     /// The last message of a session that is closed.
     Goodbye {
         /// Why the session is closed.
@@ -247,6 +251,7 @@ pub(crate) enum Waiting {
     Offer(Id),
     Chunk(Box<ChunkAsk>),
     Dial(Box<Dial>),
+    Forget(Vec<String>),
 }
 
 /// The result of reading from an [`Outbox`].

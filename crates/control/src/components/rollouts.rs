@@ -48,6 +48,10 @@ pub(crate) struct Changed {
 }
 
 impl Changed {
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.is_any && self.nodes.is_empty()
+    }
+
     pub(crate) fn add(&mut self, nodes: impl IntoIterator<Item = Id>) {
         self.nodes.extend(nodes);
         self.is_any |= self.nodes.len() > CHANGED_MAX;

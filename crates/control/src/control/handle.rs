@@ -18,6 +18,7 @@ use super::{Control, Written};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::sync::Mutex;
+use crate::components::evaluator::{Evaluator, Scene};
 
 /// The in-memory state of the domains that use a handle: one value for each type.
 pub(super) type Locals = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
@@ -36,6 +37,11 @@ impl Handle {
     /// See [`Control::notice_ms`].
     pub(crate) fn notice_ms(&self) -> u64 {
         self.0.notice_ms()
+    }
+
+    /// See [`Control::scene`].
+    pub(crate) fn scene<'a>(&self, view: &'a dyn Read, evaluator: &'a Evaluator) -> Scene<'a> {
+        self.0.scene(view, evaluator)
     }
 
     /// Proposes a caller's command and waits for its outcome. An empty `request_id` gets a fresh id.
@@ -198,7 +204,7 @@ impl Handle {
     }
 
     /// Returns the access policy of `view`. It may parse the policy, so it may block.
-    pub(crate) fn evaluator(&self, view: &dyn Read) -> Arc<crate::components::evaluator::Evaluator> {
+    pub(crate) fn evaluator(&self, view: &dyn Read) -> Arc<Evaluator> {
         self.0.policies().evaluator(view)
     }
 

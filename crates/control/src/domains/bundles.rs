@@ -81,6 +81,8 @@ fn content_of(bytes: &[u8], digest: Digest) -> Result<Content, Error> {
         },
         archives,
         capabilities: manifest.capability_names(),
+        settings: manifest.settings.encode(),
+        secrets: Vec::from_iter(manifest.credentials()),
         oldest_agent: manifest.oldest_agent().unwrap_or_default().to_owned(),
         signers: signers
             .iter()
@@ -92,11 +94,7 @@ fn content_of(bytes: &[u8], digest: Digest) -> Result<Content, Error> {
 fn info(view: &dyn Read, it: Bundle) -> wire::BundleInfo {
     let content = it.content;
     let (digest, size) = (content.head.digest, content.head.size);
-    // An approver reads this text, so the name and the version come first.
-    let text = |value: &str| serde_json::Value::from(value);
-    let (name, version) = (text(&content.name), text(&content.version));
-    let input =
-        format!(r#"{{"name":{name},"version":{version},"head":{{"digest":"{digest}","size":{size}}}}}"#);
+    let input = content.install_input();
     let archives = content.archives.into_iter().map(|part| wire::ArchiveInfo {
         platform: part.platform,
         digest: part.digest.to_string(),
@@ -116,6 +114,11 @@ fn info(view: &dyn Read, it: Bundle) -> wire::BundleInfo {
         pushed_at_ms: it.pushed_at,
         nodes: 0,
         install_input: input.into(),
+        settings: palyra_bundle::Rules::decode(&content.settings)
+            .0
+            .into_keys()
+            .collect(),
+        secrets: content.secrets,
     }
 }
 

@@ -68,6 +68,20 @@ impl Control {
                 ("pairing" | "approval" | "grant" | "run", Some(id)) => self.waiters().wake(id),
                 ("lease", _) => self.wake_run(row),
                 ("fleet", _) => self.on_fleet_policy(),
+                ("secret", _) if row.action != "secret.used" => {
+                    self.registry()
+                        .all()
+                        .iter()
+                        .for_each(|it| self.withdraw_secrets(it, &view));
+                }
+                ("node", Some(id))
+                    if ["node.labelled", "node.facts_changed"].contains(&row.action.as_str()) =>
+                {
+                    self.registry()
+                        .of_device(id)
+                        .iter()
+                        .for_each(|it| self.withdraw_secrets(it, &view));
+                }
                 // Ignore `node.registered` rows, because a registration does not affect the node's session.
                 ("node", Some(id)) if row.action != "node.registered" => self.on_node(&view, id),
                 ("identity" | "access", id) if row.action != "access.denied" => {
@@ -97,6 +111,7 @@ impl Control {
                 self.cancel_ended_on_node(&entry, &delivered, &self.replica().view());
             }
             self.tell_rotation(&entry, &view);
+            self.withdraw_secrets(&entry, &view);
             self.deliver_work(&entry);
             self.look_after(&entry);
             if let Err(error) = self.may_stay(&entry.peer) {

@@ -7,6 +7,7 @@
 
 mod enlist;
 mod release;
+mod repair;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use palyra_state::{Code, Id};
 
 use self::enlist::Following;
 use self::release::Releasing;
+use self::repair::Repairing;
 use crate::base::error::Error;
 use crate::components::rollouts::Interest;
 use crate::control::Control;
@@ -38,6 +40,7 @@ enum Step {
     Follow,
     Release,
     Advance,
+    Repair,
 }
 
 /// The leader's in-memory state for one open rollout.
@@ -48,6 +51,7 @@ struct Memory {
     not_before: Instant,
     following: Following,
     releasing: Releasing,
+    repairing: Repairing,
 }
 
 /// The leader's in-memory state during one term.
@@ -129,6 +133,7 @@ impl Control {
                         .await
                 }
                 Step::Advance => self.advance(&it).await,
+                Step::Repair => self.repair(&it, &mut memory.repairing).await,
             };
             if outcome != Ok(true) {
                 memory.not_before = platform::now() + BACKOFF;
@@ -168,7 +173,9 @@ impl Control {
                 not_before: now,
                 following: Following::new(&it),
                 releasing: Releasing::new(now),
+                repairing: Repairing::new(now),
             });
+            memory.repairing.note(&it, &changed);
             memory.following.note(&it, &changed);
             let is_stalled = memory.releasing.is_stalled() && it.counts.queued() > 0;
             interest = interest.max(if is_stalled {
@@ -231,6 +238,7 @@ impl Control {
             (is_selecting.then_some(now), Step::Select),
             (release_at, Step::Release),
             (is_following.then_some(now), Step::Follow),
+            (memory.repairing.due_at(it, now), Step::Repair),
         ];
         let due = steps
             .into_iter()

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use palyra_bundle::store::{Accept, Change};
-use palyra_bundle::{AGENT, Store, Verified, platform};
+use palyra_bundle::{AGENT, Delivery, Store, Verified, platform};
 use palyra_types::limits::BUNDLE_FACTS;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ use super::services::Patience;
 use super::{Keys, names, refusal, trial};
 use crate::capability::{Builtin, Capability, long};
 use crate::jobs::long::Job;
-use crate::jobs::runner::Outcome;
+use crate::jobs::runner::{Outcome, Runner};
 use crate::root;
 
 const NAME_INPUT: &str = concat!(
@@ -72,7 +72,7 @@ pub(crate) fn run(builtin: Builtin, job: Job) -> BoxFuture<'static, Result<Value
         let Named { name } = job.input()?;
         check_name(&name)?;
         let (own, keys) = (name.clone(), job.runner.bundles.keys());
-        let (data, patience) = (job.runner.data.clone(), await_idle(&job, &name, None).await);
+        let (data, patience) = (job.runner.data.clone(), await_idle(&job, &name, false).await);
         let stop = root::Activate::none(&name, patience.left());
         let step = move |store: &Store, accept: Accept<'_>| match builtin {
             Builtin::BundleRollback => store.rollback(&own, &keys.read()?, &platform(), accept),
@@ -81,7 +81,7 @@ pub(crate) fn run(builtin: Builtin, job: Job) -> BoxFuture<'static, Result<Value
                 root::client::remove(&own).and_then(|()| store.remove(&own))
             }
         };
-        change(&job, &name, &patience, Box::new(step)).await
+        change(&job, &name, &patience, None, Box::new(step)).await
     }
     .boxed()
 }
@@ -103,6 +103,13 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
     let request: Request = job.input()?;
     let name = request.name.clone();
     check_name(&name)?;
+    let given = Some(&job.task.configuration).filter(|it| !it.is_empty());
+    // The parser's message could quote a secret.
+    let delivery = given.map(|it| serde_json::from_slice::<Delivery>(it)).transpose();
+    let delivery = delivery.map_err(|_| Outcome::rejected("bad_input", "the configuration is malformed"))?;
+    if let Some(it) = delivery.as_ref().filter(|it| !it.problem.is_empty()) {
+        return Err(Outcome::rejected("unconfigured", it.problem.clone()));
+    }
     // An earlier agent may have begun this job, whose trial this agent finishes first.
     drop(job.runner.bundles.turn.lock().await);
     if let Some(output) = result_of_trial(job, &name)? {
@@ -110,8 +117,14 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
         return Ok(output);
     }
     let fetched = fetch(job, &job.runner.bundles.store, request).await?;
-    let patience = await_idle(job, &name, Some(&fetched.verified)).await;
-    check_time(job, &fetched.verified)?;
+    let current = job.runner.bundles.store.current(&name).ok().flatten();
+    let is_current = current.is_some_and(|it| {
+        it.version == fetched.verified.version && delivery.iter().all(|new| new.config == it.config)
+    });
+    let patience = await_idle(job, &name, is_current).await;
+    if !is_current {
+        check_time(job, &fetched.verified)?;
+    }
     job.progress(DOWNLOADED, &format!("unpacking {}", fetched.verified.id()));
     let step = move |store: &Store, accept: Accept<'_>| {
         let new = &fetched.verified;
@@ -127,19 +140,36 @@ async fn install(job: &Job) -> Result<Value, Outcome> {
         }
         store.install(new, &platform(), &mut fetched.archive()?, accept)
     };
-    change(job, &name, &patience, Box::new(step)).await
+    change(job, &name, &patience, delivery, Box::new(step)).await
 }
 
-fn is_current(job: &Job, new: &Verified) -> bool {
-    let current = job.runner.bundles.store.current(&new.name).ok().flatten();
-    current.is_some_and(|it| it.version == new.version)
+/// Deletes the values of secrets that the machine may no longer have, and restarts their services without them.
+pub(crate) fn forget(runner: &Arc<Runner>, sources: Vec<String>) {
+    let runner = Arc::clone(runner);
+    tokio::spawn(async move {
+        let (store, _turn) = (&runner.bundles.store, runner.bundles.turn.lock().await);
+        let has = |name: &String| {
+            store
+                .report(name)
+                .is_ok_and(|it| sources.iter().any(|one| it.secrets.contains(one)))
+        };
+        for name in Vec::from_iter(names(store).filter(has)) {
+            // The agent goes on reporting a secret until the runner has deleted it, so the cluster asks again.
+            let deleted = root::client::forget(&name, &sources).await;
+            match deleted.and_then(|()| store.forget(&name, &sources)) {
+                Ok(_) => tracing::warn!("deleted secrets of {name}, which this machine may no longer have"),
+                Err(error) => tracing::error!("cannot delete secrets of {name}: {}", error.message),
+            }
+        }
+        drop(runner.reloads.refresh().await);
+    });
 }
 
-/// Waits while the bundle's services are busy, unless they run `new` already. The job can be cancelled meanwhile. The
-/// root runner waits again as it stops them, for the time that is left.
-async fn await_idle(job: &Job, name: &str, new: Option<&Verified>) -> Patience {
+/// Waits while the bundle's services are busy, unless nothing changes for them. The job can be cancelled meanwhile.
+/// The root runner waits again as it stops them, for the time that is left.
+async fn await_idle(job: &Job, name: &str, is_current: bool) -> Patience {
     let patience = Patience::new(&job.runner.data, Some(name));
-    if !new.is_some_and(|it| is_current(job, it)) {
+    if !is_current {
         patience.wait(|message| job.progress(DOWNLOADED, message)).await;
     }
     patience
@@ -148,7 +178,7 @@ async fn await_idle(job: &Job, name: &str, new: Option<&Verified>) -> Patience {
 /// Refuses a version whose trial cannot end before the job's deadline, which would undo it.
 fn check_time(job: &Job, new: &Verified) -> Result<(), Outcome> {
     let needed = new.trial.as_ref().map_or(0, |it| it.healthy_for_ms);
-    if job.task.deadline - Instant::now() >= Duration::from_millis(needed) || is_current(job, new) {
+    if job.task.deadline - Instant::now() >= Duration::from_millis(needed) {
         return Ok(());
     }
     let (id, needed) = (new.id(), palyra_types::duration(needed));
@@ -192,19 +222,35 @@ fn output_of(name: &str, change: &Change) -> Value {
 type Step = Box<dyn FnOnce(&Store, Accept<'_>) -> palyra_bundle::Result<Change> + Send>;
 
 /// Changes the store, offers the result, and returns the job's output.
-async fn change(job: &Job, name: &str, patience: &Patience, step: Step) -> Result<Value, Outcome> {
+async fn change(
+    job: &Job,
+    name: &str,
+    patience: &Patience,
+    delivery: Option<Delivery>,
+    step: Step,
+) -> Result<Value, Outcome> {
     let bundles = &job.runner.bundles;
     let _turn = bundles.turn.lock().await;
     job.commit();
     let (runner, own) = (Arc::clone(&job.runner), name.to_owned());
     let changed = blocking(move || {
-        let (store, mut offer) = (&runner.bundles.store, runner.bundles.shared().own.clone());
+        let store = &runner
+            .bundles
+            .store
+            .with_config(delivery.as_ref().map(|it| it.config.clone()));
+        let mut offer = runner.bundles.shared().own.clone();
         offer.reserve_others(store, &own);
         let had_tools = has_tools(store, &own);
         let mut accept = |new: &Verified, dir: &Path| {
             // The owner may have withdrawn a key during a long download.
             offer.keys.read()?.verify(new.head())?;
-            offer.add(new, dir).and_then(|_| root::client::install(new, dir))
+            let delivery = Delivery {
+                config: store.config_for(new)?,
+                ..delivery.clone().unwrap_or_default()
+            };
+            offer
+                .add(new, dir)
+                .and_then(|_| root::client::install(new, dir, delivery))
         };
         let old = store.current(&own).ok();
         let change = match step(store, &mut accept) {
@@ -224,7 +270,10 @@ async fn change(job: &Job, name: &str, patience: &Patience, step: Step) -> Resul
     let settled = trial::settle(&job.runner, name, Some(job), patience).await;
     let runner = Arc::clone(&job.runner);
     let _ = tokio::task::spawn_blocking(move || runner.bundles.collect()).await;
-    let change = change.map_err(|error| outcome(&error))?;
+    let mut change = change.map_err(|error| outcome(&error))?;
+    // The agent and the root runner have checked their files and units again.
+    change.changed |=
+        settled.is_ok() && result_of_trial(job, name).is_ok() && bundles.set_altered(name, false);
     match (result_of_trial(job, name), settled) {
         (Err(Outcome::Failed { code, message, .. }), Err(Outcome::Failed { message: more, .. })) => {
             return Err(Outcome::failed(&code, format!("{message}. But {more}")));

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use palyra_bundle::{CAPABILITIES_FILE, Error, Manifest, Result, Store, Verified, platform};
+use palyra_bundle::{CAPABILITIES_FILE, Error, Installed, Manifest, Result, Store, Verified, platform};
 use palyra_worker::config::Config;
 
 use super::{Keys, names, refusal};
@@ -43,6 +43,13 @@ pub fn reserved(name: &str) -> Option<&'static str> {
     RESERVED
         .into_iter()
         .find(|own| covers(own, name) || covers(name, own))
+}
+
+/// Tells a bundle's program where its settings are.
+pub(crate) fn give_settings(entry: &mut Capability, manifest: &Manifest, copy: &Installed) {
+    if let Action::Program(program) = &mut entry.action {
+        program.settings = (!manifest.settings.is_empty()).then(|| copy.settings_file());
+    }
 }
 
 fn unusable(manifest: &Manifest, why: &str) -> Error {
@@ -105,7 +112,12 @@ impl Offer {
             return Ok(Vec::new());
         };
         let verified = installed.check(&self.keys.read()?, &platform())?;
-        self.add(&verified, &installed.dir)
+        installed.check_settings(&verified)?;
+        let mut entries = self.add(&verified, &installed.dir)?;
+        entries
+            .iter_mut()
+            .for_each(|it| give_settings(it, &verified, &installed));
+        Ok(entries)
     }
 
     /// Adds a bundle whose files are in `dir`, and returns its capabilities and MCP servers.

@@ -51,6 +51,7 @@ pub(super) fn program(bundle: &Installed, service: &Service) -> Program {
         working_dir: Some(bundle.dir.clone()),
         env: Vec::new(),
         data_paths: service.data_paths.iter().map(PathBuf::from).collect(),
+        settings: None,
     }
 }
 

@@ -21,7 +21,7 @@ use crate::root::{self, Activate};
 /// The pause between two probes.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Finishes the changes that an earlier agent began. Call it before the first job.
+/// Finishes the changes that an earlier agent began, and then watches the files. Call it before the first job.
 pub(crate) fn resume(runner: &Arc<Runner>) {
     let (runner, turn) = (
         Arc::clone(runner),
@@ -38,6 +38,7 @@ pub(crate) fn resume(runner: &Arc<Runner>) {
             }
         }
         drop(turn);
+        super::drift::watch(runner).await;
     });
 }
 
@@ -119,8 +120,10 @@ async fn start_and_prove(runner: &Runner, tried: &Installed, patience: &Patience
 /// Makes the root runner run the services of the current version, and keep that version unless it is on trial.
 async fn activate(runner: &Runner, name: &str, repairs: bool, wait: Duration) -> palyra_bundle::Result<()> {
     let store = &runner.bundles.store;
-    let head = store.current(name)?.map(|it| it.head()).transpose()?;
+    let current = store.current(name)?;
+    let head = current.as_ref().map(Installed::head).transpose()?;
     let request = Activate {
+        config: current.map(|it| it.config.digest()).unwrap_or_default(),
         digest: head
             .filter(|it| it.manifest().needs_runner())
             .map(|it| it.manifest_digest()),

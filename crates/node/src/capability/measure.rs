@@ -53,6 +53,7 @@ pub(crate) fn capability(role: Role<'_>) -> Option<Capability> {
         interruptible: true,
         every: None,
         action: Action::Program(Program {
+            settings: None,
             path: std::env::current_exe().ok()?,
             args,
             working_dir: None,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use palyra_bundle::{Rule, is_value_name};
 use palyra_host::json;
 use regex_lite::Regex;
 use serde::Deserialize;
@@ -12,97 +13,16 @@ use serde_json::{Map, Value, json};
 
 use super::Program;
 
-/// The longest value, in bytes.
-const VALUE_MAX: usize = 1024;
-
 /// A capability's parameters, by name.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Params(BTreeMap<String, Param>);
-
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Param {
-    one_of: Option<Vec<String>>,
-    pattern: Option<String>,
-    min: Option<i64>,
-    max: Option<i64>,
-    default: Option<Value>,
-    description: Option<String>,
-}
-
-fn anchored(pattern: &str) -> String {
-    format!("^(?:{pattern})$")
-}
-
-impl Param {
-    fn schema(&self) -> Result<Value, String> {
-        let mut schema = match (&self.one_of, &self.pattern, self.min, self.max) {
-            (Some(all), None, None, None) if !all.is_empty() => json!({"type": "string", "enum": all}),
-            (None, Some(pattern), None, None) => {
-                // A pattern such as `a)|(b` is valid only with its anchors, which it would escape.
-                Regex::new(pattern).map_err(|error| format!("has an invalid pattern: {error}"))?;
-                json!({"type": "string", "pattern": anchored(pattern)})
-            }
-            (None, None, Some(min), Some(max)) if min <= max => {
-                json!({"type": "integer", "minimum": min, "maximum": max})
-            }
-            _ => {
-                return Err(
-                    "needs one rule: a list `one_of`, a `pattern`, or a range from `min` to `max`".to_owned(),
-                );
-            }
-        };
-        if let Some(default) = &self.default {
-            schema["default"] = self
-                .accept(default)
-                .map_err(|why| format!("has a default that {why}"))?;
-        }
-        if let Some(description) = &self.description {
-            schema["description"] = description.as_str().into();
-        }
-        Ok(schema)
-    }
-
-    /// Returns an allowed value in the parameter's own type. A command line gives numbers as text, and YAML gives text
-    /// as numbers, so both are accepted.
-    fn accept(&self, given: &Value) -> Result<Value, String> {
-        let text = json::number(given).or_else(|| given.as_str().map(str::to_owned));
-        let text = text.or_else(|| given.as_bool().map(|it| it.to_string()));
-        let text = text.filter(|it| it.len() <= VALUE_MAX && !it.contains(char::is_control));
-        let text = text.ok_or(format!(
-            "must be one line of at most {VALUE_MAX} bytes, or a number"
-        ))?;
-        let rule = match (&self.one_of, &self.pattern, self.min.zip(self.max)) {
-            (Some(all), ..) if all.contains(&text) => return Ok(text.into()),
-            (Some(all), ..) => format!("be one of: {}", all.join(", ")),
-            // JSON Schema counts 5.0 as an integer.
-            (_, _, Some((min, max))) => match text.strip_suffix(".0").unwrap_or(&text).parse::<i64>() {
-                Ok(number) if (min..=max).contains(&number) => return Ok(number.into()),
-                _ => format!("be a whole number from {min} to {max}"),
-            },
-            (_, Some(pattern), _) if !text.starts_with('-') => match Regex::new(&anchored(pattern)) {
-                Ok(whole) if whole.is_match(&text) => return Ok(text.into()),
-                _ => format!("match {pattern}"),
-            },
-            _ => "not start with -".to_owned(),
-        };
-        Err(format!("is {text:?}, and must {rule}"))
-    }
-}
+pub struct Params(BTreeMap<String, Rule>);
 
 /// The name in an argument of the form `{name}`.
 fn placeholder(argument: &str) -> Option<&str> {
     argument
         .strip_prefix('{')?
         .strip_suffix('}')
-        .filter(|name| is_name(name))
-}
-
-fn is_name(name: &str) -> bool {
-    name.starts_with(|it: char| it.is_ascii_alphabetic())
-        && name
-            .chars()
-            .all(|it| it.is_ascii_alphanumeric() || "_-".contains(it))
+        .filter(|name| is_value_name(name))
 }
 
 impl Params {
@@ -118,9 +38,13 @@ impl Params {
         let mut properties = Map::new();
         for (name, param) in &self.0 {
             let whole = format!("{{{name}}}");
-            if !is_name(name) {
+            if !is_value_name(name) {
                 return Err(format!(
                     "{name:?} is not a parameter's name: use letters, digits, _ and -"
+                ));
+            } else if param.kind.is_some() {
+                return Err(format!(
+                    "params.{name} cannot have a `type`; give it `one_of`, a `pattern`, or a range"
                 ));
             } else if args.iter().any(|it| *it != whole && it.contains(&whole)) {
                 return Err(format!(

@@ -356,6 +356,7 @@ pub(crate) fn take(agent: &mut Agent, message: wire::ServerMessage) -> std::resu
         Some(Heard::Attached(attached)) => agent.learn(&attached.endpoints),
         Some(Heard::Heartbeat(answer)) if !answer.endpoints.is_empty() => agent.learn(&answer.endpoints),
         Some(Heard::Rotate(rotate)) => agent.credentials.ask(&format!("an operator: {}", rotate.reason)),
+        Some(Heard::Forget(it)) => crate::bundles::jobs::forget(&agent.jobs.runner, it.sources),
         Some(Heard::Dial(dial)) => crate::streams::serve(agent, dial),
         Some(Heard::Worker(order)) => {
             if let Some(manager) = &mut agent.manager {

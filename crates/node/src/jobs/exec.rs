@@ -253,6 +253,7 @@ pub(crate) fn bundle_env(program: &Program) -> &'static [(&'static str, &'static
 pub(crate) fn command(program: &Program, dir: &Path, extra_env: &[(&str, &str)]) -> Command {
     let mut command = Command::new(&program.path);
     command.args(&program.args).env_clear();
+    command.envs(program.settings.iter().map(|file| ("PALYRA_SETTINGS", file)));
     for name in sys::ENVIRONMENT
         .iter()
         .copied()

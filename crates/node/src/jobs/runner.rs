@@ -59,6 +59,8 @@ pub(crate) struct Task {
     pub(crate) attempt: u32,
     pub(crate) output: Arc<Output>,
     pub(crate) files: Option<Box<palyra_proto::files::v1::JobFiles>>,
+    /// The settings and secrets of a deployment's job, as JSON; otherwise empty.
+    pub(crate) configuration: Vec<u8>,
 }
 
 /// A notification from a running job to the agent's main loop.

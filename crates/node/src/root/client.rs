@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use palyra_bundle::{Installed, Verified, platform};
+use palyra_bundle::{Delivery, Installed, Verified, platform};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -173,12 +173,15 @@ async fn follow(
 }
 
 /// Gives the runner its own copy of a bundle whose files are in `dir`, if it needs one. Blocks.
-pub(crate) fn install(bundle: &Verified, dir: &Path) -> palyra_bundle::Result<()> {
+pub(crate) fn install(bundle: &Verified, dir: &Path, delivery: Delivery) -> palyra_bundle::Result<()> {
     if !bundle.needs_runner() {
         return Ok(());
     }
     let (head, archive) = (bundle.head().encode(), bundle.archive_for(&platform())?);
-    let request = Request::Install(head.len() as u64);
+    let request = match delivery.config.is_empty() {
+        true => Request::Install(head.len() as u64),
+        false => Request::Deploy(head.len() as u64, delivery),
+    };
     Handle::current().block_on(exchange(&request, async |stream| {
         stream.write_all(&head).await?;
         for file in &archive.files {
@@ -195,6 +198,25 @@ pub(crate) async fn activate(data: &Path, request: Activate) -> palyra_bundle::R
         return Ok(());
     }
     response(send(&Request::Activate(request)).await).await
+}
+
+/// Makes the runner delete the values of secrets.
+pub(crate) async fn forget(name: &str, sources: &[String]) -> palyra_bundle::Result<()> {
+    response(send(&Request::Forget(name.to_owned(), sources.to_vec())).await).await
+}
+
+/// The runner's copy of the agent's `own`, if it needs one. The inner value is `None` if that is missing.
+pub(crate) fn counterpart(data: &Path, own: &Installed) -> Option<Option<Installed>> {
+    let is_needed = Settings::of(data).is_some() && own.head().is_ok_and(|it| it.manifest().needs_runner());
+    is_needed.then(|| copies(&own.name).into_iter().find(|it| it.digest == own.digest))
+}
+
+/// Whether the units of the runner's copy are as the runner wrote them. Blocks.
+pub(crate) fn has_units(copy: &Installed) -> bool {
+    #[cfg(target_os = "linux")]
+    return super::units::are_intact(copy);
+    #[cfg(not(target_os = "linux"))]
+    copy.head().is_ok()
 }
 
 /// Removes the runner's copies of a bundle, if it has any. Blocks.

@@ -11,12 +11,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use palyra_bundle::{
-    AGENT, CAPABILITIES_FILE, Error, Failure, HEAD_MAX, Head, KEYS, KEYS_FILE, Trust, Verified, code,
-    platform,
+    AGENT, CAPABILITIES_FILE, Delivery, Error, Failure, HEAD_MAX, Head, KEYS, KEYS_FILE, Trust, Verified,
+    code, platform,
 };
 use palyra_host::files::{self, Folder, Mode};
 
-use super::{Activate, Request, STORE, Settings, serve, store, units};
+use super::{Activate, Request, STORE, Settings, secrets, serve, store, units};
 use crate::bundles::explain;
 use crate::capability::{self, Action};
 use crate::sys::protected::check_owner;
@@ -36,44 +36,54 @@ fn with_list(
         .map_err(|error| explain(&error))
 }
 
-/// Makes one change to the store at a time, and then deletes the versions that no job or service uses.
-fn change(step: impl FnOnce() -> Result<String, String>) -> Result<(), String> {
+/// Makes one change to the store at a time, and then deletes the versions and secrets that nothing uses.
+fn change(name: &str, step: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    palyra_bundle::check_name(name)?;
     let lock = fs::create_dir_all(STORE)
         .and_then(|()| files::open_append(&Path::new(STORE).join(".lock"), Folder::Any));
     let _turn = lock
         .and_then(|it| it.lock().map(|()| it))
         .map_err(|error| format!("{STORE}: {error}"))?;
-    let name = step()?;
-    store().collect(&name, &|dir| {
-        units::uses(&name, dir) || File::open(dir).is_ok_and(|it| it.try_lock().is_err())
-    });
-    Ok(())
+    let done = step();
+    let is_used =
+        |path: &Path| units::uses(name, path) || File::open(path).is_ok_and(|it| it.try_lock().is_err());
+    store().collect(name, &is_used);
+    secrets::collect(name, &is_used);
+    done
 }
 
-pub(super) fn install(settings: &Settings, head_size: u64, from: &mut dyn Read) -> Result<(), String> {
+pub(super) fn install(
+    settings: &Settings,
+    head_size: u64,
+    delivery: &Delivery,
+    from: &mut dyn Read,
+) -> Result<(), String> {
     let mut head = Vec::new();
     from.take(head_size.min(HEAD_MAX))
         .read_to_end(&mut head)
         .map_err(|error| error.to_string())?;
-    change(|| {
-        let new = match Head::decode(&head) {
+    let head = Head::decode(&head).map_err(|error| explain(&error))?;
+    change(&head.manifest().name.clone(), || {
+        let new = match head.manifest().services.is_empty() {
             // Services run without privileges, so they need only their own grant.
-            Ok(head) if !head.manifest().services.is_empty() => {
-                with_list(settings, |trust| trust.verify(&head))?
-            }
-            head => verify(settings, head)?,
+            false => with_list(settings, |trust| trust.verify(&head))?,
+            true => verify(settings, Ok(head))?,
         };
         let mut accept = |new: &Verified, dir: &Path| match new.name.as_str() {
             KEYS => replace_keys(&settings.trusted_keys, new, dir),
             AGENT => try_runner(&dir.join(AGENT))
                 .map_err(|why| unusable(format!("it does not work as the runner: {why}"))),
-            _ => check_definitions(settings, new, dir).map_err(unusable),
+            // The store has checked the configuration by now.
+            _ => check_definitions(settings, new, dir)
+                .and_then(|()| secrets::save(&new.name, &delivery.config, &delivery.values))
+                .map_err(unusable),
         };
         store()
+            .with_config(Some(delivery.config.clone()))
             .import(&new, &platform(), from, &mut accept)
             .map_err(|error| explain(&error))?;
         tracing::info!("installed {}", new.id());
-        Ok(new.name.clone())
+        Ok(())
     })
 }
 
@@ -129,39 +139,60 @@ pub(super) fn activate(settings: &Settings, request: &Activate) -> Result<(), St
     let Activate {
         name,
         digest,
+        config,
         is_healthy,
         ..
     } = request;
     let is_wanted = |it: &palyra_bundle::Installed| Some(&it.digest) == digest.as_ref();
     let current = || {
-        match store().trial(name)?.map(|it| is_wanted(&it)) {
+        match store()
+            .trial(name)?
+            .map(|it| is_wanted(&it) && it.config.digest() == *config)
+        {
             Some(false) => drop(store().end_trial(name, Some(Failure::cancelled()))?),
             Some(true) if *is_healthy => drop(store().end_trial(name, None)?),
             _ => {}
         }
         store().current(name)
     };
-    change(
-        || match current().map_err(|error| explain(&error))?.filter(is_wanted) {
+    change(name, || {
+        match current().map_err(|error| explain(&error))?.filter(is_wanted) {
             None if digest.is_some() => Err(format!(
                 "the root runner lacks this version of {name}; install it again"
             )),
-            copy => units::install(settings, request, copy.as_ref()).map(|()| name.clone()),
-        },
-    )
+            copy => units::install(settings, request, copy.as_ref()),
+        }
+    })
+}
+
+/// Restarts the services without these secrets, at once. An application's lock must not keep a value on the machine.
+pub(super) fn forget(settings: &Settings, name: &str, sources: &[String]) -> Result<(), String> {
+    change(name, || {
+        let change = store().forget(name, sources).map_err(|error| explain(&error))?;
+        let installed = units::install(
+            settings,
+            &Activate::none(name, Duration::ZERO),
+            change.current.as_ref(),
+        );
+        // A service may refuse to start without its secret.
+        let is_used = |source: &String| units::uses(name, &secrets::file(name, source));
+        installed.or_else(|why| {
+            if sources.iter().any(is_used) {
+                Err(why)
+            } else {
+                Ok(())
+            }
+        })
+    })
 }
 
 pub(super) fn remove(settings: &Settings, name: &str) -> Result<(), String> {
-    palyra_bundle::check_name(name)?;
     if [AGENT, KEYS].contains(&name) {
         return Err(format!("{name} cannot be removed; install a newer version"));
     }
-    change(|| {
+    change(name, || {
         units::install(settings, &Activate::none(name, Duration::ZERO), None)?;
-        store()
-            .remove(name)
-            .map(|_| name.to_owned())
-            .map_err(|error| explain(&error))
+        store().remove(name).map(drop).map_err(|error| explain(&error))
     })
 }
 

@@ -12,12 +12,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_bundle::{AGENT, CAPABILITIES_FILE, Version};
+use palyra_bundle::{AGENT, CAPABILITIES_FILE, Delivery, Version};
 use palyra_worker::output::Output;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{DEFINITIONS, JOBS, Request, Run, SOCKET, Settings, copies, copy_of, import, job_file};
+use crate::bundles::offer::give_settings;
 use crate::capability::{self, Action, Capability, MAX_OUTPUT};
 use crate::jobs::exec;
 use crate::jobs::runner::{Outcome, Stop, deadline_in};
@@ -114,7 +115,9 @@ async fn respond(stream: &UnixStream) -> std::result::Result<Outcome, String> {
             )
             .map_err(unwritable)?;
         }
-        Request::Install(size) => import::install(&settings, size, &mut from)?,
+        Request::Install(size) => import::install(&settings, size, &Delivery::default(), &mut from)?,
+        Request::Deploy(size, delivery) => import::install(&settings, size, &delivery, &mut from)?,
+        Request::Forget(name, sources) => import::forget(&settings, &name, &sources)?,
         Request::Remove(name) => import::remove(&settings, &name)?,
         Request::Activate(request) => {
             // It may wait for a lock, which needs the runtime's timers.
@@ -142,11 +145,12 @@ fn claim(path: &Path) -> io::Result<File> {
 /// Finds a definition. The second value keeps its bundle's files from being deleted.
 fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, Option<File>), String> {
     let (mut files, mut pin, mut ignored) = (settings.files(), None, String::new());
+    let mut source = None;
     if let Some(bundle) = &request.bundle {
         let copy = copy_of(bundle)?;
         pin = File::open(&copy.dir).ok().filter(|it| it.lock_shared().is_ok());
-        import::verify(settings, copy.head())?;
         files = vec![copy.dir.join(CAPABILITIES_FILE)];
+        source = Some((import::verify(settings, copy.head())?, copy));
     }
     files.retain(|file| {
         check_owner(file, "root")
@@ -158,7 +162,10 @@ fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, 
         all.into_iter().find(|it| it.name == *name),
         faults.into_iter().find(|it| it.name == *name),
     ) {
-        (Some(found), _) => Ok((found, pin)),
+        (Some(mut found), _) => {
+            source.inspect(|(manifest, copy)| give_settings(&mut found, manifest, copy));
+            Ok((found, pin))
+        }
         (None, Some(fault)) => Err(fault.error.message),
         (None, None) => Err(format!(
             "the root runner has no definition of {name} in {DEFINITIONS}{ignored}"

@@ -13,7 +13,7 @@ use palyra_host::files::{self, Folder, Mode};
 use tokio::runtime::Handle;
 
 use super::serve::PATH;
-use super::{Activate, Settings, UNITS};
+use super::{Activate, Settings, UNITS, secrets};
 use crate::bundles::explain;
 use crate::bundles::services::{DIRECTORY, Patience, label, unit};
 use crate::capability::look_up;
@@ -46,7 +46,12 @@ pub(super) fn check(service: &Service, dir: &Path) -> Result<(), String> {
     }
 }
 
-fn text(settings: &Settings, bundle: &Installed, service: &Service) -> Result<String, String> {
+fn text(
+    settings: &Settings,
+    bundle: &Installed,
+    has_settings: bool,
+    service: &Service,
+) -> Result<String, String> {
     let quote = |word: &str| systemd_quote(word.as_ref());
     let program = systemd_quote(program(service, &bundle.dir)?.as_os_str());
     let command = Vec::from_iter(
@@ -64,21 +69,52 @@ fn text(settings: &Settings, bundle: &Installed, service: &Service) -> Result<St
         .env
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
-        .chain(own);
+        .chain(own)
+        .chain(has_settings.then(|| format!("PALYRA_SETTINGS={}", bundle.settings_file().display())));
     // Only a command line expands variables, so only there is a dollar sign doubled.
     let variables = Vec::from_iter(variables.map(|it| quote(&it).replace("$$", "$"))).join(" ");
     let (dir, groups) = (bundle.dir.display(), service.groups.join(" "));
     let hidden = quote(&format!("-{}", settings.data_dir.display()));
-    Ok(format!(
-        "# Made by the Palyra root runner, which replaces this file. Use `systemctl edit` for your own settings.\n\
-         [Unit]\nDescription={name} {version}: {}\nAfter=network.target\nStartLimitIntervalSec=0\n\n\
-         [Service]\nType=exec\nExecStart={command}\nWorkingDirectory={dir}\nEnvironment={variables}\n\
+    let credential = |it: &String| {
+        let file = secrets::file(name, bundle.config.secrets.get(it)?);
+        Some(format!("LoadCredential={it}:{}\n", file.display()))
+    };
+    let (credentials, config) = (
+        String::from_iter(service.secrets.iter().filter_map(credential)),
+        bundle.config.digest(),
+    );
+    Ok(sealed(&format!(
+        "[Unit]\nDescription={name} {version}: {}\nAfter=network.target\nStartLimitIntervalSec=0\n\n\
+         [Service]\nType=exec\nExecStart={command}\nWorkingDirectory={dir}\nX-Configuration={config}\n\
+         Environment={variables}\n{credentials}\
          DynamicUser=yes\nSupplementaryGroups={groups}\nStateDirectory={DIRECTORY}/{label}\nStateDirectoryMode=0700\n\
          RuntimeDirectory={DIRECTORY}/{label}\nInaccessiblePaths={hidden}\nSyslogIdentifier={label}\n\
          Restart=always\nRestartSec=2s\nTimeoutStopSec=30s\n\n\
          [Install]\nWantedBy=multi-user.target\n",
         service.name
-    ))
+    )))
+}
+
+/// Puts a comment with the digest of a unit's settings before them, so that the agent can notice an edit.
+fn sealed(settings: &str) -> String {
+    format!(
+        "# Made by the Palyra root runner, which replaces this file. Use `systemctl edit` for your own settings.\n\
+         # {}\n{settings}",
+        palyra_bundle::digest(settings.as_bytes())
+    )
+}
+
+/// Whether each service of `copy` has a unit that nobody has edited. It may be from an earlier release of the runner.
+pub(super) fn are_intact(copy: &Installed) -> bool {
+    let present = present(&copy.name);
+    let is_intact = |service: &Service| {
+        let text = present.get(&unit(&label(&copy.name, &service.name)));
+        text.is_some_and(|text| {
+            runs(text, copy) && text.splitn(3, '\n').nth(2).map(sealed).as_ref() == Some(text)
+        })
+    };
+    copy.head()
+        .is_ok_and(|head| head.manifest().services.iter().all(is_intact))
 }
 
 /// The names and texts of the bundle's present units.
@@ -92,13 +128,17 @@ fn present(bundle: &str) -> BTreeMap<String, String> {
     names.map(|name| (name.clone(), read(&name))).collect()
 }
 
-fn runs(text: &str, dir: &Path) -> bool {
-    text.contains(&format!("\nWorkingDirectory={}\n", dir.display()))
+fn runs(text: &str, copy: &Installed) -> bool {
+    let (dir, config) = (copy.dir.display(), copy.config.digest());
+    text.contains(&format!("\nWorkingDirectory={dir}\nX-Configuration={config}\n"))
 }
 
-/// Whether a unit of the bundle runs the files in `dir`.
-pub(super) fn uses(bundle: &str, dir: &Path) -> bool {
-    present(bundle).iter().any(|(_, text)| runs(text, dir))
+/// Whether a unit of the bundle needs this directory, settings file or secret.
+pub(super) fn uses(bundle: &str, path: &Path) -> bool {
+    let ends = ['\n', '"'].map(|end| format!("{}{end}", path.display()));
+    present(bundle)
+        .values()
+        .any(|text| ends.iter().any(|it| text.contains(it)))
 }
 
 fn systemctl(verb: &str, units: &[&str]) -> Result<String, String> {
@@ -120,15 +160,16 @@ pub(super) fn install(
 ) -> Result<(), String> {
     let (present, mut wanted) = (present(&request.name), BTreeMap::new());
     if let Some(copy) = copy {
-        for service in &copy.head().map_err(|error| explain(&error))?.manifest().services {
+        let head = copy.head().map_err(|error| explain(&error))?;
+        for service in &head.manifest().services {
             wanted.insert(
                 unit(&label(&copy.name, &service.name)),
-                text(settings, copy, service)?,
+                text(settings, copy, !head.manifest().settings.is_empty(), service)?,
             );
         }
     }
     let is_right = |name: &str| match (present.get(name), wanted.get(name), copy) {
-        (Some(old), Some(new), Some(copy)) => old == new || (!request.repairs && runs(old, &copy.dir)),
+        (Some(old), Some(new), Some(copy)) => old == new || (!request.repairs && runs(old, copy)),
         _ => false,
     };
     let outdated = Vec::from_iter(present.keys().map(String::as_str).filter(|it| !is_right(it)));
@@ -194,6 +235,7 @@ mod tests {
             version: "4.2".parse().unwrap(),
             digest: String::new(),
             dir: "/store/till/4.2_1".into(),
+            config: palyra_bundle::Config::default(),
         };
         let service = Service {
             name: "web".to_owned(),
@@ -204,7 +246,7 @@ mod tests {
             env: [("PRICE".to_owned(), "$$5 100%\" User=root".to_owned())].into(),
             ..Service::default()
         };
-        let text = text(&settings, &bundle, &service).unwrap();
+        let text = text(&settings, &bundle, false, &service).unwrap();
         for line in [
             r#"ExecStart="/bin/sh" ";" "+/bin/id" "a\" \"b\\" "%%h $$HOME""#,
             r#"Environment="PRICE=$$5 100%%\" User=root" "PALYRA_BUNDLE_VERSION=4.2""#,

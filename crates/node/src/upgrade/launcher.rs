@@ -226,6 +226,7 @@ fn child(
     lock: &DirLock,
 ) -> std::result::Result<Command, String> {
     let plain = Program {
+        settings: None,
         path: program.to_owned(),
         args: Vec::new(),
         working_dir: None,

@@ -229,7 +229,11 @@ pub(super) async fn upgrade_runner(job: &Job, data: &DataDir, trial: &Trial) -> 
         let installed = store
             .current(AGENT)?
             .ok_or_else(|| unusable("its files are gone"))?;
-        root::client::install(&keys.read()?.verify(&installed.head()?)?, &installed.dir)
+        root::client::install(
+            &keys.read()?.verify(&installed.head()?)?,
+            &installed.dir,
+            Default::default(),
+        )
     };
     blocking(move || step().map_err(|error| error.at("was refused by the root runner"))).await
 }

@@ -67,9 +67,33 @@ pub struct Content {
     /// The oldest version of the agent that can install the bundle; empty if all can. Needs feature level 6.
     #[prost(string, tag = "8")]
     pub oldest_agent: String,
+    /// The rules of its settings, as JSON; empty if it has none. Needs feature level 6.
+    #[prost(string, tag = "9")]
+    pub settings: String,
+    /// The names of the credentials that its services use. Needs feature level 6.
+    #[prost(string, repeated, tag = "10")]
+    pub secrets: Vec<String>,
 }
 
 impl Content {
+    /// The input of the job that installs this version. An approver reads it, so the name and the version come first.
+    #[must_use]
+    pub fn install_input(&self) -> String {
+        let (Content { name, version, .. }, Part { digest, size, .. }) = (self, &self.head);
+        format!(r#"{{"name":{name:?},"version":{version:?},"head":{{"digest":"{digest}","size":{size}}}}}"#)
+    }
+
+    /// Whether the bundle declares this capability, or an MCP server that may offer it.
+    #[must_use]
+    pub fn declares(&self, capability: &str) -> bool {
+        self.capabilities
+            .iter()
+            .any(|declared| match declared.strip_suffix('*') {
+                Some(server) => capability.starts_with(server),
+                None => declared == capability,
+            })
+    }
+
     /// `NAME@VERSION`, which is also the id of the holder of the blobs.
     #[must_use]
     pub fn label(&self) -> String {
@@ -141,7 +165,9 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
     else {
         return 0;
     };
-    crate::Feature::BundleUsers.level_if(!push.content.oldest_agent.is_empty())
+    let it = &push.content;
+    crate::Feature::BundleUsers
+        .level_if(!(it.oldest_agent.is_empty() && it.settings.is_empty() && it.secrets.is_empty()))
 }
 
 /// One version of a bundle.

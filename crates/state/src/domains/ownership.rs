@@ -44,6 +44,8 @@ pub enum Kind {
     Schedule = 10,
     /// A receiver of notifications.
     Receiver = 11,
+    /// A deployment.
+    Deployment = 12,
 }
 
 named!(Kind);

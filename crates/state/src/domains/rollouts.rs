@@ -20,6 +20,7 @@ mod progress;
 mod prune;
 mod release;
 mod rules;
+mod standing;
 mod store;
 mod sweep;
 mod target;
@@ -39,6 +40,8 @@ pub(crate) use progress::{expire_for, on_allowed, pause_for};
 pub use prune::next_to_prune;
 pub use release::{Readiness, readiness};
 pub(crate) use rules::{apply, stop_for};
+pub use standing::{Finding, NEVER, Repair, Standing};
+pub(crate) use standing::{hold, resume_standing, retry_standing, start_standing};
 pub use store::{
     all, batch, by_id_prefix, by_name, input, lacks_only_absent_nodes, next_due, open, output, queued,
     rollout, selection, target, targets, totals,
@@ -193,6 +196,9 @@ pub struct Rollout {
     /// See [`Start::previous`].
     #[prost(message, optional, tag = "47")]
     pub previous: Option<Id>,
+    /// Set if the rollout belongs to a revision of a deployment.
+    #[prost(message, optional, boxed, tag = "48")]
+    pub standing: Option<Box<Standing>>,
 }
 
 impl Rollout {

@@ -1,4 +1,5 @@
-//! The vault: [`Secret`]s that the egress proxy injects into requests, and rotation of the key encryption key (KEK).
+//! The vault: [`Secret`]s that the egress proxy injects into requests or that services get, and rotation of the key
+//! encryption key (KEK).
 //!
 //! The state holds no plaintext value or key; replicas encrypt them before proposing. Invariants: a version's scope
 //! never changes, so its value is never sent to other hosts; a run gets only the secrets and hosts that its approval
@@ -7,6 +8,7 @@
 mod keys;
 mod rekey;
 mod rules;
+mod services;
 
 pub use crate::commands::vault::{Action, Command};
 pub use keys::{
@@ -14,6 +16,8 @@ pub use keys::{
     sealed,
 };
 pub(crate) use rules::apply;
+pub use services::{ServiceScope, guarded, has_all, may_hold, secrets_of_bundle};
+pub(crate) use services::{check_labelling, field_level};
 
 use bytes::Bytes;
 
@@ -43,6 +47,9 @@ pub struct SecretScope {
     /// Whether the secret may be sent over `http://`.
     #[prost(bool, tag = "5")]
     pub plain: bool,
+    /// Set for a secret of a service, whose other fields are empty. Needs feature level 6.
+    #[prost(message, optional, tag = "6")]
+    pub service: Option<ServiceScope>,
 }
 
 /// One version of a secret. The ciphertext is stored in [`SECRET_VALUES`].
@@ -102,9 +109,20 @@ impl Secret {
             .filter(|version| version.destroyed_at == 0)
     }
 
-    /// The tools under which [`SECRETS_OF_TOOLS`] indexes the secret.
-    pub(crate) fn tools(&self) -> &[String] {
+    fn tools(&self) -> &[String] {
         self.live().map_or(&[], |version| &version.binding.tools)
+    }
+
+    /// The scope of a secret of a service. It also holds while the current version is destroyed.
+    #[must_use]
+    pub fn service(&self) -> Option<&ServiceScope> {
+        self.version(self.current)?.binding.service.as_ref()
+    }
+
+    /// The keys under which [`SECRETS_OF_TOOLS`] indexes the secret: its tools, or its bundle and labels.
+    pub(crate) fn keys(&self) -> Vec<String> {
+        self.service()
+            .map_or_else(|| self.tools().to_vec(), ServiceScope::keys)
     }
 }
 

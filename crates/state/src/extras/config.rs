@@ -17,7 +17,8 @@ use crate::ids::{Digest, Id};
 use crate::ownership::Kind;
 use crate::read::Read;
 use crate::{
-    approvals, egress, identity, models, nodes, notify, pairing, policy, schedules, tables, workers,
+    approvals, deployments, egress, identity, models, nodes, notify, pairing, policy, schedules, tables,
+    workers,
 };
 
 /// The maximum number of steps in one entry, which bounds how long the entry delays others.
@@ -66,7 +67,7 @@ pub struct Step {
     /// The command to run.
     #[prost(
         oneof = "Change",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29"
     )]
     pub change: Option<Change>,
 }
@@ -114,6 +115,8 @@ changes! {
     25 RemoveSchedule schedules::Remove;
     26 SetReceiver notify::Set;
     27 RemoveReceiver notify::Remove;
+    28 SetDeployment deployments::Set;
+    29 RemoveDeployment deployments::Remove;
 }
 
 /// The enrolment key with this name, unless it is revoked.
@@ -151,6 +154,7 @@ pub fn version(r: &dyn Read, kind: Kind, name: &str) -> Digest {
             lines.collect::<String>().into_bytes()
         }),
         Kind::Schedule => schedules::schedule(r, name).map(|it| number(it.revision)),
+        Kind::Deployment => deployments::deployment(r, name).map(|it| it.latest_rollout.to_bytes().to_vec()),
         Kind::Receiver => notify::receiver(r, name).map(|it| {
             let numbers = [it.serial, it.secret_index, it.is_suspended.into()]
                 .map(number)
@@ -182,5 +186,7 @@ pub(super) fn field_level(command: &crate::Command) -> u32 {
         return 0;
     };
     let changes = apply.steps.iter().filter_map(|it| it.change.as_ref());
-    changes.map(|it| it.command().feature_level()).max().unwrap_or(0)
+    let has_deployment = apply.steps.iter().any(|it| it.kind() == Kind::Deployment);
+    let levels = changes.map(|it| it.command().feature_level());
+    levels.fold(crate::Feature::Deployments.level_if(has_deployment), u32::max)
 }

@@ -28,8 +28,8 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
                 values.insert(SECRET_VALUES.key((secret.serial, version.number)).split_off(1));
             }
         }
-        for tool in secret.tools() {
-            listed.insert(SECRETS_OF_TOOLS.key((Text(tool), name)).split_off(1));
+        for key in secret.keys() {
+            listed.insert(SECRETS_OF_TOOLS.key((Text(&key), name)).split_off(1));
         }
     }
     findings.equal(

@@ -379,6 +379,7 @@ commands! {
         8 Resume(_) "rollouts.resume" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
         9 Cancel(_) "rollouts.cancel" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
         10 Retry(_) "rollouts.retry" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
+        11 Repair(_) "rollouts.repair" 6 Never, Need::Replica, NO_ENUMS;
     }
     29 Memory memory {
         1 Remember(_) "memory.remember" 5 Always, Need::Role(Role::Operator), NO_ENUMS;
@@ -432,5 +433,12 @@ commands! {
         2 Cut(_) "ports.cut" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
         // Not deduplicated, because it skips the connections that have ended.
         3 Abandon(_) "ports.abandon" 6 Never, Need::Replica, NO_ENUMS;
+    }
+    37 Deployments deployments {
+        1 Set(_) "deployments.set" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+        2 Pause(_) "deployments.pause" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+        3 Resume(_) "deployments.resume" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+        4 Retry(_) "deployments.retry" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
+        5 Remove(_) "deployments.remove" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
     }
 }

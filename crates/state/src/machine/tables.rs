@@ -351,6 +351,8 @@ tables! {
     0xDD CONNECTIONS "connections": crate::ports::Connection;
     /// Open byte streams, by (replica, id).
     0xDE CONNECTIONS_AT "connections_at": Present;
+    /// Deployments by name.
+    0xDF DEPLOYMENTS "deployments": crate::deployments::Deployment;
     /// Enrolment keys by id.
     0xE0 ENROLMENT_KEYS "enrolment_keys": pairing::EnrolmentKey;
     /// The trusted devices that keys admitted, by (key id, device id).
@@ -359,6 +361,8 @@ tables! {
     0xE2 KEYS_REVOKING "keys_revoking": Present;
     /// Ephemeral devices, and their bans, by (time of the next check, device id).
     0xE3 EPHEMERAL_DUE "ephemeral_due": Present;
+    /// Revisions by (deployment, number).
+    0xE4 REVISIONS "deployment_revisions": crate::deployments::Revision;
     /// Silences of health checks, by id.
     0xE5 SILENCES "silences": crate::health::SilenceRecord;
     /// Ids of the nodes with a health check that is not `ok`.

@@ -127,6 +127,7 @@ pub(super) const KINDS: &[Kind] = kinds! {
     labels => "labels", "node": &[], "Operator labels, by the name of the node. A node keeps its other labels.";
     schedules => "schedule", "name": SCHEDULE, "Schedules, by name. Each has one job, run, rollout or task.";
     notifications => "receiver", "name": RECEIVER, "Receivers of notifications and audit exports, by name.";
+    deployments => "deployment", "name": DEPLOYMENT, "The bundles that machines keep, by the name of the deployment.";
 };
 
 const ACCESS: &[Field] = fields! {
@@ -307,6 +308,30 @@ const ROLLOUT: &[Field] = fields! {
     until => "until_ms": Limit, "How long nodes may wait for their turn.";
     follow_selector: Flag, "Also run on nodes that match later.";
     silence_timeout => "silence_ms": Limit, "A node that disconnects after its job fails after this long.";
+};
+
+const DEPLOYMENT: &[Field] = fields! {
+    #[required] bundle: Text, "The bundle and its version, such as `till@4.2`. It must have been pushed.";
+    selector => "rollout.selector": Text, "Select nodes by label, such as `role=till`.";
+    all => "rollout.all": Flag, "Select all nodes.";
+    waves => "rollout.waves": List, "The cumulative sizes of the waves. Without it, 1 and 25%.";
+    soak => "rollout.soak_ms": Time, "The wait after each wave.";
+    check => "rollout.check": Text, "A capability that must succeed on each node after its job.";
+    max_failures => "rollout.max_failures": Text, "Pause above this number or percentage of failures.";
+    max_in_flight => "rollout.max_in_flight": Positive, "The most nodes at a time.";
+    per_label => "rollout.per_label": Text, "The most nodes at a time for each value of a label, such as `site=1`.";
+    window => "rollout.window": Text, "The time of day at which jobs may start, such as 22:00-05:00.";
+    zone => "rollout.zone": Text, "The time zone of the window.";
+    deadline => "rollout.timeout_ms": Limit, "The time limit of each job.";
+    silence_timeout => "rollout.silence_ms": Limit, "A node that disconnects after its job fails after this long.";
+    settings: Labels, "The settings of all nodes. Every operator and viewer can read them.";
+    overrides: Tables(OVERRIDE), "The settings of some nodes. Those by label apply in order, and then those by node.";
+};
+
+const OVERRIDE: &[Field] = fields! {
+    labels: Labels, "The operator labels that a node must all have.";
+    node: Text, "The name of one node, in place of labels.";
+    #[required] settings: Labels, "The settings.";
 };
 
 const TASK: &[Field] = fields! {

@@ -107,6 +107,7 @@ pub(crate) async fn revoke(global: &Global, client: &Client, revoke: Revoke) -> 
         device,
         index: answer.index,
         stopped_schedules: answer.stopped_schedules,
+        secrets_to_rotate: answer.secrets_to_rotate,
         source: answer.write.into(),
     };
     end.follow(global, client, &revoke.waiting).await
@@ -125,6 +126,7 @@ pub(crate) async fn revocation(global: &Global, client: &Client, ask: Revocation
         device: answer.device.unwrap_or_default(),
         index: 0,
         stopped_schedules: Vec::new(),
+        secrets_to_rotate: Vec::new(),
         source: answer.read.into(),
     };
     end.follow(global, client, &ask.waiting).await
@@ -149,6 +151,7 @@ pub(crate) async fn remove(global: &Global, client: &Client, remove: Remove) -> 
         device,
         index: answer.index,
         stopped_schedules: answer.stopped_schedules,
+        secrets_to_rotate: answer.secrets_to_rotate,
         source: answer.write.into(),
     };
     end.follow(global, client, &remove.waiting).await
@@ -213,6 +216,7 @@ struct Revoked {
     device: DeviceInfo,
     index: u64,
     stopped_schedules: Vec<String>,
+    secrets_to_rotate: Vec<String>,
     source: Source,
 }
 
@@ -278,8 +282,10 @@ impl Revoked {
             pending: &pending,
             replicas: last.replicas.iter().map(ReplicaView::from).collect(),
             stopped_schedules: &self.stopped_schedules,
+            secrets_to_rotate: &self.secrets_to_rotate,
         };
         let stopped = ("stopped schedules", self.stopped_schedules.join(", "));
+        let secrets = ("rotate secrets", self.secrets_to_rotate.join(", "));
         let state = if last.complete {
             "every replica now rejects it".to_owned()
         } else {
@@ -290,9 +296,11 @@ impl Revoked {
         };
         if last.complete && global.out().format.is_table() {
             let (id, name) = (&self.device.id, &self.device.name);
-            return global
-                .out()
-                .write(&facts(&[(self.did, format!("{name} ({id}): {state}")), stopped]));
+            return global.out().write(&facts(&[
+                (self.did, format!("{name} ({id}): {state}")),
+                stopped,
+                secrets,
+            ]));
         }
         let facts = [
             (self.did, self.device.id.clone()),
@@ -301,6 +309,7 @@ impl Revoked {
             ("enforced by", replicas(&enforced)),
             ("pending at", replicas(&pending)),
             stopped,
+            secrets,
         ];
         global.out().one(&view, self.source, &facts)?;
         if last.complete || no_wait {
@@ -367,6 +376,8 @@ struct RevokedView<'a> {
     pending: &'a [u64],
     replicas: Vec<ReplicaView>,
     stopped_schedules: &'a [String],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    secrets_to_rotate: &'a [String],
 }
 
 view! {

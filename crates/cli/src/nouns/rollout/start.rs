@@ -272,7 +272,7 @@ fn check_name(typed: &str) -> Result {
 }
 
 /// Resolves the zone `local` to its IANA name, because a replica does not know this machine's zone.
-fn zone_name(typed: String) -> Result<String> {
+pub(crate) fn zone_name(typed: String) -> Result<String> {
     if !typed.eq_ignore_ascii_case("local") {
         return Ok(typed);
     }

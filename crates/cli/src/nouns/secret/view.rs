@@ -30,9 +30,22 @@ view! {
         header: String,
         tools: Vec<String>,
         plain: bool,
+        #[serde(skip_serializing_if = "Option::is_none", serialize_with = "palyra_output::wire::nested")]
+        service: Option<wire::ServiceScope>,
         set_at: Moment = Moment(info.set_at_ms),
         set_by: String,
         destroyed_at: Moment = Moment(info.destroyed_at_ms),
+    }
+}
+
+impl VersionView {
+    /// The service and the machines of a secret that is not for tools.
+    fn service(&self) -> String {
+        let describe = |it: &wire::ServiceScope| {
+            let labels = Vec::from_iter(it.labels.iter().map(|(name, value)| format!("{name}={value}")));
+            format!("{} of {} on {}", it.credential, it.bundle, labels.join(","))
+        };
+        self.service.iter().map(describe).collect()
     }
 }
 
@@ -47,7 +60,11 @@ pub(super) fn describe(out: Out, answer: wire::GetSecretResponse) -> Result {
         ("secret", view.name.clone()),
         ("version", format!("{}, {}", current.version, current.status)),
         ("hosts", current.hosts.join(", ")),
-        ("over", schemes.to_owned()),
+        ("service", current.service()),
+        (
+            "over",
+            if current.service.is_some() { "" } else { schemes }.to_owned(),
+        ),
         ("header", current.header.clone()),
         ("tools", current.tools.join(", ")),
         ("last used", view.last_used_at.to_text(wall_ms())),
@@ -67,6 +84,7 @@ impl Record for SecretView {
         column("STATUS").cell(|row, _| row.current.status.clone()),
         text("HOSTS").cell(|row, _| row.current.hosts.join(",")),
         text("TOOLS").cell(|row, _| row.current.tools.join(",")),
+        text("SERVICE").if_filled().cell(|row, _| row.current.service()),
         column("SET").cell(|row, now| row.current.set_at.to_text(now)),
         wide("BY").cell(|row, _| row.current.set_by.clone()),
         wide("HEADER").cell(|row, _| row.current.header.clone()),
@@ -84,6 +102,7 @@ impl Record for VersionView {
         column("STATUS").cell(|row, _| row.status.clone()),
         text("HOSTS").cell(|row, _| row.hosts.join(",")),
         text("TOOLS").cell(|row, _| row.tools.join(",")),
+        text("SERVICE").if_filled().cell(|row, _| row.service()),
         column("SET").cell(|row, now| row.set_at.to_text(now)),
         column("BY").cell(|row, _| row.set_by.clone()),
         wide("HEADER").cell(|row, _| row.header.clone()),

@@ -111,6 +111,7 @@ impl Control {
             index: revoked.index,
             device_id: revoked.device_id,
             stopped_schedules: revoked.stopped_schedules,
+            secrets_to_rotate: revoked.secrets_to_rotate,
         })
     }
 
@@ -138,6 +139,7 @@ impl Control {
             enforced,
             pending,
             write: Some(written.info),
+            secrets_to_rotate: crate::domains::work::deployments::secrets_to_rotate(&before, device_id),
             stopped_schedules: self.schedules_that_need(before, device_id).await,
         })
     }

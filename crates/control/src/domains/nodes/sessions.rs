@@ -196,6 +196,7 @@ impl Control {
         self.deliver_bound(entry, &view);
         self.cancel_ended_on_node(entry, held, &view);
         self.tell_rotation(entry, &view);
+        self.withdraw_secrets(entry, &view);
         Ok(())
     }
 
@@ -543,6 +544,7 @@ impl Control {
             }),
             Taken::Message(Waiting::Worker(message)) => Unpacked::Message(Outbound::Worker(message)),
             Taken::Message(Waiting::Dial(dial)) => Unpacked::Message(Outbound::Dial(dial)),
+            Taken::Message(Waiting::Forget(sources)) => Unpacked::Message(Outbound::Forget(sources)),
             Taken::Message(Waiting::Chunk(ask)) => {
                 Unpacked::Message(Outbound::Worker(Box::new(self.chunk(entry, *ask))))
             }
@@ -567,6 +569,7 @@ impl Control {
         self.watch_job(entry, true);
         Some(Assignment {
             files: crate::base::files::of_open(&view, &open),
+            configuration: self.configuration(&view, &open),
             dispatch_id: id,
             epoch: open.epoch,
             effect: open.effect().as_str(),

@@ -20,6 +20,7 @@ use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::components::keks::HeldKeks;
 use crate::control::Control;
+use crate::domains::work::deployments::preview::reach;
 
 const _: () = assert!(limits::SECRET_VALUE + palyra_pki::seal::OVERHEAD <= limits::SEALED_MAX);
 
@@ -61,19 +62,28 @@ impl Control {
         // Catch up with the leader first, so that after a rekey the value is never encrypted with the old key.
         self.barrier().await?;
         let (value, even_if_same) = (Zeroizing::new(request.value.clone()), request.even_if_same);
-        let command = seal(&self.kek()?, request)?;
-        if !even_if_same
-            && let Some(response) = self.already_set(request_id, caller, &command, input::value(&value)?)
-        {
+        let current = vault::secret(&self.replica().view(), &request.name);
+        let current = current.as_ref().and_then(|it| it.version(it.current));
+        let is_for_service = input::binding(&request)?.completed(current).service.is_some();
+        let value = input::value(&value, is_for_service)?;
+        let (name, command) = (request.name.clone(), seal(&self.kek()?, request, value)?);
+        if !even_if_same && let Some(response) = self.already_set(request_id, caller, &command, value) {
             return Ok(response);
         }
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::SecretSet(set) = written.reply else {
             return Err(self.unexpected_reply("vault.set_secret"));
         };
+        let mut notes = Vec::new();
+        if is_for_service {
+            self.applied(written.receipt).await?;
+            let view = self.replica().view();
+            notes = platform::blocking(move || reach(&view, &name)).await;
+        }
         Ok(wire::SetSecretResponse {
             version: set.version,
             write: Some(written.info),
+            notes,
         })
     }
 
@@ -104,6 +114,7 @@ impl Control {
             .is_err_and(|reject| reject.kind() != Code::SecretChanged);
         (!tried.duplicate && !is_refused).then(|| wire::SetSecretResponse {
             version: secret.current,
+            notes: Vec::new(),
             write: Some(WriteInfo {
                 index,
                 served_by: self.replica_id(),
@@ -203,9 +214,9 @@ impl From<SealError> for Error {
     }
 }
 
-fn seal(kek: &Kek, mut request: wire::SetSecretRequest) -> Result<SetSecret, Error> {
-    let given = Zeroizing::new(std::mem::take(&mut request.value));
-    let (value, context) = (input::value(&given)?.as_bytes(), request.name.as_bytes());
+fn seal(kek: &Kek, mut request: wire::SetSecretRequest, value: &str) -> Result<SetSecret, Error> {
+    drop(Zeroizing::new(std::mem::take(&mut request.value)));
+    let (value, context) = (value.as_bytes(), request.name.as_bytes());
     let rng = &mut platform::fill_random;
     let (data_key, seed) = (Kek::generate(rng), Kek::generate(rng));
     Ok(SetSecret {
@@ -266,10 +277,17 @@ fn version_info(secret: &Secret, version: &Version) -> wire::SecretVersion {
     wire::SecretVersion {
         version: version.number,
         status: status.to_owned(),
-        header: format!("{}: {}", binding.header, binding.template),
+        header: (binding.service.is_none())
+            .then(|| format!("{}: {}", binding.header, binding.template))
+            .unwrap_or_default(),
         hosts: binding.hosts,
         tools: binding.tools,
         plain: binding.plain,
+        service: binding.service.map(|it| wire::ServiceScope {
+            bundle: it.bundle,
+            credential: it.credential,
+            labels: it.labels,
+        }),
         set_at_ms: version.set_at,
         set_by: version.set_by.clone(),
         destroyed_at_ms: version.destroyed_at,

@@ -9,12 +9,14 @@ use palyra_state::approvals::{self, ApprovalState};
 use palyra_state::health::unhealthy;
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::nodes::{self, NodeStatus};
-use palyra_state::{Read, dispatch, limits, rollouts, schedules};
+use palyra_state::{Read, deployments, dispatch, limits, rollouts, schedules};
 
 use crate::components::work::{Finished, WorkReport};
 use crate::control::Control;
 use crate::domains::nodes::health::{Fleet, is_ok};
+use crate::domains::work::deployments::state_of;
 use crate::domains::work::rollouts::health::{Trouble, trouble};
+use crate::domains::work::rollouts::info::count;
 use crate::extras::schedules::health;
 
 /// A report that reads more records than this is cached, because clients and the console poll the status.
@@ -72,6 +74,7 @@ impl Control {
             let mut report = WorkReport::default();
             self.report_schedules(&view, &mut report);
             report_rollouts(&view, now, self.wall_time_estimate(), &mut report);
+            report_deployments(&view, &mut report);
             report_nodes(&view, &mut report);
             report_degraded_nodes(&view, &mut report);
             report_unhealthy_nodes(&view, now, &mut report);
@@ -167,6 +170,30 @@ fn report_rollouts(view: &dyn Read, now: u64, wall_ms: u64, report: &mut WorkRep
             .warnings
             .extend(group.warning(code, "rollout", adjective, &next));
     }
+}
+
+fn report_deployments(view: &dyn Read, report: &mut WorkReport) {
+    let (mut halted, mut stuck) = (Group::default(), Group::default());
+    for it in deployments::all(view) {
+        let latest = rollouts::rollout(view, it.latest_rollout);
+        match latest.map_or(("stopped", "its rollout was deleted".to_owned()), |latest| {
+            state_of(&it, &latest)
+        }) {
+            ("paused" | "stopped", reason) => halted.add(|| format!("{} ({reason})", it.name)),
+            _ => {}
+        }
+        if let Some(nodes @ 1..) = it.rollouts(view).iter().map(|it| it.counts.stuck).max() {
+            stuck.add(|| format!("{} (on {})", it.name, count(nodes, "node")));
+        }
+    }
+    (report.status.deployments_halted, report.status.deployments_stuck) = (halted.count, stuck.count);
+    let next = "palyra deployment describe NAME";
+    report
+        .warnings
+        .extend(halted.warning("E2930", "deployment", "paused or stopped", next));
+    report
+        .warnings
+        .extend(stuck.warning("E2931", "deployment", "stuck", next));
 }
 
 /// Warns about nodes that are `gone`. Revoked or cordoned nodes are only counted, because their absence is expected.

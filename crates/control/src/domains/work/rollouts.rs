@@ -10,7 +10,7 @@ pub(crate) mod jobs;
 pub(crate) mod pacing;
 pub(crate) mod preview;
 pub(crate) mod reports;
-mod results;
+pub(crate) mod results;
 pub(crate) mod rights;
 pub(crate) mod selection;
 pub(crate) mod spec;

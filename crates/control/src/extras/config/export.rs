@@ -13,8 +13,8 @@ use palyra_state::config::{live_key, version};
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::ownership::{Kind, Owned, label_name};
 use palyra_state::{
-    Digest, Id, Read, approvals, egress, limits, models, nodes, notify, pairing, policy, schedules, tables,
-    workers,
+    Digest, Id, Read, approvals, deployments, egress, limits, models, nodes, notify, pairing, policy,
+    schedules, tables, workers,
 };
 
 use super::{in_turn, name_of, sets};
@@ -68,6 +68,10 @@ pub(super) fn current(view: &dyn Read, kind: Kind, name: &str, only: &[String]) 
             Spec::Labels(wire::NodeLabels { node, labels })
         }
         Kind::Schedule => Spec::Schedule(request_of(view, schedules::schedule(view, name)?)),
+        Kind::Deployment => {
+            let latest = deployments::revision(view, name, deployments::deployment(view, name)?.latest)?;
+            Spec::Deployment(work::deployments::spec::wire_of(view, name, &latest.spec))
+        }
         Kind::Receiver => {
             let mut it = to_request(&notify::receiver(view, name)?);
             it.replace = false;
@@ -133,6 +137,7 @@ fn names(view: &dyn Read, kind: Kind) -> Vec<String> {
         Kind::Budget => tables::BUDGETS.suffixes(view, (), usize::MAX),
         Kind::Schedule => tables::SCHEDULES.suffixes(view, (), usize::MAX),
         Kind::Receiver => tables::RECEIVERS.suffixes(view, (), usize::MAX),
+        Kind::Deployment => tables::DEPLOYMENTS.suffixes(view, (), usize::MAX),
         Kind::EnrolmentKey => pairing::keys(view)
             .into_iter()
             .map(|it| it.name.into_bytes())
@@ -170,6 +175,7 @@ fn all_labels(view: &dyn Read, is_wanted: &dyn Fn(Kind, &str) -> bool) -> Vec<wi
 fn note(view: &dyn Read, kind: Kind, name: &str) -> Option<String> {
     let is_paused = match kind {
         Kind::Schedule => !schedules::schedule(view, name)?.paused.is_empty(),
+        Kind::Deployment => !deployments::deployment(view, name)?.paused.is_empty(),
         Kind::Receiver => {
             let it = notify::receiver(view, name)?;
             if it.is_active() && it.spec.headers.iter().any(|header| header != "routing_key") {

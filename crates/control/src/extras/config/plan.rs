@@ -13,7 +13,7 @@ use palyra_state::access::{self, OperatorStatus, Role};
 use palyra_state::config::{self, Draft, Step};
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::ownership::{self, Kind};
-use palyra_state::{Actor, Class, Code, Digest, Fingerprint, Id, Read, Reject, limits};
+use palyra_state::{Actor, Class, Code, Digest, Fingerprint, Id, Read, Reject, deployments, limits};
 use prost::Message as _;
 
 use super::export::current;
@@ -109,7 +109,7 @@ fn rank(spec: &Spec) -> u8 {
         Spec::EnrolmentKey(_) => 3,
         Spec::Provider(_) | Spec::Project(_) | Spec::Labels(_) => 5,
         Spec::Budget(_) => 6,
-        Spec::Schedule(_) | Spec::Receiver(_) => 7,
+        Spec::Schedule(_) | Spec::Receiver(_) | Spec::Deployment(_) => 7,
     }
 }
 
@@ -262,6 +262,9 @@ impl Planner<'_> {
         let follow_up = self.attempt(subject, prepared, release, false, change)?;
         let warnings = prepare::warnings(&self.draft, kind, &subject.name, self.context.now);
         change.warnings.extend(warnings);
+        if kind == Kind::Deployment {
+            change.revision = deployments::deployment(&self.draft, &subject.name).map_or(0, |it| it.latest);
+        }
         Ok(follow_up)
     }
 
@@ -489,6 +492,8 @@ fn field_of(error: &Error, kind: &str) -> String {
         }
         (Code::KeyCannotChange, _) => argument(1),
         (Code::ConfigNodeMissing, "labels") => "node",
+        (Code::ConfigNodeMissing, "deployment") => "overrides",
+        (Code::NoSuchBundle | Code::DeploymentOfOtherBundle, _) => "bundle",
         (Code::ConfigNodeMissing, _) if argument(0).contains("no node matches") => "selector",
         (Code::ConfigNodeMissing, _) => "device_id",
         (Code::BadKeyName, _) => "name",

@@ -5,6 +5,7 @@ use std::cell::OnceCell;
 use bytes::Bytes;
 use palyra_policy::Policy;
 use palyra_proto::config::v1::object::Spec;
+use palyra_proto::deployment::v1::DeploymentSpec;
 use palyra_proto::enrolment::v1::CreateKeyRequest;
 use palyra_proto::notify::v1::CreateReceiverRequest;
 use palyra_proto::schedule::v1::CreateScheduleRequest;
@@ -17,8 +18,8 @@ use palyra_state::pairing::{self, KeyStatus};
 use palyra_state::policy::{self, Principal};
 use palyra_state::schedules::{self, Target};
 use palyra_state::{
-    Actor, Code, Id, Read, Reject, approvals, duration, egress, limits, models, nodes, notify, tables,
-    workers,
+    Actor, Code, Id, Read, Reject, approvals, deployments, duration, egress, limits, models, nodes, notify,
+    tables, workers,
 };
 use zeroize::Zeroizing;
 
@@ -28,6 +29,7 @@ use crate::base::{labels, selector};
 use crate::components::evaluator::Evaluator;
 use crate::control::handle::Handle;
 use crate::domains::work;
+use crate::domains::work::deployments::plan::Plan;
 use crate::domains::work::policy::enforce::Governed as _;
 use crate::domains::work::rollouts::preview;
 use crate::domains::work::rollouts::selection::{fleet, selected};
@@ -83,6 +85,7 @@ pub(super) fn subject(spec: &Spec) -> (Kind, String) {
         Spec::Labels(it) => (Kind::Labels, it.node.trim().to_owned()),
         Spec::Schedule(it) => (Kind::Schedule, name_of(&it.name)),
         Spec::Receiver(it) => (Kind::Receiver, name_of(&it.name)),
+        Spec::Deployment(it) => (Kind::Deployment, name_of(&it.name)),
     }
 }
 
@@ -183,6 +186,7 @@ impl Context<'_> {
             }),
             Spec::Schedule(it) => return self.schedule(view, it),
             Spec::Receiver(it) => return self.receiver(view, it),
+            Spec::Deployment(it) => return self.deployment(view, &it),
         };
         Ok(Prepared {
             warnings,
@@ -279,10 +283,7 @@ impl Context<'_> {
         let head = policy::head(view);
         let mut warnings = scheduled::warnings(view, &set.spec, set.next_at, self.handle.notice_ms());
         if let Some(principal) = Principal::of(view, self.actor).filter(|_| head.in_force) {
-            let evaluator = self.evaluator.get_or_init(|| {
-                let text = policy::revision(view, head.version).unwrap_or_default().text;
-                Evaluator::new(head.version, Some(Policy::parse(&text)))
-            });
+            let evaluator = self.evaluator(view);
             let start = set.spec.rollout.as_ref();
             let obstacle =
                 start.and_then(|start| preview::obstacle(view, evaluator, start, principal.clone()));
@@ -295,6 +296,44 @@ impl Context<'_> {
             hidden,
             ..Change::SetSchedule(set).into()
         })
+    }
+
+    fn evaluator(&self, view: &dyn Read) -> &Evaluator {
+        self.evaluator.get_or_init(|| {
+            let head = policy::head(view);
+            let text = || policy::revision(view, head.version).unwrap_or_default().text;
+            Evaluator::new(head.version, head.in_force.then(|| Policy::parse(&text())))
+        })
+    }
+
+    fn deployment(&self, view: &dyn Read, asked: &DeploymentSpec) -> Result<Prepared, Error> {
+        let mut set = work::deployments::spec::set_of(view, asked)?;
+        set.reason.clone_from(&self.reason);
+        let (name, mut prepared) = (set.name.clone(), Prepared::default());
+        let stored = deployments::deployment(view, &name).unwrap_or_default();
+        if stored.is_as(view, &set.spec) {
+            let latest = stored.active(view).unwrap_or_default();
+            if let ("paused", reason) = work::deployments::state_of(&stored, &latest) {
+                let next = format!("palyra deployment describe {name}");
+                prepared
+                    .warnings
+                    .push(format!("the deployment stays paused ({reason}): {next}"));
+            }
+            return Ok(prepared);
+        }
+        if deployments::revision(view, &name, stored.latest).is_some_and(|it| it.spec == set.spec) {
+            let cause = if stored.active(view).is_some() {
+                "secrets or signatures"
+            } else {
+                "author"
+            };
+            prepared.hidden.push(cause.to_owned());
+        }
+        let plan = Plan::draft(view, &set, Principal::of(view, self.actor).unwrap_or_default());
+        prepared.warnings =
+            work::deployments::preview::warnings(&self.handle.scene(view, self.evaluator(view)), &plan);
+        prepared.change = Some(Change::SetDeployment(set));
+        Ok(prepared)
     }
 
     fn receiver(&self, view: &dyn Read, mut asked: CreateReceiverRequest) -> Result<Prepared, Error> {
@@ -400,6 +439,10 @@ impl Context<'_> {
                 })
             }),
             Kind::Schedule => Some(Change::RemoveSchedule(schedules::Remove { name, reason })),
+            Kind::Deployment => {
+                warn("the machines keep the bundle, and nothing repairs it any more");
+                Some(Change::RemoveDeployment(deployments::Remove { name, reason }))
+            }
             Kind::Receiver => notify::receiver(view, &name).map(|it| {
                 if it.unsent() > 0 {
                     warn(&format!("unsent messages are dropped: {}", it.unsent()));

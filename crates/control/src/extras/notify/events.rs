@@ -55,6 +55,8 @@ pub(crate) const SCHEDULE_FAILING: &str = "schedule.failing";
 pub(crate) const SCHEDULE_RECOVERED: &str = "schedule.recovered";
 pub(crate) const ROLLOUT_PAUSED: &str = "rollout.paused";
 pub(crate) const ROLLOUT_FINISHED: &str = "rollout.finished";
+pub(crate) const DEPLOYMENT_STUCK: &str = "deployment.stuck";
+pub(crate) const DEPLOYMENT_COMPLETED: &str = "deployment.completed";
 pub(crate) const APPROVAL_WAITING: &str = "approval.waiting";
 pub(crate) const WORKER_QUARANTINED: &str = "worker.quarantined";
 pub(crate) const BACKUP_FAILING: &str = "backup.failing";
@@ -130,6 +132,16 @@ pub const EVENT_TYPES: &[EventType] = &[
         ROLLOUT_FINISHED,
         "A rollout succeeded, failed or was cancelled",
         &["rollout.done", "rollout.completed"],
+    ),
+    EventType::new(
+        DEPLOYMENT_STUCK,
+        "More nodes of a deployment lack its revision until a person helps",
+        &[],
+    ),
+    EventType::new(
+        DEPLOYMENT_COMPLETED,
+        "A revision of a deployment has passed its waves",
+        &["deployment.complete"],
     ),
     EventType::new(
         APPROVAL_WAITING,

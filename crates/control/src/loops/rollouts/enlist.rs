@@ -40,7 +40,7 @@ impl Following {
 
     pub(super) fn has_work(&self, it: &Rollout) -> bool {
         let takes_nodes = it.follows && matches!(it.state(), State::Running | State::Paused);
-        let has_nodes = self.changed.is_any || !self.changed.nodes.is_empty() || self.scanned_to.is_some();
+        let has_nodes = !self.changed.is_empty() || self.scanned_to.is_some();
         takes_nodes && has_nodes && it.counts.total() < limits::TARGETS
     }
 }

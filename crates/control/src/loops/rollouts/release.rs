@@ -14,6 +14,7 @@ use palyra_state::{Feature, Id, Read, cluster, nodes};
 use crate::base::error::Error;
 use crate::components::evaluator::Evaluator;
 use crate::control::Control;
+use crate::domains::work::deployments::plan::Plan;
 use crate::domains::work::rollouts::bundles::Versions;
 use crate::domains::work::rollouts::changes::Change;
 use crate::domains::work::rollouts::selection::Matcher;
@@ -99,6 +100,7 @@ struct Judge<'a> {
     review: Option<Review>,
     versions: Option<Versions>,
     followed: Option<Matcher>,
+    deployment: Option<Plan>,
 }
 
 impl<'a> Judge<'a> {
@@ -124,6 +126,7 @@ impl<'a> Judge<'a> {
             followed: it
                 .follows
                 .then(|| Matcher::new(&rollouts::selection(view, it.id).selector)),
+            deployment: Plan::behind(view, it),
             view,
             evaluator,
             it,
@@ -142,8 +145,12 @@ impl<'a> Judge<'a> {
         let turn = self.review.as_ref().map_or(Turn::Now, |review| {
             rollouts::turn(view, it, &review.overlapping, device_id)
         });
-        let waits =
-            turn != Turn::Superseded && (readiness == Readiness::Busy || it.holds_back(&target, &turn));
+        let must_wait = self
+            .deployment
+            .as_ref()
+            .is_some_and(|plan| plan.must_wait(view, it, &target));
+        let is_held = must_wait || it.holds_back(&target, &turn);
+        let waits = turn != Turn::Superseded && (readiness == Readiness::Busy || is_held);
         // Apply gives a place that is reserved for a waiting target to another node of the group.
         if waits && target.group.is_none() {
             return None;
@@ -153,17 +160,20 @@ impl<'a> Judge<'a> {
             device_id,
             attributes: self.evaluator.in_force().then(|| node.target().attributes),
             allowed: decision.allowed,
+            must_wait,
             ..Candidate::default()
         };
-        if self.review.is_some() {
+        if let Some(plan) = &self.deployment {
+            plan.judge(view, it, &mut candidate);
+        } else if self.review.is_some() {
             let compared = self.versions.as_ref().map(|it| it.compare(view, device_id));
             (candidate.is_current, candidate.is_newer) = compared.unwrap_or_default();
             // The job itself may change what the selector tests, so a retry does not test it again.
             let followed = self.followed.as_ref().filter(|_| target.tries == 0);
             candidate.is_unselected = followed.is_some_and(|it| !it.matches(view, device_id));
         }
-        let is_skipped =
-            !candidate.allowed || candidate.is_newer || candidate.is_unselected || turn != Turn::Now;
+        let is_unfit = candidate.is_newer || candidate.has_conflict || candidate.is_unconfigured;
+        let is_skipped = !candidate.allowed || is_unfit || candidate.is_unselected || turn != Turn::Now;
         Some((
             candidate,
             !waits && !is_skipped && !candidate.is_current && readiness == Readiness::Ready,

@@ -134,6 +134,7 @@ pub(crate) fn mentions(program: &Program, dir: &Path) -> BTreeSet<PathBuf> {
 impl Programs {
     pub(crate) fn of(machine: &Machine<'_>) -> Programs {
         let helper = |args: Vec<String>, env: Vec<String>| Program {
+            settings: None,
             path: PathBuf::new(),
             args,
             working_dir: None,

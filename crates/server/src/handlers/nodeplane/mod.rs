@@ -245,6 +245,7 @@ impl NodePlane {
                 remaining_ms: assignment.remaining_ms,
                 attempt: assignment.attempt,
                 files: assignment.files.map(|files| *files),
+                configuration: assignment.configuration,
             }),
             Outbound::Heartbeat { sequence } => Body::Heartbeat(wire::HeartbeatAnswer {
                 sequence,
@@ -278,6 +279,7 @@ impl NodePlane {
                 reason,
                 deadline_at_ms,
             }),
+            Outbound::Forget(sources) => Body::Forget(wire::ForgetSecrets { sources }),
             Outbound::Dial(dial) => Body::Dial(*dial),
             Outbound::Worker(message) => Body::Worker(worker::order(*message)),
             Outbound::Goodbye { end, pace } => Body::Goodbye(wire::Goodbye {

@@ -31,6 +31,8 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("rollouts_paused", "Rollouts that wait for a person to resume them.", work.rollouts_paused),
         ("rollouts_stalled", "Running rollouts that cannot start their pending targets.", work.rollouts_stalled),
         ("rollouts_failed", "Rollouts that failed in the last hour.", work.rollouts_failed),
+        ("deployments_halted", "Deployments that are paused or stopped.", work.deployments_halted),
+        ("deployments_stuck", "Deployments with a node that needs a person's help.", work.deployments_stuck),
         ("nodes_gone_expected", "Gone nodes that are revoked or cordoned.", work.nodes_gone_expected),
         ("nodes_degraded", "Online nodes that cannot offer a capability or bundle.", work.nodes_degraded),
         ("nodes_unhealthy", "Online nodes with a check that is neither ok nor silenced.", work.nodes_unhealthy),

@@ -114,6 +114,18 @@ impl RolloutScope {
             terms.push(("files", crate::files::describe(&self.files)));
         }
         terms.push(("input", input));
+        // A revision never changes, and its rollout's name is among the terms.
+        if let Some(it) =
+            rollouts::rollout(r, rollout_id).and_then(|it| crate::deployments::revision_of(r, &it))
+        {
+            let secrets = it.secrets.iter().map(|it| format!("{}@{}", it.name, it.version));
+            terms.push((
+                "deployment",
+                "the nodes keep this version, with no time limit".to_owned(),
+            ));
+            terms.push(("secrets", format!("{:?}", Vec::from_iter(secrets))));
+            terms.push(("settings", escaped(&it.spec.settings_text(r))));
+        }
         terms
     }
 }

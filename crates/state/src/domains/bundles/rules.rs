@@ -56,7 +56,18 @@ fn check_content(content: &Content) -> Result<(), Reject> {
         ));
     }
     let platforms = content.archives.iter().map(|archive| &archive.platform);
-    for name in platforms.chain(&content.signers).chain(&content.capabilities) {
+    check::count(
+        "the list of secrets",
+        content.secrets.len(),
+        limits::deployments::CREDENTIALS,
+    )?;
+    check::text(
+        "the settings",
+        &content.settings,
+        limits::deployments::RULES_BYTES,
+    )?;
+    let declared = content.capabilities.iter().chain(&content.secrets);
+    for name in platforms.chain(&content.signers).chain(declared) {
         check::filled("a name in the bundle", name, limits::NAME_MAX)?;
     }
     check::text("the oldest agent", &content.oldest_agent, limits::NAME_MAX)?;

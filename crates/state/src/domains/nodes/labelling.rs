@@ -64,6 +64,9 @@ pub(super) fn label(txn: &mut Txn<'_>, command: &Label) -> Result<Reply, Reject>
     if let Some(name) = command.remove.iter().find(is_only_claimed) {
         return Err(Reject::new(Code::LabelOnlyClaimed, [name, &id]));
     }
+    let mut gained = command.set.clone();
+    gained.retain(|name, value| before.get(name) != Some(value));
+    crate::vault::check_labelling(txn, &gained)?;
     device.labels.retain(|name, _| !command.remove.contains(name));
     device.labels.extend(command.set.clone());
     if device.labels.len() > limits::LABELS {

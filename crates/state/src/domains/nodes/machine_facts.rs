@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, PORTS, check_of};
+use palyra_types::facts::{BUNDLE, CAUSE, CHECK, Health, PORTS, STATE, check_of};
 
 use crate::ids::Id;
 use crate::read::Read;
@@ -47,7 +47,16 @@ fn checks_in(facts: &BTreeMap<String, String>) -> impl Iterator<Item = (&String,
     facts.iter().filter(|(name, _)| check_of(name).is_some())
 }
 
+fn states_in(facts: &BTreeMap<String, String>) -> impl Iterator<Item = (&String, &String)> {
+    facts.iter().filter(|(name, _)| name.starts_with(STATE))
+}
+
 impl Facts {
+    /// The name and the text of the state of each bundle.
+    pub fn states(&self) -> impl Iterator<Item = (&str, &str)> {
+        states_in(&self.values).map(|(name, text)| (&name[STATE.len()..], text.as_str()))
+    }
+
     /// The name and version of each bundle that the node has installed.
     pub fn bundles(&self) -> impl Iterator<Item = (&str, &str)> {
         bundles_in(&self.values)
@@ -85,7 +94,9 @@ impl Facts {
             checks_in(&self.values).ne(checks_in(new)) && cluster::has(r, Feature::HealthChecks);
         self.checks_refilled_at = self.checks_refilled_at.max(changes_checks.into());
         let changes_ports = self.values.get(PORTS) != new.get(PORTS) && cluster::has(r, Feature::Ports);
-        if changes_ports || self.bundles().ne(bundles_in(new)) {
+        let changes_states =
+            states_in(&self.values).ne(states_in(new)) && cluster::has(r, Feature::Deployments);
+        if changes_ports || changes_states || self.bundles().ne(bundles_in(new)) {
             (
                 &mut self.bundles_refilled_at,
                 limits::BUNDLE_FACTS_BURST,
@@ -153,10 +164,19 @@ impl ReportFacts {
             size -= name.len() + value.len();
         }
         check::count("the results of checks", checks.len(), 2 * limits::CAPABILITIES)?;
+        let has_states = cluster::has(r, Feature::Deployments);
+        let states = Vec::from_iter(states_in(&self.values).filter(|_| has_states));
+        let states_size = states.iter().map(|(name, text)| name.len() + text.len()).sum();
+        check::count(
+            "the text of the bundles' states",
+            states_size,
+            limits::STATE_FACTS_BYTES,
+        )?;
+        size -= states_size;
         check::count("the list of bundles", bundles, limits::BUNDLE_FACTS)?;
         check::count(
             "the map of facts",
-            self.values.len() - bundles - checks.len(),
+            self.values.len() - bundles - checks.len() - states.len(),
             limits::FACTS,
         )?;
         if size > limits::FACTS_BYTES {
@@ -167,6 +187,7 @@ impl ReportFacts {
             if !check::is_short_name(
                 name.strip_prefix(BUNDLE)
                     .or(check_of(name).filter(|_| has_checks))
+                    .or(name.strip_prefix(STATE).filter(|_| has_states))
                     .unwrap_or(name),
             ) {
                 let cause = format_args!("{} is not a valid name", check::quoted(name));

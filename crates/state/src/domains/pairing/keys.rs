@@ -273,8 +273,9 @@ pub fn approves(r: &dyn Read, key: &EnrolmentKey) -> bool {
     key.approve && !approvals::policy(r).four_eyes && !labels_need_admin(r, key)
 }
 
-/// Whether an access policy would trust labels of this key that no admin has chosen.
+/// Whether an access policy or a secret would trust labels of this key that no admin has chosen.
 fn labels_need_admin(r: &dyn Read, key: &EnrolmentKey) -> bool {
     let is_admin = || access::operator(r, &key.owner).is_some_and(|owner| owner.role() == Role::Admin);
-    !key.labels.is_empty() && policy::head(r).in_force && !(key.by_admin && is_admin())
+    let are_trusted = || policy::head(r).in_force || crate::vault::guarded(r, &key.labels).is_some();
+    !key.labels.is_empty() && !(key.by_admin && is_admin()) && are_trusted()
 }

@@ -139,6 +139,18 @@ pub struct Candidate {
     /// Whether the node reports the version that the job installs. Such a target needs no place in a wave.
     #[prost(bool, tag = "6")]
     pub is_current: bool,
+    /// For a deployment: whether another deployment of the bundle selects the node too.
+    #[prost(bool, tag = "7")]
+    pub has_conflict: bool,
+    /// For a deployment: whether the node lacks a setting or a secret that the bundle needs.
+    #[prost(bool, tag = "8")]
+    pub is_unconfigured: bool,
+    /// For a deployment: whether the node gets another revision for now.
+    #[prost(bool, tag = "9")]
+    pub must_wait: bool,
+    /// For a deployment: see [`super::Target::aim`].
+    #[prost(fixed64, tag = "10")]
+    pub aim: u64,
 }
 
 /// Records the results of rollouts' dispatches, which nodes sent to one replica. Actor: replica. Reply: `Reported`.

@@ -56,7 +56,7 @@ pub(super) fn open(txn: &mut Txn<'_>, it: &Rollout, node: &Node, is_check: bool)
         job.payload_size = CHECK_INPUT.len() as u32;
     } else {
         job.set_priority(Priority::Low);
-        job.deadline_at = it.until_at;
+        job.deadline_at = it.until_at.min(txn.now + limits::UNTIL_MAX);
         job.payload_size = it.input_size;
         job.has_files = files::open_target(txn, it, node, job.id);
     }

@@ -111,8 +111,10 @@ pub fn turn(r: &dyn Read, it: &Rollout, overlapping: &[Overlap], device_id: Id) 
 /// node already has must finish.
 fn comes_first(r: &dyn Read, older: &Rollout, target: &Target) -> bool {
     let job = || dispatch::dispatch(r, target.dispatch_id?);
+    // Of a deployment's two revisions, the leader chooses the one that a node gets.
+    let will_come = older.state() == State::Running && older.standing.is_none();
     match target.state() {
-        TargetState::Pending | TargetState::Running if older.state() == State::Running => true,
+        TargetState::Pending | TargetState::Running if will_come => true,
         TargetState::Running => job().is_some_and(|job| job.attempt > 0),
         _ => false,
     }

@@ -12,6 +12,9 @@ use crate::{approvals, tables};
 impl Rollout {
     /// Whether no further target will start.
     fn is_exhausted(&self) -> bool {
+        if self.standing.is_some() && self.state() < State::Stopping {
+            return self.may_complete();
+        }
         let may_grow = self.follows && self.state() != State::Stopping;
         self.state() >= State::Running && self.counts.pending == 0 && !may_grow
     }
@@ -49,7 +52,9 @@ pub(super) fn save(txn: &mut Txn<'_>, mut it: Rollout) {
     }
     await_nodes(txn, &mut it);
     while it.waits_for_soak() && (txn.now >= it.soak_until || it.is_cancelled) {
-        if it.is_exhausted() {
+        if it.may_complete() {
+            super::standing::complete(txn, &mut it);
+        } else if it.is_exhausted() {
             finish(txn, &mut it);
         } else {
             it.wave += 1;
@@ -135,6 +140,11 @@ fn begin(txn: &mut Txn<'_>, it: &mut Rollout) {
         ("targets_sha256", it.targets_digest.to_string()),
     ];
     txn.emit("rollout.begun", it.id, detail);
+    // The deployment was paused before its rollout could begin.
+    if !it.reason.is_empty() {
+        let reason = it.reason.clone();
+        pause(txn, it, &reason);
+    }
 }
 
 /// Pauses a running rollout until a person continues it.
@@ -152,6 +162,9 @@ pub(super) fn stop(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str, cancel: bo
     it.expired_paused |= it.state() == State::Paused && !cancel;
     it.set_state(State::Stopping);
     it.awaits_nodes = false;
+    if it.standing.is_some() {
+        it.until_at = it.until_at.min(txn.now);
+    }
     (it.reason, it.is_cancelled, it.sweep) = (reason.to_owned(), cancel, Some(Sweep::default()));
     let action = if cancel {
         "rollout.cancelled"
@@ -194,6 +207,10 @@ fn finish(txn: &mut Txn<'_>, it: &mut Rollout) {
         ("failed", it.counts.failed.to_string()),
         ("unknown", it.counts.unknown.to_string()),
         ("skipped", it.counts.skipped.to_string()),
+        (
+            "deployment",
+            it.standing.iter().map(|of| of.deployment.as_str()).collect(),
+        ),
     ];
     txn.emit("rollout.finished", it.id, detail);
     approvals::on_rollout_end(txn, it);

@@ -155,13 +155,15 @@ fn decide(
     let is_once = declares_once(node, &it.capability);
     let may_repeat =
         (is_once && target.may_have_run) || (it.may_have_reached(txn, node.device_id) && runs_once(it, node));
-    let must_wait = it.holds_back(&target, &turn);
+    let must_wait = candidate.must_wait || it.holds_back(&target, &turn);
     match readiness {
         _ if turn == Turn::Superseded => target.supersede(txn.now),
         _ if !candidate.allowed => target.end(TargetState::Skipped, reasons::DENIED, txn.now),
         // The older change may bring the capability, or another version.
         _ if must_wait => target.leave_group(),
         _ if candidate.is_unselected => target.end(TargetState::Skipped, reasons::UNSELECTED, txn.now),
+        _ if candidate.has_conflict => target.end(TargetState::Skipped, reasons::CONFLICT, txn.now),
+        _ if candidate.is_unconfigured => target.end(TargetState::Skipped, reasons::UNCONFIGURED, txn.now),
         _ if candidate.is_newer => target.end(TargetState::Skipped, reasons::NEWER_VERSION, txn.now),
         Readiness::Skipped(reason) => target.end(TargetState::Skipped, reason, txn.now),
         _ if may_repeat && !palyra_fault::planted("rollout-once-retried") => {
@@ -182,6 +184,9 @@ fn decide(
                 target.set_state(TargetState::Running);
                 (target.wave, target.tries) = (it.wave + 1, target.tries + 1);
                 target.lacks_evidence = candidate.is_current;
+                if it.standing.is_some() {
+                    target.take_aim(candidate.aim);
+                }
                 (target.dispatch_id, target.is_once, target.started_at) = (Some(job.id), is_once, txn.now);
                 batch.jobs.extend(job.state().is_bound().then_some(Assigned {
                     dispatch_id: job.id,

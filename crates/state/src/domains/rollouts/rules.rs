@@ -22,7 +22,8 @@ use crate::{Feature, check, cluster, files, shares};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
-        Action::Start(command) => start(txn, command),
+        Action::Start(command) => start(txn, command, caller(txn)?, |_| ()),
+        Action::Repair(command) => super::standing::repair(txn, command),
         Action::Enlist(command) => enlist(txn, command),
         Action::Release(command) => release::release(txn, command),
         Action::Report(command) => jobs::report(txn, command),
@@ -90,7 +91,13 @@ impl Start {
     }
 }
 
-fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
+/// Starts a rollout, after `adapt` has changed its record.
+pub(super) fn start(
+    txn: &mut Txn<'_>,
+    command: &Start,
+    owner: Principal,
+    adapt: impl FnOnce(&mut Rollout),
+) -> Result<Reply, Reject> {
     let (id, nodes) = (command.rollout_id, &command.selection.nodes);
     check::id("the rollout id", id)?;
     command.validate()?;
@@ -103,7 +110,7 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         name: name_of(command, totals.started),
         capability: command.capability.clone(),
         pace: command.pace.clone(),
-        owner: caller(txn)?,
+        owner,
         created_at: txn.now,
         number: if cluster::has(txn, Feature::OrderedChanges) {
             totals.started
@@ -120,6 +127,7 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         files: command.files.clone(),
         ..Rollout::default()
     };
+    adapt(&mut it);
     open(txn, &it)?;
     files::hold_inputs(txn, &crate::blobs::Holder::Rollout(id), &it.files)?;
     let selection = Selection {
@@ -172,11 +180,25 @@ fn name_of(command: &Start, number: u64) -> String {
 
 /// Counts a new or retried rollout as open, if its name is free and the limits allow it.
 fn open(txn: &mut Txn<'_>, it: &Rollout) -> Result<(), Reject> {
-    let others = store::open(txn);
+    let mut others = store::open(txn);
     if others.iter().any(|other| other.name == it.name) {
         return Err(Reject::new(Code::RolloutNameInUse, [&it.name]));
     }
-    let operator = it.owner.operator.as_str();
+    // Deployments have limits of their own.
+    if it.standing.is_none() {
+        others.retain(|other| other.standing.is_none());
+        check_room(&others, &it.owner.operator)?;
+        shares::charge_job(txn)?;
+    }
+    let mut totals = store::totals(txn);
+    totals.open.push(it.id);
+    txn.put(&tables::ROLLOUT_TOTALS, (), &totals);
+    txn.put(&tables::ROLLOUT_NAMES, it.name.as_str(), &it.id);
+    rights::record(txn, Kind::Rollout, it.id);
+    Ok(())
+}
+
+fn check_room(others: &[Rollout], operator: &str) -> Result<(), Reject> {
     let own = others.iter().filter(|other| other.owner.operator == operator);
     let pools = [
         (operator, Usage::of(own), limits::OPEN_PER_OPERATOR),
@@ -189,12 +211,6 @@ fn open(txn: &mut Txn<'_>, it: &Rollout) -> Result<(), Reject> {
             }
         }
     }
-    shares::charge_job(txn)?;
-    let mut totals = store::totals(txn);
-    totals.open.push(it.id);
-    txn.put(&tables::ROLLOUT_TOTALS, (), &totals);
-    txn.put(&tables::ROLLOUT_NAMES, it.name.as_str(), &it.id);
-    rights::record(txn, Kind::Rollout, it.id);
     Ok(())
 }
 
@@ -257,7 +273,7 @@ fn complete_selection(txn: &mut Txn<'_>, it: &mut Rollout) {
 }
 
 /// Loads a rollout, applies `action` to it, and stores it.
-fn change(
+pub(super) fn change(
     txn: &mut Txn<'_>,
     id: Id,
     reason: &str,
@@ -285,6 +301,9 @@ fn by_caller(txn: &Txn<'_>, verb: &str, reason: &str) -> Result<String, Reject> 
 
 /// Checks that the caller may set the rollout in motion: as its owner or an admin, and under the access policy.
 fn authorise(txn: &Txn<'_>, it: &Rollout, policy_decision: Option<&PolicyDecision>) -> Result<(), Reject> {
+    if let Some(of) = &it.standing {
+        return Err(Reject::new(Code::RolloutOfDeployment, [&it.name, &of.deployment]));
+    }
     let caller = caller(txn)?;
     let may_own =
         caller.operator == it.owner.operator && (caller.token.is_empty() || caller.token == it.owner.token);
@@ -317,7 +336,7 @@ fn pause(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject
     Ok(())
 }
 
-fn resume(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject> {
+pub(super) fn resume(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject> {
     match it.state() {
         State::Running => return Ok(()),
         State::Paused => {}
@@ -374,7 +393,7 @@ pub(crate) fn stop_for(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String
     Some(name)
 }
 
-fn retry(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject> {
+pub(super) fn retry(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Reject> {
     let accepts = !cluster::has(txn, Feature::RolloutEvidence);
     if !it.has_begun || it.state() == State::Stopping {
         return Err(wrong_state(it, "retried"));

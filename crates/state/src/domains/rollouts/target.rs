@@ -31,6 +31,10 @@ pub mod reasons {
     pub const NEWER_VERSION: &str = "newer_version";
     /// Skipped: the node no longer matches the selector that the rollout follows.
     pub const UNSELECTED: &str = "unselected";
+    /// Skipped: another deployment of the same bundle selects the node too.
+    pub const CONFLICT: &str = "conflict";
+    /// Skipped: the deployment has no value for one of the node's settings or secrets.
+    pub const UNCONFIGURED: &str = "unconfigured";
     /// Unknown: the capability became `once` after an earlier try, so it is not started again.
     pub const RAN_BEFORE: &str = "ran_before";
     /// Unknown: the cluster was restored from a backup, and may have run this target before.
@@ -145,6 +149,15 @@ pub struct Target {
     /// Whether a newer change has reached the node, so that this one must never run again.
     #[prost(bool, tag = "22")]
     pub is_superseded: bool,
+    /// For a deployment: a hash of the configuration that the last try was for, and of [`super::Standing::retries`].
+    #[prost(fixed64, tag = "23")]
+    pub aim: u64,
+    /// For a deployment: the number of recent tries with that aim.
+    #[prost(uint32, tag = "24")]
+    pub tries_at_aim: u32,
+    /// For a deployment: whether the node lacks the revision, and only a person can help.
+    #[prost(bool, tag = "25")]
+    pub is_stuck: bool,
 }
 
 impl Target {
@@ -234,6 +247,8 @@ impl Target {
             group: self.group.take().filter(|_| is_missing),
             failed_in: self.failed_in,
             is_superseded: self.is_superseded,
+            aim: self.aim,
+            tries_at_aim: self.tries_at_aim,
             ..Target::default()
         };
     }
@@ -284,6 +299,9 @@ pub struct Counts {
     /// Finished targets that keep their place until their node has stayed connected.
     #[prost(uint32, tag = "14")]
     pub settling: u32,
+    /// Targets of a deployment that are stuck.
+    #[prost(uint32, tag = "15")]
+    pub stuck: u32,
 }
 
 /// The numbers of targets that failed, were retried, and have neither succeeded nor failed again. A retry accepts no
@@ -359,6 +377,7 @@ impl Counts {
             (&mut self.started, target.wave != 0 && !target.lacks_evidence),
             (&mut self.held, target.is_held()),
             (&mut self.settling, target.settles_at != 0),
+            (&mut self.stuck, target.is_stuck),
             (&mut self.retriable, target.is_retriable()),
             (&mut self.retried, target.is_queued() && target.tries > 0),
         ];

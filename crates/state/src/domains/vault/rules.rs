@@ -85,6 +85,15 @@ impl SecretScope {
     #[must_use]
     pub fn completed(&self, replaced: Option<&Version>) -> SecretScope {
         let mut binding = replaced.map(|it| it.binding.clone()).unwrap_or_default();
+        if let Some(service) = &self.service {
+            let service = Some(service.completed(binding.service));
+            return SecretScope {
+                service,
+                ..self.clone()
+            };
+        } else if *self != SecretScope::default() {
+            binding.service = None;
+        }
         binding.plain = self.plain || (binding.plain && self.hosts.is_empty());
         if !self.hosts.is_empty() {
             binding.hosts.clone_from(&self.hosts);
@@ -101,6 +110,17 @@ impl SecretScope {
 }
 
 fn check_binding(binding: &SecretScope) -> Result<(), Reject> {
+    if let Some(service) = &binding.service {
+        if !(binding.hosts.is_empty() && binding.header.is_empty() && binding.tools.is_empty())
+            || binding.plain
+        {
+            return Err(check::invalid(
+                "the scope",
+                &"a secret is either for a service or for tools",
+            ));
+        }
+        return service.check();
+    }
     if binding.hosts.is_empty() || binding.header.is_empty() || binding.tools.is_empty() {
         return Err(Reject::new(Code::SecretUnbound, []));
     }
@@ -117,7 +137,7 @@ fn check_binding(binding: &SecretScope) -> Result<(), Reject> {
         .try_for_each(|tool| check_name("the tool", tool))
 }
 
-fn check_name(field: &str, name: &str) -> Result<(), Reject> {
+pub(super) fn check_name(field: &str, name: &str) -> Result<(), Reject> {
     if check::is_short_name(name) {
         return Ok(());
     }
@@ -212,11 +232,15 @@ fn store(txn: &mut Txn<'_>, record: &Secret) -> Result<(), Reject> {
             }
         }
     }
-    for tool in record.tools() {
-        txn.mark(&SECRETS_OF_TOOLS, (Text(tool), name));
+    super::services::check_distinct(txn, record)?;
+    for key in record.keys() {
+        txn.mark(&SECRETS_OF_TOOLS, (Text(&key), name));
     }
     txn.put(&SECRETS, name, record);
-    Ok(())
+    match record.service().filter(|_| record.live().is_some()) {
+        Some(scope) => crate::deployments::on_secret_changed(txn, &scope.bundle, name),
+        None => Ok(()),
+    }
 }
 
 /// A host for which both secrets would set the same header.
@@ -227,8 +251,8 @@ fn overlap<'a>(one: &'a Secret, other: &Secret) -> Option<&'a String> {
 }
 
 fn unlist(txn: &mut Txn<'_>, record: &Secret) {
-    for tool in record.tools() {
-        txn.delete(&SECRETS_OF_TOOLS, (Text(tool), record.name.as_str()));
+    for key in record.keys() {
+        txn.delete(&SECRETS_OF_TOOLS, (Text(&key), record.name.as_str()));
     }
 }
 
@@ -249,6 +273,10 @@ fn say(
             ("header", binding.header.clone()),
             ("tools", binding.tools.join(",")),
             ("plain", binding.plain.to_string()),
+            (
+                "service",
+                binding.service.iter().map(ToString::to_string).collect(),
+            ),
             ("reason", reason.to_owned()),
         ],
     );

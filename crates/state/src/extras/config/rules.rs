@@ -121,6 +121,7 @@ fn release(txn: &mut Txn<'_>, step: &Step) -> Result<usize, Reject> {
                 Kind::EnrolmentKey => live_key(txn, name).is_some_and(|key| key.yields_to_actor(txn)),
                 Kind::Labels => policy::check_rename(txn).is_ok(),
                 Kind::Schedule => schedules::owned(txn, name, "").is_ok(),
+                Kind::Deployment => true,
                 _ => false,
             };
             if !may_change {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use palyra_proto::vault::v1::SetSecretRequest;
 use palyra_state::limits;
-use palyra_state::vault::{PLACEHOLDER, SecretScope};
+use palyra_state::vault::{PLACEHOLDER, SecretScope, ServiceScope};
 
 use crate::base::error::Error;
 
@@ -27,22 +27,33 @@ const RESERVED: [&str; 10] = [
 /// The maximum length of a DNS label, in bytes.
 const LABEL_MAX: usize = 63;
 
-/// Validates a value, after trimming the byte order mark and whitespace that editors and `echo` add.
-pub(super) fn value(given: &str) -> Result<&str, Error> {
-    let value = given.trim_start_matches('\u{feff}').trim();
+/// Validates a value, after trimming the byte order mark and whitespace that editors and `echo` add. A service's value
+/// with several lines, such as a private key, keeps its whitespace.
+pub(super) fn value(given: &str, is_for_service: bool) -> Result<&str, Error> {
+    let whole = given.trim_start_matches('\u{feff}');
+    let value = if is_for_service && whole.trim().contains('\n') {
+        whole
+    } else {
+        whole.trim()
+    };
     let cause = if value.is_empty() {
         "it is empty".to_owned()
     } else if value.len() > limits::SECRET_VALUE {
         format!("it has more than {} bytes", limits::SECRET_VALUE)
-    } else if !is_printable(value) {
+    } else if !is_for_service && !is_printable(value) {
         "it has several lines, or characters that an HTTP header cannot hold".to_owned()
     } else {
         return Ok(value);
     };
+    let form = if is_for_service {
+        "text"
+    } else {
+        "one line of ASCII"
+    };
     Err(Error::invalid(
         "value",
         cause,
-        "send the credential as one line of ASCII",
+        format!("send the credential as {form}"),
     ))
 }
 
@@ -53,7 +64,15 @@ pub(super) fn binding(request: &SetSecretRequest) -> Result<SecretScope, Error> 
         "" => ("", ""),
         given => header(given)?,
     };
+    let service = |it: &palyra_proto::vault::v1::ServiceScope| {
+        Ok::<_, Error>(ServiceScope {
+            bundle: it.bundle.trim().to_ascii_lowercase(),
+            credential: it.credential.trim().to_owned(),
+            labels: crate::base::labels::trimmed("labels", &it.labels)?,
+        })
+    };
     Ok(SecretScope {
+        service: request.service.as_ref().map(service).transpose()?,
         hosts: Vec::from_iter(hosts?),
         header: header.to_owned(),
         template: template.to_owned(),

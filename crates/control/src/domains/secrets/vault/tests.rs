@@ -18,7 +18,7 @@ fn set(value: &str, hosts: &str, header: &str) -> Result<SetSecret, Error> {
         header: header.to_owned(),
         ..Default::default()
     };
-    seal(&key(1), request)
+    seal(&key(1), request, input::value(value, false)?)
 }
 
 #[test]

@@ -11,7 +11,8 @@ use palyra_state::dispatch::Submit;
 use palyra_state::policy::{self, Permit, PolicyDecision, Principal, Resource};
 use palyra_state::runs::{self, StartRun};
 use palyra_state::{
-    Actor, Code, Command, Feature, Id, Read, approvals, cluster, limits, rollouts, schedules, tasks, workers,
+    Actor, Code, Command, Feature, Id, Read, approvals, cluster, deployments, limits, rollouts, schedules,
+    tasks, workers,
 };
 
 use crate::base::error::Error;
@@ -134,6 +135,21 @@ macro_rules! governed_by_rollout {
     )*};
 }
 governed_by_rollout!(rollouts::Resume: false, rollouts::Retry: true);
+
+/// Likewise for whoever continues a deployment, which has up to two rollouts.
+macro_rules! governed_by_deployment {
+    ($($command:ty),*) => {$(
+        impl Governed for $command {
+            fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+                let open = deployments::deployment(view, &self.name).unwrap_or_default().rollouts(view);
+                let denial = |it| rights::denial_of_continuation(view, evaluator, (it, &principal), true);
+                let denial = open.iter().find_map(denial);
+                self.policy_decision = Some(policy_decision(evaluator, principal, denial));
+            }
+        }
+    )*};
+}
+governed_by_deployment!(deployments::Resume, deployments::Retry);
 
 impl Governed for tasks::Start {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use palyra_bundle::{ANY, Version};
 use palyra_state::bundles::Content;
 use palyra_state::names::{BUNDLE_CAPABILITIES, INSTALL, ROLLBACK, UNINSTALL, UPGRADE};
-use palyra_state::rollouts::{self, Rollout, Start};
+use palyra_state::rollouts::{self, Rollout, Selection, Start};
 use palyra_state::{Feature, Id, Read, cluster, facts, nodes};
 use serde::Deserialize;
 
@@ -18,6 +18,7 @@ use super::results::Names;
 use super::selection::selected;
 use crate::base::error::Error;
 use crate::domains::bundles::find;
+use crate::domains::work::deployments;
 
 #[derive(Deserialize)]
 struct Input {
@@ -84,15 +85,20 @@ impl Versions {
 
     /// Whether the rollout installs a bundle that declares this capability, or an MCP server that may offer it.
     pub(crate) fn brings(&self, view: &dyn Read, capability: &str) -> bool {
-        let declares = |declared: &String| match declared.strip_suffix('*') {
-            Some(server) => capability.starts_with(server),
-            None => declared == capability,
-        };
         let version = self.input.version.as_ref().filter(|_| self.capability == INSTALL);
         let found = version.and_then(|version| find(view, &self.input.name, version.as_str()).ok());
-        cluster::has(view, Feature::OrderedChanges)
-            && found.is_some_and(|it| it.content.capabilities.iter().any(declares))
+        cluster::has(view, Feature::OrderedChanges) && found.is_some_and(|it| it.content.declares(capability))
     }
+}
+
+/// If a deployment would undo this change of a bundle on one of these nodes, returns the cause and the next command.
+pub(super) fn claim(
+    view: &dyn Read,
+    capability: &str,
+    input: &[u8],
+    nodes: &Selection,
+) -> Option<(String, String)> {
+    deployments::preview::claim(view, &Versions::new(capability, input, "")?.input.name, nodes)
 }
 
 /// If a single job installs an older version than its node has, returns the node's version and that one.
@@ -212,7 +218,7 @@ pub(super) fn check_platforms(view: &dyn Read, start: &Start) -> Result<(), Erro
 }
 
 /// Formats groups of nodes, each after its count and before some names.
-fn lines(groups: BTreeMap<String, Names>) -> Vec<String> {
+pub(crate) fn lines(groups: BTreeMap<String, Names>) -> Vec<String> {
     let line = |(outcome, names): (String, Names)| {
         let (total, shown) = (names.count, names.into_vec());
         let more = if total as usize > shown.len() { ", …" } else { "" };
@@ -271,7 +277,7 @@ pub(super) fn findings(view: &dyn Read, start: &Start) -> (Vec<String>, Vec<Stri
 }
 
 /// What installing the `wanted` version does to a node that `has` one, unless it is an ordinary installation.
-fn outcome(
+pub(crate) fn outcome(
     content: &Content,
     node: &nodes::Node,
     has: Option<&Version>,

@@ -44,6 +44,8 @@ pub(crate) struct Change<'a> {
     files: &'a [File],
     /// See [`Rollout::position`].
     position: (u64, u64, Id),
+    /// The deployment that makes the change.
+    deployment: Option<&'a str>,
 }
 
 /// Removes `.` and repeated separators from a path. An absolute path keeps its leading slash.
@@ -83,6 +85,7 @@ impl<'a> Change<'a> {
             input: rollouts::input(view, it.id).unwrap_or_default(),
             files: &it.files,
             position: it.position(),
+            deployment: it.standing.as_ref().map(|of| of.deployment.as_str()),
         }
     }
 
@@ -92,6 +95,7 @@ impl<'a> Change<'a> {
             input: start.input.clone(),
             files: &start.files,
             position: NEWEST,
+            deployment: None,
         }
     }
 
@@ -129,6 +133,13 @@ impl<'a> Change<'a> {
 
     /// `None` unless the order of this change and the rollout's matters. It does not for equal changes, and for reads.
     pub(super) fn overlap(&self, view: &dyn Read, it: &Rollout) -> Option<Overlap> {
+        // A deployment undoes any other change afterwards, so only its own revisions need an order.
+        let other = it.standing.as_ref().map(|of| of.deployment.as_str());
+        if self.deployment.or(other).is_some() {
+            let (rollout_id, unless) = (it.id, String::new());
+            let is_sibling = self.deployment == other && self.position != it.position();
+            return is_sibling.then_some(Overlap { rollout_id, unless });
+        }
         let is_similar =
             self.capability == it.capability || family(self.capability).contains(&it.capability.as_str());
         if UNORDERED.contains(&self.capability) || !is_similar {
@@ -214,6 +225,7 @@ pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<Str
         input: job.payload.clone(),
         files: &job.files,
         position: NEWEST,
+        deployment: None,
     };
     let supersedes =
         !matches!(change.subject(), Subject::Capability) && cluster::has(view, Feature::OrderedChanges);
@@ -237,7 +249,18 @@ pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<Str
     };
     let downgrade = super::bundles::downgrade(view, job)
         .map(|(has, wanted)| format!("this job asks the node to go back from {has} to {wanted}"));
-    let warnings = found.into_iter().take(NAMED).map(warn).chain(downgrade).collect();
+    let node = rollouts::Selection {
+        nodes: vec![job.device_id],
+        ..Default::default()
+    };
+    let claim = super::bundles::claim(view, &job.capability, &job.payload, &node).map(|it| it.0);
+    let warnings = found
+        .into_iter()
+        .take(NAMED)
+        .map(warn)
+        .chain(downgrade)
+        .chain(claim)
+        .collect();
     (if supersedes { overlaps } else { Vec::new() }, warnings)
 }
 
@@ -255,6 +278,7 @@ mod tests {
                 input,
                 files,
                 position: NEWEST,
+                deployment: None,
             })
             .subject()
             {

@@ -24,6 +24,8 @@ pub(crate) enum Trouble {
 pub(crate) fn trouble(view: &dyn Read, it: &Rollout, now: u64, wall_ms: u64) -> Option<(Trouble, String)> {
     let counts = it.counts;
     match it.state() {
+        // The report on deployments covers their rollouts, unless one cannot get through its waves.
+        _ if it.standing.is_some() && (it.is_complete() || it.state() != State::Running) => None,
         State::Paused => Some((Trouble::Paused, it.reason.clone())),
         // The operator has seen the result of a one-off command, and some nodes of a schedule are always offline.
         State::Failed

@@ -13,7 +13,7 @@ use crate::control::Control;
 const NODES_SHOWN: usize = 100;
 
 /// Formats a number with its noun, as in `1 node` or `2 nodes`.
-pub(super) fn count(number: u32, noun: &str) -> String {
+pub(crate) fn count(number: u32, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
@@ -88,7 +88,12 @@ impl Control {
             waves: waves(it),
             owner: it.owner.to_string(),
             created_at_ms: it.created_at,
-            until_at_ms: it.until_at,
+            until_at_ms: if it.until_at == rollouts::NEVER {
+                0
+            } else {
+                it.until_at
+            },
+            deployment: it.standing.iter().map(|of| of.deployment.as_str()).collect(),
             ended_at_ms: it.ended_at,
             revision: it.revision,
             approval_id: it.approval_id.map(|id| id.to_string()).unwrap_or_default(),
@@ -129,7 +134,7 @@ pub(super) fn waves(it: &Rollout) -> Vec<wire::WaveInfo> {
 }
 
 /// Explains why an open rollout starts no target now. Empty if it has finished, or is starting targets.
-pub(super) fn waits_for(view: &dyn Read, it: &Rollout, now: u64, wall_ms: u64) -> String {
+pub(crate) fn waits_for(view: &dyn Read, it: &Rollout, now: u64, wall_ms: u64) -> String {
     let counts = it.counts;
     let running = || count(counts.running, "running target");
     let silent = || format!("{} to reconnect after the job", count(counts.silent, "node"));

@@ -34,7 +34,7 @@ pub(super) fn check_soaks(pace: &Pace, total: impl FnOnce() -> u32) -> Result<()
 }
 
 /// Warns if the next node can start before the cluster notices a lost one, which takes up to `notice_ms`.
-pub(super) fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> {
+pub(crate) fn short_soak_warning(pace: &Pace, notice_ms: u64) -> Option<String> {
     if !pace.check.is_empty() {
         // A check shows that the node is there, but not that it stays, as after a delayed restart.
         let risk = "the check runs at once, so a node that the job cuts off a moment later frees its place; add --soak";

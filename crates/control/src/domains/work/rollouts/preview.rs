@@ -65,6 +65,9 @@ pub(super) fn check_effect(view: &dyn Read, start: &Start, wall_ms: u64) -> Resu
         return Err(Reject::new(code, [&device_label(view, *id)]).into());
     }
     bundles::installed_by(view, start)?;
+    if let Some((cause, next)) = bundles::claim(view, &start.capability, &start.input, &start.selection) {
+        return Err(Error::invalid("selector", cause, next));
+    }
     if start.follows {
         check_reboots(view, start)
     } else {
@@ -284,6 +287,7 @@ pub(crate) fn lasting_warnings(view: &dyn Read, start: &Start, notice_ms: u64) -
         );
         warnings.extend(pacing::coverage_warnings(&it, it.counts.total()));
     }
+    warnings.extend(bundles::claim(view, &start.capability, &start.input, &start.selection).map(|it| it.0));
     if start.capability == palyra_state::names::ROLLBACK {
         warnings.extend(bundles::findings(view, start).0);
     }

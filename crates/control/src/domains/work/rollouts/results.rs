@@ -28,13 +28,13 @@ const RESPONSE_BYTES: usize = 2 << 20;
 
 /// The number of nodes in a group, and the names that sort first.
 #[derive(Default)]
-pub(super) struct Names {
-    pub(super) count: u32,
+pub(crate) struct Names {
+    pub(crate) count: u32,
     first: BinaryHeap<String>,
 }
 
 impl Names {
-    pub(super) fn add(&mut self, name: String) {
+    pub(crate) fn add(&mut self, name: String) {
         self.count += 1;
         self.first.push(name);
         if self.first.len() > NAMES {

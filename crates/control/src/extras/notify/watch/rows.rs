@@ -18,8 +18,8 @@ use super::conditions;
 use super::presence::is_selected;
 use crate::base::selector::{device_label, with_device_name};
 use crate::extras::notify::events::{
-    APPROVAL_WAITING, JOB_FAILED, JOURNAL_GAP, ROLLOUT_FINISHED, ROLLOUT_PAUSED, SCHEDULE_FAILING,
-    WORKER_QUARANTINED,
+    APPROVAL_WAITING, DEPLOYMENT_COMPLETED, DEPLOYMENT_STUCK, JOB_FAILED, JOURNAL_GAP, ROLLOUT_FINISHED,
+    ROLLOUT_PAUSED, SCHEDULE_FAILING, WORKER_QUARANTINED,
 };
 use crate::extras::notify::format::timestamp;
 
@@ -38,7 +38,7 @@ struct Source {
 }
 
 /// A pause comes before the end, so that the messages of one pass are in that order.
-const SOURCES: [Source; 5] = [
+const SOURCES: [Source; 7] = [
     Source {
         action: "dispatch.finished",
         kind: JOB_FAILED,
@@ -56,6 +56,18 @@ const SOURCES: [Source; 5] = [
         kind: ROLLOUT_FINISHED,
         many: ("rollouts finished", "/rollouts"),
         report: rollout,
+    },
+    Source {
+        action: "rollout.stuck",
+        kind: DEPLOYMENT_STUCK,
+        many: ("reports of stuck deployments", "/deployments"),
+        report: deployment,
+    },
+    Source {
+        action: "rollout.completed",
+        kind: DEPLOYMENT_COMPLETED,
+        many: ("revisions are complete", "/deployments"),
+        report: deployment,
     },
     Source {
         action: "approval.opened",
@@ -100,9 +112,13 @@ impl Page {
             let is_of_node = row.action.starts_with("node.") || row.action.starts_with("identity.device_");
             let is_no_failure =
                 row.action == "dispatch.finished" && matches!(row.detail("state"), "succeeded" | "cancelled");
+            // The rollout of a revision also ends when the next one replaces it.
+            let is_replaced = row.action == "rollout.finished"
+                && !row.detail("deployment").is_empty()
+                && row.detail("state") != "cancelled";
             if is_of_node {
                 page.nodes.extend(Id::parse(&row.subject));
-            } else if let Some(source) = source.filter(|_| !is_no_failure)
+            } else if let Some(source) = source.filter(|_| !is_no_failure && !is_replaced)
                 && let Some(id) = Id::parse(&row.subject)
             {
                 page.events.push((source, id, row));
@@ -329,6 +345,33 @@ fn rollout(batch: &Batch<'_>, row: &Row, id: Id) -> Report {
         .with("state", state)
         .with("failed_on", &failed_on)
         .see(format!("/rollouts/{id}"), format!("palyra rollout get {name}"))
+}
+
+fn deployment(_: &Batch<'_>, row: &Row, _: Id) -> Report {
+    let name = row.detail("deployment");
+    let (severity, what, summary) = match row.detail("nodes") {
+        "" => (
+            Severity::Info,
+            "is complete",
+            format!("revision {}, {}", row.detail("revision"), row.detail("bundle")),
+        ),
+        nodes => (
+            Severity::Warning,
+            "is stuck",
+            format!("nodes that lack its revision: {nodes}"),
+        ),
+    };
+    Report::new(
+        severity,
+        format!("Deployment {name} {what}"),
+        &row.subject,
+        name,
+        &summary,
+    )
+    .see(
+        format!("/deployments/{name}"),
+        format!("palyra deployment describe {name}"),
+    )
 }
 
 /// Names the first nodes on which a rollout failed or has no known outcome.

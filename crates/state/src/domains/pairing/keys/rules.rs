@@ -92,12 +92,12 @@ fn is_admin(txn: &Txn<'_>) -> bool {
     Principal::of(txn, txn.actor).is_some_and(|caller| caller.role() == Role::Admin)
 }
 
-/// While an access policy is in force, only an admin may hand out labels, because the policy trusts them.
+/// Only an admin may hand out labels that the access policy or a secret trusts.
 pub(super) fn check_labels_allowed(txn: &Txn<'_>, key: &EnrolmentKey) -> Result<(), Reject> {
     if !key.labels.is_empty() && policy::head(txn).in_force && !is_admin(txn) {
         return Err(Reject::new(Code::KeyLabelsNeedAdmin, [&key.name]));
     }
-    Ok(())
+    crate::vault::check_labelling(txn, &key.labels)
 }
 
 fn check_uses(uses: u32, least: u32) -> Result<(), Reject> {

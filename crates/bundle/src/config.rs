@@ -1,0 +1,229 @@
+//! The [`Config`] that a deployment gives a bundle on one machine, and the machine's [`Report`] about it.
+//!
+//! Nobody signs a configuration. Invariant: it has only the settings and credentials that the signed manifest declares,
+//! and every setting passes its [`Rule`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use palyra_types::limits::deployments::{CREDENTIALS, RULES_BYTES};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::names::is_word;
+use crate::{Manifest, Rule, Version, is_value_name};
+
+/// The rules of a bundle's settings, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rules(pub BTreeMap<String, Rule>);
+
+impl Rules {
+    /// Whether the bundle has no settings.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The rules as JSON; empty if there are none.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self)
+            .ok()
+            .filter(|_| !self.is_empty())
+            .unwrap_or_default()
+    }
+
+    /// Reads the result of [`Rules::encode`].
+    #[must_use]
+    pub fn decode(text: &str) -> Rules {
+        serde_json::from_str(text).unwrap_or_default()
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if self.encode().len() > RULES_BYTES {
+            return Err(format!("[settings] has more than {RULES_BYTES} bytes"));
+        }
+        self.0.iter().try_for_each(|(name, rule)| match rule.schema() {
+            _ if !is_value_name(name) => Err(format!(
+                "{name:?} is not a setting's name: use letters, digits, _ and -"
+            )),
+            Err(why) if why.starts_with("needs") => Err(format!("settings.{name} {why}; or only a `type`")),
+            checked => checked.map(drop).map_err(|why| format!("settings.{name} {why}")),
+        })
+    }
+
+    /// Checks one setting, and returns it in its type.
+    ///
+    /// # Errors
+    /// The setting is not declared, or breaks its rule.
+    pub fn accept(&self, name: &str, value: &Value) -> Result<Value, String> {
+        let Some(rule) = self.0.get(name) else {
+            let known = Vec::from_iter(self.0.keys().map(String::as_str)).join(", ");
+            let known = if known.is_empty() { "none" } else { &known };
+            return Err(format!("there is no setting {name:?}; the settings are: {known}"));
+        };
+        rule.accept(value)
+            .map_err(|why| format!("the setting {name} {why}"))
+    }
+
+    /// The first setting that has neither a default nor a value in `given`.
+    #[must_use]
+    pub fn missing(&self, given: &BTreeMap<String, String>) -> Option<&str> {
+        let is_missing =
+            |(name, rule): &(&String, &Rule)| rule.default.is_none() && !given.contains_key(*name);
+        self.0.iter().find(is_missing).map(|(name, _)| name.as_str())
+    }
+}
+
+/// The settings and secrets of one bundle on one machine. It has no secret's value.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Config {
+    /// The settings that were given, as text.
+    pub settings: BTreeMap<String, String>,
+    /// The [`source`] of each credential.
+    pub secrets: BTreeMap<String, String>,
+}
+
+/// A configuration on its way to a machine. It has no `Debug`, so that no log can show it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Delivery {
+    /// The configuration.
+    pub config: Config,
+    /// The values of its secrets, by source.
+    pub values: BTreeMap<String, String>,
+    /// Why the cluster has no configuration for the machine; empty if it has one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub problem: String,
+}
+
+/// The name of one version of a secret on a machine.
+#[must_use]
+pub fn source(name: &str, serial: u64, version: u64) -> String {
+    format!("{name}@{serial}.{version}")
+}
+
+/// The name and the serial in a [`source`]. `None` if the text is not one, and so cannot name a file either.
+#[must_use]
+pub fn secret_of(source: &str) -> Option<(&str, u64)> {
+    let (name, (serial, version)) = source
+        .split_once('@')
+        .and_then(|it| Some((it.0, it.1.split_once('.')?)))?;
+    let is_plain = |it: u8| it.is_ascii_alphanumeric() || b"._-".contains(&it);
+    let is_valid = source.len() < 128 && name.bytes().all(is_plain) && version.parse::<u64>().is_ok();
+    is_valid.then_some(name).zip(serial.parse().ok())
+}
+
+impl Config {
+    /// Whether it has neither settings nor secrets.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Config::default()
+    }
+
+    /// A short digest, by which the cluster and a machine compare configurations. Empty for an empty one.
+    #[must_use]
+    pub fn digest(&self) -> String {
+        let bytes = serde_json::to_vec(self).ok().filter(|_| !self.is_empty());
+        bytes
+            .map(|it| crate::digest(&it)[..20].to_owned())
+            .unwrap_or_default()
+    }
+
+    /// The part that another version declares too. An installation without a deployment carries that over.
+    pub(crate) fn declared_by(mut self, manifest: &Manifest) -> Config {
+        self.settings
+            .retain(|name, _| manifest.settings.0.contains_key(name));
+        self.secrets
+            .retain(|name, _| manifest.credentials().contains(name));
+        self
+    }
+
+    /// Checks the configuration, and returns the text of the settings file: every setting, in its type.
+    pub(crate) fn render(&self, manifest: &Manifest) -> Result<String, String> {
+        let (rules, declared) = (&manifest.settings, manifest.credentials());
+        let is_foreign =
+            |(name, source): &(&String, &String)| !declared.contains(*name) || secret_of(source).is_none();
+        if let Some((name, _)) = self.secrets.iter().find(is_foreign) {
+            return Err(format!("no service uses the secret {name:?}"));
+        } else if let Some(name) = rules.missing(&self.settings) {
+            return Err(format!("the setting {name} has no value"));
+        }
+        let defaults = rules
+            .0
+            .iter()
+            .filter_map(|(name, it)| Some((name, it.default.clone()?)));
+        let given = self
+            .settings
+            .iter()
+            .map(|(name, text)| (name, text.as_str().into()));
+        let mut values = BTreeMap::new();
+        for (name, value) in defaults.chain(given) {
+            values.insert(name, rules.accept(name, &value)?);
+        }
+        Ok(serde_json::to_string_pretty(&values).unwrap_or_default() + "\n")
+    }
+}
+
+impl Manifest {
+    /// The names of the credentials that the services use.
+    #[must_use]
+    pub fn credentials(&self) -> BTreeSet<String> {
+        self.services.iter().flat_map(|it| it.secrets.clone()).collect()
+    }
+
+    pub(crate) fn check_credentials(&self) -> Result<(), String> {
+        let all = self.credentials();
+        (all.len() <= CREDENTIALS && all.iter().all(|it| is_word(it)))
+            .then_some(())
+            .ok_or_else(|| {
+                format!("the services can have {CREDENTIALS} `secrets`, with names of a-z 0-9 _ -")
+            })
+    }
+}
+
+/// The fact `state.NAME`: what the cluster must know of a bundle on a machine, besides its version.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The [`Config::digest`] of the last healthy version.
+    pub config: String,
+    /// The kept version.
+    pub kept: Option<Version>,
+    /// The highest version that the machine has had.
+    pub highest: Option<Version>,
+    /// Whether a file or a unit differs from what was installed.
+    pub is_altered: bool,
+    /// The sources of the secrets whose values the machine has.
+    pub secrets: BTreeSet<String>,
+}
+
+impl Report {
+    /// Reads a fact, and ignores the words that it does not know.
+    #[must_use]
+    pub fn parse(text: &str) -> Report {
+        let mut report = Report::default();
+        for word in text.split(' ') {
+            match word.split_once('=').unwrap_or((word, "")) {
+                ("config", digest) => digest.clone_into(&mut report.config),
+                ("kept", version) => report.kept = version.parse().ok(),
+                ("highest", version) => report.highest = version.parse().ok(),
+                ("altered", _) => report.is_altered = true,
+                ("secret", source) => drop(report.secrets.insert(source.to_owned())),
+                _ => {}
+            }
+        }
+        report
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut words = Vec::from_iter(self.highest.iter().map(|it| format!("highest={it}")));
+        words.extend(self.kept.iter().map(|it| format!("kept={it}")));
+        words.extend((!self.config.is_empty()).then(|| format!("config={}", self.config)));
+        words.extend(self.is_altered.then(|| "altered".to_owned()));
+        words.extend(self.secrets.iter().map(|it| format!("secret={it}")));
+        f.write_str(&words.join(" "))
+    }
+}

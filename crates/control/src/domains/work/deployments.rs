@@ -1,0 +1,276 @@
+//! Handlers for deployments. `plan` decides what each node should get, for these calls and for `loops::rollouts`.
+//!
+//! Calls that count nodes do so on a blocking thread.
+
+mod delivery;
+pub(crate) mod plan;
+pub(crate) mod preview;
+pub(crate) mod spec;
+mod status;
+
+pub(crate) use delivery::secrets_to_rotate;
+use palyra_platform as platform;
+use palyra_proto::deployment::v1 as wire;
+use palyra_state::deployments::{self, Deployment, Set, Spec};
+use palyra_state::policy::Principal;
+use palyra_state::{Code, Command, Id, Read, Reject, Reply, limits};
+pub(crate) use status::state_of;
+
+use self::plan::{Plan, Scene};
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::control::{Control, Written};
+
+type Change = Result<wire::DeploymentChange, Error>;
+
+fn find(view: &dyn Read, typed: &str) -> Result<Deployment, Error> {
+    let name = spec::name_of(typed);
+    let shown = String::from_iter(name.chars().take(limits::SHORT_NAME_MAX));
+    let missing = || Reject::new(Code::NoSuchDeployment, [&format!("{shown:?}")]).into();
+    deployments::deployment(view, &name).ok_or_else(missing)
+}
+
+/// The spec that a rollback goes to. Without a number, it is that of the last completed revision that differs.
+fn earlier_spec(view: &dyn Read, it: &Deployment, number: u32) -> Result<(u32, Spec), Error> {
+    let all = deployments::revisions(view, &it.name);
+    let latest = all.last().map(|it| it.spec.clone());
+    let found = all.into_iter().rfind(|it| match number {
+        0 => it.completed_at != 0 && Some(&it.spec) != latest.as_ref(),
+        _ => it.number == number,
+    });
+    let cause = match number {
+        0 => format!("{} has no other completed revision", it.name),
+        _ => format!("{} has no revision {number}", it.name),
+    };
+    let next = format!("choose one from `palyra deployment history {}`", it.name);
+    found
+        .map(|it| (it.number, it.spec))
+        .ok_or_else(|| Error::invalid("revision", cause, next))
+}
+
+impl Control {
+    /// Runs `body` on a blocking thread, with the latest view of this replica.
+    async fn in_scene<T: Send + 'static>(&self, body: impl FnOnce(&Scene<'_>) -> T + Send + 'static) -> T {
+        let control = self.clone();
+        platform::blocking(move || {
+            let view = control.replica().view();
+            body(&control.scene(&view, &control.policies().evaluator(&view)))
+        })
+        .await
+    }
+
+    async fn deployment_change(&self, name: String, written: Written, warnings: Vec<String>) -> Change {
+        self.applied(written.receipt).await?;
+        let changed = matches!(written.reply, Reply::Counted(it) if it.count > 0);
+        let info = move |scene: &Scene<'_>| {
+            let it = deployments::deployment(scene.view, &name)?;
+            Some(status::info(scene, &Plan::of(scene.view, it), &mut |_, _| ()))
+        };
+        let mut write = written.info;
+        write.unchanged = !changed;
+        Ok(wire::DeploymentChange {
+            deployment: self.in_scene(info).await,
+            warnings,
+            write: Some(write),
+            changed,
+        })
+    }
+
+    /// Shows what `command` would do to the nodes, if `set` has its spec. Fails as the command would.
+    async fn preview_deployment(&self, caller: &Caller, command: Command, set: Set) -> Change {
+        let reply = self.handle().preview(&self.replica().view(), caller, command)?;
+        let changed = matches!(reply, Reply::Counted(it) if it.count > 0);
+        let actor = caller.actor();
+        let shown = move |scene: &Scene<'_>| {
+            let plan = Plan::draft(
+                scene.view,
+                &set,
+                Principal::of(scene.view, &actor).unwrap_or_default(),
+            );
+            let warnings = changed.then(|| preview::warnings(scene, &plan));
+            let stored = deployments::deployment(scene.view, &set.name).filter(|_| !changed);
+            let plan = stored.map_or(plan, |it| Plan::of(scene.view, it));
+            wire::DeploymentChange {
+                deployment: Some(status::info(scene, &plan, &mut |_, _| ())),
+                warnings: warnings.unwrap_or_default(),
+                write: None,
+                changed,
+            }
+        };
+        Ok(self.in_scene(shown).await)
+    }
+
+    /// Proposes the command that `make` builds from the present state.
+    async fn revise_deployment(
+        &self,
+        caller: &Caller,
+        (request_id, is_dry_run): (&str, bool),
+        make: impl FnOnce(&dyn Read) -> Result<Set, Error>,
+    ) -> Change {
+        let id = self.request_id(request_id)?;
+        self.handle().require_level(&Set::default().into()).await?;
+        let set = make(&self.read(None).await?.0)?;
+        let preview = self
+            .preview_deployment(caller, set.clone().into(), set.clone())
+            .await;
+        if is_dry_run {
+            return preview;
+        }
+        // The preview may fail only because an earlier attempt of this request took effect.
+        let (name, warnings) = (
+            set.name.clone(),
+            preview.map(|it| it.warnings).unwrap_or_default(),
+        );
+        let written = Box::pin(self.propose(id, caller.actor(), set)).await?;
+        self.deployment_change(name, written, warnings).await
+    }
+
+    /// Creates a deployment, or gives it a new revision. Refuses a setting that the bundle does not accept.
+    pub async fn set_deployment(&self, caller: &Caller, request: wire::SetDeploymentRequest) -> Change {
+        let make = |view: &dyn Read| {
+            Ok(Set {
+                reason: request.reason,
+                expected: request.expected_revision,
+                ..spec::set_of(view, &request.spec.unwrap_or_default())?
+            })
+        };
+        Box::pin(self.revise_deployment(caller, (&request.request_id, request.dry_run), make)).await
+    }
+
+    /// Makes a revision that is equal to an earlier one.
+    pub async fn rollback_deployment(
+        &self,
+        caller: &Caller,
+        request: wire::RollbackDeploymentRequest,
+    ) -> Change {
+        let make = |view: &dyn Read| {
+            let it = find(view, &request.name)?;
+            let (number, spec) = earlier_spec(view, &it, request.revision)?;
+            let colon = if request.reason.is_empty() { "" } else { ": " };
+            Ok(Set {
+                name: it.name,
+                spec,
+                reason: format!("back to revision {number}{colon}{}", request.reason),
+                expected: request.expected_revision,
+            })
+        };
+        Box::pin(self.revise_deployment(caller, (&request.request_id, request.dry_run), make)).await
+    }
+
+    /// The id, the deployment's name and the reason of a request that has no dry run.
+    fn deployment_request(&self, request: wire::DeploymentRequest) -> Result<(Id, String, String), Error> {
+        if request.dry_run {
+            return Err(Error::invalid(
+                "dry_run",
+                "only a resume has a dry run",
+                "leave it out",
+            ));
+        }
+        Ok((
+            self.request_id(&request.request_id)?,
+            spec::name_of(&request.name),
+            request.reason,
+        ))
+    }
+
+    /// Pauses a deployment. Jobs that have started continue.
+    pub async fn pause_deployment(&self, caller: &Caller, request: wire::DeploymentRequest) -> Change {
+        let (id, name, reason) = self.deployment_request(request)?;
+        let command = deployments::Pause {
+            name: name.clone(),
+            reason,
+        };
+        let written = Box::pin(self.propose(id, caller.actor(), command)).await?;
+        self.deployment_change(name, written, Vec::new()).await
+    }
+
+    /// Removes a deployment. The machines keep what they have.
+    pub async fn remove_deployment(&self, caller: &Caller, request: wire::DeploymentRequest) -> Change {
+        let (id, name, reason) = self.deployment_request(request)?;
+        let command = deployments::Remove {
+            name: name.clone(),
+            reason,
+        };
+        let written = Box::pin(self.propose(id, caller.actor(), command)).await?;
+        self.deployment_change(name, written, Vec::new()).await
+    }
+
+    /// Tries again on the nodes that have failed or are stuck.
+    pub async fn retry_deployment(&self, caller: &Caller, request: wire::DeploymentRequest) -> Change {
+        let (id, name, reason) = self.deployment_request(request)?;
+        let command = deployments::Retry {
+            name: name.clone(),
+            reason,
+            policy_decision: None,
+        };
+        let written = Box::pin(self.propose_governed(id, caller.actor(), command)).await?;
+        self.deployment_change(name, written, Vec::new()).await
+    }
+
+    /// Resumes a deployment. The warnings name the nodes that will go back, as they may after a restore.
+    pub async fn resume_deployment(&self, caller: &Caller, request: wire::DeploymentRequest) -> Change {
+        let id = self.request_id(&request.request_id)?;
+        let it = find(&self.read(None).await?.0, &request.name)?;
+        let (name, actor) = (it.name.clone(), caller.actor());
+        let shown = move |scene: &Scene<'_>| {
+            let mut plan = Plan::of(scene.view, it);
+            let info = status::info(scene, &plan, &mut |_, _| ());
+            let changed = !plan.it.paused.is_empty() || ["paused", "stopped"].contains(&info.state.as_str());
+            plan.resume(Principal::of(scene.view, &actor).unwrap_or_default());
+            wire::DeploymentChange {
+                warnings: changed
+                    .then(|| preview::warnings(scene, &plan))
+                    .unwrap_or_default(),
+                deployment: Some(info),
+                write: None,
+                changed,
+            }
+        };
+        let preview = self.in_scene(shown).await;
+        if request.dry_run {
+            return Ok(preview);
+        }
+        let command = deployments::Resume {
+            name: name.clone(),
+            reason: request.reason,
+            policy_decision: None,
+        };
+        let written = Box::pin(self.propose_governed(id, caller.actor(), command)).await?;
+        self.deployment_change(name, written, preview.warnings).await
+    }
+
+    /// Lists the deployments, with the numbers of their nodes.
+    pub async fn list_deployments(
+        &self,
+        _: &Caller,
+        request: wire::ListDeploymentsRequest,
+    ) -> Result<wire::ListDeploymentsResponse, Error> {
+        let read = self.read(request.read).await?.1;
+        let list = |scene: &Scene<'_>| {
+            let brief = |it| {
+                let mut info = status::info(scene, &Plan::of(scene.view, it), &mut |_, _| ());
+                info.spec
+                    .iter_mut()
+                    .for_each(|it| (it.settings, it.overrides) = Default::default());
+                info
+            };
+            deployments::all(scene.view).into_iter().map(brief).collect()
+        };
+        Ok(wire::ListDeploymentsResponse {
+            deployments: self.in_scene(list).await,
+            read: Some(read),
+        })
+    }
+
+    /// Returns a deployment with its revisions and nodes.
+    pub async fn get_deployment(
+        &self,
+        _: &Caller,
+        request: wire::GetDeploymentRequest,
+    ) -> Result<wire::GetDeploymentResponse, Error> {
+        let read = Some(self.read(request.read).await?.1);
+        let found =
+            self.in_scene(move |scene| status::describe(scene, find(scene.view, &request.name)?, &request));
+        Ok(wire::GetDeploymentResponse { read, ..found.await? })
+    }
+}

@@ -1,0 +1,123 @@
+//! Gives a node its settings and secrets with a deployment's job, and tells it which secrets to delete.
+//!
+//! Invariants: a value is unsealed only for the message to one node, whose operator labels match at that moment; it is
+//! in no log entry, job or result.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use palyra_bundle::{Delivery, Report, secret_of};
+use palyra_state::dispatch::Dispatch;
+use palyra_state::names::INSTALL;
+use palyra_state::{Id, Read, deployments, nodes, rollouts, vault};
+
+use super::plan::Wanted;
+use crate::base::sync::Mutex;
+use crate::components::outbox::Waiting;
+use crate::components::registry::Entry;
+use crate::control::Control;
+
+/// The revisions of the last deliveries. A revision may be large, and a wave delivers it many times.
+#[derive(Default)]
+struct Recent(Mutex<VecDeque<Arc<Wanted>>>);
+
+const RECENT: usize = 8;
+
+/// Each secret that a node reports, with its bundle.
+fn held(view: &dyn Read, device_id: Id) -> Vec<(String, String)> {
+    let facts = nodes::reported_facts(view, device_id);
+    let of = |(bundle, text): (&str, &str)| {
+        Vec::from_iter(
+            Report::parse(text)
+                .secrets
+                .into_iter()
+                .map(|it| (bundle.to_owned(), it)),
+        )
+    };
+    facts.states().flat_map(of).collect()
+}
+
+/// The names of the secrets that a machine may know: those that it reports, and those that its labels match.
+pub(crate) fn secrets_to_rotate(view: &dyn Read, device_id: Id) -> Vec<String> {
+    let (labels, held) = (nodes::operator_labels(view, device_id), held(view, device_id));
+    let held = BTreeSet::from_iter(held.iter().filter_map(|(_, source)| secret_of(source)));
+    let is_known = |it: &vault::Secret| {
+        let mut scopes = it.versions.iter().filter_map(|it| it.binding.service.as_ref());
+        held.contains(&(it.name.as_str(), it.serial)) || scopes.any(|it| vault::has_all(&labels, &it.labels))
+    };
+    vault::secrets(view)
+        .into_iter()
+        .filter(is_known)
+        .map(|it| it.name)
+        .collect()
+}
+
+impl Control {
+    fn wanted_by(&self, view: &dyn Read, rollout_id: Id) -> Option<Arc<Wanted>> {
+        let recent = self.handle().local::<Recent>();
+        if let Some(found) = recent
+            .0
+            .lock()
+            .iter()
+            .find(|it| it.revision.rollout_id == rollout_id)
+        {
+            return Some(Arc::clone(found));
+        }
+        let revision = deployments::revision_of(view, &rollouts::rollout(view, rollout_id)?)?;
+        let (wanted, mut recent) = (Arc::new(Wanted::new(view, revision)), recent.0.lock());
+        recent.truncate(RECENT - 1);
+        recent.push_front(Arc::clone(&wanted));
+        Some(wanted)
+    }
+
+    /// The configuration that goes with a job; empty unless the job is a deployment's.
+    pub(crate) fn configuration(&self, view: &dyn Read, job: &Dispatch) -> Bytes {
+        let of = job.rollout.filter(|of| !of.is_check && job.capability == INSTALL);
+        let Some(wanted) = of.and_then(|of| self.wanted_by(view, of.rollout_id)) else {
+            return Bytes::new();
+        };
+        let mut delivery = Delivery::default();
+        match wanted.config(view, job.device_id) {
+            // The node's labels have changed since its job started.
+            Err(cause) => delivery.problem = cause,
+            Ok((config, pins)) => {
+                delivery.config = config;
+                for pin in pins {
+                    // Without a value, the job succeeds only if the machine has it already.
+                    let secret = vault::secret(view, &pin.name).map(|it| vault::Secret {
+                        current: pin.version,
+                        ..it
+                    });
+                    let opened = secret.and_then(|it| self.open_secret(view, &it).ok());
+                    let source = palyra_bundle::source(&pin.name, pin.serial, pin.version);
+                    delivery
+                        .values
+                        .extend(opened.map(|it| (source, String::from_utf8_lossy(&it.value).into_owned())));
+                }
+            }
+        }
+        serde_json::to_vec(&delivery).unwrap_or_default().into()
+    }
+
+    /// Tells a node to delete the secrets that it reports and may no longer have.
+    pub(crate) fn withdraw_secrets(&self, entry: &Entry, view: &dyn Read) {
+        let mut held = held(view, entry.device_id);
+        if held.is_empty() || entry.epoch() == 0 {
+            return;
+        }
+        let labels = nodes::operator_labels(view, entry.device_id);
+        held.retain(|(bundle, source)| {
+            secret_of(source)
+                .and_then(|it| vault::may_hold(view, it, bundle, &labels))
+                .is_none()
+        });
+        // Deliberate bug for the fault harness: a node keeps a secret that it no longer matches.
+        if !held.is_empty() && !palyra_fault::planted("deployment-secret-kept") {
+            // A full outbox is harmless: the session will close, and the next one begins with this check.
+            entry.outbox.put(Waiting::Forget(
+                held.into_iter().map(|(_, source)| source).collect(),
+            ));
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The warnings about a revision: which nodes will refuse it, go back, or not get it.
+
+use std::collections::BTreeMap;
+
+use palyra_bundle::Version;
+use palyra_state::rollouts::Selection;
+use palyra_state::{Id, Read, approvals, deployments, nodes, vault};
+
+use super::plan::{Need, Plan, Reported, Scene};
+use crate::base::selector::name_or_id;
+use crate::domains::work::rollouts::results::Names;
+use crate::domains::work::rollouts::selection::{Matcher, selected, selector_warnings};
+use crate::domains::work::rollouts::{bundles, pacing};
+
+/// What a node does with a version that is older than one that it has had.
+fn going_back(label: &str, wanted: &Version, Reported { version, report }: &Reported) -> Option<String> {
+    let highest = report
+        .highest
+        .as_ref()
+        .or(version.as_ref())
+        .filter(|it| *it > wanted)?;
+    let newer = version.as_ref().filter(|it| *it > wanted);
+    match (&report.highest, &report.kept) {
+        _ if version.as_ref() == Some(wanted) => None,
+        (_, Some(kept)) if kept == wanted => newer.map(|it| format!("will go back from {it} to {label}")),
+        (None, _) => Some(format!(
+            "will go back to {label} if that is the kept version, and refuse it otherwise"
+        )),
+        _ => Some(format!(
+            "will refuse {label} (N1265), which is older than {highest} and no longer kept. Pack the old files with a \
+             version above {highest}, and deploy that"
+        )),
+    }
+}
+
+/// The warnings about the plan's latest revision.
+pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
+    let (view, (wanted, _), name) = (scene.view, &plan.latest, &plan.it.name);
+    let (spec, mut groups) = (&wanted.revision.spec, BTreeMap::<String, Names>::new());
+    let (version, mut idle, mut is_empty) =
+        (spec.version.parse::<Version>().ok(), spec.overrides.clone(), true);
+    for (id, node) in plan.nodes(view) {
+        is_empty = false;
+        if !idle.is_empty() {
+            let labels = nodes::operator_labels(view, id);
+            idle.retain(|it| {
+                it.device_id
+                    .map_or(!vault::has_all(&labels, &it.labels), |own| own != id)
+            });
+        }
+        let outcome = match plan.latest_need(scene, id).1 {
+            Need::Nothing => None,
+            Need::Help(cause) => Some(format!("cannot get it, because {cause}")),
+            Need::Settlement(other) => Some(format!(
+                "will stay unchanged, in conflict with the deployment {other}"
+            )),
+            _ => nodes::node(view, id)
+                .and_then(|node| bundles::outcome(&wanted.content, &node, None, version.as_ref()))
+                .or_else(|| going_back(&spec.label(), version.as_ref()?, &wanted.reported(view, id))),
+        };
+        if let Some(outcome) = outcome {
+            groups.entry(outcome).or_default().add(node);
+        }
+    }
+    let mut all = bundles::lines(groups);
+    if is_empty {
+        idle.clear();
+        all.push("no node matches the selector yet".to_owned());
+    }
+    all.extend(idle.iter().take(5).map(|it| match it.device_id {
+        Some(id) => format!(
+            "the override for {} has no effect, because that is not selected",
+            name_or_id(view, id)
+        ),
+        None => {
+            let labels =
+                Vec::from_iter(it.labels.iter().map(|(name, value)| format!("{name}={value}"))).join(",");
+            format!("no selected node has the operator label {labels}, which `palyra node label` sets")
+        }
+    }));
+    all.extend(selector_warnings(view, &spec.selector));
+    all.extend(pacing::short_soak_warning(&spec.pace, scene.notice_ms).filter(|_| spec.pace.soak_ms > 0));
+    if approvals::rollout_needs_approval(view, 0, true) && plan.latest.1.approval_id.is_none() {
+        all.push("each revision waits for a second person's approval: palyra approval ls".to_owned());
+    }
+    all.extend(
+        (!plan.it.paused.is_empty()).then(|| format!("it stays paused: palyra deployment resume {name}")),
+    );
+    all
+}
+
+/// Explains that a deployment would undo a change of its bundle on one of these nodes, with the next command.
+pub(crate) fn claim(view: &dyn Read, bundle: &str, selection: &Selection) -> Option<(String, String)> {
+    let mut all = deployments::all(view).into_iter();
+    all.find_map(|it| {
+        let is_active = it.bundle == bundle && it.paused.is_empty() && !it.rollouts(view).is_empty();
+        let (matcher, name) = (is_active.then(|| Matcher::new(&it.selector))?, &it.name);
+        let (_, node): (Id, _) = selected(view, selection).find(|(id, _)| matcher.matches(view, *id))?;
+        Some((
+            format!("the deployment {name} keeps {bundle} on {node}, and would undo this"),
+            format!(
+                "change it with `palyra deployment set {name}`, or run `palyra deployment pause {name}` first"
+            ),
+        ))
+    })
+}
+
+/// Says which nodes a service's secret is for, and which deployments bring it there.
+pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
+    let Some(scope) = vault::secret(view, secret).and_then(|it| it.service().cloned()) else {
+        return Vec::new();
+    };
+    let (all, mut names) = (Selection::default(), Names::default());
+    let matching = selected(view, &all)
+        .filter(|(id, _)| vault::has_all(&nodes::operator_labels(view, *id), &scope.labels));
+    matching.for_each(|(_, name)| names.add(name));
+    let mut notes = match names.count {
+        0 => vec![
+            "no node has these operator labels yet; an admin sets them with `palyra node label`".to_owned(),
+        ],
+        _ => bundles::lines(BTreeMap::from([("may get it".to_owned(), names)])),
+    };
+    for it in deployments::all(view)
+        .into_iter()
+        .filter(|it| it.bundle == scope.bundle)
+    {
+        let (name, number) = (&it.name, it.latest);
+        let latest = deployments::revision(view, name, number).unwrap_or_default();
+        notes.push(
+            match it.active(view).map(|rollout| super::state_of(&it, &rollout).0) {
+                None => format!("the deployment {name} is stopped, so its machines keep the old value"),
+                _ if latest.secrets.iter().all(|it| it.name != secret) => {
+                    format!(
+                        "{} has no service with the credential {}",
+                        latest.spec.label(),
+                        scope.credential
+                    )
+                }
+                Some(state) => format!("revision {number} of the deployment {name} has it, and is {state}"),
+            },
+        );
+    }
+    notes
+}

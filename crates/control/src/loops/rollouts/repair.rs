@@ -1,0 +1,140 @@
+//! Keeps the nodes of a deployment at their revision after their turn: it finds those that lack it, and queues them
+//! again or marks them as stuck.
+//!
+//! The leader examines a node when its labels or facts change, and all nodes when the outcomes of the rollout have.
+//! It returns to a node only while that lacks the revision, so a converged fleet costs neither time nor log entries.
+
+use palyra_platform::{self as platform, Instant};
+use palyra_state::Id;
+use palyra_state::rollouts::{self, Finding, Repair, Rollout, State, Target, TargetState, limits};
+
+use crate::base::error::Error;
+use crate::components::rollouts::Changed;
+use crate::control::Control;
+use crate::domains::work::deployments::plan::{Need, Plan};
+
+/// The ratio of rest to work, so that many stuck nodes cannot keep the leader occupied.
+const REST: u32 = 20;
+
+/// The targets of one rollout that the leader has yet to examine.
+pub(super) struct Repairing {
+    due: Changed,
+    /// The last target that an unfinished pass has examined.
+    scanned_to: Option<Id>,
+    /// The targets that lacked the revision, and when to examine them again.
+    later: Changed,
+    later_at: Instant,
+    /// Whether those targets are being examined, which delays the next time.
+    is_round: bool,
+    /// The numbers that had these values when the last pass began.
+    seen: Option<[u32; 5]>,
+}
+
+fn outcomes(it: &Rollout) -> [u32; 5] {
+    let (counts, retries) = (it.counts, it.standing.as_ref().map_or(0, |of| of.retries));
+    [
+        retries,
+        it.is_complete().into(),
+        counts.succeeded,
+        counts.failures(),
+        counts.skipped,
+    ]
+}
+
+impl Repairing {
+    pub(super) fn new(now: Instant) -> Repairing {
+        Repairing {
+            due: Changed::default(),
+            scanned_to: None,
+            later: Changed::default(),
+            later_at: now,
+            is_round: false,
+            seen: None,
+        }
+    }
+
+    pub(super) fn note(&mut self, it: &Rollout, changed: &Changed) {
+        if it.standing.is_some() {
+            // An operator waits for the effect of a retry.
+            self.due.is_any |= changed.is_any || self.seen.is_some_and(|seen| seen[0] != outcomes(it)[0]);
+            self.due.add(changed.nodes.iter().copied());
+        }
+    }
+
+    pub(super) fn due_at(&self, it: &Rollout, now: Instant) -> Option<Instant> {
+        if it.standing.is_none() || it.state() != State::Running || it.sweep.is_some() {
+            None
+        } else if !self.due.is_empty() || self.scanned_to.is_some() {
+            Some(now)
+        } else {
+            (!self.later.is_empty() || self.seen != Some(outcomes(it))).then_some(self.later_at)
+        }
+    }
+}
+
+impl Control {
+    /// Examines a batch of a deployment's targets.
+    pub(super) async fn repair(&self, it: &Rollout, own: &mut Repairing) -> Result<bool, Error> {
+        let (began, rollout_id, after) = (platform::now(), it.id, own.scanned_to);
+        if began >= own.later_at && after.is_none() {
+            let later = std::mem::take(&mut own.later);
+            own.due.is_any |= later.is_any || own.seen != Some(outcomes(it));
+            own.due.add(later.nodes);
+            (own.later_at, own.is_round) = (began + self.timings().suspect_for, true);
+        }
+        let is_scan = after.is_some() || std::mem::take(&mut own.due.is_any);
+        if is_scan && after.is_none() {
+            own.seen = Some(outcomes(it));
+        }
+        let due = std::iter::from_fn(|| own.due.nodes.pop_first());
+        let due = Vec::from_iter(due.take(if is_scan { 0 } else { limits::TARGET_BATCH }));
+        let control = self.clone();
+        let examined = self.evaluate(move |view, evaluator| {
+            let it = rollouts::rollout(view, rollout_id)?;
+            let (plan, scene) = (Plan::behind(view, &it)?, control.scene(view, evaluator));
+            let targets = match is_scan {
+                true => rollouts::targets(view, rollout_id, after, limits::TARGET_BATCH),
+                false => Vec::from_iter(
+                    due.into_iter()
+                        .filter_map(|id| rollouts::target(view, rollout_id, id)),
+                ),
+            };
+            let last = targets
+                .get(limits::TARGET_BATCH - 1)
+                .filter(|_| is_scan)
+                .map(|it| it.device_id);
+            let ended = targets.into_iter().filter(|it| it.state() > TargetState::Running);
+            let needs = ended.map(|target| (plan.need_after_turn(&scene, &it, &target), target));
+            Some((
+                Vec::from_iter(needs.filter(|(need, it)| *need != Need::Nothing || it.is_stuck)),
+                last,
+            ))
+        });
+        let needs;
+        (needs, own.scanned_to) = examined.await.unwrap_or_default();
+        own.later.add(needs.iter().map(|(_, target)| target.device_id));
+        if own.is_round {
+            own.later_at += began.elapsed() * REST;
+            own.is_round = !own.due.is_empty() || own.scanned_to.is_some();
+        }
+        let findings = Vec::from_iter(needs.iter().filter_map(|(need, target)| finding(need, target)));
+        if !findings.is_empty() {
+            self.as_system(Repair { rollout_id, findings }).await?;
+        }
+        Ok(true)
+    }
+}
+
+/// What to record about a target; `None` if nothing changes.
+fn finding(need: &Need, target: &Target) -> Option<Finding> {
+    let (is_due, is_stuck) = (
+        *need == Need::Turn,
+        matches!(need, Need::Retry | Need::Help(_) | Need::Settlement(_)),
+    );
+    (is_due || is_stuck != target.is_stuck).then_some(Finding {
+        device_id: target.device_id,
+        tries: target.tries,
+        is_due,
+        is_stuck,
+    })
+}

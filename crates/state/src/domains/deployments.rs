@@ -1,0 +1,276 @@
+//! Deployments: the nodes that match a selector keep one version of a bundle, with its settings and secrets.
+//!
+//! Each change is a [`Revision`] with a rollout of its own, which runs with the rights of its author. That rollout
+//! brings the waves, the approval, the access policy and the end of a lost right, so a [`Deployment`] has few rules.
+//!
+//! Invariants: only the latest and the last completed revision have a rollout that can start targets; no rollout of a
+//! paused deployment is running; a revision never changes, and neither do the versions of its secrets.
+
+pub(crate) mod hooks;
+mod rules;
+
+use std::collections::BTreeMap;
+
+pub use rules::pins;
+pub(crate) use rules::{apply, on_complete, on_secret_changed};
+
+pub use crate::commands::deployments::{Action, Command};
+use crate::ids::Id;
+pub use crate::limits::deployments as limits;
+use crate::policy::{PolicyDecision, Principal};
+use crate::read::Read;
+use crate::rollouts::{self, Pace, Rollout};
+use crate::tables::{DEPLOYMENTS, REVISIONS, Text};
+use crate::vault::{self, ServiceScope};
+
+/// The wanted state.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Spec {
+    /// The bundle's name, which is the same in all revisions.
+    #[prost(string, tag = "1")]
+    pub bundle: String,
+    /// The version, as the catalog spells it.
+    #[prost(string, tag = "2")]
+    pub version: String,
+    /// The selector; empty for all nodes.
+    #[prost(string, tag = "3")]
+    pub selector: String,
+    /// The pace. Its time limit has no effect.
+    #[prost(message, required, tag = "4")]
+    pub pace: Pace,
+    /// The settings of all nodes. The proposing replica and each machine check them against the bundle's rules.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub settings: BTreeMap<String, String>,
+    /// The settings of some nodes.
+    #[prost(message, repeated, tag = "6")]
+    pub overrides: Vec<Override>,
+}
+
+/// Settings for one node, or for the nodes with some operator labels.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Override {
+    /// The operator labels that a node must all have.
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub labels: BTreeMap<String, String>,
+    /// The only node.
+    #[prost(message, optional, tag = "2")]
+    pub device_id: Option<Id>,
+    /// The settings.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub settings: BTreeMap<String, String>,
+}
+
+impl Spec {
+    /// `NAME@VERSION`.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("{}@{}", self.bundle, self.version)
+    }
+
+    /// The settings of a node with these operator labels: those of all nodes, then by label, then by node.
+    #[must_use]
+    pub fn settings_of(&self, device_id: Id, labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let by_label = |it: &&Override| it.device_id.is_none() && vault::has_all(labels, &it.labels);
+        let own = self.overrides.iter().filter(|it| it.device_id == Some(device_id));
+        let layers = self.overrides.iter().filter(by_label).chain(own);
+        let mut settings = self.settings.clone();
+        settings.extend(layers.flat_map(|it| it.settings.clone()));
+        settings
+    }
+
+    /// Lists the settings for an approver.
+    pub(crate) fn settings_text(&self, r: &dyn Read) -> String {
+        let layer = |it: &Override| {
+            let node = it
+                .device_id
+                .map(|id| crate::identity::device(r, id).map_or(id.to_string(), |it| it.name));
+            format!(
+                "; for {}: {:?}",
+                node.unwrap_or_else(|| format!("{:?}", it.labels)),
+                it.settings
+            )
+        };
+        format!(
+            "{:?}{}",
+            self.settings,
+            String::from_iter(self.overrides.iter().map(layer))
+        )
+    }
+}
+
+/// One version of a secret that a revision delivers.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Pinned {
+    /// The secret's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// See [`vault::Secret::serial`].
+    #[prost(uint64, tag = "2")]
+    pub serial: u64,
+    /// The version.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The version's scope.
+    #[prost(message, required, tag = "4")]
+    pub scope: ServiceScope,
+}
+
+/// One change of a deployment.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Revision {
+    /// The number, from 1.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// The wanted state.
+    #[prost(message, required, tag = "2")]
+    pub spec: Spec,
+    /// The secrets that were current when the revision was made.
+    #[prost(message, repeated, tag = "3")]
+    pub secrets: Vec<Pinned>,
+    /// The rollout, which may have been deleted since.
+    #[prost(message, required, tag = "4")]
+    pub rollout_id: Id,
+    /// The operator or token whose rights the rollout uses.
+    #[prost(message, required, tag = "5")]
+    pub author: Principal,
+    /// When the revision was made.
+    #[prost(uint64, tag = "6")]
+    pub created_at: u64,
+    /// When it passed its waves; 0 if it has not.
+    #[prost(uint64, tag = "7")]
+    pub completed_at: u64,
+    /// The reason for the change; may be empty.
+    #[prost(string, tag = "8")]
+    pub reason: String,
+}
+
+/// A deployment. It repeats a few small fields of its revisions, which may be large.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Deployment {
+    /// The deployment's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The bundle's name.
+    #[prost(string, tag = "2")]
+    pub bundle: String,
+    /// The latest revision's selector, which decides the nodes that the deployment claims.
+    #[prost(string, tag = "3")]
+    pub selector: String,
+    /// The operator who made the latest revision.
+    #[prost(string, tag = "4")]
+    pub operator: String,
+    /// The number of the latest revision.
+    #[prost(uint32, tag = "5")]
+    pub latest: u32,
+    /// The latest revision's rollout.
+    #[prost(message, required, tag = "6")]
+    pub latest_rollout: Id,
+    /// The number of the last completed revision; 0 if there is none.
+    #[prost(uint32, tag = "7")]
+    pub completed: u32,
+    /// The last completed revision's rollout.
+    #[prost(message, optional, tag = "8")]
+    pub completed_rollout: Option<Id>,
+    /// Why an operator or a restore has paused the deployment; empty if neither has.
+    #[prost(string, tag = "9")]
+    pub paused: String,
+}
+
+impl Deployment {
+    /// The rollouts that can still start targets, the latest first.
+    #[must_use]
+    pub fn rollouts(&self, r: &dyn Read) -> Vec<Rollout> {
+        let earlier = self.completed_rollout.filter(|id| *id != self.latest_rollout);
+        let ids = [self.latest_rollout].into_iter().chain(earlier);
+        let all = ids.filter_map(|id| rollouts::rollout(r, id));
+        all.filter(|it| it.state() < rollouts::State::Stopping).collect()
+    }
+
+    /// The latest revision's rollout, unless it has been stopped.
+    #[must_use]
+    pub fn active(&self, r: &dyn Read) -> Option<Rollout> {
+        rollouts::rollout(r, self.latest_rollout).filter(|it| it.state() < rollouts::State::Stopping)
+    }
+}
+
+/// Makes a revision, unless the latest one is equal and in effect. Actor: any operator, whose rights its rollout uses.
+/// Reply: `Counted`, with 0 if nothing changed.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Set {
+    /// The deployment's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The wanted state.
+    #[prost(message, required, tag = "2")]
+    pub spec: Spec,
+    /// The reason for the change; may be empty.
+    #[prost(string, tag = "3")]
+    pub reason: String,
+    /// The revision that must be the latest; 0 if the deployment must be new.
+    #[prost(uint32, optional, tag = "4")]
+    pub expected: Option<u32>,
+}
+
+/// Declares the commands that name a deployment.
+macro_rules! changes {
+    ($($(#[$doc:meta])* $name:ident $(with $decision:ident)?;)*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, prost::Message)]
+        pub struct $name {
+            /// The deployment's name.
+            #[prost(string, tag = "1")]
+            pub name: String,
+            /// The reason for the change; may be empty.
+            #[prost(string, tag = "2")]
+            pub reason: String,
+            $(
+                /// The access policy's decision for the caller, if a policy is in force.
+                #[prost(message, optional, boxed, tag = "3")]
+                pub $decision: Option<Box<PolicyDecision>>,
+            )?
+        }
+    )*};
+}
+
+changes! {
+    /// Pauses a deployment, with its later revisions. Actor: any operator. Reply: `Counted`.
+    Pause;
+    /// Resumes a deployment. Actor: the latest revision's author or an admin. If that revision has been stopped, any
+    /// operator, who becomes the author of an equal one. Reply: `Counted`.
+    Resume with policy_decision;
+    /// Tries again on the nodes that have failed. Actor: the latest revision's author or an admin. Reply: `Counted`.
+    Retry with policy_decision;
+    /// Removes a deployment. Jobs that have started continue. Actor: any operator. Reply: `Counted`.
+    Remove;
+}
+
+/// The deployment with this name.
+#[must_use]
+pub fn deployment(r: &dyn Read, name: &str) -> Option<Deployment> {
+    DEPLOYMENTS.get(r, name)
+}
+
+/// All deployments, by name.
+#[must_use]
+pub fn all(r: &dyn Read) -> Vec<Deployment> {
+    DEPLOYMENTS.list(r, (), usize::MAX)
+}
+
+/// One revision of a deployment.
+#[must_use]
+pub fn revision(r: &dyn Read, name: &str, number: u32) -> Option<Revision> {
+    REVISIONS.get(r, (Text(name), number))
+}
+
+/// The stored revisions of a deployment, the oldest first.
+#[must_use]
+pub fn revisions(r: &dyn Read, name: &str) -> Vec<Revision> {
+    REVISIONS.list(r, Text(name), usize::MAX)
+}
+
+/// The revision that a rollout belongs to, if it is still stored.
+#[must_use]
+pub fn revision_of(r: &dyn Read, it: &Rollout) -> Option<Revision> {
+    let of = it.standing.as_ref()?;
+    revision(r, &of.deployment, of.revision).filter(|found| found.rollout_id == it.id)
+}

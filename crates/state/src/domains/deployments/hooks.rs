@@ -1,0 +1,87 @@
+//! The error codes, journal actions, hooks and invariants of deployments.
+
+use super::{all, limits, revision, revisions};
+use crate::extras::Extra;
+use crate::invariants::Findings;
+use crate::journal::Class;
+use crate::journal::audience::operators;
+use crate::read::Read;
+use crate::reject::refusals;
+use crate::rollouts::{self, State};
+
+pub(crate) const EXTRA: Extra = Extra {
+    refusals: REFUSALS,
+    audiences: &[
+        operators("deployment.node_queued", &[]),
+        operators("deployment.node_recovered", &[]),
+        operators("deployment.node_stuck", &[]),
+        operators("deployment.paused", &[]),
+        operators("deployment.removed", &[]),
+        operators("deployment.resumed", &[]),
+        operators("deployment.retried", &[]),
+        operators("deployment.revised", &["selector"]),
+        operators("rollout.completed", &[]),
+        operators("rollout.stuck", &[]),
+    ],
+    class: |noun, verb| match noun {
+        "deployment" if verb.starts_with("node_") => Some(Class::Routine),
+        "deployment" => Some(Class::Audit),
+        _ => None,
+    },
+    unjournaled: &[],
+    invariants,
+    on_restore: super::rules::on_restore,
+    on_rollout_end: |_, _| {},
+    on_operator_removed: |_, _| {},
+};
+
+refusals! {
+    2920 NoSuchDeployment NotFound:
+        "there is no deployment {0}",
+        "list the deployments with `palyra deployment ls`";
+    2921 DeploymentChanged Conflict:
+        "the deployment {0} was changed meanwhile, and its latest revision is {1}",
+        "run `palyra deployment history {0}`, and then repeat the command";
+    2922 DeploymentOfOtherBundle Conflict:
+        "the deployment {0} is for the bundle {1}, which cannot change",
+        "choose another name, or run `palyra deployment rm {0}` first";
+    2923 TooManyDeployments Exhausted:
+        "{0} has {1} deployments, or as many superseded revisions with running jobs, which is the limit",
+        "wait for those jobs, or remove a deployment with `palyra deployment rm NAME`";
+    2924 DeploymentForeign Denied:
+        "the latest revision of {0} runs with the rights of {1}, so only they or an admin can continue it",
+        "ask one of them, or make a revision of your own with `palyra deployment set {0}` or `palyra deployment \
+         rollback {0}`";
+    2925 DeploymentHalted Precondition:
+        "the deployment {0} is {1}",
+        "run `palyra deployment resume {0}`";
+    2926 RolloutOfDeployment Precondition:
+        "the rollout {0} belongs to the deployment {1}",
+        "run `palyra deployment resume {1}` or `palyra deployment retry {1}`";
+    2927 LabelGuardsSecret Denied:
+        "the label {0} gives a machine the secret {1}, so only an admin may give it to a machine",
+        "ask an admin to run the command";
+    2928 SecretsShareMachines Conflict:
+        "a machine could match both this secret and {0}, which is also the credential {1} of the bundle {2}",
+        "give both secrets the same label with different values, or replace the value with `palyra secret set {0}`";
+}
+
+fn invariants(r: &dyn Read, findings: &mut Findings) {
+    let mut expected = Vec::new();
+    for it in all(r) {
+        let (name, open) = (|| format!("{it:?}"), it.rollouts(r));
+        let is_stored = |number| number == 0 || revision(r, &it.name, number).is_some();
+        let is_bounded = revisions(r, &it.name).len() <= limits::REVISIONS as usize + 1;
+        let has_revisions = is_stored(it.latest) && is_stored(it.completed) && is_bounded;
+        findings.expect("a deployment keeps its revisions", has_revisions, name);
+        let is_held = it.paused.is_empty() || open.iter().all(|it| !it.reason.is_empty());
+        findings.expect("a paused deployment starts nothing", is_held, name);
+        expected.extend(open.iter().map(|it| it.id));
+    }
+    let open = rollouts::open(r).into_iter();
+    let open = open.filter(|it| it.standing.is_some() && it.state() < State::Stopping);
+    let mut found = Vec::from_iter(open.map(|it| it.id));
+    found.sort();
+    expected.sort();
+    findings.equal("only two revisions start targets", "rollouts", found, expected);
+}

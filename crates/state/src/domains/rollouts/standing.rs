@@ -1,0 +1,229 @@
+//! The rollouts of deployments. Such a rollout follows its selector, has no time limit, and does not finish by itself.
+//!
+//! It *completes* when it has passed its waves. It then has neither waves nor a threshold, and serves the nodes that
+//! come later. The leader sends [`Repair`] for a node that lacks the revision although its turn is over.
+
+use super::progress::{self, save};
+use super::{Rollout, Start, State, Target, TargetState, limits, presence, rules, store};
+use crate::check;
+use crate::ids::Id;
+use crate::limits::deployments::FORGIVEN_AFTER;
+use crate::policy::Principal;
+use crate::reject::Reject;
+use crate::reply::{Counted, Reply};
+use crate::txn::Txn;
+
+/// The time limit of an open rollout of a deployment: the start of the year 9000.
+pub const NEVER: u64 = 221_845_392_000_000;
+
+/// Links a rollout to its revision.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Standing {
+    /// The deployment's name.
+    #[prost(string, tag = "1")]
+    pub deployment: String,
+    /// The revision's number.
+    #[prost(uint32, tag = "2")]
+    pub revision: u32,
+    /// Whether the rollout has passed its waves.
+    #[prost(bool, tag = "3")]
+    pub is_complete: bool,
+    /// How often an operator has asked for a retry, which gives every node all its tries again.
+    #[prost(uint32, tag = "4")]
+    pub retries: u32,
+}
+
+/// Queues targets of a deployment again, or records whether they are stuck. Ignores a target that has started since
+/// the leader looked. Actor: replica. Reply: `Counted`, the number of targets that changed.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Repair {
+    /// The rollout's id.
+    #[prost(message, required, tag = "1")]
+    pub rollout_id: Id,
+    /// At most `limits::TARGET_BATCH` findings.
+    #[prost(message, repeated, tag = "2")]
+    pub findings: Vec<Finding>,
+}
+
+/// What the leader has found out about a target whose turn is over.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Finding {
+    /// The target's device id.
+    #[prost(message, required, tag = "1")]
+    pub device_id: Id,
+    /// [`Target::tries`] when the leader looked.
+    #[prost(uint32, tag = "2")]
+    pub tries: u32,
+    /// Whether the target gets another turn.
+    #[prost(bool, tag = "3")]
+    pub is_due: bool,
+    /// Otherwise, the new value of [`Target::is_stuck`].
+    #[prost(bool, tag = "4")]
+    pub is_stuck: bool,
+}
+
+impl Target {
+    pub(super) fn take_aim(&mut self, aim: u64) {
+        self.tries_at_aim = if self.aim == aim { self.tries_at_aim + 1 } else { 1 };
+        self.aim = aim;
+    }
+
+    /// Whether the node has kept the revision for so long that its earlier tries no longer count.
+    #[must_use]
+    pub fn is_forgiven(&self, now: u64) -> bool {
+        self.state() == TargetState::Succeeded && !self.is_stuck && now >= self.ended_at + FORGIVEN_AFTER
+    }
+}
+
+impl Rollout {
+    /// Whether this is a deployment's rollout that has passed its waves.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.standing.as_ref().is_some_and(|it| it.is_complete)
+    }
+
+    /// Whether the current wave takes all remaining targets.
+    #[must_use]
+    pub fn is_in_last_wave(&self) -> bool {
+        self.wave_end() >= self.counts.total()
+    }
+
+    /// Whether every connected node has had its turn. Offline nodes are no evidence, so while they could still fill a
+    /// wave, they must be fewer than the successes.
+    pub(super) fn may_complete(&self) -> bool {
+        let counts = self.counts;
+        let has_waves_left = (self.wave as usize) < self.pace.waves.len();
+        self.standing.as_ref().is_some_and(|it| !it.is_complete)
+            && self.state() == State::Running
+            && counts.pending == counts.offline
+            && counts.succeeded > if has_waves_left { counts.offline } else { 0 }
+    }
+}
+
+pub(super) fn complete(txn: &mut Txn<'_>, it: &mut Rollout) {
+    (it.pace.waves, it.pace.max_failures) = (Vec::new(), None);
+    if let Some(of) = &mut it.standing {
+        of.is_complete = true;
+        crate::deployments::on_complete(txn, of, it.id);
+    }
+}
+
+/// Starts the rollout of a revision. Unless `pause` is empty, it begins paused for that reason.
+pub(crate) fn start_standing(
+    txn: &mut Txn<'_>,
+    start: &Start,
+    owner: Principal,
+    of: Standing,
+    pause: &str,
+) -> Result<(), Reject> {
+    let is_taken = store::by_name(txn, &start.name).is_some_and(|it| it.state().is_open());
+    let started = rules::start(txn, start, owner, |it| {
+        (it.standing, it.until_at, it.reason) = (Some(Box::new(of)), NEVER, pause.to_owned());
+        if is_taken {
+            it.name = format!("{}-{}", it.name, it.number);
+        }
+    });
+    started.map(drop)
+}
+
+/// Pauses a rollout now, or as soon as it begins.
+pub(crate) fn hold(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<Reply, Reject> {
+    rules::change(txn, id, "", |txn, it, _| {
+        if it.state() < State::Running {
+            reason.clone_into(&mut it.reason);
+        }
+        progress::pause(txn, it, reason);
+        Ok(())
+    })
+}
+
+/// Undoes [`hold`], and any other pause. The caller has checked the actor's rights.
+pub(crate) fn resume_standing(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<Reply, Reject> {
+    rules::change(txn, id, reason, |txn, it, reason| {
+        if it.state() < State::Running {
+            it.reason.clear();
+            return Ok(());
+        }
+        rules::resume(txn, it, reason)
+    })
+}
+
+/// Gives every node its tries again. Before the rollout is complete, its failed targets go first.
+pub(crate) fn retry_standing(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<Reply, Reject> {
+    rules::change(txn, id, reason, |txn, it, reason| {
+        if let Some(of) = &mut it.standing {
+            of.retries += 1;
+        }
+        if it.is_complete() || it.counts.retriable == 0 {
+            txn.emit("rollout.advanced", it.id, []);
+            return Ok(());
+        }
+        rules::retry(txn, it, reason)
+    })
+}
+
+pub(super) fn repair(txn: &mut Txn<'_>, command: &Repair) -> Result<Reply, Reject> {
+    check::count(
+        "the list of targets",
+        command.findings.len(),
+        limits::TARGET_BATCH,
+    )?;
+    let (mut it, mut count, now) = (rules::find(txn, command.rollout_id)?, 0, txn.now);
+    let (stuck, is_running) = (
+        it.counts.stuck,
+        it.state() == State::Running && it.sweep.is_none(),
+    );
+    let Some(of) = it.standing.clone().filter(|_| is_running) else {
+        return Ok(Reply::Counted(Counted { count }));
+    };
+    for finding in &command.findings {
+        let is_same = |it: &Target| it.tries == finding.tries && it.state() > TargetState::Running;
+        let Some(before) = store::target(txn, it.id, finding.device_id).filter(is_same) else {
+            continue;
+        };
+        let mut target = before.clone();
+        target.is_stuck = finding.is_stuck;
+        if finding.is_due && !before.is_superseded {
+            if let Some(job) = before.dispatch_id {
+                txn.delete(&crate::tables::ROLLOUT_UNREPORTED, job);
+            }
+            target.requeue(presence::is_offline(txn, before.device_id));
+            if before.is_forgiven(now) {
+                target.tries_at_aim = 0;
+            }
+        }
+        if target != before {
+            store::put_target(txn, &mut it, Some(&before), &target);
+            let (action, node) = (target.repair_action(), (target.device_id, target.name.as_str()));
+            txn.emit_for_device(
+                action,
+                &of.deployment,
+                [("revision", of.revision.to_string())],
+                node,
+            );
+            count += 1;
+        }
+    }
+    if count > 0 {
+        txn.emit("rollout.advanced", it.id, []);
+        if it.counts.stuck > stuck {
+            let detail = [
+                ("deployment", of.deployment),
+                ("nodes", it.counts.stuck.to_string()),
+            ];
+            txn.emit("rollout.stuck", it.id, detail);
+        }
+        save(txn, it);
+    }
+    Ok(Reply::Counted(Counted { count }))
+}
+
+impl Target {
+    fn repair_action(&self) -> &'static str {
+        match self.state() {
+            TargetState::Pending => "deployment.node_queued",
+            _ if self.is_stuck => "deployment.node_stuck",
+            _ => "deployment.node_recovered",
+        }
+    }
+}

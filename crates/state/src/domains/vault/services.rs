@@ -1,0 +1,156 @@
+//! Secrets of services. An admin binds one to a bundle and to operator labels, and deployments deliver it.
+//!
+//! Invariants: only an admin gives a machine a label of such a secret, directly, through an enrolment key, or by
+//! pairing another machine as a labelled device; no machine can match two secrets for one credential.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::rules::check_name;
+use super::{Action, Command, Secret, secret};
+use crate::access::Role;
+use crate::policy::Principal;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::tables::{SECRETS_OF_TOOLS, Text};
+use crate::txn::Txn;
+use crate::{Feature, check, identity, limits};
+
+type Labels = BTreeMap<String, String>;
+
+/// The machines and the service that get a secret's value.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ServiceScope {
+    /// The bundle's name.
+    #[prost(string, tag = "1")]
+    pub bundle: String,
+    /// The name under which the bundle's services read the value.
+    #[prost(string, tag = "2")]
+    pub credential: String,
+    /// The operator labels that a node must all have. There is at least one, because operators can enrol machines.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub labels: BTreeMap<String, String>,
+}
+
+// A tool's name has no slash, so these keys can share the index of tools.
+fn bundle_key(bundle: &str) -> String {
+    format!("bundle/{bundle}")
+}
+
+fn label_key(name: &str, value: &str) -> String {
+    format!("label/{name}={value}")
+}
+
+impl ServiceScope {
+    pub(super) fn keys(&self) -> Vec<String> {
+        let labels = self.labels.iter().map(|(name, value)| label_key(name, value));
+        labels.chain([bundle_key(&self.bundle)]).collect()
+    }
+
+    /// This scope, with its omitted parts taken from the one that it replaces.
+    pub(super) fn completed(&self, replaced: Option<ServiceScope>) -> ServiceScope {
+        let mut scope = replaced.unwrap_or_default();
+        if !self.bundle.is_empty() {
+            scope.bundle.clone_from(&self.bundle);
+        }
+        if !self.credential.is_empty() {
+            scope.credential.clone_from(&self.credential);
+        }
+        if !self.labels.is_empty() {
+            scope.labels.clone_from(&self.labels);
+        }
+        scope
+    }
+
+    pub(super) fn check(&self) -> Result<(), Reject> {
+        if self.bundle.is_empty() || self.credential.is_empty() || self.labels.is_empty() {
+            let cause = "a secret of a service needs --bundle NAME, --credential NAME and --label NAME=VALUE";
+            return Err(check::invalid("the scope", &cause));
+        }
+        check_name("the bundle", &self.bundle)?;
+        check_name("the credential", &self.credential)?;
+        identity::check_labels(&self.labels)
+    }
+}
+
+impl fmt::Display for ServiceScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let labels = Vec::from_iter(self.labels.iter().map(|(name, value)| format!("{name}={value}")));
+        write!(
+            f,
+            "{} of {} on {}",
+            self.credential,
+            self.bundle,
+            labels.join(",")
+        )
+    }
+}
+
+/// Whether `labels` has all of `wanted`.
+#[must_use]
+pub fn has_all(labels: &Labels, wanted: &Labels) -> bool {
+    wanted.iter().all(|(name, value)| labels.get(name) == Some(value))
+}
+
+fn names(r: &dyn Read, key: &str, limit: usize) -> impl Iterator<Item = String> + use<> {
+    let names = SECRETS_OF_TOOLS.suffixes(r, Text(key), limit).into_iter();
+    names.map(|name| String::from_utf8_lossy(&name).into_owned())
+}
+
+/// The secrets that are bound to a bundle, by name.
+#[must_use]
+pub fn secrets_of_bundle(r: &dyn Read, bundle: &str) -> Vec<Secret> {
+    let names = names(r, &bundle_key(bundle), limits::SECRETS);
+    names.filter_map(|name| secret(r, &name)).collect()
+}
+
+/// The secret with this name and serial, if its present scope allows it to the bundle on a node with these labels.
+#[must_use]
+pub fn may_hold(r: &dyn Read, (name, serial): (&str, u64), bundle: &str, labels: &Labels) -> Option<Secret> {
+    let allows = |it: &ServiceScope| it.bundle == bundle && has_all(labels, &it.labels);
+    secret(r, name).filter(|it| it.serial == serial && it.service().is_some_and(allows))
+}
+
+/// One of these labels that a secret is bound to, as `NAME=VALUE`, and that secret's name.
+#[must_use]
+pub fn guarded(r: &dyn Read, labels: &Labels) -> Option<(String, String)> {
+    labels.iter().find_map(|(name, value)| {
+        let secret = names(r, &label_key(name, value), 1).next()?;
+        Some((format!("{name}={value}"), secret))
+    })
+}
+
+/// Refuses an actor who is no admin, if a machine would get a label of a secret.
+pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels) -> Result<(), Reject> {
+    let is_admin = || Principal::of(txn, txn.actor).is_some_and(|it| it.role() == Role::Admin);
+    match guarded(txn, labels) {
+        Some((label, secret)) if !is_admin() => Err(Reject::new(Code::LabelGuardsSecret, [&label, &secret])),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a secret unless one label tells its machines from those of each other secret for the same credential.
+pub(super) fn check_distinct(r: &dyn Read, new: &Secret) -> Result<(), Reject> {
+    let Some(own) = new.service() else { return Ok(()) };
+    let differs = |(name, value): (&String, &String)| own.labels.get(name).is_some_and(|it| it != value);
+    let overlaps = |it: &ServiceScope| it.credential == own.credential && !it.labels.iter().any(differs);
+    let mut others = secrets_of_bundle(r, &own.bundle).into_iter();
+    match others.find(|it| it.service().is_some_and(overlaps)) {
+        Some(other) => Err(Reject::new(
+            Code::SecretsShareMachines,
+            [&other.name, &own.credential, &own.bundle],
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    let crate::Command::Vault(Command {
+        action: Some(Action::SetSecret(set)),
+    }) = command
+    else {
+        return 0;
+    };
+    Feature::Deployments.level_if(set.binding.service.is_some())
+}

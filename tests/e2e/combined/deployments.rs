@@ -1,0 +1,247 @@
+//! Deployments on real agents. The suite `week` has those with services and secrets.
+
+use super::Site;
+
+/// Prints the version and the settings. Its check fails for the greeting `bad`, or if `broken` is in the data directory.
+const SHOW: &str = "#!/bin/sh\necho \"v$1 $(tr -d ' \\n\"' <\"$PALYRA_SETTINGS\")\"\n";
+const CHECK: &str =
+    "#!/bin/sh\n[ ! -e broken ] && ! grep -q bad \"$PALYRA_SETTINGS\" || { echo unwell; exit 1; }\n";
+
+impl Site {
+    /// A site whose replica retries after a second, with these versions of `app`.
+    fn with_app(count: usize, versions: &[&str]) -> Site {
+        let mut site = Site::new(0);
+        site.sh(r#"printf '[timers]\nsuspect_for = "1s"\n' >>r1/palyrad.toml"#)
+            .ok();
+        site.lab.kill(1);
+        site.lab.start_replica(1);
+        site.retry("approval policy set --rollouts-above off");
+        (1..=count).for_each(|number| site.add(&format!("n{number}")));
+        for version in versions {
+            let rest = format!(
+                "[settings]\ngreeting = {{ type = 'string', default = 'hi' }}\nport = {{ min = 1, max = 99, default = 8 }}\n\
+                 [trial]\ncheck = 'up'\nstart_within = '1s'\nhealthy_for = '0s'\n\
+                 [[check]]\nname = 'up'\nprogram = './check'\nevery = '1h'\n\
+                 [[capability]]\nname = 'app.show'\nprogram = './show'\nargs = ['{version}']\neffect = 'once'\n"
+            );
+            let files: [(&str, &[u8]); 2] = [("show", SHOW.as_bytes()), ("check", CHECK.as_bytes())];
+            site.ok(format!(
+                "bundle push {}",
+                site.author.pack("app", version, &rest, &files)
+            ));
+        }
+        site
+    }
+
+    #[track_caller]
+    fn shows(&self, name: &str, text: &str) {
+        self.repeat(format!("node invoke {name} app.show"), |it| it.has(text));
+    }
+
+    /// The rollouts that have started a job on the node.
+    fn revisions_on(&self, name: &str) -> String {
+        self.ok(format!(
+            "journal --subject {name} --action rollout.targets -o jsonl | grep running | grep -o 'app-r[0-9]*' | sort | xargs"
+        ))
+    }
+
+    fn add_operator(&self, name: &str) {
+        self.ok(format!("operator add {name} --role operator --out {name}.json"));
+        self.ok(format!("context add {name} --credential {name}.json"));
+    }
+}
+
+#[test]
+fn settings_reach_each_node_and_a_bad_one_undoes_itself() {
+    let site = Site::with_app(3, &["1"]);
+    site.run("deployment set app --bundle app@1 --all --set prot=1")
+        .exits(2, "no setting*greeting, port");
+    site.run("deployment set app --bundle app@1 --all --set port=100")
+        .exits(2, "from 1 to 99");
+    site.run("deployment set app --bundle app --all")
+        .exits(2, "NAME@VERSION");
+    site.run("deployment set app --bundle app@1 --all --until 1h")
+        .exits(2, "no time limit");
+    site.run("deployment set app --bundle app@1 --all --set-for site=oslo port=2")
+        .exits(2, "no selected node has the operator label");
+    site.ok("node label n2 site=brno");
+    site.ok("node label n3 site=brno");
+    let set = "deployment set App --bundle APP@v1.0 --all --set port=1 --set-for n3 port=3 --set-for site=brno port=2";
+    site.run(set).exits(0, "3 of 3 current");
+    for (name, port) in [("n1", 1), ("n2", 2), ("n3", 3)] {
+        site.shows(name, &format!("v1 {{greeting:hi,port:{port}}}"));
+    }
+    site.run(set).exits(0, "revision:*1");
+    site.sh("palyra export deployments >all.toml && palyra diff -f all.toml")
+        .ok();
+    site.run("bundle uninstall app --node n1 --yes")
+        .exits(2, "the deployment app keeps app on n1");
+
+    site.run("deployment set app --set greeting=bad")
+        .exits(7, "n1*stuck*version 1 runs again*unwell");
+    site.shows("n1", "greeting:hi,port:1");
+    site.run("rollout resume app-r2").exits(7, "E2926");
+    site.run("cluster status").exits(0, "E2930*app");
+    site.run("deployment rollback app").exits(0, "3 of 3 current");
+    site.ok("node label n1 site=brno");
+    site.shows("n1", "port:2");
+    site.run("deployment set app --unset port")
+        .exits(0, "3 of 3 current");
+    site.shows("n3", "port:8");
+    site.run("deployment history app")
+        .exits(0, "2*app@1*superseded*greeting=bad");
+}
+
+#[test]
+fn late_nodes_go_straight_to_the_right_revision() {
+    let mut site = Site::with_app(3, &["1", "2", "3", "4"]);
+    site.ok("deployment set app --bundle app@1 -l site=oslo");
+    site.switch_off("n3");
+    site.run("deployment set app --bundle app@2")
+        .exits(0, "2 of 3 current, 1 offline");
+    site.ok("deployment set app --bundle app@3");
+    site.sh("touch n1/broken").ok();
+    site.run("deployment set app --bundle app@4").exits(7, "paused");
+    site.switch_on("n3");
+    site.add("n4");
+    ["n3", "n4"].into_iter().for_each(|name| site.shows(name, "v3"));
+    assert_eq!(
+        [site.revisions_on("n3"), site.revisions_on("n4")],
+        ["app-r1 app-r3", "app-r3"]
+    );
+
+    site.sh("rm n1/broken").ok();
+    site.run("deployment retry app").exits(0, "4 of 4 current");
+    site.run("deployment rollback app --to 2 --dry-run")
+        .exits(0, "4 nodes will refuse app@2 (N1265)*above 4");
+    site.run("deployment rollback app")
+        .exits(2, "4 nodes will go back from 4 to app@3");
+    site.run("deployment rollback app --yes")
+        .exits(0, "4 of 4 current");
+
+    site.ok("node label n4 site=brno");
+    site.run("deployment set app --bundle app@4")
+        .exits(0, "3 of 3 current");
+    site.shows("n4", "v3");
+}
+
+#[test]
+fn drift_is_repaired_a_few_times_and_then_the_node_is_stuck() {
+    let site = Site::with_app(1, &["1"]);
+    site.ok("deployment set app --bundle app@1 --all");
+    site.sh("sed -i s/v/edited/ n1/bundles/app/1_1/show").ok();
+    site.repeat("journal --action deployment.node_queued", |it| it.has("n1"));
+    site.shows("n1", "v1 {");
+    let remove = || {
+        site.ok("deployment wait app");
+        site.run("node invoke n1 bundle.remove --set name=app")
+            .exits(0, "would undo this");
+    };
+    (0..3).for_each(|_| remove());
+    site.run("deployment wait app")
+        .exits(12, "n1*stuck*after 4 tries");
+    site.repeat("cluster status", |it| it.has("E2931*app (on 1 node)"));
+    site.run("deployment retry app").exits(0, "1 of 1 current");
+    site.repeat("cluster status", |it| !it.has("E2931"));
+}
+
+#[test]
+fn two_deployments_of_a_bundle_conflict_until_one_gives_way() {
+    let site = Site::with_app(2, &["1", "2"]);
+    site.ok("deployment set app --bundle app@1 --all");
+    site.ok("node label n2 ring=new");
+    site.run("deployment set new --bundle app@2 -l ring=new --yes")
+        .exits(12, "n2*conflict*1*the deployment app");
+    site.run("deployment ls").exits(0, "app*app@1*complete*1*0*0*1*0");
+    site.ok("deployment set app -l '!ring'");
+    site.run("deployment wait new").exits(0, "1 of 1 current");
+    site.shows("n2", "v2");
+}
+
+#[test]
+fn revision_stops_with_its_author_and_waits_for_its_approver() {
+    let site = Site::with_app(1, &["1", "2"]);
+    ["ann", "bob"]
+        .into_iter()
+        .for_each(|name| site.add_operator(name));
+    let file =
+        |version: &str| format!("-f - <<<'deployments.app = {{ bundle = \"app@{version}\", all = true }}'");
+    site.run(format!("--context ann apply --wait {}", file("1")))
+        .exits(0, "1 of 1 current");
+    site.ok("--context bob deployment pause app");
+    site.run("--context bob deployment resume app").exits(3, "E2924");
+    site.run(format!("--context ann apply --wait {}", file("2")))
+        .exits(7, "paused by bob");
+    site.run("operator remove ann --yes --reason left")
+        .exits(0, "app-r2");
+    assert_eq!(
+        site.json("deployment describe app")["deployment"]["state"],
+        "stopped"
+    );
+    site.shows("n1", "v1");
+
+    site.ok("approval policy set --rollouts-above 5");
+    site.ok("--context bob deployment set app --set greeting=ahoy --yes --no-wait");
+    site.run("--context bob deployment resume app --yes --timeout 1s")
+        .exits(13, "awaiting_approval");
+    let id = site.until("rollout get app-r3", |it| {
+        it["rollout"]["state"] == "awaiting_approval"
+    })["rollout"]["approval_id"]
+        .clone();
+    site.run(format!("approval describe {id}"))
+        .exits(0, "settings*greeting*ahoy");
+    site.ok(format!("approval decide {id} --allow"));
+    site.ok("deployment wait app");
+    site.run("deployment wait app --revision 2")
+        .exits(11, "is 3, not 2");
+}
+
+#[test]
+fn restore_downgrades_nothing_until_a_resume() {
+    let mut site = Site::with_app(1, &["1", "2"]);
+    site.ok("deployment set app --bundle app@1 --all");
+    site.ok("backup save one.backup");
+    site.ok("vault kek export --out kek.key");
+    site.ok("deployment set app --bundle app@2");
+    site.lab.lose(&[1]);
+    let place = format!("--data-dir new --name r1 --base-port {}", site.port(1, 0));
+    site.ok(format!("backup restore one.backup --kek kek.key {place}"));
+    site.sh("cp -r r1/blobs new/ || true; rm -rf r1; mv new r1").ok();
+    site.lab.start_replica(1);
+    site.repeat("deployment describe app", |it| it.has("n1*behind*2"));
+    site.run("deployment wait app").exits(7, "paused");
+    site.shows("n1", "v2");
+    site.run("deployment resume app")
+        .exits(2, "1 node will go back from 2 to app@1");
+    site.ok("deployment resume app --yes");
+    site.shows("n1", "v1");
+}
+
+#[test]
+fn only_an_admin_gives_a_machine_the_label_of_a_secret() {
+    let mut site = Site::new(2);
+    site.add_operator("ann");
+    site.ok("--context ann pairing key create early --uses 1 --approve -l site=brno --file early.key");
+    site.ok("node label n1 site=brno");
+    site.run("secret set db --bundle app --credential password <<<canary")
+        .exits(2, "--label");
+    site.run("secret set db --bundle app --credential password -l site=brno <<<canary")
+        .exits(0, "1 node may get it: n1");
+    site.run("secret set other --bundle app --credential password -l role=till <<<canary")
+        .exits(11, "E2928");
+    site.run("--context ann node label n2 site=brno")
+        .exits(12, "E2927");
+    site.run("--context ann pairing key create late --uses 1 -l site=brno --file late.key")
+        .exits(3, "E2927");
+    site.ok("--context ann node label n2 site=oslo");
+    site.lab.spawn(
+        "thief",
+        "palyra node run --data-dir thief --name thief --ticket-file early.key",
+    );
+    site.repeat("pairing ls", |it| it.has("thief"));
+    site.run("--context ann pairing approve thief --yes")
+        .exits(3, "E2927");
+    site.run("device revoke n1 --reason stolen")
+        .exits(0, "rotate secrets*db");
+    assert!(!site.run("device revoke n2 --reason stolen").has("rotate"));
+}
