@@ -100,6 +100,12 @@ impl Failure {
     /// The job's error message, when `version` has failed and the machine has the version `running`.
     #[must_use]
     pub fn message(&self, version: &Version, running: Option<&Version>) -> String {
+        if running == Some(version) {
+            return format!(
+                "version {version} runs again as it was, because with its new settings or secrets it {}",
+                self.reason
+            );
+        }
         let now = running.map_or("nothing is installed".to_owned(), |it| {
             format!("version {it} runs again")
         });

@@ -2,8 +2,9 @@
 
 use super::Site;
 
-/// Prints the version and the settings. Its check fails for the greeting `bad`, or if `broken` is in the data directory.
+/// Prints the version and the settings.
 const SHOW: &str = "#!/bin/sh\necho \"v$1 $(tr -d ' \\n\"' <\"$PALYRA_SETTINGS\")\"\n";
+/// Fails for the greeting `bad`, or if `broken` is in the data directory.
 const CHECK: &str =
     "#!/bin/sh\n[ ! -e broken ] && ! grep -q bad \"$PALYRA_SETTINGS\" || { echo unwell; exit 1; }\n";
 
@@ -19,7 +20,8 @@ impl Site {
         (1..=count).for_each(|number| site.add(&format!("n{number}")));
         for version in versions {
             let rest = format!(
-                "[settings]\ngreeting = {{ type = 'string', default = 'hi' }}\nport = {{ min = 1, max = 99, default = 8 }}\n\
+                "[settings]\ngreeting = {{ type = 'string', default = 'hi' }}\n\
+                 port = {{ min = 1, max = 99, default = 8 }}\n\
                  [trial]\ncheck = 'up'\nstart_within = '1s'\nhealthy_for = '0s'\n\
                  [[check]]\nname = 'up'\nprogram = './check'\nevery = '1h'\n\
                  [[capability]]\nname = 'app.show'\nprogram = './show'\nargs = ['{version}']\neffect = 'once'\n"
@@ -41,7 +43,8 @@ impl Site {
     /// The rollouts that have started a job on the node.
     fn revisions_on(&self, name: &str) -> String {
         self.ok(format!(
-            "journal --subject {name} --action rollout.targets -o jsonl | grep running | grep -o 'app-r[0-9]*' | sort | xargs"
+            "journal --subject {name} --action rollout.targets -o jsonl | grep running |
+             grep -o 'app-r[0-9]*' | sort | xargs"
         ))
     }
 
@@ -71,7 +74,7 @@ fn settings_reach_each_node_and_a_bad_one_undoes_itself() {
     for (name, port) in [("n1", 1), ("n2", 2), ("n3", 3)] {
         site.shows(name, &format!("v1 {{greeting:hi,port:{port}}}"));
     }
-    site.run(set).exits(0, "revision:*1");
+    site.run(set).exits(0, "revision*1");
     site.sh("palyra export deployments >all.toml && palyra diff -f all.toml")
         .ok();
     site.run("bundle uninstall app --node n1 --yes")

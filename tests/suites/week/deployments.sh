@@ -5,10 +5,10 @@ admits() { await 90 "$2 on $1" on "$1" "curl -fsS --noproxy '*' -u 'admin:$2' 12
 release() { sed -i "s/shop@[0-9.]*/shop@$1/" cluster/example/shop.toml; }
 reset_shop() { # Makes the cluster and the machines forget the versions that `applications` has used.
     local name
-    for name in $(palyra bundle ls shop -o csv 2>/dev/null | grep -o '^shop,[0-9.]*' | tr , @); do
-        says '' palyra bundle rm "$name" --yes
+    for name in $(palyra bundle ls -o name | sed -n /^shop@/p); do says '' palyra bundle rm "$name"; done
+    for name in till-{1,2,3,4}; do
+        on "$name" 'rm -rf /var/lib/palyra-{node/bundles,runner}/shop; palyra-agent reload'
     done
-    for name in till-{1,2,3,4}; do on "$name" 'rm -rf /var/lib/palyra-{node/bundles,runner}/shop; palyra-agent reload'; done
 }
 
 deployments() {
@@ -28,7 +28,8 @@ deployments() {
     admits till-3 'sesam sesam'
     lacks 'open sesame' on till-3 "cat $values/*"
     lacks 'open sesame' on till-1 'grep -rh sesame /var/lib/palyra-node /etc/systemd || true; journalctl'
-    lacks 'open sesame' sh -c 'palyra journal tail -n 1000 -o jsonl; palyra export; grep -rah sesame r[123] logs || true'
+    lacks 'open sesame' sh -c 'palyra journal tail -n 1000 -o jsonl; palyra export'
+    lacks 'open sesame' sh -c 'grep -rah sesame r[123] logs || true'
 
     # One machine misses two revisions, and another is new.
     lab stop till-4
@@ -61,10 +62,12 @@ deployments() {
     says '' palyra node label till-5 role=spare site=nowhere
     await 60 "the deletion of the value" on till-5 "! ls $values/* && ! grep -r sesam /run/credentials"
     serves till-5 'shop 1.0.1'
-    says 'rotate secrets.*shop-brno' sh -c 'palyra node label till-5 site=brno && palyra device remove till-5 --revoke --reason lost'
+    says '' palyra node label till-5 site=brno
+    says 'rotate secrets.*shop-brno' palyra device remove till-5 --revoke --reason lost
     lab stop till-5
 
     # The release crashes after ten seconds, when its machine has no network.
+    cp "$source/cluster/example/shop/bundle.toml" cluster/example/shop/
     push_shop 1.1 'import os, threading; threading.Timer(10, os._exit, [1]).start()'
     release 1.1
     says '' palyra apply -f cluster/example/shop.toml

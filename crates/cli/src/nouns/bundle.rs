@@ -141,6 +141,8 @@ fn facts(it: &BundleInfo) -> Vec<(&'static str, String)> {
     vec![
         ("platforms", Vec::from_iter(archives).join(", ")),
         ("capabilities", it.capabilities.join(", ")),
+        ("settings", it.settings.join(", ")),
+        ("secrets", it.secrets.join(", ")),
         ("signed by", it.signers.join("\n")),
         ("manifest", it.manifest_digest.clone()),
         ("head", it.head_digest.clone()),

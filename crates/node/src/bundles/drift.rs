@@ -51,7 +51,7 @@ fn look(runner: &Runner, known: &mut BTreeMap<String, u64>) -> Duration {
         copies().for_each(|it| stamp(it, &mut hasher));
         are_units_intact.hash(&mut hasher);
         took += began.elapsed();
-        if known.insert(own.name.clone(), hasher.finish()) != Some(hasher.finish()) {
+        if known.insert(own.name.clone(), hasher.finish()) != Some(hasher.finish()) || !are_units_intact {
             let is_intact = are_units_intact && copies().all(|it| it.check_contents(&platform()).is_ok());
             runner.bundles.set_altered(&own.name, !is_intact);
         }

@@ -271,6 +271,8 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         "tools": tools,
         "services": services,
         "trial": manifest.trial,
+        "settings": manifest.settings,
+        "secrets": manifest.credentials(),
         "signers": signed,
         "trusted_by": trusted_by,
         "trusted_keys_entry": entries(&signers, manifest),
@@ -285,6 +287,11 @@ fn show(global: &Global, file: &Path, head: &Head, trusted_by: Option<&Path>) ->
         ("tools", tools.join(", ")),
         ("services", services.join(", ")),
         ("trial", trial.unwrap_or_default()),
+        (
+            "settings",
+            Vec::from_iter(manifest.settings.0.keys().cloned()).join(", "),
+        ),
+        ("secrets", Vec::from_iter(manifest.credentials()).join(", ")),
         ("signed by", keys.join("\n")),
         ("trusted by", trusted_by.unwrap_or_default()),
     ];

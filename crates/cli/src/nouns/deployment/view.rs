@@ -50,7 +50,7 @@ const NODES: &[Field<wire::NodeState>] = &[
     column("STATE").cell(|it, _| it.state.clone()),
     column("VERSION").cell(|it, _| it.version.clone()),
     wide("SETTINGS").cell(|it, _| pairs(&it.settings, " ")),
-    text("CAUSE").if_filled().cell(|it, _| it.cause.clone()),
+    text("CAUSE").cell(|it, _| it.cause.clone()),
 ];
 
 const REVISIONS: &[Field<wire::RevisionInfo>] = &[
@@ -61,7 +61,7 @@ const REVISIONS: &[Field<wire::RevisionInfo>] = &[
     column("BY").cell(|it, _| it.by.clone()),
     wide("SECRETS").cell(|it, _| it.secrets.join(" ")),
     text("CHANGES").cell(|it, _| it.changes.join(", ")),
-    text("REASON").if_filled().cell(|it, _| it.reason.clone()),
+    text("REASON").cell(|it, _| it.reason.clone()),
 ];
 
 /// The numbers of nodes, as in `3 current, 1 offline`.
@@ -201,6 +201,8 @@ pub(super) fn describe(
     );
     let own = answer.nodes.first().filter(|_| !asked.node.is_empty());
     facts.extend(own.map(|it| ("node's settings", pairs(&it.settings, " "))));
+    // A table may cut a cause short.
+    facts.extend(own.map(|it| ("cause", it.cause.clone())));
     let mut groups = answer.groups.clone();
     groups.retain(|_| asked.node.is_empty() && answer.groups.iter().any(|it| !it.value.is_empty()));
     for group in &mut groups {

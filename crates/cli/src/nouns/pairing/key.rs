@@ -459,6 +459,7 @@ async fn revoke(global: &Global, client: &Client, options: Revoke) -> Result {
         index: 0,
     };
     let mut answer = client.revoke_key(request.clone()).await?;
+    let secrets = answer.secrets_to_rotate.join(", ");
     let (write, began) = (answer.write, std::time::Instant::now());
     // The devices are revoked in batches, for as long as that takes. Only the wait for the replicas is limited.
     while !answer.pending.is_empty()
@@ -492,6 +493,7 @@ async fn revoke(global: &Global, client: &Client, options: Revoke) -> Result {
         ("revoked", name.clone()),
         ("requests", rejected.unwrap_or_default()),
         ("devices", devices),
+        ("rotate secrets", secrets),
         (
             "enforced",
             match &answer.pending[..] {

@@ -139,7 +139,9 @@ impl Control {
             enforced,
             pending,
             write: Some(written.info),
-            secrets_to_rotate: crate::domains::work::deployments::secrets_to_rotate(&before, device_id),
+            secrets_to_rotate: crate::domains::work::deployments::secrets_to_rotate(&before, || {
+                vec![device_id]
+            }),
             stopped_schedules: self.schedules_that_need(before, device_id).await,
         })
     }

@@ -23,6 +23,7 @@ use crate::base::pages::{next_page, page_size, page_start};
 use crate::control::Control;
 use crate::control::background::PAUSE_MIN;
 use crate::domains::identity::revocation::ALL_REVOKED;
+use crate::domains::work::deployments::secrets_to_rotate;
 
 /// How long a key's expiry or last use is reported in advance and afterwards.
 const NOTICE: u64 = 7 * DAY;
@@ -204,6 +205,12 @@ impl Control {
     ) -> Result<wire::RevokeKeyResponse, Error> {
         self.barrier().await?;
         let key_id = named(&self.replica().view(), &request.name)?.id;
+        let (before, revokes) = (self.replica().view(), request.devices);
+        let devices = move |view: &dyn Read| {
+            records::key_devices(view, key_id, None, if revokes { usize::MAX } else { 0 })
+        };
+        let secrets_to_rotate =
+            platform::blocking(move || secrets_to_rotate(&before, || devices(&before))).await;
         let command = RevokeKey {
             key_id,
             devices: request.devices,
@@ -215,6 +222,7 @@ impl Control {
         let mut response = wire::RevokeKeyResponse {
             key,
             write,
+            secrets_to_rotate,
             ..Default::default()
         };
         if !request.devices {

@@ -38,19 +38,25 @@ fn held(view: &dyn Read, device_id: Id) -> Vec<(String, String)> {
     facts.states().flat_map(of).collect()
 }
 
-/// The names of the secrets that a machine may know: those that it reports, and those that its labels match.
-pub(crate) fn secrets_to_rotate(view: &dyn Read, device_id: Id) -> Vec<String> {
-    let (labels, held) = (nodes::operator_labels(view, device_id), held(view, device_id));
-    let held = BTreeSet::from_iter(held.iter().filter_map(|(_, source)| secret_of(source)));
-    let is_known = |it: &vault::Secret| {
+/// The names of the secrets that these machines may know: those that they report, and those that their labels match.
+pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<Id>) -> Vec<String> {
+    let mut secrets = vault::secrets(view);
+    secrets.retain(|it| it.versions.iter().any(|it| it.binding.service.is_some()));
+    if secrets.is_empty() {
+        return Vec::new();
+    }
+    let (mut labels, mut sources) = (BTreeSet::new(), BTreeSet::new());
+    for id in devices() {
+        labels.insert(nodes::operator_labels(view, id));
+        sources.extend(held(view, id).into_iter().map(|(_, source)| source));
+    }
+    let reported = BTreeSet::from_iter(sources.iter().filter_map(|it| secret_of(it)));
+    secrets.retain(|it| {
         let mut scopes = it.versions.iter().filter_map(|it| it.binding.service.as_ref());
-        held.contains(&(it.name.as_str(), it.serial)) || scopes.any(|it| vault::has_all(&labels, &it.labels))
-    };
-    vault::secrets(view)
-        .into_iter()
-        .filter(is_known)
-        .map(|it| it.name)
-        .collect()
+        reported.contains(&(it.name.as_str(), it.serial))
+            || scopes.any(|scope| labels.iter().any(|own| vault::has_all(own, &scope.labels)))
+    });
+    secrets.into_iter().map(|it| it.name).collect()
 }
 
 impl Control {

@@ -287,7 +287,7 @@ impl Plan {
             .map(|wanted| self.need(scene, (wanted, it), target))
         {
             Some(Need::Nothing) | None => Need::Nothing,
-            Some(_) if trusted_name(view, id).is_none() || was_overtaken(view, it, id) => Need::Nothing,
+            Some(_) if trusted_name(view, id).is_none() => Need::Nothing,
             Some(need) => need,
         }
     }
@@ -333,17 +333,6 @@ impl Plan {
             _ => Need::Time,
         }
     }
-}
-
-/// Whether a later revision, which has been superseded since, has reached the node.
-fn was_overtaken(view: &dyn Read, it: &Rollout, id: Id) -> bool {
-    let Some(of) = &it.standing else { return false };
-    let later = deployments::revisions(view, &of.deployment)
-        .into_iter()
-        .filter(|it| it.number > of.revision);
-    later
-        .filter_map(|it| rollouts::target(view, it.rollout_id, id))
-        .any(|it| it.may_have_run)
 }
 
 /// What the node needs before a turn could start a job on it.
