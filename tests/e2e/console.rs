@@ -1,5 +1,6 @@
 //! The web console in a real browser. This file tests the main workflow; `tests/desk` runs the submodules' tests.
 
+pub(crate) mod deployments;
 pub(crate) mod faults;
 pub(crate) mod fronts;
 pub(crate) mod models;

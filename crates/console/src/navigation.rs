@@ -24,6 +24,7 @@ pub(crate) const GROUPS: &[(&str, &[Area])] = &[
         ("approvals", "Approvals", 'a'),
         ("jobs", "Jobs", 'j'),
         ("rollouts", "Rollouts", 'u'),
+        ("deployments", "Deployments", '7'),
         ("schedules", "Schedules", 'y'),
         ("bundles", "Bundles", 'v'),
         ("blobs", "Blobs", '1'),

@@ -7,6 +7,7 @@ pub(crate) mod browsers;
 mod bundles;
 mod cluster;
 mod connections;
+mod deployments;
 mod diagnosis;
 pub(crate) mod egress;
 mod files;
@@ -57,6 +58,8 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("jobs", id) => jobs::one(visit, id).await,
         ("rollouts", "") => rollouts::list(visit, view).await,
         ("rollouts", id) => rollouts::one(visit, id, view).await,
+        ("deployments", "") => deployments::list(visit).await,
+        ("deployments", name) => deployments::one(visit, name).await,
         ("approvals", "") => approvals::page(visit, view).await,
         ("keys", "") => keys::list(visit).await,
         ("keys", name) => keys::one(visit, name, view).await,

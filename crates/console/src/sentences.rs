@@ -232,7 +232,9 @@ impl Names {
             ),
             _ if self.removed.contains(&format!("{kind}.removed {value}")) => strong(value),
             "receiver" => item("notifications", value, value),
-            "schedule" | "key" | "budget" | "secret" => item(&format!("{kind}s"), value, value),
+            "schedule" | "key" | "budget" | "secret" | "deployment" => {
+                item(&format!("{kind}s"), value, value)
+            }
             "count" => value.parse().map_or(Span::Nothing, |number| {
                 text(count(number, parts.next().unwrap_or_default()))
             }),
@@ -247,11 +249,14 @@ impl Names {
 /// The row's reason, which is an identifier from the cluster or an operator's text.
 fn reason(entry: &Entry) -> String {
     let whole = detail(entry, "reason");
-    // Rollouts and schedules store `paused by anna: TEXT`, and their sentences already name the operator.
+    // Rollouts, deployments and schedules store `paused by anna: TEXT`, and their sentences name the operator.
     let (head, rest) = whole.split_once(": ").unwrap_or((whole, ""));
     let named = head.rsplit_once("by ").map(|(_, name)| plain_actor(name));
     let is_repeated = named == Some(plain_actor(&entry.actor))
-        && (entry.action.starts_with("rollout.") || entry.action.starts_with("schedule."));
+        && matches!(
+            entry.action.split('.').next(),
+            Some("rollout" | "deployment" | "schedule")
+        );
     if is_repeated {
         excerpt(rest, VALUE_MAX)
     } else if whole.chars().all(|c| c.is_ascii_lowercase() || c == '_') {

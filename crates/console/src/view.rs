@@ -365,8 +365,9 @@ pub(crate) fn tone(state: &str) -> &'static str {
     match state {
         "online" | "succeeded" | "trusted" | "active" | "available" | "allowed" | "approved"
         | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" | "ready"
-        | "attested" | "stored" => "good",
-        "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" | "selecting" => "busy",
+        | "attested" | "stored" | "current" | "complete" => "good",
+        "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" | "selecting"
+        | "rolling" => "busy",
         "suspect"
         | "pending"
         | "pending_approval"
@@ -386,10 +387,12 @@ pub(crate) fn tone(state: &str) -> &'static str {
         | "degraded"
         | "warning"
         | "unattested"
+        | "behind"
+        | "stopped"
         | "ending" => "warn",
         "offline" | "failed" | "timed_out" | "session_lost" | "revoked" | "quarantined" | "unreachable"
         | "refused" | "rejected" | "denied" | "false" | "broken" | "failing" | "blocked" | "missing"
-        | "critical" => "bad",
+        | "critical" | "stuck" | "conflict" => "bad",
         _ => "idle",
     }
 }

@@ -10,7 +10,7 @@ const PAGES: &[(&str, &str)] = &[
     ("node", "nodes"), ("device", "devices"), ("pairing", "keys"), ("connection", "connections"),
     ("job", "jobs"), ("rollout", "rollouts"), ("bundle", "bundles"), ("run", "runs"), ("blob", "blobs"),
     ("worker", "workers"), ("lease", "leases"), ("grant", "grants"), ("approval", "approvals"),
-    ("schedule", "schedules"), ("browser", "browsers"),
+    ("schedule", "schedules"), ("deployment", "deployments"), ("browser", "browsers"),
     ("egress", "egress"), ("secret", "secrets"), ("vault", "secrets"),
     ("cluster", "cluster"), ("backup", "backups"), ("ca", "security"), ("operator", "security"),
     ("token", "security"), ("session", "security"), ("policy", "policy"), ("limit", "limits"),

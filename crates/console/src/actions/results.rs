@@ -5,6 +5,7 @@ use palyra_proto::access::v1::{CreateTokenResponse, RemoveOperatorResponse, Stop
 use palyra_proto::bulk::v1::{BulkResponse, BulkResult};
 use palyra_proto::dispatch::v1::InvokeResponse;
 use palyra_proto::enrolment::v1::{CreateKeyResponse, RevokeKeyResponse};
+use palyra_proto::node::v1::RevokeDeviceResponse;
 use palyra_proto::notify::v1::{ReceiverChange, TestReceiverResponse};
 use palyra_proto::pairing::v1::{CodeInfo, MintPinResponse, MintTicketResponse};
 
@@ -26,6 +27,8 @@ pub(super) enum Then {
     Key,
     /// Warns if a replica may still serve the devices of a revoked key. Otherwise redirects like `Back`.
     KeyDevices,
+    /// Lists the secrets that a revoked or removed machine may know. Without any, redirects like `Back`.
+    Revoked,
     Token,
     /// Shows a receiver's new signing secret and the warnings about the change. Without either, redirects like `Back`.
     Receiver,
@@ -81,6 +84,11 @@ impl Then {
             Then::KeyDevices => match decode::<RevokeKeyResponse>(answer)?.pending.len() {
                 0 => return back(&action.back(given)),
                 pending => vec![unenforced(pending, given.get("name"))],
+            },
+            // The response to a removal has the same fields.
+            Then::Revoked => match decode::<RevokeDeviceResponse>(answer)?.secrets_to_rotate {
+                secrets if secrets.is_empty() => return back(&action.back(given)),
+                secrets => vec![to_rotate(&secrets)],
             },
             Then::Token => {
                 let made: CreateTokenResponse = decode(answer)?;
@@ -172,6 +180,14 @@ fn stopped(answer: &RemoveOperatorResponse) -> Section {
     let total = count(answer.stopped_count().into(), "record");
     Section::table("Stopped", &["Kind", "Id", "Detail~", "Outcome"], rows)
         .aside(vec![text(total), link("security", "Back to Security")])
+}
+
+fn to_rotate(secrets: &[String]) -> Section {
+    let mut line = vec![text(
+        "The machine is revoked, but it may still know the values of",
+    )];
+    line.extend(secrets.iter().map(|name| item("secrets", name, name)));
+    Section::note("Secrets to rotate", "warn", line).command("palyra secret set NAME --version N")
 }
 
 fn unenforced(replicas: usize, key: &str) -> Section {

@@ -291,11 +291,11 @@ actions! {
     REVOKE "revoke" "Revoke" "FleetService/RevokeDevice",
         Target::Device, Lasting, [WHY, Input::Fixed("wait_ms", "500")],
         "Every replica disconnects the machine, and its unfinished jobs end."
-        "palyra device revoke {device_id} --reason {reason}" => Back "nodes/{}";
+        "palyra device revoke {device_id} --reason {reason}" => Revoked "nodes/{}";
     REMOVE_DEVICE "remove-device" "Remove" "FleetService/RemoveDevice",
         Target::Device, Lasting, [REASON],
         "The machine's records are deleted. It stays blocked, and its journal rows are kept."
-        "palyra device remove {device_id} --reason {reason}" => Back "devices";
+        "palyra device remove {device_id} --reason {reason}" => Revoked "devices";
     CLEAR_CLONE "clear-clone" "Clear suspicion" "FleetService/ClearClone",
         Target::Device, Some, [WHY],
         "Confirms that only one machine uses this identity, and allows it to renew its certificate again."
@@ -404,6 +404,22 @@ actions! {
         Target::Named("name"), Lasting, [REASON],
         "Deletes the schedule and its list of occurrences. Work in progress continues."
         "palyra schedule rm {name} --reason {reason}" => Back "schedules";
+    PAUSE_DEPLOYMENT "pause-deployment" "Pause deployment" "DeploymentService/PauseDeployment",
+        Target::Named("name"), None, [REASON],
+        "Stops all changes and repairs until a resume, also those of later revisions. Running jobs continue."
+        "palyra deployment pause {name} --reason {reason}" => Back "deployments/{}";
+    RESUME_DEPLOYMENT "resume-deployment" "Resume" "DeploymentService/ResumeDeployment",
+        Target::Deployment, None, [REASON],
+        "Accepts the failures, and continues. A stopped deployment gets an equal revision with your rights."
+        "palyra deployment resume {name} --reason {reason}" => Admitted "deployments/{}";
+    RETRY_DEPLOYMENT "retry-deployment" "Retry" "DeploymentService/RetryDeployment",
+        Target::Named("name"), None, [REASON],
+        "Retries the failed and stuck nodes, before any others."
+        "palyra deployment retry {name} --reason {reason}" => Back "deployments/{}";
+    ROLLBACK_DEPLOYMENT "rollback-deployment" "Roll back" "DeploymentService/RollbackDeployment",
+        Target::Deployment, Some, [Input::Given("revision"), Input::Given("expected_revision"), REASON],
+        "Makes a revision that equals an earlier one, with the present secrets. It runs with your rights."
+        "palyra deployment rollback {name} --to {revision} --reason {reason}" => Back "deployments/{}";
     REVOKE_GRANT "revoke-grant" "Revoke grant" "GrantService/Revoke",
         Target::Grant, Some, [WHY],
         "The grant can no longer start a run, and its approval is withdrawn if it still waits."

@@ -4,6 +4,7 @@ use palyra_host::schema::{self, Parameter};
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, GetGrantResponse};
 use palyra_proto::bulk::v1::BulkResponse;
 use palyra_proto::cluster::v1::StatusResponse;
+use palyra_proto::deployment::v1::DeploymentChange;
 use palyra_proto::memory::v1::GetMemoryResponse;
 use palyra_proto::node::v1::{GetDeviceResponse, GetNodeResponse};
 use palyra_proto::pairing::v1::GetRequestResponse;
@@ -12,9 +13,10 @@ use palyra_proto::rollout::v1::GetRolloutResponse;
 
 use super::{Action, input, results};
 use crate::charts::Bar;
+use crate::pages::parts::problem;
 use crate::params::Params;
 use crate::progress::by_state;
-use crate::view::{Field, Section, Span, actor, mono, quiet, row, state, text, time};
+use crate::view::{Body, Field, Section, Span, actor, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit, refusal};
 use crate::words::{count, duration, short};
 
@@ -31,6 +33,8 @@ pub(super) enum Target {
     Pairing,
     Approval,
     Rollout,
+    /// A deployment, with the warnings from a dry run of the action.
+    Deployment,
     MemoryItem,
     Grant,
     /// A version of a bundle. The fields `name` and `version` identify it.
@@ -120,7 +124,7 @@ impl Target {
             Target::Device | Target::Capability => "device_id",
             Target::Worker | Target::Pairing | Target::Approval | Target::MemoryItem | Target::Grant => "id",
             Target::Rollout => "rollout",
-            Target::Bundle => "name",
+            Target::Bundle | Target::Deployment => "name",
             Target::Selection(_) => "ids",
         }
     }
@@ -160,6 +164,7 @@ impl Target {
             Target::Capability => capability(visit, given).await,
             Target::Pairing => pairing(visit, given).await,
             Target::Rollout => rollout(visit, given).await,
+            Target::Deployment => deployment(visit, action, given).await,
             Target::Approval => approval(visit, given).await,
             Target::MemoryItem => memory_item(visit, given).await,
             Target::Bundle => {
@@ -386,6 +391,28 @@ async fn rollout(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         given,
         vec![Section::facts("Rollout", facts)],
     ))
+}
+
+async fn deployment(visit: &Visit<'_>, action: &Action, given: &Params) -> Result<Found> {
+    let request = action.request(given).only(&["name", "revision"]);
+    let preview: DeploymentChange = visit.ask(action.call, request.and("dry_run", true)).await?;
+    let it = preview.deployment.unwrap_or_default();
+    let facts = vec![
+        ("Bundle", vec![mono(it.spec.unwrap_or_default().bundle)]),
+        ("Revision", vec![text(it.revision.to_string())]),
+        (
+            "Nodes",
+            vec![text(count(it.nodes.unwrap_or_default().total.into(), "node"))],
+        ),
+    ];
+    let mut sections = vec![Section::facts("Preview", facts)];
+    let warnings = Vec::from_iter(preview.warnings.iter().map(|it| problem("warn", it, "")));
+    if !warnings.is_empty() {
+        sections.push(Section::new("Warnings", Body::Notes(warnings)));
+    }
+    // A rollback's preview shows the revision that it would add. The cluster refuses it if another one comes first.
+    let given = given.with("expected_revision", it.revision.saturating_sub(1));
+    Ok(Found::new(&it.name, "", given, sections).unless(!preview.changed, "nothing would change"))
 }
 
 async fn memory_item(visit: &Visit<'_>, given: &Params) -> Result<Found> {

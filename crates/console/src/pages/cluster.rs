@@ -179,6 +179,7 @@ fn page_of(next: &str) -> Option<Span> {
         ["schedule", ..] => ("schedules", "Show schedules"),
         ["backup" | "vault", ..] => ("backups", "Show backups"),
         ["rollout", ..] => ("rollouts", "Show rollouts"),
+        ["deployment", ..] => ("deployments", "Show deployments"),
         ["node", ..] => ("nodes", "Show nodes"),
         ["approval", ..] => ("approvals", "Show approvals"),
         ["pairing", ..] => ("keys", "Show keys"),

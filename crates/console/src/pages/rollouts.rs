@@ -95,7 +95,7 @@ fn why(rollout: &RolloutInfo) -> Span {
 }
 
 /// Describes which nodes a rollout selects.
-fn selection(spec: &RolloutSpec) -> Span {
+pub(super) fn selection(spec: &RolloutSpec) -> Span {
     match (spec.selector.as_str(), spec.all) {
         ("", true) => text("all nodes"),
         ("", false) => text("named nodes"),

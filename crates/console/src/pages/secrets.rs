@@ -18,13 +18,20 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page> {
         row![secret.name;
             [item("secrets", &secret.name, &secret.name), quiet(format!("version {}", current.version))],
             [state(&current.status)],
-            [text(current.hosts.join(", "))],
+            [text(current.hosts.join(", ")), service(&current)],
             [text(current.tools.join(", "))],
             [time(current.set_at_ms)],
             [time(secret.last_used_at_ms)],
         ]
     });
-    let columns = &["Name", "State", "Hosts~", "Tools~", "Set~", "Last used~"];
+    let columns = &[
+        "Name",
+        "State",
+        "Hosts or service~",
+        "Tools~",
+        "Set~",
+        "Last used~",
+    ];
     let secrets = Section::table("Secrets", columns, rows.collect())
         .command("palyra secret ls")
         .or_first_step(
@@ -37,6 +44,19 @@ pub(super) async fn list(visit: &Visit<'_>) -> Result<Page> {
         Vec::new(),
         vec![secrets, vault(visit).await?],
     ))
+}
+
+/// The credential, the bundle and the machines of a service's secret.
+fn service(version: &SecretVersion) -> Span {
+    version.service.as_ref().map_or(Span::Nothing, |it| {
+        let labels = Vec::from_iter(it.labels.iter().map(|(name, value)| format!("{name}={value}")));
+        text(format!(
+            "{} of {} on {}",
+            it.credential,
+            it.bundle,
+            labels.join(",")
+        ))
+    })
 }
 
 async fn vault(visit: &Visit<'_>) -> Result<Section> {
@@ -92,22 +112,26 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
     let it = found.secret.unwrap_or_default();
     let current = it.current.unwrap_or_default();
     let facts = vec![
+        ("Service", vec![service(&current)]),
         ("Hosts", tags(&current.hosts)),
         ("Tools", tags(&current.tools)),
         ("Header", vec![mono(&current.header)]),
         (
             "Sent over",
-            vec![text(if current.plain {
-                "http and https"
-            } else {
-                "https only"
-            })],
+            vec![
+                text(if current.plain {
+                    "http and https"
+                } else {
+                    "https only"
+                })
+                .when(current.service.is_none()),
+            ],
         ),
         (
             "Last used",
             vec![
                 time(it.last_used_at_ms),
-                text("never").when(it.last_used_at_ms == 0),
+                text("never").when(it.last_used_at_ms == 0 && current.service.is_none()),
             ],
         ),
     ];
@@ -116,7 +140,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
         row![one.version;
             [strong(format!("Version {}", one.version))],
             [state(&one.status)],
-            [text(one.hosts.join(", "))],
+            [text(one.hosts.join(", ")), service(one)],
             [time(one.set_at_ms), actor(&one.set_by)],
             [action::USE_SECRET.button_with(visit, &given).when(one.status == "superseded")],
         ]
@@ -126,7 +150,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str) -> Result<Page> {
         Section::facts("Secret", facts).command(&format!("palyra secret describe {}", quoted(&it.name))),
         Section::table(
             "Versions",
-            &["Version", "State", "Hosts~", "Set~", "Action"],
+            &["Version", "State", "Hosts or service~", "Set~", "Action"],
             rows,
         ),
     ];

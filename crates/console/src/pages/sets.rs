@@ -28,6 +28,7 @@ fn object(it: &ObjectName) -> Span {
         "budget" => format!("budgets/{}", it.name),
         "enrolment_key" => format!("keys/{}", it.name),
         "schedule" => format!("schedules/{}", it.name),
+        "deployment" => format!("deployments/{}", it.name),
         "receiver" => format!("notifications/{}", it.name),
         // A node's name may have any characters, so it cannot be part of a path.
         _ => Params::of("text", it.name.split('/').next().unwrap_or_default()).at("nodes"),

@@ -15,8 +15,8 @@ use crate::pages::{jobs, journal};
 use crate::params::Params;
 use crate::progress::{Progress, Wave, by_state};
 use crate::view::{
-    Body, Line, Page, Section, Span, actor, because, link, mono, number, quiet, state, strong, text, time,
-    tone,
+    Body, Line, Page, Section, Span, actor, because, item, link, mono, number, quiet, state, strong, text,
+    time, tone,
 };
 use crate::visit::{Result, Visit};
 use crate::words::{count, grouped, json};
@@ -85,14 +85,15 @@ fn head(visit: &Visit<'_>, rollout: &RolloutInfo) -> Line {
     ]
 }
 
-/// Whether the rollout can be paused, resumed, retried and cancelled.
+/// Whether the rollout can be paused, resumed, retried and cancelled. A revision is continued by its deployment.
 fn applicable(rollout: &RolloutInfo) -> [bool; 4] {
     let is = |states: &[&str]| states.contains(&rollout.state.as_str());
     let has_retriable = rollout.targets.is_some_and(|counts| counts.retriable > 0);
+    let is_own = rollout.deployment.is_empty();
     [
         is(&["running"]),
-        is(&["paused"]),
-        is(&["running", "paused", "failed", "cancelled"]) && has_retriable && !rollout.retrying,
+        is(&["paused"]) && is_own,
+        is(&["running", "paused", "failed", "cancelled"]) && has_retriable && !rollout.retrying && is_own,
         is(&["selecting", "awaiting_approval", "running", "paused"]),
     ]
 }
@@ -176,6 +177,10 @@ fn settings(rollout: &RolloutInfo, spec: &RolloutSpec) -> Section {
     };
     let waves = text(spec.waves.join(", "));
     let facts = vec![
+        (
+            "Deployment",
+            vec![item("deployments", &rollout.deployment, &rollout.deployment)],
+        ),
         ("Capability", vec![mono(&spec.capability)]),
         (
             "Nodes",
@@ -209,7 +214,7 @@ fn settings(rollout: &RolloutInfo, spec: &RolloutSpec) -> Section {
         ("Job timeout", vec![lasts(spec.timeout_ms)]),
         (
             "Time limit",
-            vec![time(rollout.until_at_ms).when(rollout.ended_at_ms == 0)],
+            vec![time(rollout.until_at_ms).when(rollout.ended_at_ms == 0 && rollout.deployment.is_empty())],
         ),
         ("Started by", vec![actor(&rollout.owner)]),
         ("Schedule", vec![text(&rollout.schedule)]),
