@@ -143,6 +143,20 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} reports rollouts that are paused.
           runbook: docs/alerts/PalyraRolloutsPaused.md
+      - alert: PalyraDeploymentsHalted
+        expr: palyra_deployments_halted > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports deployments that are paused or stopped.
+          runbook: docs/alerts/PalyraDeploymentsHalted.md
+      - alert: PalyraDeploymentsStuck
+        expr: palyra_deployments_stuck > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports deployments that are stuck on some nodes.
+          runbook: docs/alerts/PalyraDeploymentsStuck.md
       - alert: PalyraMcpServersFailing
         expr: palyra_nodes_mcp_failing > 0
         for: 15m

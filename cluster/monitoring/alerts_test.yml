@@ -383,6 +383,30 @@ tests:
               runbook: docs/alerts/PalyraRolloutsPaused.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_deployments_halted{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_deployments_halted{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraDeploymentsHalted
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports deployments that are paused or stopped.
+              runbook: docs/alerts/PalyraDeploymentsHalted.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_deployments_stuck{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_deployments_stuck{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraDeploymentsStuck
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports deployments that are stuck on some nodes.
+              runbook: docs/alerts/PalyraDeploymentsStuck.md
+  - interval: 1m
+    input_series:
       - {series: 'palyra_schedules_blocked{job="palyra",instance="bad"}', values: 1+0x90}
       - {series: 'palyra_schedules_blocked{job="palyra",instance="good"}', values: 0+0x90}
       - {series: 'palyra_schedules_auto_paused{job="palyra",instance="bad"}', values: 0+0x90}
