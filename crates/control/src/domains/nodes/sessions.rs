@@ -4,11 +4,14 @@
 //! Every message is authorised again. A heartbeat makes no log entry. When a session closes for a reason that the state
 //! does not know, this replica retries committing that until it succeeds or the session is superseded.
 
+mod outgoing;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+pub(crate) use outgoing::Unpacked;
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_state::nodes::{self, Attach};
@@ -17,9 +20,7 @@ use tokio::sync::Semaphore;
 
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
-use crate::components::outbox::{
-    Assignment, End, Failed, Outbound, RegisterAnswer, ResultAnswer, Taken, Waiting,
-};
+use crate::components::outbox::{End, Failed, RegisterAnswer, ResultAnswer, Waiting};
 use crate::components::outputs::Output;
 use crate::components::polled::Parked;
 use crate::components::registry::{Entry, Transport};
@@ -479,106 +480,6 @@ impl Drop for SessionGuard {
             None => control.end_session(&self.entry, End::Disconnected),
             Some(end) => control.settle_end(&self.entry, end),
         }
-    }
-}
-
-impl Outgoing {
-    /// Returns the next message for the node, or `None` after the goodbye. Cancel safe.
-    pub async fn next(&self) -> Option<Outbound> {
-        loop {
-            let taken = self.entry.outbox.take().await;
-            match self.control.unpack(&self.entry, taken) {
-                Unpacked::Message(message @ Outbound::Goodbye { .. }) => return Some(message),
-                Unpacked::Message(message) => {
-                    if self.control.still_fresh(&self.entry).is_ok() {
-                        return Some(message);
-                    }
-                    // The message is dropped, but its job stays assigned in the state. The next message is `Goodbye`.
-                }
-                Unpacked::Nothing => {}
-                Unpacked::Over => return None,
-            }
-        }
-    }
-}
-
-pub(crate) enum Unpacked {
-    Message(Outbound),
-    /// The queued message is obsolete.
-    Nothing,
-    Over,
-}
-
-impl Control {
-    /// Turns a queued item into a message. An assignment is read from the state at this point.
-    pub(crate) fn unpack(&self, entry: &Entry, taken: Taken) -> Unpacked {
-        match taken {
-            Taken::Over => Unpacked::Over,
-            Taken::Goodbye(end) => Unpacked::Message(Outbound::Goodbye {
-                end,
-                pace: end.pace(),
-            }),
-            Taken::Message(Waiting::Heartbeat(sequence)) => {
-                Unpacked::Message(Outbound::Heartbeat { sequence })
-            }
-            Taken::Message(Waiting::Result(answer)) => Unpacked::Message(Outbound::Result(answer)),
-            Taken::Message(Waiting::Registered(answer)) => Unpacked::Message(Outbound::Registered(answer)),
-            Taken::Message(Waiting::Trust) => Unpacked::Message(Outbound::Trust(self.trust_update())),
-            Taken::Message(Waiting::Cancel {
-                dispatch_id,
-                reason,
-                confirm,
-            }) => Unpacked::Message(Outbound::Cancel {
-                dispatch_id,
-                reason,
-                confirm,
-            }),
-            Taken::Message(Waiting::Rotate {
-                index,
-                reason,
-                deadline_at_ms,
-            }) => Unpacked::Message(Outbound::Rotate {
-                index,
-                reason,
-                deadline_at_ms,
-            }),
-            Taken::Message(Waiting::Worker(message)) => Unpacked::Message(Outbound::Worker(message)),
-            Taken::Message(Waiting::Dial(dial)) => Unpacked::Message(Outbound::Dial(dial)),
-            Taken::Message(Waiting::Forget(sources)) => Unpacked::Message(Outbound::Forget(sources)),
-            Taken::Message(Waiting::Chunk(ask)) => {
-                Unpacked::Message(Outbound::Worker(Box::new(self.chunk(entry, *ask))))
-            }
-            Taken::Message(Waiting::Offer(id)) => match self.lease_offer(entry, id) {
-                Some(offer) => Unpacked::Message(Outbound::Worker(Box::new(offer))),
-                None => Unpacked::Nothing,
-            },
-            Taken::Message(Waiting::Assign(id)) => match self.assignment(entry, id) {
-                Some(assignment) => Unpacked::Message(Outbound::Assignment(assignment)),
-                None => Unpacked::Nothing,
-            },
-        }
-    }
-
-    fn assignment(&self, entry: &Entry, id: Id) -> Option<Assignment> {
-        let view = self.replica().view();
-        let open = dispatch::dispatch(&view, id).filter(|it| it.epoch == entry.epoch())?;
-        // A dispatch that is being cancelled gets a cancel message instead.
-        if open.state().is_terminal() || open.state() == dispatch::State::Cancelling {
-            return None;
-        }
-        self.watch_job(entry, true);
-        Some(Assignment {
-            files: crate::base::files::of_open(&view, &open),
-            configuration: self.configuration(&view, &open),
-            dispatch_id: id,
-            epoch: open.epoch,
-            effect: open.effect().as_str(),
-            capability: open.capability,
-            payload: dispatch::payload(&view, id)?,
-            deadline_at_ms: open.deadline_at,
-            remaining_ms: open.deadline_at.saturating_sub(self.now_ms(&view)),
-            attempt: open.attempt,
-        })
     }
 }
 
