@@ -50,6 +50,7 @@ fn typed(matches: &ArgMatches) -> Vec<Typed> {
         let has_ids = !matches!(
             kind,
             Kind::Context
+                | Kind::Deployment
                 | Kind::Operator
                 | Kind::Receiver
                 | Kind::Schedule

@@ -28,6 +28,7 @@ pub(crate) enum Kind {
     Capability,
     Code,
     Context,
+    Deployment,
     Device,
     Grant,
     Job,
@@ -60,6 +61,7 @@ impl Kind {
             ("token", "name") if verb != "create" => Kind::Token,
             ("schedule", "name") if verb != "create" => Kind::Schedule,
             ("notify", "name") if verb != "create" => Kind::Receiver,
+            ("deployment", "name") => Kind::Deployment,
             ("secret", "name") => Kind::Secret,
             ("journal", "subject") => Kind::Device,
             // Jobs that wait for consent are listed by the node itself, so the cluster cannot look them up.
@@ -251,6 +253,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
             |one| known(one.id, one.device_name, one.status)
         ),
         Kind::Code
+        | Kind::Deployment
         | Kind::Operator
         | Kind::Receiver
         | Kind::Schedule
@@ -290,6 +293,10 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
             sessions
                 .map(|one| known(one.id, String::new(), one.operator))
                 .collect()
+        }
+        Kind::Deployment => {
+            let all = client.list_deployments(Default::default()).await?.deployments;
+            all.into_iter().map(|one| named(one.name, &one.state)).collect()
         }
         Kind::Receiver => {
             let all = client.list_receivers(Default::default()).await?.receivers;
