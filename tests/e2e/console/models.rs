@@ -269,7 +269,7 @@ fn providers_budgets_and_projects_are_managed() {
     desk.browser.click("option[value=shop]");
     desk.browser.click("option[value=month]");
     desk.send(&[("name", "all"), ("tokens", "1,5k")]);
-    desk.browser.sees("#s-refused", "whole number");
+    desk.browser.sees("#s-refused", "ambiguous");
     desk.send(&[("tokens", "1.5k")]);
     desk.browser.sees("#s-current-windows", "0 of 1,500");
     desk.palyra("budget set fair --each --requests 60 --per minute");

@@ -25,7 +25,7 @@ pub(super) enum Then {
     Pin,
     Ticket,
     Key,
-    /// Warns if a replica may still serve the devices of a revoked key. Otherwise redirects like `Back`.
+    /// Warns if a replica may still serve the devices of a revoked key. Otherwise like `Revoked`.
     KeyDevices,
     /// Lists the secrets that a revoked or removed machine may know. Without any, redirects like `Back`.
     Revoked,
@@ -81,10 +81,16 @@ impl Then {
                 )
             }
             Then::Key => key(decode(answer)?),
-            Then::KeyDevices => match decode::<RevokeKeyResponse>(answer)?.pending.len() {
-                0 => return back(&action.back(given)),
-                pending => vec![unenforced(pending, given.get("name"))],
-            },
+            Then::KeyDevices => {
+                let done: RevokeKeyResponse = decode(answer)?;
+                let (pending, secrets) = (done.pending.len(), done.secrets_to_rotate);
+                if pending == 0 && secrets.is_empty() {
+                    return back(&action.back(given));
+                }
+                let warning = (pending > 0).then(|| unenforced(pending, given.get("name")));
+                let secrets = (!secrets.is_empty()).then(|| to_rotate(&secrets));
+                warning.into_iter().chain(secrets).collect()
+            }
             // The response to a removal has the same fields.
             Then::Revoked => match decode::<RevokeDeviceResponse>(answer)?.secrets_to_rotate {
                 secrets if secrets.is_empty() => return back(&action.back(given)),
@@ -183,9 +189,7 @@ fn stopped(answer: &RemoveOperatorResponse) -> Section {
 }
 
 fn to_rotate(secrets: &[String]) -> Section {
-    let mut line = vec![text(
-        "The machine is revoked, but it may still know the values of",
-    )];
+    let mut line = vec![text("A revoked machine may still know the values of")];
     line.extend(secrets.iter().map(|name| item("secrets", name, name)));
     Section::note("Secrets to rotate", "warn", line).command("palyra secret set NAME --version N")
 }
