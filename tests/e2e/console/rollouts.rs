@@ -139,7 +139,7 @@ fn start(desk: &Console, size: usize) {
     assert_eq!(opened, json!([here, here]));
 }
 
-/// Opens the menu at phone width, and moves from Nodes to Devices. U+E015 is the down arrow key, and U+E007 is Enter.
+/// Opens the menu at phone width, and moves from Nodes to Health. U+E015 is the down arrow key, and U+E007 is Enter.
 fn use_navigation_by_keyboard(desk: &Console) {
     desk.browser.emulate(390, "light");
     desk.browser.sees("#fresh", "live from");
@@ -147,7 +147,7 @@ fn use_navigation_by_keyboard(desk: &Console) {
     desk.browser.press("body", "m");
     desk.browser.press("#areas a:focus", "\u{e015}");
     desk.browser.press("#areas a:focus", "\u{e007}");
-    desk.browser.sees("h1", "Devices");
+    desk.browser.sees("h1", "Health");
     desk.browser.emulate(1440, "light");
 }
 
