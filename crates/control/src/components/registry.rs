@@ -103,7 +103,7 @@ impl Entry {
 
     /// Returns the time since the node's last message, even if a request is in progress.
     pub(crate) fn unheard_for(&self) -> Duration {
-        self.heard.lock().elapsed()
+        platform::now().saturating_duration_since(*self.heard.lock())
     }
 
     /// Marks one request from the node as in progress, until the returned guard is dropped.

@@ -114,7 +114,7 @@ impl Control {
         (needs, own.scanned_to) = examined.await.unwrap_or_default();
         own.later.add(needs.iter().map(|(_, target)| target.device_id));
         if own.is_round {
-            own.later_at += began.elapsed() * REST;
+            own.later_at += (platform::now() - began) * REST;
             own.is_round = !own.due.is_empty() || own.scanned_to.is_some();
         }
         let findings = Vec::from_iter(needs.iter().filter_map(|(need, target)| finding(need, target)));
