@@ -1,14 +1,15 @@
 //! Halts a change after 0, 1, 2, ... requests to the disk, until it runs to its end. Each point is tried with a kill
 //! and with power cuts. Afterwards:
 //!
-//! 1. The store has the current, kept and highest version from before the change, or those from after it, and each file
-//!    matches its signed manifest. If the change had reported success, the store has those from after it.
+//! 1. The store has the current, kept and highest version and the configuration from before the change, or those from
+//!    after it. Each file matches its signed manifest, and the settings file matches the configuration. If the change
+//!    had reported success, the store has those from after it.
 //! 2. The change succeeds when its job is delivered again, and a further power cut does not undo it.
 
 use palyra_jepsen_faultfs::{Fault, Keep, PowerLoss};
 
 use crate::machine::Machine;
-use crate::machine::Step::{self, Decide, Install, Remove, Rollback};
+use crate::machine::Step::{self, Configure, Decide, Install, Remove, Rollback};
 use crate::mounted::Mounted;
 
 /// The worst case for a missing sync.
@@ -99,6 +100,19 @@ fn start_of_a_trial() {
 fn end_of_a_trial() {
     for has_passed in [false, true] {
         interrupt_everywhere(&[Install(1), Install(2), Install(4)], Decide(has_passed));
+    }
+}
+
+#[test]
+fn start_of_a_trial_of_settings() {
+    interrupt_everywhere(&[Install(1), Configure("old"), Decide(true)], Configure("new"));
+}
+
+#[test]
+fn end_of_a_trial_of_settings() {
+    for has_passed in [false, true] {
+        let history = [Install(1), Configure("old"), Decide(true), Configure("new")];
+        interrupt_everywhere(&history, Decide(has_passed));
     }
 }
 

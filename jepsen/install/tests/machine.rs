@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use palyra_bundle::{ANY, Bundle, Failure, Result, Scratch, Source, Store, Trust, Verified, sign};
+use palyra_bundle::{ANY, Bundle, Config, Failure, Result, Scratch, Source, Store, Trust, Verified, sign};
 
 const NAME: &str = "hello";
 
@@ -13,19 +13,23 @@ const NAME: &str = "hello";
 pub(crate) enum Step {
     /// Installs version 1, 2, 3 or 4. The last stays on trial.
     Install(usize),
+    /// Installs version 4 with this greeting as its setting. It stays on trial, also if only the setting is new.
+    Configure(&'static str),
     /// Ends the trial, which has passed or not.
     Decide(bool),
     Rollback,
     Remove,
 }
 
-/// The versions in a store. The files of the current and the kept version have been checked.
+/// The versions in a store. The files of the current and the kept version, and the settings file, have been checked.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Versions {
     current: Option<String>,
     kept: Option<String>,
     highest: Option<String>,
     is_on_trial: bool,
+    /// The configuration of the current version.
+    config: Option<Config>,
 }
 
 pub(crate) struct Machine {
@@ -53,7 +57,8 @@ impl Machine {
             let config =
                 format!("name = \"{NAME}\"\nversion = {version}\n[[capability]]\nname = \"hello.greet\"\n");
             let trial = if version == 4 {
-                "[[check]]\nname = 'up'\n[trial]\ncheck = 'up'"
+                "[[check]]\nname = 'up'\n[trial]\ncheck = 'up'\n\
+                 [settings]\ngreeting = { type = 'string', default = 'hi' }"
             } else {
                 ""
             };
@@ -77,10 +82,18 @@ impl Machine {
     /// Makes a change, and deletes the versions that are no longer needed.
     pub(crate) fn apply(&self, dir: &Path, step: Step) -> Result<()> {
         let store = Store::at(dir);
+        let install = |store: &Store, version: usize| {
+            let (verified, bundle) = &self.bundles[version - 1];
+            store.install(verified, ANY, &mut bundle.archive(ANY)?, &mut |_, _| Ok(()))
+        };
         match step {
-            Step::Install(version) => {
-                let (verified, bundle) = &self.bundles[version - 1];
-                store.install(verified, ANY, &mut bundle.archive(ANY)?, &mut |_, _| Ok(()))?
+            Step::Install(version) => install(&store, version)?,
+            Step::Configure(greeting) => {
+                let config = Config {
+                    settings: [("greeting".to_owned(), greeting.to_owned())].into(),
+                    ..Config::default()
+                };
+                install(&store.with_config(Some(config)), 4)?
             }
             Step::Decide(has_passed) => {
                 store.begin_trial(NAME, Some("job"))?;
@@ -101,7 +114,11 @@ impl Machine {
             for installed in current.iter().chain(&kept) {
                 installed.check(&self.trust, ANY)?;
             }
+            if let Some(installed) = &current {
+                installed.check_settings(installed.head()?.manifest())?;
+            }
             Ok(Versions {
+                config: current.as_ref().map(|installed| installed.config.clone()),
                 current: current.map(|installed| installed.version.to_string()),
                 kept: kept.map(|installed| installed.version.to_string()),
                 highest: store.highest(NAME)?.map(|version| version.to_string()),
@@ -113,10 +130,9 @@ impl Machine {
         let directories = entries
             .filter(|entry| entry.as_ref().unwrap().file_type().unwrap().is_dir())
             .count();
-        // During a trial, the version before the last healthy one stays too.
-        if directories
-            != versions.current.iter().chain(&versions.kept).count() + usize::from(versions.is_on_trial)
-        {
+        // During a trial, the version before the last healthy one stays too. A trial of settings adds no directory.
+        let has_third = versions.is_on_trial && versions.highest != versions.current;
+        if directories != versions.current.iter().chain(&versions.kept).count() + usize::from(has_third) {
             return Err(format!("{directories} directories are left for {versions:?}"));
         }
         Ok(versions)
