@@ -66,6 +66,7 @@ Examples:
   palyra-bench takeover --against etcd --kills 20 --transfers 20
   palyra-bench growth --nodes 1000,100000,1000000 --against etcd --dir /var/tmp/palyra-growth
   palyra-bench rollout --nodes 10000 --sizes 1000,100000
+  palyra-bench deployment --nodes 10000
   palyra-bench salt --agents 25
   palyra-bench soak --time 600s
   palyra-bench targets --against etcd --dir /var/tmp/palyra-growth
@@ -114,6 +115,8 @@ enum Command {
     Dispatch(dispatch::Args),
     /// Measure the log entries and CPU time of a rollout, compared with single jobs and at two sizes
     Rollout(rollout::Args),
+    /// Measure the log entries of a converged deployment, and the CPU time of a revision compared with a rollout
+    Deployment(rollout::deployment::Args),
     /// Measure the time to run a trivial program on every agent, compared with Salt
     Salt(salt::Args),
     /// Measure the size, memory and traffic of an idle palyra-agent, compared with a Salt minion
@@ -198,6 +201,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Takeover(args) => Box::pin(takeover::run(args, keep)).await,
         Command::Dispatch(args) => Box::pin(dispatch::run(args, keep)).await,
         Command::Rollout(args) => Box::pin(rollout::run(args, keep)).await,
+        Command::Deployment(args) => Box::pin(rollout::deployment::run(args, keep)).await,
         Command::Salt(args) => Box::pin(salt::run(args, keep)).await,
         Command::Footprint(args) => Box::pin(salt::footprint::run(args, keep)).await,
         Command::Pair(args) => Box::pin(pairing::run(args, keep)).await,

@@ -181,6 +181,17 @@ fn rollout_benchmark_measures_both_parts_and_finds_all_records() {
 }
 
 #[test]
+#[ignore = "takes half a minute: ./tests/run --full"]
+fn deployment_benchmark_counts_idle_entries_and_compares_a_revision_with_a_rollout() {
+    let report = measured("deployment --nodes 20 --rounds 2 --steady 2 --quiet 1");
+    assert_eq!(report["promises"][0]["kept"], true, "{report}");
+    assert!(
+        report["raw_cpu_revision_to_rollout"].as_f64() > Some(0.0),
+        "{report}"
+    );
+}
+
+#[test]
 #[ignore = "takes a minute, and installs Salt: ./tests/run --full"]
 fn salt_benchmark_times_both_systems() {
     let report = measured("salt --agents 2 --rounds 1");

@@ -28,7 +28,7 @@ const TOOL: &str = "sum";
 const AUTHORITY: &str = "ops";
 const ABI: &str = "0.2.0";
 /// Name of the only operator.
-const OPERATOR: &str = "root";
+pub(crate) const OPERATOR: &str = "root";
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 /// The source address of pairing machines.
 const SOURCE: &str = "10.1.0.1";
@@ -113,6 +113,22 @@ pub(crate) fn genesis(papers: &Papers) -> Envelope {
         operator_certificate: certificate(&format!("operator/{OPERATOR}")),
     };
     envelope(Actor::System, genesis)
+}
+
+/// Returns the parameters of a restore.
+pub(crate) fn restore(papers: &Papers) -> palyra_state::backup::Restore {
+    palyra_state::backup::Restore {
+        cluster_id: fresh(),
+        source: "simulation".into(),
+        backup: None,
+        replica_name: "restored".into(),
+        addresses: addresses(99),
+        authority_cert_der: papers.authority(99).into(),
+        replica_certificate: certificate("replica/restored"),
+        operator_name: "restorer".into(),
+        operator_certificate: certificate("operator/restorer"),
+        readmits: true,
+    }
 }
 
 /// Builds the two commands that mint a join token and allocate a replica. The second reply has the replica's id.

@@ -192,6 +192,7 @@ pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
         Workload::Schedule => return palyra_jepsen_check::schedule::CHECKS.to_vec(),
         Workload::Key => return crate::keys::CHECKS.to_vec(),
         Workload::Notify => return crate::notify::CHECKS.to_vec(),
+        Workload::Deployment => return crate::deployments::CHECKS.to_vec(),
         Workload::Task => return crate::tasks::CHECKS.to_vec(),
         Workload::Rollout => return palyra_jepsen_check::rollout::CHECKS.to_vec(),
         other => other.draw(),

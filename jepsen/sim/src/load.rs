@@ -40,6 +40,8 @@ pub(crate) enum Workload {
     Key,
     /// Rollouts on nodes that fail, hang and disconnect; operators pause, resume, retry and cancel them
     Rollout,
+    /// A deployment on machines that fail and drift; operators revise it, rotate its secrets and relabel machines
+    Deployment,
     /// Notifications go through 20 leader changes to unreliable receivers; every 20th seed has an outage of an hour
     Notify,
     /// A mix of workloads, chosen by the seed
@@ -75,6 +77,8 @@ pub(crate) struct Load {
     pub(crate) tasks: bool,
     /// Whether the nodes run rollouts instead of single jobs.
     pub(crate) rollouts: bool,
+    /// Whether the nodes install the revisions of a deployment.
+    pub(crate) deployments: bool,
     /// Whether machines enrol with keys.
     pub(crate) keys: bool,
     /// Whether replicas send notifications to the simulated receivers.
@@ -173,6 +177,11 @@ impl Workload {
                 rollouts: true,
                 ..calm
             },
+            Workload::Deployment => Load {
+                nodes: 6,
+                deployments: true,
+                ..calm
+            },
             Workload::Notify => Load {
                 nodes: 1,
                 notify: true,
@@ -225,6 +234,7 @@ fn mix() -> Load {
         schedules: false,
         tasks: false,
         rollouts: false,
+        deployments: false,
         keys: false,
         notify: false,
     }
@@ -259,6 +269,7 @@ mod tests {
                 Workload::Notify => assert!(load.notify && load.nodes > 0),
                 Workload::Task => assert!(load.tasks && load.nodes > 0),
                 Workload::Rollout => assert!(load.rollouts && load.nodes > 1),
+                Workload::Deployment => assert!(load.deployments && load.nodes > 1),
                 Workload::Registry | Workload::Mix => {}
             }
         }

@@ -16,6 +16,7 @@ mod clients;
 mod cluster;
 mod commands;
 mod connections;
+mod deployments;
 mod disk;
 mod enrol;
 mod faults;
@@ -158,7 +159,10 @@ fn main() -> ExitCode {
         Err(error) => return usage(&format!("--only: {error}")),
     };
     fork::warm_up();
-    if matches!(args.workload, Workload::Schedule | Workload::Notify) {
+    if matches!(
+        args.workload,
+        Workload::Schedule | Workload::Notify | Workload::Deployment
+    ) {
         fork::allow_long_seeds();
     }
     let case = |seed| case_of(&args, only.clone(), seed);

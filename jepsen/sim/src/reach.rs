@@ -68,6 +68,7 @@ fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
         Workload::Task => &[TASKS],
         Workload::Notify => &[&["webhook-repeated-to-flaky", "webhook-replaced"]],
         Workload::Rollout => &[ROLLOUTS],
+        Workload::Deployment => &[DEPLOYMENTS],
         Workload::Watch => &[WATCH],
         Workload::Mix => &[PAIRING, REVOCATION, LEASES, DISPATCHES, WATCH],
     }
@@ -95,6 +96,20 @@ const ROLLOUTS: &[&str] = &[
     "target-skipped-offline",
     "target-unknown-session_lost",
     "target-unknown-timed_out",
+];
+const DEPLOYMENTS: &[&str] = &[
+    "leader-changed",
+    "deployment-pause",
+    "deployment-resume",
+    "deployment-retry",
+    "deployment-rollback",
+    "deployment-ends-complete",
+    "deployment-ends-paused",
+    "install-trial_failed",
+    "machine-ends-conflict",
+    "machine-ends-current",
+    "machine-ends-stuck",
+    "secret-withdrawn",
 ];
 const PAIRING: &[&str] = &["code-raced", "approval-raced"];
 const REVOCATION: &[&str] = &[
@@ -187,7 +202,12 @@ impl Reached {
         // These workloads have no register clients, so they cannot reach the code paths in `NEEDED` and `RARE`.
         let has_clients = !matches!(
             workload,
-            Workload::Key | Workload::Schedule | Workload::Task | Workload::Rollout | Workload::Notify
+            Workload::Key
+                | Workload::Schedule
+                | Workload::Task
+                | Workload::Rollout
+                | Workload::Notify
+                | Workload::Deployment
         );
         let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED

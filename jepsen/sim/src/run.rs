@@ -60,6 +60,8 @@ pub(crate) async fn whole(world: &'static World, setup: Setup, workload: Workloa
             schedules::live(&cluster, devices.nodes[0]).await;
         } else if cluster.load.rollouts {
             crate::rollouts::live(&cluster, &devices.nodes).await;
+        } else if cluster.load.deployments {
+            crate::deployments::live(&cluster, &devices.nodes).await;
         } else if cluster.load.keys {
             crate::keys::live(&cluster).await;
         } else if cluster.load.notify {

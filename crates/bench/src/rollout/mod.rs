@@ -3,6 +3,7 @@
 //! The `jobs` part compares a rollout with single jobs on the same nodes. The `scale` part compares a large rollout
 //! with small ones, and then checks that the cluster has kept its records (`records`). `meter` measures both parts.
 
+pub(crate) mod deployment;
 mod meter;
 mod records;
 mod work;
@@ -28,6 +29,8 @@ const ENTRIES_PER_TARGET: f64 = 0.05;
 const OF_SINGLE_JOBS: f64 = 0.2;
 /// The most that a target of the large rollout costs, relative to one of the small rollout.
 const OF_SMALL: f64 = 1.3;
+const CPU_NOTE: &str =
+    "CPU time is that of all three replicas; net is raw less what the idle cluster uses in the same time";
 
 /// A part of the benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -109,9 +112,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     if args.only != Some(Part::Jobs) {
         Box::pin(at_two_sizes(&args, sizes, keep, &mut report)).await?;
     }
-    report.note(
-        "CPU time is that of all three replicas; net is raw less what the idle cluster uses in the same time",
-    );
+    report.note(CPU_NOTE);
     Ok(report)
 }
 

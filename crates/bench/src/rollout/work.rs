@@ -20,9 +20,9 @@ pub(super) const INPUT: &str = "{\"bench\":true}";
 /// The number of single jobs in flight. So many let the replicas commit them in batches, which is their cheapest way.
 const IN_FLIGHT: usize = 256;
 /// The timeout of a job. It is long because the nodes share the machine with the replicas.
-const JOB_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a rollout may take.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
+pub(super) const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// A rollout that has finished.
 pub(super) struct Finished {

@@ -4,6 +4,7 @@
 //! agents.
 
 pub(crate) mod board;
+mod bundles;
 pub(crate) mod cache;
 pub(crate) mod node;
 pub(crate) mod pair;

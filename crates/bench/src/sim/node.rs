@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use super::below;
 use super::board::Board;
-use super::session::{Session, register};
+use super::bundles::Installer;
+use super::session::{Session, register_with};
 
 const FIRST_MS: u64 = 100;
 const LAST_MS: u64 = 5_000;
@@ -32,6 +33,8 @@ pub(crate) struct Shared {
     pub(crate) addresses: Vec<String>,
     /// The transport used to connect.
     pub(crate) transport: Transport,
+    /// Whether the nodes offer `bundle.install`.
+    installs: bool,
     ramp: Semaphore,
 }
 
@@ -52,10 +55,22 @@ impl Fleet {
         transport: Transport,
         within: Duration,
     ) -> anyhow::Result<Fleet> {
+        Fleet::start_with(identities, addresses, transport, within, false).await
+    }
+
+    /// Like [`Fleet::start`]. With `installs`, the nodes also install bundles.
+    pub(crate) async fn start_with(
+        identities: Vec<Identity>,
+        addresses: Vec<String>,
+        transport: Transport,
+        within: Duration,
+        installs: bool,
+    ) -> anyhow::Result<Fleet> {
         let shared = Arc::new(Shared {
             board: Board::new(identities.len()),
             addresses,
             transport,
+            installs,
             ramp: Semaphore::new(RAMP),
         });
         let count = identities.len();
@@ -127,14 +142,16 @@ async fn one_session(
     registered: &mut bool,
 ) -> Result<Session, End> {
     let connection = identity.connect(address, shared.transport).await?;
-    match Session::attach(&connection, identity).await {
+    let mut session = match Session::attach(&connection, identity).await {
         Err(end) if end.kind == EndKind::Unregistered && !*registered => {
-            register(&connection, identity).await?;
+            register_with(&connection, identity, shared.installs).await?;
             *registered = true;
             Session::attach(&connection, identity).await
         }
         other => other,
-    }
+    }?;
+    session.installer = shared.installs.then(|| Installer::new(connection));
+    Ok(session)
 }
 
 /// Chooses the next replica and the backoff before connecting to it.

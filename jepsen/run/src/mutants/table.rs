@@ -1,11 +1,11 @@
 //! The table of mutants, each with its workload, nemesis and expected checks.
 //!
 //! `M1` to `M24` come from the design, `P` are additional ones, `R` run on real processes, `B` are runs without faults,
-//! `E` belong to the egress proxy, and `S` to signed bundles. A test compares this table with the
-//! `palyra_fault::planted("name")` calls in the product. For simulated mutants, the workload and nemesis only describe
-//! what the bug needs; each seed chooses among all of them.
+//! `E` belong to the egress proxy, `S` to signed bundles, and `D` to deployments. A test compares this table with the
+//! product's `palyra_fault::planted` calls. A simulated mutant's workload and nemesis only describe what it needs.
 
 mod bundles;
+mod deployments;
 
 /// Where a mutant is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, clap::ValueEnum)]
@@ -151,8 +151,9 @@ const fn proxy(
 
 /// Returns all mutants.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
-    let all = DESIGNED.iter().chain(OWN).chain(REAL).chain(PROXY);
-    all.chain(bundles::BUNDLES).chain(BLIND).copied()
+    let all = DESIGNED.iter().chain(OWN).chain(deployments::DEPLOYMENTS);
+    all.chain([REAL, PROXY, bundles::BUNDLES, BLIND].into_iter().flatten())
+        .copied()
 }
 
 const BLIND: &[Mutant] = &[
