@@ -6,7 +6,7 @@ names=()
 check() { names+=("$2"); levels[$2]=$1; commands[$2]=${*:3}; } # check LEVEL NAME COMMAND...
 
 previous_release=f36e38c
-quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,W1,W2,W3
+quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,W1,W2,W3,D1,D2,D3,D4
 quick_mutants+=,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34
 
 check lint    rustfmt           lint_format
@@ -39,6 +39,7 @@ check full    harness-tests     harness_tests
 check full    sim-mix           simulation 1..500
 check full    sim-tasks         simulation 1..40 --workload task
 check full    sim-rollouts      simulation 1..100 --workload rollout
+check full    sim-deployments   simulation 1..100 --workload deployment
 check full    sim-keys          simulation 1..20 --workload key
 check full    sim-notify        simulation 1..10 --workload notify
 check full    bundle-mutants    bundle_mutants
@@ -76,7 +77,7 @@ check long    all-scenarios     scenarios
 check manual  console-basics    suite console form_input_survives
 check manual  api-story         suite api story
 check manual  week-basics       suite week disks services patches root_jobs root_bundles applications \
-    conversion logins tools scrapes access cuts
+    deployments conversion logins tools scrapes access cuts
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
 

@@ -155,7 +155,7 @@ fn two_deployments_of_a_bundle_conflict_until_one_gives_way() {
     site.ok("node label n2 ring=new");
     site.run("deployment set new --bundle app@2 -l ring=new --yes")
         .exits(12, "n2*conflict*1*the deployment app");
-    site.run("deployment ls").exits(0, "app*app@1*complete*1*0*0*1*0");
+    site.repeat("deployment ls", |it| it.has("app*app@1*complete*1*0*0*1*0"));
     site.ok("deployment set app -l '!ring'");
     site.run("deployment wait new").exits(0, "1 of 1 current");
     site.shows("n2", "v2");
@@ -184,6 +184,7 @@ fn revision_stops_with_its_author_and_waits_for_its_approver() {
     site.shows("n1", "v1");
 
     site.ok("approval policy set --rollouts-above 5");
+    site.run("bundle rm app@2").exits(7, "E2929");
     site.ok("--context bob deployment set app --set greeting=ahoy --yes --no-wait");
     site.run("--context bob deployment resume app --yes --timeout 1s")
         .exits(13, "awaiting_approval");
@@ -244,7 +245,50 @@ fn only_an_admin_gives_a_machine_the_label_of_a_secret() {
     site.repeat("pairing ls", |it| it.has("thief"));
     site.run("--context ann pairing approve thief --yes")
         .exits(3, "E2927");
+    site.run("--context ann node rename n2 n3").exits(3, "E2932");
+    site.ok("--context ann pairing ticket --name n3 --file n3.ticket");
+    site.lab
+        .spawn("n3", "palyra node run --data-dir n3 --ticket-file n3.ticket");
+    site.ok("--context ann pairing approve n3 --wait --yes");
+    let label = |name: &str| site.run(format!("diff -f - <<<'labels.{name}.site = \"brno\"'"));
+    label("n3").exits(2, "no admin has enrolled it");
+    label("n2").exits(14, "site=brno gives n2 the secret db");
     site.run("device revoke n1 --reason stolen")
         .exits(0, "rotate secrets*db");
     assert!(!site.run("device revoke n2 --reason stolen").has("rotate"));
+}
+
+#[test]
+fn revision_that_nobody_approved_neither_blocks_nor_resumes_that_of_another_person() {
+    let mut site = Site::with_app(1, &["1", "2"]);
+    site.add_operator("ann");
+    site.ok("deployment set app --bundle app@1 --all");
+    site.ok("approval policy set --rollouts-above 0");
+    site.ok("--context ann deployment set rival --bundle app@2 --all --yes --no-wait");
+    site.repeat("deployment describe rival", |it| it.has("awaiting_approval"));
+    site.run("deployment wait app").exits(0, "1 of 1 current");
+    site.ok("deployment pause app");
+    site.add("n2");
+    site.ok("--context ann deployment set app --set port=2 --yes --no-wait");
+    site.run("--context ann deployment resume app --yes --no-wait")
+        .exits(0, "revision 1 no longer serves late nodes");
+    site.ok("deployment resume app --yes --no-wait");
+    site.shows("n2", "v1 {greeting:hi,port:8}");
+}
+
+#[test]
+fn revision_that_fails_wherever_it_changes_something_never_completes() {
+    let site = Site::with_app(2, &["1"]);
+    site.ok("deployment set app --bundle app@1 --all --set-for n2 greeting=fine");
+    site.run("deployment set app --set greeting=bad")
+        .exits(7, "deployment retry app");
+    site.run("deployment resume app").exits(12, "n1*stuck");
+    site.repeat("deployment describe app", |it| {
+        it.has("no node that it changes has succeeded")
+    });
+    site.ok("deployment set app --set greeting=worse --no-wait");
+    site.ok("deployment pause app");
+    site.ok("deployment rollback app --to 1 --yes --no-wait");
+    site.run("deployment history app")
+        .exits(0, "2*app@1*superseded*greeting=bad");
 }

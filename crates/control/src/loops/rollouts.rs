@@ -28,6 +28,8 @@ use crate::loops::reconcile::PASS;
 
 /// How long a rollout waits after one of its steps failed.
 const BACKOFF: Duration = Duration::from_millis(250);
+/// How long a deployment gathers changed nodes after it has examined some. Each of its own jobs changes a node's facts.
+const GATHER: Duration = Duration::from_millis(250);
 /// How soon after a rollout has started or finished the leader looks for rollouts to delete.
 const PRUNE_SOON: Duration = Duration::from_secs(10);
 /// How often the leader looks for rollouts that have become too old. It is also the loop's longest sleep.
@@ -49,6 +51,8 @@ struct Memory {
     turn: u64,
     /// The end of the backoff after a failed step.
     not_before: Instant,
+    /// The end of the gathering for the next `Follow`, and for the next `Repair`.
+    gather_until: [Instant; 2],
     following: Following,
     releasing: Releasing,
     repairing: Repairing,
@@ -135,6 +139,15 @@ impl Control {
                 Step::Advance => self.advance(&it).await,
                 Step::Repair => self.repair(&it, &mut memory.repairing).await,
             };
+            match step {
+                Step::Follow if it.standing.is_some() && !memory.following.has_work(&it) => {
+                    memory.gather_until[0] = platform::now() + GATHER;
+                }
+                Step::Repair if !memory.repairing.has_work() => {
+                    memory.gather_until[1] = platform::now() + GATHER;
+                }
+                _ => {}
+            }
             if outcome != Ok(true) {
                 memory.not_before = platform::now() + BACKOFF;
             }
@@ -171,6 +184,7 @@ impl Control {
             let memory = leading.rollouts.entry(it.id).or_insert_with(|| Memory {
                 turn: 0,
                 not_before: now,
+                gather_until: [now; 2],
                 following: Following::new(&it),
                 releasing: Releasing::new(now),
                 repairing: Repairing::new(now),
@@ -237,8 +251,8 @@ impl Control {
             (advance_at, Step::Advance),
             (is_selecting.then_some(now), Step::Select),
             (release_at, Step::Release),
-            (is_following.then_some(now), Step::Follow),
-            (memory.repairing.due_at(it, now), Step::Repair),
+            (is_following.then_some(memory.gather_until[0]), Step::Follow),
+            (memory.repairing.due_at(it, memory.gather_until[1]), Step::Repair),
         ];
         let due = steps
             .into_iter()

@@ -268,6 +268,16 @@ pub fn revisions(r: &dyn Read, name: &str) -> Vec<Revision> {
     REVISIONS.list(r, Text(name), usize::MAX)
 }
 
+/// The name of a deployment whose latest or last completed revision has this version.
+pub(crate) fn user_of(r: &dyn Read, bundle: &str, version: &str) -> Option<String> {
+    let has_version =
+        |it: &Deployment, number| revision(r, &it.name, number).is_some_and(|it| it.spec.version == version);
+    let needs = |it: &Deployment| {
+        it.bundle == bundle && (has_version(it, it.latest) || has_version(it, it.completed))
+    };
+    all(r).into_iter().find(needs).map(|it| it.name)
+}
+
 /// The revision that a rollout belongs to, if it is still stored.
 #[must_use]
 pub fn revision_of(r: &dyn Read, it: &Rollout) -> Option<Revision> {

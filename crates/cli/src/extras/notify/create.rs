@@ -26,8 +26,9 @@ pub(super) const HELP: &str = "Example:
   palyra notify create archive --url s3://audit/palyra --s3-region eu-west-1
 
 Events:
-  By default: node.offline, node.degraded, node.unhealthy, schedule.failing, rollout.paused, approval.waiting,
-  worker.quarantined, backup.failing, certificate.expiring, replica.lost, receiver.failing and cluster.alive.
+  By default: node.offline, node.degraded, node.unhealthy, schedule.failing, rollout.paused, deployment.stuck,
+  approval.waiting, worker.quarantined, backup.failing, certificate.expiring, replica.lost, receiver.failing and
+  cluster.alive.
   The end of a reported problem, such as node.online, is sent too.
   On request: job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.";
 

@@ -1,5 +1,5 @@
 //! Waits for a revision. Invariant: the exit code is 0 only if the revision has passed its waves, and every connected
-//! node reports that it has it.
+//! node that is not cordoned reports that it has it.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::shared::wait::{INTERRUPTED, interrupt};
 const PAUSE: (Duration, u32) = (Duration::from_millis(250), 10);
 
 /// The exit code and its reason; `None` while the revision can still get further.
-fn verdict(it: &wire::DeploymentInfo, revision: u32) -> Option<(u8, String)> {
+fn verdict(it: &wire::DeploymentInfo, revision: u32, rollout: &str) -> Option<(u8, String)> {
     let (name, nodes) = (&it.name, it.nodes.unwrap_or_default());
     let (troubled, is_complete) = (nodes.stuck + nodes.conflict, it.state == "complete");
     match it.state.as_str() {
@@ -25,20 +25,34 @@ fn verdict(it: &wire::DeploymentInfo, revision: u32) -> Option<(u8, String)> {
             Class::Conflict.exit_code(),
             format!("the latest revision of {name} is {}, not {revision}", it.revision),
         )),
-        "paused" | "stopped" => Some((
-            Class::Precondition.exit_code(),
-            format!(
-                "{name} is {}: {}\nnext: palyra deployment resume|retry|rollback {name}",
-                it.state, it.reason
-            ),
+        _ if it.rollout != rollout => Some((
+            Class::Conflict.exit_code(),
+            format!("{name} was removed and made anew"),
         )),
+        "paused" | "stopped" => {
+            let next = match it.state == "paused" && nodes.stuck > 0 && !it.reason.starts_with("paused by") {
+                true => format!(
+                    "set a correction, or run `palyra deployment retry {name}`; a resume accepts the failures"
+                ),
+                false => format!("palyra deployment resume {name}"),
+            };
+            let undo = (nodes.stuck > 0 && it.completed_revision > 0)
+                .then(|| format!("to go back: palyra deployment rollback {name}"));
+            let text = format!(
+                "{name} is {}: {}\nnext: {next}\n{}",
+                it.state,
+                it.reason,
+                undo.unwrap_or_default()
+            );
+            Some((Class::Precondition.exit_code(), text))
+        }
         "awaiting_approval" => None,
         _ if nodes.total == 0 => Some((
             PARTIAL,
             format!("no node matches {name} yet; nodes that match later will get it"),
         )),
         _ if nodes.behind > 0 => None,
-        _ if troubled > 0 && (is_complete || nodes.current == 0) => Some((
+        _ if troubled > 0 => Some((
             PARTIAL,
             format!(
                 "{troubled} of the nodes of {name} cannot get it\nnext: palyra deployment describe {name}"
@@ -55,16 +69,18 @@ pub(crate) async fn follow(
     deadline: Option<Instant>,
 ) -> Result<(wire::GetDeploymentResponse, u8)> {
     let (mut shown, mut interrupted) = (String::new(), std::pin::pin!(interrupt()));
+    let mut first_rollout = None;
     loop {
         let began = Instant::now();
         let answer = super::get(client, name).await?;
         let it = answer.deployment.clone().unwrap_or_default();
+        let rollout = first_rollout.get_or_insert_with(|| it.rollout.clone());
         let late = (
             UNKNOWN,
             format!("the time is up, and {name} goes on\nnext: palyra deployment wait {name}"),
         );
         let late = deadline.filter(|it| Instant::now() >= *it).map(|_| late);
-        if let Some((code, reason)) = verdict(&it, *revision.get_or_insert(it.revision)).or(late) {
+        if let Some((code, reason)) = verdict(&it, *revision.get_or_insert(it.revision), rollout).or(late) {
             (code != 0).then(|| reason.lines().for_each(note));
             return Ok((answer, code));
         }
@@ -75,7 +91,12 @@ pub(crate) async fn follow(
             view::counts(&it)
         );
         if std::mem::replace(&mut shown, line.clone()) != line {
-            note(&[line, it.reason].join("; ").trim_end_matches("; ").to_owned());
+            let behind = answer
+                .nodes
+                .iter()
+                .find(|node| node.state == "behind" && it.reason.is_empty());
+            let reason = behind.map_or(it.reason, |node| format!("{}: {}", node.name, node.cause));
+            note([line, reason].join("; ").trim_end_matches("; "));
         }
         tokio::select! {
             () = sleep(PAUSE.0.max(began.elapsed() * PAUSE.1).min(Duration::from_secs(10))) => {}

@@ -143,6 +143,12 @@ pub(super) fn note_next_steps(it: &RolloutInfo, name: &str) {
             "  for details: palyra rollout results {name} --state failed,unknown,skipped"
         ));
     }
+    if !it.deployment.is_empty() {
+        return note(&format!(
+            "  its deployment: palyra deployment describe {}",
+            it.deployment
+        ));
+    }
     if counts.retriable > 0 && (is_paused || is_finished(it)) {
         let retriable = nodes(counts.retriable);
         note(&format!("  to retry {retriable}: palyra rollout retry {name}"));

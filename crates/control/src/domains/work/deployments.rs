@@ -34,6 +34,18 @@ fn find(view: &dyn Read, typed: &str) -> Result<Deployment, Error> {
 fn earlier_spec(view: &dyn Read, it: &Deployment, number: u32) -> Result<(u32, Spec), Error> {
     let all = deployments::revisions(view, &it.name);
     let latest = all.last().map(|it| it.spec.clone());
+    let completed = all.iter().find(|one| one.number == it.completed && number == 0);
+    if completed
+        .zip(all.last())
+        .is_some_and(|(old, new)| old.spec == new.spec && old.secrets != new.secrets)
+    {
+        let cause = "the latest revision changed only secrets, which a rollback leaves alone";
+        return Err(Error::invalid(
+            "revision",
+            cause,
+            "an admin runs `palyra secret use NAME --version N`",
+        ));
+    }
     let found = all.into_iter().rfind(|it| match number {
         0 => it.completed_at != 0 && Some(&it.spec) != latest.as_ref(),
         _ => it.number == number,
@@ -42,7 +54,10 @@ fn earlier_spec(view: &dyn Read, it: &Deployment, number: u32) -> Result<(u32, S
         0 => format!("{} has no other completed revision", it.name),
         _ => format!("{} has no revision {number}", it.name),
     };
-    let next = format!("choose one from `palyra deployment history {}`", it.name);
+    let next = format!(
+        "see `palyra deployment history {0}`, or correct it with `palyra deployment set {0}`",
+        it.name
+    );
     found
         .map(|it| (it.number, it.spec))
         .ok_or_else(|| Error::invalid("revision", cause, next))

@@ -1,6 +1,7 @@
 //! Builds the command that sets or prunes one object, with the functions that the single calls use.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use palyra_policy::Policy;
@@ -18,8 +19,8 @@ use palyra_state::pairing::{self, KeyStatus};
 use palyra_state::policy::{self, Principal};
 use palyra_state::schedules::{self, Target};
 use palyra_state::{
-    Actor, Code, Id, Read, Reject, approvals, deployments, duration, egress, limits, models, nodes, notify,
-    tables, workers,
+    Actor, Code, Id, Read, Reject, access, approvals, deployments, duration, egress, limits, models, nodes,
+    notify, tables, vault, workers,
 };
 use zeroize::Zeroizing;
 
@@ -105,6 +106,36 @@ pub(super) fn node_of(view: &dyn Read, given: &str) -> Result<Id, Error> {
     Err(Reject::new(Code::ConfigNodeMissing, [&cause]).into())
 }
 
+/// Warns if a file's labels give a node a secret. Refuses that for a name that no admin has given the machine, because
+/// an operator could pair their own machine under a name that is free.
+fn secret_by_label(
+    view: &dyn Read,
+    id: Id,
+    node: &str,
+    labels: &BTreeMap<String, String>,
+) -> Result<Option<String>, Error> {
+    let (device, mut gained) = (identity::device(view, id).unwrap_or_default(), labels.clone());
+    gained.retain(|name, value| device.labels.get(name) != Some(value));
+    let Some((label, secret)) = vault::guarded(view, &gained) else {
+        return Ok(None);
+    };
+    let is_admin =
+        |name: &str| access::operator(view, name).is_some_and(|it| it.role() == access::Role::Admin);
+    let key = device.enrolment_key.and_then(|id| pairing::key(view, id));
+    let is_vouched = key.is_some_and(|it| it.by_admin && is_admin(&it.owner))
+        || device.paired_by.strip_prefix("operator/").is_some_and(is_admin);
+    let effect = format!("{label} gives {} the secret {secret}", device.name);
+    if is_vouched || Id::parse(node.trim()).is_some() {
+        return Ok(Some(effect));
+    }
+    let next = format!("check that machine, and then run `palyra node label {id} {label}` as an admin");
+    Err(Error::invalid(
+        "labels",
+        format!("{effect}, but no admin has enrolled it"),
+        next,
+    ))
+}
+
 /// The inputs that all commands of one plan share.
 pub(super) struct Context<'a> {
     pub(super) handle: &'a Handle,
@@ -178,12 +209,16 @@ impl Context<'_> {
             }
             Spec::Budget(it) => Change::SetBudget(budgets::budget_of(&it)?),
             Spec::EnrolmentKey(it) => return self.key(view, name, it),
-            Spec::Labels(it) => Change::Label(nodes::Label {
-                device_id: node_of(view, name)?,
-                set: labels::trimmed("labels", &it.labels)?,
-                remove: Vec::new(),
-                reason,
-            }),
+            Spec::Labels(it) => {
+                let (device_id, set) = (node_of(view, name)?, labels::trimmed("labels", &it.labels)?);
+                warnings.extend(secret_by_label(view, device_id, &it.node, &set)?);
+                Change::Label(nodes::Label {
+                    device_id,
+                    set,
+                    remove: Vec::new(),
+                    reason,
+                })
+            }
             Spec::Schedule(it) => return self.schedule(view, it),
             Spec::Receiver(it) => return self.receiver(view, it),
             Spec::Deployment(it) => return self.deployment(view, &it),

@@ -21,7 +21,7 @@ use crate::control::handle::Handle;
 use crate::domains::work::rollouts::selection;
 
 /// The events of a receiver that names none: those that need a person. A failed job or a finished rollout does not.
-/// From feature level 6, a new receiver also gets `node.degraded` and `node.unhealthy`.
+/// From feature level 6, a new receiver also gets `deployment.stuck`, `node.degraded` and `node.unhealthy`.
 const DEFAULT_EVENTS: [&str; 10] = [
     events::APPROVAL_WAITING,
     events::BACKUP_FAILING,
@@ -277,7 +277,12 @@ fn events_of(asked: &wire::ReceiverSpec, gets_degraded: bool) -> Result<Vec<Stri
         .map_err(|cause| Error::invalid("events", cause, next))?;
     if all.is_empty() {
         all.extend(DEFAULT_EVENTS.map(str::to_owned));
-        let newer = [events::NODE_DEGRADED, events::NODE_UNHEALTHY].map(str::to_owned);
+        let newer = [
+            events::DEPLOYMENT_STUCK,
+            events::NODE_DEGRADED,
+            events::NODE_UNHEALTHY,
+        ]
+        .map(str::to_owned);
         all.extend(newer.into_iter().filter(|_| gets_degraded));
     }
     // An interval asks for the sign of life.

@@ -164,7 +164,7 @@ impl<'a> Judge<'a> {
             ..Candidate::default()
         };
         if let Some(plan) = &self.deployment {
-            plan.judge(view, it, &mut candidate);
+            plan.judge(view, self.evaluator, it, &mut candidate);
         } else if self.review.is_some() {
             let compared = self.versions.as_ref().map(|it| it.compare(view, device_id));
             (candidate.is_current, candidate.is_newer) = compared.unwrap_or_default();
@@ -294,7 +294,7 @@ impl Control {
             }
             releasing.busy.0 += found.examined;
             releasing.is_stalled = releasing.busy.0 >= found.queued;
-            releasing.not_before = platform::now() + GATHER.max(began.elapsed() * REST);
+            releasing.not_before = platform::now() + GATHER.max((platform::now() - began) * REST);
             return Ok(true);
         }
         (releasing.busy, releasing.is_stalled) = ((0, 0), false);

@@ -61,11 +61,16 @@ impl Repairing {
         }
     }
 
-    pub(super) fn due_at(&self, it: &Rollout, now: Instant) -> Option<Instant> {
+    pub(super) fn has_work(&self) -> bool {
+        !self.due.is_empty() || self.scanned_to.is_some()
+    }
+
+    /// When the next step is due. Changed nodes are examined at `soon`.
+    pub(super) fn due_at(&self, it: &Rollout, soon: Instant) -> Option<Instant> {
         if it.standing.is_none() || it.state() != State::Running || it.sweep.is_some() {
             None
-        } else if !self.due.is_empty() || self.scanned_to.is_some() {
-            Some(now)
+        } else if self.has_work() {
+            Some(soon)
         } else {
             (!self.later.is_empty() || self.seen != Some(outcomes(it))).then_some(self.later_at)
         }
@@ -115,7 +120,7 @@ impl Control {
         own.later.add(needs.iter().map(|(_, target)| target.device_id));
         if own.is_round {
             own.later_at += (platform::now() - began) * REST;
-            own.is_round = !own.due.is_empty() || own.scanned_to.is_some();
+            own.is_round = own.has_work();
         }
         let findings = Vec::from_iter(needs.iter().filter_map(|(need, target)| finding(need, target)));
         if !findings.is_empty() {

@@ -252,7 +252,9 @@ fn remove(txn: &mut Txn<'_>, Remove { name, version }: &Remove) -> Result<(), Re
     let old = bundle(txn, name, version).ok_or_else(|| Reject::new(Code::NoSuchBundle, [&label]))?;
     check_owner(txn, txn.actor, name)?;
     check_token(txn, txn.actor, name, std::slice::from_ref(&old))?;
-    if let Some(rollout) = old.heads().find_map(|head| rollout_of(txn, head)) {
+    if let Some(deployment) = crate::deployments::user_of(txn, name, version) {
+        return Err(Reject::new(Code::BundleDeployed, [&label, &deployment]));
+    } else if let Some(rollout) = old.heads().find_map(|head| rollout_of(txn, head)) {
         return Err(Reject::new(Code::BundleInUse, [&label, &rollout]));
     }
     let detail = [

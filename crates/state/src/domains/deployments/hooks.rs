@@ -64,6 +64,12 @@ refusals! {
     2928 SecretsShareMachines Conflict:
         "a machine could match both this secret and {0}, which is also the credential {1} of the bundle {2}",
         "give both secrets the same label with different values, or replace the value with `palyra secret set {0}`";
+    2929 BundleDeployed Precondition:
+        "the deployment {1} needs {0}",
+        "deploy another version first, or run `palyra deployment rm {1}`";
+    2932 NameGuardsSecret Denied:
+        "only an admin may rename a machine while a service has a secret, such as {0}",
+        "ask an admin to run the command";
 }
 
 fn invariants(r: &dyn Read, findings: &mut Findings) {

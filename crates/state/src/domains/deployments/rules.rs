@@ -13,7 +13,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
-use crate::rollouts::{self, Selection, Standing, Start, State};
+use crate::rollouts::{self, Rollout, Selection, Standing, Start, State};
 use crate::tables::{DEPLOYMENTS, REVISIONS, Text};
 use crate::txn::Txn;
 use crate::{access, check, ownership, shares, vault};
@@ -127,7 +127,7 @@ fn revise_as_caller(txn: &mut Txn<'_>, it: Deployment, spec: &Spec, reason: &str
     others.retain(|other| other.name != it.name);
     let own = others.iter().filter(|other| other.operator == author.operator);
     // A superseded rollout stays open until its running jobs end.
-    let is_ending = |it: &&rollouts::Rollout| {
+    let is_ending = |it: &&Rollout| {
         it.standing.is_some() && it.state() == State::Stopping && it.owner.operator == author.operator
     };
     let ending = rollouts::open(txn).iter().filter(is_ending).count();
@@ -259,7 +259,14 @@ pub(crate) fn on_secret_changed(txn: &mut Txn<'_>, bundle: &str, secret: &str) -
             continue;
         }
         let reason = format!("{} changed the secret {secret}", caller(txn)?);
-        let pause = if rollout.awaits_nodes { "" } else { &rollout.reason };
+        // If the spec has passed its waves before, the secret has caused the failures, and this may be the correction.
+        let is_proved = || revision(txn, &it.name, it.completed).is_some_and(|done| done.spec == old.spec);
+        let is_corrected = it.paused.is_empty() && rollout.new_failures() > 0 && is_proved();
+        let pause = if rollout.awaits_nodes || is_corrected {
+            ""
+        } else {
+            &rollout.reason
+        };
         let author = Actor::Operator {
             name: rollout.owner.operator.clone(),
             fingerprint: Digest::of(b"rollout"),
@@ -289,15 +296,20 @@ fn hold(txn: &mut Txn<'_>, mut it: Deployment, reason: &str) -> Result<(), Rejec
         .try_for_each(|it| rollouts::hold(txn, it.id, reason).map(drop))
 }
 
-/// Checks that the caller may set the deployment's rollouts in motion, which use the rights of their authors.
-fn authorise(txn: &Txn<'_>, it: &Deployment, decision: Option<&PolicyDecision>) -> Result<(), Reject> {
+/// The rollouts that the caller may set in motion. Each uses the rights of its author, so another person's earlier
+/// revision is left as it is.
+fn own_rollouts(
+    txn: &Txn<'_>,
+    it: &Deployment,
+    decision: Option<&PolicyDecision>,
+) -> Result<Vec<Rollout>, Reject> {
     let caller = caller(txn)?;
-    if let Some(latest) = it.active(txn)
-        && !Owner::of(&latest.owner, latest.created_at).yields_to(txn, &caller, true)
-    {
+    let is_own = |it: &Rollout| Owner::of(&it.owner, it.created_at).yields_to(txn, &caller, true);
+    if let Some(latest) = it.active(txn).filter(|it| !is_own(it)) {
         return Err(Reject::new(Code::DeploymentForeign, [&it.name, &latest.owner]));
     }
-    policy::check_continuation(txn, decision, format_args!("continue deployment {}", it.name))
+    policy::check_continuation(txn, decision, format_args!("continue deployment {}", it.name))?;
+    Ok(it.rollouts(txn).into_iter().filter(is_own).collect())
 }
 
 fn resume(
@@ -306,10 +318,9 @@ fn resume(
     reason: &str,
     decision: Option<&PolicyDecision>,
 ) -> Result<(), Reject> {
-    authorise(txn, &it, decision)?;
+    let mut waiting = own_rollouts(txn, &it, decision)?;
     let was_paused = !std::mem::take(&mut it.paused).is_empty();
     txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
-    let mut waiting = it.rollouts(txn);
     waiting.retain(|it| !it.reason.is_empty());
     for rollout in &waiting {
         rollouts::resume_standing(txn, rollout.id, reason)?;
@@ -331,13 +342,12 @@ fn retry(
     reason: &str,
     decision: Option<&PolicyDecision>,
 ) -> Result<(), Reject> {
-    authorise(txn, it, decision)?;
+    let open = own_rollouts(txn, it, decision)?;
     if !it.paused.is_empty() || it.active(txn).is_none() {
         let state = if it.paused.is_empty() { "stopped" } else { "paused" };
         return Err(Reject::new(Code::DeploymentHalted, [&it.name, &state]));
     }
     txn.emit("deployment.retried", &it.name, [("reason", reason.to_owned())]);
-    let open = it.rollouts(txn);
     open.iter()
         .try_for_each(|it| rollouts::retry_standing(txn, it.id, reason).map(drop))
 }

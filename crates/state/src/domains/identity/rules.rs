@@ -152,6 +152,7 @@ pub(crate) fn longest_in_use(r: &dyn Read, name: &str, now: u64) -> Option<Certi
 
 fn rename_device(txn: &mut Txn<'_>, command: &RenameDevice) -> Result<Reply, Reject> {
     crate::policy::check_rename(txn)?;
+    crate::vault::check_renaming(txn)?;
     let (id, name) = (command.device_id, command.name.as_str());
     check::filled("the device's name", name, limits::NAME_MAX)?;
     let mut found = device(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDevice, [&id]))?;

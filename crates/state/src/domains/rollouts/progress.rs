@@ -163,7 +163,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str, cancel: bo
     it.set_state(State::Stopping);
     it.awaits_nodes = false;
     if it.standing.is_some() {
-        it.until_at = it.until_at.min(txn.now);
+        (it.until_at, it.soak_until) = (it.until_at.min(txn.now), 0);
     }
     (it.reason, it.is_cancelled, it.sweep) = (reason.to_owned(), cancel, Some(Sweep::default()));
     let action = if cancel {

@@ -89,13 +89,14 @@ impl Rollout {
     }
 
     /// Whether every connected node has had its turn. Offline nodes are no evidence, so while they could still fill a
-    /// wave, they must be fewer than the successes.
+    /// wave, they must be fewer than the successes. Failures need a success on a node that has changed.
     pub(super) fn may_complete(&self) -> bool {
         let counts = self.counts;
         let has_waves_left = (self.wave as usize) < self.pace.waves.len();
         self.standing.as_ref().is_some_and(|it| !it.is_complete)
             && self.state() == State::Running
             && counts.pending == counts.offline
+            && (counts.failures() == 0 || counts.proved > 0)
             && counts.succeeded > if has_waves_left { counts.offline } else { 0 }
     }
 }
@@ -156,7 +157,13 @@ pub(crate) fn retry_standing(txn: &mut Txn<'_>, id: Id, reason: &str) -> Result<
         }
         if it.is_complete() || it.counts.retriable == 0 {
             txn.emit("rollout.advanced", it.id, []);
-            return Ok(());
+            // A revision for a new secret has the pause of the one before it, but not its failures.
+            let is_held = it.state() == State::Paused && !it.is_complete() && !it.awaits_nodes;
+            return if is_held {
+                rules::resume(txn, it, reason)
+            } else {
+                Ok(())
+            };
         }
         rules::retry(txn, it, reason)
     })

@@ -302,6 +302,9 @@ pub struct Counts {
     /// Targets of a deployment that are stuck.
     #[prost(uint32, tag = "15")]
     pub stuck: u32,
+    /// Targets of a deployment that succeeded, and whose node has changed.
+    #[prost(uint32, tag = "16")]
+    pub proved: u32,
 }
 
 /// The numbers of targets that failed, were retried, and have neither succeeded nor failed again. A retry accepts no
@@ -361,6 +364,7 @@ impl Counts {
     /// Adds a target (`by` is 1) or removes it (`by` is -1).
     pub(crate) fn count(&mut self, target: &Target, by: i32) {
         let is_pending = target.state() == TargetState::Pending;
+        let is_success = target.state() == TargetState::Succeeded;
         let of_state = match target.state() {
             TargetState::Pending => &mut self.pending,
             TargetState::Running => &mut self.running,
@@ -378,6 +382,10 @@ impl Counts {
             (&mut self.held, target.is_held()),
             (&mut self.settling, target.settles_at != 0),
             (&mut self.stuck, target.is_stuck),
+            (
+                &mut self.proved,
+                target.tries_at_aim > 0 && is_success && !target.lacks_evidence,
+            ),
             (&mut self.retriable, target.is_retriable()),
             (&mut self.retried, target.is_queued() && target.tries > 0),
         ];

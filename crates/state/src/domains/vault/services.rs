@@ -1,7 +1,8 @@
 //! Secrets of services. An admin binds one to a bundle and to operator labels, and deployments deliver it.
 //!
 //! Invariants: only an admin gives a machine a label of such a secret, directly, through an enrolment key, or by
-//! pairing another machine as a labelled device; no machine can match two secrets for one credential.
+//! pairing another machine as a labelled device; only an admin renames devices; no machine can match two secrets for
+//! one credential.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,6 +38,8 @@ fn bundle_key(bundle: &str) -> String {
     format!("bundle/{bundle}")
 }
 
+const ANY_KEY: &str = "service/";
+
 fn label_key(name: &str, value: &str) -> String {
     format!("label/{name}={value}")
 }
@@ -44,7 +47,9 @@ fn label_key(name: &str, value: &str) -> String {
 impl ServiceScope {
     pub(super) fn keys(&self) -> Vec<String> {
         let labels = self.labels.iter().map(|(name, value)| label_key(name, value));
-        labels.chain([bundle_key(&self.bundle)]).collect()
+        labels
+            .chain([bundle_key(&self.bundle), ANY_KEY.to_owned()])
+            .collect()
     }
 
     /// This scope, with its omitted parts taken from the one that it replaces.
@@ -125,6 +130,15 @@ pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels) -> Result<(), Reje
     let is_admin = || Principal::of(txn, txn.actor).is_some_and(|it| it.role() == Role::Admin);
     match guarded(txn, labels) {
         Some((label, secret)) if !is_admin() => Err(Reject::new(Code::LabelGuardsSecret, [&label, &secret])),
+        _ => Ok(()),
+    }
+}
+
+/// Lets only admins rename devices while a service has a secret, because files give labels to machines by their names.
+pub(crate) fn check_renaming(txn: &Txn<'_>) -> Result<(), Reject> {
+    let is_admin = || Principal::of(txn, txn.actor).is_some_and(|it| it.role() == Role::Admin);
+    match names(txn, ANY_KEY, 1).next() {
+        Some(secret) if !is_admin() => Err(Reject::new(Code::NameGuardsSecret, [&secret])),
         _ => Ok(()),
     }
 }

@@ -77,7 +77,7 @@ impl Wanted {
         };
         if let Some(name) = self.rules.missing(&config.settings) {
             return Err(format!(
-                "no value of the setting {name} applies; add one with `palyra deployment set`"
+                "no value of the setting {name} applies; run `palyra deployment set NAME --set {name}=VALUE`"
             ));
         }
         for credential in &self.content.secrets {
@@ -94,10 +94,16 @@ impl Wanted {
                     spec.bundle
                 )
             })?;
-            config.secrets.insert(
-                credential.clone(),
-                palyra_bundle::source(&pin.name, pin.serial, pin.version),
-            );
+            let (name, version) = (&pin.name, pin.version);
+            let source = palyra_bundle::source(name, pin.serial, version);
+            let is_live = vault::secret(view, name)
+                .is_some_and(|it| it.version(version).is_some_and(|it| it.destroyed_at == 0));
+            if !is_live && !self.reported(view, id).report.secrets.contains(&source) {
+                return Err(format!(
+                    "version {version} of the secret {name} is destroyed; an admin sets a new one"
+                ));
+            }
+            config.secrets.insert(credential.clone(), source);
             pins.push(pin);
         }
         Ok((config, pins))
@@ -147,14 +153,16 @@ pub(crate) enum Need {
     Settlement(String),
 }
 
+type Claims = Vec<(Matcher, Rollout)>;
+
 /// A deployment with the revisions that can reach nodes.
 pub(crate) struct Plan {
     pub(super) it: Deployment,
     pub(super) latest: (Wanted, Rollout),
     /// The last completed revision, if that is another one and has not been stopped.
     earlier: Option<(Wanted, Rollout)>,
-    /// The other deployments of the bundle.
-    rivals: Vec<(String, Matcher)>,
+    /// The other deployments of the bundle: each one's selector, and its rollouts that have begun with theirs.
+    rivals: Vec<(String, Matcher, Claims)>,
 }
 
 impl Plan {
@@ -176,11 +184,14 @@ impl Plan {
         let load = |it: Rollout| Some((Wanted::new(view, deployments::revision_of(view, &it)?), it));
         let others = deployments::all(view).into_iter();
         let rivals = others.filter(|other| other.bundle == it.bundle && other.name != it.name);
+        let claims = |other: Deployment| {
+            let begun = other.rollouts(view).into_iter().filter(|it| it.has_begun);
+            let begun = begun.map(|it| (Matcher::new(&rollouts::selection(view, it.id).selector), it));
+            (other.name, Matcher::new(&other.selector), begun.collect())
+        };
         Plan {
             earlier: earlier.and_then(load),
-            rivals: rivals
-                .map(|other| (other.name, Matcher::new(&other.selector)))
-                .collect(),
+            rivals: rivals.map(claims).collect(),
             it,
             latest,
         }
@@ -234,11 +245,26 @@ impl Plan {
             && (!is_earlier || self.wanted_by(it).is_some_and(|it| it.matcher.matches(view, id)))
     }
 
-    fn rival(&self, view: &dyn Read, id: Id) -> Option<&str> {
-        self.rivals
-            .iter()
-            .find(|(_, it)| it.matches(view, id))
-            .map(|(name, _)| name.as_str())
+    /// Another deployment that could change the node. One that is not approved or not allowed there blocks nothing.
+    fn rival(&self, view: &dyn Read, evaluator: &Evaluator, id: Id) -> Option<&str> {
+        let reaches = |(matcher, it): &(Matcher, Rollout)| {
+            let decided = || rights::decide(view, evaluator, it, &it.principal(view), id);
+            matcher.matches(view, id) && decided().is_some_and(|it| it.1.allowed)
+        };
+        let mut all = self.rivals.iter();
+        let found = all.find(|(_, matcher, claims)| matcher.matches(view, id) && claims.iter().any(reaches));
+        found.map(|(name, ..)| name.as_str())
+    }
+
+    /// Why the last completed revision serves no late node and repairs none; `None` if it does, or is the latest.
+    pub(super) fn gap(&self) -> Option<String> {
+        let (number, reason) = (
+            self.it.completed,
+            self.earlier.as_ref().map_or("stopped", |it| &it.1.reason),
+        );
+        let is_idle =
+            ![0, self.it.latest].contains(&number) && !reason.is_empty() && self.it.paused.is_empty();
+        is_idle.then(|| format!("revision {number} no longer serves late nodes ({reason})"))
     }
 
     /// Whether the node should get the deployment's other revision first, or instead.
@@ -258,12 +284,18 @@ impl Plan {
     }
 
     /// Adds a deployment's findings to a target that is about to start.
-    pub(crate) fn judge(&self, view: &dyn Read, it: &Rollout, candidate: &mut Candidate) {
+    pub(crate) fn judge(
+        &self,
+        view: &dyn Read,
+        evaluator: &Evaluator,
+        it: &Rollout,
+        candidate: &mut Candidate,
+    ) {
         let id = candidate.device_id;
         let Some(wanted) = self.wanted_by(it).filter(|_| self.selects(view, it, id)) else {
             return candidate.is_unselected = true;
         };
-        candidate.has_conflict = self.rival(view, id).is_some();
+        candidate.has_conflict = self.rival(view, evaluator, id).is_some();
         match wanted.config(view, id).map(|(config, _)| config.digest()) {
             Ok(config) => {
                 (candidate.is_current, candidate.aim) = (wanted.is_on(view, id, &config), aim(it, &config))
@@ -295,7 +327,7 @@ impl Plan {
     /// What a selected node needs. A node that is no target yet has a default one with its id.
     pub(super) fn need(&self, scene: &Scene<'_>, (wanted, it): (&Wanted, &Rollout), target: &Target) -> Need {
         let (view, id) = (scene.view, target.device_id);
-        if let Some(rival) = self.rival(view, id) {
+        if let Some(rival) = self.rival(view, scene.evaluator, id) {
             return Need::Settlement(rival.to_owned());
         }
         let config = match wanted.config(view, id) {
@@ -341,7 +373,8 @@ fn obstacle(scene: &Scene<'_>, wanted: &Wanted, it: &Rollout, id: Id) -> Option<
     let (_, decision) = rights::decide(scene.view, scene.evaluator, it, &it.principal(scene.view), id)?;
     let cause = match rollouts::readiness(scene.view, it, &node, wanted.content.declares(&it.pace.check)) {
         _ if !decision.allowed => format!(
-            "the access policy denies it to {}; see `palyra policy explain`",
+            "the access policy denies it to {0}; see `palyra policy explain --as {0} --capability bundle.install \
+             --node NODE`",
             it.owner
         ),
         Readiness::Ready | Readiness::Busy => return None,

@@ -1,9 +1,10 @@
 //! The warnings about a revision: which nodes will refuse it, go back, or not get it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palyra_bundle::Version;
 use palyra_state::rollouts::Selection;
+use palyra_state::vault::ServiceScope;
 use palyra_state::{Id, Read, approvals, deployments, nodes, vault};
 
 use super::plan::{Need, Plan, Reported, Scene};
@@ -75,7 +76,7 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
         None => {
             let labels =
                 Vec::from_iter(it.labels.iter().map(|(name, value)| format!("{name}={value}"))).join(",");
-            format!("no selected node has the operator label {labels}, which `palyra node label` sets")
+            format!("no selected node has the operator label {labels}, which `palyra node label NODE {labels}` sets")
         }
     }));
     all.extend(selector_warnings(view, &spec.selector));
@@ -116,10 +117,24 @@ pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
     matching.for_each(|(_, name)| names.add(name));
     let mut notes = match names.count {
         0 => vec![
-            "no node has these operator labels yet; an admin sets them with `palyra node label`".to_owned(),
+            "no node has these operator labels yet; an admin runs `palyra node label NODE KEY=VALUE`"
+                .to_owned(),
         ],
         _ => bundles::lines(BTreeMap::from([("may get it".to_owned(), names)])),
     };
+    let pushed = palyra_state::bundles::versions(view, &scope.bundle).into_iter();
+    let declared = BTreeSet::from_iter(pushed.flat_map(|it| it.content.secrets));
+    if !declared.contains(&scope.credential) {
+        let (
+            ServiceScope {
+                bundle, credential, ..
+            },
+            known,
+        ) = (&scope, Vec::from_iter(declared));
+        notes.push(format!(
+            "warning: no pushed version of {bundle} uses the credential {credential}; they use {known:?}"
+        ));
+    }
     for it in deployments::all(view)
         .into_iter()
         .filter(|it| it.bundle == scope.bundle)

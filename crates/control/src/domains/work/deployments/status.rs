@@ -115,6 +115,7 @@ impl Plan {
             Need::Time if nodes::node(scene.view, id).is_some_and(|it| it.cordon.is_some()) => {
                 "it is cordoned".to_owned()
             }
+            Need::Turn | Need::Time if target.tries > 0 && self.latest.1.state() != State::Running => last,
             Need::Turn | Need::Time if target.tries > 0 => format!("{last}; it gets another try"),
             Need::Patience | Need::Turn | Need::Time => "it waits for its turn".to_owned(),
             Need::Decision => last,
@@ -143,11 +144,16 @@ pub(super) fn info(
         visit(node, standing);
     }
     let (mut state, mut reason) = state_of(it, rollout);
+    let counts = rollout.counts;
+    let is_unproved =
+        rollout.has_begun && counts.pending + counts.running + counts.proved + nodes.behind == 0;
     if state == "rolling" && rollout.id == Id::ZERO && approvals::rollout_needs_approval(scene.view, 0, true)
     {
         state = "awaiting_approval";
     } else if ["rolling", "complete"].contains(&state) && nodes.total == 0 {
         "no node matches the selector".clone_into(&mut reason);
+    } else if state == "rolling" && is_unproved {
+        "no node that it changes has succeeded yet".clone_into(&mut reason);
     } else if state == "rolling" && rollout.id != Id::ZERO {
         let waits =
             Some(waits_for(scene.view, rollout, scene.now, scene.wall_ms)).filter(|it| !it.is_empty());
@@ -156,7 +162,7 @@ pub(super) fn info(
     wire::DeploymentInfo {
         name: it.name.clone(),
         state: state.to_owned(),
-        reason,
+        reason: Vec::from_iter([reason].into_iter().filter(|it| !it.is_empty()).chain(plan.gap())).join("; "),
         revision: it.latest,
         completed_revision: it.completed,
         spec: Some(wire_of(scene.view, &it.name, &wanted.revision.spec)),
