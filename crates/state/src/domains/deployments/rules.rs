@@ -320,7 +320,9 @@ fn resume(
 ) -> Result<(), Reject> {
     let mut waiting = own_rollouts(txn, &it, decision)?;
     let was_paused = !std::mem::take(&mut it.paused).is_empty();
-    txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
+    if was_paused {
+        txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
+    }
     waiting.retain(|it| !it.reason.is_empty());
     for rollout in &waiting {
         rollouts::resume_standing(txn, rollout.id, reason)?;
