@@ -176,6 +176,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "palyra-testkit",
             "palyra-jepsen-switch",
+            "palyra-bundle",
             "palyra-client",
             "palyra-egress",
             "palyra-state",

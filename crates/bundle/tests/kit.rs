@@ -7,7 +7,7 @@ use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use palyra_bundle::{
-    Archive, FORMAT, FileEntry, Head, Manifest, Mode, NAMESPACE, Store, Trust, Verified, digest,
+    Archive, FORMAT, FileEntry, Head, Manifest, Mode, NAMESPACE, Rules, Store, Trust, Verified, digest,
 };
 use proptest::test_runner::{Config, RngSeed};
 use tar::{EntryType, Header};
@@ -132,6 +132,7 @@ pub(crate) fn manifest(files: &[(&str, &str)], archive: &[u8]) -> Manifest {
         tools: String::new(),
         trial: None,
         services: Vec::new(),
+        settings: Rules::default(),
         archives: vec![Archive {
             platform: "any".to_owned(),
             gzip: archive.starts_with(&[0x1f, 0x8b]),
@@ -153,7 +154,8 @@ pub(crate) fn honest(files: &[(&str, &str)]) -> (Manifest, Vec<u8>) {
 /// Signs a manifest with a trusted key, and verifies it.
 pub(crate) fn verified(manifest: &Manifest) -> palyra_bundle::Result<Verified> {
     let (key, bytes) = (Key::new(1), manifest.encode());
-    Trust::parse(&key.entry("*"))?.verify(&Head::new(bytes.clone(), vec![key.sign(&bytes)])?)
+    Trust::parse(&(key.entry("*") + "services = true"))?
+        .verify(&Head::new(bytes.clone(), vec![key.sign(&bytes)])?)
 }
 
 /// Installs a version of `hello` with one file into the store in `dir`.

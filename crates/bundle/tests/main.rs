@@ -9,4 +9,5 @@ mod parsers;
 mod programs;
 mod refusals;
 mod root;
+mod settings;
 mod trials;

@@ -21,7 +21,7 @@ fn on_trial(version: &str) -> Manifest {
     }
 }
 
-fn with_service(edit: impl FnOnce(&mut Service)) -> Manifest {
+pub(crate) fn with_service(edit: impl FnOnce(&mut Service)) -> Manifest {
     let mut service = Service {
         name: "web".to_owned(),
         program: "python3".to_owned(),
@@ -93,7 +93,7 @@ fn trial_begins_three_times_and_keeps_its_job() {
     );
 }
 
-fn golden(name: &str, bytes: &[u8]) {
+pub(crate) fn golden(name: &str, bytes: &[u8]) {
     let path = format!("tests/golden/{name}");
     assert_eq!(
         fs::read_to_string(path).unwrap().trim_end(),

@@ -197,6 +197,7 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::rollouts_resume("rollouts.resume")]
 #[bench::rollouts_cancel("rollouts.cancel")]
 #[bench::rollouts_retry("rollouts.retry")]
+#[bench::rollouts_repair("rollouts.repair")]
 #[bench::memory_remember("memory.remember")]
 #[bench::memory_forget("memory.forget")]
 #[bench::memory_set_model("memory.set_model")]
@@ -223,6 +224,11 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::ports_request_access("ports.request_access")]
 #[bench::ports_cut("ports.cut")]
 #[bench::ports_abandon("ports.abandon")]
+#[bench::deployments_set("deployments.set")]
+#[bench::deployments_pause("deployments.pause")]
+#[bench::deployments_resume("deployments.resume")]
+#[bench::deployments_retry("deployments.retry")]
+#[bench::deployments_remove("deployments.remove")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

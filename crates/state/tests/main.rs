@@ -17,6 +17,7 @@ mod bundles;
 mod company;
 mod config;
 mod counted;
+mod deployments;
 mod errors;
 mod exclusion;
 mod fields;

@@ -4,7 +4,7 @@ mod approval;
 mod delivery;
 mod evidence;
 mod files;
-mod fleet;
+pub(crate) mod fleet;
 mod model;
 mod order;
 mod random;

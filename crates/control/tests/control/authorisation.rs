@@ -8,6 +8,7 @@ use palyra_control::{Error, TokenSecret};
 use palyra_pki::PeerIdentity;
 use palyra_proto::access::v1::{CreateTokenRequest, RemoveOperatorRequest};
 use palyra_proto::config::v1::object::Spec;
+use palyra_proto::deployment::v1::{DeploymentChange, DeploymentRequest, RollbackDeploymentRequest};
 use palyra_proto::policy::v1::SetAccessPolicyRequest;
 use palyra_proto::rollout::v1::{RolloutRequest, StartRolloutRequest};
 use palyra_proto::schedule::v1::{
@@ -17,15 +18,16 @@ use palyra_proto::{approval, blob, bundle, connection, enrolment, model, node, r
 use palyra_state::access::{Role, TokenKind};
 use palyra_state::blobs::{CommitBlob, Holder};
 use palyra_state::bundles::{Content, Part, Push};
-use palyra_state::{Digest, dispatch};
+use palyra_state::{Digest, Id, dispatch, rollouts};
 use prost::Message;
 
 use crate::config_support::{apply, job, request_of, schedule, scheduled};
+use crate::deployments::setting;
 use crate::hands::{Hand, TOOL, propose};
 use crate::operators::add;
-use crate::requests::{origin, request};
+use crate::requests::{id_of, origin, request};
 use crate::rollouts_support::{all, fleet, groups, wait_state};
-use crate::support::{Cluster, fresh_id, soon};
+use crate::support::{Cluster, fresh_id, soon, until};
 use crate::viewers::Unary;
 
 const ONLY_ANN: &str = r#"permit (principal == Operator::"ann", action, resource);
@@ -55,6 +57,13 @@ fn case(name: &str) -> Option<Case> {
         "RolloutService/StartRollout" => with(request!(StartRolloutRequest, name = "new", spec = all())),
         "RolloutService/ResumeRollout" | "RolloutService/RetryRollout" => {
             with(request!(RolloutRequest, rollout = "r"))
+        }
+        "DeploymentService/SetDeployment" => with(setting("d", "app@1", "1")),
+        "DeploymentService/RollbackDeployment" => {
+            with(request!(RollbackDeploymentRequest, name = "d", revision = 1))
+        }
+        "DeploymentService/ResumeDeployment" | "DeploymentService/RetryDeployment" => {
+            with(request!(DeploymentRequest, name = "d"))
         }
         "ScheduleService/CreateSchedule" => with(CreateScheduleRequest {
             job: Some(job("n0", "{}")),
@@ -169,6 +178,30 @@ async fn push_and_upload(cluster: &Cluster, ann: &palyra_state::Actor) {
     propose(&cluster.replica, ann.clone(), request!(Push, content = content)).await;
 }
 
+/// Waits until a revision has skipped every node, since none can install bundles, and returns the distinct reasons.
+async fn skipped(cluster: &Cluster, change: DeploymentChange) -> Vec<String> {
+    assert!(change.changed);
+    let id: Id = id_of(&change.deployment.unwrap().rollout);
+    until(&cluster.replica, |view| {
+        rollouts::rollout(view, id).is_some_and(|it| it.has_begun && it.counts.skipped == it.counts.total())
+    })
+    .await;
+    let targets = rollouts::targets(&cluster.replica.view(), id, None, usize::MAX);
+    let mut reasons = Vec::from_iter(targets.into_iter().map(|it| it.reason));
+    reasons.dedup();
+    reasons
+}
+
+/// Gives the deployment `d` a revision of `ann` with this first wave.
+async fn deploy(cluster: &Cluster, ann: &PeerIdentity, wave: &str) {
+    let caller = cluster.control.admit_operator(ann, Role::Operator).unwrap();
+    let change = cluster
+        .control
+        .set_deployment(&caller, setting("d", "app@1", wave))
+        .await;
+    assert_eq!(skipped(cluster, change.unwrap()).await, ["no_capability"]);
+}
+
 /// A cluster with the records of `ann`. Her rollout `r` has paused after one failure.
 struct Scene {
     cluster: Cluster,
@@ -179,6 +212,17 @@ struct Scene {
 }
 
 impl Scene {
+    /// Only the calls of deployments get her deployment `d`, because it keeps the bundle in use.
+    async fn before(path: &str) -> Scene {
+        let scene = Scene::new().await;
+        if path.contains("DeploymentService") {
+            for wave in ["1", "2"] {
+                deploy(&scene.cluster, &scene.ann, wave).await;
+            }
+        }
+        scene
+    }
+
     async fn new() -> Scene {
         let (cluster, agents) = fleet(&["a", "a"]).await;
         let (control, ann) = (&cluster.control, add(&cluster, "ann", "operator").await);
@@ -269,16 +313,39 @@ impl Scene {
                     Ok(reply)
                 }
             }
+            "SetDeployment" | "RollbackDeployment" => {
+                let reasons = skipped(&self.cluster, DeploymentChange::decode(&*reply).unwrap()).await;
+                // Otherwise the same request would change nothing for the next caller.
+                deploy(&self.cluster, &self.ann, "2").await;
+                if reasons == ["denied"] {
+                    Err("E0220".to_owned())
+                } else {
+                    Ok(reply)
+                }
+            }
+            // Her revision stays stopped, and the caller gets a third one, with their own rights.
+            "ResumeDeployment"
+                if DeploymentChange::decode(&*reply)
+                    .unwrap()
+                    .deployment
+                    .unwrap()
+                    .revision
+                    == 3 =>
+            {
+                Err("E2925".to_owned())
+            }
             _ => Ok(reply),
         }
     }
 }
 
 /// The codes that mean "not yours" or "not permitted".
-const REFUSALS: [&str; 7] = ["E0220", "E1702", "E2005", "E2500", "E2111", "E2103", "E2562"];
+const REFUSALS: [&str; 9] = [
+    "E0220", "E1702", "E2005", "E2500", "E2111", "E2103", "E2562", "E2924", "E2925",
+];
 
 async fn try_call(path: &str, verb: &str, request: &[u8]) {
-    let mut scene = Scene::new().await;
+    let mut scene = Scene::before(path).await;
     if verb == "revokes" {
         // These agents would not close their sessions when told to.
         scene.agents.clear();
@@ -319,7 +386,7 @@ async fn try_call(path: &str, verb: &str, request: &[u8]) {
         "{path} by ann: {own:?}"
     );
     if verb != "starts" {
-        let scene = Scene::new().await;
+        let scene = Scene::before(path).await;
         refuses(&scene, "her namesake", &scene.replace_ann().await).await;
     }
 }

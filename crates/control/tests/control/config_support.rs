@@ -222,7 +222,7 @@ fn schedules() -> Vec<Spec> {
     all.into_iter().map(Spec::Schedule).collect()
 }
 
-/// An object of every kind, each before those that it depends on.
+/// An object of every kind, each before those that it depends on. `deployments.rs` tests the kind that needs a bundle.
 pub(crate) fn everything() -> Vec<Spec> {
     let settings = request!(ProviderSettings, no_stream = true, omit = words("stream_options"));
     let models = words("m=theirs");

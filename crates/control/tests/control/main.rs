@@ -11,6 +11,7 @@ mod certificates;
 mod checks;
 mod config;
 mod config_support;
+mod deployments;
 mod depth;
 mod dispatching;
 mod events;

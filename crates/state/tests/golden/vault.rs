@@ -14,6 +14,7 @@ fn binding() -> SecretScope {
         template: text("Bearer {}"),
         tools: vec![text("lint")],
         plain: true,
+        service: None,
     }
 }
 

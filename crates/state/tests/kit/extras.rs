@@ -3,6 +3,7 @@
 pub mod blobs;
 pub mod bundles;
 pub mod config;
+pub mod deployments;
 pub mod health;
 pub mod history;
 pub mod keys;
@@ -34,6 +35,7 @@ pub const EXTRAS: &[Extra] = &[
     history::EXTRA,
     health::EXTRA,
     ports::EXTRA,
+    deployments::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

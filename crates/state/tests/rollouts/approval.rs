@@ -21,7 +21,7 @@ fn set_policy(world: &World, rollouts_above: Option<i32>) -> SetPolicy {
 
 impl Fleet {
     /// Adds the operator `bob`, and requires a second person above this many targets.
-    pub(super) fn guarded(mut self, above: i32) -> Fleet {
+    pub(crate) fn guarded(mut self, above: i32) -> Fleet {
         self.world
             .accept(operator("root"), commands::add_operator("bob", Role::Operator));
         self.require_above(above);
@@ -37,7 +37,7 @@ impl Fleet {
         approvals::approval(&self.world.state, self.it().approval_id.unwrap()).unwrap()
     }
 
-    pub(super) fn allow(&mut self) {
+    pub(crate) fn allow(&mut self) {
         self.world
             .accept(operator("bob"), commands::allow(self.approval().id));
         self.lead();

@@ -8,13 +8,13 @@ use crate::kit::rollouts as kit;
 use crate::kit::{World, commands, operator};
 
 #[derive(Clone)]
-pub(super) struct Fleet {
-    pub(super) world: World,
+pub(crate) struct Fleet {
+    pub(crate) world: World,
 }
 
 impl Fleet {
     /// A cluster with this many connected nodes. Each offers `echo`, which is idempotent, and `pay`, which is `once`.
-    pub(super) fn of(size: usize) -> Fleet {
+    pub(crate) fn of(size: usize) -> Fleet {
         let mut fleet = Fleet { world: World::born() };
         fleet.world.checked = false;
         fleet.world.raise_level(palyra_state::limits::FEATURE_LEVEL);
@@ -23,7 +23,7 @@ impl Fleet {
         fleet
     }
 
-    pub(super) fn grow(&mut self, size: usize) {
+    pub(crate) fn grow(&mut self, size: usize) {
         for number in 0..size {
             self.world.pair(&format!("n{number}"));
             self.attach(number, &[]);
@@ -31,7 +31,7 @@ impl Fleet {
     }
 
     /// Adds an idempotent capability to every node.
-    pub(super) fn offer(&mut self, capability: &str) {
+    pub(crate) fn offer(&mut self, capability: &str) {
         for number in 0..nodes::totals(&self.world.state).nodes {
             let name = format!("n{number}");
             let (node, mut register) = (self.world.node(&name), commands::register(&mut self.world, &name));
@@ -42,26 +42,26 @@ impl Fleet {
         }
     }
 
-    pub(super) fn device(&self, number: usize) -> Id {
+    pub(crate) fn device(&self, number: usize) -> Id {
         self.world.names[&format!("n{number}")]
     }
 
     /// The newest rollout.
-    pub(super) fn it(&self) -> Rollout {
+    pub(crate) fn it(&self) -> Rollout {
         kit::newest(&self.world)
     }
 
-    pub(super) fn target(&self, number: usize) -> Target {
+    pub(crate) fn target(&self, number: usize) -> Target {
         rollouts::target(&self.world.state, self.it().id, self.device(number)).unwrap()
     }
 
     #[track_caller]
-    pub(super) fn job(&self, number: usize) -> Dispatch {
+    pub(crate) fn job(&self, number: usize) -> Dispatch {
         dispatch::dispatch(&self.world.state, self.target(number).dispatch_id.unwrap()).unwrap()
     }
 
     /// The state of each target, with its reason after a colon.
-    pub(super) fn states(&self) -> String {
+    pub(crate) fn states(&self) -> String {
         let show = |it: &Target| {
             format!("{}:{}", it.state().as_str(), it.reason)
                 .trim_end_matches(':')
@@ -71,7 +71,7 @@ impl Fleet {
         targets.iter().map(show).collect::<Vec<_>>().join(" ")
     }
 
-    pub(super) fn start(&mut self, capability: &str, pace: Pace) {
+    pub(crate) fn start(&mut self, capability: &str, pace: Pace) {
         let start = kit::start(&mut self.world, capability, pace);
         self.world.accept(operator("root"), start);
         self.lead();
@@ -79,7 +79,7 @@ impl Fleet {
 
     /// Pauses, resumes, cancels or retries the newest rollout.
     #[track_caller]
-    pub(super) fn tell(&mut self, verb: &str) {
+    pub(crate) fn tell(&mut self, verb: &str) {
         let command = kit::command(&mut self.world, verb);
         self.world.accept(operator("root"), command);
         self.lead();
@@ -87,7 +87,7 @@ impl Fleet {
 
     /// Reports this outcome for the jobs of these nodes, in one entry.
     #[track_caller]
-    pub(super) fn finish(&mut self, numbers: &[usize], outcome: Outcome) {
+    pub(crate) fn finish(&mut self, numbers: &[usize], outcome: Outcome) {
         let results = numbers
             .iter()
             .map(|number| kit::result(&self.job(*number), outcome))
@@ -96,7 +96,7 @@ impl Fleet {
         self.lead();
     }
 
-    pub(super) fn attach(&mut self, number: usize, held: &[Id]) {
+    pub(crate) fn attach(&mut self, number: usize, held: &[Id]) {
         let name = format!("n{number}");
         let (node, mut attach) = (
             self.world.node(&name),
@@ -107,7 +107,7 @@ impl Fleet {
         self.lead();
     }
 
-    pub(super) fn detach(&mut self, number: usize) {
+    pub(crate) fn detach(&mut self, number: usize) {
         let epoch = nodes::node(&self.world.state, self.device(number))
             .unwrap()
             .last_epoch;
@@ -116,13 +116,13 @@ impl Fleet {
         self.lead();
     }
 
-    pub(super) fn wait(&mut self, ms: u64) {
+    pub(crate) fn wait(&mut self, ms: u64) {
         self.world.advance(ms);
         self.lead();
     }
 
     /// Proposes what the leader would, until nothing is left to do.
-    pub(super) fn lead(&mut self) {
+    pub(crate) fn lead(&mut self) {
         for _ in 0..100 {
             let (world, open) = (&mut self.world, rollouts::open);
             let due = dispatch::due(&world.state, world.at, 100);

@@ -13,6 +13,7 @@ fn sh(script: &str) -> Program {
         working_dir: None,
         env: vec![],
         data_paths: vec![],
+        settings: None,
     }
 }
 

@@ -169,6 +169,7 @@ mod tests {
             working_dir: None,
             env: vec![],
             data_paths: vec![],
+            settings: None,
         }
     }
 

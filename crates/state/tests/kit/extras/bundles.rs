@@ -49,7 +49,7 @@ pub fn push(label: &str, signers: &str) -> Push {
         archives: vec![part("any", &archive)],
         capabilities: vec![format!("{name}.run")],
         signers: signers.chars().map(|key| format!("SHA256:{key}")).collect(),
-        oldest_agent: String::new(),
+        ..Content::default()
     };
     Push {
         content,

@@ -145,6 +145,7 @@ pub fn command(world: &mut World, verb: &str) -> Command {
             Report { results }.into()
         }
         "advance" => Advance { rollout_id }.into(),
+        "repair" => super::deployments::repair(world, rollout_id, true).into(),
         "prune" => Prune { rollout_id }.into(),
         "pause" => Pause { rollout_id, reason }.into(),
         "resume" => Resume {

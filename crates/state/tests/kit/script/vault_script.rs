@@ -19,6 +19,7 @@ pub(crate) fn command(args: &Args<'_>, command: &str) -> Command {
                 template: PLACEHOLDER.to_owned(),
                 tools: list("tools"),
                 plain: args.has("plain").is_some(),
+                service: None,
             },
             key_sealed: format!("key {}", args.world.index).into(),
             value_sealed: "value".into(),
