@@ -34,11 +34,8 @@ fn deployment_is_shown_live_and_managed() {
     let (browser, author, keys) = (&desk.browser, Author::new(), text(&desk.file("keys.toml")));
     std::fs::write(&keys, author.trust(&["app"])).unwrap();
     desk.sign_in(1, "admin");
-    let _till = desk.pair(
-        "node",
-        "till",
-        &["--trusted-keys", &keys, "--allow-writable-keys"],
-    );
+    let trust = ["--trusted-keys", &keys, "--allow-writable-keys"];
+    let _till = desk.pair("node", "till", &trust);
     desk.hands.until(&["cluster", "status"], |it| {
         it["feature_level"].as_u64() >= Some(6)
     });

@@ -37,7 +37,7 @@ pub(crate) enum Verb {
                       palyra secret set till-brno --bundle till --credential password -l site=brno -f password\n  \
                       palyra secret set github --version 1 < new-token"
     )]
-    Set(Set),
+    Set(Box<Set>),
     /// List the secrets
     #[command(visible_alias = "list", after_help = "Example:\n  palyra secret ls")]
     Ls,
@@ -136,7 +136,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let (client, out) = (&session.client, global.out());
     match verb {
-        Verb::Set(args) => set(global, client, args).await?,
+        Verb::Set(args) => set(global, client, *args).await?,
         Verb::Ls => {
             let answer = client.list_secrets(Default::default()).await?;
             let items: Vec<SecretView> = answer.secrets.into_iter().map(Into::into).collect();

@@ -278,11 +278,8 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
         }
         Kind::Operator => {
             let answer = client.list_operators(ListOperatorsRequest::default()).await?;
-            answer
-                .operators
-                .into_iter()
-                .map(|one| named(one.name, &one.role))
-                .collect()
+            let all = answer.operators.into_iter();
+            all.map(|one| named(one.name, &one.role)).collect()
         }
         Kind::Session => {
             let sessions = client
@@ -312,11 +309,8 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
         }
         Kind::Token => {
             let answer = client.list_tokens(ListTokensRequest::default()).await?;
-            answer
-                .tokens
-                .into_iter()
-                .map(|one| named(one.name, &one.role))
-                .collect()
+            let all = answer.tokens.into_iter();
+            all.map(|one| named(one.name, &one.role)).collect()
         }
         Kind::Replica => {
             let replicas = client.status().await?.replicas.into_iter();

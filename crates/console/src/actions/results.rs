@@ -55,21 +55,7 @@ impl Then {
                 let job = decode::<InvokeResponse>(answer)?.dispatch.unwrap_or_default();
                 return Ok(Outcome::Redirect(format!("jobs/{}", job.id)));
             }
-            Then::Pin => {
-                let minted: MintPinResponse = decode(answer)?;
-                let code = minted.code.unwrap_or_default();
-                let command = format!(
-                    "palyra node run --enrol {} --code {} --pin {}",
-                    quoted(&visit.enrol_addr),
-                    code.number,
-                    quoted(&minted.pin)
-                );
-                pairing(
-                    Section::new("PIN", Body::Secret(minted.pin, None)),
-                    &code,
-                    &command,
-                )
-            }
+            Then::Pin => pin(visit, decode(answer)?),
             Then::Ticket => {
                 let minted: MintTicketResponse = decode(answer)?;
                 let qr = Qr::of(&minted.ticket);
@@ -232,6 +218,21 @@ fn key(made: CreateKeyResponse) -> Vec<Section> {
         ));
     }
     sections
+}
+
+fn pin(visit: &Visit<'_>, minted: MintPinResponse) -> Vec<Section> {
+    let code = minted.code.unwrap_or_default();
+    let command = format!(
+        "palyra node run --enrol {} --code {} --pin {}",
+        quoted(&visit.enrol_addr),
+        code.number,
+        quoted(&minted.pin)
+    );
+    pairing(
+        Section::new("PIN", Body::Secret(minted.pin, None)),
+        &code,
+        &command,
+    )
 }
 
 fn pairing(secret: Section, code: &CodeInfo, command: &str) -> Vec<Section> {

@@ -234,10 +234,8 @@ async fn change(
     job.commit();
     let (runner, own) = (Arc::clone(&job.runner), name.to_owned());
     let changed = blocking(move || {
-        let store = &runner
-            .bundles
-            .store
-            .with_config(delivery.as_ref().map(|it| it.config.clone()));
+        let config = delivery.as_ref().map(|it| it.config.clone());
+        let store = &runner.bundles.store.with_config(config);
         let mut offer = runner.bundles.shared().own.clone();
         offer.reserve_others(store, &own);
         let had_tools = has_tools(store, &own);

@@ -322,7 +322,8 @@ async fn assigned(fleet: &Fleet, number: usize, job: &Assignment, (at, floor): (
     let (ceiling, rollout) = found.await.unwrap_or((u64::MAX, None));
     let Ok(delivery) = serde_json::from_slice::<Delivery>(&job.configuration) else {
         // The deployment was removed after the job had started. Only the rival deployment ever is.
-        return drop(fleet.machines[number].borrow_mut().begin(id, job.attempt));
+        let _ = fleet.machines[number].borrow_mut().begin(id, job.attempt);
+        return;
     };
     let mut machine = fleet.machines[number].borrow_mut();
     machine

@@ -149,18 +149,14 @@ pub(crate) fn outcome(out: Out, answer: &wire::GetDeploymentResponse) -> Result 
 }
 
 fn pace(it: &palyra_proto::rollout::v1::RolloutSpec) -> String {
-    let time = |ms: u64| (ms > 0).then(|| span(ms)).unwrap_or_default();
+    let time = |ms: u64| if ms > 0 { span(ms) } else { String::new() };
+    let in_flight = Some(it.max_in_flight).filter(|it| *it > 0);
     let options = [
         ("waves", it.waves.join(",")),
         ("soak", time(it.soak_ms)),
         ("check", it.check.clone()),
         ("max-failures", it.max_failures.clone()),
-        (
-            "max-in-flight",
-            (it.max_in_flight > 0)
-                .then(|| it.max_in_flight.to_string())
-                .unwrap_or_default(),
-        ),
+        ("max-in-flight", in_flight.iter().map(u32::to_string).collect()),
         ("per-label", it.per_label.clone()),
         ("window", it.window.clone()),
         ("zone", it.zone.clone()),

@@ -489,21 +489,17 @@ async fn revoke(global: &Global, client: &Client, options: Revoke) -> Result {
         }
     };
     let rejected = (before.pending > 0).then(|| format!("{} rejected", before.pending));
+    let enforced = match &answer.pending[..] {
+        [] if answer.enforced.is_empty() => String::new(),
+        [] => "every replica now rejects them".to_owned(),
+        pending => format!("not yet by the replicas {pending:?}; run this command again to wait for them"),
+    };
     let lines = [
         ("revoked", name.clone()),
         ("requests", rejected.unwrap_or_default()),
         ("devices", devices),
         ("rotate secrets", secrets),
-        (
-            "enforced",
-            match &answer.pending[..] {
-                [] if answer.enforced.is_empty() => String::new(),
-                [] => "every replica now rejects them".to_owned(),
-                pending => {
-                    format!("not yet by the replicas {pending:?}; run this command again to wait for them")
-                }
-            },
-        ),
+        ("enforced", enforced),
     ];
     global.out().message(&key, write.into(), &lines)?;
     if answer.pending.is_empty() {

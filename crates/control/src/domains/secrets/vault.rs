@@ -277,9 +277,10 @@ fn version_info(secret: &Secret, version: &Version) -> wire::SecretVersion {
     wire::SecretVersion {
         version: version.number,
         status: status.to_owned(),
-        header: (binding.service.is_none())
-            .then(|| format!("{}: {}", binding.header, binding.template))
-            .unwrap_or_default(),
+        header: match binding.service {
+            None => format!("{}: {}", binding.header, binding.template),
+            Some(_) => String::new(),
+        },
         hosts: binding.hosts,
         tools: binding.tools,
         plain: binding.plain,

@@ -233,9 +233,11 @@ impl Control {
             let changed = !plan.it.paused.is_empty() || ["paused", "stopped"].contains(&info.state.as_str());
             plan.resume(Principal::of(scene.view, &actor).unwrap_or_default());
             wire::DeploymentChange {
-                warnings: changed
-                    .then(|| preview::warnings(scene, &plan))
-                    .unwrap_or_default(),
+                warnings: if changed {
+                    preview::warnings(scene, &plan)
+                } else {
+                    Vec::new()
+                },
                 deployment: Some(info),
                 write: None,
                 changed,

@@ -176,11 +176,9 @@ fn report_deployments(view: &dyn Read, report: &mut WorkReport) {
     let (mut halted, mut stuck) = (Group::default(), Group::default());
     for it in deployments::all(view) {
         let latest = rollouts::rollout(view, it.latest_rollout);
-        match latest.map_or(("stopped", "its rollout was deleted".to_owned()), |latest| {
-            state_of(&it, &latest)
-        }) {
-            ("paused" | "stopped", reason) => halted.add(|| format!("{} ({reason})", it.name)),
-            _ => {}
+        let deleted = ("stopped", "its rollout was deleted".to_owned());
+        if let ("paused" | "stopped", reason) = latest.map_or(deleted, |latest| state_of(&it, &latest)) {
+            halted.add(|| format!("{} ({reason})", it.name));
         }
         if let Some(nodes @ 1..) = it.rollouts(view).iter().map(|it| it.counts.stuck).max() {
             stuck.add(|| format!("{} (on {})", it.name, count(nodes, "node")));

@@ -277,5 +277,6 @@ pub fn approves(r: &dyn Read, key: &EnrolmentKey) -> bool {
 fn labels_need_admin(r: &dyn Read, key: &EnrolmentKey) -> bool {
     let is_admin = || access::operator(r, &key.owner).is_some_and(|owner| owner.role() == Role::Admin);
     let are_trusted = || policy::head(r).in_force || crate::vault::guarded(r, &key.labels).is_some();
-    !key.labels.is_empty() && !(key.by_admin && is_admin()) && are_trusted()
+    let is_by_admin = || key.by_admin && is_admin();
+    !key.labels.is_empty() && are_trusted() && !is_by_admin()
 }

@@ -68,9 +68,8 @@ impl Wanted {
     pub(super) fn config(&self, view: &dyn Read, id: Id) -> Result<(Config, Vec<&Pinned>), String> {
         let (spec, mut pins) = (&self.revision.spec, Vec::new());
         let needs_labels = !spec.overrides.is_empty() || !self.content.secrets.is_empty();
-        let labels = needs_labels
-            .then(|| nodes::operator_labels(view, id))
-            .unwrap_or_default();
+        let labels = needs_labels.then(|| nodes::operator_labels(view, id));
+        let labels = labels.unwrap_or_default();
         let mut config = Config {
             settings: spec.settings_of(id, &labels),
             ..Config::default()
