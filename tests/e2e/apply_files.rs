@@ -149,7 +149,7 @@ fn schema_and_reference_are_current() {
         std::fs::read_to_string(REFERENCE).unwrap(),
     );
     let mut page = format!("{}-->\n", page.split_once("-->\n").unwrap().0);
-    let whole = dir.read("example.toml", example());
+    let whole = dir.read("example.toml", blocks(REFERENCE, "toml").concat());
     for (key, kind) in schema["properties"].as_object().unwrap() {
         if kind["type"] != "object" {
             continue;
