@@ -233,9 +233,13 @@ async fn record_needs_a_majority_and_the_last_copy_keeps_its_replica() {
     assert!(refused.message.contains("r3: ") && refused.message.contains("blobs.min_free"));
     assert_eq!(lab.json("blob ls")["items"].to_string(), "[]");
 
-    // The retry sends nothing, because r1 knows who sent its copy.
+    // r1 knows who sent its copy, so the retry sends at most the last piece, which the refusal may have overtaken.
     configure(&mut lab, 2, "");
-    assert_eq!(put(&lab, &admin, 1, &file).await, stored(file.bytes.len()));
+    let retried = put(&lab, &admin, 1, &file).await;
+    assert!(
+        [MIB, file.bytes.len()].map(stored).contains(&retried),
+        "{retried:?}"
+    );
     assert!(file.is_on(&lab, 1) && file.is_on(&lab, 2) && !file.path(&lab, 3).exists());
     assert_served(&lab, 3, &file, 300_001).await;
 
