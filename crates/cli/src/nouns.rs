@@ -31,6 +31,7 @@ pub(crate) mod run;
 pub(crate) mod secret;
 pub(crate) mod setup;
 pub(crate) mod ssh;
+pub(crate) mod team;
 pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod vault;
@@ -116,6 +117,9 @@ crate::shared::registry::commands! {
         /// Manage operators (the people who may use the cluster)
         #[command(subcommand, alias = "operators")]
         Operator(operator::Verb) => operator::run,
+        /// Divide the machines into teams, to which operators can be limited
+        #[command(subcommand, alias = "teams")]
+        Team(team::Verb) => team::run,
         /// Manage the access policy for capabilities and tools
         #[command(subcommand, alias = "policies")]
         Policy(policy::Verb) => policy::run,

@@ -26,6 +26,7 @@ pub(crate) mod search;
 pub(crate) mod session;
 pub(crate) mod signals;
 pub(crate) mod stopped;
+pub(crate) mod teams;
 pub(crate) mod values;
 pub(crate) mod wait;
 pub(crate) mod watch;

@@ -117,7 +117,12 @@ impl Action {
     /// Whether pages show this action. Viewers see only those that they may use. Operators see an admin's actions as
     /// disabled buttons, which name the required role.
     pub(crate) fn is_offered(&self, visit: &Visit<'_>) -> bool {
-        visit.role > Role::Viewer || visit.calls.role_for(self.call) == Role::Viewer
+        self.is_open(visit) && (visit.role > Role::Viewer || visit.calls.role_for(self.call) == Role::Viewer)
+    }
+
+    /// Whether the visitor's limit to teams or to work allows this action.
+    pub(crate) fn is_open(&self, visit: &Visit<'_>) -> bool {
+        visit.calls.is_open(self.call)
     }
 
     /// Returns a button that opens this action's form with the given values.

@@ -11,8 +11,9 @@ use crate::words::{grouped, quoted, spaced};
 /// The page sizes that the user can choose. The first is the default.
 const SIZES: [&str; 3] = ["100", "500", "1000"];
 /// The filter and sort parameters, each with the equivalent `palyra` option.
-const OPTIONS: [(&str, &str); 7] = [
+const OPTIONS: [(&str, &str); 8] = [
     ("text", "--search"),
+    ("team", "--team"),
     ("selector", "--selector"),
     ("states", "--state"),
     ("actor", "--actor"),
@@ -23,6 +24,9 @@ const OPTIONS: [(&str, &str); 7] = [
 /// The search boxes for lists of labelled items: one for free text and one for a label selector.
 pub(crate) const TEXT_AND_LABELS: &[(&str, &str)] =
     &[("text", "Search"), ("selector", "Labels: zone=b,!spare")];
+
+/// The parameters that filter a list, and with it the targets of a bulk action.
+pub(crate) const FILTERS: &[&str] = &["text", "selector", "states", "team"];
 
 /// The static definition of a list page.
 pub(crate) struct List {
@@ -120,10 +124,12 @@ impl List {
             boxes: self
                 .boxes
                 .iter()
+                // A link sets this filter, so that a cluster without teams has no box for it.
+                .filter(|(name, _)| *name != "team" || view.has(name))
                 .map(|(name, label)| (*name, *label, view.get(name).to_owned()))
                 .collect(),
             kept: view.only(&["states", "sort", "descending", "limit"]),
-            selection: view.only(&["text", "selector", "states"]),
+            selection: view.only(FILTERS),
             chips: self.chips(&first, &info),
             pages: self.pages(view, &info),
             actions: self

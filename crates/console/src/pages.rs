@@ -46,6 +46,8 @@ use crate::visit::{Failure, Result, Visit, refusal};
 pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> {
     let path = path.trim_end_matches('/');
     let mut page = match path.split_once('/').unwrap_or((path, "")) {
+        _ if !visit.has_page(path) => Err(missing()),
+        ("do", name) if !actions::named(name)?.is_open(visit) => Err(missing()),
         ("", "") => overview::page(visit, view).await,
         ("nodes", "") => nodes::nodes(visit, view).await,
         ("devices", "") => nodes::devices(visit, view).await,

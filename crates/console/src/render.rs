@@ -4,7 +4,6 @@ use askama::Template;
 use askama::filters::HtmlSafe;
 
 use crate::actions::editor::Widget;
-use crate::navigation::GROUPS;
 use crate::settings::Settings;
 use crate::view::{Body, Page, Section, Span};
 use crate::visit::Visit;

@@ -20,6 +20,11 @@ pub trait Calls: Sync {
 
     /// Returns the lowest role that may make the call.
     fn role_for(&self, call: &str) -> Role;
+
+    /// Whether the visitor's limit to teams or to work allows the call.
+    fn is_open(&self, _call: &str) -> bool {
+        true
+    }
 }
 
 /// The request context that is available to every page.
@@ -32,6 +37,8 @@ pub struct Visit<'a> {
     pub operator: String,
     /// The role that the session has.
     pub role: Role,
+    /// The teams to which the visitor is limited; empty if there is no limit.
+    pub teams: Vec<String>,
     /// The browser's preferences.
     pub settings: Settings,
     /// The name of the replica that serves this request.
@@ -58,6 +65,23 @@ impl Visit<'_> {
     /// Makes an API call with an empty request, and decodes the response.
     pub(crate) async fn get<A: prost::Message + Default>(&self, call: &str) -> Result<A> {
         self.ask(call, Params::default()).await
+    }
+
+    /// Like [`Visit::ask`], for a part of a page that is left out if the visitor's limit does not allow the call.
+    pub(crate) async fn if_open<A: prost::Message + Default>(
+        &self,
+        call: &str,
+        request: Params,
+    ) -> Result<Option<A>> {
+        if !self.calls.is_open(call) {
+            return Ok(None);
+        }
+        self.ask(call, request).await.map(Some)
+    }
+
+    /// Whether the visitor sees the whole cluster.
+    pub(crate) fn is_unlimited(&self) -> bool {
+        self.teams.is_empty()
     }
 }
 

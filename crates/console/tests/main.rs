@@ -45,6 +45,7 @@ impl Api {
             root: "",
             operator: "anna".to_owned(),
             role: Role::Admin,
+            teams: Vec::new(),
             settings: Settings::read(&Params::default()),
             replica: "r1".to_owned(),
             replica_names: Vec::new(),

@@ -12,4 +12,5 @@ pub(crate) mod pages;
 pub(crate) mod refusals;
 pub(crate) mod selector;
 pub(crate) mod sync;
+pub(crate) mod teams;
 pub(crate) mod viewer;

@@ -12,6 +12,7 @@ use futures::stream::BoxStream;
 use palyra_state::access::Role;
 use prost::Message;
 
+pub use crate::base::caller::{Access, ForTeams};
 use crate::base::caller::{Answers, Origin};
 use crate::base::error::Error;
 use crate::base::viewer;
@@ -55,63 +56,81 @@ fn holding<A: 'static>(permit: Option<Permit>, answers: Answers<A>) -> Answers<A
 }
 
 macro_rules! route {
-    ($router:ident, $path:expr, $role:ident, unary, $method:ident) => {
+    ($router:ident, $path:expr, $access:expr, $effect:literal, unary, $method:ident) => {
         $router.unary($path, |control, origin, request| {
             Box::pin(async move {
                 let answer = async {
-                    let caller = control.admit_operator(&origin.peer, Role::$role)?;
-                    let _permit = control.enter_call(&caller, stringify!($method))?;
-                    let reply = control.$method(&caller, request).await?;
+                    let (own, caller) = control.admit_call(&origin.peer, $access)?;
+                    let _permit = own.enter_call(&caller, stringify!($method))?;
+                    let reply = own.$method(&caller, request).await?;
+                    // The caller may have lost a team while the call waited.
+                    if $effect == "reads" && $access.teams != ForTeams::Own {
+                        own.check_teams(&caller)?;
+                    }
                     Ok::<_, Error>(viewer::redact(&caller, reply))
                 };
                 control.noted(&origin, $path, answer.await)
             })
         })
     };
-    ($router:ident, $path:expr, Viewer, local, $method:ident) => {
+    ($router:ident, $path:expr, $access:expr, $effect:literal, local, $method:ident) => {
         $router.unary($path, |control, origin, request| {
             Box::pin(async move {
-                let caller = control.noted(&origin, $path, control.admit_operator_local(&origin.peer))?;
-                let reply = control.$method(&origin.peer, request).await?;
+                const { assert!(matches!($access.role, Role::Viewer)) };
+                let (own, caller) =
+                    control.noted(&origin, $path, control.admit_local_call(&origin.peer, $access))?;
+                let reply = own.$method(&origin.peer, request).await?;
                 Ok(viewer::redact(&caller, reply))
             })
         })
     };
-    ($router:ident, $path:expr, $role:ident, stream, $method:ident) => {
+    ($router:ident, $path:expr, $access:expr, $effect:literal, stream, $method:ident) => {
         $router.stream($path, |control, origin, request| {
             Box::pin(async move {
-                let caller =
-                    control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
-                let permit = control.enter_call(&caller, stringify!($method))?;
-                let answers =
-                    control.noted(&origin, $path, control.$method(origin.clone(), request).await)?;
+                let (own, caller) =
+                    control.noted(&origin, $path, control.admit_call(&origin.peer, $access))?;
+                let permit = own.enter_call(&caller, stringify!($method))?;
+                let answers = control.noted(&origin, $path, own.$method(origin.clone(), request).await)?;
                 Ok(holding(permit, answers))
             })
         })
     };
-    ($router:ident, $path:expr, $role:ident, duplex, $method:ident) => {
+    ($router:ident, $path:expr, $access:expr, $effect:literal, duplex, $method:ident) => {
         $router.duplex($path, |control, origin, requests| {
             Box::pin(async move {
-                let caller =
-                    control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
-                let permit = control.enter_call(&caller, stringify!($method))?;
-                Ok(holding(permit, control.$method(origin, requests)))
+                let (own, caller) =
+                    control.noted(&origin, $path, control.admit_call(&origin.peer, $access))?;
+                let permit = own.enter_call(&caller, stringify!($method))?;
+                Ok(holding(permit, own.$method(origin, requests)))
             })
         })
     };
 }
 
+macro_rules! access {
+    ($role:ident $teams:ident $devices:literal) => {
+        (Access {
+            role: Role::$role,
+            teams: ForTeams::$teams,
+            of_devices: $devices,
+        })
+    };
+}
+
 macro_rules! calls {
-    ($($path:literal $role:ident $effect:literal $kind:ident $method:ident;)*) => {
+    ($($path:literal $role:ident $teams:ident $devices:literal $effect:literal $kind:ident $method:ident;)*) => {
         /// The path of each call, and the lowest role that may make it.
         pub const ALL: &[(&str, Role)] = &[$(($path, Role::$role),)*];
+
+        /// The path of each call, and who may make it.
+        pub const ACCESS: &[(&str, Access)] = &[$(($path, access!($role $teams $devices)),)*];
 
         /// The path of each call, and what it starts, changes or reveals.
         pub const EFFECTS: &[(&str, &str)] = &[$(($path, $effect),)*];
 
         /// Registers every operator call with a transport.
         pub fn route(router: &mut impl Router) {
-            $(route!(router, $path, $role, $kind, $method);)*
+            $(route!(router, $path, access!($role $teams $devices), $effect, $kind, $method);)*
         }
     };
 }

@@ -18,6 +18,7 @@ use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
 use palyra_platform as platform;
 use palyra_proto::common::v1::{Consistency, ReadInfo, ReadOptions, WriteInfo};
 use palyra_replica::{ProposeError, Replica, View};
+use palyra_state::teams::Teams;
 use palyra_state::{Actor, Command, Envelope, Id, Read, Reply, ca};
 use tokio::sync::{Semaphore, watch};
 
@@ -83,7 +84,11 @@ pub(crate) struct WeakControl(Weak<Inner>);
 
 impl WeakControl {
     pub(crate) fn upgrade(&self) -> Option<Control> {
-        self.0.upgrade().map(|inner| Control { inner, planned: None })
+        self.0.upgrade().map(|inner| Control {
+            inner,
+            planned: None,
+            lens: None,
+        })
     }
 }
 
@@ -93,6 +98,8 @@ pub struct Control {
     inner: Arc<Inner>,
     /// Set during a dry run: see [`Control::without_proposals`].
     planned: Option<settings::Planned>,
+    /// Set for a caller who is limited to teams: see [`Control::within`].
+    lens: Option<Replica>,
 }
 
 struct Inner {
@@ -178,7 +185,6 @@ macro_rules! getters {
 
 impl Control {
     getters! {
-        replica: Replica;
         /// The intermediate CA that this replica started with.
         first_authority: Authority;
         keks: HeldKeks;
@@ -212,6 +218,24 @@ impl Control {
         leaving: Leaving;
     }
 
+    pub(crate) fn replica(&self) -> &Replica {
+        self.lens.as_ref().unwrap_or(&self.inner.replica)
+    }
+
+    /// Returns a handle that reads only the records of these teams, or of all teams. So do its clones.
+    #[must_use]
+    pub fn within(&self, teams: Option<Teams>) -> Control {
+        Control {
+            lens: teams.map(|teams| self.inner.replica.within(teams)),
+            ..self.clone()
+        }
+    }
+
+    /// The teams whose records this handle reads; `None` if it reads all.
+    pub(crate) fn teams(&self) -> Option<&Teams> {
+        self.replica().teams()
+    }
+
     /// Creates the components, without starting any background loop.
     pub(crate) fn new(
         config: ControlConfig,
@@ -222,6 +246,7 @@ impl Control {
         let (limits, timings) = (config.limits, config.timings);
         Control {
             planned: None,
+            lens: None,
             inner: Arc::new(Inner {
                 config,
                 replica,

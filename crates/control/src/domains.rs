@@ -34,6 +34,7 @@ pub(crate) mod identity {
     pub(crate) mod readmit;
     pub(crate) mod revocation;
     pub(crate) mod sign_in;
+    mod teams;
     pub(crate) mod tokens;
 }
 

@@ -23,6 +23,8 @@ struct Options<'a> {
     no_request: bool,
     overwrite_read: bool,
     wait_seconds: u64,
+    teams: Option<&'a str>,
+    devices: bool,
 }
 
 /// Returns the Rust code for `table`, or an error that names the invalid line.
@@ -67,6 +69,9 @@ fn parse_options<'a>(words: &[&'a str]) -> Option<Options<'a>> {
     for word in words {
         match word.split_once('=').unwrap_or((word, "")) {
             ("local", "") => options.local = true,
+            ("teams", "view") => options.teams = Some("View"),
+            ("teams", "own") => options.teams = Some("Own"),
+            ("devices", "") => options.devices = true,
             ("manual", "") => options.manual = true,
             ("client", name) => options.client = Some(name),
             ("no-request", "") => options.no_request = true,
@@ -93,7 +98,8 @@ impl Output {
             (false, false) if options.local => "local",
             (false, false) => "unary",
         };
-        self.routes += &format!("{path:?} {role} {effect:?} {kind} {handler};\n");
+        let (teams, devices) = (options.teams.unwrap_or("Closed"), options.devices);
+        self.routes += &format!("{path:?} {role} {teams} {devices} {effect:?} {kind} {handler};\n");
         if rpc.is_server_streaming() {
             return;
         }

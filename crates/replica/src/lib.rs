@@ -34,6 +34,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use palyra_platform as platform;
 use palyra_platform::trace::{Kind, Span};
+use palyra_state::teams::{Lens, Teams};
 use palyra_state::{Cursor, Envelope, Feature, Read};
 use palyra_storage::Engine;
 use tokio::sync::watch;
@@ -62,6 +63,8 @@ pub use store::view::{Version, View};
 #[derive(Clone)]
 pub struct Replica {
     core: Arc<core::Core>,
+    /// See [`Replica::within`].
+    teams: Option<Arc<Teams>>,
 }
 
 impl Replica {
@@ -104,6 +107,7 @@ impl Replica {
             let raft = built.map_err(|fatal| OpenError::Damaged(fatal.to_string()))?;
             links.connect(raft.metrics());
             Ok(Replica {
+                teams: None,
                 core: Arc::new(core::Core::new(config, raft, machine, log, links, peer_progress)),
             })
         }
@@ -199,7 +203,26 @@ impl Replica {
     /// Returns a consistent view of this replica's current state.
     #[must_use]
     pub fn view(&self) -> View {
-        self.core.machine.view()
+        let view = self.core.machine.view();
+        match &self.teams {
+            Some(teams) => view.within(teams),
+            None => view,
+        }
+    }
+
+    /// Returns a handle whose [`Replica::view`] and [`Replica::look`] show only the records of these teams.
+    #[must_use]
+    pub fn within(&self, teams: Teams) -> Replica {
+        Replica {
+            core: Arc::clone(&self.core),
+            teams: Some(Arc::new(teams)),
+        }
+    }
+
+    /// The teams to which this handle is limited.
+    #[must_use]
+    pub fn teams(&self) -> Option<&Teams> {
+        self.teams.as_deref()
     }
 
     /// Writes a copy of the database to the new directory `dir`. Blocks on disk I/O.
@@ -213,7 +236,10 @@ impl Replica {
     /// Runs the closure `look` on the live state, without a consistent view. Its reads may see different versions, and
     /// it may run more than once. Use it for one or two independent records.
     pub fn look<T>(&self, look: impl Fn(&dyn Read) -> T) -> T {
-        self.core.machine.look(look)
+        self.core.machine.look(|state| match self.teams() {
+            Some(teams) => look(&Lens::new(state, teams.clone())),
+            None => look(state),
+        })
     }
 
     /// A counter that increases when a device or certificate record changes. An access check made after reading the

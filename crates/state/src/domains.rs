@@ -24,5 +24,6 @@ pub mod rollouts;
 pub mod runs;
 pub mod schemas;
 pub mod shares;
+pub mod teams;
 pub mod vault;
 pub mod workers;

@@ -17,7 +17,8 @@ use crate::invariants::Findings;
 use crate::journal::Class;
 use crate::journal::audience::Audience;
 use crate::read::Read;
-use crate::reject::Refusal;
+use crate::reject::{Refusal, Reject};
+use crate::teams::Teams;
 use crate::txn::Txn;
 
 /// The hooks of every feature that is built on the core domains.
@@ -34,6 +35,7 @@ pub(crate) const EXTRAS: &[Extra] = &[
     crate::bundles::hooks::EXTRA,
     crate::deployments::hooks::EXTRA,
     crate::blobs::hooks::EXTRA,
+    crate::teams::hooks::EXTRA,
 ];
 
 /// The feature level that the command's fields need, because an older replica would ignore them. 0 if there is none.
@@ -49,6 +51,25 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
 pub(crate) fn stop(txn: &mut Txn<'_>, kind: crate::rights::Kind, id: &str, reason: &str) -> Option<String> {
     (kind == crate::rights::Kind::Receiver).then(|| notify::suspend(txn, id, reason))?
 }
+
+/// Checks a command of a caller with the teams `own`; `None` if it is not for such callers.
+pub(crate) fn judge_for_teams(
+    r: &dyn Read,
+    own: &Teams,
+    command: &crate::Command,
+) -> Option<Result<(), Reject>> {
+    match command {
+        crate::Command::Schedules(it) => schedules::teams::judge(r, own, it.action.as_ref()?),
+        _ => None,
+    }
+}
+
+/// The teams that somebody needs to start a schedule's work.
+pub(crate) fn teams_for_schedule(r: &dyn Read, name: &str) -> Option<Teams> {
+    schedules::teams::teams_needed(r, schedules::schedule(r, name)?)
+}
+
+pub(crate) use schedules::teams::of_teams_on as schedules_of_teams_on;
 
 /// The inputs of the schedules that install a bundle.
 pub(crate) fn scheduled_inputs(r: &dyn Read) -> Vec<bytes::Bytes> {

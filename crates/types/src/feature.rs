@@ -119,6 +119,8 @@ features! {
     Ports = 6,
     /// Deployments, secrets of services, and the fact that describes the state of a bundle.
     Deployments = 6,
+    /// Devices belong to teams, and operators and tokens may be limited to teams or to work.
+    Teams = 6,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -264,6 +264,8 @@ pub const CHECK_CAUSE: usize = 200;
 pub const CHECK_FACTS_BURST: u64 = 64;
 /// The time after which a node may report a change of its checks once more.
 pub const CHECK_FACTS_INTERVAL: u64 = MINUTE;
+/// The maximum number of teams. Only admins create them.
+pub const TEAMS: usize = 4_096;
 /// The maximum number of silences of health checks. Every read of a node's health evaluates those of its checks.
 pub const SILENCES: usize = 400;
 /// One operator's share of [`SILENCES`].

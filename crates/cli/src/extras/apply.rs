@@ -147,6 +147,12 @@ impl Input {
     async fn dry_run(&self, client: &Client, files: &Files) -> Result<ApplyConfigResponse> {
         let mut request = self.request(files);
         for object in &request.objects {
+            let names_teams = match &object.spec {
+                Some(Spec::EnrolmentKey(it)) => !it.team.is_empty(),
+                Some(Spec::Schedule(it)) => it.rollout.as_ref().is_some_and(|it| !it.teams.is_empty()),
+                _ => false,
+            };
+            crate::shared::teams::require(client, names_teams).await?;
             if let Some(Spec::Receiver(receiver)) = &object.spec {
                 crate::shared::features::require_for_receiver(client, receiver).await?;
             } else if let Some(Spec::ApprovalPolicy(policy)) = &object.spec {

@@ -147,6 +147,7 @@ fn facts(it: &BundleInfo) -> Vec<(&'static str, String)> {
         ("manifest", it.manifest_digest.clone()),
         ("head", it.head_digest.clone()),
         ("owner", owner.to_owned()),
+        ("teams", it.teams.join(", ")),
     ]
 }
 

@@ -167,6 +167,7 @@ async fn show(client: &Client, out: Out, device: String) -> Result {
         ("device", view.id.clone()),
         ("name", view.name.clone()),
         ("status", view.status.clone()),
+        ("team", view.team.clone()),
         ("labels", crate::shared::labels::pairs(&view.labels, "", ",")),
         (
             "paired",
@@ -216,6 +217,8 @@ view! {
         counter: u64,
         rotation: String = info.rotation.map(|rotation| rotation.state).unwrap_or_default(),
         clone_suspected: bool = info.suspicion.is_some(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        team: String,
         labels: std::collections::BTreeMap<String, String>,
     }
 }
@@ -264,6 +267,7 @@ impl Record for DeviceView {
         column("PAIRED").cell(|row, now| row.paired_at.to_text(now)),
         text("CERTIFICATE").cell(|row, _| row.problem()),
         column("ID").cell(|row, _| row.id.clone()),
+        text("TEAM").if_filled().cell(|row, _| row.team.clone()),
         wide("PAIRED BY").cell(|row, _| row.paired_by.clone()),
         wide("REVOKED").cell(|row, now| row.revoked_at.to_text(now)),
         wide("REVOKED BY").cell(|row, _| row.revoked_by.clone()),

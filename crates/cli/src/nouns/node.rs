@@ -194,7 +194,9 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Ls(list) if out.format == Format::Ansible => {
             let nodes = list
                 .search
-                .fetch(&list.status, async |asked| page(client, &list, asked).await)
+                .fetch(client, &list.status, async |asked| {
+                    page(client, &list, asked).await
+                })
                 .await?;
             let settings = super::ssh::Route::default().settings_to_save(global, &session.name)?;
             let (text, warnings) = inventory::render(&nodes, &settings);

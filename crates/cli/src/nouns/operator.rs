@@ -2,6 +2,7 @@
 
 pub(crate) mod certificates;
 mod forget;
+mod set;
 
 use std::path::PathBuf;
 
@@ -17,10 +18,11 @@ use serde::Serialize;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
-use crate::shared::output::table::{Field, column, wide};
+use crate::shared::output::table::{Field, column, text, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{Out, Record, Source, confirm, interactive, note, view};
 use crate::shared::session::{ClusterNames, Session};
+use crate::shared::teams;
 use crate::shared::watch::watch;
 
 /// The subcommands of `palyra operator`.
@@ -38,10 +40,15 @@ pub(crate) enum Verb {
     },
     /// Add an operator and write a credential file for them. The private key is generated on this machine
     #[command(
-        after_help = "Example:\n  palyra operator add anna --role operator --out anna.json\n\n\
+        after_help = "Example:\n  palyra operator add anna --role operator --out anna.json\n  \
+                            palyra operator add omar --role operator --team north --work-only\n\n\
                             On Anna's machine: palyra context add prod --credential anna.json"
     )]
     Add(Add),
+    /// Change the teams of an operator, or limit them to work. The work that they may no longer do stops
+    #[command(after_help = "Example:\n  palyra operator set anna --team north,east\n  \
+        palyra operator set anna --all-teams --work-only")]
+    Set(set::Set),
     /// Show one operator and its certificates
     #[command(
         visible_aliases = ["get", "show"],
@@ -108,6 +115,8 @@ pub(crate) struct Add {
     /// The operator's role
     #[arg(long, value_enum)]
     role: Role,
+    #[command(flatten)]
+    restriction: teams::Restriction,
     /// The credential file to write. Default: NAME.json
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -140,6 +149,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         }
         Verb::RevokeCertificate(revoke) => certificates::revoke(global, &session.client, revoke).await?,
         Verb::Add(add) => add_operator(global, &session, add).await?,
+        Verb::Set(set) => set.run(global, &session.client).await?,
         Verb::Forget(which) => forget::run(global, &session.client, which).await?,
         Verb::Restore { name, reason } => {
             let request = RestoreOperatorRequest {
@@ -223,6 +233,7 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     let path = add
         .out
         .unwrap_or_else(|| PathBuf::from(format!("{}.json", add.name)));
+    teams::require(&session.client, add.restriction.is_given()).await?;
     let mut cluster = session.cluster_names().await?;
     if add.public {
         cluster.endpoints = public_addresses(&session.client).await?;
@@ -243,6 +254,8 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
         role: add.role.to_string(),
         csr: csr.into(),
         ttl_ms: add.ttl.map_or(0, millis),
+        teams: add.restriction.teams.clone(),
+        work_only: add.restriction.work_only,
     };
     let name = add.name.clone();
     let look = move |_: &str| {
@@ -267,6 +280,8 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     let json = credential.to_json().map_err(|error| defect(&error))?;
     write_private(&path, json.as_bytes())?;
     place.keep();
+    teams::note_new(&answer.new_teams);
+    let [limit, work_only] = teams::facts(&add.restriction.teams, add.restriction.work_only);
     let view = Added {
         name: &add.name,
         role: add.role.to_string(),
@@ -275,6 +290,8 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     let facts = [
         ("added", add.name.clone()),
         ("role", add.role.to_string()),
+        limit,
+        work_only,
         (
             "credential",
             format!("{} (secret: hand it over safely)", path.display()),
@@ -353,6 +370,10 @@ view! {
         status: String,
         created_at: Moment = Moment(info.created_at_ms),
         created_by: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        teams: Vec<String>,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        work_only: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
         company_login: Option<String> = info.company.map(|person| person.login),
     }
@@ -364,6 +385,9 @@ impl Record for OperatorView {
         column("ROLE").cell(|row, _| row.role.clone()),
         column("STATUS").cell(|row, _| row.status.clone()),
         column("ADDED").cell(|row, now| row.created_at.to_text(now)),
+        text("LIMITED TO")
+            .if_filled()
+            .cell(|row, _| teams::cell(&row.teams, row.work_only)),
         wide("ADDED BY").cell(|row, _| row.created_by.clone()),
         wide("COMPANY LOGIN").cell(|row, _| row.company_login.clone().unwrap_or_default()),
     ];
@@ -420,9 +444,12 @@ pub(crate) fn print_identity(
         context,
         certificate_not_after: Moment(answer.certificate_not_after_ms),
     };
+    let [limit, work_only] = teams::facts(&identity.operator.teams, identity.operator.work_only);
     let facts = [
         ("operator", identity.operator.name.clone()),
         ("role", identity.operator.role.clone()),
+        limit,
+        work_only,
         ("cluster", identity.cluster_id.clone()),
         ("context", context.to_owned()),
         shown,

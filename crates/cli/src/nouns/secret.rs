@@ -102,6 +102,9 @@ pub(crate) struct Set {
     /// An operator label that a machine must have to get the value. Only admins can then assign it. Can be repeated
     #[arg(short, long = "label", value_name = "NAME=VALUE", value_parser = Selector::parse_any_name)]
     labels: Vec<Selector>,
+    /// Give the value only to this team's machines, and let the team's own deployments use it
+    #[arg(long, value_parser = crate::shared::teams::parse_name)]
+    team: Option<String>,
     /// To update a secret, give its currently active version. Omitted options keep the values of that version
     #[arg(long, alias = "expect-version", value_name = "N")]
     version: Option<u64>,
@@ -208,6 +211,7 @@ async fn set(global: &Global, client: &Client, args: Set) -> Result {
         .as_labels();
     let service = wire::ServiceScope {
         bundle: args.bundle.unwrap_or_default(),
+        team: args.team.unwrap_or_default(),
         credential: args.credential.unwrap_or_default(),
         labels: labels.ok_or_else(|| {
             Failure::usage(

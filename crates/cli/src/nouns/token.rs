@@ -10,11 +10,11 @@ use serde::Serialize;
 
 use crate::nouns::approval::require_binding;
 use crate::shared::failure::{Failure, Result};
-use crate::shared::features;
 use crate::shared::global::Global;
-use crate::shared::output::table::{Field, column, wide, yes_no};
+use crate::shared::output::table::{Field, column, text, wide, yes_no};
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{Format, Record, Source, view};
+use crate::shared::{features, teams};
 
 /// The subcommands of `palyra token`.
 #[derive(Debug, Subcommand)]
@@ -80,6 +80,8 @@ pub(crate) struct Create {
     /// Let the token connect to the ports of nodes, as far as its role and the policies allow
     #[arg(long)]
     connect: bool,
+    #[command(flatten)]
+    restriction: teams::Restriction,
 }
 
 impl Create {
@@ -91,7 +93,7 @@ impl Create {
         if self.connect {
             features::require(client, Feature::Ports, "--connect").await?;
         }
-        Ok(())
+        teams::require(client, self.restriction.is_given()).await
     }
 }
 
@@ -123,6 +125,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 issue_credentials: create.issue_credentials,
                 no_approve: create.no_approve,
                 ttl_ms: millis(create.ttl),
+                teams: create.restriction.teams,
+                work_only: create.restriction.work_only,
             };
             let answer = client.create_token(request).await?;
             let view = TokenView::from(answer.token.unwrap_or_default());
@@ -130,9 +134,12 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 // After a failover, an older replica ignored `--no-approve`. Do not print the secret of that token.
                 return Err(features::too_old(Feature::BoundApprovals, "--no-approve"));
             }
+            let [limit, work_only] = teams::facts(&view.teams, view.work_only);
             let facts = [
                 ("token", answer.secret.clone()),
                 ("role", view.role.clone()),
+                limit,
+                work_only,
                 ("approves", view.approves()),
                 ("expires", view.expires_at.to_text(wall_ms())),
                 (
@@ -229,6 +236,10 @@ view! {
         issue_credentials: bool,
         no_approve: bool,
         connect: bool,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        teams: Vec<String>,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        work_only: bool,
     }
 }
 
@@ -245,10 +256,13 @@ impl TokenView {
     /// The labelled lines that describe this token in table output.
     fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
+        let [limit, work_only] = teams::facts(&self.teams, self.work_only);
         vec![
             ("token", self.name.clone()),
             ("operator", self.operator.clone()),
             ("role", self.role.clone()),
+            limit,
+            work_only,
             ("approves", self.approves()),
             ("created", self.created_at.to_text(now)),
             ("expires", self.expires_at.to_text(now)),
@@ -268,6 +282,9 @@ impl Record for TokenView {
         column("ENDS").cell(|row, now| row.expires_at.to_text(now)),
         column("LAST USED").cell(|row, now| row.last_used_at.to_text(now)),
         column("APPROVES").cell(|row, _| row.approves()),
+        text("LIMITED TO")
+            .if_filled()
+            .cell(|row, _| teams::cell(&row.teams, row.work_only)),
         wide("CONNECTS").cell(|row, _| yes_no(row.connect)),
     ];
 

@@ -6,15 +6,18 @@ use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args};
 use palyra_client::{BulkAction, Class, Client};
+use palyra_proto::access::v1::StoppedRecord;
 use palyra_proto::bulk::v1::{BulkRequest, BulkResult};
+use palyra_proto::common::v1::Page;
 use serde::Serialize;
 
 use crate::shared::failure::{Failure, PARTIAL, Result};
 use crate::shared::global::Global;
-use crate::shared::output::table::{Field, column, text};
+use crate::shared::output::table::{Field, column, harmless, text};
 use crate::shared::output::{Format, Out, Record, Source, confirm, note};
 use crate::shared::pages::{ALL, PAGE};
 use crate::shared::search::Filters;
+use crate::shared::{stopped, teams};
 
 /// The clap group of the filter options. A bulk command needs one of these options or an explicit target.
 pub(crate) const SELECTED: &str = "selected";
@@ -24,7 +27,9 @@ const CHANGED: &str = "changed";
 
 /// The options that select the targets of a bulk action. They work like the filters of `ls`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new(SELECTED).multiple(true).args(["search", "labels", "since", "until", "state", "all"]))]
+#[command(group = ArgGroup::new(SELECTED).multiple(true).args(
+    ["search", "labels", "team", "since", "until", "state", "all"]
+))]
 pub(crate) struct Selection {
     #[command(flatten)]
     filters: Filters,
@@ -32,7 +37,7 @@ pub(crate) struct Selection {
     #[arg(long, aliases = ["status", "lifecycle"], value_name = "STATE", value_delimiter = ',')]
     state: Vec<String>,
     /// Select all targets, without any filter
-    #[arg(long, conflicts_with_all = ["search", "labels", "since", "until", "state"])]
+    #[arg(long, conflicts_with_all = ["search", "labels", "team", "since", "until", "state"])]
     all: bool,
     /// Show which targets would be affected, without changing anything
     #[arg(long)]
@@ -84,6 +89,8 @@ pub(crate) const UNCORDON: Action = action(BulkAction::UncordonNodes, "node", "u
 pub(crate) const LABEL: Action = action(BulkAction::LabelNodes, "node", "labelled");
 pub(crate) const RELABEL: Action = action(BulkAction::LabelNodes, "node", "updated");
 pub(crate) const ROTATE: Action = action(BulkAction::RotateDevices, "device", "asked to rotate");
+pub(crate) const ASSIGN: Action = action(BulkAction::AssignDevices, "device", "moved");
+pub(crate) const UNASSIGN: Action = action(BulkAction::AssignDevices, "device", "unassigned");
 pub(crate) const DRAIN: Action = action(BulkAction::DrainWorkers, "worker", "drained");
 pub(crate) const RELEASE: Action = action(BulkAction::ReleaseWorkers, "worker", "released");
 pub(crate) const QUARANTINE: Action = action(BulkAction::QuarantineWorkers, "worker", "quarantined");
@@ -99,7 +106,13 @@ impl Action {
         request: BulkRequest,
         yes: bool,
     ) -> Result {
-        let preview = ALL.all(async |page| {
+        teams::require(
+            client,
+            request.query.as_ref().is_some_and(|it| !it.team.is_empty()),
+        )
+        .await?;
+        let preview = ALL.all(async |page: Page| {
+            let page_is_first = page.after.is_empty();
             let page = request.ids.is_empty().then_some(page);
             let answer = client
                 .bulk(
@@ -115,6 +128,9 @@ impl Action {
                 .warnings
                 .iter()
                 .for_each(|text| note(&format!("warning: {text}")));
+            if page_is_first {
+                teams::note_new(&answer.new_teams);
+            }
             Ok((answer.results, answer.page, answer.read.into()))
         });
         let (mut results, mut source) = preview.await?;
@@ -157,8 +173,8 @@ impl Action {
                 source = answer.read.into();
                 // Both lists are sorted by id.
                 for (seen, done) in part.iter_mut().zip(answer.results) {
-                    (seen.outcome, seen.error, seen.leases_ended) =
-                        (done.outcome, done.error, done.leases_ended);
+                    (seen.outcome, seen.error) = (done.outcome, done.error);
+                    (seen.leases_ended, seen.stopped) = (done.leases_ended, done.stopped);
                 }
             }
         }
@@ -193,6 +209,13 @@ impl Action {
         let next = results
             .iter()
             .find_map(|one| Some(one.error.as_ref()?.next.clone()));
+        let stops = Vec::from_iter(results.iter().flat_map(|one| {
+            let verb = if dry_run { "would be " } else { "" };
+            let line = move |it: &StoppedRecord| {
+                format!("{}: {verb}{}: {}", one.name, it.outcome, stopped::line(it))
+            };
+            one.stopped.iter().map(line)
+        }));
         let items: Vec<ResultView> = results
             .into_iter()
             .map(|one| ResultView::new(one, &done))
@@ -201,10 +224,13 @@ impl Action {
         let outcomes = BTreeMap::from([CHANGED, "unchanged", "skipped", "refused"].map(count));
         let refused = outcomes["refused"];
         if out.format.is_table() {
-            if matches!(self.call, BulkAction::LabelNodes) {
+            if matches!(self.call, BulkAction::LabelNodes | BulkAction::AssignDevices) {
                 out.list(&Vec::from_iter(items.into_iter().map(LabelResult)), source)?;
             } else {
                 out.list(&items, source)?;
+            }
+            for line in &stops {
+                out.write(&format!("{}\n", harmless(line)))?;
             }
             let mut parts = vec![format!("{} {done}", self.counted(outcomes[CHANGED]))];
             let others = outcomes
@@ -250,6 +276,8 @@ struct ResultView {
     state: String,
     outcome: String,
     leases_ended: u32,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stopped: Vec<serde_json::Value>,
     error_code: String,
     error_message: String,
     /// The outcome as the table shows it.
@@ -272,6 +300,7 @@ impl ResultView {
             state: result.state,
             outcome: result.outcome,
             leases_ended: result.leases_ended,
+            stopped: result.stopped.iter().map(stopped::json).collect(),
             error_code: error.code,
             error_message: error.message,
             rendered,
@@ -292,7 +321,7 @@ impl Record for ResultView {
     }
 }
 
-/// A result without the column for the previous state, which labels do not change.
+/// A result without the column for the previous state, which labels and teams do not change.
 #[derive(Serialize)]
 struct LabelResult(ResultView);
 

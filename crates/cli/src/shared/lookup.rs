@@ -44,6 +44,7 @@ pub(crate) enum Kind {
     Secret,
     Session,
     Task,
+    Team,
     Token,
     Tool,
     Worker,
@@ -61,6 +62,7 @@ impl Kind {
             ("token", "name") if verb != "create" => Kind::Token,
             ("schedule", "name") if verb != "create" => Kind::Schedule,
             ("notify", "name") if verb != "create" => Kind::Receiver,
+            (_, "team" | "teams") | ("team", "to") => Kind::Team,
             ("deployment", "name") => Kind::Deployment,
             ("secret", "name") => Kind::Secret,
             ("journal", "subject") => Kind::Device,
@@ -259,6 +261,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
         | Kind::Schedule
         | Kind::Secret
         | Kind::Session
+        | Kind::Team
         | Kind::Token
         | Kind::Replica
         | Kind::Capability
@@ -306,6 +309,10 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
         Kind::Secret => {
             let secrets = client.list_secrets(Default::default()).await?.secrets;
             secrets.into_iter().map(|one| named(one.name, "")).collect()
+        }
+        Kind::Team => {
+            let all = client.list_teams(Default::default()).await?.teams;
+            all.into_iter().map(|one| named(one.name, "")).collect()
         }
         Kind::Token => {
             let answer = client.list_tokens(ListTokensRequest::default()).await?;

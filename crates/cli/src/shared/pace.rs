@@ -9,10 +9,14 @@ use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use palyra_proto::rollout::v1::RolloutSpec;
 
 use crate::shared::output::time::{millis, parse_duration, parse_limit};
+use crate::shared::teams::parse_name;
 
 /// The pace of a rollout. An empty value is refused, because an unset shell variable must not remove a limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct PaceArgs {
+    /// Reach only the nodes of these teams, whose operators can then see and control it. Default: your teams, if any
+    #[arg(long = "team", alias = "teams", value_name = "TEAM", value_delimiter = ',', value_parser = parse_name)]
+    pub(crate) teams: Vec<String>,
     /// Run in waves of these cumulative sizes, such as 1,10%,100%. A last wave takes all remaining nodes
     #[arg(long, value_name = "SIZES", value_delimiter = ',', value_parser = NonEmpty::new())]
     waves: Vec<String>,
@@ -68,6 +72,10 @@ impl PaceArgs {
         put(
             &mut spec.waves,
             Some(self.waves.clone()).filter(|it| !it.is_empty()),
+        );
+        put(
+            &mut spec.teams,
+            Some(self.teams.clone()).filter(|it| !it.is_empty()),
         );
         put(&mut spec.soak_ms, self.soak.map(millis));
         put(&mut spec.check, self.check.clone());

@@ -16,6 +16,7 @@ use crate::shared::labels::Labels;
 use crate::shared::output::clock::parse_moment;
 use crate::shared::output::{Out, Record, Source};
 use crate::shared::pages::{ALL, Limit, Part};
+use crate::shared::teams;
 use crate::shared::values::one_of;
 use crate::shared::watch::watch;
 
@@ -27,6 +28,9 @@ pub(crate) struct Filters {
     search: Option<String>,
     #[command(flatten)]
     pub(crate) labels: Labels,
+    /// Match only entries of this team
+    #[arg(long, value_parser = teams::parse_name)]
+    team: Option<String>,
     /// Match only entries created at or after this time. Examples: 2h (two hours ago), yesterday, 14:30, 2026-12-24
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -49,6 +53,7 @@ impl Filters {
         Ok(Query {
             text: self.search.clone().unwrap_or_default(),
             selector: self.labels.selector().to_string(),
+            team: self.team.clone().unwrap_or_default(),
             states: states.iter().filter(|state| !state.is_empty()).cloned().collect(),
             since_ms: moment("--since", &self.since)?,
             until_ms: moment("--until", &self.until)?,
@@ -146,6 +151,7 @@ impl Search {
     /// Returns a list of nodes, for an output format that the caller prints.
     pub(crate) async fn fetch<T>(
         &self,
+        client: &Client,
         states: &[String],
         fetch: impl AsyncFn(ListFields) -> Result<Part<T>>,
     ) -> Result<Vec<T>> {
@@ -155,6 +161,7 @@ impl Search {
                 "leave that option out",
             ));
         }
+        teams::require(client, self.filters.team.is_some()).await?;
         Ok(gather(&self.query(states)?, Listing::Labelled, self.limit, fetch)
             .await?
             .0)
@@ -170,6 +177,7 @@ impl Search {
         fetch: impl AsyncFn(&Client, ListFields) -> Result<Part<T>>,
     ) -> Result<Option<Vec<T>>> {
         let query = self.query(states)?;
+        teams::require(client, self.filters.team.is_some()).await?;
         if self.count {
             let (_, page, source) = fetch(
                 client,

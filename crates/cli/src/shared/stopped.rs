@@ -24,11 +24,7 @@ pub(crate) fn print(
         );
         return out.one(&view, write.into(), &facts);
     };
-    let record = |one: &StoppedRecord| {
-        let (kind, id) = (&one.kind, &one.id);
-        json!({ "kind": kind, "id": id, "outcome": one.outcome, "detail": one.detail })
-    };
-    view["stopped"] = stopped.iter().map(record).collect();
+    view["stopped"] = stopped.iter().map(json).collect();
     view["stopped_count"] = count.into();
     facts.extend(stopped.iter().map(|one| (one.outcome.as_str(), line(one))));
     match (count as usize).saturating_sub(stopped.len()) {
@@ -39,7 +35,11 @@ pub(crate) fn print(
     out.one(&view, write.into(), &facts)
 }
 
-fn line(record: &StoppedRecord) -> String {
+pub(crate) fn json(one: &StoppedRecord) -> serde_json::Value {
+    json!({ "kind": one.kind, "id": one.id, "outcome": one.outcome, "detail": one.detail })
+}
+
+pub(crate) fn line(record: &StoppedRecord) -> String {
     let name = format!("{} {}", record.kind.replace('_', " "), record.id);
     match record.detail.as_str() {
         "" => name,

@@ -33,6 +33,8 @@ pub enum BulkAction {
     CancelRuns,
     /// Sets the request's `set_labels` and removes its `remove_labels`, as operator labels.
     LabelNodes,
+    /// Moves devices into the request's `to_team`, and stops the work that their former team has there.
+    AssignDevices,
 }
 
 impl Client {
@@ -49,6 +51,7 @@ impl Client {
             BulkAction::CancelJobs => calls::CANCEL_JOBS,
             BulkAction::CancelRuns => calls::CANCEL_RUNS,
             BulkAction::LabelNodes => calls::LABEL_NODES,
+            BulkAction::AssignDevices => calls::ASSIGN_DEVICES,
         };
         if request.dry_run {
             // A preview changes nothing, so it is sent as a read.

@@ -269,6 +269,20 @@ impl AccessService for Service {
         Err(Status::unimplemented("not in this test"))
     }
 
+    async fn set_operator(
+        &self,
+        _: Request<access::SetOperatorRequest>,
+    ) -> Result<Response<access::SetOperatorResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
+    async fn list_teams(
+        &self,
+        _: Request<access::ListTeamsRequest>,
+    ) -> Result<Response<access::ListTeamsResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     async fn add_operator(
         &self,
         _: Request<AddOperatorRequest>,

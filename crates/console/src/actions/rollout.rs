@@ -111,7 +111,7 @@ pub(crate) async fn page(visit: &Visit<'_>, given: &Params) -> Result<Page> {
     let values = match given.has("scope") {
         true => typed(given),
         false if given.has("ids") => typed(given).and("scope", "picked"),
-        false if given.has("text") || given.has("states") => {
+        false if given.has("text") || given.has("states") || given.has("team") => {
             matching(visit, given).await?.and("scope", "picked")
         }
         false if given.has("selector") => typed(given).and("scope", "selector"),
@@ -232,7 +232,7 @@ fn fixed(given: &Params) -> Params {
 
 /// Lists the ids of the nodes that match the node list's filters, because a selector cannot express them all.
 async fn matching(visit: &Visit<'_>, filters: &Params) -> Result<Params> {
-    let request = filters.only(&["text", "selector", "states"]).and("limit", 1_000);
+    let request = filters.only(crate::list::FILTERS).and("limit", 1_000);
     let (mut ids, mut after) = (Params::default(), String::new());
     loop {
         let found: ListNodesResponse = visit

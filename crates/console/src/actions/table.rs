@@ -48,6 +48,7 @@ const KEY_EXTENSION: Input = Input::Choice(
 const KEY_NAME: Input = Input::Required("name", "Name");
 const KEY_USES: Input = Input::Required("uses", "Number of machines");
 const KEY_LABELS: Input = Input::Pairs("labels", "Labels, such as site=brno,role=till");
+const KEY_TEAM: Input = Input::Optional("team", "Team");
 const KEY_EPHEMERAL: Input = Input::Choice(
     "ephemeral_ms",
     "Remove a machine that is offline",
@@ -185,15 +186,16 @@ actions! {
         "No machine can pair with this code any more."
         "palyra pairing revoke {code} --reason {reason}" => Back "approvals";
     CREATE_KEY "create-key" "Create a key" "EnrolmentKeyService/CreateKey",
-        Target::None, None, [KEY_NAME, KEY_USES, KEY_LIFE, KEY_LABELS, KEY_EPHEMERAL, Input::Fixed("approve", "true")],
+        Target::None, None,
+        [KEY_NAME, KEY_USES, KEY_LIFE, KEY_LABELS, KEY_TEAM, KEY_EPHEMERAL, Input::Fixed("approve", "true")],
         "Any machine that has the key is admitted at once, until the key expires or is used up."
         "palyra pairing key create {name} --approve --uses {uses} --ttl {ttl_ms}ms --label {labels} \
-         --ephemeral {ephemeral_ms}ms" => Key "keys";
+         --team {team} --ephemeral {ephemeral_ms}ms" => Key "keys";
     CREATE_MANUAL_KEY "create-manual-key" "Create a key with approval" "EnrolmentKeyService/CreateKey",
-        Target::None, None, [KEY_NAME, KEY_USES, KEY_LIFE, KEY_LABELS, KEY_EPHEMERAL],
+        Target::None, None, [KEY_NAME, KEY_USES, KEY_LIFE, KEY_LABELS, KEY_TEAM, KEY_EPHEMERAL],
         "A machine that has the key waits until an operator approves it."
         "palyra pairing key create {name} --uses {uses} --ttl {ttl_ms}ms --label {labels} \
-         --ephemeral {ephemeral_ms}ms" => Key "keys";
+         --team {team} --ephemeral {ephemeral_ms}ms" => Key "keys";
     EXTEND_KEY "extend-key" "Extend" "EnrolmentKeyService/ExtendKey",
         Target::Named("name"), None, [Input::Optional("uses", "New total number of uses"), KEY_EXTENSION],
         "The key file stays the same. A key that a restore suspended works again."

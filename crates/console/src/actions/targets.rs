@@ -194,7 +194,9 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         )
     })?;
     let question = Params::of("node", &node.device_id).and("capability", &offered.name);
-    let verdict: ExplainPolicyResponse = visit.ask("PolicyService/ExplainPolicy", question).await?;
+    let verdict: Option<ExplainPolicyResponse> =
+        visit.if_open("PolicyService/ExplainPolicy", question).await?;
+    let denial = verdict.filter(|it| !it.allowed).map(|it| it.reason);
     let effect = if offered.effect == "once" {
         "never started twice"
     } else {
@@ -235,7 +237,7 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     found.parameters = parameters;
     Ok(found
         .unless(node.cordon.is_some(), "the node is cordoned")
-        .unless(!verdict.allowed, &verdict.reason))
+        .unless(denial.is_some(), &denial.unwrap_or_default()))
 }
 
 /// The parameters in the input schema of a node's capability; empty if it has none.
@@ -438,7 +440,7 @@ async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Param
     let picked = given.only(if given.has("ids") {
         &["ids"]
     } else {
-        &["text", "selector", "states"]
+        crate::list::FILTERS
     });
     let all = picked == Params::default();
     let mut preview: BulkResponse = visit

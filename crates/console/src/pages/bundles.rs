@@ -119,6 +119,7 @@ async fn one(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         ("Head SHA-256", vec![mono(&it.head_digest)]),
         ("Pushed", vec![time(it.pushed_at_ms), actor(&it.pushed_by)]),
         ("Owner", vec![text(owner)]),
+        ("Teams", vec![text(it.teams.join(", "))]),
     ];
     let rows = (it.archives.iter()).map(
         |one| row![one.platform; [text(&one.platform)], [text(size(one.size))], [blob_link(&one.digest)]],

@@ -112,7 +112,10 @@ fn summary(it: &DeploymentInfo, latest: Option<&RevisionInfo>) -> Section {
             "Last completed",
             vec![number(it.completed_revision).when(is_ahead)],
         ),
-        ("Nodes", vec![selection(&rollout)]),
+        (
+            "Nodes",
+            vec![selection(&rollout), super::parts::of_teams(&rollout.teams)],
+        ),
         ("Waves", vec![text(rollout.waves.join(", "))]),
         (
             "Secrets",

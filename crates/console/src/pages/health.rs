@@ -78,9 +78,16 @@ fn silence_row(visit: &Visit<'_>, it: &SilenceInfo) -> Row {
         ("", selector) => mono(selector),
         (node, _) => item("nodes", &it.device_id, node),
     };
+    let teams = super::parts::of_teams(&it.teams);
     let (key, end) = (
-        format!("{}/{}{}", it.check, it.device_id, it.selector),
+        format!(
+            "{}/{}{}{}",
+            it.check,
+            it.device_id,
+            it.selector,
+            it.teams.join(",")
+        ),
         action::UNSILENCE.button_with(visit, &scope),
     );
-    row![key; [mono(&it.check)], [nodes], [time(it.until_ms)], [actor(&it.by)], [text(&it.reason)], [end]]
+    row![key; [mono(&it.check)], [nodes, teams], [time(it.until_ms)], [actor(&it.by)], [text(&it.reason)], [end]]
 }

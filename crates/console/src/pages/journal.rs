@@ -68,7 +68,7 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     Ok(Page {
         head: vec![
             quiet(format!("Before row {} some rows were trimmed", place(gap))).when(gap.is_some()),
-            Span::Button(verify),
+            Span::Button(verify).when(visit.is_unlimited()),
         ],
         ..page
     })
@@ -243,10 +243,10 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
     )];
     let neighbour = |other: &Entry| link(format!("journal/{}", place(other.cursor)), &place(other.cursor));
     // Check links to adjacent rows only where the journal is complete. Older rows may have had their neighbours
-    // trimmed, and are proved by the hash chain of their class instead.
+    // trimmed, and are proved by the hash chain of their class instead. A team does not see all neighbours.
     let order = |cursor: Option<Cursor>| cursor.map(|cursor| (cursor.index, cursor.ordinal));
     let complete_from = order(earlier.gap_first).max(order(found.gap_first));
-    let has_next = |row: &Entry| order(row.cursor) >= complete_from;
+    let has_next = |row: &Entry| visit.is_unlimited() && order(row.cursor) >= complete_from;
     checks.extend(before.filter(|before| has_next(before)).map(|before| {
         check(
             &before.hash,
@@ -264,8 +264,9 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
     let sections = vec![
         Section::facts("Row", facts),
         Section::text("Details", &details.join("\n")),
-        Section::new("Proof", Body::Notes(checks))
-            .aside(vec![link("journal/verify", "Verify the whole chain")]),
+        Section::new("Proof", Body::Notes(checks)).aside(vec![
+            link("journal/verify", "Verify the whole chain").when(visit.is_unlimited()),
+        ]),
     ];
     Ok(Page::new("journal", &format!("Row {cursor}"), Vec::new(), sections).still())
 }

@@ -96,6 +96,7 @@ pub(super) async fn one(visit: &Visit<'_>, name: &str, view: &Params) -> Result<
             "Pending",
             vec![link("approvals", &grouped(key.pending.into())).when(key.pending > 0)],
         ),
+        ("Team", vec![text(&key.team)]),
         ("Approval", vec![approval(&key)]),
         ("Labels", vec![labels(&key).when(!key.labels.is_empty())]),
         ("Ephemeral", vec![text(ephemeral).when(key.ephemeral_ms != 0)]),

@@ -209,6 +209,7 @@ fn facts(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section {
     );
     let reported = |spans: [Span; 2]| spans.map(|span| span.when(node.link.is_some())).into();
     let facts = vec![
+        ("Team", vec![nodes::team(visit, &device.team)]),
         (
             "Connected to",
             vec![

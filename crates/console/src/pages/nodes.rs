@@ -5,7 +5,9 @@ use palyra_proto::node::v1::{DeviceInfo, ListDevicesResponse, ListNodesResponse,
 use crate::actions::table as action;
 use crate::list::{List, TEXT_AND_LABELS};
 use crate::params::Params;
-use crate::view::{Line, Page, Row, actor, because, item, mono, number, quiet, row, state, strong, time};
+use crate::view::{
+    Line, Page, Row, Span, actor, because, item, mono, number, quiet, row, state, strong, time,
+};
 use crate::visit::{Result, Visit};
 use crate::words::{absence, short};
 
@@ -23,7 +25,7 @@ static NODES: List = List {
         ("Connected~", ""),
         ("Versions~", ""),
     ],
-    boxes: TEXT_AND_LABELS,
+    boxes: &[TEXT_AND_LABELS[0], TEXT_AND_LABELS[1], ("team", "Team")],
     sort: "name",
     has_states: true,
     actions: &[
@@ -89,7 +91,7 @@ fn node_row(visit: &Visit<'_>, node: &NodeInfo) -> Row {
         None => because(absence(&node.status_reason)).when(node.status != "online"),
     };
     row![node.device_id;
-        [item("nodes", &node.device_id, &node.name)],
+        [item("nodes", &node.device_id, &node.name), team(visit, &node.team)],
         [state(&node.status), why],
         [time(node.status_since_ms)],
         labels(node, LABELS),
@@ -97,6 +99,12 @@ fn node_row(visit: &Visit<'_>, node: &NodeInfo) -> Row {
         [quiet(connection(visit, node))],
         std::iter::once(quiet(&node.agent_version)).chain(super::bundles::tags(node)).collect::<Line>(),
     ]
+}
+
+/// A link to the nodes of a team. It is left out for a visitor who sees only that team.
+pub(super) fn team(visit: &Visit<'_>, name: &str) -> Span {
+    let list = Params::of("team", name).at("nodes");
+    Span::Link("quiet", list, name.to_owned()).when(!name.is_empty() && visit.teams.len() != 1)
 }
 
 fn device_row(device: &DeviceInfo) -> Row {

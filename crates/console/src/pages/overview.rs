@@ -26,7 +26,7 @@ const NAMED: u32 = 4;
 const HOUR_MS: u64 = 3_600_000;
 
 pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
-    if !visit.has_quorum {
+    if !visit.has_quorum && visit.is_unlimited() {
         // Without a quorum, only the replicas' own status can be read.
         return Ok(Page {
             area: "",
@@ -38,7 +38,8 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     // Paused rollouts and waiting approvals are listed below with their links, so leave out the warnings about them.
     let is_listed = |warning: &str| warning.starts_with("E2050") || warning.starts_with("E1531");
     status.warnings.retain(|warning| !is_listed(warning));
-    let workers: GetFleetResponse = visit.get("WorkerService/GetFleet").await?;
+    let workers = visit.if_open("WorkerService/GetFleet", Params::default()).await?;
+    let workers: GetFleetResponse = workers.unwrap_or_default();
     let recent = newest(NAMED)
         .and("states", "awaiting_local_mediation")
         .and("counts", true)
@@ -70,11 +71,16 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     }
     let mut sections = vec![
         Section::new("Needs attention", Body::Notes(needs)),
-        figures(&status, &jobs.page.unwrap_or_default().counts, &workers),
+        figures(visit, &status, &jobs.page.unwrap_or_default().counts, &workers),
     ];
     sections.extend(last_day(visit).await?);
     sections.extend(by_label);
-    sections.extend([journal::recent(visit).await?.half(), cluster::picture(&status)]);
+    let recent = journal::recent(visit).await?;
+    if visit.is_unlimited() {
+        sections.extend([recent.half(), cluster::picture(&status)]);
+    } else {
+        sections.push(recent);
+    }
     Ok(Page::new(
         "",
         "Overview",
@@ -96,7 +102,10 @@ fn broken_workers(workers: &GetFleetResponse) -> impl Iterator<Item = Note> {
 
 /// Builds the charts of the last day. There are none below feature level 5.
 async fn last_day(visit: &Visit<'_>) -> Result<Vec<Section>> {
-    let found: GetHistoryResponse = visit.get("HistoryService/GetHistory").await?;
+    let found = visit
+        .if_open("HistoryService/GetHistory", Params::default())
+        .await?;
+    let found: GetHistoryResponse = found.unwrap_or_default();
     if found.periods.is_empty() {
         return Ok(Vec::new());
     }
@@ -150,7 +159,12 @@ async fn absent(visit: &Visit<'_>) -> Result<Vec<Note>> {
     Ok(notes)
 }
 
-fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetFleetResponse) -> Section {
+fn figures(
+    visit: &Visit<'_>,
+    status: &StatusResponse,
+    jobs: &BTreeMap<String, u64>,
+    workers: &GetFleetResponse,
+) -> Section {
     let bar = |counts: &BTreeMap<String, u64>| {
         Bar::of(counts.iter().map(|(state, sum)| (state.as_str(), *sum)).collect())
     };
@@ -176,7 +190,7 @@ fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetF
         ("online", up),
         ("unreachable", status.replicas.len() as u64 - up),
     ]);
-    let figures = vec![
+    let mut figures = vec![
         figure(
             "Nodes online",
             "nodes",
@@ -206,5 +220,6 @@ fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetF
             replicas,
         ),
     ];
+    figures.retain(|it| visit.has_page(it.to));
     Section::new("Figures", Body::Figures(figures))
 }

@@ -125,3 +125,8 @@ impl List {
         Ok(page)
     }
 }
+
+/// Names the teams of a record, if it has any.
+pub(crate) fn of_teams(teams: &[String]) -> Span {
+    quiet(format!("in {}", teams.join(", "))).when(!teams.is_empty())
+}

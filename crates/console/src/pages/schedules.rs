@@ -159,6 +159,7 @@ fn settings(it: &ScheduleInfo) -> Section {
         ),
         ("Pauses after", vec![text(pauses).when(it.pause_after > 0)]),
         ("Acts as", owner),
+        ("Teams", vec![text(it.teams.join(", "))]),
         ("So far", vec![text(so_far)]),
     ];
     let command = format!("palyra schedule describe {}", quoted(&it.name));

@@ -7,6 +7,7 @@ use palyra_proto::ca::v1::StatusResponse;
 use palyra_proto::cluster::v1::ListJoinTokensResponse;
 use palyra_types::Role;
 
+use super::parts::of_teams;
 use crate::actions::table as action;
 use crate::params::Params;
 use crate::view::{
@@ -23,6 +24,10 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         .await?
         .session
         .unwrap_or_default();
+    if !visit.is_unlimited() {
+        let sections = vec![tokens(visit).await?, sessions(visit, &own).await?];
+        return Ok(Page::new("security", "Security", Vec::new(), sections));
+    }
     let ca: StatusResponse = visit.get("CaService/Status").await?;
     let mut sections = vec![
         operators(visit, &own).await?,
@@ -78,7 +83,7 @@ async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
             .filter(|certificate| ["active", "issued"].contains(&certificate.status.as_str()));
         row![one.name;
             [Span::Link("name", deeds, visible(&one.name))],
-            [text(&one.role)],
+            [text(&one.role), of_teams(&one.teams), quiet("work only").when(one.work_only)],
             [state(&one.status)],
             [time(good.map(|certificate| certificate.not_after_ms).max().unwrap_or(0))],
             [added_by],
@@ -108,7 +113,13 @@ async fn tokens(visit: &Visit<'_>) -> Result<Section> {
         row![given;
             [strong(&token.name)],
             [text(&token.operator)],
-            [text(&token.role), quiet("cannot approve").when(token.no_approve), quiet("connects").when(token.connect)],
+            [
+                text(&token.role),
+                of_teams(&token.teams),
+                quiet("work only").when(token.work_only),
+                quiet("cannot approve").when(token.no_approve),
+                quiet("connects").when(token.connect),
+            ],
             [time(token.last_used_at_ms)],
             [time(token.expires_at_ms)],
             [revoke.off_if(visit.role < Role::Admin, NOT_YOURS).when(visit.role > Role::Viewer)],

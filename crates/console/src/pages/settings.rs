@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use crate::navigation::GROUPS;
 use crate::params::Params;
 use crate::settings::{DENSITIES, THEMES};
 use crate::view::{Body, Button, Field, Form, Page, Section, text};
@@ -45,7 +44,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         pattern: String::new(),
         edits: false,
     };
-    let areas = GROUPS.iter().flat_map(|(_, areas)| *areas);
+    let areas = visit.groups().into_iter().flat_map(|(_, areas)| areas);
     let letters = Vec::from_iter(areas.map(|(_, name, key)| format!("{key}\u{a0}{name}")));
     let keys = [
         ("/", "search"),

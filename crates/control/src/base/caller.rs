@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use futures::stream::BoxStream;
 use palyra_pki::PeerIdentity;
 use palyra_state::access::Role;
-
-use palyra_state::{Actor, Fingerprint, Id};
+use palyra_state::teams::Restriction;
+use palyra_state::{Actor, Code, Fingerprint, Id, Reject};
 
 use crate::base::error::Error;
 
@@ -33,6 +33,51 @@ pub enum Caller {
     Enrol(EnrolSource),
     /// Another replica.
     Peer(u64),
+}
+
+/// Who may make a call, from its row in the table of calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Access {
+    /// The lowest role.
+    pub role: Role,
+    /// How the call is served to a caller who is limited to teams.
+    pub teams: ForTeams,
+    /// Whether the call enrols, revokes or removes devices.
+    pub of_devices: bool,
+}
+
+/// How a call is served to a caller who is limited to teams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForTeams {
+    /// It is refused.
+    Closed,
+    /// Its handler sees only the records of those teams.
+    View,
+    /// It concerns only the caller's own credentials or uploads.
+    Own,
+}
+
+impl Access {
+    /// The access of a call for this role that sees the records of the caller's teams.
+    #[must_use]
+    pub const fn view(role: Role) -> Access {
+        Access {
+            role,
+            teams: ForTeams::View,
+            of_devices: false,
+        }
+    }
+
+    /// Checks the restriction of the operator `name`, but not the role.
+    pub fn check(self, name: &str, restriction: &Restriction) -> Result<(), Reject> {
+        match &restriction.teams {
+            Some(teams) if self.teams == ForTeams::Closed => {
+                Err(Reject::new(Code::NotForTeams, [&name, teams]))
+            }
+            _ if self.of_devices && restriction.work_only => Err(Reject::new(Code::WorkOnly, [&name])),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The credential and connection of an operator's call. Streams keep them in order to authorise every response.

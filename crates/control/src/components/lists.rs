@@ -27,7 +27,7 @@ use tokio::sync::Semaphore;
 
 use crate::base::limits::{PAGE_BYTES, SEARCHES};
 use crate::base::sync::Mutex;
-use directory::{Directory, Entry};
+use directory::{Directory, Entry, Shown};
 pub(crate) use kinds::Kind;
 use kinds::Source;
 use order::Order;
@@ -127,7 +127,11 @@ impl Default for Lists {
 impl Lists {
     /// Returns the page of `view` that the query asks for.
     pub(crate) async fn search(&self, replica: &Replica, view: &View, query: Query) -> Found {
-        let (directory, replica, view) = (Arc::clone(&self.directory), replica.clone(), view.clone());
+        let view = query
+            .team
+            .as_ref()
+            .map_or_else(|| view.clone(), |team| view.within(team));
+        let (directory, replica) = (Arc::clone(&self.directory), replica.clone());
         let scans = query.scans();
         let work = move || search(&directory, &replica, &view, &query);
         if scans {
@@ -147,8 +151,10 @@ impl Lists {
         let (directory, replica, view) = (Arc::clone(&self.directory), replica.clone(), view.clone());
         let work = move || {
             let mut directory = directory.lock();
-            if let Some(entries) = directory.at(&replica, &view) {
-                entries.iter().for_each(|entry| summary.add(&view, entry));
+            if let Some(entries) = directory.shown(&replica, &view) {
+                entries
+                    .iter(None, false)
+                    .for_each(|entry| summary.add(&view, entry));
                 return summary.finish();
             }
             drop(directory);
@@ -176,14 +182,14 @@ fn search(directory: &Mutex<Directory>, replica: &Replica, view: &View, query: &
     let now = replica.log_ms().max(palyra_state::clock(view));
     if matches!(query.kind.source, Source::Directory { .. }) && query.scans() && query.ids.is_none() {
         let mut directory = directory.lock();
-        if let Some(entries) = directory.at(replica, view) {
+        if let Some(entries) = directory.shown(replica, view) {
             return collect(view, now, Some(entries), query);
         }
     }
     collect(view, now, None, query)
 }
 
-fn collect(view: &dyn Read, now: u64, entries: Option<&[Entry]>, query: &Query) -> Found {
+fn collect(view: &dyn Read, now: u64, entries: Option<Shown<'_>>, query: &Query) -> Found {
     let mut collector = Collector {
         view,
         now,

@@ -84,7 +84,11 @@ impl News {
                 has_news = true;
                 if matches!(
                     row.action.as_str(),
-                    "node.registered" | "node.labelled" | "node.facts_changed"
+                    "node.registered"
+                        | "node.labelled"
+                        | "node.facts_changed"
+                        | "node.joined_team"
+                        | "node.left_team"
                 ) {
                     changed.add(Id::parse(&row.subject));
                 }

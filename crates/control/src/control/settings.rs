@@ -11,7 +11,7 @@ use super::Control;
 use crate::base::error::Error;
 
 /// The commands whose response has `WriteInfo::unchanged`.
-const SETTINGS: [&str; 14] = [
+const SETTINGS: [&str; 15] = [
     "access.set_limit",
     "approvals.set_policy",
     "blobs.set_quota",
@@ -25,6 +25,7 @@ const SETTINGS: [&str; 14] = [
     "models.set_provider",
     "policy.set",
     "schedules.set",
+    "teams.restrict",
     "vault.set_secret",
 ];
 
@@ -39,8 +40,8 @@ impl Control {
     /// Returns a handle whose proposals, and those of its clones, fail. The first valid one fills `planned`.
     pub(crate) fn without_proposals(&self, planned: &Planned) -> Control {
         Control {
-            inner: Arc::clone(&self.inner),
             planned: Some(Arc::clone(planned)),
+            ..self.clone()
         }
     }
 
@@ -66,6 +67,6 @@ impl Control {
             ordinal: u32::MAX,
         };
         self.arrived(index).await.is_ok()
-            && journal::first_after(&self.replica().view(), before).index != index
+            && journal::first_after(&self.replica().view().whole(), before).index != index
     }
 }

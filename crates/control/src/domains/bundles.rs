@@ -17,6 +17,7 @@ use palyra_state::{Code, Digest, Id, Read, Reject, Reply, tables};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::page_size;
+use crate::base::teams;
 use crate::control::Control;
 use crate::domains::blobs::access::parse_digest;
 use crate::domains::work::rollouts::selection::trusted_name;
@@ -102,6 +103,7 @@ fn info(view: &dyn Read, it: Bundle) -> wire::BundleInfo {
     });
     wire::BundleInfo {
         owner: bundles::owner(view, &content.name).unwrap_or_default(),
+        teams: teams::names(bundles::teams(view, &content.name).as_ref()),
         name: content.name,
         version: content.version,
         manifest_digest: content.manifest.to_string(),
@@ -211,6 +213,7 @@ impl Control {
         let command = Push {
             content: self.read_head(caller, &request.head_digest).await?,
             owner: request.owner.trim().to_owned(),
+            teams: teams::parse(&request.teams)?,
         };
         let (new, view) = (command.content.clone(), self.replica().view());
         bundles::check_push(&view, &caller.actor(), &command)

@@ -360,7 +360,7 @@ impl Events {
 
     /// Scans the next batch of rows, and returns an event if there is something to send.
     fn look(&mut self) -> Option<Event> {
-        let view = self.control.replica().view();
+        let view = self.control.replica().view().whole();
         let rows = match read_on(&view, &mut self.at, &mut self.warned, &self.filter.action_prefix) {
             Rows::Gap { first } => {
                 self.caught_up = false;
@@ -413,7 +413,7 @@ impl Events {
     }
 
     fn see(&self, row: &Row) -> Option<Row> {
-        if !self.filter.wants(row) {
+        if !self.filter.wants(row) || !palyra_state::teams::may_see_row(self.control.teams(), row) {
             return None;
         }
         match &self.who {

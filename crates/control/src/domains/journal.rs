@@ -63,7 +63,7 @@ impl Control {
             origin,
             at: request
                 .after
-                .map_or_else(|| events::beginning(&view), convert::cursor_of),
+                .map_or_else(|| events::beginning(&view.whole()), convert::cursor_of),
             request,
             subjects: BTreeSet::new(),
             warned: Cursor::default(),
@@ -148,6 +148,7 @@ impl Tail {
     /// Resolves the subject filter and, if requested, finds the last matching rows. May scan the whole journal.
     fn prepare(mut self, view: &dyn Read) -> Result<Tail, Error> {
         self.subjects = lists::journal::names(view, "subject", std::slice::from_ref(&self.request.subject))?;
+        let view = view.whole();
         let count = (self.request.last as usize).min(NEWEST_ROWS);
         if count == 0 || self.request.after.is_some() {
             return Ok(self);
@@ -176,6 +177,7 @@ impl Tail {
 
     fn wants(&self, row: &Row) -> bool {
         journal::has_prefix(&row.action, &self.request.action_prefix)
+            && palyra_state::teams::may_see_row(self.control.teams(), row)
             && lists::journal::is_about(row, &self.subjects, self.request.exact_subject)
     }
 
@@ -189,7 +191,7 @@ impl Tail {
         loop {
             let prefixes = &self.request.action_prefix;
             let next = events::read_on(
-                &self.control.replica().view(),
+                &self.control.replica().view().whole(),
                 &mut self.at,
                 &mut self.warned,
                 prefixes,
@@ -214,6 +216,7 @@ impl Tail {
     /// Authorises the reader again and redacts the batch for its role. A revoked reader gets an error.
     fn response(&self, part: TailPart) -> Result<wire::TailResponse, Error> {
         let caller = self.control.admit_operator_local(&self.origin.peer)?;
+        self.control.check_teams(&caller)?;
         let sees_all = matches!(caller, Caller::Operator { role, .. } if role > Role::Viewer);
         let seen = |row: Row| if sees_all { row } else { audience::for_viewer(&row) };
         let mut rows: Vec<wire::Row> = part.rows.into_iter().map(seen).map(events::wire::row).collect();

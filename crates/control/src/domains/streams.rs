@@ -29,6 +29,7 @@ use palyra_state::{Command, Feature, nodes};
 use tokio::io::DuplexStream;
 use tokio::sync::oneshot;
 
+use crate::base::caller::Access;
 use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::error::stream::StreamRefusal;
@@ -105,13 +106,13 @@ impl Control {
         // Register before the check, so that either the check sees a revocation or the revocation sees the stream.
         let guard = self.connections().enter_stream(peer.clone(), source.to_owned())?;
         guard.follow_renewals();
-        let caller = self.admit_operator(&peer, Role::Operator)?;
+        let (own, caller) = self.admit_call(&peer, Access::view(Role::Operator))?;
         let share = self.pools().streams.take(self.holder_of(&caller))?;
         let commit = Arc::clone(self.committing()).try_acquire_owned();
         let commit = commit.map_err(|_| Error::Unavailable { leader_hint: None })?;
         self.barrier().await?;
         let (control, asker, target) = (self.clone(), caller.clone(), target.clone());
-        let route = self
+        let route = own
             .evaluate(move |view, _| Route::resolve(view, control.now_ms(view), &asker, &target))
             .await?;
         let target_share = self.pools().target_streams.take(Holder::other(&route.name))?;

@@ -10,7 +10,7 @@ use palyra_state::Digest;
 use palyra_state::access::{self, Role};
 use palyra_state::blobs::Holder;
 
-use crate::base::caller::Caller;
+use crate::base::caller::{Access, Caller};
 use crate::base::error::Error;
 use crate::components::blob_store::TransferRequest;
 use crate::components::pools::Permit;
@@ -58,18 +58,18 @@ impl Control {
         self.check_not_draining()?;
         // Register before the check, so that either the check sees a revocation or the revocation sees the transfer.
         let guard = self.connections().enter_stream(peer.clone(), source.to_owned())?;
-        let caller = self.caller_of_transfer(&peer)?;
+        let (own, caller) = self.caller_of_transfer(&peer)?;
         let slot = self.pools().blob_transfers.take(self.holder_of(&caller))?;
         let mut bytes = self.pools().blob_upload_bytes.permit(self.holder_of(&caller));
         let (holder, digest, size, may_skip) = match request {
             TransferRequest::Get(get) => {
                 let (holder, digest) = Control::parse_blob(&caller, &get.digest, get.holder.as_ref())?;
-                let blob = self.may_read(&caller, &holder, digest).await?;
+                let blob = own.may_read(&caller, &holder, digest).await?;
                 (holder, digest, blob.size, true)
             }
             TransferRequest::Put(put) => {
                 let (holder, digest) = Control::parse_blob(&caller, &put.digest, put.holder.as_ref())?;
-                let may_skip = self.may_write(&caller, &holder, digest, put.size).await?;
+                let may_skip = own.may_write(&caller, &holder, digest, put.size).await?;
                 bytes.grow_to(usize::try_from(put.size).unwrap_or(usize::MAX))?;
                 (holder, digest, put.size, may_skip)
             }
@@ -87,10 +87,10 @@ impl Control {
         })
     }
 
-    fn caller_of_transfer(&self, peer: &PeerIdentity) -> Result<Caller, Error> {
+    fn caller_of_transfer(&self, peer: &PeerIdentity) -> Result<(Control, Caller), Error> {
         match peer.id.role() {
-            CertificateRole::Operator => self.admit_operator(peer, Role::Viewer),
-            _ => self.admit_node(peer),
+            CertificateRole::Operator => self.admit_call(peer, Access::view(Role::Viewer)),
+            _ => Ok((self.clone(), self.admit_node(peer)?)),
         }
     }
 }
@@ -133,7 +133,7 @@ impl Transfer {
     async fn recheck(&self) -> Result<(), Error> {
         let (control, digest) = (&self.control, Digest::from_bytes(self.digest));
         control.check_not_draining()?;
-        let caller = control.caller_of_transfer(&self.party.peer)?;
+        let (control, caller) = control.caller_of_transfer(&self.party.peer)?;
         let allowed = match self.is_upload {
             true => control
                 .may_write(&caller, &self.holder, digest, self.size)

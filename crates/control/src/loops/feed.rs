@@ -75,7 +75,8 @@ impl Control {
                         .for_each(|it| self.withdraw_secrets(it, &view));
                 }
                 ("node", Some(id))
-                    if ["node.labelled", "node.facts_changed"].contains(&row.action.as_str()) =>
+                    if ["node.labelled", "node.facts_changed", "node.left_team"]
+                        .contains(&row.action.as_str()) =>
                 {
                     self.registry()
                         .of_device(id)

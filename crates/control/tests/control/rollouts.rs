@@ -316,7 +316,7 @@ async fn offline_target_is_denied_after_a_sign_in_has_demoted_the_owner() {
         let anna = request!(CompanyIdentity, issuer = "i", subject = "1", login = "anna");
         let session = control.company_sign_in(
             anna,
-            Some(role),
+            (Some(role), None),
             Duration::from_millis(HOUR),
             [127, 0, 0, 1].into(),
         );

@@ -245,6 +245,7 @@ async fn status_warns_before_company_account_limit_is_reached() {
             key: token_key(name.as_bytes()),
             ttl_ms: HOUR,
             source: String::new(),
+            restriction: None,
         };
         let envelope = Envelope::new(fresh_id(), Actor::Replica { id: 1 }, sign_in);
         let index = cluster.replica.propose(envelope).await.unwrap().index;

@@ -5,13 +5,14 @@
 //! an error. A disk error aborts the process, because an entry must never be half applied.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use palyra_platform as platform;
-use palyra_state::{Position, Read, Visit, Writes, tables};
+use palyra_state::teams::{Lens, Teams};
+use palyra_state::{Id, Position, Read, Visit, Writes, tables};
 use palyra_storage::{Engine, Family, Snapshot};
 
 use crate::cache::apply::ApplyCache;
@@ -68,6 +69,8 @@ impl Read for Generation<'_> {
 pub struct View {
     snapshot: Arc<dyn Snapshot>,
     at: ViewPosition,
+    /// Set if the view shows only the records of some teams.
+    lens: Option<Arc<Lens<View>>>,
 }
 
 /// Identifies a version of the state, without keeping its data on disk as a [`View`] does.
@@ -85,7 +88,11 @@ impl View {
     pub fn of(engine: &dyn Engine) -> Result<View, OpenError> {
         let snapshot = engine.snapshot()?;
         let at = meta::pinned_position(&*snapshot)?;
-        Ok(View { snapshot, at })
+        Ok(View {
+            snapshot,
+            at,
+            lens: None,
+        })
     }
 
     /// Creates a view of a running replica's current state. Aborts the process on a storage error.
@@ -120,6 +127,37 @@ impl View {
         }
     }
 
+    /// The same state with only the records of these teams, as far as this view shows them.
+    #[must_use]
+    pub fn within(&self, teams: &Teams) -> View {
+        let teams = Teams::both(Some(teams.clone()), self.teams()).unwrap_or_default();
+        View {
+            lens: Some(Arc::new(Lens::new(self.whole(), teams))),
+            ..self.whole()
+        }
+    }
+
+    /// The same state with the records of all teams. Nothing that is read from it may reach a caller who has teams.
+    #[must_use]
+    pub fn whole(&self) -> View {
+        View {
+            lens: None,
+            ..self.clone()
+        }
+    }
+
+    /// The teams to which this view is limited.
+    #[must_use]
+    pub fn teams(&self) -> Option<&Teams> {
+        self.behind_lens().map(|(_, teams)| teams)
+    }
+
+    /// The ids of the devices that this view shows; `None` if it shows all.
+    #[must_use]
+    pub fn members(&self) -> Option<&BTreeSet<Id>> {
+        self.lens.as_deref().map(Lens::members)
+    }
+
     fn generation(&self) -> Generation<'_> {
         Generation {
             source: &*self.snapshot,
@@ -136,15 +174,28 @@ impl std::fmt::Debug for View {
 
 impl Read for View {
     fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.generation().get(key)
+        match &self.lens {
+            Some(lens) => lens.get(key),
+            None => self.generation().get(key),
+        }
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
-        self.generation().scan(from, to, visit);
+        match &self.lens {
+            Some(lens) => lens.scan(from, to, visit),
+            None => self.generation().scan(from, to, visit),
+        }
     }
 
     fn scan_rev(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
-        self.generation().scan_rev(from, to, visit);
+        match &self.lens {
+            Some(lens) => lens.scan_rev(from, to, visit),
+            None => self.generation().scan_rev(from, to, visit),
+        }
+    }
+
+    fn behind_lens(&self) -> Option<(&dyn Read, &Teams)> {
+        self.lens.as_ref()?.behind_lens()
     }
 }
 

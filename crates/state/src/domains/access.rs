@@ -21,7 +21,7 @@ pub use tokens::{
     CreateToken, LOGGED_OUT, OpenSession, RevokeToken, SIGNED_OUT, Token, TokenKey, TokenKind, check_token,
     is_token_key, login_digits, role_with, token, token_key, tokens,
 };
-pub(crate) use tokens::{check_issuer, revoke_children};
+pub(crate) use tokens::{check_issuer, revoke_children, revoke_tokens};
 
 pub use palyra_types::Role;
 
@@ -69,6 +69,9 @@ pub struct Operator {
     /// The single sign-on identity, if the operator signs in with a company account.
     #[prost(message, optional, tag = "7")]
     pub company: Option<CompanyIdentity>,
+    /// What the operator may not do despite the role.
+    #[prost(message, optional, tag = "20")]
+    pub restriction: Option<crate::teams::Restriction>,
 }
 
 impl Operator {
@@ -91,6 +94,9 @@ pub struct AddOperator {
     /// The new operator's first certificate.
     #[prost(message, required, tag = "3")]
     pub certificate: NewCertificate,
+    /// The new operator's restriction. Needs feature level 6.
+    #[prost(message, optional, tag = "4")]
+    pub restriction: Option<crate::teams::Restriction>,
 }
 
 /// Adds an admin at the request of a local user on a replica's machine, for when all admins are locked out. May reuse a

@@ -231,6 +231,9 @@ pub struct Approval {
     /// The connections as their approver sees them.
     #[prost(message, optional, boxed, tag = "33")]
     pub access: Option<Box<PortAccess>>,
+    /// The teams that may see and decide the approval.
+    #[prost(message, optional, tag = "70")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 impl Approval {

@@ -144,6 +144,10 @@ pub struct Push {
     /// The name's owner from now on. If empty, the owner stays, and a new name belongs to the actor.
     #[prost(string, tag = "2")]
     pub owner: String,
+    /// The teams that may see the name from now on. If `None`, they stay, and a new name gets those of the actor. Needs
+    /// feature level 6.
+    #[prost(message, optional, tag = "3")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 /// Removes a version and releases its blobs. Actor: the name's owner or an admin. Reply: `Counted`.
@@ -194,4 +198,10 @@ pub fn names(r: &dyn Read) -> Vec<String> {
 #[must_use]
 pub fn owner(r: &dyn Read, name: &str) -> Option<String> {
     BUNDLE_OWNERS.get(r, name)
+}
+
+/// The teams that may see a name. Every team may see and deploy one that has none.
+#[must_use]
+pub fn teams(r: &dyn Read, name: &str) -> Option<crate::teams::Teams> {
+    crate::tables::BUNDLE_TEAMS.get(r, name)
 }

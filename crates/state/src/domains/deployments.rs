@@ -44,6 +44,9 @@ pub struct Spec {
     /// The settings of some nodes.
     #[prost(message, repeated, tag = "6")]
     pub overrides: Vec<Override>,
+    /// The teams that the deployment belongs to, which are the same in all revisions. It reaches only their nodes.
+    #[prost(message, optional, tag = "7")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 /// Settings for one node, or for the nodes with some operator labels.
@@ -174,6 +177,9 @@ pub struct Deployment {
     /// Why an operator or a restore has paused the deployment; empty if neither has.
     #[prost(string, tag = "9")]
     pub paused: String,
+    /// See [`Spec::teams`].
+    #[prost(message, optional, tag = "70")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 impl Deployment {

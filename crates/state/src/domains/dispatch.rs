@@ -221,6 +221,9 @@ pub struct Dispatch {
     /// See [`Submit::supersedes`]. It is empty once the dispatch has finished.
     #[prost(message, repeated, tag = "65")]
     pub supersedes: Vec<crate::rollouts::Overlap>,
+    /// The team that the device had when a single job was submitted.
+    #[prost(string, tag = "66")]
+    pub team: String,
 }
 
 impl Dispatch {

@@ -13,6 +13,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject, refusals};
 use crate::reply::Reply;
 use crate::rights::{self, Kind};
+use crate::teams::{self, Teams};
 use crate::txn::Txn;
 use crate::{check, limits, nodes, tables};
 
@@ -74,6 +75,9 @@ pub struct SilenceRecord {
     /// When it expires. The next [`Silence`] deletes it then.
     #[prost(uint64, tag = "6")]
     pub until: u64,
+    /// The teams of its operator, if limited. It covers only their nodes.
+    #[prost(message, optional, tag = "70")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 /// Sets a silence, in place of one with the same scope. Actor: an operator. Reply: `Done`.
@@ -123,6 +127,9 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
             let is_all = scope.selector.is_empty() && scope.device_id.is_none();
             let mut found = silences(txn, txn.now);
             found.retain(|it| it.scope == *scope || is_all && it.scope.check == scope.check);
+            if let Some(own) = teams::limit_of(txn, txn.actor) {
+                found.retain(|it| own.covers(it.teams.as_ref()));
+            }
             if found.is_empty() {
                 return Err(Reject::new(Code::NoSuchSilence, [&check::quoted(&scope.check)]));
             }
@@ -157,7 +164,10 @@ fn silence(txn: &mut Txn<'_>, command: &Silence) -> Result<(), Reject> {
         ));
     }
     let (by, at) = (txn.actor.to_string(), txn.now);
-    let is_replaced = |it: &SilenceRecord| it.until <= at || it.scope == scope || it.id == id;
+    let of_device = scope.device_id.and_then(|id| teams::records::device(txn, id));
+    let teams = teams::limit_of(txn, txn.actor).map(|own| of_device.unwrap_or(own));
+    let is_replaced =
+        |it: &SilenceRecord| it.until <= at || (it.scope == scope && it.teams == teams) || it.id == id;
     let (replaced, kept): (Vec<_>, Vec<_>) = silences(txn, 0).into_iter().partition(is_replaced);
     if kept.len() >= limits::SILENCES {
         return Err(Reject::new(
@@ -171,11 +181,17 @@ fn silence(txn: &mut Txn<'_>, command: &Silence) -> Result<(), Reject> {
         ));
     }
     replaced.iter().for_each(|it| delete(txn, it.id));
-    let [selector, device, why] = details(&scope, &reason);
+    let [selector, device, of, why] = details(&scope, teams.as_ref(), &reason);
     txn.emit(
         "health.silenced",
         &scope.check,
-        [selector, device, why, ("duration", crate::duration(duration_ms))],
+        [
+            selector,
+            device,
+            of,
+            why,
+            ("duration", crate::duration(duration_ms)),
+        ],
     );
     txn.put(
         &tables::SILENCES,
@@ -187,17 +203,22 @@ fn silence(txn: &mut Txn<'_>, command: &Silence) -> Result<(), Reject> {
             reason,
             at,
             until: at.saturating_add(duration_ms),
+            teams,
         },
     );
     rights::record(txn, Kind::Silence, id);
     Ok(())
 }
 
-fn details(scope: &Scope, reason: &str) -> [(&'static str, String); 3] {
+fn details(scope: &Scope, teams: Option<&Teams>, reason: &str) -> [(&'static str, String); 4] {
     let device = scope.device_id.map(|id| id.to_string()).unwrap_or_default();
     [
         ("selector", scope.selector.clone()),
         ("device", device),
+        (
+            teams::records::DETAIL,
+            teams.map(Teams::to_string).unwrap_or_default(),
+        ),
         ("reason", reason.to_owned()),
     ]
 }
@@ -212,7 +233,11 @@ pub(crate) fn end(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let it = tables::SILENCES.get(txn, id)?;
     delete(txn, id);
     (it.until > txn.now).then(|| {
-        txn.emit("health.unsilenced", &it.scope.check, details(&it.scope, reason));
+        txn.emit(
+            "health.unsilenced",
+            &it.scope.check,
+            details(&it.scope, it.teams.as_ref(), reason),
+        );
         it.scope.check
     })
 }

@@ -34,6 +34,7 @@ use crate::limits;
 use crate::meta::{Meta, meta};
 use crate::read::Read;
 use crate::tables;
+use crate::teams::records;
 use crate::txn::Txn;
 
 /// The detail keys that name objects related to a row's subject, such as a job's node or a lease's run.
@@ -143,7 +144,16 @@ pub fn last_rows(r: &dyn Read, count: usize) -> Vec<Row> {
 /// Turns the events that an entry emitted into rows, stores them, and trims a few old rows.
 pub(crate) fn append(txn: &mut Txn<'_>, meta: &mut Meta) -> Vec<Row> {
     let mut rows = Vec::new();
-    for (ordinal, draft) in (0u32..).zip(txn.take_drafts()) {
+    for (ordinal, mut draft) in (0u32..).zip(txn.take_drafts()) {
+        meta.has_teams |= draft.action == "team.created";
+        if meta.has_teams {
+            // The entry may have deleted the subject.
+            let of = |r: &dyn Read| records::of_row(r, draft.action, &draft.subject, &draft.detail);
+            let teams = of(txn).or_else(|| records::is_removal(draft.action).then(|| of(txn.before()))?);
+            draft
+                .detail
+                .extend(teams.map(|it| (records::DETAIL.to_owned(), it.to_string())));
+        }
         debug_assert!(
             cfg!(test) || audience::audience(draft.action).is_some(),
             "{} is not in journal/audience.rs: say there who sees it",

@@ -16,8 +16,8 @@ mod rules;
 
 pub use codes::{code, code_by_number, code_status, codes, due_codes, failures, open_codes, reopens_at};
 pub(crate) use decide::end_pending;
-pub(crate) use keys::enrol::leave_key;
 pub use keys::enrol::{Enrolment, enrolment};
+pub(crate) use keys::enrol::{leave_key, on_team_changed};
 pub(crate) use keys::rules::{suspend_key, suspend_keys};
 pub use keys::sweep::keys_need_sweep;
 pub use keys::{

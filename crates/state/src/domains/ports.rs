@@ -18,7 +18,7 @@ use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
 use crate::tables::{CONNECTIONS, CONNECTIONS_AT};
 use crate::txn::Txn;
-use crate::{Feature, approvals, check, identity, limits, names};
+use crate::{Feature, approvals, check, identity, limits, names, teams};
 
 pub(crate) const EXTRA: Extra = Extra {
     refusals: REFUSALS,
@@ -73,6 +73,9 @@ pub struct Connection {
     /// Whether its owner has lost the role or the credential with which it was opened.
     #[prost(bool, tag = "5")]
     pub is_revoked: bool,
+    /// The team that the node had when a connection to its port was opened.
+    #[prost(string, tag = "6")]
+    pub team: String,
 }
 
 impl Connection {
@@ -195,6 +198,7 @@ pub fn permission(
     now: u64,
 ) -> Result<Option<Id>, Reject> {
     check_name(port)?;
+    teams::check_device(r, teams::limit_of(r, actor).as_ref(), device_id)?;
     let who = principal(r, actor)?;
     check_principal(r, &who, actor.credential())?;
     approval_for(r, &who, device_id, port, now)
@@ -238,6 +242,11 @@ pub(crate) fn open(txn: &mut Txn<'_>, opened: &OpenStream) -> Result<Option<Id>,
             opened: opened.clone(),
             owner: principal(txn, txn.actor)?,
             at: txn.now,
+            team: if port.is_empty() {
+                String::new()
+            } else {
+                teams::of_device(txn, *device_id)
+            },
             ..Connection::default()
         };
         txn.put(&CONNECTIONS, *id, &new);

@@ -22,8 +22,9 @@ use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::reply::Reply;
 use crate::tables::{ORIGINS, ORIGINS_OF, Text};
+use crate::teams::{self, Teams, records};
 use crate::txn::Txn;
-use crate::{Feature, approvals, cluster, limits};
+use crate::{Feature, approvals, cluster, dispatch, limits, ports};
 
 /// The id prefix of a [`Kind::Decision`] record that links an open run to its approver. The run's id follows it.
 const APPROVED_RUN: &str = "run/";
@@ -43,6 +44,9 @@ pub struct Origin {
     /// The minimum role that the operator must keep; otherwise the record is stopped.
     #[prost(enumeration = "Role", tag = "3")]
     pub role: i32,
+    /// The teams to which the token was limited, apart from the limit of its operator.
+    #[prost(message, optional, tag = "4")]
+    pub teams: Option<Teams>,
 }
 
 /// The records that a removal, demotion or revocation has stopped.
@@ -82,6 +86,8 @@ pub(crate) enum Loss {
     /// A certificate is revoked. This also covers the certificates that a renewal has replaced, because their keys
     /// were on the same machine.
     Certificate,
+    /// The operator has a new restriction.
+    Restriction,
 }
 
 /// An eight-byte id for one of an operator's credentials. It is short so that a long chain of tokens stays small.
@@ -114,9 +120,14 @@ pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     if !cluster::has(txn, Feature::RecordOrigins) {
         return;
     }
-    let (operator, credentials) = match (&txn.origin, txn.actor) {
-        (Some(inherited), _) => (inherited.operator.clone(), inherited.credentials.clone()),
-        (None, Actor::Operator { name, fingerprint }) => (name.clone(), chain(txn, Some(*fingerprint))),
+    let mut origin = match (&txn.origin, txn.actor) {
+        (Some(inherited), _) => inherited.clone(),
+        (None, Actor::Operator { name, fingerprint }) => Origin {
+            operator: name.clone(),
+            credentials: chain(txn, Some(*fingerprint)),
+            teams: teams::of_token(txn, *fingerprint).and_then(|it| it.teams),
+            role: 0,
+        },
         (None, _) => return,
     };
     let id = id.to_string();
@@ -124,11 +135,7 @@ pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
         // This record may replace one with the same id that another operator created.
         release(txn, kind, &id);
     }
-    let origin = Origin {
-        role: kinds::role_needed(txn, kind, &id, &operator).into(),
-        operator,
-        credentials,
-    };
+    origin.role = kinds::role_needed(txn, kind, &id, &origin.operator).into();
     store(txn, kind, &id, &origin);
 }
 
@@ -225,8 +232,9 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
         })
         .map(|one| credential_id(one.fingerprint))
         .collect();
-    let is_lost = |origin: Origin| match loss {
+    let is_lost = |r: &dyn Read, kind: Kind, id: &str, origin: Origin| match loss {
         Loss::Removal => true,
+        Loss::Restriction => is_beyond(r, kind, id, &origin),
         Loss::Demotion(role) => role < origin.role(),
         Loss::Token(key) => origin.credentials.contains(&credential_id(key)),
         Loss::Certificate => !origin.credentials.iter().any(|id| valid.contains(id)),
@@ -236,7 +244,7 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
         for id in ORIGINS_OF.suffixes(txn, (Text(operator), kind as u32), usize::MAX) {
             let id = String::from_utf8_lossy(&id);
             // Stopping an earlier record may have closed this one.
-            if origin(txn, kind, &id).is_some_and(is_lost) {
+            if origin(txn, kind, &id).is_some_and(|it| is_lost(txn, kind, &id, it)) {
                 records.extend(stop(txn, kind, &id, reason));
             }
         }
@@ -251,6 +259,43 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
         }));
     }
     report(txn, operator, reason, records)
+}
+
+/// Whether the present restriction of a record's maker forbids the record.
+fn is_beyond(r: &dyn Read, kind: Kind, id: &str, origin: &Origin) -> bool {
+    let own = teams::restriction_of(r, &origin.operator, Fingerprint::ZERO);
+    let enrols = matches!(
+        kind,
+        Kind::PairingCode | Kind::PairingRequest | Kind::EnrolmentKey | Kind::Extension
+    );
+    let limit = Teams::both(own.teams, origin.teams.as_ref());
+    (own.work_only && enrols) || limit.is_some_and(|it| !it.covers(records::needed_by(r, kind, id).as_ref()))
+}
+
+/// Stops the work on a device that has left a team, unless its maker still reaches the device. Approvals of connections
+/// always end, because the team may have given them.
+pub(crate) fn end_on_device(txn: &mut Txn<'_>, device_id: Id, reason: &str) -> Reply {
+    let jobs = dispatch::open_of_device(txn, device_id, None, usize::MAX).into_iter();
+    let streams = ports::connections(txn, None, usize::MAX)
+        .into_iter()
+        .map(|it| it.opened.stream);
+    let streams = streams.filter(|it| it.device_id == device_id);
+    let schedules = crate::extras::schedules_of_teams_on(txn, device_id).into_iter();
+    let mut open = Vec::from_iter(schedules.map(|name| (Kind::Schedule, name)));
+    open.extend(jobs.map(|it| (Kind::Job, it.id.to_string())));
+    open.extend(streams.map(|it| (Kind::Connection, it.id.to_string())));
+    open.retain(|(kind, id)| origin(txn, *kind, id).is_some_and(|it| is_beyond(txn, *kind, id, &it)));
+    let mut access = approvals::open_access(txn);
+    access.retain(|it| it.access.iter().any(|it| it.devices.contains(&device_id)));
+    open.extend(access.iter().map(|it| (Kind::PortAccess, it.id.to_string())));
+    let mut records = Vec::from_iter(open.iter().filter_map(|(kind, id)| stop(txn, *kind, id, reason)));
+    let left = crate::rollouts::on_team_changed(txn, device_id, reason).into_iter();
+    records.extend(left.map(|(id, name)| StoppedRecord {
+        kind: Kind::Rollout.into(),
+        id: id.to_string(),
+        detail: name,
+    }));
+    report(txn, &device_id.to_string(), reason, records)
 }
 
 fn stop(txn: &mut Txn<'_>, kind: Kind, id: &str, reason: &str) -> Option<StoppedRecord> {
@@ -297,6 +342,7 @@ pub(crate) fn adopt(txn: &mut Txn<'_>) {
                 credentials: chain(txn, it.token),
                 role: kind.role().into(),
                 operator: it.operator,
+                teams: None,
             };
             store(txn, kind, &it.id, &origin);
             let holder = access::active(txn, &origin.operator);

@@ -35,7 +35,7 @@ pub(crate) use jobs::{may_start, on_job_end, on_late_result, payload};
 pub use order::{Overlap, Turn, is_ordered, turn};
 pub(crate) use order::{on_single_job_end, withdraw};
 pub use pace::{Amount, Hours, Pace, PerLabel};
-pub(crate) use presence::{on_attach, on_detach, on_restore, on_untrusted};
+pub(crate) use presence::{on_attach, on_detach, on_restore, on_team_changed, on_untrusted};
 pub(crate) use progress::{expire_for, on_allowed, pause_for};
 pub use prune::next_to_prune;
 pub use release::{Readiness, readiness};
@@ -199,6 +199,9 @@ pub struct Rollout {
     /// Set if the rollout belongs to a revision of a deployment.
     #[prost(message, optional, boxed, tag = "48")]
     pub standing: Option<Box<Standing>>,
+    /// See [`Selection::teams`].
+    #[prost(message, optional, tag = "70")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 impl Rollout {

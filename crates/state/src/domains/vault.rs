@@ -16,7 +16,7 @@ pub use keys::{
     sealed,
 };
 pub(crate) use rules::apply;
-pub use services::{ServiceScope, guarded, has_all, may_hold, secrets_of_bundle};
+pub use services::{Recipient, ServiceScope, guarded, has_all, may_hold, secrets_of_bundle};
 pub(crate) use services::{check_labelling, check_renaming, field_level};
 
 use bytes::Bytes;

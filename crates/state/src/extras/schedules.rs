@@ -14,6 +14,7 @@ mod rights;
 mod rollouts;
 mod rules;
 mod store;
+pub(super) mod teams;
 
 pub(crate) use fire::{on_end, on_restore};
 pub use health::count;
@@ -230,6 +231,9 @@ pub struct Schedule {
     /// How many times in a row a start was postponed because its access policy decision was out of date.
     #[prost(uint32, tag = "22")]
     pub deferrals: u32,
+    /// The teams that the schedule belongs to.
+    #[prost(message, optional, tag = "70")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 impl Schedule {
@@ -404,7 +408,11 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
                 Some(Target::Run(run)) => run.field_level(),
                 None => 0,
             };
-            of_target.max(
+            let has_teams = spec
+                .rollout
+                .as_ref()
+                .is_some_and(|it| it.selection.teams.is_some());
+            of_target.max(Feature::Teams.level_if(has_teams)).max(
                 Feature::ScheduledRolloutsAndTasks.level_if(spec.rollout.is_some() || spec.task.is_some()),
             )
         }

@@ -43,6 +43,12 @@ pub(crate) fn admit(r: &dyn Read, now: u64, envelope: &Envelope) -> Result<bool,
 
 /// Checks that an authenticated actor is authorised for the command.
 pub(crate) fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
+    is_kind_for(r, envelope)?;
+    crate::teams::admit(r, &envelope.actor, &envelope.command)
+}
+
+/// Checks the actor's kind and role against the command's row in the table.
+fn is_kind_for(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
     let actor = &envelope.actor;
     let refused = || Err(Reject::new(Code::NotAllowed, [actor, &envelope.command.name()]));
     match (envelope.command.need(), actor) {

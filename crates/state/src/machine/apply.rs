@@ -66,6 +66,8 @@ fn execute(
     envelope: &Envelope,
     encoded: Option<&[u8]>,
 ) -> Applied {
+    // A dry run must decide as the log would, whoever asks for it.
+    let base = base.whole();
     let mut meta = meta(base);
     meta.clock = meta.clock.max(at_ms);
     meta.index = pos.index;

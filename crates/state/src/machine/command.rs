@@ -128,6 +128,7 @@ impl Command {
             crate::workers::field_level(self),
             crate::ports::field_level(self),
             crate::vault::field_level(self),
+            crate::teams::field_level(self),
             Feature::BoundApprovals.level_if(self.binds_or_limits_approvals()),
             Feature::PolicyDecisions.level_if(policy::has_policy_decision(self)),
         ];

@@ -441,4 +441,8 @@ commands! {
         4 Retry(_) "deployments.retry" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
         5 Remove(_) "deployments.remove" 6 Always, Need::Role(Role::Operator), NO_ENUMS;
     }
+    38 Teams teams {
+        1 Assign(_) "teams.assign" 6 Always, Need::Role(Role::Admin), NO_ENUMS;
+        2 Restrict(_) "teams.restrict" 6 Always, Need::Issuer, NO_ENUMS;
+    }
 }

@@ -45,6 +45,9 @@ pub struct Meta {
     /// deleted keys that are not compacted yet.
     #[prost(uint64, tag = "12")]
     pub requests_oldest: u64,
+    /// Whether a team exists. Until then, no journal row needs a search for its teams.
+    #[prost(bool, tag = "13")]
+    pub has_teams: bool,
 }
 
 /// The bookkeeping record; all zero before the first entry.

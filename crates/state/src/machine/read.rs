@@ -7,6 +7,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use crate::teams::Teams;
+
 /// An entry's changes in key order: a value to store, or `None` to delete the key.
 pub type Writes = BTreeMap<Vec<u8>, Option<Bytes>>;
 
@@ -21,6 +23,42 @@ pub trait Read {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>);
     /// Visits the keys in `from..to` in descending order, until the callback breaks.
     fn scan_rev(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>);
+    /// If this view shows only the records of some teams: the whole state, and those teams.
+    fn behind_lens(&self) -> Option<(&dyn Read, &Teams)> {
+        None
+    }
+}
+
+impl dyn Read + '_ {
+    /// The state with the records of all teams. Nothing that is read from it may reach a caller who has teams.
+    #[must_use]
+    pub fn whole(&self) -> &dyn Read {
+        self.behind_lens().map_or(self, |(whole, _)| whole)
+    }
+
+    /// The teams to which this view is limited.
+    #[must_use]
+    pub fn teams(&self) -> Option<&Teams> {
+        self.behind_lens().map(|(_, teams)| teams)
+    }
+}
+
+impl Read for &dyn Read {
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        (**self).get(key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        (**self).scan(from, to, visit);
+    }
+
+    fn scan_rev(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        (**self).scan_rev(from, to, visit);
+    }
+
+    fn behind_lens(&self) -> Option<(&dyn Read, &Teams)> {
+        (**self).behind_lens()
+    }
 }
 
 /// The state in memory.

@@ -50,6 +50,12 @@ tables! {
     0x19 TOKENS "tokens": access::Token;
     /// Keys of tokens by (operator, name).
     0x1A TOKENS_OF "tokens_of": access::TokenKey;
+    /// Teams by name.
+    0x1B TEAMS "teams": crate::teams::Team;
+    /// The team of each device that has one, by device id. It stays until a removed device is purged.
+    0x1C DEVICE_TEAMS "device_teams": String;
+    /// The devices in [`DEVICE_TEAMS`], by (team, device id).
+    0x1D TEAM_DEVICES "team_devices": Present;
     /// Devices by id.
     0x20 DEVICES "devices": identity::Device;
     /// Certificates by fingerprint.
@@ -239,6 +245,8 @@ tables! {
     0x8B BUNDLES "bundles": crate::bundles::Bundle;
     /// The operator who owns each name of a bundle; empty for the admins.
     0x8C BUNDLE_OWNERS "bundle_owners": String;
+    /// The teams of each name of a bundle that has any.
+    0x8D BUNDLE_TEAMS "bundle_teams": crate::teams::Teams;
     /// The backup schedule and status.
     0x90 BACKUPS "backups": backup::Backups;
     /// The last restore.

@@ -174,6 +174,11 @@ impl<'a> Txn<'a> {
         Id::from_bytes(bytes)
     }
 
+    /// The state before this entry.
+    pub(crate) fn before(&self) -> &'a dyn Read {
+        self.base
+    }
+
     /// Whether any event has been emitted so far.
     pub(crate) fn has_news(&self) -> bool {
         !self.drafts.is_empty()

@@ -47,6 +47,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         rollout: None,
         binding: None,
         note: String::new(),
+        teams: None,
     };
     add(all, "record.approval", &approval);
     let grant = Grant {

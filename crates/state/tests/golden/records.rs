@@ -111,6 +111,7 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
         created_by: text("operator/root"),
         removed_at: 2,
         company: None,
+        restriction: None,
     };
     add(all, "record.operator", &operator);
     let company = Some(crate::kit::commands::company_sign_in("7", "alice", "").identity);
@@ -498,6 +499,7 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
         },
         journal_trimmed_hash: Digest::of(b"trimmed"),
         requests_oldest: 0,
+        has_teams: false,
     };
     add(all, "record.meta", &meta);
     let meta = Meta {

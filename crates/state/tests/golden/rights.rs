@@ -14,6 +14,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         operator: text("ann"),
         credentials: vec![1, 2],
         role: 2,
+        teams: None,
     };
     add(all, "record.origin", &origin);
     all.insert(text("key.origin_of"), ORIGINS_OF.key((Text("ann"), 3u32, "tick")));

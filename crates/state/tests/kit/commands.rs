@@ -129,6 +129,7 @@ pub fn add_operator(name: &str, role: access::Role) -> access::AddOperator {
         name: name.to_owned(),
         role: role as i32,
         certificate: certificate(name),
+        restriction: None,
     }
 }
 
@@ -150,6 +151,7 @@ pub fn create_token(name: &str, ttl_ms: u64) -> access::CreateToken {
         issue_credentials: false,
         no_approve: false,
         connect: false,
+        restriction: None,
     }
 }
 
@@ -375,6 +377,7 @@ pub fn company_sign_in(subject: &str, login: &str, cookie: &str) -> access::Comp
         key,
         ttl_ms: 3_600_000,
         source: "192.0.2.1".to_owned(),
+        restriction: None,
     }
 }
 

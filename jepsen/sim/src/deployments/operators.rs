@@ -97,7 +97,14 @@ pub(super) async fn prepare(fleet: &Fleet) {
             ..Content::default()
         };
         let owner = String::new();
-        all.push(commands::envelope(commands::operator(), Push { content, owner }));
+        all.push(commands::envelope(
+            commands::operator(),
+            Push {
+                content,
+                owner,
+                teams: None,
+            },
+        ));
     }
     for device_id in fleet.machines.iter().map(|it| it.borrow().id) {
         let register = Register {
@@ -165,6 +172,7 @@ async fn rotate(fleet: &Fleet, site: &str, version: u64) {
             bundle: NAME.to_owned(),
             credential: "password".to_owned(),
             labels: map("site", site),
+            team: String::new(),
         }),
         ..Default::default()
     };

@@ -234,6 +234,7 @@ const KEY: &[Field] = fields! {
     #[required] uses: Positive, "How many machines may enrol.";
     ttl => "ttl_ms": Ttl, "How long the key is valid, from its creation.";
     labels: Labels, "The labels that each machine gets.";
+    team: Text, "The team that the key and its machines belong to.";
     approve: Flag, "Admit machines without a person.";
     ephemeral => "ephemeral_ms": Limit, "Remove a machine that has been offline for this long.";
 };
@@ -295,6 +296,7 @@ const ROLLOUT: &[Field] = fields! {
     #[required] capability: Text, "The capability to invoke.";
     selector: Text, "Select nodes by label, such as `role=web,site!=brno`.";
     all: Flag, "Select all nodes.";
+    teams: List, "Reach only the nodes of these teams, whose operators can then see and control it.";
     #[or "{}"] input: Json, "The input of each job.";
     deadline => "timeout_ms": Limit, "The time limit of each job.";
     waves: List, "The cumulative sizes of the waves, such as 1 and 10%.";
@@ -314,6 +316,7 @@ const DEPLOYMENT: &[Field] = fields! {
     #[required] bundle: Text, "The bundle and its version, such as `till@4.2`. It must have been pushed.";
     selector => "rollout.selector": Text, "Select nodes by label, such as `role=till`.";
     all => "rollout.all": Flag, "Select all nodes.";
+    teams => "rollout.teams": List, "Reach only the nodes of these teams, whose operators can then see and control it.";
     waves => "rollout.waves": List, "The cumulative sizes of the waves. Without it, 1 and 25%.";
     soak => "rollout.soak_ms": Time, "The wait after each wave.";
     check => "rollout.check": Text, "A capability that must succeed on each node after its job.";

@@ -224,6 +224,8 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
         issue_credentials: false,
         no_approve: true,
         connect: false,
+        teams: Vec::new(),
+        work_only: false,
     };
     let created = session
         .client

@@ -113,6 +113,7 @@ impl Create {
     /// Builds the request, unless the cluster is too old to know one of its options.
     pub(super) async fn checked(mut self, global: &Global, client: &Client) -> Result<CreateScheduleRequest> {
         self.check()?;
+        crate::shared::teams::require(client, !self.pace.teams.is_empty()).await?;
         let task = match self.task.take() {
             None => None,
             Some(prompt) => {

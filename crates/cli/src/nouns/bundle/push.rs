@@ -14,6 +14,7 @@ use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::note;
 use crate::shared::progress::{Bar, RateOption};
+use crate::shared::teams;
 
 /// The options of `palyra bundle push`.
 #[derive(Debug, Args)]
@@ -23,6 +24,9 @@ pub(crate) struct Push {
     /// Hand the bundle's name over to this operator. Default: the first operator to push a name owns it
     #[arg(long, value_name = "OPERATOR", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
+    /// Let only these teams see and deploy the bundle from now on. Default for a new name: your teams, or else everyone
+    #[arg(long = "team", alias = "teams", value_name = "TEAM", value_delimiter = ',', value_parser = teams::parse_name)]
+    teams: Vec<String>,
     #[command(flatten)]
     rate: RateOption,
 }
@@ -33,11 +37,13 @@ impl Push {
         // A version never changes, so a damaged file must not take its number.
         file.check()
             .map_err(|error| failure(error.at(self.file.display())))?;
+        teams::require(client, !self.teams.is_empty()).await?;
         let transfers = self.rate.transfers(client);
         let mut request = PushBundleRequest {
             request_id: global.request_id(),
             head_digest: upload_head(&transfers, file.head()).await?,
             owner: self.owner.unwrap_or_default(),
+            teams: self.teams,
             dry_run: true,
         };
         let known = client.push_bundle(request.clone()).await?.bundle;

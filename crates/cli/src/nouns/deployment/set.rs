@@ -145,6 +145,7 @@ impl Set {
         };
         let mut spec = stored.spec.filter(|_| !self.replace).unwrap_or_default();
         self.change(&mut spec)?;
+        crate::shared::teams::require(client, !self.pace.teams.is_empty()).await?;
         let call = async |seen: Option<u32>| {
             let request = wire::SetDeploymentRequest {
                 request_id: global.request_id(),

@@ -14,8 +14,9 @@ fn spec(it: &Option<wire::DeploymentSpec>) -> wire::DeploymentSpec {
 }
 
 fn selector(it: &wire::DeploymentInfo) -> String {
-    let given = spec(&it.spec).rollout.map(|it| it.selector);
-    given.filter(|it| !it.is_empty()).unwrap_or("all".to_owned())
+    let rollout = spec(&it.spec).rollout.unwrap_or_default();
+    let given = Some(rollout.selector).filter(|it| !it.is_empty());
+    crate::shared::teams::within(given.unwrap_or("all".to_owned()), &rollout.teams)
 }
 
 fn pairs(all: &BTreeMap<String, String>, separator: &str) -> String {

@@ -25,6 +25,8 @@ view! {
         platform: String,
         agent_version: String,
         revoked: bool,
+        #[serde(skip_serializing_if = "String::is_empty")]
+        team: String,
         labels: BTreeMap<String, String> = info.labels.into_iter().collect(),
         operator_labels: BTreeMap<String, String>,
         overridden_labels: BTreeMap<String, String>,
@@ -322,6 +324,7 @@ impl NodeView {
             ("platform", self.platform.clone()),
             ("agent", self.agent_version.clone()),
             ("bundles", self.bundles_text()),
+            ("team", self.team.clone()),
             ("labels", self.labels_text()),
             ("set by operators", pairs(&self.operator_labels, "", ",")),
             ("overridden", pairs(&self.overridden_labels, "", ",")),
@@ -378,6 +381,7 @@ impl Record for NodeView {
         }),
         wide("LABELS").cell(|row, _| row.labels_text()),
         wide("EPOCH").cell(|row, _| row.session_epoch.to_string()),
+        text("TEAM").if_filled().cell(|row, _| row.team.clone()),
         text("BUNDLES").if_filled().cell(|row, _| row.bundles_text()),
     ];
 

@@ -94,6 +94,10 @@ struct OperatorDetails {
     name: String,
     role: String,
     status: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    teams: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    work_only: bool,
     certificates: Vec<CertificateView>,
 }
 
@@ -142,11 +146,16 @@ pub(crate) async fn show(global: &Global, client: &Client, name: String) -> Resu
         name: found.name,
         role: found.role,
         status: found.status,
+        teams: found.teams,
+        work_only: found.work_only,
         certificates,
     };
+    let [limit, work_only] = crate::shared::teams::facts(&view.teams, view.work_only);
     let facts = [
         ("operator", view.name.clone()),
         ("role", view.role.clone()),
+        limit,
+        work_only,
         ("status", view.status.clone()),
         ("certificates", lines.join("\n")),
     ];

@@ -23,6 +23,7 @@ use crate::shared::output::table::{Field, column, text, wide};
 use crate::shared::output::time::{Moment, millis, parse_limit};
 use crate::shared::output::{Format, confirm, note};
 use crate::shared::pages::Limit;
+use crate::shared::teams;
 use crate::shared::wait::REVOKE_WAIT;
 
 /// The error code for a repeated request whose secret cannot be shown again.
@@ -91,6 +92,9 @@ pub(crate) struct Create {
     /// Labels that each machine gets and cannot override, such as site=brno. Can be repeated
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_given)]
     labels: Vec<GivenLabels>,
+    /// The team that the key and its machines belong to. Default: your team, if you have one
+    #[arg(long, value_parser = teams::parse_name)]
+    team: Option<String>,
     /// Admit machines at once. Without it, each waits for `palyra pairing approve`
     #[arg(long)]
     approve: bool,
@@ -138,6 +142,7 @@ const COLUMNS: &[Field<KeyInfo>] = &[
     column("APPROVAL").cell(|key, _| approval(key)),
     column("EXPIRES").cell(|key, now| Moment(key.expires_at_ms).to_text(now)),
     text("LABELS").cell(|key, _| pairs(&key.labels)),
+    text("TEAM").if_filled().cell(|key, _| key.team.clone()),
     wide("EPHEMERAL").cell(|key, _| ephemeral(key)),
     wide("OWNER").cell(|key, _| key.owner.clone()),
     wide("LAST USED").cell(|key, now| Moment(key.last_used_at_ms).to_text(now)),
@@ -175,6 +180,7 @@ fn facts(key: &KeyInfo) -> Vec<(&'static str, String)> {
         ("pending", key.pending.to_string()),
         ("devices", key.devices.to_string()),
         ("approval", approval(key)),
+        ("team", key.team.clone()),
         ("labels", pairs(&key.labels)),
         ("ephemeral", ephemeral(key)),
         ("created", Moment(key.created_at_ms).by(&key.owner, now)),
@@ -348,6 +354,7 @@ async fn create(global: &Global, client: &Client, options: Create) -> Result {
     let path = options.file.as_deref().filter(|path| *path != Path::new("-"));
     let prints_only_key =
         path.is_none() && (out.format == Format::Name || (options.file.is_some() && out.format.is_table()));
+    teams::require(client, options.team.is_some()).await?;
     let mut file = path.map(NewFile::create).transpose()?;
     let request = CreateKeyRequest {
         request_id: global.request_id(),
@@ -355,11 +362,13 @@ async fn create(global: &Global, client: &Client, options: Create) -> Result {
         uses: options.uses,
         ttl_ms: options.ttl.map_or(0, millis),
         labels,
+        team: options.team.unwrap_or_default(),
         approve: options.approve,
         ephemeral_ms: options.ephemeral.map_or(0, millis),
     };
     let mut answer = obtain(global, client, request).await?;
     let key = answer.key.clone().unwrap_or_default();
+    teams::note_new(&answer.new_teams);
     let mut lines = facts(&key);
     let delivered = match &mut file {
         Some(file) => {

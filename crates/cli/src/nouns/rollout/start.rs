@@ -111,6 +111,7 @@ impl RolloutArgs {
             ..work
         };
         self.pace.fill(&mut spec);
+        crate::shared::teams::require(client, !spec.teams.is_empty()).await?;
         check_files(client, &spec, carry, self.dry_run).await?;
         let mut max_targets = 0;
         if self.dry_run || !self.yes {

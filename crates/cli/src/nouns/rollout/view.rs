@@ -247,6 +247,7 @@ fn selection(spec: &RolloutSpec) -> String {
         "" => names(&spec.nodes, spec.nodes.len() as u32),
         selector => selector.to_owned(),
     };
+    let nodes = crate::shared::teams::within(nodes, &spec.teams);
     if spec.follow_selector {
         nodes + ", including later matches"
     } else {

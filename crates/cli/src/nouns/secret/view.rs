@@ -43,7 +43,9 @@ impl VersionView {
     fn service(&self) -> String {
         let describe = |it: &wire::ServiceScope| {
             let labels = Vec::from_iter(it.labels.iter().map(|(name, value)| format!("{name}={value}")));
-            format!("{} of {} on {}", it.credential, it.bundle, labels.join(","))
+            let team = Vec::from_iter(Some(it.team.clone()).filter(|it| !it.is_empty()));
+            let nodes = crate::shared::teams::within(labels.join(","), &team);
+            format!("{} of {} on {nodes}", it.credential, it.bundle)
         };
         self.service.iter().map(describe).collect()
     }

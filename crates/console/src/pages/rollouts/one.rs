@@ -186,6 +186,7 @@ fn settings(rollout: &RolloutInfo, spec: &RolloutSpec) -> Section {
             "Nodes",
             vec![
                 selection(spec),
+                crate::pages::parts::of_teams(&spec.teams),
                 quiet("and those that match later").when(spec.follow_selector),
             ],
         ),

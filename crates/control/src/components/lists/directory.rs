@@ -272,9 +272,42 @@ pub(super) struct Directory {
     too_many: Option<u64>,
 }
 
+/// The entries that a view shows.
+#[derive(Clone, Copy)]
+pub(super) struct Shown<'a> {
+    pub(super) entries: &'a [Entry],
+    /// See [`View::members`].
+    pub(super) members: Option<&'a BTreeSet<Id>>,
+}
+
+impl<'a> Shown<'a> {
+    /// The entries in id order. With `from`, only those from this id on or, if `descending`, before it.
+    pub(super) fn iter(
+        self,
+        from: Option<Id>,
+        descending: bool,
+    ) -> impl DoubleEndedIterator<Item = &'a Entry> {
+        let rest = match from.map(|from| self.entries.partition_point(|entry| entry.id < from)) {
+            Some(at) if descending => &self.entries[..at],
+            Some(at) => &self.entries[at..],
+            None => self.entries,
+        };
+        rest.iter()
+            .filter(move |entry| self.members.is_none_or(|it| it.contains(&entry.id)))
+    }
+}
+
 impl Directory {
+    /// Returns the entries that `view` shows, or `None` if the tables must be read. That is faster for small teams.
+    pub(super) fn shown<'a>(&'a mut self, replica: &Replica, view: &'a View) -> Option<Shown<'a>> {
+        let members = view.members();
+        let is_small = members.is_some_and(|it| it.len() <= CHUNK);
+        let entries = (!is_small).then(|| self.at(replica, &view.whole()))??;
+        Some(Shown { entries, members })
+    }
+
     /// Updates the directory to `view` and returns its entries, or `None` if they exceed the memory budget.
-    pub(super) fn at(&mut self, replica: &Replica, view: &View) -> Option<&[Entry]> {
+    fn at(&mut self, replica: &Replica, view: &View) -> Option<&[Entry]> {
         let changed = self
             .version
             .take()

@@ -8,12 +8,13 @@ use std::ops::{ControlFlow, Range};
 use palyra_proto::common::v1::{PageInfo, Query};
 use palyra_proto::journal::v1::ListRowsRequest;
 use palyra_state::journal::{self, audience};
+use palyra_state::teams::{self, Teams};
 use palyra_state::{Cursor, Id, Read, Row, identity, limits, tables};
 
 use super::directory::go_on;
 use super::notable::{Newest, is_notable};
 use super::order::{Field, Order};
-use super::query::{Words, at_most, created, no_labels, quoted, values};
+use super::query::{Words, at_most, created, no_labels, quoted, team, values};
 use crate::base::error::Error;
 use crate::base::limits::PAGE_BYTES;
 use crate::base::pages::page_size;
@@ -55,6 +56,7 @@ pub(crate) fn search(
     check_prefixes(&request.action_prefix)?;
     let subjects = names(view, "subject", &request.subject)?;
     let actors = names(view, "actor", &request.actor)?;
+    let (teams, view) = (Teams::both(team(&query)?, view.teams()), view.whole());
     let after = cursor(request.page.as_ref().map_or("", |page| &page.after))?;
     let limit = page_size(request.page.as_ref());
     let (mut rows, mut bytes, mut buffer) = (Vec::<Row>::new(), 0, String::new());
@@ -69,7 +71,8 @@ pub(crate) fn search(
             row = audience::for_viewer(&row);
         }
         let (kind, name) = row.actor.split_once('/').unwrap_or((&row.actor, ""));
-        let matches = journal::has_prefix(&row.action, &request.action_prefix)
+        let matches = teams::may_see_row(teams.as_ref(), &row)
+            && journal::has_prefix(&row.action, &request.action_prefix)
             && is_about(&row, &subjects, request.exact_subject)
             && (actors.is_empty() || [&row.actor, kind, name].iter().any(|one| actors.contains(*one)))
             && words.occur(None, texts(&row), &mut buffer);

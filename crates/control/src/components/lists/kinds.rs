@@ -9,7 +9,7 @@ use palyra_state::runs::{LeaseState, RunState};
 use palyra_state::workers::Lifecycle;
 use palyra_state::{Id, Read, tables};
 
-use super::directory::{Entry, read_all};
+use super::directory::{Entry, Shown, read_all};
 use super::{Collector, Item};
 
 pub(super) const CORDONED: &str = "cordoned";
@@ -289,7 +289,7 @@ fn approval(value: &[u8], to: &mut Collector<'_>) -> ControlFlow<()> {
 
 /// Passes every candidate record to the collector, from the narrowest source: given ids, the directory, an index, or
 /// the table.
-pub(super) fn walk(to: &mut Collector<'_>, entries: Option<&[Entry]>) {
+pub(super) fn walk(to: &mut Collector<'_>, entries: Option<Shown<'_>>) {
     let (view, query) = (to.view, to.query);
     let (kind, descending) = (query.kind, query.order.descending);
     let after = query
@@ -304,12 +304,9 @@ pub(super) fn walk(to: &mut Collector<'_>, entries: Option<&[Entry]>) {
     let index = by_node.or_else(|| kind.index_of(query.only_state()?));
     match (&kind.source, entries, index) {
         (Source::Directory { offer }, Some(entries), _) => {
-            let rest = match after.map(|after| entries.partition_point(|entry| entry.id < after)) {
-                Some(at) if descending => &entries[..at],
-                Some(at) => &entries[at..],
-                None => entries,
-            };
-            each(rest.iter(), descending, |entry| offer(entry, to));
+            each(entries.iter(after, descending), descending, |entry| {
+                offer(entry, to)
+            });
         }
         (_, _, Some(index)) => scan(view, &index, after, descending, &mut |id, _| offer_id(id, to)),
         (Source::Directory { offer }, None, None) => {

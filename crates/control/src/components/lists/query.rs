@@ -9,6 +9,7 @@ use palyra_proto::common::v1 as wire;
 use palyra_state::Id;
 use palyra_state::approvals::Subject;
 use palyra_state::labels::Selector;
+use palyra_state::teams::Teams;
 
 use super::Kind;
 use super::order::{Field, Order};
@@ -35,6 +36,8 @@ pub(crate) struct Query {
     pub(super) limit: usize,
     pub(super) counts: bool,
     pub(crate) selector: Selector,
+    /// Only records of this team.
+    pub(super) team: Option<Teams>,
     /// Only records of this node.
     pub(crate) node: Option<Id>,
     /// Only these records.
@@ -61,8 +64,14 @@ impl Query {
         if !kind.has_node && (!selector.is_all() || matches!(order.field, Field::Node | Field::Label(_))) {
             return Err(no_labels(kind.plural));
         }
+        let team = team(&query)?;
+        if team.is_some() && ["runs", "workers", "leases"].contains(&kind.plural) {
+            let cause = format!("{} belong to no team", kind.plural);
+            return Err(Error::invalid("team", cause, "leave it out"));
+        }
         Ok(Query {
             kind,
+            team,
             words: Words::parse(&query.text)?,
             states,
             excluded,
@@ -181,6 +190,12 @@ pub(crate) fn selector_with(
     }
     let next = "write it as role=web,site in (brno,praha),!spare";
     parse(text).map_err(|cause| Error::invalid("selector", cause, next))
+}
+
+pub(super) fn team(query: &wire::Query) -> Result<Option<Teams>, Error> {
+    crate::base::teams::parse(&Vec::from_iter(
+        Some(query.team.clone()).filter(|it| !it.is_empty()),
+    ))
 }
 
 pub(super) fn created(query: &wire::Query) -> Range<u64> {

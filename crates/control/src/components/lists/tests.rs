@@ -93,7 +93,11 @@ fn pages((state, directory): &(MemRead, Directory), kind: &'static Kind, asked: 
     let (mut ids, mut after) = (Vec::new(), String::new());
     loop {
         let query = Query::new(kind, Some(asked.clone()), Some(&Page { after, limit: 50 }), "").unwrap();
-        let [one, other] = [None, Some(&directory.entries[..])].map(|entries| {
+        let all = super::directory::Shown {
+            entries: &directory.entries,
+            members: None,
+        };
+        let [one, other] = [None, Some(all)].map(|entries| {
             let found = collect(state, 0, entries, &query);
             (
                 found.hits.iter().map(|hit| hit.id).collect::<Vec<_>>(),

@@ -90,7 +90,12 @@ impl Control {
     fn can_read(&self, view: &dyn Read, caller: &Caller, holder: &Holder, digest: Digest) -> bool {
         blobs::reference(view, holder, digest).is_some_and(|reference| match holder {
             Holder::Upload(_) => owns(view, caller, &reference),
-            Holder::Bundle(_) => matches!(caller, Caller::Operator { .. } | Caller::Node { .. }),
+            Holder::Bundle(label) => {
+                let is_shown = label
+                    .split_once('@')
+                    .and_then(|it| palyra_state::bundles::owner(view, it.0));
+                is_shown.is_some() && matches!(caller, Caller::Operator { .. } | Caller::Node { .. })
+            }
             // `may_read_files` decides for operators.
             Holder::Job(_) | Holder::Rollout(_) | Holder::Run(_) => executes(view, caller, holder),
         })

@@ -50,11 +50,15 @@ impl Control {
         );
         let control = self.clone();
         let work = platform::blocking(move || control.work_report()).await;
+        let keys = crate::domains::identity::pairing::keys::warnings(&view, self.now_ms(&view));
+        let of_teams = self
+            .teams()
+            .map(|_| [work.warnings.clone(), keys.clone()].concat());
         let status = self.replica().status();
         let voters: Vec<&wire::ReplicaStatus> = replicas.iter().filter(is_voter).collect();
         let present = voters.iter().filter(|replica| takes_part(replica)).count();
         let majority = voters.len() / 2 + 1;
-        Ok(wire::StatusResponse {
+        let response = wire::StatusResponse {
             cluster_id: self.present_id().to_string(),
             founding_id: self
                 .restored_as()
@@ -83,10 +87,7 @@ impl Control {
                 .chain(work.warnings)
                 .chain(blob_warnings)
                 .chain(palyra_state::feature_warnings(&view))
-                .chain(crate::domains::identity::pairing::keys::warnings(
-                    &view,
-                    self.now_ms(&view),
-                ))
+                .chain(keys)
                 .chain(crate::domains::work::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
@@ -97,6 +98,10 @@ impl Control {
                 .collect(),
             read: Some(self.read_info(view.index())),
             replicas,
+        };
+        Ok(match of_teams {
+            Some(warnings) => for_teams(response, warnings),
+            None => response,
         })
     }
 
@@ -261,6 +266,21 @@ impl Control {
         let index = self.replica().view().index();
         self.replica().trigger_snapshot().await;
         Ok(wire::TriggerSnapshotResponse { index })
+    }
+}
+
+/// Leaves out what a caller with teams can do nothing about, and the numbers that count the work of all teams.
+fn for_teams(mut it: wire::StatusResponse, warnings: Vec<String>) -> wire::StatusResponse {
+    for one in &mut it.replicas {
+        (one.sessions, one.attaches_waiting) = (0, 0);
+        (one.renewal_entries, one.leases_renewed, one.renewals_refused) = (0, 0, 0);
+        one.peer_addr.clear();
+    }
+    wire::StatusResponse {
+        backups: None,
+        journal: None,
+        warnings,
+        ..it
     }
 }
 

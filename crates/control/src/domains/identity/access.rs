@@ -7,10 +7,10 @@ use palyra_state::identity::{self, CertificateKind};
 use palyra_state::{Feature, Fingerprint, Reply, cluster};
 
 use crate::base::caller::Caller;
-use crate::base::convert;
 use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::limits::{ENFORCE_WAIT, OPERATOR_TTL_MAX_MS};
+use crate::base::{convert, teams};
 use crate::control::{Control, Receipt, Written};
 use crate::domains::identity::pairing::requests::chain_of;
 
@@ -39,6 +39,7 @@ impl Control {
         let read = self.read_info(view.index());
         let key = palyra_state::Fingerprint::from_bytes(peer.fingerprint);
         operator.set_role(access::role_with(&view, operator.role(), key));
+        operator.restriction = palyra_state::teams::restriction_of(&view, &operator.name, key).if_any();
         let (shown, now) = (access::token(&view, key), self.now_ms(&view));
         Ok(wire::WhoAmIResponse {
             token: shown
@@ -99,11 +100,14 @@ impl Control {
             name: request.name.clone(),
             role: role as i32,
             certificate,
+            restriction: teams::restriction(&request.teams, request.work_only)?,
         };
+        let new_teams = self.new_teams(teams::parse(&request.teams)?.as_ref()).await?;
         let written = self.propose(request_id, caller.actor(), command).await?;
         let chain = self.first_chain(written.receipt, &request.name, signed).await?;
         let trust = self.trust_bundle()?;
         Ok(wire::AddOperatorResponse {
+            new_teams,
             chain: convert::chain(chain),
             roots: trust.roots().iter().map(|root| root.to_vec().into()).collect(),
             write: Some(written.info),
@@ -214,13 +218,19 @@ impl Control {
                 self.replica().has(Feature::RecordOrigins).then_some(0),
             );
         };
-        let records = stopped.records.iter().map(|one| wire::StoppedRecord {
-            kind: one.kind().as_str().to_owned(),
-            id: one.id.clone(),
-            outcome: one.kind().outcome().to_owned(),
-            detail: one.detail.clone(),
-        });
-        (records.collect(), Some(stopped.count))
+        (
+            stopped.records.iter().map(stopped_info).collect(),
+            Some(stopped.count),
+        )
+    }
+}
+
+pub(crate) fn stopped_info(one: &palyra_state::rights::StoppedRecord) -> wire::StoppedRecord {
+    wire::StoppedRecord {
+        kind: one.kind().as_str().to_owned(),
+        id: one.id.clone(),
+        outcome: one.kind().outcome().to_owned(),
+        detail: one.detail.clone(),
     }
 }
 
@@ -239,8 +249,11 @@ fn with_certificates(view: &dyn palyra_state::Read, record: Operator) -> wire::O
     }
 }
 
-fn operator_info(operator: Operator) -> wire::OperatorInfo {
+pub(super) fn operator_info(operator: Operator) -> wire::OperatorInfo {
+    let (teams, work_only) = teams::parts(operator.restriction.as_ref());
     wire::OperatorInfo {
+        teams,
+        work_only,
         role: operator.role().as_str().to_owned(),
         status: operator.status().as_str().to_owned(),
         name: operator.name,

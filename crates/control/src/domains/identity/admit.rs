@@ -10,10 +10,10 @@ use palyra_pki::{PeerIdentity, Role as CertificateRole};
 use palyra_platform as platform;
 use palyra_state::access::{self, OperatorStatus, Role};
 use palyra_state::identity::{self, Certificate, CertificateKind, CertificateStatus, DeviceStatus};
-
+use palyra_state::teams::{self, Restriction};
 use palyra_state::{Code, Fingerprint, Id, Read, Reject};
 
-use crate::base::caller::Caller;
+use crate::base::caller::{Access, Caller, ForTeams};
 use crate::base::convert::millis;
 use crate::base::error::{Error, Refusal};
 use crate::components::connections::{ConnectionGuard, Unwelcome};
@@ -24,10 +24,53 @@ use crate::control::Control;
 impl Control {
     /// Admits an operator whose role is at least `needed`, or returns the reason for refusing.
     ///
-    /// Fails with [`Error::Stale`] if this replica may have missed a revocation.
+    /// Fails with [`Error::Stale`] if this replica may have missed a revocation. An operator who is limited to teams
+    /// passes only on the handle that [`Control::admit_call`] has returned for them.
     pub fn admit_operator(&self, peer: &PeerIdentity, needed: Role) -> Result<Caller, Error> {
         self.check_fresh()?;
-        self.operator_of(peer, needed)
+        let caller = self.operator_of(peer, needed)?;
+        self.check_teams(&caller).map(|()| caller)
+    }
+
+    /// Admits an operator to a call, and returns the handle that serves it with the records of their teams.
+    pub fn admit_call(&self, peer: &PeerIdentity, access: Access) -> Result<(Control, Caller), Error> {
+        self.check_fresh()?;
+        self.admit_local_call(peer, access)
+    }
+
+    /// Like [`Control::admit_call`], without the staleness check.
+    pub fn admit_local_call(&self, peer: &PeerIdentity, access: Access) -> Result<(Control, Caller), Error> {
+        let caller = self.operator_of(peer, access.role)?;
+        let restriction = self.restriction_of(&caller);
+        access.check(peer.id.id(), &restriction)?;
+        let teams = restriction.teams.filter(|_| access.teams == ForTeams::View);
+        Ok((self.within(teams), caller))
+    }
+
+    /// What an admitted caller may not do, although the role allows it.
+    #[must_use]
+    pub fn restriction_of(&self, caller: &Caller) -> Restriction {
+        match caller {
+            Caller::Operator {
+                name,
+                role,
+                fingerprint,
+            } if *role < Role::Admin => self
+                .replica()
+                .look(|state| teams::restriction_of(state, name, *fingerprint)),
+            _ => Restriction::default(),
+        }
+    }
+
+    /// Checks that this handle reads exactly the caller's teams. If they have changed, the client calls again.
+    pub(crate) fn check_teams(&self, caller: &Caller) -> Result<(), Error> {
+        match (self.restriction_of(caller).teams, self.teams(), caller) {
+            (teams, own, _) if teams.as_ref() == own => Ok(()),
+            (Some(teams), None, Caller::Operator { name, .. }) => {
+                Err(Reject::new(Code::NotForTeams, [name, &teams]).into())
+            }
+            _ => Err(Error::Unavailable { leader_hint: None }),
+        }
     }
 
     /// Admits an operator without the staleness check, for status calls that must work without a quorum.
@@ -130,6 +173,7 @@ impl Control {
     }
 
     fn node_of(&self, peer: &PeerIdentity, view: &dyn Read) -> Result<Id, Error> {
+        let view = view.whole();
         let certificate = self.certificate_of(peer, CertificateRole::Node, view)?;
         let device_id = Id::parse(&certificate.subject)
             .ok_or_else(|| Error::Internal(format!("certificate of device {:?}", certificate.subject)))?;

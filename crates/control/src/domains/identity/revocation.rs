@@ -210,7 +210,7 @@ impl Control {
             };
             let word: SharedProgress = Arc::new(Mutex::new(pending));
             words.push((id, name, Arc::clone(&word)));
-            let (control, subject) = (self.clone(), subject.to_owned());
+            let (control, subject) = (self.within(None), subject.to_owned());
             let asked = async move {
                 let stand = control.enforced_by(id, index, &subject, lapsed, &word).await;
                 *word.lock() = stand;

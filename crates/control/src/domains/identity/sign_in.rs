@@ -11,6 +11,7 @@ use palyra_proto::access::v1 as wire;
 use palyra_state::access::{
     self, CompanyIdentity, CompanySignIn, CreateToken, RestoreOperator, Role, TokenKind,
 };
+use palyra_state::teams::Restriction;
 use palyra_state::{Fingerprint, cluster};
 
 use crate::base::caller::Caller;
@@ -50,7 +51,7 @@ impl Control {
     pub async fn company_sign_in(
         &self,
         identity: CompanyIdentity,
-        role: Option<Role>,
+        (role, restriction): (Option<Role>, Option<Restriction>),
         life: Duration,
         source: IpAddr,
     ) -> Result<Option<String>, Error> {
@@ -72,6 +73,7 @@ impl Control {
             key,
             ttl_ms: millis(life),
             source: source.to_string(),
+            restriction,
         };
         self.write(self.fresh_id(), self.as_replica(), command).await?;
         Ok(role.map(|_| secret))
@@ -137,6 +139,7 @@ impl Control {
             browser: false,
             issue_credentials: false,
             no_approve: false,
+            restriction: None,
             connect: may_connect
                 && role != access::Role::Viewer
                 && self.replica().has(palyra_state::Feature::Ports),

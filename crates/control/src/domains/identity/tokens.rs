@@ -17,6 +17,7 @@ use palyra_state::{Code, Fingerprint, Read, Reject, cluster};
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
 use crate::base::selector::parse_id;
+use crate::base::teams;
 use crate::components::peer_messages::{Answer, AskLastUses, Call, Enforce};
 use crate::control::{Control, Written};
 
@@ -105,6 +106,7 @@ impl Control {
             issue_credentials: request.issue_credentials,
             no_approve: request.no_approve,
             connect: request.connect,
+            restriction: teams::restriction(&request.teams, request.work_only)?,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateTokenResponse {
@@ -134,6 +136,7 @@ impl Control {
             issue_credentials: request.issue_credentials,
             no_approve: request.no_approve,
             connect: false,
+            restriction: None,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateSignInResponse {
@@ -398,7 +401,10 @@ pub(crate) fn role_or(text: &str, default: Role) -> Result<Role, Error> {
 }
 
 pub(crate) fn token_info((token, last_used_at_ms): (Token, u64)) -> wire::TokenInfo {
+    let (teams, work_only) = teams::parts(token.restriction.as_ref());
     wire::TokenInfo {
+        teams,
+        work_only,
         role: token.role().as_str().to_owned(),
         name: token.name,
         operator: token.operator,

@@ -32,7 +32,7 @@ impl<'a> Fleet<'a> {
         Fleet {
             view,
             silences: silences
-                .map(|it| (Matcher::new(&it.scope.selector), it))
+                .map(|it| (Matcher::new(&it.scope.selector, it.teams.as_ref()), it))
                 .collect(),
         }
     }
@@ -121,7 +121,7 @@ impl Control {
                 None if request.all => tables::FACTS.ids(&view, (), after, limit + 1),
                 None => health::unhealthy(&view, after, limit + 1),
             };
-            let (fleet, matcher) = (Fleet::at(&view, now), Matcher::new(&scope.selector));
+            let (fleet, matcher) = (Fleet::at(&view, now), Matcher::new(&scope.selector, None));
             let is_wanted = |it: &wire::CheckInfo| {
                 (request.all || !is_ok(it)) && ["", &it.check].contains(&&*scope.check)
             };
@@ -155,6 +155,7 @@ impl Control {
                 viewer::hide_selector(&mut it.scope.selector);
             }
             wire::SilenceInfo {
+                teams: crate::base::teams::names(it.teams.as_ref()),
                 check: it.scope.check,
                 node: it
                     .scope
@@ -242,7 +243,7 @@ fn warnings(view: &dyn Read, scope: &Scope) -> Result<Vec<String>, Error> {
     if !scope.selector.is_empty() {
         selection::check(view, &scope.selector, TRY_SELECTOR)?;
     }
-    let (matcher, name) = (Matcher::new(&scope.selector), &scope.check);
+    let (matcher, name) = (Matcher::new(&scope.selector, None), &scope.check);
     let has_check =
         |id| matcher.matches(view, id) && nodes::reported_facts(view, id).checks().any(|it| it.0 == name);
     let mut all = selection::selector_warnings(view, &scope.selector);

@@ -22,6 +22,7 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
         device_id: record.device_id.to_string(),
         revoked: device.status() == palyra_state::identity::DeviceStatus::Revoked,
         name: device.name,
+        team: palyra_state::teams::of_device(view, record.device_id),
         status,
         status_since_ms: record.status_since,
         status_reason: record.status_reason,

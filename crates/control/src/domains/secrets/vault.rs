@@ -288,6 +288,7 @@ fn version_info(secret: &Secret, version: &Version) -> wire::SecretVersion {
             bundle: it.bundle,
             credential: it.credential,
             labels: it.labels,
+            team: it.team,
         }),
         set_at_ms: version.set_at,
         set_by: version.set_by.clone(),

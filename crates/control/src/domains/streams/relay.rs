@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::copy::{Copier, HALF_CLOSED};
 use super::target::Route;
+use crate::base::caller::Access;
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
@@ -60,7 +61,7 @@ impl Watch {
     /// Checks this replica's staleness, both credentials, the operator's role, and the access and approval policies.
     pub(super) async fn check(&mut self) -> Result<(), Error> {
         let control = self.control.clone();
-        let as_operator = |peer: &PeerIdentity| control.admit_operator(peer, Role::Operator);
+        let as_operator = |peer: &PeerIdentity| Ok(control.admit_call(peer, Access::view(Role::Operator))?.1);
         let actor = admit_renewed(&control, &mut self.operator.peer, as_operator)?.actor();
         if let Some(node) = &mut self.node {
             admit_renewed(&control, &mut node.peer, |peer| control.admit_node(peer))?;

@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
+use palyra_proto::access::v1::StoppedRecord;
 use palyra_proto::bulk::v1::{BulkRequest, BulkResponse, BulkResult};
 use palyra_proto::common::v1::{self as common, Page};
 use palyra_replica::View;
 use palyra_state::{
-    Actor, Code, Command, Digest, Envelope, Id, Position, Read, Reject, dispatch, identity, limits, nodes,
-    runs, workers,
+    Actor, Code, Command, Digest, Envelope, Id, Position, Read, Reject, Reply, dispatch, identity, limits,
+    nodes, runs, teams, workers,
 };
 
 use crate::base::caller::Caller;
@@ -20,6 +21,7 @@ use crate::base::limits::BULK_PROPOSALS;
 use crate::base::{convert, labels, selector};
 use crate::components::lists::{Hit, Kind, Query, kinds};
 use crate::control::Control;
+use crate::domains::identity::access::stopped_info;
 
 const CHANGED: &str = "changed";
 const UNCHANGED: &str = "unchanged";
@@ -127,6 +129,40 @@ impl Control {
             .into()
         };
         self.bulk(caller, request, &DEVICES, make).await
+    }
+
+    /// Moves the selected devices into a team, or out of theirs, and waits for the connections that this closes.
+    pub async fn assign_devices(
+        &self,
+        caller: &Caller,
+        mut request: BulkRequest,
+    ) -> Result<BulkResponse, Error> {
+        let missing = || {
+            Error::invalid(
+                "to_team",
+                "it is missing",
+                "send a name, or an empty text for no team",
+            )
+        };
+        let team = crate::base::teams::name_of(request.to_team.as_deref().ok_or_else(missing)?);
+        let new_teams = self.new_teams(teams::Teams::of([&team]).as_ref()).await?;
+        request.to_team = Some(team);
+        let make: Make = |device_id, request| {
+            teams::Assign {
+                device_id,
+                team: request.to_team().to_owned(),
+                reason: request.reason.clone(),
+            }
+            .into()
+        };
+        let mut response = self.bulk(caller, request, &DEVICES, make).await?;
+        if !response.dry_run && response.results.iter().any(|it| !it.stopped.is_empty()) {
+            self.await_closing(response.read.unwrap_or_default().index).await;
+        }
+        if response.results.iter().any(|it| it.outcome == CHANGED) {
+            response.new_teams = new_teams;
+        }
+        Ok(response)
     }
 
     /// Drains the selected workers.
@@ -259,6 +295,7 @@ impl Control {
             page: Some(found.page),
             read: Some(read),
             warnings,
+            new_teams: Vec::new(),
         })
     }
 
@@ -270,7 +307,7 @@ impl Control {
             .propose(envelope.request_id, envelope.actor, envelope.command)
             .await
         {
-            Ok(written) => step.index = written.index,
+            Ok(written) => (step.index, step.result.stopped) = (written.index, stopped(&written.reply)),
             Err(Error::Rejected(reject)) => step.refuse(reject, self.replica_id()),
             Err(error) => return Err(error),
         }
@@ -283,7 +320,7 @@ fn selection(view: &dyn Read, request: &BulkRequest, targets: &Targets) -> Resul
     let given = request.query.clone().unwrap_or_default();
     let blank = |text: &String| text.chars().all(|c| c == ',' || c.is_whitespace());
     let has_states = !given.states.iter().all(blank);
-    let has_filter = ![&given.text, &given.selector, &request.node]
+    let has_filter = ![&given.text, &given.selector, &given.team, &request.node]
         .into_iter()
         .all(blank);
     let has_ids = !request.ids.is_empty();
@@ -335,6 +372,18 @@ fn selection(view: &dyn Read, request: &BulkRequest, targets: &Targets) -> Resul
     Ok(query)
 }
 
+/// What a command has stopped on its device. A rollout goes on elsewhere.
+fn stopped(reply: &Reply) -> Vec<StoppedRecord> {
+    let Reply::Stopped(it) = reply else {
+        return Vec::new();
+    };
+    let mut all = Vec::from_iter(it.records.iter().map(stopped_info));
+    for one in all.iter_mut().filter(|it| it.kind == "rollout") {
+        SKIPPED.clone_into(&mut one.outcome);
+    }
+    all
+}
+
 /// The action on one target.
 #[derive(Default)]
 struct Step {
@@ -353,7 +402,7 @@ impl Step {
         );
         self.result.outcome = if already { UNCHANGED } else { REFUSED }.to_owned();
         self.result.error = (!already).then(|| convert::detail(&reject.into(), served_by));
-        self.result.leases_ended = 0;
+        (self.result.leases_ended, self.result.stopped) = (0, Vec::new());
     }
 }
 
@@ -389,6 +438,12 @@ impl Plan {
         let applied = palyra_state::apply(&self.view, position, self.now, &envelope, &[]);
         let mut step = Step::default();
         step.result.id = id.to_string();
+        step.result.stopped = applied
+            .reply
+            .iter()
+            .filter(|_| hit.is_some())
+            .flat_map(stopped)
+            .collect();
         match applied.reply {
             // An invalid reason or deadline affects every target, so fail the whole request.
             Err(reject) if reject.class() == palyra_state::Class::Invalid => return Err(reject),

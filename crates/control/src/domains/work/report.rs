@@ -81,6 +81,10 @@ impl Control {
             report_approvals(&view, now, &mut report);
             report
         };
+        // The cache and the numbers of failures are those of the whole cluster.
+        if self.teams().is_some() {
+            return make();
+        }
         let records = schedules::count(&view)
             + rollouts::totals(&view).started
             + nodes::totals(&view).gone

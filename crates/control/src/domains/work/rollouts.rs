@@ -51,7 +51,13 @@ fn find(view: &dyn Read, typed: &str) -> Result<Rollout, Error> {
         ));
     }
     let by_id = Id::parse(typed).and_then(|id| rollouts::rollout(view, id));
-    if let Some(it) = by_id.or_else(|| rollouts::by_name(view, &typed.to_lowercase())) {
+    let name = typed.to_lowercase();
+    // Another team may have used the name since.
+    let of_teams = || {
+        view.teams()
+            .and_then(|_| rollouts::all(view).into_iter().rfind(|it| it.name == name))
+    };
+    if let Some(it) = by_id.or_else(|| rollouts::by_name(view, &name)).or_else(of_teams) {
         return Ok(it);
     }
     let mut found = rollouts::by_id_prefix(view, typed, MATCHES_SHOWN);

@@ -114,6 +114,7 @@ fn budget(it: models::Budget) -> SetBudgetRequest {
 fn key(it: pairing::EnrolmentKey) -> CreateKeyRequest {
     let lifetime = it.expires_at - it.created_at;
     CreateKeyRequest {
+        team: it.team,
         request_id: String::new(),
         name: it.name,
         uses: it.uses,

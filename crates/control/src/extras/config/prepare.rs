@@ -116,7 +116,8 @@ fn secret_by_label(
 ) -> Result<Option<String>, Error> {
     let (device, mut gained) = (identity::device(view, id).unwrap_or_default(), labels.clone());
     gained.retain(|name, value| device.labels.get(name) != Some(value));
-    let Some((label, secret)) = vault::guarded(view, &gained) else {
+    let Some((label, secret)) = vault::guarded(view, &gained, &palyra_state::teams::of_device(view, id))
+    else {
         return Ok(None);
     };
     let is_admin =
@@ -234,9 +235,14 @@ impl Context<'_> {
         let Some(key) = live_key(view, name) else {
             name.clone_into(&mut asked.name);
             let (create, text) = self.handle.prepare_key(&asked)?;
+            let team = palyra_state::teams::Teams::of([&create.team]);
+            let new = palyra_state::teams::unknown(view, team.as_ref()).into_iter();
+            let new = new.map(|team| format!("the team {team} is new"));
             let warning = "a key of this name was revoked; this creates another, with a new secret";
             return Ok(Prepared {
-                warnings: Vec::from_iter(pairing::key_by_name(view, name).map(|_| warning.to_owned())),
+                warnings: new
+                    .chain(pairing::key_by_name(view, name).map(|_| warning.to_owned()))
+                    .collect(),
                 follow_up: Some(FollowUp::ShowKey(create.key_id, text)),
                 ..Change::CreateKey(create).into()
             });
@@ -255,6 +261,11 @@ impl Context<'_> {
             (
                 "labels",
                 labels::trimmed("labels", &asked.labels)? != key.labels,
+                fixed,
+            ),
+            (
+                "team",
+                crate::base::teams::name_of(&asked.team) != key.team,
                 fixed,
             ),
             ("approve", asked.approve != key.approve, fixed),

@@ -126,6 +126,7 @@ fn info(checker: &mut Checker<'_>, it: Schedule, notice_ms: u64) -> wire::Schedu
         failures: it.failures,
         slots,
         name: it.name,
+        teams: crate::base::teams::names(it.teams.as_ref()),
         rhythm: it.spec.rhythm,
         zone: it.spec.zone,
         owner: it.owner,

@@ -63,7 +63,7 @@ impl Control {
     pub(super) async fn select_nodes(&self, it: &Rollout) -> Result<bool, Error> {
         let (view, rollout_id, after) = (self.replica().view(), it.id, it.selected_to);
         let scanned = platform::blocking(move || {
-            let matcher = Matcher::new(&rollouts::selection(&view, rollout_id).selector);
+            let matcher = Matcher::of(&rollouts::selection(&view, rollout_id));
             scan(&view, after, |id| matcher.matches(&view, id))
         });
         let (nodes, selected_to) = scanned.await;
@@ -89,7 +89,7 @@ impl Control {
             .collect();
         let view = self.replica().view();
         let examined = platform::blocking(move || {
-            let matcher = Matcher::new(&rollouts::selection(&view, rollout_id).selector);
+            let matcher = Matcher::of(&rollouts::selection(&view, rollout_id));
             let is_new = |id: Id| {
                 !tables::TARGETS.has(&view, (rollout_id, id))
                     && matcher.matches(&view, id)

@@ -123,9 +123,7 @@ impl<'a> Judge<'a> {
                 .is_some_and(|own| own.brings(view, &it.pace.check)),
         });
         Judge {
-            followed: it
-                .follows
-                .then(|| Matcher::new(&rollouts::selection(view, it.id).selector)),
+            followed: it.follows.then(|| Matcher::of(&rollouts::selection(view, it.id))),
             deployment: Plan::behind(view, it),
             view,
             evaluator,

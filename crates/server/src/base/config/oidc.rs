@@ -1,10 +1,12 @@
 //! The `[oidc]` section.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use http::Uri;
 use palyra_state::access::Role;
 use palyra_state::limits::BROWSER_SESSION_TTL_MAX;
+use palyra_state::teams::{Restriction, Teams};
 use serde::Deserialize;
 
 use super::Problem;
@@ -37,8 +39,24 @@ pub(crate) struct OidcSection {
     pub(crate) session_ttl: Span<60_000, BROWSER_SESSION_TTL_MAX>,
     admin_groups: Vec<String>,
     operator_groups: Vec<String>,
+    /// Operators who may not enrol, revoke or remove machines.
+    work_only_groups: Vec<String>,
+    viewer_groups: Vec<String>,
+    /// The groups that have a role only in one team, by the team's name.
+    teams: BTreeMap<String, TeamGroups>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[expect(clippy::struct_field_names, reason = "they are the keys of the file")]
+struct TeamGroups {
+    operator_groups: Vec<String>,
+    work_only_groups: Vec<String>,
     viewer_groups: Vec<String>,
 }
+
+/// What the members of some groups get: a role, whether it is for more than work, and the only team, if there is one.
+type Grant<'a> = ((Role, bool), Option<&'a str>, &'a [String]);
 
 /// How the client authenticates at the token endpoint (OpenID Connect Core, section 9).
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
@@ -66,7 +84,9 @@ impl Default for OidcSection {
             session_ttl: Span::ms(8 * 3_600_000),
             admin_groups: Vec::new(),
             operator_groups: Vec::new(),
+            work_only_groups: Vec::new(),
             viewer_groups: Vec::new(),
+            teams: BTreeMap::new(),
         }
     }
 }
@@ -110,7 +130,15 @@ impl OidcSection {
         {
             return Err(("oidc.redirect_url", format!("write it as https://HOST{callback}")));
         }
-        if self.roles().iter().all(|(_, groups)| groups.is_empty()) {
+        if let Some(name) = self
+            .teams
+            .keys()
+            .find(|name| Teams::of([*name]).is_none_or(|it| it.check().is_err()))
+        {
+            let cause = format!("{name:?} is not up to 63 lower-case letters, digits, '.', '_' and '-'");
+            return Err(("oidc.teams", cause));
+        }
+        if self.grants().all(|(.., groups)| groups.is_empty()) {
             let cause = "nobody could sign in; set admin_groups, operator_groups or viewer_groups";
             return Err(("oidc", cause.to_owned()));
         }
@@ -135,18 +163,51 @@ impl OidcSection {
         Err((key, cause.to_owned()))
     }
 
-    /// Returns the highest role granted to any of these groups.
-    pub(crate) fn role_of(&self, groups: &[String]) -> Option<Role> {
-        let mut roles = self.roles().into_iter();
-        roles.find_map(|(role, named)| named.iter().any(|group| groups.contains(group)).then_some(role))
+    /// Returns the highest role granted to any of these groups. It is limited to the teams in which they have that role,
+    /// unless one of them has it everywhere. So leaving a group never widens a person's access.
+    pub(crate) fn role_of(&self, groups: &[String]) -> (Option<Role>, Option<Restriction>) {
+        let mut own = Vec::from_iter(
+            self.grants()
+                .filter(|it| it.2.iter().any(|group| groups.contains(group))),
+        );
+        let Some((role, is_full)) = own.iter().map(|it| it.0).max() else {
+            return (None, None);
+        };
+        own.retain(|it| it.0 == (role, is_full));
+        let restriction = Restriction {
+            teams: own
+                .iter()
+                .map(|it| it.1)
+                .collect::<Option<Vec<_>>>()
+                .and_then(Teams::of),
+            work_only: !is_full,
+        };
+        (Some(role), restriction.if_any())
     }
 
-    fn roles(&self) -> [(Role, &[String]); 3] {
-        [
-            (Role::Admin, &self.admin_groups),
-            (Role::Operator, &self.operator_groups),
-            (Role::Viewer, &self.viewer_groups),
-        ]
+    fn grants(&self) -> impl Iterator<Item = Grant<'_>> {
+        let ranks = [
+            (Role::Operator, true),
+            (Role::Operator, false),
+            (Role::Viewer, true),
+        ];
+        let everywhere = (
+            None,
+            [&self.operator_groups, &self.work_only_groups, &self.viewer_groups],
+        );
+        let teams = self.teams.iter().map(|(name, it)| {
+            (
+                Some(name.as_str()),
+                [&it.operator_groups, &it.work_only_groups, &it.viewer_groups],
+            )
+        });
+        let others = teams.chain([everywhere]).flat_map(move |(team, lists)| {
+            ranks
+                .into_iter()
+                .zip(lists)
+                .map(move |(rank, groups)| (rank, team, groups.as_slice()))
+        });
+        others.chain([((Role::Admin, true), None, self.admin_groups.as_slice())])
     }
 }
 
@@ -205,9 +266,37 @@ mod tests {
     #[test]
     fn user_gets_the_highest_role_of_their_configured_groups() {
         let section: OidcSection = toml::from_str(&format!("{GOOD}viewer_groups = ['all']")).unwrap();
-        let role = |groups: [&str; 2]| section.role_of(&groups.map(str::to_owned));
+        let role = |groups: [&str; 2]| section.role_of(&groups.map(str::to_owned)).0;
         assert_eq!(role(["all", "sre"]), Some(Role::Admin));
         assert_eq!(role(["all", "SRE"]), Some(Role::Viewer));
         assert_eq!(role(["admin", ""]), None);
+    }
+
+    #[test]
+    fn role_is_limited_to_the_teams_whose_groups_give_it() {
+        let more = "viewer_groups = ['all']\nwork_only_groups = ['helpdesk']\n\
+                    teams.north = { operator_groups = ['n'], viewer_groups = ['n-read'] }\n\
+                    teams.south = { operator_groups = ['s'], work_only_groups = ['s-work'] }";
+        let section: OidcSection = toml::from_str(&format!("{GOOD}{more}")).unwrap();
+        for (groups, role, teams, work_only) in [
+            ("n s", Role::Operator, "north,south", false),
+            ("n all", Role::Operator, "north", false),
+            ("n s-work", Role::Operator, "north", false),
+            ("s-work n-read", Role::Operator, "south", true),
+            ("s-work helpdesk", Role::Operator, "", true),
+            ("n-read", Role::Viewer, "north", false),
+            ("n-read all", Role::Viewer, "", false),
+            ("n sre", Role::Admin, "", false),
+        ] {
+            let teams = Teams::of(teams.split(','));
+            let expected = (Some(role), Restriction { teams, work_only }.if_any());
+            assert_eq!(
+                section.role_of(&Vec::from_iter(groups.split(' ').map(str::to_owned))),
+                expected,
+                "{groups}"
+            );
+        }
+        let wrong: OidcSection = toml::from_str(&format!("{GOOD}teams.North.viewer_groups = ['n']")).unwrap();
+        assert_eq!(wrong.check("/p").unwrap_err().0, "oidc.teams");
     }
 }

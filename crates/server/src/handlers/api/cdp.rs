@@ -42,6 +42,8 @@ async fn admit(api: &Api, parts: &Parts, session: &str) -> Result<(Principal, Id
         return Err(BrowserRefusal::FromWebPage.into());
     }
     let principal = api.authenticate(parts, auth::bearer(parts)?).await?;
+    api.control
+        .admit_operator(&principal.identity, palyra_state::access::Role::Viewer)?;
     Ok((principal, api.control.running_browser(session).await?))
 }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::HeaderMap;
+use palyra_control::calls::Access;
 use palyra_control::{Caller, Class, Control, Error, Origin};
 use palyra_proto::calls::Call;
 use palyra_proto::mcp::v1::{CallMcpRequest, CallMcpResponse};
@@ -70,7 +71,8 @@ pub(crate) fn serve(
 ) -> BoxFuture<'static, Result<CallMcpResponse, Error>> {
     Box::pin(async move {
         let exchange = Exchange {
-            control,
+            // Each call of a tool passes the gate itself.
+            control: control.within(None),
             origin,
             request_id: Some(request.request_id)
                 .filter(|id| !id.is_empty())
@@ -144,13 +146,20 @@ impl Exchange {
         self.control.admit_operator_local(&self.origin.peer)
     }
 
-    /// Whether the caller's role allows the call with this path.
+    /// Whether the caller may make the call with this path.
     fn may(&self, path: &str) -> bool {
-        let row = palyra_control::calls::ALL
+        let row = palyra_control::calls::ACCESS
             .iter()
             .find(|(known, _)| *known == path);
-        let needed = row.map_or(Role::Admin, |(_, role)| *role);
-        matches!(self.caller(), Ok(Caller::Operator { role, .. }) if role >= needed)
+        row.is_some_and(|(_, access)| self.control.admit_local_call(&self.origin.peer, *access).is_ok())
+    }
+
+    /// A linearizable view of the records that the caller may see.
+    async fn view(&self) -> Result<palyra_replica::View, Error> {
+        let (own, _) = self
+            .control
+            .admit_call(&self.origin.peer, Access::view(Role::Viewer))?;
+        Ok(own.read(None).await?.0)
     }
 
     async fn list(&self, typed: &[Typed]) -> Result<Vec<Value>, Error> {

@@ -210,7 +210,7 @@ pub(super) async fn follow(
     let (mut refusal, mut was_used) = (None::<Error>, false);
     loop {
         let grant = {
-            let (view, _) = exchange.control.read(None).await?;
+            let view = exchange.view().await?;
             run = run.or_else(|| approved_run(&view, id));
             approvals::grant_of_run(&view, id).filter(|_| runs::run(&view, id).is_none())
         };

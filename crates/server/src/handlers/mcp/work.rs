@@ -203,7 +203,7 @@ pub(super) async fn wait(exchange: &Exchange, arguments: &Arguments) -> Outcome 
     );
     let offset = arguments.count("offset", 0, u32::MAX) as usize;
     let (run, is_rollout) = {
-        let (view, _) = exchange.control.read(None).await?;
+        let view = exchange.view().await?;
         let id = Id::parse(&typed);
         let is_run = |id: &Id| {
             palyra_state::runs::run(&view, *id).is_some() || approvals::grant_of_run(&view, *id).is_some()

@@ -10,7 +10,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, limits, tables};
+use crate::{check, limits, tables, teams};
 
 /// The number of hex digits appended to a name that is already taken.
 const SUFFIX: usize = 8;
@@ -50,6 +50,9 @@ pub struct CompanySignIn {
     /// The browser's address.
     #[prost(string, tag = "6")]
     pub source: String,
+    /// The restriction that the person's groups give, in place of the present one. Needs feature level 6.
+    #[prost(message, optional, tag = "7")]
+    pub restriction: Option<crate::teams::Restriction>,
 }
 
 /// Allows a removed company user to sign in again. Actor: admin. Reply: `Done`.
@@ -94,10 +97,20 @@ pub(super) fn sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Repl
     record.company = Some(person.clone());
     let name = record.name.clone();
     txn.put(&tables::OPERATORS, name.as_str(), &record);
-    let reply = rules::change_role(txn, record, command.role())?;
+    let mut reply = rules::change_role(txn, record, command.role())?;
+    if command.role.is_some() {
+        teams::check_restriction(txn, command.role(), command.restriction.as_ref())?;
+        let mut record = rules::active(txn, &name)?;
+        let stopped = teams::restrict(txn, &mut record, command.restriction.clone(), "company sign-in")?;
+        if matches!(stopped, Reply::Stopped(_)) {
+            reply = stopped;
+        }
+    }
     match command.role {
         Some(_) => tokens::open_company_session(txn, &name, command)?,
-        None => tokens::revoke_all(txn, &name, "no group of its operator has a role any more"),
+        None => tokens::revoke_tokens(txn, &name, "no group of its operator has a role any more", |_| {
+            true
+        }),
     }
     Ok(reply)
 }

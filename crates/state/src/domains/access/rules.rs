@@ -11,7 +11,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::rights::{self, Loss};
 use crate::txn::Txn;
-use crate::{Feature, approvals, ca, check, limits, tables};
+use crate::{Feature, approvals, ca, check, limits, tables, teams};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -65,7 +65,11 @@ fn admins(r: &dyn Read) -> Vec<Operator> {
 fn add(txn: &mut Txn<'_>, command: &AddOperator) -> Result<Reply, Reject> {
     let name = command.name.as_str();
     check_new(txn, name, Admission::Certificate)?;
+    teams::check_restriction(txn, command.role(), command.restriction.as_ref())?;
     admit(txn, name, command.role(), &command.certificate)?;
+    if command.restriction.is_some() {
+        teams::restrict(txn, &mut active(txn, name)?, command.restriction.clone(), "")?;
+    }
     Ok(Reply::done())
 }
 
@@ -119,6 +123,7 @@ pub(crate) fn admit(
         created_by: txn.actor.to_string(),
         removed_at: 0,
         company: None,
+        restriction: None,
     };
     txn.put(&tables::OPERATORS, name, &operator);
     ca::operator_added(txn, name);
@@ -175,6 +180,7 @@ fn set_role(txn: &mut Txn<'_>, command: &SetRole) -> Result<Reply, Reject> {
 pub(super) fn change_role(txn: &mut Txn<'_>, mut operator: Operator, after: Role) -> Result<Reply, Reject> {
     let before = operator.role();
     operator.set_role(after);
+    operator.restriction.take_if(|_| after == Role::Admin);
     let name = operator.name.as_str();
     if before == after {
         return Ok(Reply::done());

@@ -15,7 +15,7 @@ use crate::reply::Reply;
 use crate::rights::{self, Loss};
 use crate::tables::{TOKENS, TOKENS_OF, Text};
 use crate::txn::Txn;
-use crate::{check, limits};
+use crate::{check, limits, teams};
 
 /// The prefix of every token key, which distinguishes it from a certificate fingerprint.
 const MARK: [u8; 8] = *b"\0token\0\0";
@@ -76,6 +76,9 @@ pub struct Token {
     /// Whether this API token may connect to the ports of nodes.
     #[prost(bool, tag = "17")]
     pub connect: bool,
+    /// What the token and its descendants may not do, besides what their operator may not.
+    #[prost(message, optional, tag = "20")]
+    pub restriction: Option<crate::teams::Restriction>,
 }
 
 impl Token {
@@ -132,6 +135,9 @@ pub struct CreateToken {
     /// Lets an API token connect to the ports of nodes, if the caller's credential can. Needs feature level 6.
     #[prost(bool, tag = "8")]
     pub connect: bool,
+    /// A restriction beyond that of the caller's credential. Needs feature level 6.
+    #[prost(message, optional, tag = "9")]
+    pub restriction: Option<crate::teams::Restriction>,
 }
 
 /// Exchanges a sign-in secret for a session. Actor: replica. Reply: `Done`.
@@ -250,6 +256,9 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
     if command.connect {
         crate::ports::check_credential(txn, shown)?;
     }
+    let asked = command.restriction.as_ref();
+    teams::check_restriction(txn, command.role(), asked)?;
+    teams::check_known(txn, asked.and_then(|it| it.teams.as_ref()))?;
     let live = forget_expired(txn, owner);
     if TOKENS_OF.has(txn, (Text(owner), name)) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
@@ -280,7 +289,12 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
     }
     let parent = token(txn, shown);
     let parent_ends = parent.as_ref().map_or(u64::MAX, |parent| parent.expires_at);
+    let inherited = parent
+        .as_ref()
+        .and_then(|it| it.restriction.clone())
+        .unwrap_or_default();
     let made = Token {
+        restriction: inherited.and(asked).if_any(),
         name: name.to_owned(),
         operator: owner.to_owned(),
         role: command.role,
@@ -295,6 +309,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         left_project: false,
     };
     store(txn, command.key, &made);
+    let [limit, work_only] = teams::Restriction::details(made.restriction.as_ref());
     txn.emit(
         action,
         owner,
@@ -305,6 +320,8 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
             ("issue_credentials", made.issue_credentials.to_string()),
             ("no_approve", if made.no_approve { "true" } else { "" }.to_owned()),
             ("connect", if made.connect { "true" } else { "" }.to_owned()),
+            limit,
+            work_only,
         ],
     );
     Ok(Reply::done())
@@ -422,6 +439,7 @@ pub(super) fn open_company_session(
         no_approve: false,
         connect: false,
         left_project: false,
+        restriction: None,
     };
     store(txn, command.key, &session);
     let detail = [
@@ -434,10 +452,10 @@ pub(super) fn open_company_session(
     Ok(())
 }
 
-/// Revokes all tokens and sessions of an operator without removing the operator.
-pub(super) fn revoke_all(txn: &mut Txn<'_>, owner: &str, reason: &str) {
+/// Revokes some tokens and sessions of an operator, who stays. Their descendants must be among them.
+pub(crate) fn revoke_tokens(txn: &mut Txn<'_>, owner: &str, reason: &str, is_ended: impl Fn(&Token) -> bool) {
     forget_expired(txn, owner);
-    for (key, token) in tokens(txn, Some(owner)) {
+    for (key, token) in tokens(txn, Some(owner)).into_iter().filter(|it| is_ended(&it.1)) {
         end(txn, key, &token, reason);
     }
 }

@@ -194,6 +194,7 @@ pub(crate) fn request_access(txn: &mut Txn<'_>, command: &RequestAccess) -> Resu
         requested_by: txn.actor.to_string(),
         expires_at: txn.now + policy(txn).timeout,
         note: escaped(&reason),
+        teams: crate::teams::records::devices(txn, &access.devices),
         access: Some(Box::new(access)),
         ..Approval::default()
     };

@@ -53,6 +53,7 @@ pub(crate) fn open_pairing(
         prompt,
         requested_by: minted_by.to_owned(),
         expires_at: new.expires_at,
+        teams: crate::teams::records::of_request(txn, new),
         ..Approval::default()
     };
     open(txn, Subject::Pairing, new.id, waiting);

@@ -90,6 +90,9 @@ impl RolloutScope {
             "" => "all nodes".to_owned(),
             selector => quoted(selector),
         };
+        if let Some(teams) = &self.selection.teams {
+            selector += &format!(" in the teams {teams}");
+        }
         if self.follows {
             selector += ", and every node that matches later";
         }
@@ -204,6 +207,7 @@ pub(crate) fn open_for_rollout(txn: &mut Txn<'_>, it: &Rollout) -> Result<Id, Re
         requested_by: owner.to_string(),
         expires_at: it.until_at.min(txn.now + patience),
         rollout: Some(Box::new(scope)),
+        teams: it.teams.clone(),
         ..Approval::default()
     };
     decide::open(txn, Subject::Rollout, it.id, new);

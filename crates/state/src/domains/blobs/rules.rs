@@ -146,11 +146,21 @@ fn has_usable_reference(r: &dyn Read, who: &Principal, digest: Digest, mut limit
     }
     let has_own = BLOB_CHARGES.has(r, (digest, who.operator.as_str()));
     let mut is_found = false;
+    let own = crate::teams::restriction_of(r, &who.operator, Digest::ZERO).teams;
+    let may_see = |label: &str| {
+        let of_bundle = |own: &crate::teams::Teams| {
+            let teams = crate::bundles::teams(r.whole(), label.split('@').next()?)?;
+            Some(own.covers(Some(&teams)))
+        };
+        own.as_ref().and_then(of_bundle).unwrap_or(true)
+    };
     visit_references(r, digest, &mut |it| {
-        is_found =
-            matches!(it.holder, Holder::Bundle(_)) || (it.owner == who.operator && it.is_owned_by(r, who));
+        is_found = match &it.holder {
+            Holder::Bundle(label) => may_see(label),
+            _ => it.owner == who.operator && it.is_owned_by(r, who),
+        };
         limit -= 1;
-        if is_found || !has_own || limit == 0 {
+        if is_found || !(has_own || matches!(it.holder, Holder::Bundle(_))) || limit == 0 {
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())

@@ -13,9 +13,9 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::shares::{self, Pool, Pooled};
-use crate::tables::{BUNDLE_OWNERS, BUNDLES, Text};
+use crate::tables::{BUNDLE_OWNERS, BUNDLE_TEAMS, BUNDLES, Text};
 use crate::txn::Txn;
-use crate::{Feature, check, limits, rollouts};
+use crate::{Feature, check, limits, rollouts, teams};
 
 impl Pooled for Bundle {
     fn takes(&self) -> impl Iterator<Item = (Pool, &str, u64)> {
@@ -121,6 +121,15 @@ fn check_token(r: &dyn Read, actor: &Actor, name: &str, versions: &[Bundle]) -> 
 pub fn check_push(r: &dyn Read, actor: &Actor, command: &Push) -> Result<String, Reject> {
     let new = &command.content;
     check_content(new)?;
+    let r = r.whole();
+    teams::admit(r, actor, &command.clone().into())?;
+    teams::check_known(r, command.teams.as_ref())?;
+    if new.name == AGENT && command.teams.is_some() {
+        return Err(check::invalid(
+            "the teams",
+            &"every machine needs the agent's bundle",
+        ));
+    }
     let pusher = check_owner(r, actor, &new.name)?;
     if !command.owner.is_empty() {
         if new.name == AGENT {
@@ -161,6 +170,12 @@ fn push(txn: &mut Txn<'_>, command: &Push) -> Result<(), Reject> {
         }
     }
     let before = owner(txn, &new.name);
+    let of_pusher = || teams::limit_of(txn, txn.actor).filter(|_| before.is_none());
+    let teams = command.teams.clone().or_else(of_pusher);
+    if let Some(teams) = teams.filter(|it| Some(it) != super::teams(txn, &new.name).as_ref()) {
+        txn.put(&BUNDLE_TEAMS, new.name.as_str(), &teams);
+        txn.emit("bundle.teams_changed", &new.name, []);
+    }
     let first = if new.name == AGENT { String::new() } else { pusher };
     let after = match command.owner.as_str() {
         "" => before.clone().unwrap_or(first.clone()),
@@ -267,6 +282,9 @@ fn remove(txn: &mut Txn<'_>, Remove { name, version }: &Remove) -> Result<(), Re
     blobs::release(txn, &Holder::Bundle(label));
     if BUNDLES.suffixes(txn, Text(name), 1).is_empty() {
         txn.delete(&BUNDLE_OWNERS, name.as_str());
+        if BUNDLE_TEAMS.has(txn, name.as_str()) {
+            txn.delete(&BUNDLE_TEAMS, name.as_str());
+        }
     }
     Ok(())
 }

@@ -50,11 +50,12 @@ fn content(r: &dyn Read, spec: &Spec) -> Result<Content, Reject> {
     found.ok_or_else(|| Reject::new(Code::NoSuchBundle, [&check::quoted(&spec.label())]))
 }
 
-/// The current versions of the secrets that the bundle's services use.
+/// The current versions of the secrets that the bundle's services use. A deployment of teams gets only theirs.
 #[must_use]
-pub fn pins(r: &dyn Read, content: &Content) -> Vec<Pinned> {
+pub fn pins(r: &dyn Read, spec: &Spec, content: &Content) -> Vec<Pinned> {
     let pin = |it: vault::Secret| {
-        let scope = it.live()?.binding.service.clone()?;
+        let scope = it.live()?.binding.service.clone();
+        let scope = scope.filter(|scope| spec.teams.as_ref().is_none_or(|it| it.has(&scope.team)))?;
         content.secrets.contains(&scope.credential).then_some(Pinned {
             name: it.name,
             serial: it.serial,
@@ -98,7 +99,10 @@ impl Deployment {
         found.is_some_and(|(old, content)| {
             // A version may have gained a signature, which a machine with another list of keys needs.
             let has_head = rollouts::input(r, self.latest_rollout) == Some(content.install_input().into());
-            old.spec == *spec && old.secrets == pins(r, &content) && has_head && self.active(r).is_some()
+            old.spec == *spec
+                && old.secrets == pins(r, spec, &content)
+                && has_head
+                && self.active(r).is_some()
         })
     }
 }
@@ -109,8 +113,15 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<(), Reject> {
     let it = deployment(txn, name).unwrap_or_else(|| Deployment {
         name: name.clone(),
         bundle: spec.bundle.clone(),
+        teams: spec.teams.clone(),
         ..Deployment::default()
     });
+    if it.teams != spec.teams {
+        let teams = it
+            .teams
+            .map_or("the whole fleet".to_owned(), |it| format!("the teams {it}"));
+        return Err(Reject::new(Code::TeamsFixed, [name, &teams]));
+    }
     if it.bundle != spec.bundle {
         return Err(Reject::new(Code::DeploymentOfOtherBundle, [name, &it.bundle]));
     }
@@ -160,7 +171,7 @@ fn revise(
     let new = Revision {
         number,
         spec: spec.clone(),
-        secrets: pins(txn, &content),
+        secrets: pins(txn, spec, &content),
         rollout_id: txn.new_id(&format!("deployment {name} {number}")),
         author,
         created_at: txn.now,
@@ -215,6 +226,7 @@ impl Spec {
             input: content.install_input().into(),
             selection: Selection {
                 selector: self.selector.clone(),
+                teams: self.teams.clone(),
                 ..Selection::default()
             },
             follows: true,
@@ -255,7 +267,7 @@ pub(crate) fn on_secret_changed(txn: &mut Txn<'_>, bundle: &str, secret: &str) -
         let Some((rollout, old)) = it.active(txn).zip(revision(txn, &it.name, it.latest)) else {
             continue;
         };
-        if old.secrets == pins(txn, &content(txn, &old.spec)?) {
+        if old.secrets == pins(txn, &old.spec, &content(txn, &old.spec)?) {
             continue;
         }
         let reason = format!("{} changed the secret {secret}", caller(txn)?);

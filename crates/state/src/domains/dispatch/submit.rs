@@ -36,6 +36,7 @@ pub(super) fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Rejec
         payload_size: command.payload.len() as u32,
         priority: command.priority,
         supersedes: command.supersedes.clone(),
+        team: crate::teams::of_device(txn, device_id),
         ..draft(txn, &node, &command.capability, command.max_attempts)
     };
     if command.deliver_within_ms != 0 {

@@ -201,6 +201,7 @@ pub(super) fn purge(txn: &mut Txn<'_>, command: &PurgeDevice) -> Result<Reply, R
     }
     txn.delete(&tables::BANS_DUE, (old.expires_at, id));
     txn.delete(&tables::BANS, id);
+    crate::teams::forget_device(txn, id);
     nodes::count_ban(txn, false);
     txn.emit(
         "identity.device_purged",

@@ -58,7 +58,8 @@ impl Class {
             ("stream", _) => Class::Stream,
             ("secret", "used") => Class::SecretUse,
             ("grant", "created" | "activated" | "used" | "expired") => Class::Grant,
-            ("lease", "revoked") | ("node", "cordoned" | "uncordoned" | "labelled") => Class::Audit,
+            ("lease", "revoked")
+            | ("node", "cordoned" | "uncordoned" | "labelled" | "joined_team" | "left_team") => Class::Audit,
             ("dispatch" | "lease" | "node" | "run", _)
             | ("egress", "proxy_attested")
             | ("journal", "trimmed")

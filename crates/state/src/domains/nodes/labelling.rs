@@ -66,7 +66,7 @@ pub(super) fn label(txn: &mut Txn<'_>, command: &Label) -> Result<Reply, Reject>
     }
     let mut gained = command.set.clone();
     gained.retain(|name, value| before.get(name) != Some(value));
-    crate::vault::check_labelling(txn, &gained)?;
+    crate::vault::check_labelling(txn, &gained, &crate::teams::of_device(txn, id))?;
     device.labels.retain(|name, _| !command.remove.contains(name));
     device.labels.extend(command.set.clone());
     if device.labels.len() > limits::LABELS {

@@ -166,7 +166,7 @@ fn admit(txn: &mut Txn<'_>, found: &Request, certificate: &NewCertificate) -> Re
     if let Some(before) = &before {
         // The new machine gains whatever the access policy grants to this id or name, so check it like a rename.
         crate::policy::check_rename(txn)?;
-        crate::vault::check_labelling(txn, &before.labels)?;
+        crate::vault::check_labelling(txn, &before.labels, &crate::teams::of_device(txn, device_id))?;
         // Pairing a known device again means that its key was lost or stolen.
         identity::revoke_all(txn, CertificateKind::Node, &subject);
         nodes::close_session(txn, device_id, "paired again");

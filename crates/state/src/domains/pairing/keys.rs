@@ -122,6 +122,9 @@ pub struct EnrolmentKey {
     /// When a machine last used the key; 0 if none has.
     #[prost(uint64, tag = "20")]
     pub last_used_at: u64,
+    /// The team of each admitted device; empty for none.
+    #[prost(string, tag = "21")]
+    pub team: String,
 }
 
 impl EnrolmentKey {
@@ -175,6 +178,9 @@ pub struct CreateKey {
     /// See [`EnrolmentKey::ephemeral_ms`].
     #[prost(uint64, tag = "8")]
     pub ephemeral_ms: u64,
+    /// See [`EnrolmentKey::team`]. An admin may name a new team. Needs feature level 6.
+    #[prost(string, tag = "9")]
+    pub team: String,
 }
 
 /// Changes a key's lifetime or number of uses, and resumes it after a restore. Actor: its owner or an admin. Reply:
@@ -276,7 +282,8 @@ pub fn approves(r: &dyn Read, key: &EnrolmentKey) -> bool {
 /// Whether an access policy or a secret would trust labels of this key that no admin has chosen.
 fn labels_need_admin(r: &dyn Read, key: &EnrolmentKey) -> bool {
     let is_admin = || access::operator(r, &key.owner).is_some_and(|owner| owner.role() == Role::Admin);
-    let are_trusted = || policy::head(r).in_force || crate::vault::guarded(r, &key.labels).is_some();
+    let are_trusted =
+        || policy::head(r).in_force || crate::vault::guarded(r, &key.labels, &key.team).is_some();
     let is_by_admin = || key.by_admin && is_admin();
     !key.labels.is_empty() && are_trusted() && !is_by_admin()
 }

@@ -24,6 +24,9 @@ pub struct Selection {
     /// The rollout is cancelled if it selects more nodes than this at first; 0 sets no such limit.
     #[prost(uint32, tag = "4")]
     pub max_targets: u32,
+    /// The teams that the rollout belongs to. It reaches only their nodes. Needs feature level 6.
+    #[prost(message, optional, tag = "5")]
+    pub teams: Option<crate::teams::Teams>,
 }
 
 /// Starts a rollout that acts as the caller. Actor: operator. Reply: `Done`.

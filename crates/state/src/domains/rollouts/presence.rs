@@ -10,7 +10,7 @@ use crate::identity::{self, DeviceStatus};
 use crate::ids::Id;
 use crate::read::Read;
 use crate::txn::Txn;
-use crate::{Feature, backup, cluster, nodes, tables};
+use crate::{Feature, backup, cluster, nodes, tables, teams};
 
 /// Whether a device has no session.
 pub(super) fn is_offline(r: &dyn Read, device_id: Id) -> bool {
@@ -130,6 +130,35 @@ pub(crate) fn on_untrusted(txn: &mut Txn<'_>, device_id: Id, reason: &str) {
         }
         store::put_target(txn, it, Some(before), &target);
     });
+}
+
+/// Takes a device out of the rollouts of a team that it has left. Returns the id and name of each that could still
+/// have changed it.
+pub(crate) fn on_team_changed(txn: &mut Txn<'_>, device_id: Id, reason: &str) -> Vec<(Id, String)> {
+    let mut left = Vec::new();
+    for id in store::totals(txn).open {
+        let found = store::target(txn, id, device_id).zip(store::rollout(txn, id));
+        let Some((before, mut it)) = found.filter(|it| !teams::reaches(txn, it.1.teams.as_ref(), device_id))
+        else {
+            continue;
+        };
+        let is_kept = it.standing.is_some() && it.state() < State::Stopping;
+        left.extend((is_kept || before.state() <= TargetState::Running).then(|| (id, it.name.clone())));
+        if before.state() == TargetState::Running {
+            jobs::cancel(txn, &mut it, &before, reason);
+        } else {
+            let now = txn.now;
+            store::change(txn, &mut it, &before, |target| {
+                if target.state() == TargetState::Pending {
+                    target.end(TargetState::Skipped, reasons::UNSELECTED, now);
+                }
+                target.silent_at = 0;
+                target.release_place();
+            });
+        }
+        save(txn, it);
+    }
+    left
 }
 
 impl Rollout {

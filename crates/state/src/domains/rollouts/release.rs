@@ -11,7 +11,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
-use crate::{Feature, check, cluster, files, tables};
+use crate::{Feature, check, cluster, files, tables, teams};
 
 /// Whether a connected node can take a rollout's job, apart from the access policy and the rollout's own limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +72,7 @@ pub(super) fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Rej
         let verdict = Verdict {
             candidate: Candidate {
                 allowed,
+                is_unselected: candidate.is_unselected || !teams::reaches(txn, it.teams.as_ref(), device_id),
                 ..*candidate
             },
             readiness: readiness(txn, &it, &node, review.brings_check),

@@ -18,7 +18,7 @@ use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{Feature, check, cluster, files, shares};
+use crate::{Feature, check, cluster, files, shares, teams};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -101,6 +101,7 @@ pub(super) fn start(
     let (id, nodes) = (command.rollout_id, &command.selection.nodes);
     check::id("the rollout id", id)?;
     command.validate()?;
+    teams::check_known(txn, command.selection.teams.as_ref())?;
     require(!tables::ROLLOUTS.has(txn, id), format_args!("its id is in use"))?;
     let mut totals = store::totals(txn);
     totals.started += 1;
@@ -125,6 +126,7 @@ pub(super) fn start(
         input_size: command.input.len() as u32,
         schedule: command.schedule.clone(),
         files: command.files.clone(),
+        teams: command.selection.teams.clone(),
         ..Rollout::default()
     };
     adapt(&mut it);
@@ -153,6 +155,7 @@ pub(super) fn start(
     ];
     txn.emit("rollout.started", id, detail);
     for device_id in nodes {
+        teams::check_device(txn, it.teams.as_ref(), *device_id)?;
         match identity::device(txn, *device_id) {
             None => return Err(Reject::new(Code::NoSuchDevice, [device_id])),
             Some(device) if device.status() == DeviceStatus::Revoked => {
@@ -217,6 +220,7 @@ fn check_room(others: &[Rollout], operator: &str) -> Result<(), Reject> {
 /// Adds a pending target. Returns false if the node is a target already, or is not trusted.
 fn add_target(txn: &mut Txn<'_>, it: &mut Rollout, device_id: Id) -> bool {
     let device = identity::device(txn, device_id).filter(|it| it.status() != DeviceStatus::Revoked);
+    let device = device.filter(|_| teams::reaches(txn, it.teams.as_ref(), device_id));
     let Some(device) = device.filter(|_| !tables::TARGETS.has(txn, (it.id, device_id))) else {
         return false;
     };

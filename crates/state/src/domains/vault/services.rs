@@ -10,12 +10,13 @@ use std::fmt;
 use super::rules::check_name;
 use super::{Action, Command, Secret, secret};
 use crate::access::Role;
+use crate::ids::Id;
 use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::tables::{SECRETS_OF_TOOLS, Text};
 use crate::txn::Txn;
-use crate::{Feature, check, identity, limits};
+use crate::{Feature, check, identity, limits, nodes, teams};
 
 type Labels = BTreeMap<String, String>;
 
@@ -31,6 +32,9 @@ pub struct ServiceScope {
     /// The operator labels that a node must all have. There is at least one, because operators can enrol machines.
     #[prost(btree_map = "string, string", tag = "3")]
     pub labels: BTreeMap<String, String>,
+    /// The team that a node must be in. If empty, no deployment of a team gets the secret.
+    #[prost(string, tag = "4")]
+    pub team: String,
 }
 
 // A tool's name has no slash, so these keys can share the index of tools.
@@ -44,7 +48,36 @@ fn label_key(name: &str, value: &str) -> String {
     format!("label/{name}={value}")
 }
 
+/// What decides which secrets a machine may get.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Recipient {
+    /// Its operator labels.
+    pub labels: Labels,
+    team: String,
+}
+
+impl Recipient {
+    /// Reads the labels and the team of a device.
+    #[must_use]
+    pub fn of(r: &dyn Read, device_id: Id) -> Recipient {
+        Recipient {
+            labels: nodes::operator_labels(r, device_id),
+            team: teams::of_device(r, device_id),
+        }
+    }
+}
+
 impl ServiceScope {
+    /// Whether the secret is for this machine.
+    #[must_use]
+    pub fn reaches(&self, machine: &Recipient) -> bool {
+        self.is_for_team(&machine.team) && has_all(&machine.labels, &self.labels)
+    }
+
+    fn is_for_team(&self, team: &str) -> bool {
+        self.team.is_empty() || self.team == team
+    }
+
     pub(super) fn keys(&self) -> Vec<String> {
         let labels = self.labels.iter().map(|(name, value)| label_key(name, value));
         labels
@@ -63,6 +96,9 @@ impl ServiceScope {
         }
         if !self.labels.is_empty() {
             scope.labels.clone_from(&self.labels);
+        }
+        if !self.team.is_empty() {
+            scope.team.clone_from(&self.team);
         }
         scope
     }
@@ -87,7 +123,11 @@ impl fmt::Display for ServiceScope {
             self.credential,
             self.bundle,
             labels.join(",")
-        )
+        )?;
+        match self.team.as_str() {
+            "" => Ok(()),
+            team => write!(f, " in the team {team}"),
+        }
     }
 }
 
@@ -109,27 +149,49 @@ pub fn secrets_of_bundle(r: &dyn Read, bundle: &str) -> Vec<Secret> {
     names.filter_map(|name| secret(r, &name)).collect()
 }
 
-/// The secret with this name and serial, if its present scope allows it to the bundle on a node with these labels.
+/// The secret with this name and serial, if its present scope allows it to the bundle on this machine.
 #[must_use]
-pub fn may_hold(r: &dyn Read, (name, serial): (&str, u64), bundle: &str, labels: &Labels) -> Option<Secret> {
-    let allows = |it: &ServiceScope| it.bundle == bundle && has_all(labels, &it.labels);
+pub fn may_hold(
+    r: &dyn Read,
+    (name, serial): (&str, u64),
+    bundle: &str,
+    machine: &Recipient,
+) -> Option<Secret> {
+    let allows = |it: &ServiceScope| it.bundle == bundle && it.reaches(machine);
     secret(r, name).filter(|it| it.serial == serial && it.service().is_some_and(allows))
 }
 
-/// One of these labels that a secret is bound to, as `NAME=VALUE`, and that secret's name.
+/// The name of a secret with this key in the index that could reach a machine of this team.
+fn first_for(r: &dyn Read, key: &str, team: &str) -> Option<String> {
+    let is_for_team =
+        |name: &String| secret(r, name).is_some_and(|it| it.service().is_some_and(|it| it.is_for_team(team)));
+    names(r, key, limits::SECRETS).find(is_for_team)
+}
+
+/// One of these labels that a secret for a machine of this team is bound to, as `NAME=VALUE`, and that secret's name.
 #[must_use]
-pub fn guarded(r: &dyn Read, labels: &Labels) -> Option<(String, String)> {
+pub fn guarded(r: &dyn Read, labels: &Labels, team: &str) -> Option<(String, String)> {
     labels.iter().find_map(|(name, value)| {
-        let secret = names(r, &label_key(name, value), 1).next()?;
+        let secret = first_for(r.whole(), &label_key(name, value), team)?;
         Some((format!("{name}={value}"), secret))
     })
 }
 
+/// A secret's name for a refusal, unless the actor's teams do not have that secret.
+fn shown(txn: &Txn<'_>, name: String) -> String {
+    let team = secret(txn, &name).and_then(|it| Some(it.service()?.team.clone()));
+    let is_shown = teams::limit_of(txn, txn.actor).is_none_or(|own| own.has(&team.unwrap_or_default()));
+    if is_shown { name } else { "(not shown)".to_owned() }
+}
+
 /// Refuses an actor who is no admin, if a machine would get a label of a secret.
-pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels) -> Result<(), Reject> {
+pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels, team: &str) -> Result<(), Reject> {
     let is_admin = || Principal::of(txn, txn.actor).is_some_and(|it| it.role() == Role::Admin);
-    match guarded(txn, labels) {
-        Some((label, secret)) if !is_admin() => Err(Reject::new(Code::LabelGuardsSecret, [&label, &secret])),
+    match guarded(txn, labels, team) {
+        Some((label, secret)) if !is_admin() => Err(Reject::new(
+            Code::LabelGuardsSecret,
+            [&label, &shown(txn, secret)],
+        )),
         _ => Ok(()),
     }
 }
@@ -138,16 +200,20 @@ pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels) -> Result<(), Reje
 pub(crate) fn check_renaming(txn: &Txn<'_>) -> Result<(), Reject> {
     let is_admin = || Principal::of(txn, txn.actor).is_some_and(|it| it.role() == Role::Admin);
     match names(txn, ANY_KEY, 1).next() {
-        Some(secret) if !is_admin() => Err(Reject::new(Code::NameGuardsSecret, [&secret])),
+        Some(secret) if !is_admin() => Err(Reject::new(Code::NameGuardsSecret, [&shown(txn, secret)])),
         _ => Ok(()),
     }
 }
 
-/// Refuses a secret unless one label tells its machines from those of each other secret for the same credential.
+/// Refuses a secret unless its team or a label tells its machines from those of each other secret for the same credential.
 pub(super) fn check_distinct(r: &dyn Read, new: &Secret) -> Result<(), Reject> {
     let Some(own) = new.service() else { return Ok(()) };
+    teams::check_known(r, teams::Teams::of([&own.team]).as_ref())?;
     let differs = |(name, value): (&String, &String)| own.labels.get(name).is_some_and(|it| it != value);
-    let overlaps = |it: &ServiceScope| it.credential == own.credential && !it.labels.iter().any(differs);
+    let overlaps = |it: &ServiceScope| {
+        let shares_team = it.is_for_team(&own.team) || own.team.is_empty();
+        it.credential == own.credential && shares_team && !it.labels.iter().any(differs)
+    };
     let mut others = secrets_of_bundle(r, &own.bundle).into_iter();
     match others.find(|it| it.service().is_some_and(overlaps)) {
         Some(other) => Err(Reject::new(

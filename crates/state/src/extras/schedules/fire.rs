@@ -265,6 +265,11 @@ fn begin(
             ));
         }
         job.supersedes.clone_from(&firing.supersedes);
+        crate::teams::check_device(
+            txn,
+            crate::teams::limit_of(txn, txn.actor).as_ref(),
+            job.device_id,
+        )?;
     }
     if let Some(approval_id) = it.approval_id {
         approvals::grant_for_schedule(txn, approval_id, new_id(txn, it, "grant"), id, &it.owner)?;

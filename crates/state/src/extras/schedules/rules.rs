@@ -164,6 +164,12 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     txn.emit("schedule.set", name, detail);
     rights::record(txn, Kind::Schedule, name);
     leave_spec(txn, &mut it, &spec, command);
+    let teams = super::teams::of_spec(txn, &spec);
+    if teams != it.teams {
+        // Another team must not read what the schedule did before.
+        it.history.retain(|occurrence| occurrence.outcome.is_empty());
+    }
+    it.teams = teams;
     (it.spec, it.owner, it.token) = (spec, who.operator, token);
     (it.revision, it.set_at, it.failures) = (txn.index, txn.now, 0);
     ask_again(txn, &mut it, command.wall_ms)?;

@@ -10,7 +10,7 @@ use crate::read::{Read, Visit};
 /// A table of `V`.
 #[derive(Debug)]
 pub struct Table<V> {
-    pub(super) tag: u8,
+    pub(crate) tag: u8,
     name: &'static str,
     value: PhantomData<fn() -> V>,
 }

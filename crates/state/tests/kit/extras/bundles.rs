@@ -54,6 +54,7 @@ pub fn push(label: &str, signers: &str) -> Push {
     Push {
         content,
         owner: String::new(),
+        teams: None,
     }
 }
 

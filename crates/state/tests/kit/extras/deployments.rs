@@ -98,6 +98,7 @@ pub fn secret(world: &World, name: &str, labels: &str) -> SetSecret {
         bundle: "shop".to_owned(),
         credential: "password".to_owned(),
         labels: map(labels),
+        team: String::new(),
     };
     SetSecret {
         name: name.to_owned(),

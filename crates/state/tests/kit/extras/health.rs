@@ -68,6 +68,7 @@ fn samples(all: &mut Samples) {
             reason,
             at: 1,
             until: 2,
+            teams: None,
         },
     );
     add(

@@ -57,6 +57,7 @@ pub fn create(world: &mut World, name: &str) -> CreateKey {
         labels: BTreeMap::from([("site".to_owned(), "brno".to_owned())]),
         approve: true,
         ephemeral_ms: 0,
+        team: String::new(),
     }
 }
 

@@ -441,6 +441,7 @@ fn samples(all: &mut Samples) {
             nodes: vec![id(2)],
             is_named: true,
             max_targets: 4,
+            teams: None,
         },
         follows: true,
         pace: sample_pace(),

@@ -441,6 +441,7 @@ fn people_command(world: &mut World, step: &Step) -> (Actor, Command) {
                     name,
                     role,
                     certificate,
+                    restriction: None,
                 }
                 .into(),
             )

@@ -14,6 +14,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             name: operator,
             role,
             certificate: args.certificate(),
+            restriction: None,
         }
         .into(),
         "access.remove_operator" => access::RemoveOperator {

@@ -37,6 +37,7 @@ pub(crate) fn device_info(view: &dyn Read, record: Device) -> wire::DeviceInfo {
     let certificates = identity::certificates_of(view, CertificateKind::Node, &record.id.to_string());
     wire::DeviceInfo {
         id: record.id.to_string(),
+        team: palyra_state::teams::of_device(view, record.id),
         status: record.status().as_str().to_owned(),
         name: record.name,
         paired_at_ms: record.paired_at,

@@ -12,14 +12,15 @@ use palyra_state::nodes::{self, NodeStatus};
 use palyra_state::pairing::{
     self as records, CreateKey, EnrolmentKey, ExtendKey, KeyStatus, RevokeKey, SweepKeys,
 };
+use palyra_state::teams::Teams;
 use palyra_state::{Code, Command, Id, Read, Reject, identity};
 use zeroize::Zeroizing;
 
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
-use crate::base::labels;
 use crate::base::limits::ENFORCE_WAIT;
 use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::{labels, teams};
 use crate::control::Control;
 use crate::control::background::PAUSE_MIN;
 use crate::domains::identity::revocation::ALL_REVOKED;
@@ -41,12 +42,17 @@ impl Control {
     ) -> Result<wire::CreateKeyResponse, Error> {
         let (command, text) = self.prepare_key(&request)?;
         let (key_id, request_id) = (command.key_id, self.request_id(&request.request_id)?);
+        let new_teams = self.new_teams(Teams::of([&command.team]).as_ref()).await?;
         let write = Some(self.write(request_id, caller.actor(), command).await?.info);
         let Some(created) = self.created_key(key_id, &text).await else {
             let what = format!("enrolment key {}", request.name);
             return Err(Refusal::ShownOnce { what }.into());
         };
-        Ok(wire::CreateKeyResponse { write, ..created })
+        Ok(wire::CreateKeyResponse {
+            write,
+            new_teams,
+            ..created
+        })
     }
 
     /// Generates an enrolment key. Returns the command that stores it, and the key's text.
@@ -68,7 +74,12 @@ impl Control {
             .kek()?
             .seal(Purpose::EnrolmentKey, file.id.as_bytes(), &server.to_bytes(), rng)
             .map_err(|error| internal(&error))?;
+        let team = match (teams::name_of(&request.team), self.teams().map(Teams::names)) {
+            (named, Some([only])) if named.is_empty() => only.clone(),
+            (named, _) => named,
+        };
         let command = CreateKey {
+            team,
             key_id,
             name: request.name.to_ascii_lowercase(),
             sealed: sealed.into(),
@@ -93,6 +104,7 @@ impl Control {
             text: text.to_owned(),
             key: Some(key),
             write: None,
+            new_teams: Vec::new(),
             install,
             install_warning,
         })
@@ -335,6 +347,7 @@ fn key_info(view: &dyn Read, key: EnrolmentKey, now: u64) -> wire::KeyInfo {
         pending: key.pending,
         devices: key.devices,
         labels: key.labels,
+        team: key.team,
         approve: key.approve,
         ephemeral_ms: key.ephemeral_ms,
         created_at_ms: key.created_at,

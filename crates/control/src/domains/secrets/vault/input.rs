@@ -68,6 +68,7 @@ pub(super) fn binding(request: &SetSecretRequest) -> Result<SecretScope, Error> 
         Ok::<_, Error>(ServiceScope {
             bundle: it.bundle.trim().to_ascii_lowercase(),
             credential: it.credential.trim().to_owned(),
+            team: crate::base::teams::name_of(&it.team),
             labels: crate::base::labels::trimmed("labels", &it.labels)?,
         })
     };

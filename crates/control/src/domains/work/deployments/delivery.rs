@@ -45,16 +45,16 @@ pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<I
     if secrets.is_empty() {
         return Vec::new();
     }
-    let (mut labels, mut sources) = (BTreeSet::new(), BTreeSet::new());
+    let (mut machines, mut sources) = (BTreeSet::new(), BTreeSet::new());
     for id in devices() {
-        labels.insert(nodes::operator_labels(view, id));
+        machines.insert(vault::Recipient::of(view, id));
         sources.extend(held(view, id).into_iter().map(|(_, source)| source));
     }
     let reported = BTreeSet::from_iter(sources.iter().filter_map(|it| secret_of(it)));
     secrets.retain(|it| {
         let mut scopes = it.versions.iter().filter_map(|it| it.binding.service.as_ref());
         reported.contains(&(it.name.as_str(), it.serial))
-            || scopes.any(|scope| labels.iter().any(|own| vault::has_all(own, &scope.labels)))
+            || scopes.any(|scope| machines.iter().any(|it| scope.reaches(it)))
     });
     secrets.into_iter().map(|it| it.name).collect()
 }
@@ -112,10 +112,10 @@ impl Control {
         if held.is_empty() || entry.epoch() == 0 {
             return;
         }
-        let labels = nodes::operator_labels(view, entry.device_id);
+        let machine = vault::Recipient::of(view, entry.device_id);
         held.retain(|(bundle, source)| {
             secret_of(source)
-                .and_then(|it| vault::may_hold(view, it, bundle, &labels))
+                .and_then(|it| vault::may_hold(view, it, bundle, &machine))
                 .is_none()
         });
         // Deliberate bug for the fault harness: a node keeps a secret that it no longer matches.

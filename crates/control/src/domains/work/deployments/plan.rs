@@ -56,7 +56,7 @@ impl Wanted {
             .content;
         Wanted {
             rules: Rules::decode(&content.settings),
-            matcher: Matcher::new(&spec.selector),
+            matcher: Matcher::new(&spec.selector, spec.teams.as_ref()),
             content,
             revision,
         }
@@ -68,10 +68,10 @@ impl Wanted {
     pub(super) fn config(&self, view: &dyn Read, id: Id) -> Result<(Config, Vec<&Pinned>), String> {
         let (spec, mut pins) = (&self.revision.spec, Vec::new());
         let needs_labels = !spec.overrides.is_empty() || !self.content.secrets.is_empty();
-        let labels = needs_labels.then(|| nodes::operator_labels(view, id));
-        let labels = labels.unwrap_or_default();
+        let machine = needs_labels.then(|| vault::Recipient::of(view, id));
+        let machine = machine.unwrap_or_default();
         let mut config = Config {
-            settings: spec.settings_of(id, &labels),
+            settings: spec.settings_of(id, &machine.labels),
             ..Config::default()
         };
         if let Some(name) = self.rules.missing(&config.settings) {
@@ -83,14 +83,15 @@ impl Wanted {
             // The present scope must allow it too, so that an admin's change takes effect at once.
             let is_own = |it: &&Pinned| {
                 it.scope.credential == *credential
-                    && vault::has_all(&labels, &it.scope.labels)
-                    && vault::may_hold(view, (&it.name, it.serial), &spec.bundle, &labels).is_some()
+                    && it.scope.reaches(&machine)
+                    && vault::may_hold(view, (&it.name, it.serial), &spec.bundle, &machine).is_some()
             };
             let pin = self.revision.secrets.iter().find(is_own).ok_or_else(|| {
                 format!(
                     "no secret for the credential {credential} matches the operator labels; an admin runs `palyra \
-                     secret set NAME --bundle {} --credential {credential} --label NAME=VALUE`",
-                    spec.bundle
+                     secret set NAME --bundle {} --credential {credential} --label NAME=VALUE{}`",
+                    spec.bundle,
+                    spec.teams.as_ref().map_or("", |_| " --team TEAM")
                 )
             })?;
             let (name, version) = (&pin.name, pin.version);
@@ -181,12 +182,19 @@ impl Plan {
             .into_iter()
             .find(|it| it.is_complete() && it.id != latest.1.id);
         let load = |it: Rollout| Some((Wanted::new(view, deployments::revision_of(view, &it)?), it));
-        let others = deployments::all(view).into_iter();
+        // A deployment that the caller may not see is a rival too.
+        let (whole, others) = (view.whole(), deployments::all(view.whole()).into_iter());
         let rivals = others.filter(|other| other.bundle == it.bundle && other.name != it.name);
         let claims = |other: Deployment| {
-            let begun = other.rollouts(view).into_iter().filter(|it| it.has_begun);
-            let begun = begun.map(|it| (Matcher::new(&rollouts::selection(view, it.id).selector), it));
-            (other.name, Matcher::new(&other.selector), begun.collect())
+            let begun = other.rollouts(whole).into_iter().filter(|it| it.has_begun);
+            let begun = begun.map(|it| (Matcher::of(&rollouts::selection(whole, it.id)), it));
+            let name =
+                deployments::deployment(view, &other.name).map_or("(not shown)".to_owned(), |it| it.name);
+            (
+                name,
+                Matcher::new(&other.selector, other.teams.as_ref()),
+                begun.collect(),
+            )
         };
         Plan {
             earlier: earlier.and_then(load),
@@ -215,7 +223,7 @@ impl Plan {
                 ..Revision::default()
             },
         );
-        wanted.revision.secrets = deployments::pins(view, &wanted.content);
+        wanted.revision.secrets = deployments::pins(view, &set.spec, &wanted.content);
         let rollout = preview::rollout_of(&set.spec.start(&wanted.content), author, 0);
         Plan::with(view, it, (wanted, rollout))
     }

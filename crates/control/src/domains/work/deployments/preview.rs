@@ -95,7 +95,10 @@ pub(crate) fn claim(view: &dyn Read, bundle: &str, selection: &Selection) -> Opt
     let mut all = deployments::all(view).into_iter();
     all.find_map(|it| {
         let is_active = it.bundle == bundle && it.paused.is_empty() && !it.rollouts(view).is_empty();
-        let (matcher, name) = (is_active.then(|| Matcher::new(&it.selector))?, &it.name);
+        let (matcher, name) = (
+            is_active.then(|| Matcher::new(&it.selector, it.teams.as_ref()))?,
+            &it.name,
+        );
         let (_, node): (Id, _) = selected(view, selection).find(|(id, _)| matcher.matches(view, *id))?;
         Some((
             format!("the deployment {name} keeps {bundle} on {node}, and would undo this"),
@@ -112,8 +115,7 @@ pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
         return Vec::new();
     };
     let (all, mut names) = (Selection::default(), Names::default());
-    let matching = selected(view, &all)
-        .filter(|(id, _)| vault::has_all(&nodes::operator_labels(view, *id), &scope.labels));
+    let matching = selected(view, &all).filter(|(id, _)| scope.reaches(&vault::Recipient::of(view, *id)));
     matching.for_each(|(_, name)| names.add(name));
     let mut notes = match names.count {
         0 => vec![
@@ -137,7 +139,7 @@ pub(crate) fn reach(view: &dyn Read, secret: &str) -> Vec<String> {
     }
     for it in deployments::all(view)
         .into_iter()
-        .filter(|it| it.bundle == scope.bundle)
+        .filter(|it| it.bundle == scope.bundle && it.teams.as_ref().is_none_or(|it| it.has(&scope.team)))
     {
         let (name, number) = (&it.name, it.latest);
         let latest = deployments::revision(view, name, number).unwrap_or_default();

@@ -71,7 +71,10 @@ pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Se
             format!("add --set {name}=VALUE"),
         ));
     }
+    let is_named = asked.rollout.as_ref().is_some_and(|it| !it.teams.is_empty());
+    let stored = palyra_state::deployments::deployment(view, &name_of(&asked.name)).filter(|_| !is_named);
     let spec = Spec {
+        teams: stored.map_or(start.selection.teams, |it| it.teams),
         bundle: content.name,
         version: content.version,
         selector: start.selection.selector,

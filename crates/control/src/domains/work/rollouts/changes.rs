@@ -220,6 +220,13 @@ impl<'a> Change<'a> {
 /// Returns the rollouts that a single job supersedes, and warnings about the open rollouts that have yet to change
 /// the same thing on its node.
 pub(crate) fn order_job(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
+    let (supersedes, warnings) = order_in(view, job);
+    // The order also holds for the rollouts that the caller may not see.
+    let whole = view.teams().map(|_| order_in(view.whole(), job).0);
+    (whole.unwrap_or(supersedes), warnings)
+}
+
+fn order_in(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
     let change = Change {
         capability: &job.capability,
         input: job.payload.clone(),

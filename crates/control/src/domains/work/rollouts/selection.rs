@@ -3,28 +3,34 @@
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::labels::Selector;
 use palyra_state::rollouts::{Selection, limits};
+use palyra_state::teams::{self, Teams};
 use palyra_state::{Feature, Id, Read, cluster, nodes, tables};
 
 use crate::base::error::Error;
 
-/// Decides whether nodes match a rollout's selector.
-pub(crate) struct Matcher(Option<Selector>);
+/// Decides whether nodes match a selector, and are in the teams of its record.
+pub(crate) struct Matcher(Option<Selector>, Option<Teams>);
 
 impl Matcher {
     /// A matcher for this selector. An empty one matches every node, and one that cannot be parsed matches none.
-    pub(crate) fn new(selector: &str) -> Matcher {
-        Matcher(Selector::stored(selector))
+    pub(crate) fn new(selector: &str, teams: Option<&Teams>) -> Matcher {
+        Matcher(Selector::stored(selector), teams.cloned())
+    }
+
+    pub(crate) fn of(selection: &Selection) -> Matcher {
+        Matcher::new(&selection.selector, selection.teams.as_ref())
     }
 
     /// Whether the node matches. A revoked device may match too.
     pub(crate) fn matches(&self, view: &dyn Read, device_id: Id) -> bool {
-        self.0.as_ref().is_some_and(|selector| {
-            selector.is_all() || {
-                let labels = nodes::labels(view, device_id);
-                let label = |key: &str| labels.get(key).map(String::as_str);
-                selector.matches_node(label, || nodes::facts(view, device_id))
-            }
-        })
+        teams::reaches(view, self.1.as_ref(), device_id)
+            && self.0.as_ref().is_some_and(|selector| {
+                selector.is_all() || {
+                    let labels = nodes::labels(view, device_id);
+                    let label = |key: &str| labels.get(key).map(String::as_str);
+                    selector.matches_node(label, || nodes::facts(view, device_id))
+                }
+            })
     }
 }
 
@@ -58,7 +64,12 @@ pub(crate) fn selector_warnings(view: &dyn Read, selector: &str) -> Vec<String> 
         .into_iter()
         .flatten();
     let doubt = compared.find_map(|id| selector.doubt(&nodes::selectable(view, id)));
-    let mut idle = Vec::from_iter(selector.exclusions().into_iter().map(|it| Matcher(Some(it))));
+    let mut idle = Vec::from_iter(
+        selector
+            .exclusions()
+            .into_iter()
+            .map(|it| Matcher(Some(it), None)),
+    );
     for id in fleet(view, None) {
         if idle.is_empty() {
             break;
@@ -95,7 +106,7 @@ pub(crate) fn selected<'a>(
     view: &'a dyn Read,
     selection: &'a Selection,
 ) -> impl Iterator<Item = (Id, String)> {
-    let matcher = Matcher::new(&selection.selector);
+    let matcher = Matcher::of(selection);
     let scanned = selection.nodes.is_empty().then(|| fleet(view, None));
     let matching = scanned
         .into_iter()

@@ -9,7 +9,7 @@ use palyra_state::{Code, Read, Reject, duration, facts};
 
 use super::text::{self, trim};
 use crate::base::error::Error;
-use crate::base::{files, json, selector};
+use crate::base::{files, json, selector, teams};
 
 /// Builds the command for a spec, with defaults filled in and node names resolved. The caller sets the id and the name.
 ///
@@ -64,6 +64,7 @@ pub(crate) fn spec_of(start: &rollouts::Start) -> RolloutSpec {
         timeout_ms: pace.timeout_ms,
         silence_ms: pace.silence_ms,
         files: files::refs(&start.files),
+        teams: teams::names(selection.teams.as_ref()),
     }
 }
 
@@ -120,10 +121,16 @@ fn selection_of(view: &dyn Read, spec: &RolloutSpec) -> Result<Selection, Error>
     if !typed.is_empty() {
         super::selection::check(view, typed, "try it: palyra node ls -l SELECTOR")?;
     }
-    let nodes = spec.nodes.iter().map(|node| selector::node(view, trim(node)));
+    let teams = teams::of_record(view, &spec.teams)?;
+    let find = |node: &String| {
+        let id = selector::node(view, trim(node))?;
+        palyra_state::teams::check_device(view, teams.as_ref(), id)?;
+        Ok::<_, Error>(id)
+    };
     Ok(Selection {
         selector: typed.to_owned(),
-        nodes: Vec::from_iter(nodes.collect::<Result<BTreeSet<_>, _>>()?),
+        nodes: Vec::from_iter(spec.nodes.iter().map(find).collect::<Result<BTreeSet<_>, _>>()?),
+        teams,
         ..Selection::default()
     })
 }

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use palyra_console::{Calls, Failure, Params, Settings, Visit};
+use palyra_control::calls::Access;
 use palyra_control::{Caller, Error, Refusal, TokenSecret};
 use palyra_state::Id;
 use palyra_state::access::{Role, TokenKind};
+use palyra_state::teams::{Restriction, Teams};
 use prost_reflect::DynamicMessage;
 
 use crate::handlers::api::auth::Principal;
@@ -23,6 +25,8 @@ pub(super) struct Visitor {
     /// The session's secret. It is needed to create hand-over tickets, which move the session to another replica.
     pub(super) cookie: String,
     settings: Settings,
+    /// The restriction when the request began. It only hides what the calls would refuse.
+    restriction: Restriction,
     /// The number of calls made for this request.
     pub(super) calls: AtomicU32,
 }
@@ -33,7 +37,11 @@ impl Visitor {
         let principal = api
             .authenticate(parts, TokenSecret::parse(TokenKind::Session, cookie))
             .await?;
+        let caller = api.control.admit_operator_local(&principal.identity).ok();
         Ok(Visitor {
+            restriction: caller
+                .map(|it| api.control.restriction_of(&it))
+                .unwrap_or_default(),
             api: Arc::clone(api),
             principal,
             cookie: cookie.to_owned(),
@@ -45,16 +53,22 @@ impl Visitor {
     /// Builds the context for a page. The role only hides or disables buttons; each call is authorised separately.
     pub(super) fn visit(&self) -> Visit<'_> {
         let (control, identity) = (&self.api.control, &self.principal.identity);
-        let role = match control.admit_operator_local(identity) {
-            Ok(Caller::Operator { role, .. }) => role,
-            _ => Role::Viewer,
+        let (role, standing) = match control.admit_local_call(identity, Access::view(Role::Viewer)) {
+            Ok((own, Caller::Operator { role, .. })) => (role, own.standing()),
+            _ => (Role::Viewer, control.within(Some(Teams::default())).standing()),
         };
-        let standing = control.standing();
         Visit {
             calls: self,
             root: &self.api.console.root,
             operator: identity.id.id().to_owned(),
             role,
+            teams: self
+                .restriction
+                .teams
+                .iter()
+                .flat_map(Teams::names)
+                .cloned()
+                .collect(),
             settings: self.settings.clone(),
             replica: standing.name,
             replica_names: standing.names,
@@ -120,13 +134,17 @@ impl Calls for Visitor {
     }
 
     fn role_for(&self, call: &str) -> Role {
-        row(call).map_or(Role::Admin, |(_, role)| role)
+        row(call).map_or(Role::Admin, |(_, access)| access.role)
+    }
+
+    fn is_open(&self, call: &str) -> bool {
+        row(call).is_none_or(|(_, access)| access.check("", &self.restriction).is_ok())
     }
 }
 
-/// Returns the gRPC path and required role of the call `Service/Method`.
-fn row(name: &str) -> Option<(&'static str, Role)> {
-    palyra_control::calls::ALL
+/// Returns the gRPC path of the call `Service/Method`, and who may make it.
+fn row(name: &str) -> Option<(&'static str, Access)> {
+    palyra_control::calls::ACCESS
         .iter()
         .copied()
         .find(|(path, _)| path.rsplit('.').next() == Some(name))

@@ -155,6 +155,9 @@ fn open_request(txn: &mut Txn<'_>, key: &EnrolmentKey, command: &Enrol) -> Resul
     if !key.labels.is_empty() {
         terms.push_str(&format!(" with labels {}", labels_text(key)));
     }
+    if !key.team.is_empty() {
+        terms.push_str(&format!("; team {}", key.team));
+    }
     if key.ephemeral_ms != 0 {
         terms.push_str(&format!("; removed after {} offline", duration(key.ephemeral_ms)));
     }
@@ -217,6 +220,7 @@ fn admit(
     };
     txn.put(&tables::DEVICES, id, &device);
     txn.mark(&tables::KEY_DEVICES, (key.id, id));
+    crate::teams::put_device(txn, id, &key.team);
     if key.ephemeral_ms != 0 {
         txn.mark(&tables::EPHEMERAL_DUE, (txn.now + key.ephemeral_ms, id));
     }
@@ -255,4 +259,20 @@ pub(crate) fn leave_key(txn: &mut Txn<'_>, device: &Device) {
     if key(txn, id).is_none_or(|key| key.devices == 0) {
         txn.delete(&tables::KEYS_REVOKING, id);
     }
+}
+
+/// Takes a device off the key of a team that it has left, because that team could revoke it with the key.
+pub(crate) fn on_team_changed(txn: &mut Txn<'_>, mut device: Device, team: &str) {
+    let of_key = device
+        .enrolment_key
+        .and_then(|id| key(txn, id))
+        .unwrap_or_default();
+    if of_key.team.is_empty() || of_key.team == team {
+        return;
+    }
+    if tables::KEY_DEVICES.has(txn, (of_key.id, device.id)) {
+        leave_key(txn, &device);
+    }
+    device.enrolment_key = None;
+    txn.put(&tables::DEVICES, device.id, &device);
 }

@@ -15,6 +15,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};
+use crate::teams::{self, Teams};
 use crate::txn::Txn;
 use crate::{approvals, check, identity, limits, ownership, tables};
 
@@ -42,7 +43,9 @@ pub(crate) fn create(txn: &mut Txn<'_>, command: &CreateKey) -> Result<Reply, Re
     if command.approve && approvals::policy(txn).four_eyes {
         return Err(Reject::new(Code::KeyNeedsSecondPerson, []));
     }
+    teams::introduce(txn, Teams::of([&command.team]).as_ref())?;
     let new = EnrolmentKey {
+        team: command.team.clone(),
         id,
         name: name.clone(),
         sealed: command.sealed.clone(),
@@ -97,7 +100,7 @@ pub(super) fn check_labels_allowed(txn: &Txn<'_>, key: &EnrolmentKey) -> Result<
     if !key.labels.is_empty() && policy::head(txn).in_force && !is_admin(txn) {
         return Err(Reject::new(Code::KeyLabelsNeedAdmin, [&key.name]));
     }
-    crate::vault::check_labelling(txn, &key.labels)
+    crate::vault::check_labelling(txn, &key.labels, &key.team)
 }
 
 fn check_uses(uses: u32, least: u32) -> Result<(), Reject> {

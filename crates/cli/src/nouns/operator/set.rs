@@ -1,0 +1,64 @@
+//! `palyra operator set`: changes an operator's teams, or limits them to work.
+
+use clap::{ArgGroup, Args};
+use palyra_client::Client;
+use palyra_proto::access::v1::SetOperatorRequest;
+
+use crate::shared::failure::Result;
+use crate::shared::global::Global;
+use crate::shared::output::note;
+use crate::shared::{stopped, teams};
+
+/// The options of `palyra operator set`. What they leave out stays as it is.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true).args(
+    ["teams", "work_only", "all_teams", "no_work_only"]
+))]
+pub(crate) struct Set {
+    /// The operator's name
+    name: String,
+    #[command(flatten)]
+    restriction: teams::Restriction,
+    /// End the limit to teams
+    #[arg(long, conflicts_with = "teams")]
+    all_teams: bool,
+    /// End the limit to work
+    #[arg(long, conflicts_with = "work_only")]
+    no_work_only: bool,
+    /// The reason, recorded in the journal
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+}
+
+impl Set {
+    pub(super) async fn run(self, global: &Global, client: &Client) -> Result {
+        teams::require(client, true).await?;
+        let work_only = self.restriction.work_only;
+        let request = SetOperatorRequest {
+            request_id: global.request_id(),
+            name: self.name,
+            teams: self.restriction.teams,
+            all_teams: self.all_teams,
+            work_only: (work_only || self.no_work_only).then_some(work_only),
+            reason: self.reason,
+        };
+        let answer = client.set_operator(request).await?;
+        let it = answer.operator.unwrap_or_default();
+        teams::note_new(&answer.new_teams);
+        match teams::cell(&it.teams, it.work_only).as_str() {
+            "" => note(&format!("{} has no limit now", it.name)),
+            limits => note(&format!("{} is now limited to: {limits}", it.name)),
+        }
+        if it.company.is_some() {
+            note("warning: at their next sign-in, their company groups set the limits again");
+        }
+        let fact = ("operator", it.name.as_str());
+        stopped::print(
+            global.out(),
+            fact,
+            answer.write,
+            &answer.stopped,
+            answer.stopped_count,
+        )
+    }
+}

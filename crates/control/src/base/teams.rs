@@ -1,0 +1,53 @@
+//! Reads the teams and restrictions in requests, and writes those in responses.
+
+use palyra_state::Read;
+use palyra_state::teams::{self, Restriction, Teams};
+
+use crate::base::error::Error;
+
+/// A team's name in its usual spelling.
+pub(crate) fn name_of(typed: &str) -> String {
+    typed
+        .trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}')
+        .to_lowercase()
+}
+
+/// Parses a list of teams, whose entries may be lists with commas. An entry without a name is refused, because an
+/// empty variable in a script must not end a limit.
+pub(crate) fn parse(typed: &[String]) -> Result<Option<Teams>, Error> {
+    let names = Vec::from_iter(typed.iter().flat_map(|it| it.split(',')).map(name_of));
+    if names.iter().any(String::is_empty) {
+        return Err(Error::invalid(
+            "teams",
+            "a name is empty",
+            "list the teams with `palyra team ls`",
+        ));
+    }
+    let teams = Teams::of(names);
+    teams.as_ref().map_or(Ok(()), Teams::check)?;
+    Ok(teams)
+}
+
+/// The teams of a new record: those that are named, which must exist for the caller, or else the caller's.
+pub(crate) fn of_record(view: &dyn Read, typed: &[String]) -> Result<Option<Teams>, Error> {
+    let named = parse(typed)?;
+    teams::check_known(view, named.as_ref())?;
+    Ok(named.or_else(|| view.teams().cloned()))
+}
+
+pub(crate) fn restriction(teams: &[String], work_only: bool) -> Result<Option<Restriction>, Error> {
+    let teams = parse(teams)?;
+    Ok(Restriction { teams, work_only }.if_any())
+}
+
+pub(crate) fn names(teams: Option<&Teams>) -> Vec<String> {
+    teams.map(|it| it.names().to_vec()).unwrap_or_default()
+}
+
+/// The teams of a restriction, and whether it allows only work.
+pub(crate) fn parts(it: Option<&Restriction>) -> (Vec<String>, bool) {
+    (
+        names(it.and_then(|it| it.teams.as_ref())),
+        it.is_some_and(|it| it.work_only),
+    )
+}

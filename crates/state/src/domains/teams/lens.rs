@@ -1,0 +1,289 @@
+//! [`Lens`]: the state as a caller with teams reads it. The handlers of such a caller read nothing else, so what they
+//! cannot find is in no list, count or message.
+//!
+//! A table without a [`Rule`] is empty. So is the journal, whose readers ask [`super::may_see_row`].
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::records::{self, Stamped, stamp};
+use super::{Teams, devices, of_device};
+use crate::approvals::{self, ApprovalState};
+use crate::ids::Id;
+use crate::nodes::{self, NodeStatus};
+use crate::read::{Read, Visit};
+use crate::{dispatch, tables as t};
+
+/// Which rows of a table are shown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rule {
+    /// All rows. They say nothing about a team, or are reached only through a record that is shown.
+    All,
+    /// The key is the id of a device.
+    Device,
+    /// The key starts, or ends, with the id of a device.
+    DeviceFirst,
+    DeviceLast,
+    /// The key ends with the id of a job.
+    Job,
+    /// The key starts with the id of a rollout.
+    Rollout,
+    /// The key ends with the id of an approval.
+    Approval,
+    /// The key starts with the name of a bundle, deployment or team.
+    Bundle,
+    Deployment,
+    Team,
+    /// The value has its teams in a [`Stamped`].
+    Stamped,
+    /// This function finds the teams from the value.
+    Value(u8),
+    /// The only row has counters, which are computed for the teams.
+    Totals,
+}
+
+#[rustfmt::skip]
+const RULES: &[(Rule, &[u8])] = &[
+    (Rule::All, &[
+        t::META.tag, t::CLUSTER.tag, t::REPLICAS.tag, t::OPERATORS.tag, t::TOKENS.tag, t::TOKENS_OF.tag,
+        t::CERTIFICATES.tag, t::CERTIFICATES_OF.tag, t::CERTIFICATE_POLICY.tag, t::CA.tag, t::ROOTS.tag,
+        t::AUTHORITIES.tag, t::KEKS.tag, t::APPROVAL_POLICY.tag, t::POLICY_HEAD.tag, t::POLICY_VERSIONS.tag,
+        t::LIMITS.tag, t::SHARES.tag, t::ORIGINS.tag, t::RESTORATION.tag, t::SCHEMAS.tag, t::BLOBS.tag,
+        t::BLOB_REFERENCES.tag, t::BLOBS_HELD.tag, t::BLOB_CHARGES.tag, t::BLOB_TOTALS.tag, t::ROLLOUT_TOTALS.tag,
+        t::SECRETS_OF_TOOLS.tag,
+    ]),
+    (Rule::Device, &[
+        t::DEVICES.tag, t::BANS.tag, t::NODES.tag, t::FACTS.tag, t::NODES_UNHEALTHY.tag, t::NODES_DEGRADED.tag,
+        t::QUEUE_LENGTHS.tag, t::SCHEMA_SETS.tag, t::DEVICE_TEAMS.tag,
+    ]),
+    (Rule::DeviceFirst, &[t::LOADS.tag]),
+    (Rule::DeviceLast, &[t::DEVICES_BY_NAME.tag, t::NODES_BY_STATUS.tag, t::KEY_DEVICES.tag]),
+    (Rule::Job, &[
+        t::DISPATCHES.tag, t::PAYLOADS.tag, t::RESULTS.tag, t::LOG_TAILS.tag, t::QUEUES.tag, t::DISPATCHES_OF.tag,
+        t::DISPATCHES_BY_STATE.tag,
+    ]),
+    (Rule::Rollout, &[
+        t::ROLLOUTS.tag, t::ROLLOUT_SELECTIONS.tag, t::ROLLOUT_INPUTS.tag, t::ROLLOUT_OUTPUTS.tag, t::TARGETS.tag,
+        t::TARGETS_QUEUED.tag, t::TARGETS_BLOCKED.tag, t::TARGETS_SILENT.tag, t::TARGET_GROUPS.tag,
+        t::TARGET_FILES.tag,
+    ]),
+    (Rule::Approval, &[t::APPROVALS.tag, t::APPROVALS_BY_STATE.tag, t::APPROVALS_STANDING.tag]),
+    (Rule::Bundle, &[t::BUNDLES.tag, t::BUNDLE_OWNERS.tag, t::BUNDLE_TEAMS.tag]),
+    (Rule::Deployment, &[t::DEPLOYMENTS.tag, t::REVISIONS.tag]),
+    (Rule::Team, &[t::TEAMS.tag, t::TEAM_DEVICES.tag]),
+    (Rule::Stamped, &[t::SCHEDULES.tag, t::SILENCES.tag]),
+    (Rule::Totals, &[t::NODE_TOTALS.tag, t::DISPATCH_TOTALS.tag, t::APPROVAL_TOTALS.tag, t::SCHEDULE_TOTALS.tag]),
+];
+
+/// Finds a row's teams from its key, without the tag, and its value.
+type OfValue = fn(&dyn Read, &[u8], &[u8]) -> Option<Teams>;
+
+const BY_VALUE: [(u8, OfValue); 7] = [
+    (t::ROLLOUT_NAMES.tag, |r, _, it| {
+        stamp(r, &t::ROLLOUTS, t::ROLLOUT_NAMES.decode(it))
+    }),
+    (t::ENROLMENT_KEYS.tag, |_, _, it| {
+        Teams::of([t::ENROLMENT_KEYS.decode(it).team])
+    }),
+    (t::PAIRINGS.tag, |r, _, it| {
+        records::of_request(r, &t::PAIRINGS.decode(it))
+    }),
+    (t::PAIRINGS_PENDING.tag, |r, _, it| {
+        records::request(r, t::PAIRINGS_PENDING.decode(it).pairing_id)
+    }),
+    (t::CONNECTIONS.tag, |_, _, it| {
+        Teams::of([t::CONNECTIONS.decode(it).team])
+    }),
+    (t::SECRETS.tag, |_, _, it| {
+        Teams::of([&t::SECRETS.decode(it).service()?.team])
+    }),
+    (t::JOB_FILES.tag, |r, key, it| {
+        match t::JOB_FILES.decode(it).rollout_id {
+            Some(id) => stamp(r, &t::ROLLOUTS, id),
+            None => records::job(r, Id::from_slice(key)?),
+        }
+    }),
+];
+
+fn rule_of(key: &[u8]) -> Option<Rule> {
+    let tag = key.first()?;
+    let listed = RULES.iter().find(|(_, tags)| tags.contains(tag)).map(|it| it.0);
+    listed.or_else(|| {
+        (0..)
+            .zip(BY_VALUE)
+            .find(|it| it.1.0 == *tag)
+            .map(|it| Rule::Value(it.0))
+    })
+}
+
+/// Counts these devices and their nodes.
+#[must_use]
+pub fn node_totals(r: &dyn Read, ids: impl IntoIterator<Item = Id>) -> nodes::Totals {
+    let mut sums = nodes::Totals::default();
+    for id in ids {
+        let status = nodes::node(r, id).map(|it| it.status());
+        let is_removed = status.is_none() && !t::DEVICES.has(r, id);
+        sums.nodes += u64::from(status.is_some());
+        sums.online += u64::from(status == Some(NodeStatus::Online));
+        sums.suspect += u64::from(status == Some(NodeStatus::Suspect));
+        sums.gone += u64::from(status == Some(NodeStatus::Gone));
+        sums.devices += u64::from(!is_removed);
+        sums.bans += u64::from(is_removed);
+    }
+    sums
+}
+
+/// Shows only the records of some teams. It caches their devices, so the state must not change beneath it.
+pub struct Lens<R> {
+    whole: R,
+    teams: Teams,
+    members: OnceLock<BTreeSet<Id>>,
+}
+
+impl<R: Read> Lens<R> {
+    /// Limits a view of the whole state to these teams.
+    pub fn new(whole: R, teams: Teams) -> Lens<R> {
+        Lens {
+            whole,
+            teams,
+            members: OnceLock::new(),
+        }
+    }
+
+    /// The ids of the teams' devices.
+    pub fn members(&self) -> &BTreeSet<Id> {
+        let all = || {
+            self.teams
+                .names()
+                .iter()
+                .flat_map(|team| devices(&self.whole, team))
+        };
+        self.members.get_or_init(|| all().collect())
+    }
+
+    fn has_device(&self, id: Id) -> bool {
+        match self.members.get() {
+            Some(members) => members.contains(&id),
+            None => self.teams.has(&of_device(&self.whole, id)),
+        }
+    }
+
+    fn shows(&self, rule: Rule, key: &[u8], value: &[u8]) -> bool {
+        let (r, key): (&dyn Read, _) = (&self.whole, &key[1..]);
+        let first = || Some(Id::from_bytes(*key.first_chunk()?));
+        let last = || Some(Id::from_bytes(*key.last_chunk()?));
+        let name = || String::from_utf8_lossy(key.split(|byte| *byte == 0).next().unwrap_or_default());
+        let teams = match rule {
+            Rule::All | Rule::Totals => return true,
+            Rule::Device | Rule::DeviceFirst => return first().is_some_and(|id| self.has_device(id)),
+            Rule::DeviceLast => return last().is_some_and(|id| self.has_device(id)),
+            Rule::Team => return self.teams.has(&name()),
+            // Deliberate bug for the fault harness: every team sees the results of all jobs.
+            Rule::Job if palyra_fault::planted("teams-jobs-shown") => return true,
+            Rule::Job => last().and_then(|id| records::job(r, id)),
+            Rule::Rollout => first().and_then(|id| stamp(r, &t::ROLLOUTS, id)),
+            Rule::Approval => last().and_then(|id| stamp(r, &t::APPROVALS, id)),
+            Rule::Bundle => t::BUNDLE_TEAMS
+                .get(r, &*name())
+                .or_else(|| Some(self.teams.clone())),
+            Rule::Deployment => stamp(r, &t::DEPLOYMENTS, &*name()),
+            Rule::Stamped => Stamped::decode(value).ok().and_then(|it| it.teams),
+            Rule::Value(at) => BY_VALUE[usize::from(at)].1(r, key, value),
+        };
+        self.teams.covers(teams.as_ref())
+    }
+
+    fn totals(&self, tag: u8) -> Vec<u8> {
+        let count =
+            |index: &t::Table<t::Present>, state: u32| index.ids(self, state, None, usize::MAX).len() as u64;
+        if tag == t::NODE_TOTALS.tag {
+            node_totals(&self.whole, self.members().iter().copied()).encode_to_vec()
+        } else if tag == t::DISPATCH_TOTALS.tag {
+            let open = dispatch::State::ALL.into_iter().filter(|it| !it.is_terminal());
+            let open = open.map(|it| count(&t::DISPATCHES_BY_STATE, it as u32)).sum();
+            (dispatch::Totals {
+                open,
+                ..Default::default()
+            })
+            .encode_to_vec()
+        } else if tag == t::APPROVAL_TOTALS.tag {
+            let pending = count(&t::APPROVALS_BY_STATE, ApprovalState::Pending as u32);
+            (approvals::Totals {
+                pending,
+                ..Default::default()
+            })
+            .encode_to_vec()
+        } else {
+            let mut sums = t::SCHEDULE_TOTALS.decode(&[]);
+            sums.schedules = t::SCHEDULES.suffixes(self, (), usize::MAX).len() as u64;
+            sums.encode_to_vec()
+        }
+    }
+
+    fn walk(&self, from: &[u8], to: &[u8], is_reverse: bool, visit: &mut Visit<'_>) {
+        let Some(rule) = rule_of(from).filter(|it| *it != Rule::Totals) else {
+            return;
+        };
+        if rule == Rule::Device {
+            return self.walk_devices(from, to, is_reverse, visit);
+        } else if rule == Rule::DeviceLast {
+            self.members();
+        }
+        let mut shown = |key: &[u8], value: &[u8]| match key[0] == from[0] && self.shows(rule, key, value) {
+            true => visit(key, value),
+            false => ControlFlow::Continue(()),
+        };
+        match is_reverse {
+            true => self.whole.scan_rev(from, to, &mut shown),
+            false => self.whole.scan(from, to, &mut shown),
+        }
+    }
+
+    /// Reads the row of each of the teams' devices, so that a small team in a large fleet is cheap.
+    fn walk_devices(&self, from: &[u8], to: &[u8], is_reverse: bool, visit: &mut Visit<'_>) {
+        let bound = |key: &[u8], rest: u8| {
+            let mut bytes = [rest; size_of::<Id>()];
+            let given = key[1..].iter().filter(|_| key[0] == from[0]);
+            bytes.iter_mut().zip(given).for_each(|(own, byte)| *own = *byte);
+            Id::from_bytes(bytes)
+        };
+        let (first, last) = (bound(from, 0), bound(to, u8::MAX));
+        let mut ids = self.members().range(first..=last.max(first));
+        let read = |id: &Id| {
+            let key = [&from[..1], &id.to_bytes()].concat();
+            let value = (from..to).contains(&key.as_slice()).then(|| self.whole.get(&key));
+            value
+                .flatten()
+                .map_or(ControlFlow::Continue(()), |value| visit(&key, &value))
+        };
+        let _ = match is_reverse {
+            true => ids.rev().try_for_each(read),
+            false => ids.try_for_each(read),
+        };
+    }
+}
+
+impl<R: Read> Read for Lens<R> {
+    fn get(&self, key: &[u8]) -> Option<Bytes> {
+        match rule_of(key)? {
+            Rule::Totals => Some(self.totals(key[0]).into()),
+            rule => self.whole.get(key).filter(|value| self.shows(rule, key, value)),
+        }
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        self.walk(from, to, false, visit);
+    }
+
+    fn scan_rev(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
+        self.walk(from, to, true, visit);
+    }
+
+    fn behind_lens(&self) -> Option<(&dyn Read, &Teams)> {
+        Some((&self.whole, &self.teams))
+    }
+}

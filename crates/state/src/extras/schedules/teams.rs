@@ -1,0 +1,73 @@
+//! Schedules of callers who are limited to teams. Such a schedule starts a job or a rollout within those teams.
+
+use super::{Action, Schedule, Spec, Target, schedule};
+use crate::check;
+use crate::ids::Id;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::tables::SCHEDULES;
+use crate::teams::records::{self, Stamped};
+use crate::teams::{self, Teams, absent_or};
+use crate::txn::Txn;
+
+fn device_of(spec: &Spec) -> Option<Id> {
+    match &spec.target {
+        Some(Target::Job(job)) => Some(job.device_id),
+        _ => None,
+    }
+}
+
+/// The teams of a schedule that the actor sets. Without a limit, a schedule of a job belongs to the cluster.
+pub(super) fn of_spec(txn: &Txn<'_>, spec: &Spec) -> Option<Teams> {
+    match &spec.rollout {
+        Some(start) => start.selection.teams.clone(),
+        None => teams::limit_of(txn, txn.actor).and(records::device(txn, device_of(spec)?)),
+    }
+}
+
+/// The teams that somebody needs to start the schedule's work: its own, and the present one of its device.
+pub(crate) fn teams_needed(r: &dyn Read, it: Schedule) -> Option<Teams> {
+    let (own, device) = (it.teams?, device_of(&it.spec));
+    let of_device = device.map_or(Some(own.clone()), |id| records::device(r, id))?;
+    Teams::of([own.names(), of_device.names()].concat())
+}
+
+/// The names of the teams' schedules that start a job on this device.
+pub(crate) fn of_teams_on(r: &dyn Read, device_id: Id) -> Vec<String> {
+    let mut found = Vec::new();
+    SCHEDULES.visit(r, (), None, &mut |_, value| {
+        if SCHEDULES.parts::<Stamped>().decode(value).teams.is_some() {
+            let it = SCHEDULES.decode(value);
+            found.extend((device_of(&it.spec) == Some(device_id)).then_some(it.name));
+        }
+        std::ops::ControlFlow::Continue(())
+    });
+    found
+}
+
+/// Checks a command of a caller with the teams `own`; `None` if it is not for such callers.
+pub(crate) fn judge(r: &dyn Read, own: &Teams, action: &Action) -> Option<Result<(), Reject>> {
+    let stamp = |name: &str| records::stamp(r, &SCHEDULES, name);
+    let known = |name: &str| absent_or(own, stamp(name), Code::NoSuchSchedule, &check::quoted(name));
+    let may_start = |name: &str| {
+        known(name)?;
+        let device = schedule(r, name).and_then(|it| device_of(&it.spec));
+        device.map_or(Ok(()), |id| teams::check_device(r, Some(own), id))
+    };
+    Some(match action {
+        Action::Set(it) if SCHEDULES.has(r, it.name.as_str()) && known(&it.name).is_err() => {
+            Err(Reject::new(Code::NameOutsideTeams, [&it.name]))
+        }
+        Action::Set(it) if it.spec.task.is_some() => return None,
+        Action::Set(it) => match (&it.spec.target, &it.spec.rollout) {
+            (None, Some(start)) => teams::check_record(own, start.selection.teams.as_ref(), "a rollout"),
+            _ => teams::check_device(r, Some(own), device_of(&it.spec)?),
+        },
+        Action::Pause(it) => known(&it.name),
+        Action::Remove(it) => known(&it.name),
+        Action::Resume(it) => may_start(&it.name),
+        Action::Trigger(it) => may_start(&it.name),
+        Action::Backfill(it) => may_start(&it.name),
+        Action::Fire(_) => return None,
+    })
+}
