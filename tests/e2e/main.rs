@@ -65,6 +65,7 @@ mod selections;
 mod settings;
 mod streams;
 mod tasks;
+mod teams;
 mod transfers;
 mod unattended;
 mod unclean;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use palyra_tests::lab::{Lab, wait_for};
 
 /// Starts a server that responds to each line with the same line, and to an HTTP request with `up 1`.
-fn server() -> u16 {
+pub(crate) fn server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let serve = |socket: TcpStream| {
@@ -55,7 +55,7 @@ fn add(lab: &Lab, name: &str, role: &str) {
 }
 
 /// Starts a command that listens, and returns its address.
-fn listen(lab: &mut Lab, name: &str, line: &str) -> String {
+pub(crate) fn listen(lab: &mut Lab, name: &str, line: &str) -> String {
     lab.spawn(name, line);
     wait_for("the local port", || lab.output_of(name).contains("Ctrl-C"));
     lab.output_of(name)
@@ -66,19 +66,19 @@ fn listen(lab: &mut Lab, name: &str, line: &str) -> String {
 }
 
 #[track_caller]
-fn open(address: &str) -> TcpStream {
+pub(crate) fn open(address: &str) -> TcpStream {
     let socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     assert!(works(&socket));
     socket
 }
 
-fn works(mut socket: &TcpStream) -> bool {
+pub(crate) fn works(mut socket: &TcpStream) -> bool {
     socket.write_all(b"a\n").is_ok() && socket.read_exact(&mut [0; 2]).is_ok()
 }
 
 #[track_caller]
-fn await_cut(mut socket: &TcpStream) {
+pub(crate) fn await_cut(mut socket: &TcpStream) {
     assert_eq!(
         socket.read(&mut [0]).unwrap_err().kind(),
         std::io::ErrorKind::ConnectionReset

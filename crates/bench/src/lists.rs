@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use palyra_client::Client;
 use palyra_proto::common::v1::{Page, Query};
 use palyra_proto::node::v1::{ListNodesRequest, RenameDeviceRequest};
-use palyra_testkit::Settings;
+use palyra_testkit::{Cluster, Settings, process, replica};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -23,6 +23,10 @@ use crate::usage::Usage;
 const FIRST_PAGE_MS: f64 = 50.0;
 /// Maximum growth of a replica's memory during the second half of the searches, in MiB.
 const GROWTH_MIB: u64 = 8;
+/// The number of nodes in the team.
+const TEAM: u32 = 100;
+/// Maximum latency of a team's list, relative to an admin's list of the same nodes.
+const OF_ADMIN: f64 = 1.5;
 
 /// The test queries, each as text, selector, states and sort key. All request counts, so they scan every node.
 const QUERIES: [[&str; 4]; 5] = [
@@ -111,8 +115,47 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         end <= halfway + GROWTH_MIB,
         format!("{halfway} to {end} MiB"),
     );
+    let limited = add_team(&grown.cluster, replica).await?;
+    compare_team([&client, &limited], args.rounds, &mut report).await?;
     grown.end(keep).await?;
     Ok(report)
+}
+
+/// Puts some nodes into a team and labels them. Returns a client of the replica `id` that is limited to the team.
+async fn add_team(cluster: &Cluster, id: u64) -> Result<Client> {
+    let palyra = async |line: &str| process::run(cluster.palyra().args(line.split_whitespace())).await;
+    let nodes = palyra(&format!("node ls --limit {TEAM} -o name")).await?;
+    palyra(&format!("team assign north {nodes}")).await?;
+    palyra("node label --team north region=north --yes").await?;
+    // The directory may be that of an earlier run.
+    let name = format!("north-{}", palyra_client::wall_ms());
+    let file = cluster.dir().join(&name);
+    palyra(&format!(
+        "operator add {name} --role viewer --team north --out {}",
+        file.display()
+    ))
+    .await?;
+    replica::client(
+        &palyra_client::context::read_credential(&file)?,
+        [cluster.node_address(id)].into_iter(),
+    )
+}
+
+/// Lists the team's nodes in turn as an admin with a selector, and as an operator of the team.
+async fn compare_team(clients: [&Client; 2], rounds: u32, report: &mut Report) -> Result<()> {
+    let mut sides = [("region=north", Spread::new()), ("", Spread::new())];
+    for _ in 0..rounds {
+        for (client, (selector, spread)) in clients.into_iter().zip(&mut sides) {
+            let (took, matches) = first_page(client, ["", selector, "", "name"], TEAM).await?;
+            ensure!(matches == u64::from(TEAM), "the list has {matches} nodes");
+            spread.record(took);
+        }
+    }
+    let [admin, team] = sides.map(|(_, spread)| spread.quantile_ms(0.5).unwrap_or(f64::NAN));
+    let text = format!("a team's list takes at most {OF_ADMIN} times as long as an admin's with a selector");
+    let measured = format!("{:.2}: {team:.1} ms and {admin:.1} ms", team / admin);
+    report.promise(&text, team / admin <= OF_ADMIN, measured);
+    Ok(())
 }
 
 /// Returns the latency of a query's first page, and the number of matching nodes.

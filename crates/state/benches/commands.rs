@@ -229,6 +229,8 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::deployments_resume("deployments.resume")]
 #[bench::deployments_retry("deployments.retry")]
 #[bench::deployments_remove("deployments.remove")]
+#[bench::teams_assign("teams.assign")]
+#[bench::teams_restrict("teams.restrict")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

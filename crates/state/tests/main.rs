@@ -48,6 +48,7 @@ mod schemas;
 mod scripts;
 mod shares;
 mod tasks;
+mod teams;
 mod vault;
 mod workers;
 

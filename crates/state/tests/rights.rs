@@ -74,7 +74,7 @@ fn resume(world: &mut World, by: Actor, kind: Kind) -> String {
 }
 
 /// Creates one record of this kind as `who`, and returns its id.
-fn make(world: &mut World, who: &str, kind: Kind) -> String {
+pub(crate) fn make(world: &mut World, who: &str, kind: Kind) -> String {
     let by = actor(world, who);
     let script = match kind {
         Kind::JoinToken => "ME cluster.mint_join_token token=it name=r4",
@@ -133,7 +133,7 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
 }
 
 /// Whether the record that [`make`] created can still start work. It checks the record itself, not the rights table.
-fn is_live(world: &mut World, kind: Kind) -> bool {
+pub(crate) fn is_live(world: &mut World, kind: Kind) -> bool {
     let (id, grant) = (world.id("it"), world.id("grant"));
     let (state, now) = (&world.state, world.at);
     let grant_status = |id| approvals::grant_status(state, &approvals::grant(state, id).unwrap(), now);
@@ -166,7 +166,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
     }
 }
 
-fn listed(applied: &Applied) -> Vec<(Kind, String)> {
+pub(crate) fn listed(applied: &Applied) -> Vec<(Kind, String)> {
     match &applied.reply {
         Ok(Reply::Stopped(stopped)) => (stopped.records.iter())
             .map(|one| (one.kind(), one.id.clone()))
@@ -261,7 +261,7 @@ const LOSSES: [[&str; 4]; 14] = [
 ];
 
 /// Plays the lines of a script, and returns the result of the last one.
-fn play(world: &mut World, script: &str) -> Option<Applied> {
+pub(crate) fn play(world: &mut World, script: &str) -> Option<Applied> {
     let step = |line: &str| match line.trim().strip_prefix('+') {
         Some(time) => {
             world.advance(crate::script::duration(time));

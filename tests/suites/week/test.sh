@@ -6,7 +6,7 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
 parts=${*:-disks services patches root_jobs root_bundles applications deployments upgrade signers conversion
-    package released_agent logins tools scrapes access cuts}
+    package released_agent logins tools scrapes access contractor cuts}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR
@@ -19,6 +19,7 @@ source=$PWD
 . tests/suites/week/deployments.sh
 . tests/suites/week/installations.sh
 . tests/suites/week/ports.sh
+. tests/suites/week/teams.sh
 
 lab() { "$source/cluster/lab" "$@"; }
 on() { lab shell "$1" bash -euc "$2"; } # on MACHINE SCRIPT

@@ -6,13 +6,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use palyra_client::Client;
 use palyra_proto::bundle::v1::GetBundleRequest;
 use palyra_proto::deployment::v1 as wire;
 use palyra_proto::rollout::v1::{GetRolloutRequest, RolloutSpec, StartRolloutRequest};
 use palyra_state::names::INSTALL;
-use palyra_testkit::{Cluster, Transport, applied};
+use palyra_testkit::{Cluster, Transport, applied, process};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
@@ -105,22 +105,11 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-async fn succeed(command: &mut Command) -> Result<()> {
-    let output = command.output().await;
-    let output = output.with_context(|| format!("cannot start {:?}", command.as_std().get_program()))?;
-    ensure!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    Ok(())
-}
-
 /// Packs and pushes the versions from 1 to `last` of a bundle with one setting.
 async fn push_versions(cluster: &Cluster, dir: &Path, last: u32) -> Result<()> {
     std::fs::create_dir_all(dir.join("source"))?;
     palyra_testkit::write_file(&dir.join("source/greet"), "#!/bin/sh\n", 0o755)?;
-    succeed(
+    process::run(
         Command::new("ssh-keygen")
             .args(["-q", "-t", "ed25519", "-N", "", "-f", "key"])
             .current_dir(dir),
@@ -136,19 +125,24 @@ async fn push_versions(cluster: &Cluster, dir: &Path, last: u32) -> Result<()> {
             format!("bundle pack source --key key --out {version}.bundle"),
             format!("bundle push {version}.bundle"),
         ] {
-            succeed(cluster.palyra().args(words.split(' ')).current_dir(dir)).await?;
+            process::run(cluster.palyra().args(words.split(' ')).current_dir(dir)).await?;
         }
     }
     Ok(())
 }
 
-/// Lets earlier work end, and counts the log entries of a period in which nobody asks for anything.
+/// Lets earlier work end, and counts the log entries of a period in which nobody asks for anything. The sample of
+/// history, which every cluster records once in five minutes, does not count.
 async fn idle_entries(client: &Client, args: &Args) -> Result<u64> {
     sleep(Duration::from_secs(args.quiet)).await;
     say(&format!("counting the log entries of {} s", args.steady));
-    let first = applied(&client.status().await?);
+    let entries = async || -> Result<u64> {
+        let samples = client.get_history(Default::default()).await?.periods.len();
+        Ok(applied(&client.status().await?) - u64::try_from(samples)?)
+    };
+    let first = entries().await?;
     sleep(Duration::from_secs(args.steady)).await;
-    Ok(applied(&client.status().await?) - first)
+    Ok(entries().await?.saturating_sub(first))
 }
 
 /// The nodes and the pace of both sides. The waves are the default of a deployment.

@@ -103,7 +103,7 @@ impl Facts {
         };
         let before = wall_ms();
         let reports =
-            crate::shared::reports::reports_or_cause(client.inspect_replicas(&request).await, &status);
+            crate::shared::reports::reports_or_cause(client.inspect_replicas(&request).await, &status)?;
         let mut facts = Facts {
             status,
             reports,

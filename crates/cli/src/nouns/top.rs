@@ -72,7 +72,7 @@ impl Sample {
             status: status?,
             ..Sample::default()
         };
-        for report in crate::shared::reports::reports_or_cause(reports, &sample.status) {
+        for report in crate::shared::reports::reports_or_cause(reports, &sample.status)? {
             match report.vitals {
                 Some(vitals) => drop(sample.vitals.insert(report.id, vitals)),
                 None => sample

@@ -4,13 +4,15 @@ use palyra_client::{Class, Error};
 use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::debug::v1::{ReplicaReport, ReplicaReports};
 
-/// The replicas' reports. If the call failed, one report per replica that contains the error.
+/// The replicas' reports. If the call failed, one report per replica that contains the error. A caller who is limited
+/// to teams gets the refusal instead, because it says nothing about the replicas.
 pub(crate) fn reports_or_cause(
     answer: std::result::Result<ReplicaReports, Error>,
     status: &StatusResponse,
-) -> Vec<ReplicaReport> {
+) -> Result<Vec<ReplicaReport>, Error> {
     let problem = match answer {
-        Ok(reports) => return reports.replicas,
+        Ok(reports) => return Ok(reports.replicas),
+        Err(error) if error.code == "E3100" => return Err(error),
         Err(error) if error.class == Class::Unsupported => {
             "the replica that responded runs an older release".to_owned()
         }
@@ -22,7 +24,7 @@ pub(crate) fn reports_or_cause(
         problem: problem.clone(),
         ..ReplicaReport::default()
     });
-    reports.collect()
+    Ok(reports.collect())
 }
 
 /// Formats a byte count, such as "52MiB" or "1.5GiB".

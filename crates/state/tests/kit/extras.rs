@@ -14,6 +14,7 @@ pub mod ports;
 pub mod rollouts;
 pub mod schedules;
 pub mod tasks;
+pub mod teams;
 
 use palyra_state::Command;
 
@@ -36,6 +37,7 @@ pub const EXTRAS: &[Extra] = &[
     health::EXTRA,
     ports::EXTRA,
     deployments::EXTRA,
+    teams::EXTRA,
 ];
 
 /// The `key=value` arguments of a script line.

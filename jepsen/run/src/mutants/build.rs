@@ -71,6 +71,20 @@ pub(super) fn bundle_tests(folder: Option<&Path>) -> Result<PathBuf> {
     }
 }
 
+/// Returns the program of the end-to-end tests, which runs the `palyrad` beside it.
+pub(super) fn e2e_tests(folder: Option<&Path>) -> Result<PathBuf> {
+    let words = [
+        "--bin=palyrad",
+        "--bin=palyra",
+        "--test=e2e",
+        "--features=palyra-server/planted",
+    ];
+    match folder.filter(|folder| folder.join("e2e").is_file()) {
+        Some(folder) => Ok(folder.join("e2e")),
+        None => Ok(build(&words)?.join("e2e")),
+    }
+}
+
 fn found(folder: &Path, sim: bool, real: bool) -> Result<Planted> {
     let need = |name: &str, package: &str| {
         let path = folder.join(name);

@@ -21,6 +21,7 @@ pub(super) fn run(mutant: &Mutant, program: Option<&Path>) -> Result<Judged> {
             let output = Command::new(program)
                 .args(["--exact", &test])
                 .env("PALYRA_PLANTED", bug)
+                .env_remove("PALYRA_BIN")
                 .output();
             let output = output.with_context(|| format!("{} does not start", program.display()))?;
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())

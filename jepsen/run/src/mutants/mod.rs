@@ -73,6 +73,8 @@ pub fn main(args: &MutantsArgs) -> Result<u8> {
     )?;
     let bundles = wants(Level::Bundle).then(|| build::bundle_tests(args.binary.as_deref()));
     let bundles = bundles.transpose()?;
+    let e2e = wants(Level::E2e).then(|| build::e2e_tests(args.binary.as_deref()));
+    let e2e = e2e.transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -83,6 +85,7 @@ pub fn main(args: &MutantsArgs) -> Result<u8> {
             Level::Sim => runtime.block_on(sim::run(mutant, &programs, args))?,
             Level::Real => runtime.block_on(real::run(mutant, &programs, args))?,
             Level::Proxy => by_test::run(mutant, programs.proxy.as_deref())?,
+            Level::E2e => by_test::run(mutant, e2e.as_deref())?,
             Level::Bundle => {
                 let is_crash = mutant.checks.iter().any(|check| check.starts_with("crashes."));
                 let name = if is_crash { "install" } else { "bundle" };

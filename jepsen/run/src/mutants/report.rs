@@ -40,7 +40,9 @@ fn effort(judged: &Judged) -> String {
     match (judged.mutant.level, judged.tries) {
         (Level::Sim, 1) => "1 seed".to_owned(),
         (Level::Sim, seeds) => format!("{seeds} seeds"),
-        (Level::Real | Level::Proxy | Level::Bundle, _) => format!("{:.0} s", judged.took.as_secs_f64()),
+        (Level::Real | Level::Proxy | Level::Bundle | Level::E2e, _) => {
+            format!("{:.0} s", judged.took.as_secs_f64())
+        }
     }
 }
 

@@ -1,8 +1,9 @@
 //! The table of mutants, each with its workload, nemesis and expected checks.
 //!
 //! `M1` to `M24` come from the design, `P` are additional ones, `R` run on real processes, `B` are runs without faults,
-//! `E` belong to the egress proxy, `S` to signed bundles, and `D` to deployments. A test compares this table with the
-//! product's `palyra_fault::planted` calls. A simulated mutant's workload and nemesis only describe what it needs.
+//! `E` belong to the egress proxy, `S` to signed bundles, `D` to deployments, and `T` to teams. A test compares this
+//! table with the product's `palyra_fault::planted` calls. A simulated mutant's workload and nemesis only describe what
+//! it needs.
 
 mod bundles;
 mod deployments;
@@ -21,6 +22,9 @@ pub enum Level {
     Proxy,
     /// In the code that verifies and installs bundles.
     Bundle,
+    /// In a real replica, under an end-to-end test.
+    #[value(name = "e2e")]
+    E2e,
 }
 
 /// One mutant.
@@ -152,9 +156,26 @@ const fn proxy(
 /// Returns all mutants.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
     let all = DESIGNED.iter().chain(OWN).chain(deployments::DEPLOYMENTS);
-    all.chain([REAL, PROXY, bundles::BUNDLES, BLIND].into_iter().flatten())
-        .copied()
+    all.chain(
+        [REAL, PROXY, bundles::BUNDLES, TEAMS, BLIND]
+            .into_iter()
+            .flatten(),
+    )
+    .copied()
 }
+
+const fn team(named: Named, breaks: &'static str) -> Mutant {
+    let checks = &["teams.isolation.team_neither_sees_nor_changes_anything_of_another"];
+    Mutant {
+        level: Level::E2e,
+        ..sim(named, breaks, ("teams", "none"), checks)
+    }
+}
+
+const TEAMS: &[Mutant] = &[
+    team(("T1", "teams-gate-open"), "Only reads are limited to teams"),
+    team(("T2", "teams-jobs-shown"), "Every team sees all jobs"),
+];
 
 const BLIND: &[Mutant] = &[
     sim(

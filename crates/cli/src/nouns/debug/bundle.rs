@@ -88,7 +88,7 @@ async fn collect(client: &Client, facts: &Facts) -> Result<(Vec<(String, String)
         return Ok((entries, missing));
     }
     let logs = client.collect_logs(&CollectLogsRequest::default()).await;
-    for report in crate::shared::reports::reports_or_cause(logs, &facts.status) {
+    for report in crate::shared::reports::reports_or_cause(logs, &facts.status)? {
         let name = report.name;
         if report.problem.is_empty() {
             entries.push((format!("{name}/log.txt"), report.log));

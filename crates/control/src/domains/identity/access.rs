@@ -56,15 +56,19 @@ impl Control {
         })
     }
 
-    /// Lists all operators by name, including removed ones, with their certificates.
+    /// Lists all operators by name, including removed ones, with their certificates. A caller with teams gets only
+    /// their own record.
     pub async fn list_operators(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListOperatorsRequest,
     ) -> Result<wire::ListOperatorsResponse, Error> {
         let (view, info) = self.read(request.read).await?;
+        let is_own =
+            |it: &access::Operator| matches!(caller, Caller::Operator { name, .. } if *name == it.name);
         let operators = access::operators(&view)
             .into_iter()
+            .filter(|it| self.teams().is_none() || is_own(it))
             .map(|record| with_certificates(&view, record));
         Ok(wire::ListOperatorsResponse {
             operators: operators.collect(),

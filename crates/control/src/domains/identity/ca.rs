@@ -45,6 +45,18 @@ impl Control {
             .into_iter()
             .map(|record| root_info(record, &state))
             .collect();
+        let trust = wire::StatusResponse {
+            generation: state.generation,
+            step: state.step,
+            phase: state.phase().as_str().to_owned(),
+            phase_since_ms: state.phase_since,
+            read: Some(info),
+            ..Default::default()
+        };
+        if self.teams().is_some() {
+            // A client needs the roots. The rest counts and names the members of all teams.
+            return Ok(wire::StatusResponse { roots, ..trust });
+        }
         let records = ca::authorities(&view);
         let authorities: Vec<wire::AuthorityInfo> = records
             .iter()
@@ -73,10 +85,6 @@ impl Control {
         };
         let operators_missing: Vec<String> = active.iter().filter(behind).cloned().collect();
         Ok(wire::StatusResponse {
-            generation: state.generation,
-            step: state.step,
-            phase: state.phase().as_str().to_owned(),
-            phase_since_ms: state.phase_since,
             nodes: state.devices,
             nodes_acknowledged: state.devices_acked,
             operators: active.len() as u64,
@@ -88,7 +96,7 @@ impl Control {
             roots,
             authorities,
             begun_by: state.begun_by,
-            read: Some(info),
+            ..trust
         })
     }
 

@@ -268,6 +268,10 @@ fn asked_principal(view: &dyn Read, actor: &Actor, text: &str) -> Result<Princip
         )
         .naming_credential(view, actor.credential())),
         _ if text.is_empty() => Ok(own),
+        // A caller with teams learns of no other operator.
+        None if view.teams().is_some() && text != own.operator => {
+            Err(Reject::new(Code::NoSuchOperator, [&text]))
+        }
         _ => find_principal(view, text),
     }
 }
@@ -348,7 +352,8 @@ fn explain(
         (decision, reason) = (Decision::default(), reject.message());
     }
     let rule = |name: String| wire::PolicyRule {
-        text: evaluator.rule_text(&name).unwrap_or_default(),
+        // A rule may name the machines and people of any team.
+        text: (evaluator.rule_text(&name).filter(|_| view.teams().is_none())).unwrap_or_default(),
         name,
     };
     Ok(wire::ExplainPolicyResponse {

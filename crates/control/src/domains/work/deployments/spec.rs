@@ -91,7 +91,9 @@ pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Se
 
 fn start(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<rollouts::Start, Error> {
     let mut rollout = asked.rollout.clone().unwrap_or_default();
-    let has_work = !(rollout.capability.is_empty() && rollout.input.is_empty() && rollout.files.is_empty());
+    // The HTTP API fills in an absent input with `{}`.
+    let has_input = !matches!(&rollout.input[..], b"" | b"{}");
+    let has_work = has_input || !rollout.capability.is_empty() || !rollout.files.is_empty();
     let refusals = [
         (
             "capability",
