@@ -92,7 +92,7 @@ impl Site {
     }
 
     /// Pushes a version of the bundle `app`, whose capability is `app.greet`.
-    fn push(&self, version: &str) {
+    pub(crate) fn push(&self, version: &str) {
         self.ok(format!("bundle push {}", self.author.hello("app", version)));
     }
 

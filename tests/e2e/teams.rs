@@ -4,6 +4,7 @@ mod isolation;
 
 use palyra_tests::lab::{Lab, wait_for};
 
+use crate::combined::Site;
 use crate::ports::{await_cut, listen, open, server, works};
 
 /// Starts a replica, and writes `node.toml`, which lists the ports `echo` and `guarded`.
@@ -54,6 +55,9 @@ fn limited_operator_has_a_whole_product_with_fewer_machines() {
     for line in [
         "cluster status",
         "team ls",
+        "operator ls",
+        "blob put node.toml",
+        "blob ls",
         "pairing ls",
         "journal --subject north-1",
         "node describe north-1",
@@ -125,6 +129,58 @@ fn watch_shows_machines_come_and_go_with_the_team_and_no_others() {
     assert!(!lab.output_of("watch").contains("south"));
     lab.ok("team assign north south-1");
     shows(&lab, "south-1");
+}
+
+#[test]
+fn team_can_neither_hold_back_nor_name_the_work_of_the_cluster() {
+    let site = Site::new(1);
+    site.ok("team assign north n1");
+    add_operator(&site, "tim", "--role operator --team north");
+    let tim = |line: &str| site.run(format!("--context tim {line}"));
+    ["1", "2"].into_iter().for_each(|version| site.push(version));
+    site.ok("deployment set hq --bundle app@1 --all");
+    tim("bundle uninstall app --node n1 --yes").exits(2, "a deployment outside your teams keeps app");
+    tim("deployment set own --bundle app@1 --all --yes").exits(12, "n1*conflict*outside your teams");
+    site.run("deployment set hq --bundle app@2")
+        .exits(0, "1 of 1 current");
+
+    site.ok("node cordon n1");
+    let first = site
+        .json("rollout start mark --all --input 1 --no-wait --yes")
+        .to_string();
+    let number: u32 = first
+        .split_once("mark-")
+        .unwrap()
+        .1
+        .split('"')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap();
+    let name = format!("mark-{}", number + 2);
+    tim(&format!(
+        "rollout start mark --all --input 2 --name {name} --no-wait --yes"
+    ))
+    .ok();
+    site.ok("rollout start mark --all --input 3 --no-wait --yes");
+
+    tim("schedule create ping --every 1h --node n1 --capability echo --dry-run").ok();
+    tim("schedule create ping --every 1h --node n1 --capability echo").ok();
+    site.ok("schedule create ping --every 2h --node n1 --capability echo --replace");
+    tim("schedule describe ping").exits(0, "2h");
+}
+
+#[test]
+fn move_warns_of_a_secret_and_a_narrow_token_sees_no_wider_one() {
+    let lab = regions();
+    lab.ok("secret set db --team south --bundle app --credential password -l site=brno <<<canary");
+    lab.ok("node label north-1 site=brno");
+    lab.run("team assign south north-1 --dry-run")
+        .exits(0, "north-1 may get the secret db by its label site=brno");
+    lab.ok("token create --name for-south --team south");
+    let token = lab.ok("token create --name for-north --team north -o name");
+    let listed = lab.sh(format!("PALYRA_TOKEN={token} palyra token ls"));
+    assert!(listed.has("for-north") && !listed.has("south"), "{listed}");
 }
 
 #[test]

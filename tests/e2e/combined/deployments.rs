@@ -1,5 +1,7 @@
 //! Deployments on real agents. The suite `week` has those with services and secrets.
 
+use palyra_tests::lab::wait_for;
+
 use super::Site;
 
 /// Prints the version and the settings.
@@ -291,4 +293,39 @@ fn revision_that_fails_wherever_it_changes_something_never_completes() {
     site.ok("deployment rollback app --to 1 --yes --no-wait");
     site.run("deployment history app")
         .exits(0, "2*app@1*superseded*greeting=bad");
+}
+
+#[test]
+fn waiter_does_not_take_a_new_deployment_of_the_same_name_for_its_own() {
+    let mut site = Site::with_app(1, &["1"]);
+    let set = "deployment set app --bundle app@1 --all";
+    site.switch_off("n1");
+    let waiter = site.lab.spawn("waiter", format!("palyra {set}"));
+    wait_for("the waiter", || site.output_of("waiter").contains("1 offline"));
+    site.sh(format!("kill -STOP {waiter}")).ok();
+    site.ok("deployment rm app --yes");
+    site.switch_on("n1");
+    site.run(set).exits(0, "1 of 1 current");
+    site.sh(format!("kill -CONT {waiter}")).ok();
+    wait_for("the waiter's exit", || site.lab.exit_code("waiter").is_some());
+    assert_eq!(site.lab.exit_code("waiter"), Some(11));
+}
+
+#[test]
+fn destroyed_secret_is_named_as_the_cause_of_a_stuck_node() {
+    let mut site = Site::with_app(1, &[]);
+    let service = "[[service]]\nname = 'web'\nprogram = './show'\nsecrets = ['password']\n";
+    let file = site
+        .author
+        .pack("app", "1", service, &[("show", SHOW.as_bytes())]);
+    site.ok(format!("bundle push {file}"));
+    site.ok("node label n1 site=brno");
+    site.ok("secret set db --bundle app --credential password -l site=brno <<<canary");
+    site.switch_off("n1");
+    site.ok("deployment set app --bundle app@1 --all --no-wait");
+    site.ok("secret destroy db --version 1 --yes");
+    site.switch_on("n1");
+    site.repeat("deployment describe app", |it| {
+        it.has("version 1 of the secret db is destroyed")
+    });
 }

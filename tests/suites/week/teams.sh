@@ -17,17 +17,18 @@ contractor() {
 
     before=$(on till-3 'systemctl show -p MainPID till')
     says '2 of 2 succeeded' guide teams 'palyra --context kim node invoke'
-    fails 8 'no node' kim node invoke till-3 service.restart --set unit=till
+    fails 8 'no device' kim node invoke till-3 service.restart --set unit=till
     says "^$before\$" on till-3 'systemctl show -p MainPID till'
 
     says '^till-1' kim ssh root@till-1 hostname
-    fails 255 'no node' kim ssh root@till-3 hostname
+    fails 255 'no device' kim ssh root@till-3 hostname
 
     mkdir -p cluster/example
     cp -r "$source/cluster/example/shop" cluster/example/
     cp old-key shop-key
     push_shop 2.0
-    echo 'north wind' | says '' palyra secret set shop-north --team north --bundle shop --credential password
+    says '' palyra node label --team north region=north --yes
+    echo 'north wind' | says '' palyra secret set shop-north --team north --bundle shop --credential password -l region=north
     says '2 of 2 current' kim deployment set north-shop --bundle shop@2.0 --all
     admits till-1 'north wind'
     fails 8 E3102 kim deployment set south-shop --bundle shop@2.0 --all --team south
@@ -37,7 +38,7 @@ contractor() {
     says 'north-shop' palyra team assign south till-2
     await 60 "the deletion of the value" on till-2 '! ls /var/lib/palyra-runner/.secrets/shop/*'
     says 'north-shop' guide teams 'palyra operator set kim'
-    fails 255 'no node' kim ssh root@till-1 hostname
+    fails 255 'no device' kim ssh root@till-1 hostname
     says '' palyra deployment rm north-shop --yes
     says '' palyra policy rm --yes
     echo "a contractor restarted a service, opened a shell and deployed in the north, and could do none of it in the south"

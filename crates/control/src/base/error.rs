@@ -124,6 +124,8 @@ pub enum Refusal {
         /// A description of the record that the secret belongs to.
         what: String,
     },
+    /// The caller's teams changed while the call was open.
+    TeamsChanged,
     /// The proof of a join token is wrong.
     WrongJoinProof,
     /// Removing the replica would leave no majority, or no tolerance for another failure.
@@ -193,6 +195,7 @@ impl Refusal {
             Refusal::UnknownNonce => "E1023",
             Refusal::ShownOnce { .. } => "E1024",
             Refusal::OtherCsr => "E1025",
+            Refusal::TeamsChanged => "E3109",
             Refusal::WrongFetchToken => "E1026",
             Refusal::WrongJoinProof => "E1030",
             Refusal::WouldLoseMajority { .. } => "E1031",
@@ -226,6 +229,7 @@ impl Refusal {
             Refusal::DiskFull | Refusal::Limit(_) => Class::Exhausted,
             Refusal::Disk { .. } | Refusal::BackupTarget { .. } => Class::Precondition,
             Refusal::NotFound { .. } => Class::NotFound,
+            Refusal::TeamsChanged => Class::Unavailable,
             Refusal::Ambiguous { .. } | Refusal::ShownOnce { .. } => Class::Conflict,
             Refusal::UnknownExchange | Refusal::UnknownNonce => Class::Expired,
             Refusal::OtherCsr | Refusal::Protocol { .. } => Class::Invalid,
@@ -249,7 +253,7 @@ impl Refusal {
             Refusal::Session(refusal) => refusal.pace().is_some(),
             other => matches!(
                 other,
-                Refusal::DiskFull | Refusal::Disk { .. } | Refusal::Limit(_)
+                Refusal::DiskFull | Refusal::Disk { .. } | Refusal::Limit(_) | Refusal::TeamsChanged
             ),
         }
     }
@@ -284,6 +288,7 @@ impl Refusal {
                 "begin the pairing again with a new code: palyra pairing code".to_owned()
             }
             Refusal::ShownOnce { .. } => "revoke it and create another with a new request id".to_owned(),
+            Refusal::TeamsChanged => "call again".to_owned(),
             Refusal::WrongJoinProof => "create another token: palyra cluster join-token --name NAME".to_owned(),
             Refusal::WouldLoseMajority {
                 voters_left, alive, ..
@@ -386,6 +391,7 @@ impl fmt::Display for Refusal {
                 f,
                 "{what} was made by an earlier request with this id, and its secret is shown only once"
             ),
+            Refusal::TeamsChanged => f.write_str("your teams have changed"),
             Refusal::WrongJoinProof => f.write_str("the proof of the join token is wrong"),
             Refusal::WouldLoseMajority {
                 replica_id,

@@ -275,13 +275,13 @@ pub fn revisions(r: &dyn Read, name: &str) -> Vec<Revision> {
 }
 
 /// The name of a deployment whose latest or last completed revision has this version.
-pub(crate) fn user_of(r: &dyn Read, bundle: &str, version: &str) -> Option<String> {
+pub(crate) fn user_of(r: &dyn Read, bundle: &str, version: &str) -> Option<Deployment> {
     let has_version =
         |it: &Deployment, number| revision(r, &it.name, number).is_some_and(|it| it.spec.version == version);
     let needs = |it: &Deployment| {
         it.bundle == bundle && (has_version(it, it.latest) || has_version(it, it.completed))
     };
-    all(r).into_iter().find(needs).map(|it| it.name)
+    all(r).into_iter().find(needs)
 }
 
 /// The revision that a rollout belongs to, if it is still stored.

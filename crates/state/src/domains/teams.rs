@@ -211,6 +211,18 @@ pub fn limit_of(r: &dyn Read, actor: &Actor) -> Option<Teams> {
     }
 }
 
+/// Stands in a message for the name of a record that its reader may not see.
+pub const NOT_SHOWN: &str = "(not shown)";
+
+/// The name of a record of the teams `of`, for a message to a reader with this limit.
+#[must_use]
+pub fn shown(limit: Option<&Teams>, of: Option<&Teams>, name: String) -> String {
+    match limit.is_none_or(|it| it.covers(of)) {
+        true => name,
+        false => NOT_SHOWN.to_owned(),
+    }
+}
+
 /// The team of a device, even a removed one; empty if it has none.
 #[must_use]
 pub fn of_device(r: &dyn Read, device_id: Id) -> String {

@@ -256,7 +256,7 @@ impl Create {
 
 fn only_for_rollouts(option: &str) -> Failure {
     Failure::usage(
-        format!("options such as --waves set the pace of a rollout, and have no effect with {option}"),
+        format!("options such as --waves and --team are for a rollout, and have no effect with {option}"),
         "omit them, or select nodes with -l or --all. --until also works with --node",
     )
 }

@@ -76,6 +76,7 @@ fn all() -> Vec<Error> {
         Refusal::WrongFetchToken,
         Refusal::ShownOnce { what: text() },
         Refusal::WrongJoinProof,
+        Refusal::TeamsChanged,
         Refusal::DiskFull,
         Refusal::Disk { cause: text() },
         Refusal::BackupTarget { cause: text() },

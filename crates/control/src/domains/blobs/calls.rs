@@ -40,6 +40,10 @@ impl Control {
             .transpose()?;
         let scanned = with_prefix(&view, &request.prefix, after)?;
         let mut next = scanned.get(SCANNED - 1).map(|it| it.digest.to_string());
+        if self.teams().is_some() {
+            // The cursor must not be the digest of another team's blob.
+            next = next.map(|digest| format!("{digest:f<64.32}"));
+        }
         let limit = page_size(request.page.as_ref());
         let is_filtered = request.missing || request.degraded;
         let visible = scanned.iter().filter_map(|blob| info(&view, caller, blob));
@@ -70,7 +74,7 @@ impl Control {
                 ..PageInfo::default()
             }),
             read: Some(read),
-            usage: Some(usage),
+            usage: Some(usage).filter(|_| self.teams().is_none()),
         })
     }
 
@@ -216,7 +220,13 @@ fn info(view: &dyn Read, caller: &Caller, blob: &Blob) -> Option<wire::BlobInfo>
     let (mut references, mut more_references, mut last_expiry) = (Vec::new(), 0, 0);
     blobs::visit_references(view, blob.digest, &mut |it| {
         let is_own = *role > Role::Viewer && it.owner == who.operator && it.is_owned_by(view, &who);
-        if !(*role == Role::Admin || is_own || matches!(it.holder, Holder::Bundle(_))) {
+        let is_shown = |label: &str| {
+            label
+                .split_once('@')
+                .and_then(|it| palyra_state::bundles::owner(view, it.0))
+        };
+        let is_of_bundle = matches!(&it.holder, Holder::Bundle(label) if is_shown(label).is_some());
+        if !(*role == Role::Admin || is_own || is_of_bundle) {
             return ControlFlow::Continue(());
         }
         last_expiry = last_expiry.max(if it.expires_at == 0 {

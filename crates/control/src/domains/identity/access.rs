@@ -4,6 +4,7 @@ use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle};
 use palyra_proto::access::v1 as wire;
 use palyra_state::access::{self, AddOperator, Operator, RecoverAdmin, RemoveOperator};
 use palyra_state::identity::{self, CertificateKind};
+use palyra_state::teams::Teams;
 use palyra_state::{Feature, Fingerprint, Reply, cluster};
 
 use crate::base::caller::Caller;
@@ -57,19 +58,26 @@ impl Control {
     }
 
     /// Lists all operators by name, including removed ones, with their certificates. A caller with teams gets only
-    /// their own record.
+    /// the admins, the operators of those teams, and their own certificates.
     pub async fn list_operators(
         &self,
         caller: &Caller,
         request: wire::ListOperatorsRequest,
     ) -> Result<wire::ListOperatorsResponse, Error> {
         let (view, info) = self.read(request.read).await?;
-        let is_own =
-            |it: &access::Operator| matches!(caller, Caller::Operator { name, .. } if *name == it.name);
-        let operators = access::operators(&view)
-            .into_iter()
-            .filter(|it| self.teams().is_none() || is_own(it))
-            .map(|record| with_certificates(&view, record));
+        let shown = |mut it: access::Operator| match (self.teams(), caller) {
+            (Some(own), Caller::Operator { name, .. }) if *name != it.name => {
+                let teams = it.restriction.as_mut().and_then(|it| it.teams.as_mut());
+                let is_colleague = teams.is_some_and(|teams| {
+                    *teams = Teams::both(Some(teams.clone()), Some(own)).unwrap_or_default();
+                    !teams.names().is_empty()
+                });
+                let is_active = it.status() == access::OperatorStatus::Active;
+                (is_active && (is_colleague || it.role() == access::Role::Admin)).then(|| operator_info(it))
+            }
+            _ => Some(with_certificates(&view, it)),
+        };
+        let operators = access::operators(&view).into_iter().filter_map(shown);
         Ok(wire::ListOperatorsResponse {
             operators: operators.collect(),
             read: Some(info),

@@ -69,7 +69,7 @@ impl Control {
             (Some(teams), None, Caller::Operator { name, .. }) => {
                 Err(Reject::new(Code::NotForTeams, [name, &teams]).into())
             }
-            _ => Err(Error::Unavailable { leader_hint: None }),
+            _ => Err(Refusal::TeamsChanged.into()),
         }
     }
 

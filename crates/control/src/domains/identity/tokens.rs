@@ -378,10 +378,15 @@ pub(crate) fn operator_of(caller: &Caller) -> Result<(&str, Role), Error> {
     }
 }
 
-/// Returns the caller's own tokens of all kinds. For an admin, returns the tokens of all operators.
+/// Returns the caller's own tokens of all kinds. For an admin, returns the tokens of all operators. A token that has
+/// teams of its own gets only the tokens within them.
 fn visible(state: &dyn Read, caller: &Caller) -> Result<Vec<(Fingerprint, Token)>, Error> {
     let (name, role) = operator_of(caller)?;
-    Ok(access::tokens(state, (role < Role::Admin).then_some(name)))
+    let teams = |it: &Token| it.restriction.clone()?.teams;
+    let own = access::token(state, caller.actor().credential()).and_then(|it| teams(&it));
+    let mut all = access::tokens(state, (role < Role::Admin).then_some(name));
+    all.retain(|(_, it)| own.as_ref().is_none_or(|own| own.covers(teams(it).as_ref())));
+    Ok(all)
 }
 
 /// Parses a role name, ignoring case and surrounding spaces.

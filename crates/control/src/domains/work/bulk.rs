@@ -146,7 +146,7 @@ impl Control {
         };
         let team = crate::base::teams::name_of(request.to_team.as_deref().ok_or_else(missing)?);
         let new_teams = self.new_teams(teams::Teams::of([&team]).as_ref()).await?;
-        request.to_team = Some(team);
+        request.to_team = Some(team.clone());
         let make: Make = |device_id, request| {
             teams::Assign {
                 device_id,
@@ -159,7 +159,20 @@ impl Control {
         if !response.dry_run && response.results.iter().any(|it| !it.stopped.is_empty()) {
             self.await_closing(response.read.unwrap_or_default().index).await;
         }
-        if response.results.iter().any(|it| it.outcome == CHANGED) {
+        let moved = Vec::from_iter(response.results.iter().filter(|it| it.outcome == CHANGED));
+        let warning = |view: &dyn Read, it: &BulkResult| {
+            let labels = nodes::operator_labels(view, Id::parse(&it.id)?);
+            let (label, secret) = palyra_state::vault::guarded(view, &labels, &team)?;
+            Some(format!(
+                "{} may get the secret {secret} by its label {label}; check that an admin gave it",
+                it.name
+            ))
+        };
+        let view = self.replica().view();
+        response
+            .warnings
+            .extend(moved.iter().filter_map(|it| warning(&view, it)).take(10));
+        if !moved.is_empty() {
             response.new_teams = new_teams;
         }
         Ok(response)

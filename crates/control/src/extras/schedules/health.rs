@@ -108,8 +108,11 @@ impl Checker<'_> {
                 && rights::origin(self.view, rights::Kind::Schedule, name).is_none();
             let resume = match is_revoked {
                 true => format!(
-                    "if it is still wanted, {} runs: palyra schedule resume {name}",
-                    it.owner
+                    "if it is still wanted, {} runs: palyra schedule resume {name}{}",
+                    it.owner,
+                    it.teams
+                        .as_ref()
+                        .map_or("", |_| "; without its team, ask an admin to replace it")
                 ),
                 false => format!("fix the cause, then: palyra schedule resume {name}"),
             };
@@ -227,6 +230,9 @@ impl Checker<'_> {
                 format!("palyra node describe {id}"),
             ),
             (Some(DeviceStatus::Revoked), _) => ("was revoked".to_owned(), recreate(it, "another --node")),
+            (None, _) if identity::device(view.whole(), id).is_some() => {
+                ("has left your teams".to_owned(), recreate(it, "another --node"))
+            }
             (None, _) => ("was removed".to_owned(), recreate(it, "another --node")),
         };
         // A schedule is bound to a device id, so it does not follow a machine that pairs again under the same name.

@@ -252,13 +252,13 @@ fn names_head(input: &[u8], head: Digest) -> bool {
     parts.any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
 }
 
-/// The name of an open rollout that installs this head.
-fn rollout_of(r: &dyn Read, head: Digest) -> Option<String> {
+/// An open rollout that installs this head.
+fn rollout_of(r: &dyn Read, head: Digest) -> Option<rollouts::Rollout> {
     let installs = |it: &rollouts::Rollout| {
         [INSTALL, UPGRADE].contains(&it.capability.as_str())
             && rollouts::input(r, it.id).is_some_and(|input| names_head(&input, head))
     };
-    rollouts::open(r).into_iter().find(installs).map(|it| it.name)
+    rollouts::open(r).into_iter().find(installs)
 }
 
 fn remove(txn: &mut Txn<'_>, Remove { name, version }: &Remove) -> Result<(), Reject> {
@@ -267,9 +267,12 @@ fn remove(txn: &mut Txn<'_>, Remove { name, version }: &Remove) -> Result<(), Re
     let old = bundle(txn, name, version).ok_or_else(|| Reject::new(Code::NoSuchBundle, [&label]))?;
     check_owner(txn, txn.actor, name)?;
     check_token(txn, txn.actor, name, std::slice::from_ref(&old))?;
-    if let Some(deployment) = crate::deployments::user_of(txn, name, version) {
+    let limit = teams::limit_of(txn, txn.actor);
+    if let Some(it) = crate::deployments::user_of(txn, name, version) {
+        let deployment = teams::shown(limit.as_ref(), it.teams.as_ref(), it.name);
         return Err(Reject::new(Code::BundleDeployed, [&label, &deployment]));
-    } else if let Some(rollout) = old.heads().find_map(|head| rollout_of(txn, head)) {
+    } else if let Some(it) = old.heads().find_map(|head| rollout_of(txn, head)) {
+        let rollout = teams::shown(limit.as_ref(), it.teams.as_ref(), it.name);
         return Err(Reject::new(Code::BundleInUse, [&label, &rollout]));
     }
     let detail = [

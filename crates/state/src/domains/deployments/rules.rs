@@ -122,6 +122,12 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<(), Reject> {
             .map_or("the whole fleet".to_owned(), |it| format!("the teams {it}"));
         return Err(Reject::new(Code::TeamsFixed, [name, &teams]));
     }
+    if let (Some(own), Some(of)) = (&spec.teams, crate::bundles::teams(txn, &spec.bundle))
+        && !own.covers(Some(&of))
+    {
+        let cause = format!("it belongs to {of}, so {own} could not see it");
+        return Err(crate::check::invalid("the bundle", &cause));
+    }
     if it.bundle != spec.bundle {
         return Err(Reject::new(Code::DeploymentOfOtherBundle, [name, &it.bundle]));
     }

@@ -105,6 +105,12 @@ pub(super) fn start(
     require(!tables::ROLLOUTS.has(txn, id), format_args!("its id is in use"))?;
     let mut totals = store::totals(txn);
     totals.started += 1;
+    // A refusal would keep the number, so one rollout with the next default name would block all that have none.
+    let is_taken =
+        |number| store::by_name(txn, &name_of(command, number)).is_some_and(|it| it.state().is_open());
+    while command.name.is_empty() && cluster::has(txn, Feature::Teams) && is_taken(totals.started) {
+        totals.started += 1;
+    }
     txn.put(&tables::ROLLOUT_TOTALS, (), &totals);
     let mut it = Rollout {
         id,

@@ -8,7 +8,7 @@ use crate::actor::Actor;
 use crate::ids::Id;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::tables::{APPROVALS, BUNDLE_OWNERS, BUNDLE_TEAMS, DEPLOYMENTS, ROLLOUTS, SCHEDULES};
+use crate::tables::{APPROVALS, BUNDLE_OWNERS, BUNDLE_TEAMS, DEPLOYMENTS, ROLLOUTS};
 use crate::{
     Command, access, approvals, blobs, bundles, check, deployments, dispatch, extras, identity, journal,
     nodes, pairing, ports, rollouts,
@@ -96,7 +96,11 @@ fn judge(r: &dyn Read, own: &Teams, command: &Command) -> Verdict {
             identity::Action::RevokeDevice(it) => device(it.device_id),
             identity::Action::RemoveDevice(it) => device(it.device_id),
             identity::Action::RotateDevice(it) => device(it.device_id),
-            identity::Action::RenameDevice(it) => device(it.device_id),
+            identity::Action::RenameDevice(it) => {
+                // Two devices with one name make it ambiguous for those who see both.
+                let mut others = identity::devices_by_name(r, &it.name, None, usize::MAX).into_iter();
+                device(it.device_id).and(free(others.any(|it| device(it.id).is_err()), &it.name))
+            }
             identity::Action::ClearClone(it) => device(it.device_id),
             _ => return None,
         },
@@ -174,7 +178,9 @@ fn of_rollouts(r: &dyn Read, own: &Teams, action: &rollouts::Action) -> Verdict 
     let id = match action {
         rollouts::Action::Start(it) => {
             let teams = check_record(own, it.selection.teams.as_ref(), "a rollout");
-            return Some(teams.and(free(is_foreign_rollout_name(r, own, &it.name), &it.name)));
+            let is_foreign =
+                rollouts::by_name(r, &it.name).is_some_and(|old| !own.covers(old.teams.as_ref()));
+            return Some(teams.and(free(is_foreign, &it.name)));
         }
         rollouts::Action::Pause(it) => it.rollout_id,
         rollouts::Action::Resume(it) => it.rollout_id,
@@ -183,16 +189,6 @@ fn of_rollouts(r: &dyn Read, own: &Teams, action: &rollouts::Action) -> Verdict 
         _ => return None,
     };
     Some(absent_or(own, stamp(r, &ROLLOUTS, id), Code::NoSuchRollout, &id))
-}
-
-/// Whether the name is that of another team's rollout, or one that its deployment or schedule will need.
-fn is_foreign_rollout_name(r: &dyn Read, own: &Teams, name: &str) -> bool {
-    let is_foreign = |teams: Option<Teams>| !own.covers(teams.as_ref());
-    let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
-    let (deployment, schedule) = (stem.strip_suffix("-r"), stem.strip_suffix('-'));
-    rollouts::by_name(r, name).is_some_and(|it| is_foreign(it.teams))
-        || deployment.is_some_and(|it| DEPLOYMENTS.has(r, it) && is_foreign(stamp(r, &DEPLOYMENTS, it)))
-        || schedule.is_some_and(|it| SCHEDULES.has(r, it) && is_foreign(stamp(r, &SCHEDULES, it)))
 }
 
 fn free(is_taken: bool, name: &str) -> Result<(), Reject> {

@@ -180,8 +180,8 @@ pub fn guarded(r: &dyn Read, labels: &Labels, team: &str) -> Option<(String, Str
 /// A secret's name for a refusal, unless the actor's teams do not have that secret.
 fn shown(txn: &Txn<'_>, name: String) -> String {
     let team = secret(txn, &name).and_then(|it| Some(it.service()?.team.clone()));
-    let is_shown = teams::limit_of(txn, txn.actor).is_none_or(|own| own.has(&team.unwrap_or_default()));
-    if is_shown { name } else { "(not shown)".to_owned() }
+    let (limit, of) = (teams::limit_of(txn, txn.actor), teams::Teams::of(team));
+    teams::shown(limit.as_ref(), of.as_ref(), name)
 }
 
 /// Refuses an actor who is no admin, if a machine would get a label of a secret.

@@ -164,7 +164,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     txn.emit("schedule.set", name, detail);
     rights::record(txn, Kind::Schedule, name);
     leave_spec(txn, &mut it, &spec, command);
-    let teams = super::teams::of_spec(txn, &spec);
+    let teams = super::teams::of_spec(txn, &spec, it.teams.as_ref());
     if teams != it.teams {
         // Another team must not read what the schedule did before.
         it.history.retain(|occurrence| occurrence.outcome.is_empty());

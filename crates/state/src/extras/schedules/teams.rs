@@ -17,12 +17,14 @@ fn device_of(spec: &Spec) -> Option<Id> {
     }
 }
 
-/// The teams of a schedule that the actor sets. Without a limit, a schedule of a job belongs to the cluster.
-pub(super) fn of_spec(txn: &Txn<'_>, spec: &Spec) -> Option<Teams> {
-    match &spec.rollout {
-        Some(start) => start.selection.teams.clone(),
-        None => teams::limit_of(txn, txn.actor).and(records::device(txn, device_of(spec)?)),
+/// The teams of a schedule that the actor sets. Without a limit, a schedule of a job belongs to the cluster, unless it
+/// was with the team of its device `before`.
+pub(super) fn of_spec(txn: &Txn<'_>, spec: &Spec, before: Option<&Teams>) -> Option<Teams> {
+    if let Some(start) = &spec.rollout {
+        return start.selection.teams.clone();
     }
+    let of_device = records::device(txn, device_of(spec)?);
+    of_device.filter(|it| Some(it) == before || teams::limit_of(txn, txn.actor).is_some())
 }
 
 /// The teams that somebody needs to start the schedule's work: its own, and the present one of its device.

@@ -9,6 +9,7 @@ use palyra_state::bundles::{self, Content};
 use palyra_state::deployments::{self, Deployment, Pinned, Revision, Set, limits};
 use palyra_state::policy::Principal;
 use palyra_state::rollouts::{self, Candidate, Readiness, Rollout, State, Target, TargetState, reasons};
+use palyra_state::teams;
 use palyra_state::{Digest, Id, Read, facts, nodes, vault};
 
 use crate::components::evaluator::Evaluator;
@@ -182,16 +183,16 @@ impl Plan {
             .into_iter()
             .find(|it| it.is_complete() && it.id != latest.1.id);
         let load = |it: Rollout| Some((Wanted::new(view, deployments::revision_of(view, &it)?), it));
-        // A deployment that the caller may not see is a rival too.
+        // A deployment that the caller may not see is a rival too. A team cannot hold back one of the whole fleet.
         let (whole, others) = (view.whole(), deployments::all(view.whole()).into_iter());
         let rivals = others.filter(|other| other.bundle == it.bundle && other.name != it.name);
+        let has_teams = latest.0.revision.spec.teams.is_some();
+        let rivals = rivals.filter(|other| has_teams || other.teams.is_none());
         let claims = |other: Deployment| {
             let begun = other.rollouts(whole).into_iter().filter(|it| it.has_begun);
             let begun = begun.map(|it| (Matcher::of(&rollouts::selection(whole, it.id)), it));
-            let name =
-                deployments::deployment(view, &other.name).map_or("(not shown)".to_owned(), |it| it.name);
             (
-                name,
+                teams::shown(view.teams(), other.teams.as_ref(), other.name),
                 Matcher::new(&other.selector, other.teams.as_ref()),
                 begun.collect(),
             )

@@ -92,14 +92,19 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
 
 /// Explains that a deployment would undo a change of its bundle on one of these nodes, with the next command.
 pub(crate) fn claim(view: &dyn Read, bundle: &str, selection: &Selection) -> Option<(String, String)> {
-    let mut all = deployments::all(view).into_iter();
+    let mut all = deployments::all(view.whole()).into_iter();
     all.find_map(|it| {
-        let is_active = it.bundle == bundle && it.paused.is_empty() && !it.rollouts(view).is_empty();
+        let is_active = it.bundle == bundle && it.paused.is_empty() && !it.rollouts(view.whole()).is_empty();
         let (matcher, name) = (
             is_active.then(|| Matcher::new(&it.selector, it.teams.as_ref()))?,
             &it.name,
         );
         let (_, node): (Id, _) = selected(view, selection).find(|(id, _)| matcher.matches(view, *id))?;
+        if view.teams().is_some_and(|own| !own.covers(it.teams.as_ref())) {
+            let cause =
+                format!("a deployment outside your teams keeps {bundle} on {node}, and would undo this");
+            return Some((cause, "ask an admin".to_owned()));
+        }
         Some((
             format!("the deployment {name} keeps {bundle} on {node}, and would undo this"),
             format!(

@@ -124,6 +124,10 @@ impl Plan {
                 limits::TRIES
             ),
             Need::Help(cause) => cause,
+            Need::Settlement(other) if other == palyra_state::teams::NOT_SHOWN => {
+                "a deployment outside your teams selects it too; change your selector, or ask an admin"
+                    .to_owned()
+            }
             Need::Settlement(other) => {
                 format!("the deployment {other} selects it too; change one of the selectors")
             }

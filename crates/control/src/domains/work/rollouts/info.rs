@@ -208,15 +208,18 @@ fn waits_for_turn(view: &dyn Read, it: &Rollout, wall_ms: u64) -> String {
     }
     // A sample is enough, because the leader starts the targets on other nodes within moments.
     let sample = rollouts::queued(view, it.id, None, 8);
-    let overlapping = Change::of(view, it).overlapping(view, rollouts::open(view));
-    let overlapping = Vec::from_iter(overlapping.into_iter().map(|(overlap, _)| overlap));
-    let earlier = sample
-        .iter()
-        .find_map(|id| match rollouts::turn(view, it, &overlapping, *id) {
-            Turn::After(work) if cluster::has(view, Feature::OrderedChanges) => Some(work),
-            _ => None,
-        });
-    if let Some(work) = earlier {
+    let earlier = |view: &dyn Read| {
+        let overlapping = Change::of(view, it).overlapping(view, rollouts::open(view));
+        let overlapping = Vec::from_iter(overlapping.into_iter().map(|(overlap, _)| overlap));
+        sample
+            .iter()
+            .find_map(|id| match rollouts::turn(view, it, &overlapping, *id) {
+                Turn::After(work) if cluster::has(view, Feature::OrderedChanges) => Some(work),
+                _ => None,
+            })
+    };
+    let hidden = || view.teams().and_then(|_| earlier(view.whole()));
+    if let Some(work) = earlier(view).or_else(|| hidden().map(|_| "work outside your teams".to_owned())) {
         return format!("{work}, which changes the same thing and comes first");
     }
     let is_busy = |id| {
