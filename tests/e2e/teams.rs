@@ -164,6 +164,7 @@ fn team_can_neither_hold_back_nor_name_the_work_of_the_cluster() {
     .ok();
     site.ok("rollout start mark --all --input 3 --no-wait --yes");
 
+    site.ok("node uncordon n1");
     tim("schedule create ping --every 1h --node n1 --capability echo --dry-run").ok();
     tim("schedule create ping --every 1h --node n1 --capability echo").ok();
     site.ok("schedule create ping --every 2h --node n1 --capability echo --replace");

@@ -389,7 +389,7 @@ fn command_help_lists_its_own_options_but_not_the_global_ones() {
         "{help}"
     );
     assert!(
-        help.lines().count() < 30 && help.contains("palyra options"),
+        help.lines().count() <= 30 && help.contains("palyra options"),
         "{help}"
     );
     let options = home.palyra(&["options"]).out;

@@ -28,7 +28,8 @@ contractor() {
     cp old-key shop-key
     push_shop 2.0
     says '' palyra node label --team north region=north --yes
-    echo 'north wind' | says '' palyra secret set shop-north --team north --bundle shop --credential password -l region=north
+    echo 'north wind' |
+        says '' palyra secret set shop-north --team north --bundle shop --credential password -l region=north
     says '2 of 2 current' kim deployment set north-shop --bundle shop@2.0 --all
     admits till-1 'north wind'
     fails 8 E3102 kim deployment set south-shop --bundle shop@2.0 --all --team south
@@ -41,5 +42,5 @@ contractor() {
     fails 255 'no device' kim ssh root@till-1 hostname
     says '' palyra deployment rm north-shop --yes
     says '' palyra policy rm --yes
-    echo "a contractor restarted a service, opened a shell and deployed in the north, and could do none of it in the south"
+    echo "a contractor restarted a service, opened a shell and deployed in the north, and none of it in the south"
 }

@@ -7,6 +7,8 @@
 
 mod bundles;
 mod deployments;
+mod egress;
+mod teams;
 
 /// Where a mutant is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, clap::ValueEnum)]
@@ -141,41 +143,16 @@ const fn real(
     }
 }
 
-const fn proxy(
-    named: Named,
-    breaks: &'static str,
-    nemesis: &'static str,
-    checks: &'static [&'static str],
-) -> Mutant {
-    Mutant {
-        level: Level::Proxy,
-        ..sim(named, breaks, ("egress", nemesis), checks)
-    }
-}
-
 /// Returns all mutants.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
     let all = DESIGNED.iter().chain(OWN).chain(deployments::DEPLOYMENTS);
     all.chain(
-        [REAL, PROXY, bundles::BUNDLES, TEAMS, BLIND]
+        [REAL, egress::PROXY, bundles::BUNDLES, teams::TEAMS, BLIND]
             .into_iter()
             .flatten(),
     )
     .copied()
 }
-
-const fn team(named: Named, breaks: &'static str) -> Mutant {
-    let checks = &["teams.isolation.team_neither_sees_nor_changes_anything_of_another"];
-    Mutant {
-        level: Level::E2e,
-        ..sim(named, breaks, ("teams", "none"), checks)
-    }
-}
-
-const TEAMS: &[Mutant] = &[
-    team(("T1", "teams-gate-open"), "Only reads are limited to teams"),
-    team(("T2", "teams-jobs-shown"), "Every team sees all jobs"),
-];
 
 const BLIND: &[Mutant] = &[
     sim(
@@ -593,27 +570,6 @@ const REAL: &[Mutant] = &[
         "What a node was given is given again when it comes back",
         ("dispatch", "reset"),
         &["dispatch.delivered-once"],
-    ),
-];
-
-const PROXY: &[Mutant] = &[
-    proxy(
-        ("E1", "verdict-on-name-alone"),
-        "A listed name is allowed wherever it points",
-        "private-answer",
-        &["decisions.every_resolved_address_is_checked"],
-    ),
-    proxy(
-        ("E2", "second-lookup"),
-        "The name is resolved again for the connection",
-        "rebinding",
-        &["decisions.name_is_resolved_once_per_tunnel"],
-    ),
-    proxy(
-        ("E3", "secret-after-revocation"),
-        "A revoked secret is still injected",
-        "revocation",
-        &["secrets.each_request_uses_current_secret"],
     ),
 ];
 

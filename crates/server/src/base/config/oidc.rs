@@ -163,7 +163,7 @@ impl OidcSection {
         Err((key, cause.to_owned()))
     }
 
-    /// Returns the highest role granted to any of these groups. It is limited to the teams in which they have that role,
+    /// Returns the highest role that these groups have. It is limited to the teams in which they have that role,
     /// unless one of them has it everywhere. So leaving a group never widens a person's access.
     pub(crate) fn role_of(&self, groups: &[String]) -> (Option<Role>, Option<Restriction>) {
         let mut own = Vec::from_iter(

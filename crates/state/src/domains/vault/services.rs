@@ -205,7 +205,7 @@ pub(crate) fn check_renaming(txn: &Txn<'_>) -> Result<(), Reject> {
     }
 }
 
-/// Refuses a secret unless its team or a label tells its machines from those of each other secret for the same credential.
+/// Refuses a secret unless its team or a label separates its machines from those of the credential's other secrets.
 pub(super) fn check_distinct(r: &dyn Read, new: &Secret) -> Result<(), Reject> {
     let Some(own) = new.service() else { return Ok(()) };
     teams::check_known(r, teams::Teams::of([&own.team]).as_ref())?;
