@@ -9,7 +9,7 @@ const PROVIDER: &str = "provider set trial --url test --model echo";
 const BUDGET: &str = "budget set all --tokens 50M --per month";
 
 /// One command for each setting, in an order in which each is valid.
-const SETTINGS: [&str; 18] = [
+const SETTINGS: [&str; 19] = [
     SECRET,
     "secret set api --version 1 -f two",
     PROVIDER,
@@ -28,6 +28,7 @@ const SETTINGS: [&str; 18] = [
     "egress allow https://other.test --yes",
     "worker policy set -f worker.toml --yes",
     "config set time_zone UTC",
+    "operator set ann --team north",
 ];
 
 /// The number of the admin's journal rows, or for `config` the CLI's own settings.
@@ -47,6 +48,7 @@ fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing() {
         echo 'hosts = ["api.test"]' > egress.toml
         palyra worker run --config "$REPO/cluster/example/worker.toml" --digests -o toml > worker.toml"#)
         .ok();
+    lab.ok("operator add ann --role operator --out ann.json; palyra context add ann --credential ann.json");
     for command in SETTINGS {
         let before = recorded(&lab, command);
         assert!(
@@ -70,7 +72,7 @@ fn every_setting_has_a_dry_run_and_setting_it_twice_changes_nothing() {
         .exits(8, "none");
     lab.run("budget set all --reset --dry-run")
         .exits(0, "budget.set all*reset=true");
-    lab.ok("operator add ann --role operator --out ann.json; palyra context add ann --credential ann.json");
+    lab.ok("operator set ann --all-teams");
     lab.run("secret set api -f two --dry-run --context ann")
         .exits(3, "E0206");
 

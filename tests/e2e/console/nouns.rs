@@ -15,7 +15,7 @@ const PAGES: &[(&str, &str)] = &[
     ("cluster", "cluster"), ("backup", "backups"), ("ca", "security"), ("operator", "security"),
     ("token", "security"), ("session", "security"), ("policy", "policy"), ("limit", "limits"),
     ("journal", "journal"), ("search", "search"), ("notify", "notifications"), ("export", "sets"),
-    ("doctor", "diagnosis"), ("top", "diagnosis"), ("debug", "diagnosis"),
+    ("doctor", "diagnosis"), ("top", "diagnosis"), ("debug", "diagnosis"), ("team", "security"),
     ("task", "tasks"), ("memory", "memory"), ("provider", "providers"), ("budget", "budgets"), ("project", "budgets"),
 ];
 

@@ -1,7 +1,8 @@
-//! The security page: operators, their tokens and sessions, and certificate authorities.
+//! The security page: operators, teams, tokens and sessions, and certificate authorities.
 
 use palyra_proto::access::v1::{
-    ListOperatorsResponse, ListSessionsResponse, ListTokensResponse, SessionInfo, WhoAmIResponse,
+    ListOperatorsResponse, ListSessionsResponse, ListTeamsResponse, ListTokensResponse, SessionInfo,
+    WhoAmIResponse,
 };
 use palyra_proto::ca::v1::StatusResponse;
 use palyra_proto::cluster::v1::ListJoinTokensResponse;
@@ -25,12 +26,17 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         .session
         .unwrap_or_default();
     if !visit.is_unlimited() {
-        let sections = vec![tokens(visit).await?, sessions(visit, &own).await?];
+        let sections = vec![
+            teams(visit).await?,
+            tokens(visit).await?,
+            sessions(visit, &own).await?,
+        ];
         return Ok(Page::new("security", "Security", Vec::new(), sections));
     }
     let ca: StatusResponse = visit.get("CaService/Status").await?;
     let mut sections = vec![
         operators(visit, &own).await?,
+        teams(visit).await?,
         tokens(visit).await?,
         sessions(visit, &own).await?,
         roots(&ca),
@@ -103,6 +109,21 @@ async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
         rows.collect(),
     )
     .command("palyra operator ls"))
+}
+
+async fn teams(visit: &Visit<'_>) -> Result<Section> {
+    let found: ListTeamsResponse = visit.get("AccessService/ListTeams").await?;
+    let rows = found.teams.iter().map(|team| {
+        let nodes = Params::of("team", &team.name).at("nodes");
+        row![team.name;
+            [Span::Link("name", nodes, visible(&team.name))],
+            [number(team.devices)],
+            [number(team.online)],
+            [text(team.operators.join(", "))],
+        ]
+    });
+    let columns = &["Name", "Machines", "Online~", "Operators~"];
+    Ok(Section::table("Teams", columns, rows.collect()).command("palyra team ls"))
 }
 
 async fn tokens(visit: &Visit<'_>) -> Result<Section> {

@@ -79,5 +79,6 @@ async fn call(control: Control, caller: &Caller, change: Change) -> Result<(), E
         BlobQuota set_blob_quota,
         MemoryModel set_memory_model,
         Schedule create_schedule,
+        Operator set_operator,
     }
 }

@@ -4,6 +4,7 @@ use clap::{ArgGroup, Args};
 use palyra_client::Client;
 use palyra_proto::access::v1::SetOperatorRequest;
 
+use crate::shared::dry_run::{self, Change, DryRun};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::note;
@@ -28,6 +29,8 @@ pub(crate) struct Set {
     /// The reason, recorded in the journal
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 impl Set {
@@ -42,6 +45,9 @@ impl Set {
             work_only: (work_only || self.no_work_only).then_some(work_only),
             reason: self.reason,
         };
+        if self.dry_run.is_on {
+            return dry_run::show(global, client, Change::Operator(request)).await;
+        }
         let answer = client.set_operator(request).await?;
         let it = answer.operator.unwrap_or_default();
         teams::note_new(&answer.new_teams);
