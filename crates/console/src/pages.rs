@@ -45,7 +45,16 @@ use crate::visit::{Failure, Result, Visit, refusal};
 /// Builds the page at `path`, which is relative to the console's root. `view` is the URL's query.
 pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> {
     let path = path.trim_end_matches('/');
-    let mut page = match path.split_once('/').unwrap_or((path, "")) {
+    let mut page = route(visit, path, view).await?;
+    if let Ok(action) = actions::named(view.get("done")) {
+        page.sections
+            .insert(0, Section::note("Done", "good", vec![text(action.done())]));
+    }
+    Ok(page)
+}
+
+async fn route(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> {
+    match path.split_once('/').unwrap_or((path, "")) {
         _ if !visit.has_page(path) => Err(missing()),
         ("do", name) if !actions::named(name)?.is_open(visit) => Err(missing()),
         ("", "") => overview::page(visit, view).await,
@@ -108,12 +117,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
             None => actions::named(name)?.page(visit, view).await,
         },
         _ => Err(missing()),
-    }?;
-    if let Ok(action) = actions::named(view.get("done")) {
-        page.sections
-            .insert(0, Section::note("Done", "good", vec![text(action.done())]));
     }
-    Ok(page)
 }
 
 /// Builds an error page. After a retryable error the page stays live and shows the requested content once it loads.

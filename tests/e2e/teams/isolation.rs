@@ -57,9 +57,8 @@ fn first_id(it: &Value) -> Option<String> {
     }
 }
 
-/// Gives a team an operator and one of everything, and names each after the team.
-fn populate(lab: &mut Lab, author: &Author, word: &str) -> (Objects, std::net::TcpStream) {
-    add_operator(lab, word, &format!("--role operator --team {word}"));
+/// Starts the machines of a team: `WORD-1` is online, `WORD-2` is offline, and `WORD-3` waits for its approval.
+fn enrol(lab: &mut Lab, word: &str) {
     let ports = std::fs::read_to_string(lab.path().join("node.toml")).unwrap();
     let file = lab.path().join(format!("{word}.toml"));
     std::fs::write(file, ports + &CAPABILITIES.replace("WORD", word)).unwrap();
@@ -78,6 +77,13 @@ fn populate(lab: &mut Lab, author: &Author, word: &str) -> (Objects, std::net::T
     lab.ok(format!("node label {word}-1 site={word} {word}=yes"));
     lab.stop(&format!("{word}-2"));
     lab.until(own("node describe WORD-2"), |it| it["status"] != "online");
+}
+
+/// Gives a team an operator and one of everything, and names each after the team.
+fn populate(lab: &mut Lab, author: &Author, word: &str) -> (Objects, std::net::TcpStream) {
+    add_operator(lab, word, &format!("--role operator --team {word}"));
+    enrol(lab, word);
+    let own = |line: &str| format!("--context {word} {}", line.replace("WORD", word));
     let shell = open(&listen(
         lab,
         word,
@@ -322,6 +328,53 @@ fn pages(caller: &Caller<'_>) -> Vec<(String, u16, String)> {
     all
 }
 
+/// Names and ids that nothing has. An id keeps its time, which may affect a hint.
+fn absent(theirs: &Objects) -> Objects {
+    let unknown = |(name, value): (&&'static str, &String)| match value.len() {
+        26 => (*name, format!("{}00000000", &value[..18])),
+        64 => (*name, format!("{:064}", name.as_bytes()[1])),
+        _ => (*name, "zucchini".to_owned()),
+    };
+    theirs.iter().map(unknown).collect()
+}
+
+/// One of the other team's names and ids that occurs in the text.
+fn leak<'a>(theirs: &'a Objects, text: &str) -> Option<&'a String> {
+    let text = text.to_lowercase();
+    theirs.values().find(|it| text.contains(&it.to_lowercase()))
+}
+
+/// Tries what is not in the table of calls: pages, downloads and connections. Returns the faults of the pages.
+fn other_paths(caller: &Caller<'_>, own: &Objects, theirs: &Objects) -> Vec<String> {
+    let mut faults = Vec::new();
+    let pages = pages(caller);
+    assert!(
+        pages.iter().any(|it| it.0.contains(&own["<job>"])),
+        "the links were not followed"
+    );
+    for (address, status, page) in &pages {
+        if *status != 200 || page.contains("E3100") || leak(theirs, page).is_some() {
+            faults.push(format!(
+                "{address} gave {status}, and reveals {:?}",
+                leak(theirs, page)
+            ));
+        }
+    }
+    let download = format!(
+        "/v1/blobs/{}/content?holder.kind=job&holder.id={}",
+        theirs["<file>"], theirs["<job>"]
+    );
+    assert_eq!(caller.curl(&download, &[]).0, 404);
+    caller
+        .lab
+        .run(format!(
+            "--context aster node connect {} echo --stdio",
+            theirs["<node>"]
+        ))
+        .exits(8, "no node");
+    faults
+}
+
 #[test]
 fn team_neither_sees_nor_changes_anything_of_another() {
     let (mut lab, author, calls) = (cluster(), Author::new(), calls());
@@ -334,12 +387,7 @@ fn team_neither_sees_nor_changes_anything_of_another() {
     lab.ok(format!(
         r#"rollout start echo --node aster-1 --node {MARKER}-1 --input '"{MARKER}"' --yes"#
     ));
-    let unknown = |(name, value): (&&'static str, &String)| match value.len() {
-        26 => (*name, format!("{}00000000", &value[..18])),
-        64 => (*name, format!("{:064}", name.as_bytes()[1])),
-        _ => (*name, "zucchini".to_owned()),
-    };
-    let absent = Objects::from_iter(theirs.iter().map(unknown));
+    let absent = absent(&theirs);
     let caller = Caller::new(
         &lab,
         lab.ok("--context aster token create --name test --role operator --connect -o name"),
@@ -350,11 +398,6 @@ fn team_neither_sees_nor_changes_anything_of_another() {
         ))
     };
     let (before, mut faults) = (their_journal(), Vec::new());
-    let leak = |text: &str| {
-        theirs
-            .values()
-            .find(|it| text.to_lowercase().contains(&it.to_lowercase()))
-    };
     let send = |call: &Call, request: &str, objects: &Objects| {
         let text = fill(&request.replace("<own>", &own["<node>"]), objects);
         let (status, response) = caller.call(call, &text);
@@ -363,7 +406,7 @@ fn team_neither_sees_nor_changes_anything_of_another() {
 
     for call in calls.iter().filter(|it| !it.is_open) {
         let (status, response) = caller.grpc(&call.path, "");
-        if status != 403 || leak(&response).is_some() {
+        if status != 403 || leak(&theirs, &response).is_some() {
             faults.push(format!("{} is not refused: {response}", call.operation));
         }
     }
@@ -374,7 +417,7 @@ fn team_neither_sees_nor_changes_anything_of_another() {
     for (call, (_, is_taken, request)) in cases.values() {
         let (status, response) = send(call, request, &theirs);
         let case = format!("{} {request} gave {status} {response}", call.operation);
-        if let Some(value) = leak(&response) {
+        if let Some(value) = leak(&theirs, &response) {
             faults.push(format!("{value} is revealed: {case}"));
         } else if *is_taken && !response.contains("E3105") {
             faults.push(format!("the name is not refused: {case}"));
@@ -385,26 +428,7 @@ fn team_neither_sees_nor_changes_anything_of_another() {
             }
         }
     }
-    let pages = pages(&caller);
-    assert!(
-        pages.iter().any(|it| it.0.contains(&own["<job>"])),
-        "the links were not followed"
-    );
-    for (address, status, page) in &pages {
-        if *status != 200 || page.contains("E3100") || leak(page).is_some() {
-            faults.push(format!("{address} gave {status}, and reveals {:?}", leak(page)));
-        }
-    }
-    let download = format!(
-        "/v1/blobs/{}/content?holder.kind=job&holder.id={}",
-        theirs["<file>"], theirs["<job>"]
-    );
-    assert_eq!(caller.curl(&download, &[]).0, 404);
-    lab.run(format!(
-        "--context aster node connect {} echo --stdio",
-        theirs["<node>"]
-    ))
-    .exits(8, "no node");
+    faults.extend(other_paths(&caller, &own, &theirs));
     assert_eq!(their_journal(), before);
     assert!(works(&shell));
 
@@ -413,7 +437,10 @@ fn team_neither_sees_nor_changes_anything_of_another() {
         let (status, response) = send(call, request, &own);
         // The token is not the owner of what its operator has made or uploaded.
         let is_found = [200, 403, 409].contains(&status) || response.contains("E2500");
-        if leak(&response).is_some() || response.contains("E3100") || (request.contains('<') && !is_found) {
+        if leak(&theirs, &response).is_some()
+            || response.contains("E3100")
+            || (request.contains('<') && !is_found)
+        {
             faults.push(format!(
                 "on its own: {} {request} gave {status} {response}",
                 call.operation

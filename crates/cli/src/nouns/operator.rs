@@ -14,6 +14,7 @@ use palyra_proto::access::v1::{
     AddOperatorRequest, AddOperatorResponse, ListOperatorsRequest, OperatorInfo, RemoveOperatorRequest,
     RestoreOperatorRequest, WhoAmIResponse,
 };
+use palyra_proto::common::v1::WriteInfo;
 use serde::Serialize;
 
 use crate::shared::failure::{Failure, Result};
@@ -230,9 +231,7 @@ async fn public_addresses(client: &Client) -> Result<Vec<String>> {
 }
 
 async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
-    let path = add
-        .out
-        .unwrap_or_else(|| PathBuf::from(format!("{}.json", add.name)));
+    let path = (add.out.clone()).unwrap_or_else(|| PathBuf::from(format!("{}.json", add.name)));
     teams::require(&session.client, add.restriction.is_given()).await?;
     let mut cluster = session.cluster_names().await?;
     if add.public {
@@ -281,11 +280,15 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     write_private(&path, json.as_bytes())?;
     place.keep();
     teams::note_new(&answer.new_teams);
+    print_added(global, &add, &path, answer.write)
+}
+
+fn print_added(global: &Global, add: &Add, path: &std::path::Path, write: Option<WriteInfo>) -> Result {
     let [limit, work_only] = teams::facts(&add.restriction.teams, add.restriction.work_only);
     let view = Added {
         name: &add.name,
         role: add.role.to_string(),
-        credential: &path,
+        credential: path,
     };
     let facts = [
         ("added", add.name.clone()),
@@ -304,7 +307,7 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
             ),
         ),
     ];
-    global.out().one(&view, answer.write.into(), &facts)
+    global.out().one(&view, write.into(), &facts)
 }
 
 /// The credential file, created before the operator is added so that an unwritable path is detected in time.

@@ -85,6 +85,20 @@ pub(crate) struct Create {
 }
 
 impl Create {
+    fn request(&self, global: &Global) -> CreateTokenRequest {
+        CreateTokenRequest {
+            connect: self.connect,
+            request_id: global.request_id(),
+            name: self.name.clone().or(self.named.clone()).unwrap_or_default(),
+            role: self.role.to_string(),
+            issue_credentials: self.issue_credentials,
+            no_approve: self.no_approve,
+            ttl_ms: millis(self.ttl),
+            teams: self.restriction.teams.clone(),
+            work_only: self.restriction.work_only,
+        }
+    }
+
     /// Refuses the options that an older replica would ignore.
     async fn require_features(&self, client: &palyra_client::Client) -> Result {
         if self.no_approve {
@@ -117,17 +131,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
         Verb::Create(create) => {
             create.require_features(client).await?;
-            let request = CreateTokenRequest {
-                connect: create.connect,
-                request_id: global.request_id(),
-                name: create.name.or(create.named).unwrap_or_default(),
-                role: create.role.to_string(),
-                issue_credentials: create.issue_credentials,
-                no_approve: create.no_approve,
-                ttl_ms: millis(create.ttl),
-                teams: create.restriction.teams,
-                work_only: create.restriction.work_only,
-            };
+            let request = create.request(global);
             let answer = client.create_token(request).await?;
             let view = TokenView::from(answer.token.unwrap_or_default());
             if create.no_approve && !view.no_approve {

@@ -135,20 +135,7 @@ impl Action {
         });
         let (mut results, mut source) = preview.await?;
         if results.is_empty() {
-            let next = if request
-                .query
-                .as_ref()
-                .is_some_and(|query| !query.selector.is_empty())
-            {
-                "to see the labels in use: palyra node labels".to_owned()
-            } else {
-                format!("to list all: palyra {} ls -o wide", self.noun)
-            };
-            return Err(Failure::local(
-                Class::NotFound,
-                format!("no {} matches", self.noun),
-                next,
-            ));
+            return Err(self.no_match(&request));
         }
         let mut due: Vec<&mut BulkResult> = results.iter_mut().filter(|one| one.outcome == CHANGED).collect();
         if !request.dry_run && !due.is_empty() {
@@ -179,6 +166,18 @@ impl Action {
             }
         }
         self.print(global.out(), results, request.dry_run, source)
+    }
+
+    fn no_match(self, request: &BulkRequest) -> Failure {
+        let next = match request
+            .query
+            .as_ref()
+            .is_some_and(|query| !query.selector.is_empty())
+        {
+            true => "to see the labels in use: palyra node labels".to_owned(),
+            false => format!("to list all: palyra {} ls -o wide", self.noun),
+        };
+        Failure::local(Class::NotFound, format!("no {} matches", self.noun), next)
     }
 
     fn counted(self, count: usize) -> String {

@@ -285,14 +285,11 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Resource>> {
             all.map(|one| named(one.name, &one.role)).collect()
         }
         Kind::Session => {
-            let sessions = client
-                .list_sessions(Default::default())
-                .await?
-                .sessions
-                .into_iter();
-            sessions
-                .map(|one| known(one.id, String::new(), one.operator))
-                .collect()
+            let all = client.list_sessions(Default::default()).await?.sessions;
+            Vec::from_iter(
+                all.into_iter()
+                    .map(|one| known(one.id, String::new(), one.operator)),
+            )
         }
         Kind::Deployment => {
             let all = client.list_deployments(Default::default()).await?.deployments;

@@ -249,16 +249,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
     let name = command.name.as_str();
     let (owner, shown) = asker(txn, "access.create_token")?;
     check_fields(command)?;
-    need_role(txn, owner, shown, command.role())?;
-    if command.issue_credentials {
-        check_issuer(txn, shown)?;
-    }
-    if command.connect {
-        crate::ports::check_credential(txn, shown)?;
-    }
-    let asked = command.restriction.as_ref();
-    teams::check_restriction(txn, command.role(), asked)?;
-    teams::check_known(txn, asked.and_then(|it| it.teams.as_ref()))?;
+    check_rights(txn, owner, shown, command)?;
     let live = forget_expired(txn, owner);
     if TOKENS_OF.has(txn, (Text(owner), name)) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
@@ -294,7 +285,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         .and_then(|it| it.restriction.clone())
         .unwrap_or_default();
     let made = Token {
-        restriction: inherited.and(asked).if_any(),
+        restriction: inherited.and(command.restriction.as_ref()).if_any(),
         name: name.to_owned(),
         operator: owner.to_owned(),
         role: command.role,
@@ -325,6 +316,20 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         ],
     );
     Ok(Reply::done())
+}
+
+/// Checks that the new token may do no more than the credential `shown`.
+fn check_rights(txn: &Txn<'_>, owner: &str, shown: Fingerprint, command: &CreateToken) -> Result<(), Reject> {
+    need_role(txn, owner, shown, command.role())?;
+    if command.issue_credentials {
+        check_issuer(txn, shown)?;
+    }
+    if command.connect {
+        crate::ports::check_credential(txn, shown)?;
+    }
+    let asked = command.restriction.as_ref();
+    teams::check_restriction(txn, command.role(), asked)?;
+    teams::check_known(txn, asked.and_then(|it| it.teams.as_ref()))
 }
 
 fn check_fields(command: &CreateToken) -> Result<(), Reject> {

@@ -103,24 +103,16 @@ pub(super) fn start(
     command.validate()?;
     teams::check_known(txn, command.selection.teams.as_ref())?;
     require(!tables::ROLLOUTS.has(txn, id), format_args!("its id is in use"))?;
-    let mut totals = store::totals(txn);
-    totals.started += 1;
-    // A refusal would keep the number, so one rollout with the next default name would block all that have none.
-    let is_taken =
-        |number| store::by_name(txn, &name_of(command, number)).is_some_and(|it| it.state().is_open());
-    while command.name.is_empty() && cluster::has(txn, Feature::Teams) && is_taken(totals.started) {
-        totals.started += 1;
-    }
-    txn.put(&tables::ROLLOUT_TOTALS, (), &totals);
+    let number = next_number(txn, command);
     let mut it = Rollout {
         id,
-        name: name_of(command, totals.started),
+        name: name_of(command, number),
         capability: command.capability.clone(),
         pace: command.pace.clone(),
         owner,
         created_at: txn.now,
         number: if cluster::has(txn, Feature::OrderedChanges) {
-            totals.started
+            number
         } else {
             0
         },
@@ -175,6 +167,20 @@ pub(super) fn start(
     }
     save(txn, it);
     Ok(Reply::done())
+}
+
+/// Counts a start, and returns the number of the new rollout.
+fn next_number(txn: &mut Txn<'_>, command: &Start) -> u64 {
+    let mut totals = store::totals(txn);
+    totals.started += 1;
+    // A refusal would keep the number, so one rollout with the next default name would block all that have none.
+    let is_taken =
+        |number| store::by_name(txn, &name_of(command, number)).is_some_and(|it| it.state().is_open());
+    while command.name.is_empty() && cluster::has(txn, Feature::Teams) && is_taken(totals.started) {
+        totals.started += 1;
+    }
+    txn.put(&tables::ROLLOUT_TOTALS, (), &totals);
+    totals.started
 }
 
 fn name_of(command: &Start, number: u64) -> String {
