@@ -184,10 +184,10 @@ impl Caller<'_> {
         (status.parse().unwrap(), body.to_owned())
     }
 
-    /// Sends a message whose only field is `text`. Returns the trailers with the body.
+    /// Sends a message that has `text` in field 2. Returns the trailers with the body.
     fn grpc(&self, path: &str, text: &str) -> (u16, String) {
         let length = u8::try_from(text.len()).unwrap();
-        let frame = [&[0, 0, 0, 0, length + 2, 0x0A, length], text.as_bytes()].concat();
+        let frame = [&[0, 0, 0, 0, length + 2, 0x12, length], text.as_bytes()].concat();
         let frame = if text.is_empty() { vec![0; 5] } else { frame };
         std::fs::write(self.lab.path().join("frame"), frame).unwrap();
         let options = ["-i", "--http2", "-H", "content-type: application/grpc"];
