@@ -11,6 +11,7 @@ contractor() {
     says '^north  *2' guide teams 'palyra team ls'
     says '' guide teams 'palyra context add'
     says '' guide teams 'palyra pairing key create'
+    lacks 'till-[34]' guide teams 'palyra node ls --team'
     lacks 'till-[34]' guide teams 'palyra --context kim node ls'
     palyra policy set -f - --yes >/dev/null <<<'permit (principal, action, resource);
         permit (principal, action == Action::"connect", resource) when { context.port == "ssh" };'
@@ -40,6 +41,7 @@ contractor() {
     await 60 "the deletion of the value" on till-2 '! ls /var/lib/palyra-runner/.secrets/shop/*'
     says 'north-shop' guide teams 'palyra operator set kim'
     fails 255 'no device' kim ssh root@till-1 hostname
+    says '1 device moved' guide teams 'palyra team assign north till-3'
     says '' palyra deployment rm north-shop --yes
     says '' palyra policy rm --yes
     echo "a contractor restarted a service, opened a shell and deployed in the north, and none of it in the south"
