@@ -110,9 +110,10 @@ fn populate(lab: &mut Lab, author: &Author, word: &str) -> (Objects, std::net::T
     });
     let id = |line: &str| first_id(&lab.until(own(line), |it| first_id(it).is_some())).unwrap();
     let token = lab.ok(own("token create --name WORD -o name"));
-    let bundle = Caller::new(lab, token)
-        .curl(&format!("/v1/bundles/{word}/1"), &[])
-        .1;
+    let (caller, session) = (Caller::new(lab, token), lab.json(own("session create")));
+    // A session that nobody has opened expires after a minute.
+    caller.sign_in(session["secret"].as_str().unwrap());
+    let bundle = caller.curl(&format!("/v1/bundles/{word}/1"), &[]).1;
     let head = bundle.parse::<Value>().unwrap()["bundle"]["head_digest"]
         .as_str()
         .unwrap()
@@ -134,7 +135,7 @@ fn populate(lab: &mut Lab, author: &Author, word: &str) -> (Objects, std::net::T
             id("connection request WORD-1 --port guarded --reason WORD --no-wait"),
         ),
         ("<pairing>", id("pairing ls --status pending_approval")),
-        ("<session>", id("session create")),
+        ("<session>", first_id(&session).unwrap()),
     ];
     (objects.into(), shell)
 }
@@ -166,15 +167,15 @@ impl Caller<'_> {
     /// Returns the status and the body. A stream that stays open is read for three seconds.
     fn curl(&self, path: &str, more: &[&str]) -> (u16, String) {
         let mut curl = Command::new("curl");
-        curl.args(["-skg", "-w", "\n%{http_code}", "-b", "jar", "-c", "jar"]);
+        curl.args(["-skg", "-w", "\n%{http_code}"]);
         curl.args([
             "--max-time",
             if path.starts_with("/v1/events") { "3" } else { "60" },
         ]);
         if path.starts_with("/console") || path.contains("/auth/") {
-            curl.arg("-L");
+            curl.args(["-L", "-b", "jar", "-c", "jar"]);
         } else {
-            curl.args(["-b", "", "--oauth2-bearer", &self.token]);
+            curl.args(["--oauth2-bearer", &self.token]);
         }
         curl.args(more)
             .arg(format!("https://127.0.0.1:{}{path}", self.lab.port(1, 0)));
@@ -182,6 +183,16 @@ impl Caller<'_> {
         let text = String::from_utf8_lossy(&output.stdout);
         let (body, status) = text.rsplit_once('\n').unwrap();
         (status.parse().unwrap(), body.to_owned())
+    }
+
+    /// Opens a browser session, whose cookie replaces any earlier one.
+    fn sign_in(&self, secret: &str) {
+        let _ = std::fs::remove_file(self.lab.path().join("jar"));
+        let (status, body) = self.curl(
+            "/v1/auth/sign-in",
+            &["-d", &json!({"secret": secret}).to_string()],
+        );
+        assert_eq!(status, 204, "{body}");
     }
 
     /// Sends a message that has `text` in field 2. Returns the trailers with the body.
@@ -300,11 +311,7 @@ fn gist(response: &str) -> Vec<&str> {
 
 /// Follows every link of the console from its first page. Returns the address, status and text of each page.
 fn pages(caller: &Caller<'_>) -> Vec<(String, u16, String)> {
-    let secret = caller.lab.ok("--context aster session create -o name");
-    caller.curl(
-        "/v1/auth/sign-in",
-        &["-d", &json!({"secret": secret}).to_string()],
-    );
+    caller.sign_in(&caller.lab.ok("--context aster session create -o name"));
     let (mut next, mut seen, mut all) = (vec!["/console/".to_owned()], BTreeSet::new(), Vec::new());
     while let Some(address) = next.pop() {
         let (status, page) = caller.curl(&address, &[]);
