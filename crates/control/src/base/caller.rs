@@ -35,7 +35,7 @@ pub enum Caller {
     Peer(u64),
 }
 
-/// Who may make a call, from its row in the table of calls.
+/// The requirements for making a call, from its row in the table of calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Access {
     /// The lowest role.

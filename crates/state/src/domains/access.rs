@@ -69,7 +69,7 @@ pub struct Operator {
     /// The single sign-on identity, if the operator signs in with a company account.
     #[prost(message, optional, tag = "7")]
     pub company: Option<CompanyIdentity>,
-    /// What the operator may not do despite the role.
+    /// The operator's limits beyond those of the role.
     #[prost(message, optional, tag = "20")]
     pub restriction: Option<crate::teams::Restriction>,
 }

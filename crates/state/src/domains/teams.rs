@@ -95,7 +95,7 @@ impl fmt::Display for Teams {
     }
 }
 
-/// What an operator or token may not do, although its role would allow it.
+/// The limits of an operator or token beyond those of its role.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Restriction {
     /// The only teams whose devices and records it sees and changes.

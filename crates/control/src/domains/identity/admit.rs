@@ -47,7 +47,7 @@ impl Control {
         Ok((self.within(teams), caller))
     }
 
-    /// What an admitted caller may not do, although the role allows it.
+    /// Returns the limits of an admitted caller beyond those of the role.
     #[must_use]
     pub fn restriction_of(&self, caller: &Caller) -> Restriction {
         match caller {

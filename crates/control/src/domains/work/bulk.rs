@@ -385,7 +385,7 @@ fn selection(view: &dyn Read, request: &BulkRequest, targets: &Targets) -> Resul
     Ok(query)
 }
 
-/// What a command has stopped on its device. A rollout goes on elsewhere.
+/// The records that a command has stopped on its device. A rollout continues on other devices.
 fn stopped(reply: &Reply) -> Vec<StoppedRecord> {
     let Reply::Stopped(it) = reply else {
         return Vec::new();

@@ -55,7 +55,7 @@ struct TeamGroups {
     viewer_groups: Vec<String>,
 }
 
-/// What the members of some groups get: a role, whether it is for more than work, and the only team, if there is one.
+/// A role, whether it allows more than work, its only team if there is one, and the groups that have it.
 type Grant<'a> = ((Role, bool), Option<&'a str>, &'a [String]);
 
 /// How the client authenticates at the token endpoint (OpenID Connect Core, section 9).

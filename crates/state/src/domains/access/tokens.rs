@@ -76,7 +76,7 @@ pub struct Token {
     /// Whether this API token may connect to the ports of nodes.
     #[prost(bool, tag = "17")]
     pub connect: bool,
-    /// What the token and its descendants may not do, besides what their operator may not.
+    /// The limits of the token and its descendants, in addition to those of their operator.
     #[prost(message, optional, tag = "20")]
     pub restriction: Option<crate::teams::Restriction>,
 }

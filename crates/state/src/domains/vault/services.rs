@@ -48,7 +48,7 @@ fn label_key(name: &str, value: &str) -> String {
     format!("label/{name}={value}")
 }
 
-/// What decides which secrets a machine may get.
+/// The attributes of a machine that decide which secrets it may get.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Recipient {
     /// Its operator labels.
