@@ -3,7 +3,7 @@
 use super::{Level, Mutant, Named, sim};
 
 const fn team(named: Named, breaks: &'static str) -> Mutant {
-    let checks = &["teams.isolation.team_neither_sees_nor_changes_anything_of_another"];
+    let checks = &["teams::isolation.team_neither_sees_nor_changes_anything_of_another"];
     Mutant {
         level: Level::E2e,
         ..sim(named, breaks, ("teams", "none"), checks)
