@@ -194,9 +194,7 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         )
     })?;
     let question = Params::of("node", &node.device_id).and("capability", &offered.name);
-    let verdict: Option<ExplainPolicyResponse> =
-        visit.if_open("PolicyService/ExplainPolicy", question).await?;
-    let denial = verdict.filter(|it| !it.allowed).map(|it| it.reason);
+    let verdict: ExplainPolicyResponse = visit.ask("PolicyService/ExplainPolicy", question).await?;
     let effect = if offered.effect == "once" {
         "never started twice"
     } else {
@@ -237,7 +235,7 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     found.parameters = parameters;
     Ok(found
         .unless(node.cordon.is_some(), "the node is cordoned")
-        .unless(denial.is_some(), &denial.unwrap_or_default()))
+        .unless(!verdict.allowed, &verdict.reason))
 }
 
 /// The parameters in the input schema of a node's capability; empty if it has none.

@@ -45,10 +45,8 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         view,
         found.map(|found| (found.approvals.iter().map(listed).collect(), found.page)),
     )?;
-    let open: Option<ListCodesResponse> = visit
-        .if_open("PairingService/ListCodes", Params::default())
-        .await?;
-    let codes = open.iter().flat_map(|it| &it.codes).map(|code| {
+    let open: ListCodesResponse = visit.get("PairingService/ListCodes").await?;
+    let codes = open.codes.iter().map(|code| {
         let name = format!("C{}", code.number);
         row![code.id;
             [strong(&name), quiet(&code.method)],
@@ -72,9 +70,8 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
             Vec::new(),
         ));
     }
-    let first = [Section::new("Waiting", Body::Notes(notes))];
     page.sections
-        .splice(..0, first.into_iter().chain(open.map(|_| codes)));
+        .splice(..0, [Section::new("Waiting", Body::Notes(notes)), codes]);
     Ok(Page {
         head: vec![
             action::MINT_PIN.button(visit, ""),
