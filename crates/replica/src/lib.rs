@@ -242,11 +242,11 @@ impl Replica {
         })
     }
 
-    /// A counter that increases when a device or certificate record changes. An access check made after reading the
-    /// counter stays valid until the counter changes.
+    /// A counter that increases when the record of this device or certificate changes. An access check made after
+    /// reading the counter stays valid until the counter changes.
     #[must_use]
-    pub fn trust_changes(&self) -> u64 {
-        self.core.machine.trust_changes()
+    pub fn trust_changes(&self, device_id: palyra_state::Id, certificate: palyra_state::Fingerprint) -> u64 {
+        self.core.machine.trust_changes().of(device_id, certificate)
     }
 
     /// Returns a superset of the devices whose device, ban or node record differs between two versions of the state.

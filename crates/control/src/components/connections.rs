@@ -6,7 +6,7 @@
 //! revocation or the revocation sees the connection. A refused connection stays registered too, for the short time that
 //! the client gets to learn the reason.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use palyra_pki::{PeerIdentity, Role};
@@ -109,20 +109,28 @@ const PER_NODE: usize = 16;
 #[derive(Debug, Default)]
 struct Live {
     by_id: BTreeMap<u64, Connection>,
-    /// Ids of the connections of each identity, oldest first.
-    by_identity: HashMap<String, Vec<u64>>,
+    /// Ids of the connections of each device id or operator name, oldest first.
+    by_subject: HashMap<String, Vec<u64>>,
+    /// The connections that were ordered to close because of a revocation.
+    revoked: BTreeSet<u64>,
 }
 
 impl Live {
+    fn of_subject(&self, subject: &str) -> impl Iterator<Item = (u64, &Connection)> {
+        let ids = self.by_subject.get(subject).into_iter().flatten();
+        ids.filter_map(|id| Some((*id, self.by_id.get(id)?)))
+    }
+
     fn remove(&mut self, id: u64) {
         let Some(gone) = self.by_id.remove(&id) else {
             return;
         };
-        let identity = gone.peer.id.to_string();
-        if let Some(same) = self.by_identity.get_mut(&identity) {
+        self.revoked.remove(&id);
+        let subject = gone.peer.id.id();
+        if let Some(same) = self.by_subject.get_mut(subject) {
             same.retain(|other| *other != id);
             if same.is_empty() {
-                self.by_identity.remove(&identity);
+                self.by_subject.remove(subject);
             }
         }
     }
@@ -159,7 +167,7 @@ impl Connections {
         if live.by_id.len() >= self.limit {
             return Err(Error::Busy { what: "connections" });
         }
-        let same = live.by_identity.entry(peer.id.to_string()).or_default();
+        let same = live.by_subject.entry(peer.id.id().to_owned()).or_default();
         same.push(id);
         let connection = Connection {
             peer,
@@ -198,12 +206,11 @@ impl Connections {
             return;
         }
         let live = self.live.lock();
-        let same = live.by_identity.get(&peer.id.to_string());
         let stays = |it: &&Connection| !it.refused && !it.is_stream && it.close.borrow().is_none();
-        let all: Vec<&Connection> = same
-            .into_iter()
-            .flatten()
-            .filter_map(|id| live.by_id.get(id))
+        let all: Vec<&Connection> = live
+            .of_subject(peer.id.id())
+            .map(|(_, it)| it)
+            .filter(|it| it.peer.id == peer.id)
             .filter(stays)
             .collect();
         if all.len() > PER_NODE {
@@ -220,8 +227,10 @@ impl Connections {
 
     /// Closes one connection.
     pub(crate) fn close(&self, id: u64, end: End) {
-        if let Some(connection) = self.live.lock().by_id.get(&id) {
+        let mut live = self.live.lock();
+        if let Some(connection) = live.by_id.get(&id) {
             connection.close.send_replace(Some(end));
+            live.revoked.extend((end == End::Revoked).then_some(id));
         }
     }
 
@@ -235,13 +244,8 @@ impl Connections {
     /// Returns the id and peer identity of each connection from `subject`.
     pub(crate) fn of_subject(&self, subject: &str) -> Vec<(u64, PeerIdentity)> {
         let live = self.live.lock();
-        let matching = live
-            .by_id
-            .iter()
-            .filter(|(_, connection)| connection.peer.id.id() == subject);
-        matching
-            .map(|(id, connection)| (*id, connection.peer.clone()))
-            .collect()
+        let matching = live.of_subject(subject);
+        matching.map(|(id, it)| (id, it.peer.clone())).collect()
     }
 
     /// The identities of all connections, with their ids.
@@ -259,17 +263,13 @@ impl Connections {
         !self
             .live
             .lock()
-            .by_id
-            .values()
-            .any(|connection| connection.peer.id.id() == subject && connection.is_awaited())
+            .of_subject(subject)
+            .any(|(_, it)| it.is_awaited())
     }
 
     /// Whether a connection that was ordered to close because of a revocation is still open.
     pub(crate) fn is_closing_revoked(&self) -> bool {
-        let live = self.live.lock();
-        live.by_id
-            .values()
-            .any(|it| *it.close.borrow() == Some(End::Revoked))
+        !self.live.lock().revoked.is_empty()
     }
 
     /// Returns a receiver that is notified whenever a connection is dropped.

@@ -3,4 +3,5 @@
 pub(crate) mod apply;
 pub(crate) mod device_changes;
 pub(crate) mod journal_tail;
+pub(crate) mod trust;
 pub(crate) mod view;

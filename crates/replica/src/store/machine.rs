@@ -7,14 +7,14 @@
 //! crash leaves is deleted at the next start.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, alias};
 use palyra_platform as platform;
-use palyra_state::{Position, Read, Row, Writes, tables};
+use palyra_state::{Position, Read, Row};
 use palyra_storage::{Batch, Engine, Family, Snapshot};
 use tokio::sync::watch;
 
@@ -22,6 +22,7 @@ use crate::MutexExt;
 use crate::cache::apply::ApplyCache;
 use crate::cache::device_changes::Changes;
 use crate::cache::journal_tail::JournalTail;
+use crate::cache::trust::TrustChanges;
 use crate::cache::view::ViewCache;
 use crate::raft::types::{
     Answer, Decided, Entry, LogCommand, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig,
@@ -57,8 +58,7 @@ struct Shared {
     journal_tail: Arc<JournalTail>,
     changes: Changes,
     hashes: Hashes,
-    /// Counts changes to device and certificate records.
-    trust: AtomicU64,
+    trust: TrustChanges,
     index: watch::Sender<u64>,
     next_generation: AtomicU32,
     has_snapshot: AtomicBool,
@@ -91,7 +91,7 @@ impl Machine {
             journal_tail: Arc::default(),
             changes: Changes::default(),
             hashes: Hashes::new(meta::diverged_at(&*engine)?),
-            trust: AtomicU64::new(1),
+            trust: TrustChanges::new(),
             views: ViewCache::default(),
             engine,
             log,
@@ -135,14 +135,8 @@ impl Machine {
         &self.shared.pins
     }
 
-    /// Returns a counter that increases whenever a device or certificate record changes.
-    pub(crate) fn trust_changes(&self) -> u64 {
-        self.shared.trust.load(Ordering::SeqCst)
-    }
-
-    /// Increments the trust change counter. Call it after the write, so that readers never cache a stale access check.
-    fn trust_changed(&self) {
-        self.shared.trust.fetch_add(1, Ordering::SeqCst);
+    pub(crate) fn trust_changes(&self) -> &TrustChanges {
+        &self.shared.trust
     }
 
     /// The clock that provides log time.
@@ -163,7 +157,7 @@ impl Machine {
         self.shared
             .hashes
             .begin(self.shared.applied.locked().last, meta.state_hash);
-        self.trust_changed();
+        self.shared.trust.count_replacement();
     }
 
     fn write(&self, batch: Batch, what: &str) {
@@ -198,7 +192,7 @@ impl Machine {
         self.shared.hashes.note(last, reached.state_hash);
         let mut batch = Batch::new();
         let (writes, cache) = overlay.into_writes();
-        let trust = concerns_trust(&writes);
+        let trust = TrustChanges::touched_by(&writes);
         self.shared.changes.note(last.index, &writes);
         for (key, value) in writes {
             let key = disk_key(applied.generation, &key);
@@ -214,9 +208,7 @@ impl Machine {
         }
         meta::put_applied(&mut batch, &applied);
         self.shared.views.change(|| self.write(batch, "the state"));
-        if trust {
-            self.trust_changed();
-        }
+        self.shared.trust.count(trust);
         *self.shared.cache.locked() = cache;
         self.shared.journal_tail.extend(rows);
         *self.shared.applied.locked() = applied;
@@ -369,14 +361,6 @@ fn apply_command(overlay: &mut Overlay<'_>, rows: &mut Vec<Row>, id: LogId, comm
         reply: result.reply,
         duplicate: result.duplicate,
     }))
-}
-
-/// Whether the writes touch a table that access checks depend on.
-fn concerns_trust(writes: &Writes) -> bool {
-    tables::TRUST.iter().any(|tag| {
-        let mut behind = writes.range(vec![*tag]..);
-        behind.next().is_some_and(|(key, _)| key.first() == Some(tag))
-    })
 }
 
 /// Removes generations other than the active one.

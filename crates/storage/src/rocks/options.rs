@@ -102,6 +102,9 @@ impl Options {
             Family::Meta => base(MIB, cache),
             Family::State => {
                 let mut native = base(self.state_buffer_bytes, cache);
+                // Most reads are for keys that are not in a memtable. A filter saves them the search.
+                native.set_memtable_prefix_bloom_ratio(0.02);
+                native.set_memtable_whole_key_filtering(true);
                 // Do not compress the top two levels, because compaction soon rewrites them.
                 let mut levels = [DBCompressionType::Lz4; 7];
                 levels[..2].fill(DBCompressionType::None);

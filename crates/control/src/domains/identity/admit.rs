@@ -106,7 +106,7 @@ impl Control {
     }
 
     /// Authenticates the sender of a session message, like [`Control::admit_node_as`]. The result is cached until the
-    /// relevant tables in the state change.
+    /// record of the device or of its certificate changes.
     pub(crate) fn admit_message(
         &self,
         entry: &Entry,
@@ -114,7 +114,9 @@ impl Control {
         claimed: &str,
     ) -> Result<Caller, Error> {
         // Read the counter before the check, so that a concurrent change invalidates the cache for the next message.
-        let changes = self.replica().trust_changes();
+        let changes = self
+            .replica()
+            .trust_changes(entry.device_id, fingerprint(&entry.peer));
         let in_time = (peer.not_before_ms..=peer.not_after_ms).contains(&platform::wall_ms());
         let known = entry.admitted.load(Ordering::Acquire) == changes
             && in_time

@@ -39,8 +39,9 @@ impl Control {
             generation
         };
         for entry in self.registry().of_device(device_id) {
-            entry.trust.store(holds, Ordering::Release);
-            self.offer(&entry, current);
+            entry.trust.store(holds, Ordering::SeqCst);
+            // Read the generation again: the CA loop may just have offered a newer one to all other sessions.
+            self.offer(&entry, ca::ca(&self.replica().view()).generation);
         }
         let known = ca::device_ack(&view, device_id).map_or(0, |ack| ack.number);
         if holds == current && known < current {
@@ -100,7 +101,7 @@ impl Control {
 
     /// Queues the current trust bundle for a node, once, if the node has an older one.
     fn offer(&self, entry: &Arc<Entry>, current: u64) {
-        let holds = entry.trust.load(Ordering::Acquire);
+        let holds = entry.trust.load(Ordering::SeqCst);
         if holds < current
             && entry.offered.fetch_max(current, Ordering::AcqRel) < current
             && !entry.outbox.put(Waiting::Trust)

@@ -34,10 +34,10 @@ impl Control {
     /// Runs the CA loop until this replica stops.
     pub(crate) async fn keep_authorities(self) {
         let mut applied = self.replica().applied();
-        let mut stopping = self.stopping();
+        let (mut stopping, mut offered) = (self.stopping(), 0);
         loop {
             applied.borrow_and_update();
-            let pause = match self.look_at_authorities().await {
+            let pause = match self.look_at_authorities(&mut offered).await {
                 Ok(()) => LOOK,
                 Err(error) => {
                     tracing::debug!(cause = error.for_log(), "the CA loop failed and will retry");
@@ -63,7 +63,8 @@ impl Control {
         }
     }
 
-    async fn look_at_authorities(&self) -> Result<(), Error> {
+    /// Makes one pass. `offered` is the generation of the trust bundle that all sessions have been offered.
+    async fn look_at_authorities(&self, offered: &mut u64) -> Result<(), Error> {
         let (state, step) = {
             let view = self.replica().view();
             let me = cluster::replica(&view, self.replica_id());
@@ -73,7 +74,9 @@ impl Control {
             self.install(&view)?;
             (ca::ca(&view), ca::replica_step(&view, self.replica_id()))
         };
-        self.offer_to_all(state.generation);
+        if std::mem::replace(offered, state.generation) != state.generation {
+            self.offer_to_all(state.generation);
+        }
         self.check_fresh()?;
         if step < state.step {
             let ready = ReplicaReady {
