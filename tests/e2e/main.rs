@@ -63,6 +63,7 @@ mod schemas;
 mod search;
 mod selections;
 mod settings;
+mod storms;
 mod streams;
 mod tasks;
 mod teams;

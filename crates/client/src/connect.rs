@@ -8,8 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use palyra_pki::tls::{self, ALPN_ENROL, ALPN_GRPC, ALPN_H2, Clock, SeenServer, SharedIdentity, SharedTrust};
-use palyra_pki::{Address, AddressError, ChainError, SpiffeId, layout};
+use palyra_pki::deferral::Deferral;
+use palyra_pki::tls::{
+    self, ALPN_ENROL, ALPN_GRPC, ALPN_H2, ALPN_OPERATOR, Clock, SeenServer, SharedIdentity, SharedTrust,
+};
+use palyra_pki::{Address, AddressError, ChainError, PeerIdentity, Role, SpiffeId, layout};
 use rustls::ClientConfig;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio_rustls::TlsConnector;
@@ -76,6 +79,14 @@ pub struct ConnectError {
     pub chain: Option<ChainError>,
 }
 
+impl ConnectError {
+    /// Returns the replica's request to connect later, if that was the cause.
+    #[must_use]
+    pub fn deferral(&self) -> Option<Deferral> {
+        Deferral::find(&self.cause)
+    }
+}
+
 impl fmt::Display for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.address, self.cause)
@@ -100,13 +111,11 @@ pub fn mutual(
     identity: Arc<SharedIdentity>,
     expected: Option<SpiffeId>,
 ) -> Result<Arc<ClientConfig>, ChainError> {
-    tls::client_verified(
-        trust,
-        expected,
-        Some(identity),
-        &wall_clock(),
-        &[ALPN_GRPC, ALPN_H2],
-    )
+    let mut alpn = vec![ALPN_GRPC, ALPN_H2];
+    if PeerIdentity::from_der(&identity.certificate()).is_ok_and(|own| own.id.role() == Role::Operator) {
+        alpn.push(ALPN_OPERATOR);
+    }
+    tls::client_verified(trust, expected, Some(identity), &wall_clock(), &alpn)
 }
 
 /// Builds a TLS configuration without a client certificate, for the enrol listener of an already trusted cluster.
@@ -305,6 +314,9 @@ pub(crate) async fn secure(
     let (probing, asked) = CertRequestProbe::over(tls);
     let connecting = TlsConnector::from(probing).connect(dial::server_name(address), tcp);
     let stream = connecting.into_fallible().await.map_err(|(error, stream)| {
+        if let Some(deferral) = stream.get_ref().deferral() {
+            return unreachable(&address.to_string(), deferral.to_string()).into();
+        }
         match OtherListener::by_first_bytes(stream.get_ref()) {
             Some(found) => elsewhere(address, tls, api, found),
             None => refusal(address, tls, api, &error),

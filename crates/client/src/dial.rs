@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use palyra_pki::Address;
+use palyra_pki::deferral::{self, Deferral};
 use palyra_pki::layout::{
     BASE_PORT, ENROL_PORT, HTTP_PORT, METRICS_PORT, NODE_PORT, PEERS_PORT, usual_offset,
 };
@@ -31,7 +32,7 @@ use crate::way::Carrier;
 /// How long to wait for one IP address before also trying the next, as RFC 8305 recommends.
 const STAGGER: Duration = Duration::from_millis(250);
 /// The number of initial bytes that identify the server's protocol.
-const PREFIX_LEN: usize = 5;
+const PREFIX_LEN: usize = deferral::TEXT_MAX;
 
 /// Resolves an address to all its socket addresses, in the system's order of preference.
 pub(crate) async fn lookup(address: &Address) -> io::Result<Vec<SocketAddr>> {
@@ -125,6 +126,11 @@ impl RecordingStream {
 
     pub(crate) fn tcp(&self) -> &TcpStream {
         self.tcp.tcp()
+    }
+
+    /// Returns the deferral that the server sent instead of a handshake, if it did.
+    pub(crate) fn deferral(&self) -> Option<Deferral> {
+        Deferral::find(str::from_utf8(&self.begun).ok()?)
     }
 
     fn count(&self, flow: Flow, bytes: usize) {

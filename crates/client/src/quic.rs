@@ -4,6 +4,7 @@
 //! only after the replica has responded to a call on it, which detects networks that pass only the first datagrams. A
 //! call whose stream broke is reported as lost, never as rejected.
 
+mod port;
 mod socket;
 
 use std::fmt;
@@ -11,6 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use palyra_pki::deferral::Deferral;
 use palyra_pki::tls::{self, ALPN_NODE, SharedIdentity, SharedTrust};
 use palyra_pki::{Address, AddressError, ChainError, SpiffeId};
 use palyra_proto::quic::v1 as wire;
@@ -19,9 +21,9 @@ use palyra_quic::frame::Item;
 use palyra_quic::{Broken, Reader, VERSION, Writer, method, settings};
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{ClientConfig, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode};
+use quinn::{ClientConfig, ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
@@ -29,7 +31,8 @@ use crate::connect::{ConnectError, ConnectErrorKind, wall_clock};
 use crate::error::{Failure, from_detail};
 use crate::plane::Answer;
 use crate::{dial, link};
-use socket::Socket;
+use port::Port;
+pub use port::share_ports;
 
 /// The largest message accepted from a replica. It fits a job assignment with a 512 KiB payload, with a margin.
 const MESSAGE: usize = 2 << 20;
@@ -77,7 +80,7 @@ pub struct QuicConnection(Arc<Inner>);
 
 struct Inner {
     connection: quinn::Connection,
-    endpoint: Endpoint,
+    port: Arc<Port>,
     watch: AbortHandle,
 }
 
@@ -155,23 +158,22 @@ async fn open_one(
     options: &QuicOptions,
 ) -> Result<QuicConnection, Why> {
     let unreachable = |cause: String| (ConnectErrorKind::Unreachable, cause);
-    let socket = Socket::towards(peer).map_err(|error| unreachable(format!("no UDP socket: {error}")))?;
+    let port = Port::towards(peer).map_err(|error| unreachable(format!("no UDP socket: {error}")))?;
+    let mut refusals = port.socket.refusals();
     let crypto = QuicClientConfig::try_from(tls).map_err(|error| unreachable(error.to_string()))?;
     let mut config = ClientConfig::new(Arc::new(crypto));
     // The replica never opens streams to the client, so allow none.
     config.transport_config(settings::transport(0, options.idle, options.keepalive));
-    let (shared, runtime) = (Arc::clone(&socket), Arc::new(TokioRuntime));
-    let endpoint = Endpoint::new_with_abstract_socket(EndpointConfig::default(), None, shared, runtime)
-        .map_err(|error| unreachable(format!("no UDP socket: {error}")))?;
-    let connecting = endpoint
+    let connecting = port
+        .endpoint
         .connect_with(config, peer, name)
         .map_err(|error| unreachable(error.to_string()))?;
     let connection = tokio::select! {
         connected = connecting => connected.map_err(|error| explain(&error))?,
-        () = socket.refused() => return Err(unreachable("nothing listens on this UDP port".to_owned())),
+        _ = refusals.changed() => return Err(unreachable("nothing listens on this UDP port".to_owned())),
     };
     link::measured(connection.rtt());
-    let connection = QuicConnection::new(connection, endpoint, socket);
+    let connection = QuicConnection::new(connection, port, refusals);
     // In TLS 1.3 the server checks the client certificate after the handshake, so only a response proves acceptance.
     match connection.health().await {
         Ok(_) | Err(Failure::Answered(_)) => Ok(connection),
@@ -181,17 +183,21 @@ async fn open_one(
 }
 
 impl QuicConnection {
-    fn new(connection: quinn::Connection, endpoint: Endpoint, socket: Arc<Socket>) -> QuicConnection {
+    fn new(
+        connection: quinn::Connection,
+        port: Arc<Port>,
+        mut refusals: watch::Receiver<()>,
+    ) -> QuicConnection {
         let watched = connection.clone();
         let watch = tokio::spawn(async move {
             tokio::select! {
                 _ = watched.closed() => {}
-                () = socket.refused() => watched.close(Close::Done.code(), b"the port is closed"),
+                _ = refusals.changed() => watched.close(Close::Done.code(), b"the port is closed"),
             }
         });
         QuicConnection(Arc::new(Inner {
             connection,
-            endpoint,
+            port,
             watch: watch.abort_handle(),
         }))
     }
@@ -208,7 +214,7 @@ impl QuicConnection {
     pub async fn close(&self) {
         self.0.connection.close(Close::Done.code(), b"");
         // Use a timeout, because a dead replica never acknowledges the close.
-        let _ = timeout(CLOSE_TIMEOUT, self.0.endpoint.wait_idle()).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.0.port.endpoint.wait_idle()).await;
     }
 
     /// Migrates the connection to another local socket, as happens when a machine changes networks.
@@ -216,7 +222,7 @@ impl QuicConnection {
     /// # Errors
     /// Fails if the socket cannot be used.
     pub fn rebind(&self, socket: std::net::UdpSocket) -> std::io::Result<()> {
-        self.0.endpoint.rebind(socket)
+        self.0.port.endpoint.rebind(socket)
     }
 
     async fn begin(&self, method: &str) -> Answer<(Writer, Reader)> {
@@ -393,10 +399,9 @@ fn explain(error: &ConnectionError) -> Why {
                     None => (Unreachable, format!("no TLS: {received}")),
                 }
             }
-            None if closed.error_code == TransportErrorCode::CONNECTION_REFUSED => (
-                Unreachable,
-                "the replica is not accepting more QUIC connections".to_owned(),
-            ),
+            None if closed.error_code == TransportErrorCode::CONNECTION_REFUSED => {
+                (Unreachable, refusal(&String::from_utf8_lossy(&closed.reason)))
+            }
             None => (
                 Unreachable,
                 format!("the replica closed the connection: {closed}"),
@@ -416,6 +421,16 @@ fn explain(error: &ConnectionError) -> Why {
             "the replica does not know the connection: it was restarted".to_owned(),
         ),
         other => (Unreachable, other.to_string()),
+    }
+}
+
+/// Explains a refusal before the handshake. Anybody on the path could have written `reason`, so it is not repeated.
+fn refusal(reason: &str) -> String {
+    const FULL: &str = "the replica is not accepting more QUIC connections";
+    match Deferral::find(reason) {
+        Some(deferral) => deferral.to_string(),
+        None if reason.starts_with("E1065") => format!("E1065: {FULL}"),
+        None => FULL.to_owned(),
     }
 }
 

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use palyra_pki::Address;
-use palyra_pki::tls::{ALPN_H2, ALPN_REPLICA, ALPN_STREAM};
+use palyra_pki::tls::{ALPN_H2, ALPN_OPERATOR, ALPN_REPLICA, ALPN_STREAM};
 use palyra_proto::stream::v1::{Accept, Dial, Hello, NodePort, RunPort, Target, Welcome, hello, target};
 use prost::Message as _;
 use rustls::ClientConfig;
@@ -313,9 +313,13 @@ impl Caller {
         body: hello::Body,
     ) -> Caller {
         let mut tls = tls.clone();
+        let mark = tls.alpn_protocols.iter().find(|it| *it == ALPN_OPERATOR).cloned();
         tls.alpn_protocols = match token {
             // Offer HTTP/2 too, so that an older replica or a wrong port completes the handshake and can be named.
-            None => vec![ALPN_STREAM.to_vec(), ALPN_H2.to_vec()],
+            None => [ALPN_STREAM.to_vec(), ALPN_H2.to_vec()]
+                .into_iter()
+                .chain(mark)
+                .collect(),
             Some(_) => vec![b"http/1.1".to_vec(), ALPN_STREAM.to_vec()],
         };
         let message = Hello { body: Some(body) }.encode_to_vec();

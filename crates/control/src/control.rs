@@ -26,6 +26,7 @@ use crate::base::convert::millis;
 use crate::base::error::{Error, Refusal};
 use crate::base::limits::{COMMITS, Limits, Timings};
 use crate::components::admission::Admission;
+use crate::components::arrivals::Arrivals;
 use crate::components::backups::BackupWriter;
 use crate::components::connections::Connections;
 use crate::components::denials::Denials;
@@ -129,6 +130,7 @@ struct Inner {
     authorities: Authorities,
     minting: Semaphore,
     admission: Admission,
+    arrivals: Arrivals,
     ends: Ends,
     liveness: Liveness,
     committing: Arc<Semaphore>,
@@ -206,6 +208,7 @@ impl Control {
         polled: Polled;
         process: process::ProcessRef;
         admission: Admission;
+        arrivals: Arrivals;
         ends: Ends;
         liveness: Liveness;
         /// Each background commit of a session holds one permit, so that shutdown can wait for them.
@@ -274,6 +277,7 @@ impl Control {
                 authorities: Authorities::new(key_store),
                 minting: Semaphore::new(limits.minting),
                 admission: Admission::new(&limits, timings.attach_wait),
+                arrivals: Arrivals::new(&limits),
                 ends: Ends::default(),
                 liveness: Liveness::default(),
                 committing: Arc::new(Semaphore::new(COMMITS as usize)),

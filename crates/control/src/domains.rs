@@ -40,6 +40,8 @@ pub(crate) mod identity {
 
 /// Connected nodes: registration, sessions and liveness.
 pub(crate) mod nodes {
+    pub(crate) mod balance;
+    pub(crate) mod deferral;
     pub(crate) mod drain;
     pub(crate) mod endpoints;
     pub(crate) mod health;

@@ -52,6 +52,7 @@ impl Control {
             "the sweeper of orphaned sessions",
             control.clone().sweep_orphans(),
         );
+        run_vital("the balance of sessions", control.clone().balance_sessions());
         run_vital("the renewals of leases", control.clone().renew_leases());
         run_vital("the worker monitor", control.clone().monitor_workers());
         run_vital("the sweeper of leases", control.clone().sweep_leases());

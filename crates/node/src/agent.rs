@@ -4,20 +4,23 @@
 //! the loop exits only on revocation, a duplicate identity, an unrecoverable certificate or a stop request; a stop
 //! request is handled at any time.
 
+mod bare;
+mod connect;
+
 use std::time::Duration;
 
-use palyra_client::{ConnectErrorKind, Connection, wall_ms};
+use palyra_client::{Connection, wall_ms};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_worker::LeaseManager;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::connection::network::{self, Ways};
+use crate::connection::network::Ways;
 use crate::connection::poll;
 use crate::connection::route::Route;
-use crate::connection::session::{self, End, known, register};
-use crate::connection::transport::{self, Dialled, Transport, Way};
+use crate::connection::session::{self, End, known};
+use crate::connection::transport::Transport;
 use crate::data_dir::{KnownReplica, NodeRecord};
 use crate::identity::credentials::Credentials;
 use crate::identity::recover::Outcome;
@@ -26,8 +29,6 @@ use crate::jobs::runner::Event;
 use crate::process::service::AgentStatus;
 use crate::{DataDir, Result};
 
-/// The error code for a server whose certificate does not chain to a trusted root CA.
-const UNKNOWN_ROOT: &str = "N0901";
 /// How long running jobs may continue after a stop request.
 pub(crate) const GRACE: Duration = Duration::from_secs(5);
 /// The agent exits if another session replaces its own twice within this time. Once is tolerated, because a hung
@@ -173,6 +174,7 @@ impl Agent {
                     }
                     match end {
                         End::Move { pace, .. } => self.route.sent_away(Instant::now(), pace),
+                        End::Deferred(deferral) => self.defer(deferral),
                         _ => self.route.failed(Instant::now()),
                     }
                 }
@@ -288,71 +290,6 @@ impl Agent {
         }
     }
 
-    async fn connect(&mut self, replica: &KnownReplica) -> std::result::Result<Connection, End> {
-        if let Some((_, connection)) = self.link.ready.take().filter(|(to, _)| to == replica) {
-            self.note_way(replica, matches!(connection, Connection::Quic(_)));
-            return Ok(connection);
-        }
-        let way = self.transport.way(replica, Instant::now());
-        self.status.send_modify(|status| {
-            status.state = "connecting".to_owned();
-            status.endpoint = address_of(replica, way == Way::Quic);
-        });
-        let dialled = tokio::select! {
-            dialled = transport::dial(self.credentials.as_mut(), replica, &way) => dialled,
-            () = self.shutdown.changes() => return Err(End::Stopped),
-        };
-        let Dialled {
-            connection,
-            quic_failed,
-        } = dialled.map_err(|error| match error.kind {
-            ConnectErrorKind::Refused => End::CredentialRefused(error.to_string()),
-            ConnectErrorKind::WrongServer => End::lost(wrong_server(&error)),
-            ConnectErrorKind::Unreachable => End::lost(error.to_string()),
-        })?;
-        self.why_no_quic = match (quic_failed, way) {
-            (Some(why), _) => {
-                let why = self.transport.failed(&replica.quic_addr, &why, Instant::now());
-                tracing::warn!(why, "falling back to gRPC");
-                why
-            }
-            (None, Way::Grpc(why)) => why,
-            (None, Way::Either | Way::Quic) => {
-                self.transport.works(&replica.quic_addr);
-                String::new()
-            }
-        };
-        let over_quic = matches!(connection, Connection::Quic(_));
-        self.note_way(replica, over_quic);
-        if !self.registered {
-            register(self, &connection).await?;
-        }
-        Ok(connection)
-    }
-
-    /// Records which way a new connection took, in the status, the fallback text and the data directory.
-    fn note_way(&mut self, replica: &KnownReplica, over_quic: bool) {
-        let taken = self
-            .credentials
-            .taken()
-            .filter(|taken| !over_quic && !network::is_plain(taken));
-        let is_detour = taken.as_ref().is_some_and(|taken| !taken.is_best);
-        self.transport.set_detour(is_detour, Instant::now());
-        self.ways.set_last(&self.data, taken.as_ref());
-        self.status.send_modify(|status| {
-            status.way = if over_quic { "quic" } else { "tcp" }.to_owned();
-            (status.endpoint, status.proxy) = (address_of(replica, over_quic), String::new());
-            if let Some(taken) = &taken {
-                status.way = taken.way.to_string();
-                (status.endpoint, status.proxy) = (taken.address.clone(), taken.proxy.clone());
-            }
-        });
-        self.fallback = match &taken {
-            Some(taken) => transport::explain(self.why_no_quic.clone(), taken),
-            None => self.why_no_quic.clone(),
-        };
-    }
-
     /// Starts to report facts and input schemas, given the digests of the cluster's copies.
     pub(crate) fn start_reports(&mut self, connection: &Connection, facts: &[u8], schemas: &[u8]) {
         self.facts
@@ -416,6 +353,7 @@ impl Agent {
         self.registrar.stop();
         let words = match end {
             End::Stopped | End::Again => String::new(),
+            End::Deferred(deferral) => deferral.to_string(),
             End::Unregistered => "not registered yet".to_owned(),
             End::Lost { why, .. } | End::Move { why, .. } => why.clone(),
             End::Superseded(why) | End::Revoked(why) | End::CredentialRefused(why) => why.clone(),
@@ -524,26 +462,6 @@ impl Agent {
         }
         let idle = grace.is_none() && !self.jobs.is_busy() && self.jobs.next_overdue().is_none();
         idle || self.shutdown.is_over()
-    }
-}
-
-/// Describes a connection error. An unknown root CA means a different cluster, or a rotation that the node missed.
-fn wrong_server(error: &palyra_client::ConnectError) -> String {
-    match &error.chain {
-        Some(palyra_pki::ChainError::UnknownIssuer { .. }) => format!(
-            "{UNKNOWN_ROOT}: {error}; if the cluster's root was rotated while this node was away, pair it again: \
-             palyra node pair --replace"
-        ),
-        _ => error.to_string(),
-    }
-}
-
-/// Formats the replica's address for the status.
-fn address_of(replica: &KnownReplica, over_quic: bool) -> String {
-    if over_quic {
-        format!("{}/udp", replica.quic_addr)
-    } else {
-        replica.node_addr.clone()
     }
 }
 

@@ -3,6 +3,7 @@
 mod feed;
 mod line;
 pub(crate) mod link;
+mod moving;
 pub mod network;
 pub(crate) mod poll;
 mod probe;

@@ -4,7 +4,7 @@
 //! two readings agree, so a value that comes and goes causes no log entry; a failed report never ends the session.
 
 mod addresses;
-mod machine;
+pub(crate) mod machine;
 #[cfg(test)]
 mod tests;
 
@@ -50,8 +50,12 @@ pub(crate) fn unavailable(obstacles: &[String]) -> Option<(String, String)> {
 }
 
 /// Owns the task that reports facts over the current session's connection.
-#[derive(Default)]
-pub(crate) struct Reporter(JoinSet<()>, Arc<Extra>);
+pub(crate) struct Reporter {
+    task: JoinSet<()>,
+    extra: Arc<Extra>,
+    /// Reads the machine's facts.
+    pub(crate) machine: fn() -> Facts,
+}
 
 /// Facts that the agent sets itself, such as the versions of its bundles. A change is reported at once.
 #[derive(Default)]
@@ -105,7 +109,11 @@ impl Extra {
 
 impl Reporter {
     pub(crate) fn new(extra: Arc<Extra>) -> Reporter {
-        Reporter(JoinSet::new(), extra)
+        Reporter {
+            task: JoinSet::new(),
+            extra,
+            machine: machine::read,
+        }
     }
 
     /// Starts reporting. `stored` is the digest of the cluster's copy; it is empty if the replica is too old for facts.
@@ -121,7 +129,7 @@ impl Reporter {
             return;
         }
         let (connection, device_id) = (connection.clone(), device_id.to_owned());
-        let (extra, own) = (Arc::clone(&self.1), Arc::clone(&self.1));
+        let (extra, own, machine) = (Arc::clone(&self.extra), Arc::clone(&self.extra), self.machine);
         let mut changes = extra.facts.subscribe();
         extra.is_pending.send_replace(false);
         let turn = Arc::new(tokio::sync::Mutex::new(()));
@@ -163,7 +171,7 @@ impl Reporter {
             failing.truncate(MCP_FAILING_MAX);
             let extra = own.facts.borrow().clone();
             async move {
-                let mut facts = spawn_blocking(machine::read).await.unwrap_or_default();
+                let mut facts = spawn_blocking(machine).await.unwrap_or_default();
                 facts.extend(extra);
                 if !failing.is_empty() {
                     facts.insert(MCP_FAILING.to_owned(), failing.join(" "));
@@ -172,7 +180,7 @@ impl Reporter {
             }
         };
         let mut stored = stored.to_vec();
-        self.0.spawn(async move {
+        self.task.spawn(async move {
             loop {
                 // After a change, a digest that matches nothing has the facts sent.
                 tokio::select! {
@@ -186,7 +194,7 @@ impl Reporter {
 
     /// Stops reporting, and releases the connection.
     pub(crate) fn stop(&mut self) {
-        self.0 = JoinSet::new();
+        self.task = JoinSet::new();
     }
 }
 

@@ -16,6 +16,8 @@ pub mod data_dir;
 pub mod egress;
 pub mod mcp;
 pub mod root;
+#[doc(hidden)]
+pub mod simulated;
 pub mod worker;
 
 mod agent;

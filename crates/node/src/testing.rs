@@ -4,19 +4,15 @@ pub(crate) mod fake;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::DataDir;
-use crate::agent::{Agent, Shutdown};
+use crate::agent::Agent;
 use crate::capability::Capability;
-use crate::connection::route::Route;
-use crate::connection::transport::{Choice, Transport};
-use crate::data_dir::{KnownReplica, NodeRecord};
-use crate::jobs::{Jobs, ledger::Ledger, runner::Runner};
+use crate::data_dir::KnownReplica;
 use crate::service::AgentStatus;
 
 /// The timeout for an expected event. It is long because the machine may be busy; only a failing test reaches it.
@@ -111,44 +107,14 @@ pub(crate) fn agent(
     replicas: &[KnownReplica],
     capabilities: Vec<Capability>,
 ) -> (Agent, watch::Sender<bool>, watch::Receiver<AgentStatus>) {
-    let ledger = Arc::new(Mutex::new(Ledger::open(&data.ledger_dir()).unwrap().0));
-    let (status, watched) = watch::channel(AgentStatus::default());
-    let (sender, events) = mpsc::unbounded_channel();
-    let (kept, dir) = (Arc::clone(&ledger), data.dir().to_path_buf());
-    let (servers, prompts) = (Arc::default(), Arc::default());
-    let runner = Runner::new(capabilities, servers, kept, prompts, dir, watched.clone(), sender);
-    let (stop, stopped) = watch::channel(false);
-    let agent = Agent {
-        device_id: "DEVICE".to_owned(),
-        registration: palyra_proto::node::v1::RegisterRequest {
-            device_id: "DEVICE".to_owned(),
-            ..Default::default()
-        },
-        registered: false,
-        facts: crate::facts::Reporter::default(),
-        registrar: Default::default(),
-        supervisors: Default::default(),
-        jobs: Jobs::new(runner, ledger),
-        events,
-        credentials: Box::new(fake::Plain),
-        route: Route::new(replicas.to_vec()),
-        status,
-        shutdown: Shutdown::new(stopped),
+    let (agent, stop) = Agent::bare(
         data,
-        record: NodeRecord {
-            device_id: "DEVICE".to_owned(),
-            name: "n".to_owned(),
-            cluster_id: "C".to_owned(),
-            replicas: replicas.to_vec(),
-        },
-        superseded_at: None,
-        refusals: 0,
-        transport: Transport::new(Choice::Auto),
-        fallback: String::new(),
-        ways: crate::network::Ways::default(),
-        why_no_quic: String::new(),
-        link: Default::default(),
-        manager: None,
-    };
-    (agent, stop, watched)
+        "DEVICE".to_owned(),
+        replicas,
+        Box::new(fake::Plain),
+        capabilities,
+    )
+    .unwrap();
+    let status = agent.status.subscribe();
+    (agent, stop, status)
 }

@@ -20,6 +20,7 @@ pub mod ca;
 pub mod chain;
 mod codec;
 pub mod credential;
+pub mod deferral;
 pub mod enrolment;
 mod entropy;
 pub mod identity;

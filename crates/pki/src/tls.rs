@@ -36,6 +36,10 @@ pub const ALPN_STREAM: &[u8] = b"palyra-stream/1";
 /// Offered beside [`ALPN_H2`], so that a replica's public port passes the connection to the listener for nodes and
 /// operators. No listener negotiates it.
 pub const ALPN_GRPC: &[u8] = b"palyra-grpc/1";
+/// Offered beside [`ALPN_H2`] by an operator, whose handshake then does not wait for those of nodes.
+pub const ALPN_OPERATOR: &[u8] = b"palyra-operator/1";
+/// Offered beside [`ALPN_H2`] by an agent that understands a [`crate::deferral::Deferral`].
+pub const ALPN_AGENT: &[u8] = b"palyra-agent/1";
 /// Like [`ALPN_GRPC`], for the enrolment listener.
 pub const ALPN_ENROL: &[u8] = b"palyra-enrol/1";
 /// The prefix of a marker that ends in a replica's id. Offered beside [`ALPN_STREAM`], it makes the public port of any

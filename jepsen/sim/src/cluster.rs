@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_control::{Control, ControlConfig, Limits, Timings};
+use palyra_control::{Control, ControlConfig, Timings};
 use palyra_jepsen_check::Recorder;
 use palyra_platform as platform;
 use palyra_replica::{
@@ -286,7 +286,7 @@ impl Cluster {
             trust_domain: self.papers.domain().clone(),
             version: "sim".to_owned(),
             timings: self.timings,
-            limits: Limits::default(),
+            limits: crate::load::limits(),
         };
         let load = self.load;
         let opening = async move {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use palyra_control::{
-    AttachRequest, Attached, Control, Error, Inbound, Outbound, Outgoing, Session, Transport,
+    AttachRequest, Attached, Control, End, Error, Inbound, Outbound, Outgoing, Session, Transport,
 };
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
@@ -105,6 +105,17 @@ impl Line {
     /// Receives the next message. Returns `Ok(None)` after `patience`, or an error if the connection is broken.
     pub(crate) async fn hear(&mut self, patience: Duration) -> Result<Option<Outbound>, Broken> {
         match platform::timeout(patience, self.from.recv()).await {
+            // The node does not always reach the other replica.
+            Ok(Some(Outbound::Move(to))) => {
+                if chance::percent(80) {
+                    self.say(Inbound::MoveReady(to));
+                }
+                Ok(None)
+            }
+            Ok(Some(Outbound::Goodbye { end: End::Moved, .. })) => {
+                self.world.reach("session-moved");
+                Err(Broken)
+            }
             Ok(Some(Outbound::Goodbye { .. }) | None) => Err(Broken),
             Ok(message) => Ok(message),
             Err(_) => Ok(None),
@@ -152,6 +163,7 @@ impl Stream {
         if told.send(Ok(session.attached())).is_err() {
             return;
         }
+        session.allow_moves();
         let outgoing = session.outgoing();
         tokio::select! {
             biased;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_control::{Control, Timings};
+use palyra_control::{Control, Limits, Timings};
 use palyra_platform as platform;
 
 use crate::{chance, provider, receivers};
@@ -205,7 +205,18 @@ pub(crate) fn timings() -> Timings {
         suspect_for: Duration::from_millis(chance::between(150, 1_000)),
         lost_after: Some(Duration::from_millis(chance::between(400, 2_000))),
         attach_wait: Duration::from_secs(3),
+        balance_after: heartbeat
+            .is_multiple_of(2)
+            .then(|| Duration::from_millis(heartbeat)),
         ..Timings::default()
+    }
+}
+
+/// Returns the replicas' limits. Even the few nodes of a seed count as uneven, so that sessions move during faults.
+pub(crate) fn limits() -> Limits {
+    Limits {
+        balance_slack: 0,
+        ..Limits::default()
     }
 }
 

@@ -136,6 +136,7 @@ const LEASES: &[&str] = &[
 ];
 const DISPATCHES: &[&str] = &[
     "line-held",
+    "session-moved",
     "dispatch-rebound",
     "dispatch-lost",
     "dispatch-timed-out",

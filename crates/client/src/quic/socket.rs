@@ -4,7 +4,7 @@
 //! error gives the same early signal, and the kernel checks that it refers to one of our datagrams. The socket stays
 //! unconnected, so that connections survive a change of the local address.
 //!
-//! An ICMP error is only a hint for [`Socket::refused`]. It never makes a send or a receive fail.
+//! An ICMP error is only a hint for [`Socket::refusals`]. It never makes a send or a receive fail.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -16,7 +16,7 @@ use palyra_host::sys;
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 use crate::link::{Flow, count_udp};
 
@@ -28,7 +28,7 @@ const BURST: usize = 64;
 pub(super) struct Socket {
     io: tokio::net::UdpSocket,
     state: UdpSocketState,
-    refused: Notify,
+    refused: watch::Sender<()>,
 }
 
 impl Socket {
@@ -45,19 +45,24 @@ impl Socket {
         Ok(Arc::new(Socket {
             state: UdpSocketState::new((&socket).into())?,
             io: tokio::net::UdpSocket::from_std(socket)?,
-            refused: Notify::new(),
+            refused: watch::Sender::new(()),
         }))
     }
 
-    /// Completes when an ICMP error reports that nothing listens on the peer's port.
-    pub(super) async fn refused(&self) {
-        self.refused.notified().await;
+    /// Returns a channel that changes when an ICMP error reports that nothing listens on the peer's port.
+    pub(super) fn refusals(&self) -> watch::Receiver<()> {
+        self.refused.subscribe()
+    }
+
+    /// Asks for a receive buffer that suits many connections. The kernel may grant less.
+    pub(super) fn enlarge(&self) {
+        let _ = self.state.set_recv_buffer_size((&self.io).into(), 4 << 20);
     }
 
     /// Records a socket error and drains the error queue, which would otherwise fill the receive buffer.
     fn hint(&self, error: &io::Error) {
         if error.kind() == io::ErrorKind::ConnectionRefused {
-            self.refused.notify_one();
+            self.refused.send_replace(());
         }
         sys::drain_icmp_errors(&self.io, BURST);
     }

@@ -180,8 +180,10 @@ impl Race {
                 Ok(Some((index, Err(missed)))) => {
                     // A replica's other listener answered, so the address is wrong and the network is not.
                     let is_mistake = missed.wrong_port.as_ref().is_some_and(|it| it.instead.is_some());
+                    // A replica that defers this client would do so on every path.
+                    let is_deferred = missed.error.deferral().is_some();
                     self.failures[index] = Some(missed);
-                    if is_mistake && self.is_asked_for(index) {
+                    if is_deferred || (is_mistake && self.is_asked_for(index)) {
                         return None;
                     }
                     is_due = true;

@@ -31,6 +31,8 @@ pub struct Timings {
     pub lost_after: Option<Duration>,
     /// The time over which a stopping replica spreads the closing of its sessions.
     pub drain: Duration,
+    /// How long the set of replicas must be stable before sessions are evened out. `None` means never.
+    pub balance_after: Option<Duration>,
     /// How long a node's request to open a session may wait in the queue. Less than the node's own 10 s timeout.
     pub attach_wait: Duration,
     /// The lifetime of the node certificates that this replica signs.
@@ -53,6 +55,7 @@ impl Default for Timings {
             suspect_for: Duration::from_millis(palyra_state::limits::SUSPECT_FOR),
             lost_after: Some(Duration::from_millis(palyra_state::limits::LOST_AFTER)),
             drain: Duration::from_secs(4),
+            balance_after: Some(Duration::from_secs(30)),
             attach_wait: Duration::from_secs(8),
             node_validity: NODE_VALIDITY,
             operator_validity: OPERATOR_VALIDITY,
@@ -118,6 +121,10 @@ pub struct Limits {
     pub attaches: usize,
     /// The maximum number of queued requests to open a session.
     pub attach_queue: usize,
+    /// How many nodes a second are asked to connect again, when more are waiting.
+    pub connect_rate: u32,
+    /// A replica counts as even if its sessions differ from the mean by at most this many, or by a tenth.
+    pub balance_slack: u64,
 }
 
 impl Default for Limits {
@@ -136,6 +143,8 @@ impl Default for Limits {
             minting: 2,
             attaches: 128,
             attach_queue: 16_384,
+            connect_rate: 1_000,
+            balance_slack: 10,
         }
     }
 }

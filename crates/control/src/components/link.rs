@@ -41,7 +41,7 @@ pub(crate) struct Link {
     is_lenient: bool,
     usage: LinkUsage,
     /// When a job last started or ended. On a metered link: when the oldest unacknowledged job was sent.
-    job_at: Option<Instant>,
+    pub(crate) job_at: Option<Instant>,
 }
 
 impl Link {

@@ -68,6 +68,13 @@ impl Liveness {
         Some(all)
     }
 
+    /// Whether another replica has told many nodes to connect later. Ignores outdated reports.
+    pub(crate) fn has_backlog(&self, since: Instant, patience: Duration) -> bool {
+        let known = self.lock();
+        let mut digests = known.digests.values();
+        digests.any(|(at, digest)| digest.has_backlog && *at >= since && at.elapsed() < patience)
+    }
+
     pub(crate) fn silent_for(&self, id: u64) -> Option<Duration> {
         let known = self.lock();
         let own = known.heard.get(&id).map(Instant::elapsed);

@@ -44,6 +44,8 @@ pub enum End {
     Stale,
     /// This replica is shutting down.
     Draining,
+    /// The node has accepted an offer to move to a replica with fewer sessions.
+    Moved,
     /// The node broke the protocol.
     Protocol,
     /// The node announced that it is shutting down.
@@ -72,18 +74,10 @@ impl End {
             End::SlowReader => "the node did not read its messages for too long",
             End::Stale => "this replica is cut off from the others; connect to another",
             End::Draining => "this replica is shutting down; connect to another",
+            End::Moved => "another replica has fewer sessions; attach there",
             End::Protocol => "a message violated the session protocol",
             End::Left => "the node is shutting down",
             End::Lost => "the cluster has closed this session; attach again",
-        }
-    }
-
-    /// Returns the node's reconnect delay: zero, plus jitter for reasons that close many sessions at once.
-    #[must_use]
-    pub fn pace(self) -> Pace {
-        match self {
-            End::Draining | End::Stale | End::Lost => Pace::spread_over(crate::base::limits::MOVE_SPREAD),
-            _ => Pace::default(),
         }
     }
 
@@ -210,12 +204,16 @@ pub enum Outbound {
     Dial(Box<Dial>),
     /// Tells the node to delete the secrets with these sources.
     Forget(Vec<String>),
+    /// Offers the node a move to this replica.
+    Move(u64),
     /// The last message of a session that is closed.
     Goodbye {
         /// Why the session is closed.
         end: End,
         /// When the node should reconnect.
         pace: Pace,
+        /// The replica that the node should try first; 0 for any.
+        to: u64,
     },
 }
 
@@ -252,6 +250,7 @@ pub(crate) enum Waiting {
     Chunk(Box<ChunkAsk>),
     Dial(Box<Dial>),
     Forget(Vec<String>),
+    Move(u64),
 }
 
 /// The result of reading from an [`Outbox`].

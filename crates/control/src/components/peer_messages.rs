@@ -93,6 +93,9 @@ pub(crate) struct Digest {
     /// Whether more devices are attaching than the list holds.
     #[prost(bool, tag = "3")]
     pub(crate) more_attaching: bool,
+    /// Whether many nodes were told to connect later.
+    #[prost(bool, tag = "4")]
+    pub(crate) has_backlog: bool,
 }
 
 /// Asks when each of these devices was last seen in the session with the given epoch.

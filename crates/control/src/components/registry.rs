@@ -77,6 +77,18 @@ pub(crate) struct Entry {
     pub(crate) offered: AtomicU64,
     /// The worker's state, used if the node is a worker.
     pub(crate) worker: WorkerSession,
+    pub(crate) moves: Mutex<Moves>,
+}
+
+/// The offers to move that a session's node has had.
+#[derive(Debug, Default)]
+pub(crate) struct Moves {
+    /// The earliest time for the next offer. `None` if the node accepts none.
+    pub(crate) ask_at: Option<Instant>,
+    /// The time from the last offer to the next.
+    pub(crate) pause: Duration,
+    /// The replica of the last offer.
+    pub(crate) to: u64,
 }
 
 /// The session's owner has dropped it.
@@ -142,6 +154,12 @@ impl Entry {
     pub(crate) fn all_delivered(&self) -> Vec<Id> {
         let delivered = self.delivered.lock();
         delivered.keys().copied().collect()
+    }
+
+    /// Whether the node has a job, or had one less than `span` ago.
+    pub(crate) fn has_worked_within(&self, span: Duration) -> bool {
+        let job_at = self.link.lock().as_ref().and_then(|link| link.job_at);
+        job_at.is_some_and(|at| at.elapsed() < span) || !self.delivered.lock().is_empty()
     }
 
     pub(crate) fn release(&self) {
@@ -219,6 +237,10 @@ pub(crate) struct Registry {
     outbound: usize,
     look_after: Duration,
     pub(crate) link_totals: Totals,
+    /// The number of sessions that were moved for balance.
+    pub(crate) moved: AtomicU64,
+    /// During a drain: the sessions of each replica, including the nodes that were sent there.
+    pub(crate) refuges: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl Registry {
@@ -232,6 +254,8 @@ impl Registry {
             outbound: limits.outbound,
             look_after,
             link_totals: Totals::default(),
+            moved: AtomicU64::new(0),
+            refuges: Mutex::default(),
         }
     }
 
@@ -273,6 +297,7 @@ impl Registry {
             trust: AtomicU64::new(u64::MAX),
             offered: AtomicU64::new(0),
             worker: WorkerSession::default(),
+            moves: Mutex::default(),
         });
         let valid = Duration::from_millis(peer.not_after_ms.saturating_sub(platform::wall_ms()));
         let due = platform::now() + self.look_after.min(valid);

@@ -60,8 +60,10 @@ impl Control {
                 log_failure("approvals", self.expire_approvals().await);
                 log_failure(
                     "enrolment keys",
-                    self.sweep_keys(steady_since.elapsed() >= self.timings().suspect_for)
-                        .await,
+                    self.sweep_keys(
+                        self.arrivals().open_since(steady_since).elapsed() >= self.timings().suspect_for,
+                    )
+                    .await,
                 );
             } else {
                 steady_since = platform::now();
@@ -96,6 +98,7 @@ impl Control {
                 leading.steady_since = platform::now();
             } else {
                 let status = self.replica().status();
+                self.observe_arrivals(leading.since);
                 log_failure("lost replicas", self.detach_lost(&status, leading).await);
                 log_failure("lost connections", self.abandon_lost(&status, leading).await);
                 log_failure("nodes that are late", self.give_up_late(&status, leading).await);
@@ -246,10 +249,10 @@ impl Control {
     }
 
     /// Advances the status of nodes that have not reconnected in time, in batches. Does nothing until this leader has
-    /// been stable for `suspect_for`, since nodes cannot reconnect without a leader, and until every replica with
-    /// sessions has sent a liveness report or is lost.
+    /// been stable and no crowd has been returning for `suspect_for`, since nodes could not reconnect before, and until
+    /// every replica with sessions has sent a liveness report or is lost.
     async fn give_up_late(&self, status: &Status, leading: &Leading) -> Result<(), Error> {
-        if leading.steady_since.elapsed() < self.timings().suspect_for
+        if self.arrivals().open_since(leading.steady_since).elapsed() < self.timings().suspect_for
             || !self.owners_have_told(status, leading)
         {
             return Ok(());

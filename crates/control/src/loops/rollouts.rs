@@ -241,7 +241,7 @@ impl Control {
                 .timings()
                 .suspect_for
                 .min(Duration::from_millis(it.pace.silence_ms));
-            advance_at = advance_at.map(|at| at.max(steady_since + grace));
+            advance_at = advance_at.map(|at| at.max(self.arrivals().open_since(steady_since) + grace));
         }
         let has_time = now_ms < it.until_at;
         let release_at = memory.releasing.due_at(it, view.index()).filter(|_| has_time);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use palyra_control::{End, Inbound, Limits, Session, Timings};
+use palyra_pki::deferral::Cause;
 use palyra_platform as platform;
 use palyra_proto::cluster::v1::TransferLeaderRequest;
 use palyra_proto::node::v1::GetNodeRequest;
@@ -86,6 +87,27 @@ async fn disconnected_node_becomes_suspect_then_offline_then_gone() {
         truths.iter().all(|(_, truth)| *truth == Truth::True),
         "{truths:?}"
     );
+}
+
+#[tokio::test]
+async fn node_is_not_marked_offline_while_a_crowd_waits_to_connect() {
+    let limits = Limits {
+        connect_rate: 10,
+        ..Limits::default()
+    };
+    // The leader looks twice a second, and needs one look to see the crowd.
+    let timings = Timings {
+        suspect_for: Duration::from_secs(1),
+        ..quick()
+    };
+    let cluster = Cluster::found_with(timings, limits).await;
+    let node = cluster.node("m").await;
+    let (session, began) = (node.attach(&cluster, &[]).await.unwrap(), platform::now());
+    let deferrals = (0..40).filter_map(|_| cluster.control.defer_node(Some(Cause::Busy)));
+    let last = deferrals.map(|it| it.after).max().unwrap();
+    drop(session);
+    becomes(&cluster.replica, &node, NodeStatus::Offline).await;
+    assert!(began.elapsed() + Duration::from_secs(1) > last, "{last:?}");
 }
 
 #[tokio::test]

@@ -23,8 +23,13 @@ pub(crate) fn succeeded(id: Id, epoch: u64) -> Completion {
 
 /// The goodbye message that closes a session for the reason `end`.
 pub(crate) fn goodbye(end: End) -> Outbound {
-    let pace = end.pace();
-    Outbound::Goodbye { end, pace }
+    let spread = if matches!(end, End::Draining | End::Stale) {
+        250
+    } else {
+        0
+    };
+    let pace = palyra_control::Pace::spread_over(std::time::Duration::from_millis(spread));
+    Outbound::Goodbye { end, pace, to: 0 }
 }
 
 /// Waits for the session's next outgoing message.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::agent::Agent;
 use crate::connection::link::{interval, usage};
+use crate::connection::moving::Move;
 use crate::connection::pulse::{Pulse, Step, Terms};
 use crate::connection::search::{Outcome, Search};
 use crate::connection::session::{End, take};
@@ -35,6 +36,7 @@ pub(crate) struct Line<'a> {
     pub(crate) replica: &'a KnownReplica,
     pub(crate) pulse: Pulse,
     pub(crate) search: Search,
+    pub(crate) moving: Move,
     since: Instant,
     /// Whether the replica knows links. Earlier releases close the connection during an outage, and send changed
     /// addresses only in the event feed.
@@ -65,6 +67,7 @@ impl<'a> Line<'a> {
             replica,
             pulse: Pulse::new(terms, since),
             search: Search::default(),
+            moving: Move::None,
             since,
             is_kept: !attached.link.is_empty(),
             was_missed: false,
@@ -135,6 +138,7 @@ impl<'a> Line<'a> {
                 }
             }
             Some(Heard::Assignment(_)) => self.pulse.worked(now),
+            Some(Heard::MoveOffer(offer)) => self.moving.offered(agent, self.replica, offer.replica_id),
             Some(Heard::Goodbye(goodbye)) => self.was_missed = goodbye.code == "silent",
             _ => {}
         }
@@ -144,6 +148,7 @@ impl<'a> Line<'a> {
 
     /// Leaves the connection to the next session if it has outlasted an outage that the session did not.
     pub(crate) fn ended(self, agent: &mut Agent, end: &End) {
+        self.moving.ended(agent, end);
         if self.is_kept && self.was_missed && matches!(end, End::Lost { .. }) {
             agent.link.ready = Some((self.replica.clone(), self.connection));
         }

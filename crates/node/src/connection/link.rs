@@ -82,7 +82,9 @@ impl LinkStatus {
 #[derive(Default)]
 pub(crate) struct Link {
     /// Whether the node is a worker or an egress proxy, whose loss must be noticed quickly.
-    is_service: bool,
+    pub(crate) is_service: bool,
+    /// Whether the last session's address led to another replica than its own, as a load balancer's does.
+    pub(crate) is_routed: bool,
     /// A connection that the last session left for the next one.
     pub(crate) ready: Option<(KnownReplica, Connection)>,
     /// The number of consecutive short sessions that were given up in the middle of a large transfer.

@@ -178,6 +178,9 @@ pub(crate) struct Ways {
     entries: Vec<String>,
     /// The path of the last connection. `None` if that was QUIC, or plain TCP to the replica's own address.
     pub(crate) last: Option<Taken>,
+    /// Set for a simulated node, because the nodes of one process would share their detours.
+    #[serde(skip)]
+    pub(crate) has_no_alternatives: bool,
 }
 
 impl Ways {
@@ -197,7 +200,7 @@ impl Ways {
     /// Makes this process try each replica's public address, and the entries, if its own address fails.
     pub(crate) fn use_addresses(&self, replicas: &[KnownReplica]) {
         let mut listeners = BTreeMap::new();
-        for replica in replicas {
+        for replica in replicas.iter().filter(|_| !self.has_no_alternatives) {
             let parse = |text: &String| text.parse::<Address>().ok();
             let (node, enrol) = (parse(&replica.node_addr), parse(&replica.enrol_addr));
             // Replicas do not advertise their HTTP port, so derive it if the other ports have the usual offsets.
@@ -252,8 +255,7 @@ impl Ways {
         let path = |taken: &Option<Taken>| taken.as_ref().map(|it| (it.to_string(), it.is_best));
         // The causes differ a little each time, which is not worth a write.
         if path(&last) != path(&self.last) {
-            let entries = self.entries.clone();
-            self.replace(data, Ways { entries, last });
+            self.replace(data, Ways { last, ..self.clone() });
         }
     }
 

@@ -2,11 +2,13 @@
 //!
 //! Replicas named by the user come first, then the last one that worked; a failed replica moves to the end. The backoff
 //! is random, up to a ceiling that doubles from 100 ms to 5 s, so nodes that lost the same replica do not reconnect
-//! together. A session that is lost right away counts as a failure, because every attach costs a log entry.
+//! together. A replica that defers a node states the delay itself. A session that is lost right away counts as a
+//! failure, because every attach costs a log entry.
 
 use std::time::Duration;
 
 use palyra_client::fill_random;
+use palyra_pki::deferral::{Cause, Deferral, LONGEST as LONGEST_TOLD};
 use tokio::time::Instant;
 
 use crate::data_dir::KnownReplica;
@@ -20,8 +22,8 @@ const STEADY: Duration = Duration::from_secs(5);
 /// The longest retry interval for errors that only an operator can fix. It is short enough for the node to reconnect
 /// within an hour of the fix, and long enough that a thousand such nodes add little load.
 const REST: Duration = Duration::from_mins(20);
-/// The cap on a retry delay that a replica requests.
-const LONGEST_TOLD: Duration = Duration::from_secs(60);
+/// A node tries the next replica once it has been deferred this many times in a row by a busy one.
+const BUSY_TRIES: u32 = 16;
 
 /// The known replicas, in the order in which they will be tried.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub(crate) struct Route {
     served_at: Option<Instant>,
     /// The number of consecutive sessions that were lost right after they started.
     flaps: u32,
+    /// The number of consecutive deferrals by the current replica.
+    deferrals: u32,
     /// The retry delay that a replica requested.
     told: Option<Pace>,
     /// Whether to retry slowly, because the error will persist until an operator fixes it.
@@ -42,6 +46,8 @@ pub(crate) struct Route {
 pub(crate) struct Pace {
     after: Duration,
     spread: Duration,
+    /// The replica to try first; 0 for the next one.
+    pub(crate) to: u64,
 }
 
 impl Pace {
@@ -51,7 +57,13 @@ impl Pace {
         Pace {
             after: bounded(after_ms),
             spread: bounded(spread_ms),
+            to: 0,
         }
+    }
+
+    /// Names the replica to try first.
+    pub(crate) fn towards(self, to: u64) -> Pace {
+        Pace { to, ..self }
     }
 }
 
@@ -66,6 +78,7 @@ impl Route {
             failures: 0,
             served_at: None,
             flaps: 0,
+            deferrals: 0,
             told: None,
             rests: false,
         }
@@ -95,6 +108,10 @@ impl Route {
             let spread = u64::try_from(pace.spread.as_millis()).unwrap_or(u64::MAX);
             return pace.after + Duration::from_millis(random_below(spread.saturating_add(1)));
         }
+        self.backoff()
+    }
+
+    fn backoff(&self) -> Duration {
         let ceiling = FIRST_MS
             .saturating_mul(1 << (self.failures - 1).min(10))
             .min(LAST_MS);
@@ -110,17 +127,38 @@ impl Route {
     pub(crate) fn sent_away(&mut self, now: Instant, pace: Pace) {
         self.failed(now);
         self.told = Some(pace);
+        let named = |it: &KnownReplica| pace.to != 0 && it.replica_id == pace.to;
+        if let Some(place) = self.replicas.iter().position(named) {
+            self.replicas.rotate_left(place);
+        }
+    }
+
+    /// Records that the current replica asked for a later connection. A busy one expects the node back at that time.
+    pub(crate) fn deferred(&mut self, now: Instant, deferral: Deferral) {
+        let mut after = deferral.after;
+        self.deferrals += 1;
+        if deferral.cause != Cause::Busy || self.deferrals >= BUSY_TRIES {
+            self.failed(now);
+        }
+        if deferral.cause != Cause::Busy {
+            after = after.max(self.backoff());
+        }
+        (self.served_at, self.failures) = (None, self.failures.max(1));
+        self.told = Some(Pace {
+            after,
+            ..Pace::told(0, 0)
+        });
     }
 
     /// Records that a session with the current replica has started.
     pub(crate) fn served(&mut self, now: Instant) {
-        self.told = None;
+        (self.told, self.deferrals) = (None, 0);
         self.served_at = Some(now);
     }
 
     /// Records that the current replica failed or asked the node to leave, and moves it to the end.
     pub(crate) fn failed(&mut self, now: Instant) {
-        self.told = None;
+        (self.told, self.deferrals) = (None, 0);
         match self.served_at.take() {
             Some(at) if now >= at + STEADY => (self.flaps, self.failures) = (0, 1),
             Some(_) => {
@@ -281,6 +319,30 @@ mod tests {
         assert!((REST / 2..=REST).contains(&route.pause()));
         route.rest(false);
         assert!(route.pause() <= 2 * LONGEST_TOLD);
+    }
+
+    #[test]
+    fn deferred_node_returns_to_a_busy_replica_and_leaves_any_other() {
+        let (mut route, now) = (Route::new((1..=3).map(replica).collect()), Instant::now());
+        let (first, after) = (route.replica(), Duration::from_secs(20));
+        let mut defer = |cause| {
+            route.deferred(now, Deferral { cause, after });
+            assert_eq!(route.pause(), after);
+            route.replica()
+        };
+        assert!((1..BUSY_TRIES).all(|_| defer(Cause::Busy) == first));
+        let second = defer(Cause::Busy);
+        assert!(second != first && defer(Cause::Busy) == second);
+        assert_ne!(defer(Cause::Stale), second);
+    }
+
+    #[test]
+    fn node_that_is_sent_away_tries_the_named_replica_first() {
+        let mut route = Route::new((1..=5).map(replica).collect());
+        for to in 1..=5 {
+            route.sent_away(Instant::now(), Pace::told(0, 0).towards(to));
+            assert_eq!(route.replica(), Some(replica(to)));
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use palyra_client::{Connection, link};
+use palyra_pki::deferral::Cause;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::agent::Agent;
@@ -22,7 +23,7 @@ const OTHERS: usize = 2;
 const STAGGER: Duration = Duration::from_millis(500);
 /// How long a fast link may bring nothing before it counts as down. All dials start within this time.
 const QUIET: Duration = Duration::from_millis(2_500);
-/// The pause between two rounds.
+/// The pause between two rounds, unless a replica asks for a longer one.
 const PAUSE: Duration = Duration::from_secs(1);
 
 type Candidate = (KnownReplica, Dialling);
@@ -81,8 +82,9 @@ async fn round(candidates: Vec<Candidate>) -> Outcome {
             std::future::pending::<()>().await;
         }
     };
+    let mut pause = PAUSE;
     let found = tokio::select! {
-        found = first(candidates, round_trip, &is_alive) => found,
+        found = first(candidates, round_trip, &is_alive, &mut pause) => found,
         () = down => None,
     };
     match found {
@@ -92,34 +94,38 @@ async fn round(candidates: Vec<Candidate>) -> Outcome {
             Outcome::Found(Box::new(found))
         }
         None if is_alive() => {
-            sleep(PAUSE).await;
+            sleep(pause).await;
             Outcome::Nothing
         }
         None => std::future::pending().await,
     }
 }
 
-/// Returns the first connection that is made, and how long its dial took.
+/// Returns the first connection that is made, and how long its dial took. A busy replica lengthens `pause`.
 async fn first(
     candidates: Vec<Candidate>,
     round_trip: Duration,
     is_alive: &(impl Fn() -> bool + Sync),
+    pause: &mut Duration,
 ) -> Option<((KnownReplica, Connection), Duration)> {
     let (mut waiting, mut dials) = (candidates.into_iter(), FuturesUnordered::new());
     loop {
         if let Some((replica, dialling)) = waiting.next() {
             let since = Instant::now();
-            dials.push(dialling.map(move |dialled| Some(((replica, dialled.ok()?), since.elapsed()))));
+            dials.push(dialling.map(move |dialled| dialled.map(|made| ((replica, made), since.elapsed()))));
         }
         let mut ended = timeout(STAGGER, dials.next()).await;
         // A dial that makes progress gets more time, because each further one costs a replica a handshake.
         if ended.is_err() && is_alive() {
             ended = timeout(STAGGER + round_trip * 4, dials.next()).await;
         }
-        if let Ok(ended) = ended
-            && let Some(found) = ended?
-        {
-            return Some(found);
+        let Ok(ended) = ended else { continue };
+        match ended? {
+            Ok(found) => return Some(found),
+            Err(error) => {
+                let busy = error.deferral().filter(|it| it.cause == Cause::Busy);
+                *pause = busy.map_or(*pause, |it| it.after.max(*pause));
+            }
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use palyra_client::error::Failure;
 use palyra_client::link::{self, stretch};
 use palyra_client::{Connection, Error as ClientError, Incoming, new_ulid};
+use palyra_pki::deferral::Deferral;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message::Body as Heard;
@@ -54,6 +55,8 @@ pub(crate) enum End {
         /// The requested delay.
         pace: Pace,
     },
+    /// The replica asked for a later connection, before any handshake.
+    Deferred(Deferral),
     /// Nothing failed. The agent reconnects at once to use a new certificate or transport.
     Again,
     /// Another agent with this identity took over.
@@ -112,9 +115,9 @@ impl End {
         match goodbye.code.as_str() {
             "superseded" => Self::Superseded(words),
             "revoked" => Self::Revoked(words),
-            "draining" | "stale" | "lost" => Self::Move {
+            "draining" | "moved" | "stale" | "lost" => Self::Move {
                 why: words,
-                pace: Pace::told(goodbye.retry_after_ms, goodbye.spread_ms),
+                pace: Pace::told(goodbye.retry_after_ms, goodbye.spread_ms).towards(goodbye.replica_id),
             },
             "certificate_superseded" => Self::CredentialRefused(words),
             _ => Self::lost(words),
@@ -209,6 +212,7 @@ pub(crate) async fn run(agent: &mut Agent, connection: Connection, replica: &Kno
             if let Err(end) = wire.send(first).await {
                 return end;
             }
+            agent.link.is_routed = ![0, attached.replica_id].contains(&replica.replica_id);
             let mut line = Line::new(connection, replica, &attached);
             let end = converse(agent, &mut line, wire, stream).await;
             line.ended(agent, &end);
@@ -237,6 +241,7 @@ async fn attach(
         trust_generation: agent.credentials.trust_generation(),
         held_attempts: agent.jobs.held_attempts(),
         fallback: agent.fallback.clone(),
+        may_move: agent.may_move(),
         ..agent.link.ask()
     })])
     .await?;
@@ -306,6 +311,7 @@ async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream
                 line.step(agent)
             }
             outcome = line.search.ended() => line.searched(agent, outcome),
+            bodies = line.moving.step() => Ok(bodies),
             () = sleep_until(overdue_at) => Ok(agent.jobs.overdue(Instant::now())),
             outcome = renewal.ended() => match agent.credentials.renewed(outcome) {
                 true => Err(End::Again),
@@ -325,7 +331,10 @@ async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream
             Ok(bodies) => bodies,
             Err(end) => return end,
         };
-        if bodies.iter().any(|body| !matches!(body, Body::Heartbeat(_))) {
+        if bodies
+            .iter()
+            .any(|body| !matches!(body, Body::Heartbeat(_) | Body::MoveReady(_)))
+        {
             line.pulse.worked(Instant::now());
         }
         if let Err(end) = wire.send(bodies).await {
@@ -363,9 +372,9 @@ pub(crate) fn take(agent: &mut Agent, message: wire::ServerMessage) -> std::resu
                 return Ok(manager.hear(order, &|bytes| agent.credentials.sign_statement(bytes)));
             }
         }
-        // Nothing to do: heartbeat responses only show liveness, registration uses a separate RPC, and unknown messages
-        // come from newer releases.
-        Some(Heard::Heartbeat(_) | Heard::Register(_)) | None => {}
+        // Nothing to do: heartbeat responses only show liveness, registration uses a separate RPC, `Line` follows
+        // offers, and unknown messages come from newer releases.
+        Some(Heard::Heartbeat(_) | Heard::Register(_) | Heard::MoveOffer(_)) | None => {}
     }
     Ok(Vec::new())
 }

@@ -12,13 +12,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
 use palyra_client::way::{self, Taken};
 use palyra_client::{ConnectError, Connection, link};
 use tokio::time::{Instant, timeout};
 
 use crate::connection::session::End;
 use crate::data_dir::KnownReplica;
-use crate::identity::credentials::Credentials;
+use crate::identity::credentials::{Credentials, Dialling};
 use crate::{Error, Kind, Result};
 
 /// How long QUIC is tried alone before gRPC is tried in parallel.
@@ -226,52 +228,54 @@ impl Dialled {
 }
 
 /// Connects to a replica. Takes at most the sum of the QUIC and gRPC connect timeouts.
-pub(crate) async fn dial(
+pub(crate) fn dial(
     credentials: &mut dyn Credentials,
     replica: &KnownReplica,
     way: &Way,
-) -> std::result::Result<Dialled, ConnectError> {
+) -> BoxFuture<'static, std::result::Result<Dialled, ConnectError>> {
     match way {
-        Way::Grpc(_) => credentials.dial(&replica.node_addr).await.map(Dialled::plainly),
+        Way::Grpc(_) => credentials
+            .dial(&replica.node_addr)
+            .map_ok(Dialled::plainly)
+            .boxed(),
         Way::Quic => credentials
             .dial_quic(&replica.quic_addr)
-            .await
-            .map(Dialled::plainly),
-        Way::Either => {
-            let mut quic = credentials.dial_quic(&replica.quic_addr);
-            let failed = match timeout(ALONE + palyra_client::link::round_trip() * 3, &mut quic).await {
-                Ok(Ok(connection)) => return Ok(Dialled::plainly(connection)),
-                Ok(Err(error)) => error,
-                Err(_) => {
-                    // QUIC may be slow or blocked. Dial gRPC in parallel, but use it only once QUIC has failed.
-                    let mut grpc = credentials.dial(&replica.node_addr);
-                    let mut waiting = None;
-                    let failed = loop {
-                        tokio::select! {
-                            dialled = &mut quic => match dialled {
-                                Ok(connection) => return Ok(Dialled::plainly(connection)),
-                                Err(error) => break error,
-                            },
-                            dialled = &mut grpc, if waiting.is_none() => waiting = Some(dialled),
-                        }
-                    };
-                    let connection = match waiting {
-                        Some(dialled) => dialled?,
-                        None => grpc.await?,
-                    };
-                    return Ok(Dialled {
-                        connection,
-                        quic_failed: Some(failed.cause),
-                    });
-                }
-            };
-            let connection = credentials.dial(&replica.node_addr).await?;
-            Ok(Dialled {
-                connection,
-                quic_failed: Some(failed.cause),
-            })
-        }
+            .map_ok(Dialled::plainly)
+            .boxed(),
+        Way::Either => either(
+            credentials.dial_quic(&replica.quic_addr),
+            credentials.dial(&replica.node_addr),
+        )
+        .boxed(),
     }
+}
+
+async fn either(mut quic: Dialling, mut grpc: Dialling) -> std::result::Result<Dialled, ConnectError> {
+    let mut waiting = None;
+    let outcome = match timeout(ALONE + link::round_trip() * 3, &mut quic).await {
+        Ok(outcome) => outcome,
+        // QUIC may be slow or blocked. Dial gRPC in parallel, but use it only once QUIC has failed.
+        Err(_) => loop {
+            tokio::select! {
+                outcome = &mut quic => break outcome,
+                dialled = &mut grpc, if waiting.is_none() => waiting = Some(dialled),
+            }
+        },
+    };
+    let failed = match outcome {
+        Ok(connection) => return Ok(Dialled::plainly(connection)),
+        // QUIC works, and the replica would defer gRPC too.
+        Err(error) if error.deferral().is_some() && !matches!(waiting, Some(Ok(_))) => return Err(error),
+        Err(error) => error,
+    };
+    let connection = match waiting {
+        Some(dialled) => dialled?,
+        None => grpc.await?,
+    };
+    Ok(Dialled {
+        connection,
+        quic_failed: Some(failed.cause),
+    })
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ const HYPERVISORS: [(&str, &str); 8] = [
 ];
 
 /// Reads the facts of the running system.
-pub(super) fn read() -> Facts {
+pub(crate) fn read() -> Facts {
     let Some(mut found) = sys::facts() else {
         return read_from(Path::new("/"), sys::ipv4());
     };

@@ -14,6 +14,7 @@ use palyra_client::{ConnectError, Connection, connect, link, new_ulid, quic, wal
 use palyra_pki::attestation;
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::credential::to_rustls;
+use palyra_pki::tls::ALPN_AGENT;
 use palyra_pki::{Credential, KeyPair, PeerIdentity, Role, TrustBundle, TrustDomain};
 use palyra_proto::node::v1 as wire;
 use rustls::ClientConfig;
@@ -364,8 +365,9 @@ fn load(credential: Credential) -> Result<Loaded> {
     };
     let (identity, trust) = credential.for_tls().map_err(|error| bad(error.to_string()))?;
     let peer = credential.identity().map_err(|error| bad(error.to_string()))?;
-    let tls = connect::mutual(Arc::clone(&trust), Arc::clone(&identity), None)
+    let mut tls = connect::mutual(Arc::clone(&trust), Arc::clone(&identity), None)
         .map_err(|error| bad(error.to_string()))?;
+    Arc::make_mut(&mut tls).alpn_protocols.push(ALPN_AGENT.to_vec());
     let quic = quic::mutual(trust, identity, None).map_err(|error| bad(error.to_string()))?;
     Ok(Loaded {
         credential,

@@ -8,7 +8,7 @@
 mod outcome;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use palyra_client::wall_ms;
@@ -93,6 +93,7 @@ pub(crate) struct Runner {
     /// The listed ports. Each stream to one holds a receiver.
     pub(crate) ports: watch::Sender<Vec<crate::capability::Port>>,
     pub(crate) programs: Mutex<Programs>,
+    pub(crate) stand_in: OnceLock<crate::simulated::StandIn>,
     servers: Arc<Servers>,
     ledger: Arc<Mutex<Ledger>>,
     prompts: Arc<Prompts>,
@@ -122,6 +123,7 @@ impl Runner {
             bundles: Bundles::open(&data),
             checks: Checks::default(),
             programs: Mutex::default(),
+            stand_in: OnceLock::new(),
             servers,
             ledger,
             prompts,
@@ -403,6 +405,9 @@ impl Runner {
             },
             Action::Port(_) => Outcome::rejected("unknown_capability", "a port cannot be invoked"),
             Action::Builtin(Builtin::SystemReload) => self.reloads.job().await,
+            Action::Builtin(Builtin::BundleInstall) if let Some(it) = self.stand_in.get() => {
+                it.install(self, task).await
+            }
             Action::Builtin(
                 it @ (Builtin::BundleInstall | Builtin::BundleRollback | Builtin::BundleRemove),
             ) => {

@@ -30,9 +30,10 @@ use crate::data_dir::expired_ca;
 use crate::data_dir::files::{self, DataDirLock, ReplicaFiles};
 use crate::data_dir::key_store::{self, FileKeyStore};
 use crate::handlers::{api, ports, quic};
+use crate::net::door::Door;
 use crate::net::listener::Stop;
 use crate::net::public;
-use crate::net::sockets::Sockets;
+use crate::net::sockets::{self, Sockets};
 use crate::net::tls::Tls;
 use crate::services::blobs::Store;
 use crate::services::{backup, recover, registration};
@@ -156,11 +157,12 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     );
     bootstrap(dir, &replica).await?;
 
-    let served = ports::serve_node(config, &tls, sockets.node, &control, &disk, &stop)?;
+    let door = Door::new(control.clone(), sockets::limits(config));
+    let served = ports::serve_node(config, &tls, sockets.node, &door, &disk, &stop)?;
     serving.run("the listener for nodes and operators", &stop, served);
     let quic_meter = Arc::new(quic_meter::Meter::default());
     if let Some(socket) = sockets.quic {
-        let served = quic::serve(config, &tls, &kek, socket, &control, &quic_meter, &stop)?;
+        let served = quic::serve(config, &tls, &kek, socket, &door, &quic_meter, &stop)?;
         serving.run("the QUIC listener", &stop, served);
     }
     let has_api = sockets.http.is_some();
@@ -440,6 +442,7 @@ fn control_config(config: &Config) -> Result<ControlConfig, Failure> {
         suspect_for: config.timers.suspect_for.get(),
         lost_after: Some(config.timers.lost_after.get()).filter(|span| !span.is_zero()),
         drain: config.timers.drain.get(),
+        balance_after: Some(config.timers.balance_after.get()).filter(|span| !span.is_zero()),
         node_validity: config.certificates.node_validity.get(),
         operator_validity: config.certificates.operator_validity.get(),
         ..config.timers.heartbeats()
@@ -469,6 +472,7 @@ fn control_limits(config: &Config) -> ControlLimits {
         readers: defaults.readers.max(sessions + 4_000),
         attaches: config.limits.attaches.len(),
         attach_queue: config.limits.attach_queue.len(),
+        connect_rate: u32::try_from(config.limits.connect_rate.get()).unwrap_or(u32::MAX),
         ..defaults
     }
 }

@@ -21,6 +21,7 @@ use tonic::{Request, Status};
 use crate::base::config::Config;
 use crate::base::exit::Failure;
 use crate::handlers::grpc::Gateway;
+use crate::net::door::Door;
 use crate::net::inbound_limit;
 use crate::net::listener::{Admit, Closed, Listener, Peer, Port, SocketGuard, Stop};
 use crate::net::serve::{self, Http2};
@@ -59,10 +60,11 @@ pub(crate) fn serve_node(
     config: &Config,
     tls: &Arc<Tls>,
     socket: Port,
-    control: &Control,
+    door: &Arc<Door>,
     disk: &Arc<Disk>,
     stop: &Stop,
 ) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
+    let control = &door.control;
     let gateway = Gateway::new(control.clone());
     let (routes, reporter) = gateway.node_routes(config.limits.message.get())?;
     let reporting = stop.gently.clone().run_until_cancelled_owned(health::report(
@@ -73,9 +75,16 @@ pub(crate) fn serve_node(
     let server = Arc::clone(&tls.node);
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_caller(control.clone());
-    let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone())
-        .with_control(control.clone());
-    listener.follow(config, limits);
+    let listener = Listener::new(
+        "node",
+        socket,
+        Door::outer_limits(config),
+        handshake,
+        admit,
+        stop.clone(),
+    )
+    .behind(Arc::clone(door));
+    listener.follow(config, Door::outer_limits);
     let http2 = Http2 {
         gated: true,
         ..http2(config, streams(config), WINDOW)

@@ -19,23 +19,24 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use palyra_control::{Control, Pipe};
-use palyra_pki::PeerIdentity;
+use palyra_control::Pipe;
 use palyra_pki::tls::{ALPN_H2, ALPN_STREAM};
+use palyra_pki::{PeerIdentity, Role};
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
-use tokio::sync::{Semaphore, mpsc};
-use tokio_rustls::TlsAcceptor;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, ReadBuf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use crate::base::config::Config;
+use crate::net::door::{Door, Lane};
 use crate::net::inbound_limit;
-use limiter::ConnectionPermit;
 
 pub(crate) use accept::{Accepted, Acceptor, Arrival, Entrance, Port, set_options};
+pub(crate) use limiter::{ConnectionLimiter, ConnectionPermit};
 pub(crate) use replay::replay;
 
 /// The number of accepted connections that can be queued for the server.
@@ -114,7 +115,7 @@ pub(crate) struct Listener {
     handshake: Handshake,
     admit: Admit,
     limits: Limits,
-    control: Option<Control>,
+    door: Option<Arc<Door>>,
     streams: Option<Streams>,
     stop: Stop,
 }
@@ -147,18 +148,18 @@ impl Listener {
             handshake,
             admit,
             limits,
-            control: None,
+            door: None,
             streams: None,
             stop,
         }
     }
 
-    /// Before admitting a connection, lets `control` register its certificate again if a backup restore lost the
-    /// record. Also passes the connections of byte streams to `control`, instead of admitting and yielding them.
-    pub(crate) fn with_control(self, control: Control) -> Listener {
-        let serving = control.clone();
+    /// Lets `door` decide who gets a handshake. Its control plane registers a certificate again if a backup restore
+    /// lost the record, and gets the connections of byte streams, which are neither admitted nor yielded.
+    pub(crate) fn behind(self, door: Arc<Door>) -> Listener {
+        let serving = door.control.clone();
         Listener {
-            control: Some(control),
+            door: Some(door),
             ..self
         }
         .with_streams(Arc::new(move |connection| {
@@ -191,24 +192,22 @@ impl Listener {
 
     async fn accept_all(self, deliver: mpsc::Sender<io::Result<Connection>>) {
         let serve = move |accepted: Accepted| {
-            let handshake_permit = accepted.slot;
             let pending = Pending {
                 name: self.name,
                 tcp: accepted.arrival.pipe,
                 source: accepted.arrival.source,
                 is_public: accepted.is_public,
                 permit: accepted.permit,
+                slot: accepted.slot,
                 limit: self.limits.handshake,
                 tls: (self.handshake)(),
                 admit: Arc::clone(&self.admit),
-                control: self.control.clone(),
+                door: self.door.clone(),
                 cancel: self.stop.now.child_token(),
             };
             let (deliver, streams) = (deliver.clone(), self.streams.clone());
             async move {
-                let finished = pending.finish().await;
-                drop(handshake_permit);
-                match (finished, streams) {
+                match (pending.finish().await, streams) {
                     (Some(connection), Some(streams)) if is_stream(&connection.tls) => {
                         // The server waits for every sender to be dropped before it stops.
                         drop(deliver);
@@ -231,9 +230,10 @@ struct Pending {
     source: SocketAddr,
     is_public: bool,
     permit: ConnectionPermit,
+    slot: OwnedSemaphorePermit,
     limit: Duration,
     tls: (Arc<ServerConfig>, Option<[u8; 32]>),
-    control: Option<Control>,
+    door: Option<Arc<Door>>,
     admit: Admit,
     cancel: CancellationToken,
 }
@@ -246,28 +246,34 @@ impl Pending {
             source,
             is_public,
             mut permit,
+            slot,
             limit,
             tls: (config, end_point),
-            control,
+            door,
             admit,
             cancel,
         } = self;
-        let tls = run_handshake(name, source, tcp, config, limit, &permit.gives_way).await?;
+        let shaking = run_handshake(tcp, config, door.as_deref(), &mut permit, slot);
+        let shaken = tokio::time::timeout(limit, shaking).await;
+        let (tls, lane) = shaken
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+            .inspect_err(|error| tracing::debug!(listener = name, %source, %error, "TLS handshake failed"))
+            .ok()?;
         permit.finish_handshake();
         let shown = tls
             .get_ref()
             .1
             .peer_certificates()
             .and_then(|chain| chain.first());
-        let identity = match shown.map(|leaf| PeerIdentity::from_der(leaf)).transpose() {
-            Ok(identity) => identity,
-            Err(error) => {
-                tracing::debug!(listener = name, %source, %error, "certificate refused");
+        let identity = (shown.map(|leaf| PeerIdentity::from_der(leaf)).transpose())
+            .inspect_err(|error| tracing::debug!(listener = name, %source, %error, "certificate refused"))
+            .ok()?;
+        if let (Some(door), Some(identity), Some(leaf)) = (door, &identity, shown) {
+            if lane == Lane::Operator && identity.id.role() != Role::Operator {
+                tracing::info!(listener = name, %source, who = %identity.id, "a node claimed to be an operator");
                 return None;
             }
-        };
-        if let (Some(control), Some(identity), Some(leaf)) = (control, &identity, shown) {
-            Box::pin(control.readmit(identity, leaf)).await.ok()?;
+            Box::pin(door.control.readmit(identity, leaf)).await.ok()?;
         }
         let peer = Arc::new(Peer {
             identity,
@@ -302,27 +308,47 @@ impl Pending {
     }
 }
 
-/// Performs the TLS handshake. Returns `None` if it fails or times out, or if the `gives_way` token is cancelled.
+/// Performs the TLS handshake, and returns the lane that the client claimed. Behind a door, the acceptor's `slot`
+/// covers only the wait for the ClientHello and for a slot of that lane.
 async fn run_handshake(
-    name: &'static str,
-    source: SocketAddr,
     tcp: Box<dyn Pipe>,
     config: Arc<ServerConfig>,
-    limit: Duration,
-    gives_way: &CancellationToken,
-) -> Option<TlsStream<Box<dyn Pipe>>> {
-    let accepting = gives_way.run_until_cancelled(TlsAcceptor::from(config).accept(tcp));
-    match tokio::time::timeout(limit, accepting).await {
-        Ok(Some(Ok(tls))) => return Some(tls),
-        Ok(Some(Err(error))) => {
-            tracing::debug!(listener = name, %source, %error, "TLS handshake failed");
+    door: Option<&Door>,
+    permit: &mut ConnectionPermit,
+    slot: OwnedSemaphorePermit,
+) -> io::Result<(TlsStream<Box<dyn Pipe>>, Lane)> {
+    let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp);
+    let mut hello = unless_aborted(permit, hello).await?;
+    let lane = Lane::of(&Vec::from_iter(hello.client_hello().alpn().into_iter().flatten()));
+    let Some(door) = door else {
+        return Ok((unless_aborted(permit, hello.into_stream(config)).await?, lane));
+    };
+    let entered = door.enter(lane, permit).await;
+    permit.finish_handshake();
+    drop(slot);
+    let slot = match entered {
+        Ok(slot) => slot,
+        Err(deferral) => {
+            if let Some(deferral) = deferral {
+                hello.io.write_all(deferral.to_string().as_bytes()).await?;
+                hello.io.flush().await?;
+            }
+            return Err(io::Error::other("the listener is busy or full"));
         }
-        Ok(None) => {
-            tracing::debug!(listener = name, %source, "TLS handshake aborted to make room for other sources");
-        }
-        Err(_) => tracing::debug!(listener = name, %source, "TLS handshake timed out"),
-    }
-    None
+    };
+    let accepting = match lane {
+        Lane::Operator | Lane::Stream => hello.into_stream(config),
+        Lane::Agent | Lane::Unknown => door.in_turn(|| hello.into_stream(config)).await,
+    };
+    Ok((unless_aborted(&slot.permit, accepting).await?, lane))
+}
+
+async fn unless_aborted<T>(
+    permit: &ConnectionPermit,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let outcome = permit.gives_way.run_until_cancelled(step).await;
+    outcome.unwrap_or_else(|| Err(io::Error::other("aborted to make room for other sources")))
 }
 
 fn is_stream(tls: &TlsStream<Box<dyn Pipe>>) -> bool {

@@ -9,6 +9,10 @@ use crate::base::exit::{Code, Failure};
 use crate::base::open_files::{self, ENROL_SHARE};
 use crate::net::listener::{Limits, Port};
 
+/// The connections that may wait to be accepted. If the queue is full, an operator's SYN is dropped and resent only
+/// after a second. Linux caps it at `net.core.somaxconn`.
+const BACKLOG: i32 = 4_096;
+
 /// The bound sockets of a replica.
 pub(crate) struct Sockets {
     /// The socket for nodes and operators.
@@ -64,7 +68,11 @@ async fn bind(name: &str, address: &str) -> Result<TcpListener, Failure> {
         Ok(resolved) => TcpListener::bind(resolved).await,
         Err(error) => Err(error),
     };
-    bound.map_err(|error| unbound(name, address, 't', &error))
+    let socket = bound.map_err(|error| unbound(name, address, 't', &error))?;
+    if let Err(error) = socket2::SockRef::from(&socket).listen(BACKLOG) {
+        tracing::debug!(listener = name, %error, "cannot lengthen the queue of new connections");
+    }
+    Ok(socket)
 }
 
 fn bind_udp(name: &str, address: &str) -> Result<Option<UdpSocket>, Failure> {

@@ -92,6 +92,7 @@ fn sample(
         "Model calls that this replica relays.",
         control.model_calls_running() as u64,
     )));
+    figures.extend(arrival_figures(control));
     figures.extend(renewal_figures(control));
     figures.extend(disk_figures(meter, disk));
     figures.push(gauge(("quic_connections", "Open QUIC connections.", quic.open())));
@@ -173,6 +174,11 @@ fn control_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
             "Nodes waiting to attach a session on this replica.",
             control.attaches_waiting() as u64,
         ),
+        (
+            "session_imbalance",
+            "By how many sessions the least even replica differs from the mean, or 0 if all count as even.",
+            control.session_imbalance(),
+        ),
         ("nodes_online", "Online nodes in the cluster.", fleet.online),
         (
             "nodes_suspect",
@@ -252,6 +258,29 @@ fn worker_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
         ),
     ]
     .map(gauge)
+    .to_vec()
+}
+
+fn arrival_figures(control: &Control) -> Vec<Figure> {
+    let (handshakes, deferred, moved) = control.arrival_counts();
+    [
+        (
+            "node_handshakes_total",
+            "TLS handshakes with nodes, and with clients that do not announce an operator.",
+            handshakes,
+        ),
+        (
+            "nodes_deferred_total",
+            "Connections of nodes that were told to come back later, before any handshake.",
+            deferred,
+        ),
+        (
+            "sessions_moved_total",
+            "Sessions that this replica moved to a replica with fewer.",
+            moved,
+        ),
+    ]
+    .map(counter)
     .to_vec()
 }
 

@@ -39,6 +39,7 @@ struct StatusView {
     feature_level: u32,
     voters: u32,
     failures_tolerated: u32,
+    session_imbalance: u64,
     fleet: FleetView,
     work: Option<WorkView>,
     replicas: Vec<ReplicaView>,
@@ -112,6 +113,7 @@ impl From<StatusResponse> for StatusView {
             feature_level: answer.feature_level,
             voters: answer.voters,
             failures_tolerated: answer.failures_tolerated,
+            session_imbalance: answer.session_imbalance,
             fleet: answer.fleet.unwrap_or_default().into(),
             work: answer.work.map(WorkView::from),
             replicas,
@@ -226,6 +228,7 @@ impl StatusView {
             ),
             ("backup", self.backup_ages.clone()),
             ("fleet", self.fleet.line()),
+            ("sessions", self.balance()),
             ("mediation", work.mediation()),
             ("rollouts", work.rollouts()),
             ("schedules", work.schedules()),
@@ -233,6 +236,16 @@ impl StatusView {
         ]);
         let rows: Vec<Vec<String>> = self.shown().map(|replica| replica.cells(wall_ms())).collect();
         format!("{head}\n{}", draw(&ReplicaView::columns(), &rows, style, true))
+    }
+
+    /// Describes uneven sessions. Empty if they are even.
+    fn balance(&self) -> String {
+        match self.session_imbalance {
+            0 => String::new(),
+            count => {
+                format!("uneven: one replica is {count} from the mean; idle nodes that can move will do so")
+            }
+        }
     }
 
     /// The replicas' version (such as `0.1.0`) if they all have the same, or else each replica's version.

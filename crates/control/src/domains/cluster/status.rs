@@ -74,6 +74,7 @@ impl Control {
             removed: removed(&view),
             fleet: Some(fleet(&view)),
             work: Some(work.status),
+            session_imbalance: self.session_imbalance(),
             warnings: self
                 .staleness_warning(&view)
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
@@ -279,6 +280,7 @@ fn for_teams(mut it: wire::StatusResponse, warnings: Vec<String>) -> wire::Statu
     wire::StatusResponse {
         backups: None,
         journal: None,
+        session_imbalance: 0,
         warnings,
         ..it
     }

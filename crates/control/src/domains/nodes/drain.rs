@@ -13,7 +13,7 @@ use palyra_platform as platform;
 use crate::base::error::Error;
 use crate::base::limits::{COMMITS, GOODBYE_PAUSE, MOVE_SPREAD};
 use crate::base::pace::{Pace, SessionRefusal};
-use crate::components::outbox::End;
+use crate::components::outbox::{End, Outbound};
 use crate::components::registry::Entry;
 use crate::control::Control;
 
@@ -59,6 +59,9 @@ impl Control {
 
     async fn leave_all(&self) {
         let entries = self.registry().all();
+        if !entries.is_empty() {
+            self.find_refuges().await;
+        }
         let count = u32::try_from(entries.len()).unwrap_or(u32::MAX).max(1);
         let pause = GOODBYE_PAUSE.min(self.timings().drain / count);
         let begun = platform::now();
@@ -67,22 +70,22 @@ impl Control {
             if due > platform::now() {
                 platform::sleep_until(due).await;
             }
-            self.send_away(&entry);
+            self.send_away(&entry, End::Draining);
         }
     }
 
     /// Starts closing a session gracefully, by queueing its end for commit. A session that is still being opened is
     /// skipped; it closes itself once it is open.
-    fn send_away(&self, entry: &Arc<Entry>) {
+    pub(crate) fn send_away(&self, entry: &Arc<Entry>, end: End) {
         if entry.epoch() != 0 && entry.outbox.end().is_none() && entry.begin_leave() {
-            self.ends().tell(Arc::clone(entry), End::Draining);
+            self.ends().tell(Arc::clone(entry), end);
         }
     }
 
     /// Gracefully closes a session that was opened during shutdown, because it may already have jobs assigned.
     pub(crate) fn leave_if_draining(&self, entry: &Arc<Entry>) {
         if self.is_draining() {
-            self.send_away(entry);
+            self.send_away(entry, End::Draining);
         }
     }
 
@@ -94,6 +97,26 @@ impl Control {
             let unread_at = platform::now() + self.timings().stall_timeout;
             self.registry().look_again(entry, unread_at);
         }
+    }
+
+    /// Builds a session's last message. Reasons that close many sessions at once get a moment of the schedule.
+    pub(crate) fn goodbye(&self, entry: &Entry, end: End) -> Outbound {
+        let is_working = entry.has_worked_within(Duration::ZERO) || entry.worker.lock().reconciled;
+        let pace = match end {
+            // Leases and jobs have deadlines, so their nodes go first.
+            End::Draining | End::Stale | End::Lost if is_working => Pace::spread_over(MOVE_SPREAD),
+            End::Draining | End::Stale | End::Lost => Pace {
+                after: self.arrivals().book(),
+                spread: MOVE_SPREAD,
+            },
+            _ => Pace::default(),
+        };
+        let to = match end {
+            End::Draining => self.next_refuge(),
+            End::Moved => entry.moves.lock().to,
+            _ => 0,
+        };
+        Outbound::Goodbye { end, pace, to }
     }
 
     /// Refuses new sessions once this replica is about to stop.

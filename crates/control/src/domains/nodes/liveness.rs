@@ -77,6 +77,7 @@ impl Control {
             sessions: self.registry().count() as u64,
             attaching,
             more_attaching,
+            has_backlog: self.arrivals().has_backlog(),
         }
     }
 
@@ -102,6 +103,21 @@ impl Control {
         });
         DigestTaken {
             silent: silent.collect(),
+        }
+    }
+
+    /// Returns how long the leader has not heard from a replica. A follower learns only of silences over a second.
+    pub(crate) fn unheard_by_leader(&self, id: u64) -> Duration {
+        let peers = self.replica().status().peers;
+        match peers.iter().find(|peer| peer.id == id && id != self.replica_id()) {
+            Some(peer) => peer.silent_for.unwrap_or(Duration::MAX),
+            None if self.replica().leads() => Duration::ZERO,
+            None => self
+                .liveness()
+                .lock()
+                .told
+                .get(&id)
+                .map_or(Duration::ZERO, |told| told.1),
         }
     }
 

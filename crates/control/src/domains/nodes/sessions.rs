@@ -69,6 +69,8 @@ pub enum Inbound {
     Register(Registration),
     /// The node is shutting down, so the cluster need not wait for it to reconnect.
     Leave,
+    /// The node has connected to this replica, to which it was offered a move.
+    MoveReady(u64),
     /// A job needs an action by a person at the node, or that person has acted.
     Mediation {
         /// The dispatch.
@@ -339,6 +341,7 @@ impl Session {
             // The state already records the delivery, so an acknowledgement only shows that the node is alive.
             Inbound::Ack { .. } => {}
             Inbound::Leave => self.control.end_session(&self.entry, End::Left),
+            Inbound::MoveReady(to) => self.control.move_session(&self.entry, to),
             Inbound::Result(completion) => self.complete(caller, completion).await?,
             Inbound::Register(registration) => self.register(caller, registration).await?,
             Inbound::Mediation {

@@ -219,6 +219,8 @@ pub(crate) struct LimitsSection {
     pub(crate) attaches: Count<1, 4_096>,
     /// The maximum number of nodes waiting to attach a session.
     pub(crate) attach_queue: Count<1, 100_000>,
+    /// How many nodes a second are asked to connect again, when more are waiting.
+    pub(crate) connect_rate: Count<10, 100_000>,
 }
 
 impl Default for LimitsSection {
@@ -232,6 +234,7 @@ impl Default for LimitsSection {
             sessions: Count::of(60_000),
             attaches: Count::of(128),
             attach_queue: Count::of(32_768),
+            connect_rate: Count::of(1_000),
         };
         DEFAULT
     }
@@ -261,6 +264,8 @@ pub(crate) struct TimersSection {
     pub(crate) shutdown: Span<500, 120_000>,
     /// How much of the shutdown time is spent gradually asking nodes to disconnect.
     pub(crate) drain: Span<0, 110_000>,
+    /// How long the set of replicas must be stable before sessions are evened out. 0 means never.
+    pub(crate) balance_after: Span<0, 86_400_000>,
     /// A suspect node becomes offline if it does not reconnect within this time.
     pub(crate) suspect_for: Span<1_000, 3_600_000>,
     /// An offline node becomes `gone` after this time, unless it requested another value. 0 means never.
@@ -295,6 +300,7 @@ impl Default for TimersSection {
             replica_lost_after: Span::ms(5_000),
             shutdown: Span::ms(8_000),
             drain: Span::ms(4_000),
+            balance_after: Span::ms(30_000),
             suspect_for: Span::ms(15_000),
             lost_after: Span::ms(86_400_000),
         };

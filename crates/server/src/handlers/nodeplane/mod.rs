@@ -282,7 +282,9 @@ impl NodePlane {
             Outbound::Forget(sources) => Body::Forget(wire::ForgetSecrets { sources }),
             Outbound::Dial(dial) => Body::Dial(*dial),
             Outbound::Worker(message) => Body::Worker(worker::order(*message)),
-            Outbound::Goodbye { end, pace } => Body::Goodbye(wire::Goodbye {
+            Outbound::Move(replica_id) => Body::MoveOffer(wire::MoveOffer { replica_id }),
+            Outbound::Goodbye { end, pace, to } => Body::Goodbye(wire::Goodbye {
+                replica_id: to,
                 retry_after_ms: convert::millis(pace.after),
                 spread_ms: convert::millis(pace.spread),
                 code: end.as_str().to_owned(),

@@ -45,7 +45,8 @@ impl NodePlane {
         let connection = from.connection.ok_or(Error::Busy {
             what: "unregistered connections",
         })?;
-        let (attach, trust_generation, link) = self.first_message(&from, &mut inbound, connection).await?;
+        let (attach, trust_generation, link, may_move) =
+            self.first_message(&from, &mut inbound, connection).await?;
         let device_id = attach.device_id.clone();
         let session = self.control.attach(&from.peer, attach).await?;
         self.control
@@ -63,6 +64,9 @@ impl NodePlane {
             ..wire::Attached::default()
         };
         session.grant_link(&link, &mut attached);
+        if may_move {
+            session.allow_moves();
+        }
         let first = wire::ServerMessage {
             body: Some(server_message::Body::Attached(attached)),
         };
@@ -86,7 +90,7 @@ impl NodePlane {
         from: &Origin,
         inbound: &mut S,
         connection: u64,
-    ) -> Result<(AttachRequest, u64, wire::LinkInfo), Error>
+    ) -> Result<(AttachRequest, u64, wire::LinkInfo, bool), Error>
     where
         S: Stream<Item = Result<wire::NodeMessage, Broken>> + Send + Unpin,
     {
@@ -118,7 +122,7 @@ impl NodePlane {
             sent_bytes: usage.sent_bytes,
             received_bytes: usage.received_bytes,
         };
-        Ok((request, attach.trust_generation, link))
+        Ok((request, attach.trust_generation, link, attach.may_move))
     }
 
     /// Returns a function that adds the replicas' addresses to a heartbeat's answer if they differ from those `sent`.
@@ -225,6 +229,7 @@ impl Reader {
                 host: mediation.host,
             },
             Some(Body::Leave(_)) => Inbound::Leave,
+            Some(Body::MoveReady(ready)) => Inbound::MoveReady(ready.replica_id),
             Some(Body::TrustAck(ack)) => {
                 return self
                     .session

@@ -6,12 +6,17 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use palyra_control::network_of;
 use palyra_quic::Fault;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Limits;
+
+/// If no handshake succeeds for this long while all slots are in use, stalled clients hold them.
+const STALLED: Duration = Duration::from_secs(2);
 
 /// The admission decision for an incoming connection attempt.
 pub(super) enum Admission {
@@ -19,8 +24,10 @@ pub(super) enum Admission {
     Enter(Handshake),
     /// The client must first validate its address (QUIC Retry).
     Prove,
-    /// A limit is reached. The string names the limit.
-    Full(&'static str),
+    /// All handshake slots are in use, and will soon be free.
+    Busy,
+    /// The client should use gRPC.
+    Full(Fault),
 }
 
 /// Counts a listener's connections and handshakes, and enforces their limits.
@@ -36,6 +43,8 @@ struct Usage {
     by_source: HashMap<IpAddr, SourceUsage>,
     by_identity: HashMap<String, VecDeque<(u64, CancellationToken)>>,
     next: u64,
+    /// When a handshake last succeeded, or began with no other in progress.
+    moved_at: Option<Instant>,
 }
 
 /// The connections and handshakes of one source address.
@@ -71,19 +80,30 @@ impl ConnectionLimiter {
         let source = network_of(source);
         let limits = self.limits();
         let mut taken = self.lock();
-        if taken.handshakes >= limits.handshakes {
-            return Admission::Full("the listener has reached limits.handshakes");
+        let own = taken.by_source.get(&source);
+        let (connections, handshakes) = own.map_or((0, 0), |own| (own.connections, own.handshakes));
+        let full = |of| Admission::Full(Fault::TooManyConnections { of });
+        // Handshakes count as connections, so that none is made in vain.
+        if taken.connections + taken.handshakes >= limits.connections {
+            return full("this replica");
+        }
+        if connections + handshakes >= limits.per_source {
+            return full("this source");
+        }
+        // Reserve a quarter of the handshake permits for other addresses, so that one stalled client cannot block all.
+        if taken.handshakes >= limits.handshakes || handshakes >= limits.handshakes - limits.handshakes / 4 {
+            let is_stalled = taken.moved_at.is_none_or(|at| at.elapsed() > STALLED);
+            return if is_stalled {
+                full("this replica")
+            } else {
+                Admission::Busy
+            };
         }
         if taken.handshakes >= limits.retry_above && !is_proved {
             return Admission::Prove;
         }
-        let source_usage = taken
-            .by_source
-            .get(&source)
-            .map_or(0, |source_usage| source_usage.handshakes);
-        // Reserve a quarter of the handshake permits for other addresses, so that one stalled client cannot block all.
-        if source_usage >= limits.handshakes - limits.handshakes / 4 {
-            return Admission::Full("the source is using three quarters of limits.handshakes");
+        if taken.handshakes == 0 {
+            taken.moved_at = Some(Instant::now());
         }
         taken.handshakes += 1;
         taken.by_source.entry(source).or_default().handshakes += 1;
@@ -102,28 +122,22 @@ pub(super) struct Handshake {
 
 impl Handshake {
     /// Exchanges the permit of a completed handshake for a connection permit.
-    pub(super) fn done(self) -> Result<ConnectionPermit, Fault> {
+    pub(super) fn done(self) -> ConnectionPermit {
         let limiter = &self.limiter;
         let mut taken = limiter.lock();
-        if taken.connections >= limiter.limits().connections {
-            return Err(Fault::TooManyConnections { of: "this replica" });
-        }
-        let source_usage = taken.by_source.entry(self.source).or_default();
-        if source_usage.connections >= limiter.limits().per_source {
-            return Err(Fault::TooManyConnections { of: "this source" });
-        }
-        source_usage.connections += 1;
+        taken.moved_at = Some(Instant::now());
+        taken.by_source.entry(self.source).or_default().connections += 1;
         taken.connections += 1;
         taken.next += 1;
         let id = taken.next;
         drop(taken);
-        Ok(ConnectionPermit {
+        ConnectionPermit {
             limiter: Arc::clone(limiter),
             source: self.source,
             identity: None,
             id,
             replaced: CancellationToken::new(),
-        })
+        }
     }
 }
 
@@ -199,8 +213,6 @@ impl Drop for ConnectionPermit {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -208,9 +220,9 @@ mod tests {
 
     fn limiter() -> Arc<ConnectionLimiter> {
         ConnectionLimiter::new(Limits {
-            connections: 3,
+            connections: 100,
             per_identity: 1,
-            per_source: 2,
+            per_source: 100,
             streams: 4,
             handshakes: 8,
             retry_above: 2,
@@ -224,8 +236,7 @@ mod tests {
     fn enter(limiter: &Arc<ConnectionLimiter>, source: IpAddr) -> Handshake {
         match limiter.admit(source, true) {
             Admission::Enter(handshake) => handshake,
-            Admission::Prove => panic!("it was proved"),
-            Admission::Full(why) => panic!("{why}"),
+            _ => panic!("no handshake"),
         }
     }
 
@@ -233,7 +244,7 @@ mod tests {
     fn lowered_connection_limit_includes_connections_that_are_already_open() {
         let limiter = limiter();
         let connect = || match limiter.admit(HERE, true) {
-            Admission::Enter(handshake) => handshake.done().ok(),
+            Admission::Enter(handshake) => Some(handshake.done()),
             _ => None,
         };
         let open = connect().unwrap();
@@ -256,38 +267,46 @@ mod tests {
         assert!(matches!(limiter.admit(THERE, false), Admission::Enter(_)));
     }
 
-    #[test]
-    fn one_source_address_cannot_use_all_handshake_permits() {
+    #[tokio::test(start_paused = true)]
+    async fn one_source_cannot_use_all_handshakes_and_stalled_ones_send_nodes_to_grpc() {
         let limiter = limiter();
         let _held: Vec<Handshake> = (0..6).map(|_| enter(&limiter, HERE)).collect();
-        assert!(matches!(limiter.admit(HERE, true), Admission::Full(_)));
+        assert!(matches!(limiter.admit(HERE, true), Admission::Busy));
         let _others: Vec<Handshake> = (0..2).map(|_| enter(&limiter, THERE)).collect();
         assert!(
-            matches!(limiter.admit(THERE, true), Admission::Full(_)),
+            matches!(limiter.admit(THERE, true), Admission::Busy),
             "there are eight"
         );
+        tokio::time::advance(STALLED * 2).await;
+        assert!(matches!(limiter.admit(THERE, true), Admission::Full(_)));
     }
 
     #[test]
-    fn dropping_a_connection_permit_frees_capacity_for_a_new_connection() {
+    fn full_listener_refuses_before_the_handshake_until_a_connection_ends() {
         let limiter = limiter();
-        let first = enter(&limiter, HERE).done().unwrap();
-        let _second = enter(&limiter, HERE).done().unwrap();
-        let refused = enter(&limiter, HERE).done().err().unwrap();
-        assert_eq!(refused, Fault::TooManyConnections { of: "this source" });
-        let _third = enter(&limiter, THERE).done().unwrap();
-        let refused = enter(&limiter, THERE).done().err().unwrap();
-        assert_eq!(refused, Fault::TooManyConnections { of: "this replica" });
+        limiter.set_limits(Limits {
+            connections: 3,
+            per_source: 2,
+            ..limiter.limits()
+        });
+        let full = |source| match limiter.admit(source, true) {
+            Admission::Full(Fault::TooManyConnections { of }) => of,
+            _ => "",
+        };
+        let (first, _under_way) = (enter(&limiter, HERE).done(), enter(&limiter, HERE));
+        assert_eq!(full(HERE), "this source");
+        let _third = enter(&limiter, THERE).done();
+        assert_eq!(full(THERE), "this replica");
         drop(first);
-        enter(&limiter, HERE).done().unwrap();
+        assert_eq!(full(HERE), "");
     }
 
     #[test]
     fn identity_at_its_connection_limit_loses_its_oldest_connection() {
         let limiter = limiter();
-        let mut old = enter(&limiter, HERE).done().unwrap();
+        let mut old = enter(&limiter, HERE).done();
         old.belongs_to("a".to_owned());
-        let mut new = enter(&limiter, THERE).done().unwrap();
+        let mut new = enter(&limiter, THERE).done();
         assert!(
             !old.replaced.is_cancelled(),
             "whose the newer one is, is not known yet"

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use palyra_control::{ConnectionGuard, Transport, Unwelcome};
 use palyra_pki::PeerIdentity;
-use palyra_quic::Fault;
 use palyra_quic::close::Close;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::Semaphore;
@@ -70,18 +69,8 @@ async fn open(shared: &Shared, incoming: Incoming, handshake: Handshake) -> Opti
             return None;
         }
     };
-    let permit = match handshake.done() {
-        Ok(permit) => permit,
-        Err(fault) => {
-            Meter::count(&shared.meter.refused);
-            if shared.refused.now() {
-                tracing::warn!(listener = "quic", %source, who = %peer.id, %fault, "connection refused");
-            }
-            connection.close(Close::Busy.code(), words(&fault).as_bytes());
-            return None;
-        }
-    };
-    if let Err(error) = Box::pin(shared.control.readmit(&peer, &leaf)).await {
+    let permit = handshake.done();
+    if let Err(error) = Box::pin(shared.door.control.readmit(&peer, &leaf)).await {
         let words = format!("{}: {error}", error.code());
         connection.close(Close::Busy.code(), words.as_bytes());
         return None;
@@ -90,14 +79,9 @@ async fn open(shared: &Shared, incoming: Incoming, handshake: Handshake) -> Opti
     admit(shared, connection, source, peer, permit)
 }
 
-/// Formats a fault as a QUIC close reason: `E1065: cause; next step`.
-fn words(fault: &Fault) -> String {
-    format!("{}: {fault}; {}", fault.code(), fault.next())
-}
-
 async fn run_handshake(shared: &Shared, incoming: Incoming) -> Option<Connection> {
     let source = incoming.source;
-    let connection = incoming.accept()?;
+    let connection = shared.door.in_turn(|| incoming.accept()).await?;
     match tokio::time::timeout(shared.limits.handshake, connection.established()).await {
         Ok(Ok(())) => Some(connection),
         Ok(Err(error)) => {
@@ -130,7 +114,7 @@ fn admit(
     peer: PeerIdentity,
     mut permit: ConnectionPermit,
 ) -> Option<Box<Admitted>> {
-    let (guard, welcome) = match shared.control.accept(&peer, &source.to_string()) {
+    let (guard, welcome) = match shared.door.control.accept(&peer, &source.to_string()) {
         Ok(guard) => {
             permit.belongs_to(peer.id.to_string());
             (guard, true)
@@ -153,7 +137,7 @@ fn admit(
             connection: welcome.then(|| guard.id()),
             transport: Transport::Quic,
         },
-        replica_id: shared.control.replica_id(),
+        replica_id: shared.door.control.replica_id(),
         limits: shared.limits,
         meter: Arc::clone(&shared.meter),
         large: Arc::new(Semaphore::new(LARGE)),

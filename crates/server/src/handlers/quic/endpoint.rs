@@ -19,6 +19,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 
 use super::driver::{Connection, Driver};
+use super::refusal::Refusal;
 
 /// The number of buffers that one system call can fill.
 const BATCH: usize = 16;
@@ -36,6 +37,7 @@ pub(super) struct Endpoint {
     socket: UdpSocket,
     udp: UdpSocketState,
     table: Mutex<Table>,
+    crypto: Arc<dyn proto::crypto::ServerConfig>,
     /// Notified when the last connection has been removed.
     emptied: Notify,
 }
@@ -49,6 +51,7 @@ struct Table {
 pub(super) struct Incoming {
     endpoint: Arc<Endpoint>,
     attempt: Option<Box<proto::Incoming>>,
+    refusal: Option<Refusal>,
     /// The address that the attempt came from.
     pub(super) source: SocketAddr,
     /// Whether the client has proved that it receives datagrams at `source`.
@@ -66,7 +69,7 @@ impl Endpoint {
         if let Err(error) = udp.set_recv_buffer_size((&socket).into(), RECEIVE_BUFFER) {
             tracing::debug!(%error, "cannot enlarge the QUIC socket's receive buffer");
         }
-        let may_probe_mtu = !udp.may_fragment();
+        let (may_probe_mtu, crypto) = (!udp.may_fragment(), Arc::clone(&server.crypto));
         let table = Table {
             protocol: proto::Endpoint::new(Arc::new(config), Some(Arc::new(server)), may_probe_mtu, None),
             connections: HashMap::new(),
@@ -75,6 +78,7 @@ impl Endpoint {
             socket: UdpSocket::from_std(socket)?,
             udp,
             table: Mutex::new(table),
+            crypto,
             emptied: Notify::new(),
         }))
     }
@@ -123,6 +127,7 @@ impl Endpoint {
                     source: attempt.remote_address(),
                     is_validated: attempt.remote_address_validated(),
                     attempt: Some(Box::new(attempt)),
+                    refusal: Refusal::of(datagram),
                 });
             }
         }
@@ -211,6 +216,24 @@ impl Incoming {
                 }
                 None
             }
+        }
+    }
+
+    /// Refuses the connection, and tells the client why.
+    pub(super) fn refuse(mut self, reason: &str) {
+        let packet = (self.refusal.as_ref()).and_then(|it| it.packet(&*self.endpoint.crypto, reason));
+        if let Some(packet) = packet
+            && let Some(attempt) = self.attempt.take()
+        {
+            let transmit = Transmit {
+                destination: self.source,
+                ecn: None,
+                size: packet.len(),
+                segment_size: None,
+                src_ip: attempt.local_ip(),
+            };
+            self.endpoint.table().protocol.ignore(*attempt);
+            self.endpoint.reply(&transmit, &packet);
         }
     }
 

@@ -12,6 +12,7 @@ mod calls;
 mod connection;
 mod driver;
 mod endpoint;
+mod refusal;
 #[cfg(test)]
 mod tests;
 
@@ -19,8 +20,8 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_control::Control;
 use palyra_pki::Kek;
+use palyra_pki::deferral::Cause;
 use palyra_quic::close::Close;
 use palyra_quic::{reset, settings};
 use quinn::ServerConfig;
@@ -31,6 +32,7 @@ use zeroize::Zeroizing;
 use crate::base::config::Config;
 use crate::base::exit::{Code, Failure};
 use crate::handlers::nodeplane::NodePlane;
+use crate::net::door::Door;
 use crate::net::listener::{Stop, Throttle};
 use crate::net::tls::Tls;
 use crate::telemetry::quic_meter::Meter;
@@ -94,7 +96,7 @@ impl Limits {
 
 /// The state shared by all QUIC connections.
 struct Shared {
-    control: Control,
+    door: Arc<Door>,
     plane: NodePlane,
     limiter: Arc<ConnectionLimiter>,
     limits: Limits,
@@ -109,7 +111,7 @@ pub(crate) fn serve(
     tls: &Arc<Tls>,
     kek: &Kek,
     socket: UdpSocket,
-    control: &Control,
+    door: &Arc<Door>,
     meter: &Arc<Meter>,
     stop: &Stop,
 ) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
@@ -121,8 +123,8 @@ pub(crate) fn serve(
         )
     })?;
     let shared = Arc::new(Shared {
-        control: control.clone(),
-        plane: NodePlane::new(control.clone()),
+        door: Arc::clone(door),
+        plane: NodePlane::new(door.control.clone()),
         limiter: ConnectionLimiter::new(limits),
         limits,
         meter: Arc::clone(meter),
@@ -181,20 +183,26 @@ async fn run(endpoint: Arc<Endpoint>, shared: Arc<Shared>) {
 
 fn handle_incoming(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming) {
     let source = incoming.source;
-    match shared.limiter.admit(source.ip(), incoming.is_validated) {
+    let admission = shared.limiter.admit(source.ip(), incoming.is_validated);
+    let is_busy = matches!(admission, Admission::Busy);
+    if let Some(deferral) = shared.door.control.defer_node(is_busy.then_some(Cause::Busy)) {
+        Meter::count(&shared.meter.refused);
+        return incoming.refuse(&deferral.to_string());
+    }
+    match admission {
         Admission::Enter(handshake) => {
             tasks.spawn(connection::serve(Arc::clone(shared), incoming, handshake));
         }
-        Admission::Prove => {
+        Admission::Prove | Admission::Busy => {
             Meter::count(&shared.meter.retries);
             incoming.retry();
         }
-        Admission::Full(why) => {
+        Admission::Full(fault) => {
             Meter::count(&shared.meter.refused);
             if shared.refused.now() {
-                tracing::warn!(listener = "quic", %source, why, "connection refused");
+                tracing::warn!(listener = "quic", %source, %fault, "connection refused");
             }
-            drop(incoming);
+            incoming.refuse(&format!("{}: {fault}; {}", fault.code(), fault.next()));
         }
     }
 }

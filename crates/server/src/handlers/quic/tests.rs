@@ -48,7 +48,7 @@ fn limits() -> Limits {
 /// A replica's QUIC listener in front of a single-replica cluster.
 struct Fixture {
     address: SocketAddr,
-    control: Control,
+    control: palyra_control::Control,
     meter: Arc<Meter>,
     stop: Stop,
     trust: Arc<SharedTrust>,
@@ -67,7 +67,15 @@ impl Fixture {
         let address = socket.local_addr().unwrap();
         let (meter, stop) = (Arc::new(Meter::default()), Stop::default());
         let shared = Arc::new(Shared {
-            control: control.clone(),
+            door: Door::new(
+                control.clone(),
+                crate::net::listener::Limits {
+                    connections: 64,
+                    per_source: 64,
+                    handshakes: 16,
+                    handshake: limits.handshake,
+                },
+            ),
             plane: NodePlane::new(control.clone()),
             limiter: ConnectionLimiter::new(limits),
             limits,
@@ -301,10 +309,11 @@ async fn quic_connections_are_limited_per_address_and_per_identity() {
     .await;
     let (first, second) = (fixture.connect().await, fixture.connect().await);
     assert_eq!(health(&first.1).await + &health(&second.1).await, "");
-    let third = fixture.connect().await;
-    let (close, reason) = closed_by(&third.1).await;
-    assert_eq!(close, Close::Busy);
-    assert!(reason.starts_with("E1065: this source"), "{reason}");
+    let third = fixture.client(ALPN_NODE);
+    let refused = soon(third.connect(fixture.address, "r1").unwrap()).await;
+    let reason = refused.unwrap_err().to_string();
+    assert!(reason.contains("E1065: this source"), "{reason}");
+    assert_eq!(fixture.control.arrival_counts().0, 2, "no third handshake");
     assert_eq!(health(&first.1).await, "", "who is in stays");
 
     let fixture = Fixture::new(Limits {

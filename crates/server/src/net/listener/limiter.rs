@@ -30,13 +30,13 @@ struct SourceUsage {
 }
 
 /// Counts a listener's connections.
-pub(super) struct ConnectionLimiter {
+pub(crate) struct ConnectionLimiter {
     limits: Mutex<Limits>,
     taken: Mutex<Usage>,
 }
 
 impl ConnectionLimiter {
-    pub(super) fn new(limits: Limits) -> Arc<ConnectionLimiter> {
+    pub(crate) fn new(limits: Limits) -> Arc<ConnectionLimiter> {
         Arc::new(ConnectionLimiter {
             limits: Mutex::new(limits),
             taken: Mutex::default(),
@@ -47,7 +47,7 @@ impl ConnectionLimiter {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
     }
 
-    pub(super) fn limits(&self) -> Limits {
+    pub(crate) fn limits(&self) -> Limits {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -57,7 +57,7 @@ impl ConnectionLimiter {
 
     /// Aborts slow handshakes from addresses that hold over an eighth of the handshake permits. Otherwise a few silent
     /// clients could hold all permits until the timeout.
-    pub(super) fn make_room(&self) {
+    pub(crate) fn make_room(&self) {
         let taken = self.lock();
         let share = (self.limits().handshakes / 8).max(1);
         for (source, since, gives_way) in taken.handshakes.values() {
@@ -68,7 +68,7 @@ impl ConnectionLimiter {
         }
     }
 
-    pub(super) fn take(self: &Arc<Self>, source: IpAddr) -> Result<ConnectionPermit, &'static str> {
+    pub(crate) fn take(self: &Arc<Self>, source: IpAddr) -> Result<ConnectionPermit, &'static str> {
         let source = network_of(source);
         let limits = self.limits();
         let mut taken = self.lock();
@@ -104,7 +104,7 @@ impl ConnectionLimiter {
 /// A permit for one connection, released on drop.
 pub(crate) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
-    source: IpAddr,
+    pub(crate) source: IpAddr,
     id: u64,
     /// Cancelled when this connection's handshake is aborted to make room for others.
     pub(crate) gives_way: CancellationToken,
@@ -112,6 +112,16 @@ pub(crate) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
+    /// Whether the listener, or this connection's source, has begun to use the last `spare` connections of its limit.
+    pub(crate) fn is_among_last(&self, spare: usize) -> bool {
+        let (limits, taken) = (self.limiter.limits(), self.limiter.lock());
+        let own = taken
+            .by_source
+            .get(&self.source)
+            .map_or(0, |mine| mine.connections);
+        taken.total + spare > limits.connections || own + spare > limits.per_source
+    }
+
     /// Marks the handshake as finished. The permit continues to count as a connection.
     pub(crate) fn finish_handshake(&mut self) {
         if !std::mem::take(&mut self.is_handshaking) {

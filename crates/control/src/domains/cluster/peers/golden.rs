@@ -38,6 +38,7 @@ fn calls() -> [(&'static str, Call); 15] {
         sessions: 1,
         attaching: vec![id],
         more_attaching: true,
+        has_backlog: false,
     };
     let seen = Seen {
         devices: vec![id],

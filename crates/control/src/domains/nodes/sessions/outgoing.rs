@@ -39,10 +39,8 @@ impl Control {
     pub(crate) fn unpack(&self, entry: &Entry, taken: Taken) -> Unpacked {
         match taken {
             Taken::Over => Unpacked::Over,
-            Taken::Goodbye(end) => Unpacked::Message(Outbound::Goodbye {
-                end,
-                pace: end.pace(),
-            }),
+            Taken::Goodbye(end) => Unpacked::Message(self.goodbye(entry, end)),
+            Taken::Message(Waiting::Move(to)) => Unpacked::Message(Outbound::Move(to)),
             Taken::Message(Waiting::Heartbeat(sequence)) => {
                 Unpacked::Message(Outbound::Heartbeat { sequence })
             }

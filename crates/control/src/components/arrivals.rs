@@ -1,0 +1,135 @@
+//! [`Arrivals`]: spreads the nodes that must connect again over time, and tells whether many are still on their way.
+//!
+//! Every node that this replica defers or sends away gets the next free moment of one schedule, which has
+//! [`Limits::connect_rate`] moments a second. So the more nodes wait, the longer each waits, and the rate at which they
+//! come back does not depend on their number.
+
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use palyra_pki::deferral::LONGEST;
+use palyra_platform::{self as platform, Instant};
+
+use crate::base::limits::Limits;
+use crate::base::sync::Mutex;
+
+/// A schedule that is booked this far ahead has a backlog.
+const BACKLOG: Duration = Duration::from_millis(500);
+/// The fleet is returning while the number of sessions grows by this much between two passes of the leader.
+const GROWTH: u64 = 10;
+/// The longest time for which a returning fleet delays the verdict on missing nodes.
+const LONGEST_RETURN: Duration = Duration::from_secs(300);
+
+/// The schedule, and the counters for the metrics.
+#[derive(Debug)]
+pub(crate) struct Arrivals {
+    step: Duration,
+    /// The last moment that was given out, and the number of nodes that found the schedule full.
+    booked: Mutex<(Instant, u32)>,
+    returning: Mutex<Returning>,
+    pub(crate) handshakes: AtomicU64,
+    pub(crate) deferred: AtomicU64,
+}
+
+/// The leader's observations of a returning fleet.
+#[derive(Debug, Default)]
+struct Returning {
+    /// The number of sessions in the last pass.
+    sessions: Option<u64>,
+    /// The first and the last pass of the latest return.
+    span: Option<(Instant, Instant)>,
+}
+
+impl Arrivals {
+    pub(crate) fn new(limits: &Limits) -> Arrivals {
+        Arrivals {
+            step: Duration::from_secs(1) / limits.connect_rate.max(1),
+            booked: Mutex::new((platform::now(), 0)),
+            returning: Mutex::default(),
+            handshakes: AtomicU64::new(0),
+            deferred: AtomicU64::new(0),
+        }
+    }
+
+    /// Books the next free moment, and returns the time until then. If the schedule is full, nodes are spread over its
+    /// second half.
+    pub(crate) fn book(&self) -> Duration {
+        let (now, mut booked) = (platform::now(), self.booked.lock());
+        let wait = booked.0.saturating_duration_since(now);
+        if wait < LONGEST {
+            booked.0 = now + wait + self.step;
+            return wait;
+        }
+        booked.1 = (booked.1 + 1) % 30_000;
+        LONGEST.saturating_sub(Duration::from_millis(booked.1.into()))
+    }
+
+    /// Whether many nodes wait for their moment.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.booked.lock().0.saturating_duration_since(platform::now()) > BACKLOG
+    }
+
+    /// Takes the leader's count of all sessions, and whether any replica has a backlog. A return ends after `quiet`.
+    pub(crate) fn observe(&self, sessions: u64, has_backlog: bool, quiet: Duration) {
+        let (now, mut returning) = (platform::now(), self.returning.lock());
+        let before = returning.sessions.replace(sessions);
+        if has_backlog || before.is_some_and(|before| sessions >= before + GROWTH) {
+            let ongoing = returning.span.filter(|(_, last)| last.elapsed() < quiet);
+            returning.span = Some((ongoing.map_or(now, |(first, _)| first), now));
+        }
+    }
+
+    /// Returns since when missing nodes could have connected, given that the leader has had a quorum since `steady`.
+    pub(crate) fn open_since(&self, steady: Instant) -> Instant {
+        let span = self.returning.lock().span;
+        span.map_or(steady, |(first, last)| {
+            last.min(first + LONGEST_RETURN).max(steady)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const QUIET: Duration = Duration::from_secs(15);
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_wait_longer_the_more_of_them_wait() {
+        let arrivals = Arrivals::new(&Limits::default());
+        assert_eq!((arrivals.book(), arrivals.has_backlog()), (Duration::ZERO, false));
+        let waits = Vec::from_iter((0..100_000).map(|_| arrivals.book().as_millis()));
+        assert_eq!((waits[0], waits[9_999]), (1, 10_000));
+        assert!(
+            waits[60_000..]
+                .iter()
+                .all(|wait| (30_000..=60_000).contains(wait))
+        );
+        assert!(arrivals.has_backlog());
+        advance(LONGEST).await;
+        assert_eq!((arrivals.has_backlog(), arrivals.book()), (false, Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn returning_fleet_delays_the_verdict_for_a_bounded_time() {
+        let (arrivals, start) = (Arrivals::new(&Limits::default()), platform::now());
+        let pass = async |sessions, has_backlog| {
+            advance(Duration::from_secs(1)).await;
+            arrivals.observe(sessions, has_backlog, QUIET);
+            arrivals
+                .open_since(start)
+                .saturating_duration_since(start)
+                .as_secs()
+        };
+        assert_eq!(pass(5_000, false).await, 0, "the first count shows no growth");
+        assert_eq!(pass(5_009, false).await, 0);
+        assert_eq!(pass(5_100, false).await, 3);
+        assert_eq!(pass(4_000, false).await, 3);
+        for _ in 0..1_000 {
+            pass(4_000, true).await;
+        }
+        assert_eq!(pass(4_000, true).await, 303);
+    }
+}

@@ -1,0 +1,107 @@
+//! The agent without a machine, so that a load generator can run thousands in one process.
+//!
+//! A simulated node connects, beats, backs off, moves, renews and keeps its ledger with the agent's own code. It offers
+//! only built-in capabilities, reads the machine's facts once, and never tries a WebSocket. The nodes of one process
+//! share [`palyra_client::link`]'s measurements.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, LazyLock, Mutex};
+
+use palyra_bundle::{Delivery, Report};
+use palyra_pki::Credential;
+use palyra_types::{facts, names};
+use serde_json::Value;
+use tokio::sync::watch;
+
+use crate::agent::Agent;
+use crate::capability::{self, Builtin};
+use crate::config::setup::announce;
+use crate::connection::transport::{Choice, Transport};
+use crate::data_dir::KnownReplica;
+use crate::identity::credentials::TlsCredentials;
+use crate::jobs::runner::{Outcome, Runner, Task};
+use crate::service::AgentStatus;
+use crate::{DataDir, Result};
+
+/// What the nodes of a fleet have in common.
+#[derive(Debug)]
+pub struct Fleet {
+    /// The cluster's replicas.
+    pub replicas: Vec<KnownReplica>,
+    /// The transport that the nodes are configured with.
+    pub transport: Choice,
+    /// Whether the nodes offer `bundle.install`. It fetches no files, and reports the facts that an agent would.
+    pub installs: bool,
+}
+
+impl Fleet {
+    /// Prepares node `number` in the new directory `dir`. The numbers spread the nodes over the replicas.
+    ///
+    /// Returns the node's status, and a future that runs the node until it is revoked or replaced.
+    ///
+    /// Errors: the credential is unusable, or the directory cannot be written.
+    pub fn node(
+        &self,
+        number: usize,
+        dir: &Path,
+        credential: &Credential,
+    ) -> Result<(
+        watch::Receiver<AgentStatus>,
+        impl Future<Output = Result<()>> + use<>,
+    )> {
+        static FACTS: LazyLock<BTreeMap<String, String>> = LazyLock::new(crate::facts::machine::read);
+        let data = DataDir::create(dir)?;
+        data.remove("node.toml")?;
+        data.set_credential(credential, false)?;
+        let credentials = TlsCredentials::open(&data)?;
+        let device_id = credentials.device_id().to_owned();
+        let mut offered = capability::builtins();
+        let install = || capability::long(names::INSTALL, "", "", Builtin::BundleInstall);
+        offered.extend(self.installs.then(install));
+        let announced = offered.iter().map(announce).collect();
+        let (mut agent, _) = Agent::bare(
+            data.clone(),
+            device_id,
+            &self.replicas,
+            Box::new(credentials),
+            offered,
+        )?;
+        agent.registrar.servers().set(Vec::new(), announced, &data);
+        agent.registration.platform = "bench/simulated".to_owned();
+        agent.transport = Transport::new(self.transport);
+        agent.ways.has_no_alternatives = true;
+        agent.facts.machine = || FACTS.clone();
+        agent.jobs.runner.stand_in.get_or_init(StandIn::default);
+        if let Some(first) = number.checked_rem(self.replicas.len()) {
+            agent.route.prefer(&self.replicas[first]);
+        }
+        Ok((agent.status.subscribe(), agent.run()))
+    }
+}
+
+/// Takes the place of a simulated node's store of bundles.
+#[derive(Default)]
+pub(crate) struct StandIn(Mutex<Report>);
+
+impl StandIn {
+    /// Takes the job's version and configuration, and reports them. A plain job keeps the present configuration.
+    pub(crate) async fn install(&self, runner: &Arc<Runner>, task: &Task) -> Outcome {
+        let input: Value = serde_json::from_slice(&task.payload).unwrap_or_default();
+        let [name, version] = ["name", "version"].map(|key| input[key].as_str().unwrap_or_default());
+        let state = {
+            let mut report = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            if report.highest != version.parse().ok() {
+                report.kept = std::mem::replace(&mut report.highest, version.parse().ok());
+            }
+            if let Ok(delivery) = serde_json::from_slice::<Delivery>(&task.configuration) {
+                report.config = delivery.config.digest();
+            }
+            ([facts::STATE, name].concat(), report.to_string())
+        };
+        let reported = &runner.bundles.facts;
+        reported.set([(facts::bundle(name), version.to_owned()), state].into());
+        reported.sent().await;
+        Outcome::Succeeded(task.payload.clone())
+    }
+}
