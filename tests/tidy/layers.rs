@@ -177,6 +177,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "palyra-testkit",
             "palyra-jepsen-switch",
             "palyra-bundle",
+            "palyra-node",
             "palyra-client",
             "palyra-egress",
             "palyra-state",

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use palyra_client::{Client as Operator, Connection, new_ulid};
-use palyra_testkit::{Identity, Transport};
+use palyra_testkit::Identity;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::Keep;
 use crate::load::Job;
 use crate::report::Report;
-use crate::sim::node::Fleet;
 use crate::sim::session::Session;
 use crate::spread::{self, Spread};
 use crate::versus::drive::Client;
@@ -51,14 +50,12 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("dispatch");
     let field = Field::open(u32::try_from(3 * REPLICAS)?, None, PATIENCE.parse()?).await?;
     let (agents, others) = field.identities.split_at(REPLICAS);
-    let addresses = field.cluster.addresses(Transport::Grpc);
-    let fleet = Fleet::start(agents.to_vec(), addresses, Transport::Grpc, WAIT).await?;
-    let mut seats = Vec::new();
-    for (replica, pair) in field.cluster.ids().into_iter().zip(others.chunks(2)) {
-        let node = (0..REPLICAS).find(|node| fleet.board().replica_of(*node) == replica);
-        let node = node.with_context(|| format!("no node is attached at replica {replica}"))?;
-        let device_id = fleet.device_ids[node].clone();
-        seats.push(Seat::take(&field, replica, device_id, pair).await?);
+    // Bare sessions take the jobs, so that the time is the cluster's and not that of an agent's ledger.
+    let (mut seats, mut nodes) = (Vec::new(), tokio::task::JoinSet::new());
+    for ((replica, agent), pair) in field.cluster.ids().into_iter().zip(agents).zip(others.chunks(2)) {
+        let channel = connected(&field.cluster.node_address(replica), &agent.tls).await?;
+        nodes.spawn(Session::open(&Connection::Grpc(channel), agent).await?.live(0.0));
+        seats.push(Seat::take(&field, replica, agent.device_id.clone(), pair).await?);
     }
     let mut figures = Figures::default();
     // Discard the first 12 iterations, which open connections and fill caches.
@@ -69,7 +66,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         figures.turn(&mut seats, turn).await?;
     }
     figures.tell(&mut report)?;
-    drop((fleet, seats));
+    drop((nodes, seats));
     field.close(&mut report, &[], keep).await?;
     Ok(report)
 }

@@ -31,6 +31,7 @@ mod sim;
 mod snapshot;
 mod soak;
 mod spread;
+mod storm;
 mod stream;
 mod takeover;
 mod targets;
@@ -57,6 +58,7 @@ const EXAMPLES: &str = "\
 Examples:
   palyra-bench fleet --nodes 10000 --dir /var/tmp/palyra-fleet
   palyra-bench -o json fleet --nodes 200 --steady 20
+  palyra-bench storm --nodes 25000
   palyra-bench sessions --nodes 10000 --against /opt/palyra-old/bin
   palyra-bench failover --kills 50 --transfers 50
   palyra-bench revoke --count 100 --partitioned 20
@@ -93,6 +95,10 @@ struct Cli {
 enum Command {
     /// Measure the idle cost of many node sessions, and the effect of losing a replica or the leader
     Fleet(fleet::Args),
+    /// Measure how a large fleet recovers from a lost replica, a rolling restart and a restart of all replicas
+    Storm(storm::Args),
+    #[command(hide = true)]
+    Host(sim::host::Args),
     /// Measure a replica's memory and CPU time for each idle session, compared with another build
     Sessions(sessions::Args),
     /// Send jobs to real agents during replica kills and leader transfers
@@ -149,6 +155,9 @@ enum Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
+    if let Command::Host(args) = &cli.command {
+        return exit_code(sim::host::run(args).map(|()| ExitCode::SUCCESS));
+    }
     let has_partitions = matches!(&cli.command, Command::Revoke(args) if args.partitioned > 0);
     if (has_partitions || matches!(cli.command, Command::Link(_)))
         && let Err(error) = netns::enter()
@@ -163,6 +172,10 @@ fn main() -> ExitCode {
         runtime.shutdown_background();
         done
     });
+    exit_code(done)
+}
+
+fn exit_code(done: Result<ExitCode>) -> ExitCode {
     match done {
         Ok(code) => code,
         Err(error) => {
@@ -190,6 +203,8 @@ async fn run(cli: Cli) -> Result<Report> {
     let keep = Keep(cli.keep);
     match cli.command {
         Command::Fleet(args) => Box::pin(fleet::run(args, keep)).await,
+        Command::Storm(args) => Box::pin(storm::run(args, keep)).await,
+        Command::Host(_) => bail!("a host has a runtime of its own"),
         Command::Sessions(args) => Box::pin(sessions::run(args, keep)).await,
         Command::Failover(args) => Box::pin(failover::run(args, keep)).await,
         Command::Revoke(args) => Box::pin(revoke::run(args, keep)).await,

@@ -32,11 +32,6 @@ impl Usage {
             .with_context(|| format!("/proc/{pid} is not as this program expects it"))
     }
 
-    /// Reads the usage of this process.
-    pub(crate) fn own() -> Result<Usage> {
-        Usage::of(std::process::id())
-    }
-
     fn parse(stat: &str, status: &str, ticks: u64) -> Option<Usage> {
         // Skip field 2, the process name in parentheses, which may contain any character. `rest` starts at field 3.
         let (_, rest) = stat.rsplit_once(") ")?;
@@ -51,6 +46,18 @@ impl Usage {
             resident_kib: kib("VmRSS:")?,
             anonymous_kib: kib("RssAnon:")?,
         })
+    }
+
+    /// Returns the sum over several processes.
+    pub(crate) fn of_all(pids: impl IntoIterator<Item = u32>) -> Result<Usage> {
+        let mut sum = Usage::default();
+        for one in pids.into_iter().map(Usage::of) {
+            let one = one?;
+            sum.cpu += one.cpu;
+            sum.resident_kib += one.resident_kib;
+            sum.anonymous_kib += one.anonymous_kib;
+        }
+        Ok(sum)
     }
 
     /// The share of one core that was used since `before`, in percent.
@@ -137,6 +144,6 @@ mod tests {
 
     #[test]
     fn process_can_read_its_own_memory_usage() {
-        assert!(Usage::own().unwrap().resident_kib > 0);
+        assert!(Usage::of(std::process::id()).unwrap().resident_kib > 0);
     }
 }

@@ -33,6 +33,17 @@ fn benchmark_with_a_small_fleet_meets_its_targets() {
 }
 
 #[test]
+#[ignore = "takes two minutes: ./tests/run --full"]
+fn small_fleet_rides_out_every_storm() {
+    let report = bench("storm --nodes 90 --rollout", &[0, 14]);
+    assert_eq!(report["storms"].as_array().unwrap().len(), 3);
+    for promise in report["promises"].as_array().unwrap() {
+        let of_speed = promise["promise"].as_str().unwrap().contains(" times ");
+        assert!(of_speed || promise["kept"] == true, "{promise}");
+    }
+}
+
+#[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
 fn sessions_benchmark_measures_both_transports() {
     let report = bench("sessions --nodes 20 --steady 1", &[0]);

@@ -155,13 +155,24 @@ impl Cluster {
 
     /// Starts a replica and waits until it is ready.
     pub async fn start_replica(&mut self, id: u64) -> Result<()> {
-        let (replica, log) = (self.replica(id), self.log_file(id));
-        let stdout = log.with_extension("out");
-        let (process, ready) =
-            Process::spawn_replica(&mut self.palyrad(id), &replica.dir, &log, Some(&stdout))?;
-        process.write_pid(&self.dir, &replica.name)?;
-        ready.wait(READY).await?;
-        self.running.insert(id, process);
+        self.start_together(&[id]).await
+    }
+
+    /// Starts these replicas at the same time, and waits until they are ready.
+    pub async fn start_together(&mut self, ids: &[u64]) -> Result<()> {
+        let mut starting = Vec::new();
+        for id in ids.iter().copied() {
+            let (replica, log) = (self.replica(id), self.log_file(id));
+            let stdout = log.with_extension("out");
+            let (process, ready) =
+                Process::spawn_replica(&mut self.palyrad(id), &replica.dir, &log, Some(&stdout))?;
+            process.write_pid(&self.dir, &replica.name)?;
+            starting.push((id, process, ready));
+        }
+        for (id, process, ready) in starting {
+            ready.wait(READY).await?;
+            self.running.insert(id, process);
+        }
         Ok(())
     }
 
@@ -193,6 +204,17 @@ impl Cluster {
             process.terminate(STOP).await?;
         }
         Ok(())
+    }
+
+    /// Like [`Cluster::stop`], but signals all replicas at the same time.
+    pub async fn stop_together(&mut self) -> Result<()> {
+        let running = std::mem::take(&mut self.running).into_values();
+        let stops = running.map(|mut process| async move { process.terminate(STOP).await });
+        tokio::task::JoinSet::from_iter(stops)
+            .join_all()
+            .await
+            .into_iter()
+            .collect()
     }
 
     /// Stops all replicas and starts them again, so that their caches are empty.

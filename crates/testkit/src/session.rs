@@ -3,6 +3,7 @@
 //!
 //! Every operation is a single attempt. The caller decides whether, when and where to retry.
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -161,7 +162,14 @@ pub struct Identity {
     pub tls: Arc<ClientConfig>,
     /// The node's timeouts and queue size.
     pub profile: Profile,
+    credential: Arc<Credential>,
     quic: Arc<ClientConfig>,
+}
+
+impl Borrow<Credential> for Identity {
+    fn borrow(&self) -> &Credential {
+        &self.credential
+    }
 }
 
 impl Identity {
@@ -178,6 +186,7 @@ impl Identity {
             quic: quic::mutual(Arc::clone(trust), Arc::clone(&own), None).context(invalid)?,
             tls: connect::mutual(Arc::clone(trust), own, None).context(invalid)?,
             profile,
+            credential: Arc::new(credential.clone()),
         })
     }
 

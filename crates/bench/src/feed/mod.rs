@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use palyra_client::{Client, Event, wall_ms};
 use palyra_proto::journal::v1::{Cursor, Row, StreamEventsRequest};
-use palyra_testkit::{Cluster, Settings, Transport};
+use palyra_testkit::{Cluster, Settings};
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::load::{self, Job};
 use crate::presence::{end_of_journal, since};
 use crate::report::Report;
-use crate::sim::node::Fleet;
+use crate::sim::fleet::{Fleet, Kind};
 use crate::sim::pair::identities;
 use crate::spread::{self, Spread};
 use crate::{Keep, say};
@@ -144,13 +144,7 @@ fn job(devices: &[String], number: usize) -> Job {
 
 async fn fleet(cluster: &Cluster) -> Result<Fleet> {
     let identities = identities(cluster, NODES).await?;
-    Fleet::start(
-        identities,
-        cluster.addresses(Transport::Grpc),
-        Transport::Grpc,
-        WHOLE,
-    )
-    .await
+    Fleet::start(cluster, &identities, Kind::over("grpc"), WHOLE).await
 }
 
 fn place(cursor: &Cursor) -> (u64, u32) {

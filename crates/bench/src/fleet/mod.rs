@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::load::{self, Job};
 use crate::report::Report;
-use crate::sim::node::Fleet;
+use crate::sim::fleet::{Fleet, Kind};
 use crate::sim::pair::{load, pair};
 use crate::spread::{self, Spread};
 use crate::usage::{self, Usage};
@@ -58,7 +58,7 @@ pub(crate) struct Args {
 }
 
 /// Returns replica settings with raised connection limits, because all nodes share one address. `heartbeat` is in
-/// seconds.
+/// seconds; 0 keeps the default.
 pub(crate) fn settings(nodes: u32, heartbeat: Option<u64>) -> Result<Settings> {
     let connections = u64::from(nodes) * 2 + 1_000;
     let quic = connections.min(100_000);
@@ -66,7 +66,7 @@ pub(crate) fn settings(nodes: u32, heartbeat: Option<u64>) -> Result<Settings> {
         "[limits]\nconnections = {connections}\nconnections_per_source = {connections}\nhandshakes = 1024\n\
          [quic]\nconnections = {quic}\nper_source = {quic}\n"
     );
-    if let Some(seconds) = heartbeat {
+    if let Some(seconds) = heartbeat.filter(|seconds| *seconds > 0) {
         let timeout = seconds * 7 / 2 + 1;
         text += &format!("[timers]\nheartbeat = \"{seconds}s\"\nheartbeat_timeout = \"{timeout}s\"\n");
     }
@@ -96,8 +96,12 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let before = client.status().await?;
     say(&format!("attaching {nodes} nodes"));
     let began = Instant::now();
-    let addresses = cluster.addresses(args.transport);
-    let fleet = Fleet::start(identities, addresses, args.transport, ATTACH).await?;
+    let kind = Kind::over(if args.transport == Transport::Quic {
+        "quic"
+    } else {
+        "grpc"
+    });
+    let fleet = Fleet::start(&cluster, &identities, kind, ATTACH).await?;
     report.fact("attach_seconds", began.elapsed().as_secs_f64());
     let after = client.status().await?;
     report.fact("attach_entries", applied(&after) - applied(&before));
@@ -163,12 +167,12 @@ impl Run {
     async fn steady(&mut self, seconds: u64, bare: &[(u64, Usage)]) -> Result<()> {
         sleep(SETTLE).await;
         say(&format!("measuring {seconds} s in which nothing happens"));
-        let (before, own) = (usages(&self.cluster)?, Usage::own()?);
+        let (before, own) = (usages(&self.cluster)?, self.fleet.usage()?);
         let first = applied(&self.client.status().await?);
         let began = Instant::now();
         sleep(Duration::from_secs(seconds)).await;
         let wall = began.elapsed();
-        let (after, own_after) = (usages(&self.cluster)?, Usage::own()?);
+        let (after, own_after) = (usages(&self.cluster)?, self.fleet.usage()?);
         let status = self.client.status().await?;
         let entries = applied(&status) - first;
         #[expect(clippy::cast_precision_loss, reason = "fewer entries than an f64 has digits")]

@@ -12,14 +12,14 @@ use palyra_proto::bundle::v1::GetBundleRequest;
 use palyra_proto::deployment::v1 as wire;
 use palyra_proto::rollout::v1::{GetRolloutRequest, RolloutSpec, StartRolloutRequest};
 use palyra_state::names::INSTALL;
-use palyra_testkit::{Cluster, Transport, applied, process};
+use palyra_testkit::{Cluster, applied, process};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 use super::meter::{self, Costs, Meter};
 use super::work::{JOB_TIMEOUT, ROLLOUT_TIMEOUT};
 use crate::report::Report;
-use crate::sim::node::Fleet;
+use crate::sim::fleet::{Fleet, Kind};
 use crate::sim::pair::identities;
 use crate::{Keep, fleet, say, usage};
 
@@ -57,8 +57,11 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     push_versions(&cluster, &cluster.dir().join("bundle"), 2 * args.rounds + 1).await?;
     let identities = identities(&cluster, usize::try_from(nodes)?).await?;
     say(&format!("attaching {nodes} nodes"));
-    let addresses = cluster.addresses(Transport::Grpc);
-    let fleet = Fleet::start_with(identities, addresses, Transport::Grpc, fleet::ATTACH, true).await?;
+    let kind = Kind {
+        installs: true,
+        ..Kind::over("grpc")
+    };
+    let fleet = Fleet::start(&cluster, &identities, kind, fleet::ATTACH).await?;
     let client = cluster.client()?;
     install(&client, 1, nodes).await?;
     let before = idle_entries(&client, &args).await?;

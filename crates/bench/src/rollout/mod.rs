@@ -6,17 +6,17 @@
 pub(crate) mod deployment;
 mod meter;
 mod records;
-mod work;
+pub(crate) mod work;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use palyra_testkit::{Cluster, Identity, Transport};
+use palyra_testkit::{Cluster, Identity};
 
 use crate::growth::grown::Grown;
 use crate::report::Report;
-use crate::sim::node::Fleet;
+use crate::sim::fleet::{Fleet, Kind};
 use crate::sim::pair::identities;
 use crate::{Keep, fleet, say, usage};
 use meter::{Costs, Meter};
@@ -65,8 +65,9 @@ pub(crate) struct Args {
     /// How long to measure the idle cluster before each round, and to keep measuring after it, in seconds
     #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = clap::value_parser!(u64).range(1..=600))]
     quiet: u64,
-    /// Heartbeat interval, in seconds. It is long so that idle sessions do not hide the cost of the work
-    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = clap::value_parser!(u64).range(1..=600))]
+    /// Heartbeat interval, in seconds. It is long so that idle sessions do not hide the cost of the work. 0 keeps the
+    /// default timers; add `--quiet 70` to count the fast heartbeats that then follow a job
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = clap::value_parser!(u64).range(0..=600))]
     heartbeat: u64,
     /// Run only this part
     #[arg(long, value_enum)]
@@ -118,8 +119,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
 
 async fn attach(cluster: &Cluster, identities: Vec<Identity>) -> Result<Fleet> {
     say(&format!("attaching {} nodes", identities.len()));
-    let addresses = cluster.addresses(Transport::Grpc);
-    Fleet::start(identities, addresses, Transport::Grpc, fleet::ATTACH).await
+    Fleet::start(cluster, &identities, Kind::over("grpc"), fleet::ATTACH).await
 }
 
 /// Returns the order of the two sides in a round. It alternates, so that neither side always runs first.

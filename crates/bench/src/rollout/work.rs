@@ -25,15 +25,15 @@ pub(super) const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// A rollout that has finished.
-pub(super) struct Finished {
+pub(crate) struct Finished {
     /// The rollout in its final state.
-    pub(super) info: wire::RolloutInfo,
+    pub(crate) info: wire::RolloutInfo,
     /// The number of targets in its groups of results.
     pub(super) grouped: u32,
 }
 
 /// Runs one job and waits for its end.
-pub(super) async fn single_job(client: &Client, device_id: &str) -> Result<DispatchInfo> {
+pub(crate) async fn single_job(client: &Client, device_id: &str) -> Result<DispatchInfo> {
     let job = Job {
         device_id: device_id.to_owned(),
         capability: "echo".to_owned(),
@@ -74,7 +74,7 @@ pub(super) async fn rollouts(client: Client, count: u32) -> Result<Vec<Finished>
 }
 
 /// Runs a rollout on all nodes, without waves or limits. Cancels it once only offline targets remain, which skips them.
-pub(super) async fn rollout(client: &Client) -> Result<Finished> {
+pub(crate) async fn rollout(client: &Client) -> Result<Finished> {
     let start = wire::StartRolloutRequest {
         spec: Some(wire::RolloutSpec {
             capability: "echo".to_owned(),

@@ -151,7 +151,7 @@ impl Board {
                 );
             }
             // Sleep so that changes accumulate, because each check scans all nodes.
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 

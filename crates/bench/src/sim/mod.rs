@@ -1,12 +1,12 @@
-//! Simulated nodes with real identities, pairing, mutual TLS and sessions, all in one process.
+//! Simulated nodes with real identities, pairing, mutual TLS and sessions.
 //!
-//! Only the agent's data directory, programs and ledger are simulated. To the cluster, these nodes look like real
-//! agents.
+//! A [`fleet`] runs the agent's own code. A [`session`] is a bare protocol client, for benchmarks that decide
+//! themselves what a node sends and when.
 
 pub(crate) mod board;
-mod bundles;
 pub(crate) mod cache;
-pub(crate) mod node;
+pub(crate) mod fleet;
+pub(crate) mod host;
 pub(crate) mod pair;
 pub(crate) mod registrar;
 pub(crate) mod session;
@@ -17,4 +17,9 @@ pub(crate) fn below(bound: u64) -> u64 {
     let mut bytes = [0u8; 8];
     palyra_client::fill_random(&mut bytes);
     u64::from_le_bytes(bytes).checked_rem(bound).unwrap_or(0)
+}
+
+/// Creates a directory for nodes' files. It is in memory if possible, so that their syncs do not delay the replicas'.
+fn scratch() -> std::io::Result<tempfile::TempDir> {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())
 }

@@ -8,9 +8,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use palyra_client::Client;
+use palyra_node::{DataDir, PairConfig, PairEvent, PairMethod, PairUi};
 use palyra_pki::Credential;
 use palyra_pki::tls::SharedTrust;
+use palyra_proto::enrolment::v1::CreateKeyRequest;
 use palyra_proto::pairing::v1::ListCodesRequest;
 use palyra_testkit::pairing::{Pairer, revoke_code};
 use palyra_testkit::session::Profile;
@@ -77,6 +80,58 @@ pub(crate) async fn pair(cluster: &Cluster, count: usize) -> Result<Vec<Credenti
         credentials.len()
     );
     Ok(credentials)
+}
+
+/// Enrols `count` nodes with a key and the agent's own code, which is several times faster than [`pair`]. With
+/// `is_kept`, they are cached like those of `pair`.
+pub(crate) async fn enrol(cluster: &Cluster, count: usize, is_kept: bool) -> Result<Vec<Credential>> {
+    struct Silent;
+    impl PairUi for Silent {
+        fn event(&self, _: PairEvent) {}
+    }
+    let file = &cluster.dir().join("nodes.jsonl");
+    let mut credentials = cache::read_now(file, if is_kept { count } else { 0 })?;
+    let (mut writer, name) = (
+        cache::Writer::open(file)?,
+        format!("sim-{}", super::below(u32::MAX.into())),
+    );
+    let request = CreateKeyRequest {
+        name: name.clone(),
+        uses: u32::try_from(count)?,
+        approve: true,
+        ..Default::default()
+    };
+    let key = cluster.client()?.create_key(request).await?.text;
+    let (mut missing, mut running) = (credentials.len()..count, FuturesUnordered::new());
+    loop {
+        for number in missing.by_ref().take(2 * UNDER_WAY - running.len()) {
+            let home = super::scratch()?;
+            let config = PairConfig {
+                data_dir: home.path().join("node"),
+                name: Some(format!("{name}-{number}")),
+                method: PairMethod::Ticket(key.clone().into()),
+                wait: PROFILE.timeout,
+                replace: false,
+            };
+            running.push(async move {
+                palyra_node::pair(config, &Silent).await?;
+                DataDir::open(&home.path().join("node"))?
+                    .credential()?
+                    .context("no credential was stored")
+            });
+        }
+        let Some(enrolled) = running.next().await else {
+            return Ok(credentials);
+        };
+        let credential = enrolled?;
+        if is_kept {
+            writer.add(&credential)?;
+        }
+        credentials.push(credential);
+        if credentials.len() % 5_000 == 0 {
+            crate::say(&format!("enrolled {} of {count}", credentials.len()));
+        }
+    }
 }
 
 /// Revokes unused tickets from an interrupted benchmark, because they count against the cluster's ticket limit.

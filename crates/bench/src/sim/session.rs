@@ -1,36 +1,22 @@
 //! One session of a simulated node: attaches, sends heartbeats at the server's interval, and serves `echo` jobs.
 //!
 //! As in the real agent, the first message is Attach, three intervals without a message close the session, and every
-//! wait has a timeout. Reconnecting is in `node`.
+//! wait has a timeout. It never reconnects.
 
 use palyra_client::Connection;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message::Body as ServerBody;
-use palyra_state::names::INSTALL;
 use palyra_testkit::Identity;
 use palyra_testkit::session::{self, End, capability, succeeded};
 use tokio::time::{Instant, sleep_until};
 
-use super::bundles::Installer;
 use super::registrar::{Answers, Registrar};
 
 /// Registers the node with the capabilities `echo` and `note` (a `once` no-op). The request has no request id.
 pub(crate) async fn register(connection: &Connection, identity: &Identity) -> Result<(), End> {
-    register_with(connection, identity, false).await
-}
-
-/// Like [`register`]. With `installs`, the node also offers `bundle.install`.
-pub(super) async fn register_with(
-    connection: &Connection,
-    identity: &Identity,
-    installs: bool,
-) -> Result<(), End> {
     let echo = capability("echo", "idempotent", 30_000, 64);
     let mut request = identity.registration(vec![echo, capability("note", "once", 30_000, 64)]);
-    request
-        .capabilities
-        .extend(installs.then(|| capability(INSTALL, "idempotent", 120_000, 1)));
     request.request_id.clear();
     identity.register(connection, request).await
 }
@@ -38,7 +24,6 @@ pub(super) async fn register_with(
 /// An attached session that completes every job at once, with the job's payload as the result.
 pub(crate) struct Session {
     pub(super) inner: session::Session,
-    pub(super) installer: Option<Installer>,
     registering: Answers,
 }
 
@@ -53,7 +38,6 @@ impl Session {
     pub(crate) async fn attach(connection: &Connection, identity: &Identity) -> Result<Session, End> {
         Ok(Session {
             inner: identity.attach(connection).await?,
-            installer: None,
             registering: Answers::new(),
         })
     }
@@ -101,9 +85,6 @@ impl Session {
         match body {
             Some(ServerBody::Assignment(job)) => {
                 self.inner.acknowledge(&job).await?;
-                if let Some(installer) = self.installer.as_mut().filter(|_| job.capability == INSTALL) {
-                    Box::pin(installer.install(&self.inner.device_id, &job)).await?;
-                }
                 let result = wire::Result {
                     payload: job.payload,
                     ..succeeded(&job.dispatch_id, job.epoch, "")

@@ -1,0 +1,285 @@
+//! [`Stage`]: plays a [`Storm`] on a cluster with a fleet, and measures its [`Outcome`].
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike as _;
+use palyra_client::Step;
+use palyra_proto::journal::v1::TailRequest;
+use palyra_testkit::{Cluster, Metrics};
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::probe::{Probe, Times};
+use crate::presence::end_of_journal;
+use crate::report::Report;
+use crate::say;
+use crate::sim::fleet::Fleet;
+use crate::usage::Usage;
+
+/// The longest wait for the nodes to return, and for their sessions to even out.
+const BACK: Duration = Duration::from_secs(900);
+
+/// A reason for many nodes to connect again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(super) enum Storm {
+    /// Stop and start each replica in turn, then wait until the sessions are even
+    Rolling,
+    /// Kill the leader
+    Lost,
+    /// Stop all replicas at once, and start them again
+    All,
+}
+
+/// What a storm cost.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The number of sessions that the stopped replicas had.
+    pub(super) moved: u32,
+    /// The time from each stop, or from the start of all replicas, until the last of its nodes was back.
+    pub(super) recovery: Duration,
+    /// The part of that before there was a leader.
+    pub(super) without_quorum: Duration,
+    pub(super) handshakes: u32,
+    pub(super) deferrals: u32,
+    pub(super) offline: u32,
+    /// The replicas' CPU time, and the part of the same time for which the average node was connected.
+    pub(super) cpu: Duration,
+    pub(super) connected: Duration,
+    /// The sum of the times that the nodes took to return.
+    absent: Duration,
+    /// The largest share of the fleet that a replica held after a stop, and all shares at the end.
+    pub(super) peak: f64,
+    pub(super) shares: String,
+    pub(super) times: Times,
+}
+
+/// A cluster with its fleet.
+pub(super) struct Stage {
+    cluster: Cluster,
+    fleet: Fleet,
+    probe: Probe,
+    /// The handshakes and deferrals of the replicas' earlier processes.
+    earlier: [u64; 2],
+    offline: Arc<AtomicU32>,
+    follower: JoinSet<Result<()>>,
+}
+
+impl Stage {
+    pub(super) async fn new(cluster: Cluster, fleet: Fleet, probe: Probe) -> Result<Stage> {
+        let (client, offline) = (cluster.client()?, Arc::new(AtomicU32::new(0)));
+        let request = TailRequest {
+            after: end_of_journal(&client).await?,
+            action_prefix: "node.offline".to_owned(),
+            follow: true,
+            ..Default::default()
+        };
+        let (ours, count) = (
+            HashSet::<_>::from_iter(fleet.device_ids.clone()),
+            Arc::clone(&offline),
+        );
+        // Follow the journal throughout, because a large storm writes more rows than it keeps.
+        let mut follower = JoinSet::new();
+        follower.spawn(async move {
+            let mut feed = client.follow(request, None);
+            loop {
+                match feed.next().await? {
+                    Step::Rows(rows) => {
+                        let marked = rows.iter().filter(|row| ours.contains(&row.subject));
+                        count.fetch_add(u32::try_from(marked.count())?, Relaxed);
+                    }
+                    step => ensure!(
+                        !matches!(step, Step::Gap(_) | Step::End),
+                        "rows of the journal were missed"
+                    ),
+                }
+            }
+        });
+        let earlier = [0; 2];
+        Ok(Stage {
+            cluster,
+            fleet,
+            probe,
+            earlier,
+            offline,
+            follower,
+        })
+    }
+
+    pub(super) async fn play(&mut self, storm: Storm) -> Result<Outcome> {
+        say(&format!("storm: {storm}"));
+        let (mut it, began) = (Outcome::default(), Instant::now());
+        let (cpu, counts) = (self.cpu()?, self.counts().await?);
+        match storm {
+            Storm::Rolling => {
+                for id in self.cluster.ids() {
+                    self.stop_one(id, &mut it).await?;
+                }
+            }
+            Storm::Lost => self.kill_leader(&mut it).await?,
+            Storm::All => self.restart_all(&mut it).await?,
+        }
+        let [handshakes, deferrals] = self.counts().await?;
+        it.handshakes = u32::try_from(handshakes - counts[0])?;
+        it.deferrals = u32::try_from(deferrals - counts[1])?;
+        it.cpu = self.cpu()?.saturating_sub(cpu);
+        it.connected = began
+            .elapsed()
+            .saturating_sub(it.absent / u32::try_from(self.fleet.device_ids.len())?);
+        it.offline = self.offline.swap(0, Relaxed);
+        it.shares = Vec::from_iter(self.shares().iter().map(|share| format!("{share:.2}"))).join(" ");
+        self.follower.try_join_next().transpose()?.transpose()?;
+        say(&format!("{} nodes were back after {:.1?}", it.moved, it.recovery));
+        Ok(it)
+    }
+
+    async fn stop_one(&mut self, id: u64, it: &mut Outcome) -> Result<()> {
+        let (struck, began) = (self.strike(&[id], it).await?, Instant::now());
+        let returning = async {
+            self.cluster.terminate(id).await?;
+            self.fleet.board().rehomed(&struck, began, BACK).await
+        };
+        let (took, times) = self.probe.during(&self.fleet, id, returning).await;
+        self.recovered(it, &took?, times);
+        self.start(id).await
+    }
+
+    async fn kill_leader(&mut self, it: &mut Outcome) -> Result<()> {
+        let leader = self.cluster.settled(BACK).await?.leader_id;
+        let struck = self.strike(&[leader], it).await?;
+        let began = self.cluster.kill(leader).await?;
+        self.await_return(&struck, began, leader, it).await?;
+        self.start(leader).await
+    }
+
+    async fn restart_all(&mut self, it: &mut Outcome) -> Result<()> {
+        let struck = self.strike(&self.cluster.ids(), it).await?;
+        self.cluster.stop_together().await?;
+        let began = Instant::now();
+        self.cluster.start_together(&self.cluster.ids()).await?;
+        self.await_return(&struck, began, 0, it).await
+    }
+
+    async fn await_return(
+        &mut self,
+        struck: &[usize],
+        began: Instant,
+        away: u64,
+        it: &mut Outcome,
+    ) -> Result<()> {
+        let client = self.cluster.client()?;
+        palyra_testkit::retry(BACK, Duration::from_millis(20), || async {
+            let leader = client.status().await?.leader_id;
+            ensure!(![0, away].contains(&leader), "there is no leader");
+            Ok(())
+        })
+        .await?;
+        it.without_quorum += began.elapsed();
+        let returning = self.fleet.board().rehomed(struck, began, BACK);
+        let (took, times) = self.probe.during(&self.fleet, away, returning).await;
+        self.recovered(it, &took?, times);
+        Ok(())
+    }
+
+    /// Returns the nodes of replicas that are about to stop, and keeps those replicas' counters.
+    async fn strike(&mut self, ids: &[u64], it: &mut Outcome) -> Result<Vec<usize>> {
+        self.fleet
+            .board()
+            .await_attached(self.fleet.device_ids.len(), BACK)
+            .await?;
+        self.earlier = self.counts_with(ids).await?;
+        let struck = Vec::from_iter(ids.iter().flat_map(|id| self.fleet.board().at(*id)));
+        it.moved += u32::try_from(struck.len())?;
+        Ok(struck)
+    }
+
+    fn recovered(&self, it: &mut Outcome, took: &[Duration], times: Times) {
+        it.recovery += took.iter().max().copied().unwrap_or_default();
+        it.absent += took.iter().sum::<Duration>();
+        it.peak = self.shares().into_iter().fold(it.peak, f64::max);
+        it.times.add(times);
+    }
+
+    async fn start(&mut self, id: u64) -> Result<()> {
+        self.cluster.start_replica(id).await?;
+        self.cluster.settled(BACK).await.map(drop)
+    }
+
+    /// Waits until the cluster reports even sessions.
+    pub(super) async fn even_out(&mut self, report: &mut Report) -> Result<()> {
+        say("waiting for the sessions to even out");
+        let (client, began, attaches) = (
+            self.cluster.client()?,
+            Instant::now(),
+            self.fleet.board().attaches(),
+        );
+        while client.status().await?.session_imbalance > 0 && began.elapsed() < BACK {
+            sleep(Duration::from_millis(500)).await;
+        }
+        let (nodes, seconds) = (self.fleet.device_ids.len(), began.elapsed().as_secs());
+        let moves = self.fleet.board().attaches() - attaches;
+        let most = if nodes < 10_000 { 180 } else { BACK.as_secs() };
+        let found = format!("{seconds} s and {moves} moves to {:.2?}", self.shares());
+        report.promise(
+            &format!("{nodes}: the sessions even out within {most} s"),
+            seconds < most,
+            found,
+        );
+        Ok(())
+    }
+
+    /// Runs a job on every node.
+    pub(super) async fn roll_out(&self, report: &mut Report) -> Result<()> {
+        let (nodes, began) = (self.fleet.device_ids.len(), Instant::now());
+        let finished = crate::rollout::work::rollout(&self.cluster.client()?).await?;
+        let succeeded = finished.info.targets.unwrap_or_default().succeeded;
+        let found = format!("{succeeded} in {:.0?}", began.elapsed());
+        let text = format!("{nodes}: a rollout then succeeds on every node");
+        report.promise(&text, usize::try_from(succeeded)? == nodes, found);
+        Ok(())
+    }
+
+    /// Stops the nodes, and reports why their sessions ended.
+    pub(super) fn end(self, report: &mut Report) -> Cluster {
+        for (cause, count) in self.fleet.board().take_troubles() {
+            let row = vec![json!(self.fleet.device_ids.len()), json!(cause), json!(count)];
+            report.row("session_ends", &["nodes", "cause", "count"], row);
+        }
+        self.cluster
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "fewer nodes than an f64 has digits")]
+    fn shares(&self) -> Vec<f64> {
+        let share = |id| self.fleet.board().at(id).len() as f64 / self.fleet.device_ids.len() as f64;
+        self.cluster.ids().into_iter().map(share).collect()
+    }
+
+    /// Returns the CPU time of all replicas, including those that have exited.
+    fn cpu(&self) -> Result<Duration> {
+        let ended = getrusage(UsageWho::RUSAGE_CHILDREN)?;
+        let ended = u64::try_from((ended.user_time() + ended.system_time()).num_microseconds())?;
+        let running = Usage::of_all(self.cluster.pids().into_iter().map(|(_, pid)| pid))?;
+        Ok(Duration::from_micros(ended) + running.cpu)
+    }
+
+    async fn counts(&self) -> Result<[u64; 2]> {
+        self.counts_with(&self.cluster.ids()).await
+    }
+
+    /// Returns the handshakes and deferrals of these replicas and of all earlier processes.
+    async fn counts_with(&self, ids: &[u64]) -> Result<[u64; 2]> {
+        let [mut handshakes, mut deferrals] = self.earlier;
+        for id in ids {
+            let metrics = Metrics::fetch(&self.cluster.replica(*id).address(5)).await?;
+            handshakes += metrics.get("node_handshakes_total");
+            deferrals += metrics.get("nodes_deferred_total");
+        }
+        Ok([handshakes, deferrals])
+    }
+}
