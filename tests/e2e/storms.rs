@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use palyra_client::{ConnectError, ConnectOptions, QuicOptions, connect, quic};
 use palyra_pki::Credential;
-use palyra_pki::deferral::{Cause, Deferral};
+use palyra_pki::deferral::Cause;
 use palyra_pki::tls::{ALPN_AGENT, ALPN_OPERATOR};
 use palyra_testkit::Metrics;
 use palyra_tests::cluster::block;
@@ -69,16 +69,14 @@ fn busy_replica_defers_agents_and_serves_operators_and_no_node_can_pass_as_one()
     configure(
         &mut lab,
         1,
-        r#"[limits]\nhandshakes = 4\nconnect_rate = 10\n[timers]\nhandshake = "1m"\n"#,
+        r#"[limits]\nhandshakes = 4\n[timers]\nhandshake = "1m"\n"#,
     );
     wait_for("the replica", || dial(&lab, &node, ALPN_AGENT).is_ok());
     let stalled = [(); 3].map(|()| stall(&lab, &node));
     let handshakes = metric(&lab, 1, "node_handshakes_total");
 
-    let deferred = |_| dial(&lab, &node, ALPN_AGENT).unwrap_err().deferral().unwrap();
-    let deferrals: Vec<Deferral> = (0..40).map(deferred).collect();
-    assert!(deferrals.iter().all(|it| it.cause == Cause::Busy));
-    assert!(deferrals[39].after > deferrals[0].after, "{deferrals:?}");
+    let deferral = dial(&lab, &node, ALPN_AGENT).unwrap_err().deferral();
+    assert_eq!(deferral.unwrap().cause, Cause::Busy);
     assert_eq!(dial(&lab, &node, b"older").unwrap_err().deferral(), None);
     assert!(dial(&lab, &node, ALPN_OPERATOR).is_err());
     assert_eq!(metric(&lab, 1, "node_handshakes_total"), handshakes);

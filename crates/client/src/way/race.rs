@@ -262,6 +262,7 @@ impl Race {
             let is_obvious = path.way == Way::WebSocket
                 && path.proxy.is_none()
                 && !parts.is_empty()
+                && it.error.deferral().is_none()
                 && (missed.wrong_port.is_some() || !cause.contains("WebSocket"));
             if is_obvious || causes.contains(&cause) {
                 continue;

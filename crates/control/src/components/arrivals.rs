@@ -15,8 +15,10 @@ use crate::base::sync::Mutex;
 
 /// A schedule that is booked this far ahead has a backlog.
 const BACKLOG: Duration = Duration::from_millis(500);
-/// The fleet is returning while the number of sessions grows by this much between two passes of the leader.
+/// The fleet is returning while the number of sessions exceeds its recent peak by this much in a pass of the leader.
 const GROWTH: u64 = 10;
+/// A fall of the sessions by more than this is a new storm. Smaller ones come from moves, renewals and reboots.
+const DIP: u64 = 250;
 /// The longest time for which a returning fleet delays the verdict on missing nodes.
 const LONGEST_RETURN: Duration = Duration::from_secs(300);
 
@@ -34,8 +36,8 @@ pub(crate) struct Arrivals {
 /// The leader's observations of a returning fleet.
 #[derive(Debug, Default)]
 struct Returning {
-    /// The number of sessions in the last pass.
-    sessions: Option<u64>,
+    /// The most sessions since they last fell by more than [`DIP`].
+    peak: Option<u64>,
     /// The first and the last pass of the latest return.
     span: Option<(Instant, Instant)>,
 }
@@ -72,9 +74,13 @@ impl Arrivals {
     /// Takes the leader's count of all sessions, and whether any replica has a backlog. A return ends after `quiet`.
     pub(crate) fn observe(&self, sessions: u64, has_backlog: bool, quiet: Duration) {
         let (now, mut returning) = (platform::now(), self.returning.lock());
-        let before = returning.sessions.replace(sessions);
-        if has_backlog || before.is_some_and(|before| sessions >= before + GROWTH) {
-            let ongoing = returning.span.filter(|(_, last)| last.elapsed() < quiet);
+        let peak = returning.peak.unwrap_or(sessions);
+        let has_fallen = sessions + DIP < peak;
+        returning.peak = Some(if has_fallen { sessions } else { sessions.max(peak) });
+        let ongoing = returning.span.filter(|(_, last)| last.elapsed() < quiet);
+        if has_fallen && ongoing.is_some() {
+            returning.span = Some((now, now));
+        } else if has_backlog || sessions >= peak + GROWTH {
             returning.span = Some((ongoing.map_or(now, |(first, _)| first), now));
         }
     }
@@ -126,10 +132,13 @@ mod tests {
         assert_eq!(pass(5_000, false).await, 0, "the first count shows no growth");
         assert_eq!(pass(5_009, false).await, 0);
         assert_eq!(pass(5_100, false).await, 3);
-        assert_eq!(pass(4_000, false).await, 3);
+        assert_eq!(pass(5_000, false).await, 3);
+        assert_eq!(pass(5_100, false).await, 3, "those nodes only moved");
         for _ in 0..1_000 {
-            pass(4_000, true).await;
+            pass(5_100, true).await;
         }
-        assert_eq!(pass(4_000, true).await, 303);
+        assert_eq!(pass(5_100, true).await, 303);
+        assert_eq!(pass(3_000, false).await, 1_007, "a new storm has its own time");
+        assert_eq!(pass(3_500, false).await, 1_008);
     }
 }

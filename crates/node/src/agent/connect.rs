@@ -17,6 +17,8 @@ use crate::data_dir::KnownReplica;
 const UNKNOWN_ROOT: &str = "N0901";
 /// The longest deferral that a worker with leases follows.
 const WORKER_DELAY: Duration = Duration::from_millis(250);
+/// Likewise for a node with a running job or an unreported result.
+const JOB_DELAY: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// Connects to `replica`, and registers the node if it has not done so yet.
@@ -69,10 +71,12 @@ impl Agent {
         };
     }
 
-    /// Follows a replica's deferral. A worker with leases tries again soon, because they would expire meanwhile.
+    /// Follows a replica's deferral. A node with leases or jobs tries again soon, because they have deadlines.
     pub(super) fn defer(&mut self, mut deferral: Deferral) {
         if self.manager.as_ref().is_some_and(LeaseManager::is_busy) {
             deferral.after = deferral.after.min(WORKER_DELAY);
+        } else if !self.jobs.held().is_empty() {
+            deferral.after = deferral.after.min(JOB_DELAY);
         }
         self.route.deferred(Instant::now(), deferral);
     }

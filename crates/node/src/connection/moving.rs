@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use palyra_client::{link, way};
+use palyra_client::{Connection, link, way};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use tokio::time::{Instant, sleep_until};
@@ -49,7 +49,8 @@ impl Move {
             let dialled = dialling.await.ok()?;
             // A detour leads to some replica, and must not become the way that the next session starts with.
             let is_detour = |taken: &way::Taken| !taken.is_best;
-            if way::settings(|settings| settings.last.as_ref().is_some_and(is_detour)) {
+            let is_tcp = matches!(dialled.connection, Connection::Grpc(_));
+            if is_tcp && way::settings(|settings| settings.last.as_ref().is_some_and(is_detour)) {
                 way::settings(|settings| settings.last = before);
                 return None;
             }

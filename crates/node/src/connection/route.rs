@@ -141,7 +141,11 @@ impl Route {
             self.failed(now);
         }
         if deferral.cause != Cause::Busy {
-            after = after.max(self.backoff());
+            // Another replica may have room now, so the delay applies only once each of them has failed.
+            let has_tried_all = self.failures as usize >= self.replicas.len();
+            after = self
+                .backoff()
+                .max(if has_tried_all { after } else { Duration::ZERO });
         }
         (self.served_at, self.failures) = (None, self.failures.max(1));
         self.told = Some(Pace {
@@ -327,13 +331,24 @@ mod tests {
         let (first, after) = (route.replica(), Duration::from_secs(20));
         let mut defer = |cause| {
             route.deferred(now, Deferral { cause, after });
-            assert_eq!(route.pause(), after);
-            route.replica()
+            (route.replica(), route.pause() == after)
         };
-        assert!((1..BUSY_TRIES).all(|_| defer(Cause::Busy) == first));
+        assert!((1..BUSY_TRIES).all(|_| defer(Cause::Busy) == (first.clone(), true)));
         let second = defer(Cause::Busy);
-        assert!(second != first && defer(Cause::Busy) == second);
-        assert_ne!(defer(Cause::Stale), second);
+        assert!(second.0 != first && defer(Cause::Busy) == second);
+
+        let mut route = Route::new((1..=3).map(replica).collect());
+        let stale = |_| {
+            route.deferred(
+                now,
+                Deferral {
+                    cause: Cause::Stale,
+                    after,
+                },
+            );
+            route.pause() == after
+        };
+        assert_eq!([0; 4].map(stale), [false, false, true, true]);
     }
 
     #[test]

@@ -126,7 +126,9 @@ impl Control {
     pub(crate) fn move_session(&self, entry: &Arc<Entry>, to: u64) {
         let counts = self.session_counts();
         let helps = |(own, other): (&u64, &u64)| *own > other + 1;
-        if entry.moves.lock().to == to
+        let was_offered = entry.moves.lock().to == to;
+        if was_offered
+            && !entry.has_worked_within(AFTER_JOB)
             && counts
                 .get(&self.replica_id())
                 .zip(counts.get(&to))

@@ -220,7 +220,7 @@ pub(crate) struct LimitsSection {
     /// The maximum number of nodes waiting to attach a session.
     pub(crate) attach_queue: Count<1, 100_000>,
     /// How many nodes a second are asked to connect again, when more are waiting.
-    pub(crate) connect_rate: Count<10, 100_000>,
+    pub(crate) connect_rate: Count<100, 100_000>,
 }
 
 impl Default for LimitsSection {
