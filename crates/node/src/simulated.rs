@@ -24,7 +24,7 @@ use crate::jobs::runner::{Outcome, Runner, Task};
 use crate::service::AgentStatus;
 use crate::{DataDir, Result};
 
-/// What the nodes of a fleet have in common.
+/// The settings that the nodes of a fleet share.
 #[derive(Debug)]
 pub struct Fleet {
     /// The cluster's replicas.

@@ -113,7 +113,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// What a storm is compared with.
+/// The measurements of the idle cluster, with which a storm is compared.
 struct Idle {
     /// The least time that one node's return takes.
     floor: Duration,

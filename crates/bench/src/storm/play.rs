@@ -37,7 +37,7 @@ pub(super) enum Storm {
     All,
 }
 
-/// What a storm cost.
+/// The measurements of one storm.
 #[derive(Default)]
 pub(super) struct Outcome {
     /// The number of sessions that the stopped replicas had.

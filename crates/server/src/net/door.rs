@@ -25,7 +25,7 @@ const GREETINGS: usize = 16;
 /// How long a client that cannot be deferred waits for a slot. After a second, agents start a second connection.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// What a client claims to be.
+/// The kind of client that a ClientHello announces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     Operator,
