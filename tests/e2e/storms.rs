@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use palyra_client::error::Failure;
 use palyra_client::{ConnectError, ConnectOptions, QuicOptions, connect, quic};
 use palyra_pki::Credential;
 use palyra_pki::deferral::Cause;
@@ -13,6 +14,8 @@ use palyra_testkit::Metrics;
 use palyra_tests::cluster::block;
 use palyra_tests::lab::{Lab, wait_for};
 use palyra_tests::node::{Puppet, identity};
+
+use crate::ports;
 
 fn enrol(lab: &Lab, name: &str) -> PathBuf {
     if !lab.path().join("all.key").exists() {
@@ -97,14 +100,24 @@ fn replica_without_a_quorum_makes_no_handshake_with_agents_and_still_answers_ope
     });
     let handshakes = metric(&lab, 1, "node_handshakes_total");
     let (own, trust) = node.for_tls().unwrap();
-    let (address, tls) = (
-        format!("127.0.0.1:{}", lab.port(1, 3)),
-        quic::mutual(trust, own, None).unwrap(),
-    );
-    let refused = block(async { quic::connect(&address, &tls, &QuicOptions::default()).await });
+    let (address, options) = (format!("127.0.0.1:{}", lab.port(1, 3)), QuicOptions::default());
+    let older = quic::mutual(trust, own, None).unwrap();
+    let mut tls = Arc::clone(&older);
+    Arc::make_mut(&mut tls).alpn_protocols.push(ALPN_AGENT.to_vec());
+    let refused = block(async { quic::connect(&address, &tls, &options).await });
     assert_eq!(cause(refused.unwrap_err()), Some(Cause::Stale));
     assert!(lab.run("cluster status").has("unreachable"));
     assert_eq!(metric(&lab, 1, "node_handshakes_total"), handshakes);
+
+    // A client of an earlier release still gets its answer.
+    let health = block(async {
+        quic::connect(&address, &older, &options)
+            .await
+            .unwrap()
+            .health()
+            .await
+    });
+    assert!(!matches!(health, Err(Failure::Lost { .. })), "{health:?}");
 }
 
 #[test]
@@ -129,9 +142,13 @@ fn idle_nodes_move_to_an_empty_replica_and_a_stopping_one_sends_the_others_there
         ("grpc", "--transport grpc"),
     ];
     for (name, options) in agents {
-        lab.pair(name, &format!("node run {options}"));
-        lab.until(format!("node get {name}"), |node| node["status"] == "online");
+        lab.pair(name, &format!("node run {options} --ssh {}", ports::server()));
+        lab.until(format!("node get {name}"), |node| node["ports"][0] == "ssh");
     }
+    let shells = ["quic", "grpc"].map(|name| {
+        let line = format!("palyra node connect {name} ssh");
+        ports::open(&ports::listen(&mut lab, &format!("to-{name}"), &line))
+    });
     let job = lab.field("node invoke busy waits --no-wait", "id");
     // These nodes accept no offers, like agents of earlier releases.
     let puppet = |number: u64| {
@@ -154,6 +171,7 @@ fn idle_nodes_move_to_an_empty_replica_and_a_stopping_one_sends_the_others_there
         let node = lab.until(format!("node get {name}"), |node| node["session_replica"] == 3);
         assert_eq!(node["transport"] == "quic", name == "quic");
     }
+    assert!(shells.iter().all(ports::works));
     assert_eq!(["metered", "busy"].map(|name| place(&lab, name)), before);
     assert_eq!(metric(&lab, 3, "node_handshakes_total"), 2);
     assert_eq!(

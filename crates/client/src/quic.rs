@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_pki::deferral::Deferral;
-use palyra_pki::tls::{self, ALPN_NODE, SharedIdentity, SharedTrust};
+use palyra_pki::tls::{self, ALPN_AGENT, ALPN_NODE, SharedIdentity, SharedTrust};
 use palyra_pki::{Address, AddressError, ChainError, SpiffeId};
 use palyra_proto::quic::v1 as wire;
 use palyra_quic::close::Close;
 use palyra_quic::frame::Item;
-use palyra_quic::{Broken, Reader, VERSION, Writer, method, settings};
+use palyra_quic::{AGENT_MARK, Broken, Reader, VERSION, Writer, method, settings};
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{ClientConfig, ConnectionError, TransportErrorCode};
+use quinn::{ClientConfig, ConnectionError, ConnectionId, TransportErrorCode};
 use rustls::AlertDescription;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
@@ -30,7 +30,7 @@ use tokio::time::timeout;
 use crate::connect::{ConnectError, ConnectErrorKind, wall_clock};
 use crate::error::{Failure, from_detail};
 use crate::plane::Answer;
-use crate::{dial, link};
+use crate::{dial, fill_random, link};
 use port::Port;
 pub use port::share_ports;
 
@@ -160,8 +160,12 @@ async fn open_one(
     let unreachable = |cause: String| (ConnectErrorKind::Unreachable, cause);
     let port = Port::towards(peer).map_err(|error| unreachable(format!("no UDP socket: {error}")))?;
     let mut refusals = port.socket.refusals();
+    let is_agent = tls.alpn_protocols.iter().any(|name| name == ALPN_AGENT);
     let crypto = QuicClientConfig::try_from(tls).map_err(|error| unreachable(error.to_string()))?;
     let mut config = ClientConfig::new(Arc::new(crypto));
+    if is_agent {
+        config.initial_dst_cid_provider(Arc::new(marked_id));
+    }
     // The replica never opens streams to the client, so allow none.
     config.transport_config(settings::transport(0, options.idle, options.keepalive));
     let connecting = port
@@ -180,6 +184,12 @@ async fn open_one(
         Err(Failure::Lost { cause, refused: true }) => Err((ConnectErrorKind::Refused, cause)),
         Err(Failure::Lost { cause, .. }) => Err(unreachable(cause)),
     }
+}
+
+fn marked_id() -> ConnectionId {
+    let mut random = [0; 16];
+    fill_random(&mut random);
+    ConnectionId::new(&[&random[..], AGENT_MARK].concat())
 }
 
 impl QuicConnection {

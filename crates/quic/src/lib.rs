@@ -23,6 +23,10 @@ pub use frame::{Broken, Reader, Writer};
 /// The version of the protocol that a call's header names.
 pub const VERSION: u32 = 1;
 
+/// The end of the first connection id of an agent that follows deferrals. It stands for the ALPN mark, which the
+/// listener cannot read before it has paid for the handshake.
+pub const AGENT_MARK: &[u8; 4] = b"plr1";
+
 /// The maximum frame size in bytes, excluding the four-byte length prefix.
 pub const DEFAULT_MAX_FRAME_BYTES: usize = 512 * 1024;
 

@@ -37,6 +37,13 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         ),
         ("Failures tolerated", vec![number(status.failures_tolerated)]),
         (
+            "Sessions",
+            vec![text(match status.session_imbalance {
+                0 => "even".to_owned(),
+                count => format!("uneven: one replica is {} from the mean", grouped(count)),
+            })],
+        ),
+        (
             "Clocks",
             vec![text(format!("within {}", duration(skew.max(1_000))))],
         ),

@@ -6,6 +6,7 @@
 mod approvals;
 mod authorisation;
 mod authorities;
+mod balance;
 mod beginning;
 mod certificates;
 mod checks;

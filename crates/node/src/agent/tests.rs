@@ -1,5 +1,6 @@
 //! Tests the agent's sessions against in-process fake replicas.
 
+use palyra_pki::deferral::{Cause, Deferral};
 use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message::Body as Said;
 use tokio::task::JoinHandle;
@@ -129,6 +130,66 @@ async fn job_survives_failover_to_another_replica() {
     );
     let again = second.notes.lock().unwrap().registered.len();
     assert_eq!(again, 0, "registered once, at the first replica");
+}
+
+#[tokio::test]
+async fn node_leaves_its_replica_only_for_one_that_it_has_reached() {
+    let (mut first, mut dead, mut third) = (
+        Replica::start().await,
+        Replica::start().await,
+        Replica::start().await,
+    );
+    let _node = Node::start(&[first.known(1)], "");
+    let mut session = first.session().await;
+    session
+        .attach(7, vec![first.endpoint(1), dead.endpoint(2), third.endpoint(3)])
+        .await;
+    dead.task.abort();
+    let _ = (&mut dead.task).await;
+    // An offer is ignored while the node still dials for the one before.
+    let ready = loop {
+        for replica_id in [9, 1, 2] {
+            session.say(Said::MoveOffer(wire::MoveOffer { replica_id })).await;
+        }
+        session.assign(&palyra_client::new_ulid(), "echo", 7).await;
+        session.hear_result().await;
+        session
+            .say(Said::MoveOffer(wire::MoveOffer { replica_id: 3 }))
+            .await;
+        if let Ok(Body::MoveReady(ready)) = timeout(Duration::from_secs(1), session.hear()).await {
+            break ready;
+        }
+    };
+    assert_eq!(ready.replica_id, 3);
+    let goodbye = wire::Goodbye {
+        code: "moved".to_owned(),
+        replica_id: 3,
+        ..wire::Goodbye::default()
+    };
+    session.say(Said::Goodbye(goodbye)).await;
+    third.session().await;
+}
+
+#[tokio::test]
+async fn node_with_a_job_follows_only_the_start_of_a_deferral() {
+    let (dir, replica) = (tempfile::tempdir().unwrap(), Replica::start().await);
+    let data = DataDir::create(&dir.path().join("home")).unwrap();
+    let (mut agent, ..) = crate::testing::agent(data, &[replica.known(1)], capability::builtins());
+    let pause = |agent: &mut Agent| {
+        agent.defer(Deferral {
+            cause: Cause::Busy,
+            after: Duration::from_secs(40),
+        });
+        agent.route.pause().as_secs()
+    };
+    assert_eq!(pause(&mut agent), 40);
+    agent.jobs.assign(wire::Assignment {
+        dispatch_id: "A".to_owned(),
+        capability: "echo".to_owned(),
+        remaining_ms: 600_000,
+        ..wire::Assignment::default()
+    });
+    assert_eq!(pause(&mut agent), 2);
 }
 
 #[tokio::test]

@@ -367,8 +367,10 @@ fn load(credential: Credential) -> Result<Loaded> {
     let peer = credential.identity().map_err(|error| bad(error.to_string()))?;
     let mut tls = connect::mutual(Arc::clone(&trust), Arc::clone(&identity), None)
         .map_err(|error| bad(error.to_string()))?;
-    Arc::make_mut(&mut tls).alpn_protocols.push(ALPN_AGENT.to_vec());
-    let quic = quic::mutual(trust, identity, None).map_err(|error| bad(error.to_string()))?;
+    let mut quic = quic::mutual(trust, identity, None).map_err(|error| bad(error.to_string()))?;
+    for config in [&mut tls, &mut quic] {
+        Arc::make_mut(config).alpn_protocols.push(ALPN_AGENT.to_vec());
+    }
     Ok(Loaded {
         credential,
         peer,

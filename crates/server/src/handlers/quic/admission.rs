@@ -79,7 +79,7 @@ impl ConnectionLimiter {
     pub(super) fn admit(self: &Arc<Self>, source: IpAddr, is_proved: bool) -> Admission {
         let source = network_of(source);
         let limits = self.limits();
-        let mut taken = self.lock();
+        let taken = self.lock();
         let own = taken.by_source.get(&source);
         let (connections, handshakes) = own.map_or((0, 0), |own| (own.connections, own.handshakes));
         let full = |of| Admission::Full(Fault::TooManyConnections { of });
@@ -102,6 +102,25 @@ impl ConnectionLimiter {
         if taken.handshakes >= limits.retry_above && !is_proved {
             return Admission::Prove;
         }
+        self.enter(taken, source, None)
+    }
+
+    /// Decides how a client learns that the listener is full. One that is not a marked agent expects the close code
+    /// `busy`, which needs a handshake. It gets one only if no other is in progress, so a storm wastes hardly any.
+    pub(super) fn turn_away(self: &Arc<Self>, source: IpAddr, fault: Fault, is_agent: bool) -> Admission {
+        let taken = self.lock();
+        if is_agent || taken.handshakes > 0 {
+            return Admission::Full(fault);
+        }
+        self.enter(taken, network_of(source), Some(fault))
+    }
+
+    fn enter(
+        self: &Arc<Self>,
+        mut taken: MutexGuard<'_, Usage>,
+        source: IpAddr,
+        full: Option<Fault>,
+    ) -> Admission {
         if taken.handshakes == 0 {
             taken.moved_at = Some(Instant::now());
         }
@@ -110,6 +129,7 @@ impl ConnectionLimiter {
         Admission::Enter(Handshake {
             limiter: Arc::clone(self),
             source,
+            full,
         })
     }
 }
@@ -118,6 +138,8 @@ impl ConnectionLimiter {
 pub(super) struct Handshake {
     limiter: Arc<ConnectionLimiter>,
     source: IpAddr,
+    /// The limit for which the connection must be closed after its handshake.
+    pub(super) full: Option<Fault>,
 }
 
 impl Handshake {

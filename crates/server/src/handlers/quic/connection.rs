@@ -69,6 +69,11 @@ async fn open(shared: &Shared, incoming: Incoming, handshake: Handshake) -> Opti
             return None;
         }
     };
+    if let Some(fault) = &handshake.full {
+        Meter::count(&shared.meter.refused);
+        connection.close(Close::Busy.code(), super::words(fault).as_bytes());
+        return None;
+    }
     let permit = handshake.done();
     if let Err(error) = Box::pin(shared.door.control.readmit(&peer, &leaf)).await {
         let words = format!("{}: {error}", error.code());

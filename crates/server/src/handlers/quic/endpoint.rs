@@ -54,6 +54,8 @@ pub(super) struct Incoming {
     refusal: Option<Refusal>,
     /// The address that the attempt came from.
     pub(super) source: SocketAddr,
+    /// Whether the client says that it follows deferrals.
+    pub(super) is_agent: bool,
     /// Whether the client has proved that it receives datagrams at `source`.
     pub(super) is_validated: bool,
 }
@@ -126,6 +128,7 @@ impl Endpoint {
                     endpoint: Arc::clone(self),
                     source: attempt.remote_address(),
                     is_validated: attempt.remote_address_validated(),
+                    is_agent: attempt.orig_dst_cid().ends_with(palyra_quic::AGENT_MARK),
                     attempt: Some(Box::new(attempt)),
                     refusal: Refusal::of(datagram),
                 });

@@ -23,7 +23,7 @@ use std::time::Duration;
 use palyra_pki::Kek;
 use palyra_pki::deferral::Cause;
 use palyra_quic::close::Close;
-use palyra_quic::{reset, settings};
+use palyra_quic::{Fault, reset, settings};
 use quinn::ServerConfig;
 use quinn::crypto::rustls::QuicServerConfig;
 use tokio_util::task::TaskTracker;
@@ -183,9 +183,18 @@ async fn run(endpoint: Arc<Endpoint>, shared: Arc<Shared>) {
 
 fn handle_incoming(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming) {
     let source = incoming.source;
-    let admission = shared.limiter.admit(source.ip(), incoming.is_validated);
-    let is_busy = matches!(admission, Admission::Busy);
-    if let Some(deferral) = shared.door.control.defer_node(is_busy.then_some(Cause::Busy)) {
+    let mut admission = shared.limiter.admit(source.ip(), incoming.is_validated);
+    if let Admission::Full(fault) = admission {
+        if shared.refused.now() {
+            tracing::warn!(listener = "quic", %source, %fault, "connection refused");
+        }
+        admission = shared.limiter.turn_away(source.ip(), fault, incoming.is_agent);
+    }
+    let busy = matches!(admission, Admission::Busy).then_some(Cause::Busy);
+    // Other clients get a handshake if there is a slot, so that `node.health` tells them of the replica's state.
+    if (incoming.is_agent || busy.is_some())
+        && let Some(deferral) = shared.door.control.defer_node(busy)
+    {
         Meter::count(&shared.meter.refused);
         return incoming.refuse(&deferral.to_string());
     }
@@ -199,10 +208,12 @@ fn handle_incoming(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming
         }
         Admission::Full(fault) => {
             Meter::count(&shared.meter.refused);
-            if shared.refused.now() {
-                tracing::warn!(listener = "quic", %source, %fault, "connection refused");
-            }
-            incoming.refuse(&format!("{}: {fault}; {}", fault.code(), fault.next()));
+            incoming.refuse(&words(&fault));
         }
     }
+}
+
+/// Formats a fault as a QUIC close reason: `E1065: cause; next step`.
+fn words(fault: &Fault) -> String {
+    format!("{}: {fault}; {}", fault.code(), fault.next())
 }

@@ -99,14 +99,17 @@ impl Fixture {
         }
     }
 
-    /// Creates a QUIC client that offers the ALPN protocol `alpn`.
-    fn client(&self, alpn: &[u8]) -> Endpoint {
+    fn client_config(&self, alpn: &[u8]) -> quinn::ClientConfig {
         let clock = Clock::new(palyra_platform::wall_ms);
         let identity = Some(Arc::clone(&self.cluster.admin_identity));
         let tls = client_verified(Arc::clone(&self.trust), None, identity, &clock, &[alpn]).unwrap();
-        let crypto = QuicClientConfig::try_from(tls).unwrap();
+        quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()))
+    }
+
+    /// Creates a QUIC client that offers the ALPN protocol `alpn`.
+    fn client(&self, alpn: &[u8]) -> Endpoint {
         let mut endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(crypto)));
+        endpoint.set_default_client_config(self.client_config(alpn));
         endpoint
     }
 
@@ -309,11 +312,16 @@ async fn quic_connections_are_limited_per_address_and_per_identity() {
     .await;
     let (first, second) = (fixture.connect().await, fixture.connect().await);
     assert_eq!(health(&first.1).await + &health(&second.1).await, "");
-    let third = fixture.client(ALPN_NODE);
-    let refused = soon(third.connect(fixture.address, "r1").unwrap()).await;
+    let (agent, mut marked) = (fixture.client(ALPN_NODE), fixture.client_config(ALPN_NODE));
+    marked.initial_dst_cid_provider(Arc::new(|| quinn::ConnectionId::new(b"any eight plr1")));
+    let refused = soon(agent.connect_with(marked, fixture.address, "r1").unwrap()).await;
     let reason = refused.unwrap_err().to_string();
     assert!(reason.contains("E1065: this source"), "{reason}");
     assert_eq!(fixture.control.arrival_counts().0, 2, "no third handshake");
+    let third = fixture.connect().await;
+    let (close, reason) = closed_by(&third.1).await;
+    assert_eq!(close, Close::Busy);
+    assert!(reason.starts_with("E1065: this source"), "{reason}");
     assert_eq!(health(&first.1).await, "", "who is in stays");
 
     let fixture = Fixture::new(Limits {
