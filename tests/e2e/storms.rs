@@ -192,3 +192,43 @@ fn idle_nodes_move_to_an_empty_replica_and_a_stopping_one_sends_the_others_there
     std::fs::write(gate, "").unwrap();
     lab.until(format!("job get {job}"), |job| job["state"] == "succeeded");
 }
+
+#[test]
+fn dead_leader_is_not_taken_for_an_empty_replica() {
+    let mut lab = Lab::new(3);
+    let leader = lab.json("cluster status")["leader_id"].as_u64().unwrap();
+    let others = Vec::from_iter((1..=3).filter(|id| *id != leader));
+    let attach = |number: usize| {
+        let (dir, address) = (
+            enrol(&lab, &format!("n{number}")),
+            lab.node_addr(others[number % 2]),
+        );
+        block(Puppet::attach(&dir, &address, vec![])).unwrap()
+    };
+    let _nodes = Vec::from_iter((0..36).map(attach));
+    let is = |lab: &Lab, count| {
+        others
+            .iter()
+            .all(|id| metric(lab, *id, "session_imbalance") == count)
+    };
+    wait_for("the imbalance", || is(&lab, 12));
+    lab.lose(&[leader]);
+    wait_for("both replicas to leave out the dead one", || is(&lab, 0));
+}
+
+#[test]
+fn renewal_loses_no_job_that_is_on_its_way() {
+    let mut lab = Lab::new(1);
+    let once = "[[capability]]\nname = 'once'\nprogram = '/bin/true'\neffect = 'once'\n";
+    std::fs::write(lab.path().join("once.toml"), once).unwrap();
+    lab.pair("a", "node run --capabilities once.toml");
+    lab.until("node get a", |node| node["status"] == "online");
+    let jobs = "until test -e done; do palyra node invoke a once || exit; done";
+    let renewals = "for n in $(seq 10); do palyra device rotate a --reason test --wait --yes || break; done";
+    lab.sh(format!(
+        "({jobs}) & a=$!; ({jobs}) & b=$!; {renewals}; touch done; wait $a && wait $b"
+    ))
+    .ok();
+    let ends = lab.ok("journal --action node.detached -o jsonl");
+    assert_eq!(ends.matches("reconnecting").count(), 10, "{ends}");
+}

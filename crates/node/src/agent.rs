@@ -361,8 +361,12 @@ impl Agent {
         if let Some(manager) = &mut self.manager {
             manager.detached();
         }
-        if !words.is_empty() {
-            tracing::warn!(replica = address, why = words, "the session ended");
+        match end {
+            End::Stopped | End::Again => {}
+            End::Move { pace, .. } if pace.to != 0 => {
+                tracing::info!(replica = address, why = words, "the session ended")
+            }
+            _ => tracing::warn!(replica = address, why = words, "the session ended"),
         }
         self.status.send_modify(|status| {
             status.state = "connecting".to_owned();

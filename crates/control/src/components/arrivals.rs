@@ -19,6 +19,8 @@ const BACKLOG: Duration = Duration::from_millis(500);
 const GROWTH: u64 = 10;
 /// A fall of the sessions by more than this is a new storm. Smaller ones come from moves, renewals and reboots.
 const DIP: u64 = 250;
+/// A replica counts as full for this long after it has turned a node away. Agents try again within 5 s.
+const FULL_FOR: Duration = Duration::from_secs(10);
 /// The longest time for which a returning fleet delays the verdict on missing nodes.
 const LONGEST_RETURN: Duration = Duration::from_secs(300);
 
@@ -29,6 +31,8 @@ pub(crate) struct Arrivals {
     /// The last moment that was given out, and the number of nodes that found the schedule full.
     booked: Mutex<(Instant, u32)>,
     returning: Mutex<Returning>,
+    /// When a node was last deferred because of a limit.
+    full_at: Mutex<Option<Instant>>,
     pub(crate) handshakes: AtomicU64,
     pub(crate) deferred: AtomicU64,
 }
@@ -48,6 +52,7 @@ impl Arrivals {
             step: Duration::from_secs(1) / limits.connect_rate.max(1),
             booked: Mutex::new((platform::now(), 0)),
             returning: Mutex::default(),
+            full_at: Mutex::default(),
             handshakes: AtomicU64::new(0),
             deferred: AtomicU64::new(0),
         }
@@ -69,6 +74,22 @@ impl Arrivals {
     /// Whether many nodes wait for their moment.
     pub(crate) fn has_backlog(&self) -> bool {
         self.booked.lock().0.saturating_duration_since(platform::now()) > BACKLOG
+    }
+
+    /// Records that a node was deferred because of a limit. Returns whether that is news.
+    pub(crate) fn found_full(&self) -> bool {
+        let last = self.full_at.lock().replace(platform::now());
+        last.is_none_or(|at| at.elapsed() >= FULL_FOR)
+    }
+
+    /// Whether a limit has recently kept a node out.
+    pub(crate) fn is_full(&self) -> bool {
+        self.full_at.lock().is_some_and(|at| at.elapsed() < FULL_FOR)
+    }
+
+    /// Whether nodes that have no session may be waiting for this replica.
+    pub(crate) fn keeps_waiting(&self) -> bool {
+        self.has_backlog() || self.is_full()
     }
 
     /// Takes the leader's count of all sessions, and whether any replica has a backlog. A return ends after `quiet`.

@@ -29,6 +29,8 @@ pub(crate) struct PeerReports {
     heard: BTreeMap<u64, Instant>,
     /// For each replica: when the leader's last report about it arrived, and how long it had been silent by then.
     pub(crate) told: BTreeMap<u64, (Instant, Duration)>,
+    /// The replicas that the leader had never heard from, at its last report.
+    pub(crate) unheard: Vec<u64>,
 }
 
 impl Liveness {

@@ -46,6 +46,8 @@ pub enum End {
     Draining,
     /// The node has accepted an offer to move to a replica with fewer sessions.
     Moved,
+    /// The node is changing its connection, for a new certificate or a better transport.
+    Reconnecting,
     /// The node broke the protocol.
     Protocol,
     /// The node announced that it is shutting down.
@@ -75,6 +77,7 @@ impl End {
             End::Stale => "this replica is cut off from the others; connect to another",
             End::Draining => "this replica is shutting down; connect to another",
             End::Moved => "another replica has fewer sessions; attach there",
+            End::Reconnecting => "the node is changing its connection",
             End::Protocol => "a message violated the session protocol",
             End::Left => "the node is shutting down",
             End::Lost => "the cluster has closed this session; attach again",

@@ -177,6 +177,9 @@ pub(crate) struct DigestTaken {
     /// Replicas that the leader has not heard from for a while.
     #[prost(message, repeated, tag = "1")]
     pub(crate) silent: Vec<Silent>,
+    /// The replicas that the leader has not heard from since its election.
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) unheard: Vec<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]

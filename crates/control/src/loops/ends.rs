@@ -26,7 +26,7 @@ impl End {
         match self {
             End::Left => How::Left,
             // The node is being sent to another replica.
-            End::Draining | End::Moved | End::Stale => How::Moving,
+            End::Draining | End::Moved | End::Reconnecting | End::Stale => How::Moving,
             _ => How::Lost,
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use palyra_control::{End, Inbound, Limits, Session, Timings};
 use palyra_pki::deferral::Cause;
 use palyra_platform as platform;
-use palyra_proto::cluster::v1::TransferLeaderRequest;
+use palyra_proto::cluster::v1::{StatusRequest, TransferLeaderRequest};
 use palyra_proto::node::v1::GetNodeRequest;
 use palyra_replica::Replica;
 use palyra_state::cluster::UpdateReplicaAddresses;
@@ -108,6 +108,31 @@ async fn node_is_not_marked_offline_while_a_crowd_waits_to_connect() {
     drop(session);
     becomes(&cluster.replica, &node, NodeStatus::Offline).await;
     assert!(began.elapsed() + Duration::from_secs(1) > last, "{last:?}");
+}
+
+#[tokio::test]
+async fn node_is_not_marked_offline_while_a_limit_keeps_nodes_out_and_the_status_says_so() {
+    let timings = Timings {
+        suspect_for: Duration::from_secs(1),
+        ..quick()
+    };
+    let cluster = Cluster::found_with(timings, Limits::default()).await;
+    let node = cluster.node("m").await;
+    let (session, began) = (node.attach(&cluster, &[]).await.unwrap(), platform::now());
+    cluster.control.defer_node(Some(Cause::Full)).unwrap();
+    let status = cluster
+        .control
+        .cluster_status(&cluster.admin, StatusRequest::default())
+        .await
+        .unwrap();
+    assert!(
+        status.warnings.iter().any(|it| it.starts_with("E1535: ")),
+        "{:?}",
+        status.warnings
+    );
+    drop(session);
+    becomes(&cluster.replica, &node, NodeStatus::Offline).await;
+    assert!(began.elapsed() > Duration::from_secs(10));
 }
 
 #[tokio::test]

@@ -84,6 +84,7 @@ impl Agent {
     /// Whether this node can choose its replica, and loses nothing by changing it.
     pub(crate) fn may_move(&self) -> bool {
         let is_direct = !self.link.is_routed && self.transport.detour_until().is_none();
+        let is_direct = is_direct && !self.ways.is_shared(self.route.replicas());
         is_direct && !self.link.is_service && !palyra_client::link::is_metered()
     }
 

@@ -229,6 +229,19 @@ impl Ways {
         way::settings(|settings| (settings.listeners, settings.entries) = (listeners, entries));
     }
 
+    /// Whether the last connection went to an address that does not belong to one replica, such as a load balancer's.
+    pub(crate) fn is_shared(&self, replicas: &[KnownReplica]) -> bool {
+        let Some(taken) = &self.last else { return false };
+        let is_taken = |text: &String| {
+            text.parse::<Address>()
+                .is_ok_and(|it| it.to_string() == taken.address)
+        };
+        match replicas.iter().filter(|it| is_taken(&it.public_addr)).count() {
+            0 => self.entries.iter().any(is_taken),
+            owners => owners > 1,
+        }
+    }
+
     /// Whether the node has reached its cluster at `address` before.
     pub(crate) fn has_entry(&self, address: &str) -> bool {
         self.entries.iter().any(|entry| entry == address)
@@ -345,4 +358,38 @@ pub(crate) fn after_proof(
     }
     ways.resume(replicas);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_shared_unless_it_belongs_to_one_replica() {
+        let replicas = ["lb.example:443", "LB.example:443", "r3.example:443"].map(|public| KnownReplica {
+            public_addr: public.to_owned(),
+            replica_id: 1,
+            node_addr: "r1.example:7441".to_owned(),
+            enrol_addr: String::new(),
+            quic_addr: String::new(),
+        });
+        let is_shared = |address: &str| {
+            let last = Some(Taken {
+                way: Way::WebSocket,
+                address: address.to_owned(),
+                proxy: String::new(),
+                is_best: true,
+                failures: Vec::new(),
+            });
+            let entries = vec!["door.example:443".to_owned()];
+            Ways {
+                entries,
+                last,
+                ..Ways::default()
+            }
+            .is_shared(&replicas)
+        };
+        assert!(is_shared("lb.example:443") && is_shared("door.example:443"));
+        assert!(!is_shared("r3.example:443") && !is_shared("r1.example:7441"));
+    }
 }

@@ -14,7 +14,7 @@ use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message::Body as Heard;
 use palyra_worker::LeaseManager;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::agent::{Agent, Shutdown};
 use crate::connection::feed::Feed;
@@ -33,6 +33,8 @@ const OUTGOING: usize = 64;
 const FULL_QUEUE: Duration = Duration::from_secs(6);
 /// How often an idle session checks whether the certificate is due for renewal. This sends nothing.
 const LOOK: Duration = Duration::from_secs(2);
+/// How long an agent that changes its connection waits for the replica's Goodbye, which needs a commit.
+const HAND_OVER: Duration = Duration::from_secs(2);
 /// How long a stopping agent waits for the replica's Goodbye.
 pub(crate) const LAST_WORD: Duration = Duration::from_secs(1);
 
@@ -205,7 +207,7 @@ impl Wire {
 /// Runs a session over `connection` until it ends.
 pub(crate) async fn run(agent: &mut Agent, connection: Connection, replica: &KnownReplica) -> End {
     match attach(agent, &connection).await {
-        Ok((mut wire, stream, attached)) => {
+        Ok((mut wire, mut stream, attached)) => {
             wire.patience = FULL_QUEUE.min(interval(&attached) * 3);
             let mut first = agent.jobs.attached(attached.epoch);
             first.extend(agent.manager.iter_mut().flat_map(LeaseManager::attached));
@@ -214,7 +216,12 @@ pub(crate) async fn run(agent: &mut Agent, connection: Connection, replica: &Kno
             }
             agent.link.is_routed = ![0, attached.replica_id].contains(&replica.replica_id);
             let mut line = Line::new(connection, replica, &attached);
-            let end = converse(agent, &mut line, wire, stream).await;
+            let end = converse(agent, &mut line, &wire, &mut stream).await;
+            match end {
+                End::Stopped => wire.leave(stream).await,
+                End::Again if attached.hands_over => hand_over(agent, &mut line, &wire, &mut stream).await,
+                _ => {}
+            }
             line.ended(agent, &end);
             end
         }
@@ -287,7 +294,22 @@ fn before_attached(failure: Failure) -> End {
     }
 }
 
-async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream: Stream) -> End {
+/// Asks the replica to end the session, and takes the jobs that are already assigned to it. If the agent only dropped
+/// the connection, a `once` job on its way would end as `session_lost`.
+async fn hand_over(agent: &mut Agent, line: &mut Line<'_>, wire: &Wire, stream: &mut Stream) {
+    let (until, mut bodies) = (
+        Instant::now() + stretch(HAND_OVER),
+        vec![Body::MoveReady(wire::MoveReady { replica_id: 0 })],
+    );
+    while wire.send(bodies).await.is_ok()
+        && let Ok(message) = timeout_at(until, stream.message()).await
+        && let Ok(answers) = line.hear(agent, message)
+    {
+        bodies = answers;
+    }
+}
+
+async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: &Wire, stream: &mut Stream) -> End {
     let (mut renewal, mut probe) = (Renewal::default(), Probe::default());
     let mut feed = match line.is_kept || link::is_metered() {
         true => Feed::Off,
@@ -297,7 +319,6 @@ async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: Wire, mut stream
         renewal.begin(agent, &line.connection);
         agent.publish();
         if agent.may_stop() {
-            wire.leave(stream).await;
             return End::Stopped;
         }
         let pulse_at = line.due(agent);

@@ -243,7 +243,9 @@ impl StatusView {
         match self.session_imbalance {
             0 => String::new(),
             count => {
-                format!("uneven: one replica is {count} from the mean; idle nodes that can move will do so")
+                format!(
+                    "uneven: one replica is {count} from the mean; idle nodes move, unless they cannot choose their replica"
+                )
             }
         }
     }

@@ -69,7 +69,11 @@ impl Control {
             .iter()
             .filter(crate::domains::cluster::status::is_voter)
             .filter(|one| one.id != self.replica_id() && crate::domains::cluster::status::takes_part(one))
-            .filter(|one| one.conditions.iter().all(|condition| condition == "DiskLow"))
+            .filter(|one| {
+                one.conditions
+                    .iter()
+                    .all(|it| it == "DiskLow" || it == "NodesRefused")
+            })
             .filter(|one| {
                 one.disk_free_bytes > size.saturating_add(crate::components::disk::DiskReport::BACKUP_RESERVE)
             })

@@ -184,7 +184,8 @@ impl Control {
         let conditions = diverged_at
             .map(|_| "Diverged")
             .into_iter()
-            .chain(disk.conditions());
+            .chain(disk.conditions())
+            .chain(self.arrivals().is_full().then_some("NodesRefused"));
         OwnStatus {
             role: diverged_at
                 .map_or(status.role.as_str(), |_| "diverged")
@@ -331,6 +332,12 @@ fn condition_warnings(replica: &wire::ReplicaStatus) -> impl Iterator<Item = Str
             "DiskStalled" => (
                 "E1513",
                 "gets no answer from its disk; see dmesg there".to_owned(),
+            ),
+            "NodesRefused" => (
+                "E1535",
+                "has no room for more nodes; raise limits.sessions, limits.connections or \
+                 limits.connections_per_source, as its log says"
+                    .to_owned(),
             ),
             _ => return None,
         };

@@ -56,6 +56,21 @@ fn fill(counts: &mut Counts, own: u64) -> Option<u64> {
     Some(*id)
 }
 
+/// Returns another replica below the mean, for a node that did not reach `failed`.
+fn other_than(counts: &Counts, failed: u64) -> Option<u64> {
+    let (mean, _) = band(counts, 0);
+    let others = counts
+        .iter()
+        .filter(|(id, count)| **id != failed && **count < mean);
+    others.min_by_key(|(_, count)| **count).map(|(id, _)| *id)
+}
+
+/// Whether a replica has come or gone, or has lost most of its sessions, as in a restart too quick to be missed.
+fn is_upheaval(before: &Counts, now: &Counts) -> bool {
+    let has_fallen = |(old, new): (&u64, &u64)| *old > new * 2 + 1;
+    !before.keys().eq(now.keys()) || before.values().zip(now.values()).any(has_fallen)
+}
+
 /// Returns the target of each offer that replica `own` should make in this round.
 fn plan(mut counts: Counts, own: u64, slack: u64, most: u64) -> Vec<u64> {
     let (mean, tolerance) = band(&counts, slack);
@@ -82,11 +97,13 @@ impl Control {
         let Some(calm) = self.timings().balance_after else {
             return;
         };
-        let (mut replicas, mut calm_since) = (Vec::new(), platform::now());
+        let (mut before, mut calm_since) = (Counts::new(), platform::now());
         while self.pause(ROUND.min(calm)).await {
             let counts = self.session_counts();
-            let present = Vec::from_iter(counts.keys().copied());
-            let has_changed = std::mem::replace(&mut replicas, present) != replicas;
+            let has_changed = is_upheaval(&std::mem::replace(&mut before, counts.clone()), &counts);
+            if has_changed {
+                self.forget_failed_offers();
+            }
             if has_changed || self.arrivals().has_backlog() || self.check_fresh().is_err() {
                 calm_since = platform::now();
             }
@@ -95,12 +112,20 @@ impl Control {
                     self.limits().balance_slack,
                     self.limits().connect_rate / RATE_SHARE,
                 );
-                self.offer_moves(plan(counts, self.replica_id(), slack, most.max(1).into()));
+                let targets = plan(counts.clone(), self.replica_id(), slack, most.max(1).into());
+                self.offer_moves(targets, &counts);
             }
         }
     }
 
-    fn offer_moves(&self, mut targets: Vec<u64>) {
+    fn forget_failed_offers(&self) {
+        for entry in self.registry().all() {
+            let mut moves = entry.moves.lock();
+            (moves.ask_at, moves.pause) = (moves.ask_at.map(|_| platform::now()), Duration::ZERO);
+        }
+    }
+
+    fn offer_moves(&self, mut targets: Vec<u64>, counts: &Counts) {
         if targets.is_empty() {
             return;
         }
@@ -112,9 +137,12 @@ impl Control {
             if !is_due || entry.has_worked_within(AFTER_JOB) {
                 continue;
             }
-            let Some(to) = targets.pop() else { return };
+            let Some(mut to) = targets.pop() else { return };
             {
                 let mut moves = entry.moves.lock();
+                if moves.to == to {
+                    to = other_than(counts, to).unwrap_or(to);
+                }
                 moves.pause = (moves.pause * 2).clamp(ASK_AGAIN.0, ASK_AGAIN.1);
                 (moves.ask_at, moves.to) = (Some(now + moves.pause), to);
             }
@@ -123,7 +151,11 @@ impl Control {
     }
 
     /// Ends the session of a node that has connected to the replica that it was offered, if the move still helps.
+    /// With `to` 0, the node changes its connection for a reason of its own, and first needs its assigned jobs.
     pub(crate) fn move_session(&self, entry: &Arc<Entry>, to: u64) {
+        if to == 0 {
+            return self.send_away(entry, End::Reconnecting);
+        }
         let counts = self.session_counts();
         let helps = |(own, other): (&u64, &u64)| *own > other + 1;
         let was_offered = entry.moves.lock().to == to;
@@ -226,6 +258,15 @@ mod tests {
                 "{start:?}: {rounds}, {moves}"
             );
         }
+    }
+
+    #[test]
+    fn quick_restart_is_noticed_and_unreachable_replica_does_not_hide_the_next() {
+        let counts = |each: &[u64]| Counts::from_iter((1..).zip(each.iter().copied()));
+        let upheaval = |now: &[u64]| is_upheaval(&counts(&[12, 12, 12]), &counts(now));
+        assert!(upheaval(&[2, 17, 17]) && upheaval(&[12, 12]) && !upheaval(&[10, 12, 14]));
+        assert_eq!(other_than(&counts(&[22, 3, 23, 0]), 4), Some(2));
+        assert_eq!(other_than(&counts(&[24, 24, 0]), 3), None);
     }
 
     #[test]

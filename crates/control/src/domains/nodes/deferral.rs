@@ -28,6 +28,15 @@ impl Control {
             let is_busy = self.admission().waiting() >= self.limits().attaches * QUEUED_ROUNDS;
             listener.or(is_busy.then_some(Cause::Busy))?
         };
+        if cause == Cause::Full && self.arrivals().found_full() {
+            let (sessions, limit) = (self.registry().count(), self.limits().sessions);
+            tracing::warn!(
+                code = "E1535",
+                sessions,
+                limit,
+                "a limit on sessions or connections keeps nodes out"
+            );
+        }
         self.arrivals().deferred.fetch_add(1, Relaxed);
         let after = (self.arrivals().book() + MOVE_SPREAD).min(LONGEST);
         Some(Deferral { cause, after })
@@ -55,7 +64,7 @@ impl Control {
         let replicas = cluster::replicas(&view).into_iter();
         let sessions = replicas.map(|it| nodes::session_count(&view, it.id)).sum();
         let patience = self.timings().replica_lost_after;
-        let has_backlog = self.arrivals().has_backlog() || self.liveness().has_backlog(since, patience);
+        let has_backlog = self.arrivals().keeps_waiting() || self.liveness().has_backlog(since, patience);
         self.arrivals()
             .observe(sessions, has_backlog, self.timings().suspect_for);
     }

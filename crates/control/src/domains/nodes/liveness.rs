@@ -77,7 +77,7 @@ impl Control {
             sessions: self.registry().count() as u64,
             attaching,
             more_attaching,
-            has_backlog: self.arrivals().has_backlog(),
+            has_backlog: self.arrivals().keeps_waiting(),
         }
     }
 
@@ -87,7 +87,8 @@ impl Control {
             let age = Duration::from_millis(silent.silent_for_ms);
             (silent.replica_id, (now, age))
         });
-        self.liveness().lock().told = told.collect();
+        let mut known = self.liveness().lock();
+        (known.told, known.unheard) = (told.collect(), taken.unheard.clone());
     }
 
     /// On the leader: stores a follower's digest, and returns the replicas that are silent.
@@ -101,8 +102,13 @@ impl Control {
                 silent_for_ms: millis(age),
             })
         });
+        let unheard = peers.iter().filter(|peer| peer.silent_for.is_none());
         DigestTaken {
             silent: silent.collect(),
+            unheard: unheard
+                .map(|peer| peer.id)
+                .filter(|id| *id != self.replica_id())
+                .collect(),
         }
     }
 
@@ -112,6 +118,7 @@ impl Control {
         match peers.iter().find(|peer| peer.id == id && id != self.replica_id()) {
             Some(peer) => peer.silent_for.unwrap_or(Duration::MAX),
             None if self.replica().leads() => Duration::ZERO,
+            None if self.liveness().lock().unheard.contains(&id) => Duration::MAX,
             None => self
                 .liveness()
                 .lock()

@@ -61,6 +61,7 @@ impl NodePlane {
             name: self.control.node_name(&device_id),
             facts_digest: self.control.facts_digest(&device_id),
             schemas_digest: self.control.schemas_digest(&device_id),
+            hands_over: true,
             ..wire::Attached::default()
         };
         session.grant_link(&link, &mut attached);

@@ -99,6 +99,7 @@ fn answers() -> [(&'static str, Answer); 15] {
             replica_id: 1,
             silent_for_ms: 2,
         }],
+        unheard: Vec::new(),
     };
     let piece = Piece {
         lines: vec![Line {
