@@ -12,7 +12,7 @@ use palyra_bundle::{Delivery, Report};
 use palyra_pki::Credential;
 use palyra_types::{facts, names};
 use serde_json::Value;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::agent::Agent;
 use crate::capability::{self, Builtin};
@@ -23,6 +23,9 @@ use crate::identity::credentials::TlsCredentials;
 use crate::jobs::runner::{Outcome, Runner, Task};
 use crate::service::AgentStatus;
 use crate::{DataDir, Result};
+
+/// The dials that one process makes at once. With more, they would time out for lack of a core, which a machine has.
+static DIALS: Semaphore = Semaphore::const_new(200);
 
 /// The settings that the nodes of a fleet share.
 #[derive(Debug)]
@@ -71,6 +74,7 @@ impl Fleet {
         agent.registration.platform = "bench/simulated".to_owned();
         agent.transport = Transport::new(self.transport);
         agent.ways.has_no_alternatives = true;
+        agent.link.dials = Some(&DIALS);
         agent.facts.machine = || FACTS.clone();
         agent.jobs.runner.stand_in.get_or_init(StandIn::default);
         if let Some(first) = number.checked_rem(self.replicas.len()) {

@@ -34,6 +34,8 @@ pub(crate) struct Args {
 /// Runs the nodes until the input closes.
 pub(crate) fn run(args: &Args) -> Result<()> {
     palyra_client::quic::share_ports(PER_PORT);
+    // Huge pages would take a third more memory.
+    nix::sys::prctl::set_thp_disable(true)?;
     crate::usage::allow_files(super::fleet::PER_HOST as u64).ok();
     let fleet = simulated::Fleet {
         replicas: serde_json::from_str(&args.replicas)?,

@@ -57,6 +57,9 @@ pub(crate) struct Args {
     /// Heartbeat interval, in seconds. Default: palyrad's default
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     heartbeat: Option<u64>,
+    /// The replicas' limits.connect_rate. Default: palyrad's default
+    #[arg(long, value_name = "NODES")]
+    connect_rate: Option<u32>,
     /// Play only these storms
     #[arg(long, value_enum, value_delimiter = ',', default_value = "rolling,lost,all")]
     only: Vec<Storm>,
@@ -72,6 +75,9 @@ impl Args {
     /// Returns the settings that differ from the defaults. All nodes have one address.
     fn settings(&self) -> Result<Settings> {
         let mut text = "[limits]\nconnections_per_source = 1000000\n".to_owned();
+        if let Some(rate) = self.connect_rate {
+            text += &format!("connect_rate = {rate}\n");
+        }
         if self.quic {
             text += "[quic]\nconnections = 100000\nper_source = 100000\n";
         }

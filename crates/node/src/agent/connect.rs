@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use palyra_client::{ConnectErrorKind, Connection};
 use palyra_pki::deferral::Deferral;
 use palyra_worker::LeaseManager;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::Agent;
@@ -27,6 +29,7 @@ impl Agent {
             self.note_way(replica, matches!(connection, Connection::Quic(_)));
             return Ok(connection);
         }
+        let turn = OptionFuture::from(self.link.dials.map(Semaphore::acquire)).await;
         let way = self.transport.way(replica, Instant::now());
         self.status.send_modify(|status| {
             status.state = "connecting".to_owned();
@@ -36,6 +39,7 @@ impl Agent {
             dialled = transport::dial(self.credentials.as_mut(), replica, &way) => dialled,
             () = self.shutdown.changes() => return Err(End::Stopped),
         };
+        drop(turn);
         let Dialled {
             connection,
             quic_failed,

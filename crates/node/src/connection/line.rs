@@ -98,7 +98,7 @@ impl<'a> Line<'a> {
             Step::Search => {
                 tracing::info!("the replica does not answer; looking for another one");
                 self.was_congested = moved_bytes() - self.heard_bytes > CONGESTED;
-                self.search = Search::begin(agent, self.replica, &self.connection);
+                self.search = Search::begin(agent, self.replica, &self.connection, &self.pulse.terms);
                 Ok(Vec::new())
             }
             Step::GiveUp => Err(End::lost(SILENT)),
@@ -108,7 +108,7 @@ impl<'a> Line<'a> {
     /// Ends the session if the search has made a connection, and otherwise searches again.
     pub(crate) fn searched(&mut self, agent: &mut Agent, outcome: Outcome) -> Next {
         let Outcome::Found(found) = outcome else {
-            self.search = Search::begin(agent, self.replica, &self.connection);
+            self.search = Search::begin(agent, self.replica, &self.connection, &self.pulse.terms);
             return Ok(Vec::new());
         };
         // A change of transport goes through a normal dial, which records the reason.

@@ -89,6 +89,8 @@ pub(crate) struct Link {
     pub(crate) ready: Option<(KnownReplica, Connection)>,
     /// The number of consecutive short sessions that were given up in the middle of a large transfer.
     pub(crate) moves: u32,
+    /// Limits the concurrent dials of simulated nodes that share a process.
+    pub(crate) dials: Option<&'static tokio::sync::Semaphore>,
 }
 
 impl Link {

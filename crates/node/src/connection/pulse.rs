@@ -49,6 +49,20 @@ pub(crate) struct Terms {
     pub(crate) moves: u32,
 }
 
+impl Terms {
+    /// Lengthens a wait if an operator has lengthened the heartbeat interval, at most sixfold. A fleet with such an
+    /// interval is too large to ask again every second, or to dial at once when a replica pauses: that would keep the
+    /// replica late, and make yet more nodes do so.
+    pub(crate) fn calmly(&self, wait: Duration) -> Duration {
+        let factor = self.interval.div_duration_f32(IDLE_INTERVAL).clamp(1.0, 6.0);
+        if self.is_metered || factor <= 1.0 {
+            wait
+        } else {
+            wait.mul_f64(factor.into())
+        }
+    }
+}
+
 /// The heartbeat timing of one session.
 #[derive(Debug)]
 pub(crate) struct Pulse {
@@ -99,7 +113,7 @@ impl Pulse {
 
     fn interval(&self, now: Instant) -> Duration {
         match self.terms.interval {
-            interval if self.is_overdue && self.terms.is_quic => interval.min(NUDGE),
+            interval if self.is_overdue && self.terms.is_quic => interval.min(self.terms.calmly(NUDGE)),
             interval if now < self.active_until => interval.min(ACTIVE_INTERVAL),
             interval => interval,
         }
@@ -117,9 +131,10 @@ impl Pulse {
             let late = if interval < IDLE_INTERVAL {
                 LATE
             } else {
-                LATE_WHEN_IDLE
+                terms.calmly(LATE_WHEN_IDLE)
             };
-            (late.min(interval * 2) * (1 << terms.moves.min(3)), Step::Search)
+            let late = late.min(interval * 2) * (1 << terms.moves.min(3));
+            (late.min(HOLD), Step::Search)
         };
         Some((asked_at + wait + terms.round_trip * ROUND_TRIPS, step))
     }
@@ -193,6 +208,8 @@ mod tests {
         assert_eq!(with(|it| it.round_trip = SLOW), (Some(5_500), 49_000));
         assert_eq!(with(|it| it.round_trip = SLOW * 2), (None, 53_000));
         assert_eq!(with(|it| it.moves = 99), (Some(12_000), 45_000));
+        assert_eq!(with(|it| it.interval *= 2), (Some(3_000), 45_000));
+        assert_eq!(with(|it| it.interval *= 12), (Some(9_000), 45_000));
         assert_eq!(with(|it| it.is_metered = true), (None, 45_000));
         assert_eq!(with(|it| it.may_hold = false), (None, 4_000));
     }

@@ -13,6 +13,7 @@ use palyra_pki::deferral::Cause;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::agent::Agent;
+use crate::connection::pulse::Terms;
 use crate::connection::transport::Way;
 use crate::data_dir::KnownReplica;
 use crate::identity::credentials::Dialling;
@@ -43,7 +44,12 @@ pub(crate) struct Search(Option<BoxFuture<'static, Outcome>>);
 impl Search {
     /// Starts a round over the session's transport. The session's own replica comes last, in case only the connection
     /// is dead, as after a change of address.
-    pub(crate) fn begin(agent: &mut Agent, own: &KnownReplica, connection: &Connection) -> Search {
+    pub(crate) fn begin(
+        agent: &mut Agent,
+        own: &KnownReplica,
+        connection: &Connection,
+        terms: &Terms,
+    ) -> Search {
         let over_quic = matches!(connection, Connection::Quic(_));
         let others = agent.route.replicas().iter();
         let others = others.filter(|it| it.node_addr != own.node_addr).take(OTHERS);
@@ -59,7 +65,7 @@ impl Search {
         if over_quic && agent.transport.way(own, Instant::now()) != Way::Quic {
             candidates.push((own.clone(), agent.credentials.dial(&own.node_addr)));
         }
-        Search(Some(round(candidates).boxed()))
+        Search(Some(round(candidates, terms.calmly(PAUSE)).boxed()))
     }
 
     /// Waits for the round's outcome. Never completes if no round is running or the link is down. Cancel safe.
@@ -73,7 +79,7 @@ impl Search {
     }
 }
 
-async fn round(candidates: Vec<Candidate>) -> Outcome {
+async fn round(candidates: Vec<Candidate>, mut pause: Duration) -> Outcome {
     let (signs, round_trip) = (link::signs_of_life(), link::round_trip());
     let is_alive = || link::signs_of_life() != signs;
     let down = async {
@@ -82,7 +88,6 @@ async fn round(candidates: Vec<Candidate>) -> Outcome {
             std::future::pending::<()>().await;
         }
     };
-    let mut pause = PAUSE;
     let found = tokio::select! {
         found = first(candidates, round_trip, &is_alive, &mut pause) => found,
         () = down => None,

@@ -322,7 +322,8 @@ async fn converse(agent: &mut Agent, line: &mut Line<'_>, wire: &Wire, stream: &
             return End::Stopped;
         }
         let pulse_at = line.due(agent);
-        let overdue_at = agent.jobs.next_overdue().unwrap_or(Instant::now() + LOOK);
+        let look_at = Instant::now() + line.pulse.terms.calmly(LOOK);
+        let overdue_at = agent.jobs.next_overdue().unwrap_or(look_at);
         let bodies = tokio::select! {
             message = stream.message() => line.hear(agent, message),
             Some(event) = agent.events.recv() => Ok(agent.jobs.event(event)),
