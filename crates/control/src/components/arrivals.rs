@@ -21,8 +21,9 @@ const GROWTH: u64 = 10;
 const DIP: u64 = 250;
 /// A replica counts as full for this long after it has turned a node away. Agents try again within 5 s.
 const FULL_FOR: Duration = Duration::from_secs(10);
-/// The longest time for which a returning fleet delays the verdict on missing nodes.
-const LONGEST_RETURN: Duration = Duration::from_secs(300);
+/// The longest time for which waiting nodes delay the verdict on missing ones, and likewise while the sessions grow.
+const LONGEST_WAIT: Duration = Duration::from_secs(300);
+const LONGEST_GROWTH: Duration = Duration::from_secs(900);
 
 /// The schedule, and the counters for the metrics.
 #[derive(Debug)]
@@ -44,6 +45,8 @@ struct Returning {
     peak: Option<u64>,
     /// The first and the last pass of the latest return.
     span: Option<(Instant, Instant)>,
+    /// The last pass that delayed the verdict.
+    held_at: Option<Instant>,
 }
 
 impl Arrivals {
@@ -99,19 +102,22 @@ impl Arrivals {
         let has_fallen = sessions + DIP < peak;
         returning.peak = Some(if has_fallen { sessions } else { sessions.max(peak) });
         let ongoing = returning.span.filter(|(_, last)| last.elapsed() < quiet);
-        if has_fallen && ongoing.is_some() {
-            returning.span = Some((now, now));
-        } else if has_backlog || sessions >= peak + GROWTH {
-            returning.span = Some((ongoing.map_or(now, |(first, _)| first), now));
+        let has_grown = sessions >= peak + GROWTH;
+        let first = match ongoing {
+            Some(_) if has_fallen => now,
+            _ if !has_backlog && !has_grown => return,
+            Some((first, _)) => first,
+            None => now,
+        };
+        returning.span = Some((first, now));
+        if now <= first + if has_grown { LONGEST_GROWTH } else { LONGEST_WAIT } {
+            returning.held_at = Some(now);
         }
     }
 
     /// Returns since when missing nodes could have connected, given that the leader has had a quorum since `steady`.
     pub(crate) fn open_since(&self, steady: Instant) -> Instant {
-        let span = self.returning.lock().span;
-        span.map_or(steady, |(first, last)| {
-            last.min(first + LONGEST_RETURN).max(steady)
-        })
+        self.returning.lock().held_at.map_or(steady, |at| at.max(steady))
     }
 }
 
@@ -160,6 +166,8 @@ mod tests {
         }
         assert_eq!(pass(5_100, true).await, 303);
         assert_eq!(pass(3_000, false).await, 1_007, "a new storm has its own time");
-        assert_eq!(pass(3_500, false).await, 1_008);
+        for second in 1..1_000 {
+            assert_eq!(pass(3_000 + second * 100, false).await, 1_007 + second.min(900));
+        }
     }
 }

@@ -98,9 +98,9 @@ impl Control {
                 leading.steady_since = platform::now();
             } else {
                 let status = self.replica().status();
-                self.observe_arrivals(leading.since);
                 log_failure("lost replicas", self.detach_lost(&status, leading).await);
                 log_failure("lost connections", self.abandon_lost(&status, leading).await);
+                self.observe_arrivals(leading.since, leading.steady_since);
                 log_failure("nodes that are late", self.give_up_late(&status, leading).await);
                 log_failure("membership", self.settle_membership(&status, leading).await);
                 log_failure("feature level", self.raise_level().await);

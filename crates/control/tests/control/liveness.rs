@@ -136,6 +136,28 @@ async fn node_is_not_marked_offline_while_a_limit_keeps_nodes_out_and_the_status
 }
 
 #[tokio::test]
+async fn new_leader_waits_for_a_crowd_that_nobody_has_heard_from() {
+    let limits = Limits {
+        connect_rate: 3,
+        ..Limits::default()
+    };
+    let timings = Timings {
+        suspect_for: Duration::from_secs(1),
+        ..quick()
+    };
+    let (cluster, mut nodes) = (Cluster::found_with(timings, limits).await, Vec::new());
+    for name in ["a", "b", "c"] {
+        let node = cluster.node(name).await;
+        nodes.push((node.attach(&cluster, &[]).await.unwrap(), node));
+    }
+    let nodes = Vec::from_iter(nodes.into_iter().map(|(_, node)| node));
+    let offline = becomes(&cluster.replica, &nodes[0], NodeStatus::Offline);
+    assert!(platform::timeout(timings.suspect_for * 3, offline).await.is_err());
+    let _back = nodes[1].attach(&cluster, &[]).await.unwrap();
+    becomes(&cluster.replica, &nodes[0], NodeStatus::Offline).await;
+}
+
+#[tokio::test]
 async fn node_that_announces_its_shutdown_is_offline_immediately() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;

@@ -58,13 +58,19 @@ impl Control {
         )
     }
 
-    /// On the leader: notes whether many nodes are still on their way back. It has led `since` then.
-    pub(crate) fn observe_arrivals(&self, since: Instant) {
+    /// On the leader: notes whether many nodes are still on their way back. It has led `since` then, and had a
+    /// quorum since `steady`.
+    pub(crate) fn observe_arrivals(&self, since: Instant, steady: Instant) {
         let view = self.replica().view();
         let replicas = cluster::replicas(&view).into_iter();
         let sessions = replicas.map(|it| nodes::session_count(&view, it.id)).sum();
         let patience = self.timings().replica_lost_after;
-        let has_backlog = self.arrivals().keeps_waiting() || self.liveness().has_backlog(since, patience);
+        // Replicas that stopped may have told a crowd to wait, and no running replica knows for how long.
+        let crowd = self.limits().connect_rate as usize;
+        let is_crowd_late = || nodes::due(&view, self.now_ms(&view), crowd).len() >= crowd;
+        let has_backlog = self.arrivals().keeps_waiting()
+            || self.liveness().has_backlog(since, patience)
+            || (steady.elapsed() < LONGEST && is_crowd_late());
         self.arrivals()
             .observe(sessions, has_backlog, self.timings().suspect_for);
     }
