@@ -28,7 +28,7 @@ use peer::Salt;
 /// Environment variable that marks the re-executed process inside the namespaces.
 const INSIDE: &str = "PALYRA_BENCH_SALT_INSIDE";
 /// How many times faster than Salt Palyra must be.
-const TIMES_FASTER: f64 = 30.0;
+const TIMES_FASTER: f64 = 70.0;
 /// The wait before each command, so that the previous system's agents have finished cleaning up.
 const PAUSE: Duration = Duration::from_secs(2);
 const CAPABILITY: &str = "bench.trivial";
