@@ -36,13 +36,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
             ],
         ),
         ("Failures tolerated", vec![number(status.failures_tolerated)]),
-        (
-            "Sessions",
-            vec![text(match status.session_imbalance {
-                0 => "even".to_owned(),
-                count => format!("uneven: one replica is {} from the mean", grouped(count)),
-            })],
-        ),
+        ("Sessions", vec![text(balance(status.session_imbalance))]),
         (
             "Clocks",
             vec![text(format!("within {}", duration(skew.max(1_000))))],
@@ -81,6 +75,13 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         vec![action::SNAPSHOT.button(visit, "")],
         sections,
     ))
+}
+
+fn balance(imbalance: u64) -> String {
+    match imbalance {
+        0 => "even".to_owned(),
+        count => format!("uneven: one replica is {} from the mean", grouped(count)),
+    }
 }
 
 fn replica_row(visit: &Visit<'_>, status: &StatusResponse, replica: &ReplicaStatus) -> Row {

@@ -243,9 +243,7 @@ impl StatusView {
         match self.session_imbalance {
             0 => String::new(),
             count => {
-                format!(
-                    "uneven: one replica is {count} from the mean; idle nodes move, unless they cannot choose their replica"
-                )
+                format!("uneven: one replica is {count} from the mean; idle nodes move if they are able to")
             }
         }
     }
