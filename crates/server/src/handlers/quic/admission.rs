@@ -105,12 +105,15 @@ impl ConnectionLimiter {
         self.enter(taken, source, None)
     }
 
-    /// Decides how a client learns that the listener is full. One that is not a marked agent expects the close code
+    /// Decides how a client that is not a marked agent learns that the listener is full. It expects the close code
     /// `busy`, which needs a handshake. It gets one only if no other is in progress, so a storm wastes hardly any.
-    pub(super) fn turn_away(self: &Arc<Self>, source: IpAddr, fault: Fault, is_agent: bool) -> Admission {
-        let taken = self.lock();
-        if is_agent || taken.handshakes > 0 {
+    pub(super) fn turn_away(self: &Arc<Self>, source: IpAddr, is_proved: bool, fault: Fault) -> Admission {
+        let (limits, taken) = (self.limits(), self.lock());
+        if taken.handshakes > 0 {
             return Admission::Full(fault);
+        }
+        if limits.retry_above == 0 && !is_proved {
+            return Admission::Prove;
         }
         self.enter(taken, network_of(source), Some(fault))
     }
@@ -321,6 +324,20 @@ mod tests {
         assert_eq!(full(THERE), "this replica");
         drop(first);
         assert_eq!(full(HERE), "");
+    }
+
+    #[test]
+    fn full_listener_validates_an_address_before_the_handshake_that_turns_it_away() {
+        let limiter = limiter();
+        limiter.set_limits(Limits {
+            retry_above: 0,
+            ..limiter.limits()
+        });
+        let turn_away = |is_proved| limiter.turn_away(HERE, is_proved, Fault::TooManyConnections { of: "" });
+        assert!(matches!(turn_away(false), Admission::Prove));
+        let first = turn_away(true);
+        assert!(matches!(&first, Admission::Enter(handshake) if handshake.full.is_some()));
+        assert!(matches!(turn_away(true), Admission::Full(_)));
     }
 
     #[test]

@@ -188,7 +188,13 @@ fn handle_incoming(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming
         if shared.refused.now() {
             tracing::warn!(listener = "quic", %source, %fault, "connection refused");
         }
-        admission = shared.limiter.turn_away(source.ip(), fault, incoming.is_agent);
+        admission = if incoming.is_agent {
+            Admission::Full(fault)
+        } else {
+            shared
+                .limiter
+                .turn_away(source.ip(), incoming.is_validated, fault)
+        };
     }
     let busy = matches!(admission, Admission::Busy).then_some(Cause::Busy);
     // Other clients get a handshake if there is a slot, so that `node.health` tells them of the replica's state.
