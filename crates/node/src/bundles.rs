@@ -226,6 +226,7 @@ impl Bundles {
                 .working_dir
                 .iter()
                 .chain([&program.path])
+                .chain(&program.settings)
                 .cloned()
                 .collect(),
             Action::McpTool { server, .. } => shared.servers.get(server).cloned().into_iter().collect(),

@@ -78,7 +78,8 @@ impl Settings {
     }
 
     /// Checks that only root and the job's own `user` can change its program, its directory and the files in its
-    /// arguments. Any other path that an argument mentions must be out of the reach of the agent's user.
+    /// arguments. Any other path that an argument mentions must be out of the reach of the agent's user and of
+    /// services.
     fn check_program(&self, program: &Program, user: &str) -> Result<(), String> {
         let dir = program.working_dir.as_deref().unwrap_or(Path::new("/"));
         check_owner(&program.path, user)?;
@@ -107,7 +108,9 @@ impl Settings {
             .into_iter()
             .filter(|it| is_code(it) && user != self.unit);
         let checked: Result<(), String> = strict
-            .chain(others.map(|it| check_not_owned_by(&it, &self.unit)))
+            .chain(
+                others.map(|it| check_not_of_service(&it).and_then(|()| check_not_owned_by(&it, &self.unit))),
+            )
             .collect();
         checked.map_err(|why| format!("{why}, or list it in `data_paths` if it holds no code"))
     }
@@ -115,6 +118,31 @@ impl Settings {
     fn files(&self) -> Vec<PathBuf> {
         with_definitions(self.capabilities.clone())
     }
+}
+
+/// Refuses a path in the directories in which services write. Their users exist only while they run.
+fn check_not_of_service(path: &Path) -> Result<(), String> {
+    let is_below = |dir: &str| path.starts_with(Path::new(dir).join(crate::bundles::services::DIRECTORY));
+    match ["/var/lib", "/var/lib/private", "/run"].into_iter().any(is_below) {
+        true => Err(format!(
+            "a service can change {}; keep it where only root can write",
+            path.display()
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Replaces the paths that root must not take from `node.toml`. Once there is a runner, that file belongs to the
+/// agent's user.
+#[cfg(target_os = "linux")]
+pub(crate) fn config_for_root(
+    data: &crate::DataDir,
+    mut config: crate::data_dir::NodeConfig,
+) -> crate::data_dir::NodeConfig {
+    if let Some(own) = Settings::of(data.dir()) {
+        (config.capabilities, config.trusted_keys) = (own.capabilities, Some(own.trusted_keys));
+    }
+    config
 }
 
 /// Appends the files in [`DEFINITIONS`], in the order of their names.
@@ -260,6 +288,12 @@ mod tests {
                 line
             );
         }
+    }
+
+    #[test]
+    fn job_cannot_name_the_files_of_a_service() {
+        let is_refused = |path: &str| check_not_of_service(Path::new(path)).is_err();
+        assert!(is_refused("/var/lib/palyra-apps/shop.web/hook.sh") && !is_refused("/var/lib/shop/hook.sh"));
     }
 
     #[test]

@@ -233,7 +233,8 @@ fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
 /// The line that makes the list of trusted keys read-only for a system unit, which runs as root. Without a list there
 /// is none, because the line also gives the programs a mount namespace of their own.
 fn protection(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
-    let keys = Keys::of(data.dir(), &data.config().unwrap_or_default(), &config.options);
+    let owners = crate::root::config_for_root(data, data.config().unwrap_or_default());
+    let keys = Keys::of(data.dir(), &owners, &config.options);
     if scope == Scope::User || !keys.is_configured() {
         return String::new();
     }
@@ -285,6 +286,8 @@ pub(crate) fn systemd_quote(word: &OsStr) -> String {
             // Escape systemd's specifiers and variables.
             '%' | '$' => quoted.extend([symbol, symbol]),
             '\n' => quoted.push_str("\\n"),
+            // systemd also ends a line at a carriage return or a zero byte.
+            other if other.is_ascii_control() => quoted += &format!("\\x{:02x}", u32::from(other)),
             other => quoted.push(other),
         }
     }
@@ -312,6 +315,13 @@ mod tests {
             replicas: vec![],
             wait: Duration::from_secs(20),
         }
+    }
+
+    #[test]
+    fn no_character_of_a_word_starts_a_line_in_a_unit() {
+        let word = String::from_iter((0..128).map(char::from));
+        assert!(!systemd_quote(word.as_ref()).contains(char::is_control));
+        assert_eq!(systemd_quote("a\rUser=root".as_ref()), r#""a\x0dUser=root""#);
     }
 
     #[test]

@@ -160,6 +160,18 @@ pub(super) fn activate(settings: &Settings, request: &Activate) -> Result<(), St
             None if digest.is_some() => Err(format!(
                 "the root runner lacks this version of {name}; install it again"
             )),
+            // The agent has kept a version that needs no runner, and no longer reports these secrets to the cluster.
+            None if *is_healthy => {
+                units::install(settings, request, None)?;
+                let forget = |it: palyra_bundle::Report| match it.secrets.is_empty() {
+                    true => Ok(()),
+                    false => store().forget(name, &Vec::from_iter(it.secrets)).map(drop),
+                };
+                store()
+                    .report(name)
+                    .and_then(forget)
+                    .map_err(|error| explain(&error))
+            }
             copy => units::install(settings, request, copy.as_ref()),
         }
     })

@@ -143,11 +143,7 @@ pub async fn manage(config: StartConfig, units: Option<&[String]>) -> Result<Man
 }
 
 fn settings_for(data: &DataDir, unit: &Unit) -> Result<Settings> {
-    let (options, mut owners) = (unit.options(), data.config()?);
-    if let Some(before) = Settings::of(data.dir()) {
-        // Since then, node.toml belongs to the agent's user, who must not choose what root trusts.
-        (owners.capabilities, owners.trusted_keys) = (before.capabilities, Some(before.trusted_keys));
-    }
+    let (options, mut owners) = (unit.options(), super::config_for_root(data, data.config()?));
     owners
         .capabilities
         .retain(|it| it.exists() && !options.capabilities.contains(it));

@@ -142,13 +142,14 @@ fn claim(path: &Path) -> io::Result<File> {
     file.set_len(0).map(|()| file)
 }
 
-/// Finds a definition. The second value keeps its bundle's files from being deleted.
-fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, Option<File>), String> {
-    let (mut files, mut pin, mut ignored) = (settings.files(), None, String::new());
+/// Finds a definition. The second value keeps its bundle's files and settings from being deleted.
+fn find(settings: &Settings, request: &Run) -> std::result::Result<(Capability, Vec<File>), String> {
+    let (mut files, mut pin, mut ignored) = (settings.files(), Vec::new(), String::new());
     let mut source = None;
     if let Some(bundle) = &request.bundle {
         let copy = copy_of(bundle)?;
-        pin = File::open(&copy.dir).ok().filter(|it| it.lock_shared().is_ok());
+        let opened = [File::open(&copy.dir), File::open(copy.settings_file())];
+        pin.extend(opened.into_iter().flatten().filter(|it| it.lock_shared().is_ok()));
         files = vec![copy.dir.join(CAPABILITIES_FILE)];
         source = Some((import::verify(settings, copy.head())?, copy));
     }

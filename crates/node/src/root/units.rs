@@ -177,6 +177,8 @@ pub(super) fn install(
     let path = |unit: &str| Path::new(UNITS).join(unit);
     for unit in outdated.iter().filter(|it| !wanted.contains_key(**it)) {
         systemctl("disable", &[unit])?;
+        // A service that exits with an error at its stop would stay among the failed units.
+        drop(systemctl("reset-failed", &[unit]));
         fs::remove_file(path(unit)).map_err(|error| format!("{unit}: {error}"))?;
     }
     for (unit, text) in wanted.iter().filter(|it| !is_right(it.0)) {
