@@ -94,8 +94,9 @@ pub(crate) fn spaced(word: &str) -> String {
 /// Explains why a node is not connected.
 pub(crate) fn absence(reason: &str) -> String {
     match reason {
-        "left" => "its agent was stopped".to_owned(),
-        "registered" => "it has not connected yet".to_owned(),
+        "left" => "the agent was stopped".to_owned(),
+        "lost_after" => "offline for too long".to_owned(),
+        "registered" => "not connected yet".to_owned(),
         other => spaced(other),
     }
 }

@@ -1,5 +1,7 @@
 //! Health checks, silences and their notifications, on agents without systemd.
 
+use palyra_tests::lab::Outcome;
+
 use super::Site;
 use crate::notify_events::Hook;
 
@@ -11,6 +13,16 @@ program = "/bin/sh"
 args = ["-c", "echo >>checked; echo \"<b>jam $$ | time=1\"; exit $(cat code || echo 0)"]
 every = "5s"
 "#;
+
+/// Signs in to the console, and runs a script in which `page PATH` fetches a page.
+fn console(site: &Site, script: &str) -> Outcome {
+    site.sh(format!(
+        r#"page() {{ curl -fsSk -b jar -c jar "https://127.0.0.1:{}/$1" "${{@:2}}"; }}
+        page v1/auth/sign-in -d '{{"secret":"'"$(palyra session create -o name)"'"}}'
+        {script}"#,
+        site.port(1, 0)
+    ))
+}
 
 #[test]
 fn change_of_a_check_is_reported_unless_it_is_silenced() {
@@ -41,18 +53,23 @@ fn change_of_a_check_is_reported_unless_it_is_silenced() {
     site.run("node ls -l fact.check.till!=OK")
         .exits(2, "not the state of a check");
 
-    let page = site.sh(format!(
-        r#"page() {{ curl -fsSk -b jar -c jar "https://127.0.0.1:{}/$1" "${{@:2}}"; }}
-        page v1/auth/sign-in -d '{{"secret":"'"$(palyra session create -o name)"'"}}'
-        page console/health | tr -d '\n'; page console/do/unsilence -d 'check=till&node=n2'"#,
-        site.port(1, 0)
-    ));
+    let overview = || console(&site, "page console/ | sed 's/<[^>]*>/ /g' | tr -s ' \\n' ' '");
+    let page = overview();
+    assert!(
+        page.has("Check till is warning on n1 in oslo") && !page.has("critical"),
+        "{page}"
+    );
+    let page = console(
+        &site,
+        "page console/health | tr -d '\\n'; page console/do/unsilence -d 'check=till&node=n2'",
+    );
     assert!(
         page.has("n2*silenced*n1*jam") && !page.ok().contains("<b>jam"),
         "{page}"
     );
     site.run("node unsilence till").exits(8, "E2900");
     site.run("cluster status").exits(0, "E1534*n2 (till: <b>jam");
+    overview().exits(0, "till is critical on n2 in oslo*till is warning on n1");
     site.sh("echo 0 >n1/code").ok();
     hook.expect("node.healthy", "till on n1 is ok");
     hook.expect("node.unhealthy", "till on n2 is critical");

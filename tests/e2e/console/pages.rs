@@ -19,6 +19,10 @@ const KINDS: usize = 30;
 
 /// Follows the console's links to one page of each kind, and calls `look` on each.
 fn walk(desk: &Console, look: impl Fn(&str)) {
+    walk_at_least(KINDS, desk, look);
+}
+
+fn walk_at_least(kinds: usize, desk: &Console, look: impl Fn(&str)) {
     let (mut seen, mut ahead) = (BTreeSet::new(), vec![String::new()]);
     while let Some(page) = ahead.pop() {
         let parts = page.split('?').next().unwrap().split('/').map(|part| {
@@ -56,7 +60,7 @@ fn walk(desk: &Console, look: impl Fn(&str)) {
             .filter_map(|link| link.as_str()?.split_once("/console/"));
         ahead.splice(..0, links.rev().map(|(_, page)| page.to_owned()));
     }
-    assert!(seen.len() >= KINDS, "{seen:?}");
+    assert!(seen.len() >= kinds, "{seen:?}");
     println!("{} kinds of page", seen.len());
 }
 
@@ -238,6 +242,67 @@ fn axe_finds_no_violations_in_either_theme() {
     look("sign-in");
 }
 
+fn populate(desk: &mut Console, nodes: &str) {
+    desk.cluster.terminate(1);
+    let filled = Command::new(binary("palyra-populate"))
+        .args([&desk.cluster.folder(1), nodes])
+        .output()
+        .unwrap();
+    assert!(filled.status.success(), "{filled:?}");
+    desk.cluster.start_replica(1);
+    desk.hands.until(&["node", "ls", "--count"], |_| true);
+}
+
+#[test]
+#[ignore = "needs a browser and other tools: ./tests/run console"]
+fn every_page_fits_a_phone_for_an_admin_and_a_team_with_few_and_many_nodes() {
+    let Some(mut desk) = Console::new(1, true) else {
+        return;
+    };
+    let ask = |desk: &Console, words: &str| desk.hands.ask(&Vec::from_iter(words.split(' ')));
+    desk.hands.until(&["cluster", "status"], |it| {
+        it["feature_level"].as_u64() >= Some(6)
+    });
+    desk.sign_in(1, "admin");
+    let checks = text(&desk.file("checks.toml"));
+    let full = "args = ['-c', 'echo /srv is 100% full; exit 2']";
+    std::fs::write(
+        &checks,
+        format!("[[check]]\nname = 'disk'\nprogram = '/bin/sh'\n{full}\nevery = '1h'"),
+    )
+    .unwrap();
+    let pair = |name, site| desk.pair("node", name, &["--capabilities", &checks, "-l", site]);
+    let _tills = [pair("till-1", "site=brno"), pair("till-2", "site=oslo")];
+    pair("till-3", "site=oslo").stop();
+    ask(&desk, "team assign north till-1 till-3");
+    let kim = text(&desk.file("kim.json"));
+    ask(
+        &desk,
+        &format!("operator add kim --role operator --team north --out {kim}"),
+    );
+    ask(&desk, &format!("context add kim --credential {kim}"));
+    for size in ["3", "10000"] {
+        if size != "3" {
+            populate(&mut desk, size);
+            ask(&desk, "team assign north --all --yes");
+        }
+        for (who, context, kinds) in [("admin", "", KINDS), ("team", "--context kim ", KINDS / 2)] {
+            let words = format!("{context}session create -o name");
+            let secret = desk.hands.say(&Vec::from_iter(words.split(' '))).ok().out;
+            desk.open(1, "sign-in");
+            desk.browser.fill("secret", &format!("{}\n", secret.trim()));
+            desk.browser.sees("#s-needs-attention", "/srv is 100% full");
+            walk_at_least(kinds, &desk, |kind| {
+                for width in [390, 1440] {
+                    desk.browser.emulate(width, "light");
+                    fits(&desk.browser, kind);
+                    photograph(&desk.browser, &format!("{who}-{size}-{kind}-{width}"));
+                }
+            });
+        }
+    }
+}
+
 /// The budget limits bytes and API calls. Durations are printed but not checked.
 #[test]
 #[ignore = "needs a browser and other tools: ./tests/run console"]
@@ -247,14 +312,7 @@ fn large_fleet_page_stays_within_size_budget() {
     };
     desk.sign_in(1, "admin");
     desk.pair("node", "mill", &[]).stop();
-    desk.cluster.terminate(1);
-    let filled = Command::new(binary("palyra-populate"))
-        .args([&desk.cluster.folder(1), "50000"])
-        .output()
-        .unwrap();
-    assert!(filled.status.success(), "{filled:?}");
-    desk.cluster.start_replica(1);
-    desk.hands.until(&["node", "ls", "--count"], |_| true);
+    populate(&mut desk, "50000");
     desk.hands.ask(&[
         "rollout",
         "start",
@@ -272,7 +330,7 @@ fn large_fleet_page_stays_within_size_budget() {
         ("rollouts/wide", 3),
         ("nodes?selector=!spare&text=1&sort=changed", 1),
         ("nodes", 1),
-        ("", 11),
+        ("", 14),
     ] {
         desk.open(1, page);
         desk.browser.sees("#areas", "50,000");

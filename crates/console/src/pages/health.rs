@@ -8,10 +8,13 @@ use crate::params::Params;
 use crate::view::{Page, Row, Section, actor, item, link, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit};
 
-/// Lists the checks that are not `ok`, or with `all` or `node` in the URL every check.
+/// Lists the checks that are not `ok`, or with `all` or `node` in the URL every check. `check` selects one name.
 pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let is_all = view.has("all") || view.has("node");
-    let request = view.only(&["node", "after"]).and("all", is_all).and("limit", 200);
+    let request = view
+        .only(&["node", "check", "after"])
+        .and("all", is_all)
+        .and("limit", 200);
     let mut found: ListChecksResponse = visit.ask("CheckService/ListChecks", request).await?;
     found
         .checks
@@ -19,7 +22,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let silences: ListSilencesResponse = visit.get("CheckService/ListSilences").await?;
     let next = found.page.unwrap_or_default().next;
     let more = link(
-        view.only(&["all"]).and("after", &next).at("health"),
+        view.only(&["all", "check"]).and("after", &next).at("health"),
         "More machines",
     )
     .when(!next.is_empty());
@@ -49,7 +52,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         .command("palyra node silences"),
     ];
     let head = vec![
-        link("health", "Failing checks").when(is_all),
+        link("health", "Failing checks").when(is_all || view.has("check")),
         link("health?all=true", "All checks").when(!view.has("all")),
     ];
     Ok(Page::new("health", "Health", head, sections))

@@ -1,6 +1,7 @@
 //! The overview page: items that need attention, key figures, the last day, the fleet by label, recent changes and the
 //! cluster.
 
+mod attention;
 pub(crate) mod by_label;
 
 use std::collections::BTreeMap;
@@ -8,21 +9,22 @@ use std::collections::BTreeMap;
 use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::dispatch::v1::ListResponse;
 use palyra_proto::history::v1::GetHistoryResponse;
-use palyra_proto::node::v1::ListNodesResponse;
 use palyra_proto::worker::v1::GetFleetResponse;
 
-use super::{approvals, cluster, journal, rollouts};
+use super::{approvals, cluster, journal};
 use crate::actions::table as action;
 use crate::charts::Bar;
 use crate::day::{Chart, Day};
 use crate::list::newest;
 use crate::params::Params;
-use crate::view::{Body, Figure, Note, Page, Section, because, item, link, strong, text, time, tone};
+use crate::view::{Body, Figure, Note, Page, Section, item, link, strong, text};
 use crate::visit::{Result, Visit};
-use crate::words::{absence, count, grouped};
+use crate::words::{count, grouped};
 
 /// The maximum number of items shown for each kind of problem. The list pages show the rest.
 const NAMED: u32 = 4;
+/// The warnings about what the page lists in more detail: gone nodes, approvals, checks, rollouts and deployments.
+const LISTED: [&str; 6] = ["E1530", "E1531", "E1534", "E2050", "E2930", "E2931"];
 const HOUR_MS: u64 = 3_600_000;
 
 pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
@@ -35,9 +37,9 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         });
     }
     let mut status: StatusResponse = visit.get("ClusterService/Status").await?;
-    // Paused rollouts and waiting approvals are listed below with their links, so leave out the warnings about them.
-    let is_listed = |warning: &str| warning.starts_with("E2050") || warning.starts_with("E1531");
-    status.warnings.retain(|warning| !is_listed(warning));
+    status
+        .warnings
+        .retain(|warning| !LISTED.iter().any(|code| warning.starts_with(code)));
     let workers = visit.if_open("WorkerService/GetFleet", Params::default()).await?;
     let workers: GetFleetResponse = workers.unwrap_or_default();
     let recent = newest(NAMED)
@@ -45,12 +47,11 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         .and("counts", true)
         .and("since_ms", visit.now_ms - HOUR_MS);
     let jobs: ListResponse = visit.ask("DispatchService/List", recent).await?;
-    let (by_label, outages) = by_label::section(visit, view.get("by")).await?;
+    let by_label = by_label::section(visit, view.get("by")).await?;
     let mut needs = cluster::troubles(&status);
+    needs.extend(by_label.outages);
+    needs.extend(attention::machines(visit, &by_label.label).await?);
     needs.extend(approvals::waiting(visit, NAMED).await?);
-    needs.extend(rollouts::paused(visit, NAMED).await?);
-    needs.extend(outages);
-    needs.extend(absent(visit).await?);
     for job in &jobs.dispatches {
         let line = vec![
             item("jobs", &job.id, &job.capability),
@@ -64,7 +65,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         needs.push(Note::new(
             "good",
             vec![text(
-                "Nothing. All replicas are responding, no nodes are missing, and no approvals are pending.",
+                "Nothing. All replicas are responding, no node is missing or unhealthy, and no change is waiting.",
             )],
             Vec::new(),
         ));
@@ -74,7 +75,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         figures(visit, &status, &jobs.page.unwrap_or_default().counts, &workers),
     ];
     sections.extend(last_day(visit).await?);
-    sections.extend(by_label);
+    sections.extend(by_label.section);
     let recent = journal::recent(visit).await?;
     if visit.is_unlimited() {
         sections.extend([recent.half(), cluster::picture(&status)]);
@@ -120,43 +121,6 @@ async fn last_day(visit: &Visit<'_>) -> Result<Vec<Section>> {
         section("Availability in 24 hours", day.availability(visit)),
         section("Jobs in 24 hours", day.jobs(visit)),
     ])
-}
-
-/// Lists the most recently disconnected nodes, except revoked and cordoned nodes.
-async fn absent(visit: &Visit<'_>) -> Result<Vec<Note>> {
-    let request = newest(NAMED * 4)
-        .and("states", "suspect,offline")
-        .and("sort", "changed")
-        .and("counts", true);
-    let found: ListNodesResponse = visit.ask("FleetService/ListNodes", request).await?;
-    let missing = found
-        .nodes
-        .iter()
-        .filter(|node| !node.status_reason.contains("revoked") && node.cordon.is_none());
-    let notes = missing.take(NAMED as usize).map(|node| {
-        let waiting =
-            text(format!("· {} waiting", count(node.open_dispatches, "job"))).when(node.open_dispatches > 0);
-        let line = vec![
-            item("nodes", &node.device_id, &node.name),
-            text(format!("is {}", node.status)),
-            because(absence(&node.status_reason)),
-            waiting,
-        ];
-        Note::new(tone(&node.status), line, vec![time(node.status_since_ms)])
-    });
-    let mut notes = Vec::from_iter(notes);
-    let total = found.page.as_ref().map_or(0, |page| page.total);
-    if notes.len() == NAMED as usize && total > u64::from(NAMED) {
-        let list = Params::of("states", "suspect,offline")
-            .and("sort", "changed")
-            .and("descending", true);
-        let line = vec![
-            link(list.at("nodes"), &count(total, "node")),
-            text("are suspect or offline in all"),
-        ];
-        notes.push(Note::new("bad", line, Vec::new()));
-    }
-    Ok(notes)
 }
 
 fn figures(

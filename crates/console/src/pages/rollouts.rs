@@ -107,9 +107,9 @@ pub(super) fn selection(spec: &RolloutSpec) -> Span {
     }
 }
 
-/// Lists the newest paused rollouts for the overview.
-pub(super) async fn paused(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
-    let request = Params::of("states", "paused").and("limit", most);
+/// Lists the newest paused rollouts for the overview, except those with these ids.
+pub(super) async fn paused(visit: &Visit<'_>, most: u32, except: &[&str]) -> Result<Vec<Note>> {
+    let request = Params::of("states", "paused").and("limit", most as usize + except.len());
     let found: ListRolloutsResponse = visit.ask(ROLLOUTS.call, request).await?;
     let note = |rollout: &RolloutInfo| {
         let line = vec![
@@ -121,7 +121,8 @@ pub(super) async fn paused(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
         let bar = Bar::in_order(&by_state(&rollout.targets.unwrap_or_default()));
         Note::new("warn", line, vec![Span::Bar(bar)])
     };
-    let mut notes: Vec<Note> = found.rollouts.iter().map(note).collect();
+    let listed = found.rollouts.iter().filter(|it| !except.contains(&&*it.id));
+    let mut notes = Vec::from_iter(listed.map(note));
     if found.page.is_some_and(|page| !page.next.is_empty()) {
         let more = link("rollouts?states=paused", "More paused rollouts");
         notes.push(Note::new("warn", vec![more], Vec::new()));

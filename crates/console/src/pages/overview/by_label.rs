@@ -27,9 +27,16 @@ pub(crate) struct Breakdown {
     pub(crate) tiles: Vec<(Line, Line)>,
 }
 
-/// Builds the section for the label `chosen`, or for the most useful one. Also returns a note for each value whose
-/// nodes are all offline. There is no section if no node has a label.
-pub(super) async fn section(visit: &Visit<'_>, chosen: &str) -> Result<(Option<Section>, Vec<Note>)> {
+/// The fleet by one label. There is no section if no node has a label.
+pub(super) struct ByLabel {
+    pub(super) label: String,
+    pub(super) section: Option<Section>,
+    /// A note for each value whose nodes are all offline.
+    pub(super) outages: Vec<Note>,
+}
+
+/// Counts the nodes by the label `chosen`, or by the most useful one.
+pub(super) async fn section(visit: &Visit<'_>, chosen: &str) -> Result<ByLabel> {
     let mut found: ListLabelsResponse = visit.get("LabelService/ListLabels").await?;
     let mut names = ranked(&found);
     let Some(at) = names
@@ -37,7 +44,11 @@ pub(super) async fn section(visit: &Visit<'_>, chosen: &str) -> Result<(Option<S
         .position(|name| name == chosen)
         .or((!names.is_empty()).then_some(0))
     else {
-        return Ok((None, Vec::new()));
+        return Ok(ByLabel {
+            label: PLACES[0].to_owned(),
+            section: None,
+            outages: Vec::new(),
+        });
     };
     let name = names[at].clone();
     names.swap(at, at.min(CHOICES - 1));
@@ -82,19 +93,20 @@ pub(super) async fn section(visit: &Visit<'_>, chosen: &str) -> Result<(Option<S
         .aside(aside)
         .command(&format!("palyra node labels {}", quoted(&name)));
     let dark = values.iter().filter(|one| one.online == 0 && one.offline > 1);
-    let note = |one: &&LabelCount| {
-        let label = nodes(one, "", "name", &format!("{}={}", one.name, one.value));
-        let line = vec![
-            text(format!("All {} nodes with", grouped(one.offline))),
-            label,
-            text("are offline"),
-        ];
-        Note::new("bad", line, Vec::new())
-    };
-    Ok((
-        Some(section),
-        dark.take(super::NAMED as usize).map(note).collect(),
-    ))
+    Ok(ByLabel {
+        outages: dark.take(super::NAMED as usize).map(|one| outage(one)).collect(),
+        section: Some(section),
+        label: name,
+    })
+}
+
+fn outage(one: &LabelCount) -> Note {
+    let line = vec![
+        text(format!("All {} nodes with", grouped(one.offline))),
+        nodes(one, "", "name", &format!("{}={}", one.name, one.value)),
+        text("are offline"),
+    ];
+    Note::new("bad", line, Vec::new())
 }
 
 /// Orders the label names: places first, then labels with a few values, then by the number of nodes.

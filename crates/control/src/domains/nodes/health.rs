@@ -1,6 +1,9 @@
 //! The handlers for health checks and silences. [`Fleet`] applies the silences for lists, warnings, metrics and
 //! notifications, so that they agree.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use palyra_proto::check::v1 as wire;
 use palyra_proto::common::v1::PageInfo;
 use palyra_state::facts::{CHECK, Health, PREFIX};
@@ -19,6 +22,8 @@ use crate::domains::work::rollouts::selection::{self, Matcher, trusted_name};
 
 /// The most checks on one page, apart from those of its last node.
 const PAGE_ROWS: usize = 4_000;
+/// The most groups in a response. Nodes choose the names of their checks, so there can be any number.
+const GROUPS: usize = 100;
 
 /// The fleet's health at one moment.
 pub(crate) struct Fleet<'a> {
@@ -61,6 +66,41 @@ impl<'a> Fleet<'a> {
         };
         nodes::reported_facts(self.view, id).checks().map(info).collect()
     }
+
+    /// The checks that need attention: those that fail on an online node, and are not silenced.
+    pub(crate) fn failing(&self, id: Id) -> Vec<wire::CheckInfo> {
+        let mut checks = self.checks(id);
+        checks.retain(|it| !is_ok(it) && !it.stale && it.silenced_until_ms == 0);
+        checks
+    }
+
+    /// Groups the failing checks of these nodes by name and state. An empty `check` selects all names.
+    fn groups(&self, ids: impl Iterator<Item = Id>, check: &str, label: &str) -> Vec<wire::CheckGroup> {
+        let mut all = BTreeMap::<_, (wire::CheckGroup, BTreeMap<_, _>)>::new();
+        for id in ids {
+            let value = nodes::labels(self.view, id).remove(label).unwrap_or_default();
+            for it in self
+                .failing(id)
+                .into_iter()
+                .filter(|it| ["", &it.check].contains(&check))
+            {
+                let (group, causes) = all
+                    .entry((Health::parse(&it.state), it.check.clone()))
+                    .or_default();
+                *group.nodes.entry(value.clone()).or_default() += 1;
+                causes.entry(it.cause.clone()).or_insert((0, it)).0 += 1;
+            }
+        }
+        let mut all = Vec::from_iter(all);
+        all.sort_by_key(|((state, _), (group, _))| Reverse((*state, group.nodes.values().sum::<u32>())));
+        let complete =
+            |(_, (group, causes)): (_, (wire::CheckGroup, BTreeMap<String, (u32, _)>))| wire::CheckGroup {
+                causes: u32::try_from(causes.len()).unwrap_or(u32::MAX),
+                example: causes.into_values().max_by_key(|it| it.0).map(|it| it.1),
+                ..group
+            };
+        all.into_iter().take(GROUPS).map(complete).collect()
+    }
 }
 
 pub(crate) fn is_ok(it: &wire::CheckInfo) -> bool {
@@ -69,7 +109,7 @@ pub(crate) fn is_ok(it: &wire::CheckInfo) -> bool {
 
 /// A check's name, which users also write as its fact.
 fn name_of(typed: &str) -> String {
-    let name = typed.trim().to_lowercase();
+    let name = selector::name_of(typed);
     name.strip_prefix(&[PREFIX, CHECK].concat())
         .unwrap_or(&name)
         .to_owned()
@@ -116,12 +156,22 @@ impl Control {
             if !scope.selector.is_empty() {
                 selection::check(&view, &scope.selector, TRY_SELECTOR)?;
             }
+            let label = request.group_by.trim();
             let ids = match scope.device_id {
                 Some(id) => vec![id],
+                None if !label.is_empty() => health::unhealthy(&view, None, usize::MAX),
                 None if request.all => tables::FACTS.ids(&view, (), after, limit + 1),
                 None => health::unhealthy(&view, after, limit + 1),
             };
             let (fleet, matcher) = (Fleet::at(&view, now), Matcher::new(&scope.selector, None));
+            if !label.is_empty() {
+                let ids = ids.into_iter().filter(|id| matcher.matches(&view, *id));
+                return Ok(wire::ListChecksResponse {
+                    groups: fleet.groups(ids, &scope.check, label),
+                    read: Some(read),
+                    ..Default::default()
+                });
+            }
             let is_wanted = |it: &wire::CheckInfo| {
                 (request.all || !is_ok(it)) && ["", &it.check].contains(&&*scope.check)
             };
@@ -138,6 +188,7 @@ impl Control {
                 checks,
                 page: Some(page),
                 read: Some(read),
+                groups: Vec::new(),
             })
         };
         self.lists().in_turn(list).await

@@ -13,7 +13,7 @@ use palyra_state::{Read, deployments, dispatch, limits, rollouts, schedules};
 
 use crate::components::work::{Finished, WorkReport};
 use crate::control::Control;
-use crate::domains::nodes::health::{Fleet, is_ok};
+use crate::domains::nodes::health::Fleet;
 use crate::domains::work::deployments::state_of;
 use crate::domains::work::rollouts::health::{Trouble, trouble};
 use crate::domains::work::rollouts::info::count;
@@ -226,8 +226,7 @@ fn report_unhealthy_nodes(view: &dyn Read, now: u64, report: &mut WorkReport) {
     const SERIES: usize = 300;
     let (fleet, mut critical) = (Fleet::at(view, now), Group::default());
     for id in unhealthy(view, None, usize::MAX) {
-        let mut checks = fleet.checks(id);
-        checks.retain(|it| !is_ok(it) && !it.stale && it.silenced_until_ms == 0);
+        let checks = fleet.failing(id);
         report.status.nodes_unhealthy += u64::from(!checks.is_empty());
         if let Some(it) = checks.iter().find(|it| it.state == "critical") {
             critical.add(|| format!("{} ({}: {})", it.node, it.check, it.cause));
