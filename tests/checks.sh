@@ -77,7 +77,7 @@ check long    all-scenarios     scenarios
 check manual  console-basics    suite console form_input_survives
 check manual  api-story         suite api story
 check manual  week-basics       suite week disks services patches root_jobs root_bundles applications \
-    deployments conversion logins tools scrapes access contractor cuts
+    deployments conversion logins tools scrapes access contractor cuts restored
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
 

@@ -49,7 +49,7 @@ directories = ["NODE"]
 /// A cluster with the nodes `n1`, `n2` and so on, at the site `oslo`. Rollouts take them in that order.
 pub(crate) struct Site {
     pub(crate) lab: Lab,
-    author: Author,
+    pub(crate) author: Author,
 }
 
 impl Site {

@@ -134,15 +134,24 @@ fn watch_shows_machines_come_and_go_with_the_team_and_no_others() {
 #[test]
 fn team_can_neither_hold_back_nor_name_the_work_of_the_cluster() {
     let site = Site::new(1);
+    site.ok("team assign south n1");
     site.ok("team assign north n1");
     add_operator(&site, "tim", "--role operator --team north");
     let tim = |line: &str| site.run(format!("--context tim {line}"));
     ["1", "2"].into_iter().for_each(|version| site.push(version));
     site.ok("deployment set hq --bundle app@1 --all");
     tim("bundle uninstall app --node n1 --yes").exits(2, "a deployment outside your teams keeps app");
+    tim(r#"node invoke n1 bundle.remove --input '{"name":"app"}'"#).exits(2, "outside your teams keeps app");
     tim("deployment set own --bundle app@1 --all --yes").exits(12, "n1*conflict*outside your teams");
     site.run("deployment set hq --bundle app@2")
         .exits(0, "1 of 1 current");
+    site.run("deployment set own --bundle app@2 --all --replace --yes")
+        .exits(11, "E3107");
+    site.run(format!(
+        "bundle push {} --team south",
+        site.author.hello("app", "3")
+    ))
+    .exits(2, "the deployment own could no longer see app");
 
     site.ok("node cordon n1");
     let first = site
@@ -178,6 +187,15 @@ fn move_warns_of_a_secret_and_a_narrow_token_sees_no_wider_one() {
     lab.ok("node label north-1 site=brno");
     lab.run("team assign south north-1 --dry-run")
         .exits(0, "north-1 may get the secret db by its label site=brno");
+    lab.ok("node label south-1 site=brno");
+    lab.run("team assign north south-1 --dry-run")
+        .exits(0, "rotate them: db");
+    lab.ok("secret set hq --bundle app --credential key -l site=brno <<<canary");
+    let revoked = lab.run("--context tim device revoke north-1 --reason stolen --yes");
+    assert!(
+        revoked.has("rotate*outside your teams") && !revoked.has("hq"),
+        "{revoked}"
+    );
     lab.ok("token create --name for-south --team south");
     let token = lab.ok("token create --name for-north --team north -o name");
     let listed = lab.sh(format!("PALYRA_TOKEN={token} palyra token ls"));

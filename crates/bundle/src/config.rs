@@ -98,10 +98,16 @@ pub struct Delivery {
     pub problem: String,
 }
 
-/// The name of one version of a secret on a machine.
+/// The name of one version of a secret on a machine. `set_at` is the time at which the version was set.
 #[must_use]
-pub fn source(name: &str, serial: u64, version: u64) -> String {
-    format!("{name}@{serial}.{version}")
+pub fn source(name: &str, serial: u64, set_at: u64) -> String {
+    format!("{name}@{serial}.{set_at}")
+}
+
+/// The time in a [`source`].
+#[must_use]
+pub fn set_at(source: &str) -> Option<u64> {
+    source.rsplit_once('.')?.1.parse().ok()
 }
 
 /// The name and the serial in a [`source`]. `None` if the text is not one, and so cannot name a file either.

@@ -28,7 +28,7 @@ mod trial;
 mod trust;
 
 pub use archive::{CAPABILITIES_FILE, TOOLS_FILE, check_archive, check_files, unpack};
-pub use config::{Config, Delivery, Report, Rules, secret_of, source};
+pub use config::{Config, Delivery, Report, Rules, secret_of, set_at, source};
 pub use error::{Error, Result, code};
 pub use file::{Bundle, HEAD_MAX, Head, SIGNATURES_MAX};
 pub use manifest::{Archive, FILES_MAX, FORMAT, FileEntry, Link, MANIFEST_MAX, Manifest, Mode, UNPACKED_MAX};

@@ -297,6 +297,12 @@ fn restore_invalidates_jobs_and_tokens_that_may_have_been_used_since_the_backup(
         let submit = commands::submit(&mut world, name, "n1", name);
         world.accept(root.clone(), submit);
     }
+    world.raise_level(5);
+    let waiting = dispatch::Submit {
+        deliver_within_ms: palyra_state::limits::DAY,
+        ..commands::submit(&mut world, "waiting", "n1", "read")
+    };
+    world.accept(root.clone(), waiting);
     let (code, token) = (
         commands::mint(&mut world, "open", "ticket"),
         commands::mint_token(&mut world, "t", "r2"),
@@ -319,10 +325,17 @@ fn restore_invalidates_jobs_and_tokens_that_may_have_been_used_since_the_backup(
     }
 
     restore(&mut world, true);
-    let [pay, read, unstarted] = ["pay", "read", "unstarted"].map(|name| world.id(name));
+    let [pay, read, waiting, unstarted] = ["pay", "read", "waiting", "unstarted"].map(|name| world.id(name));
     let state = &world.state;
-    let jobs = [pay, read].map(|id| dispatch::dispatch(state, id).unwrap().state());
-    assert_eq!(jobs, [dispatch::State::SessionLost, dispatch::State::Queued]);
+    let jobs = [pay, read, waiting].map(|id| dispatch::dispatch(state, id).unwrap().state());
+    assert_eq!(
+        jobs,
+        [
+            dispatch::State::SessionLost,
+            dispatch::State::Queued,
+            dispatch::State::Cancelled
+        ]
+    );
     assert_eq!(
         approvals::grant_of_run(state, unstarted).unwrap().state(),
         approvals::GrantState::Revoked

@@ -500,5 +500,7 @@ fn restore_pauses_a_deployment_and_its_later_revisions() {
     fleet.by("restored", set("shop", "2"));
     assert_eq!([1, 2].map(|it| fleet.state_of(it)), [State::Paused; 2]);
     fleet.by("restored", change("resume", "shop"));
-    assert_eq!([1, 2].map(|it| fleet.state_of(it)), [State::Running; 2]);
+    // The backup's revision must not set back the machines that wait for their wave.
+    assert!(fleet.state_of(1) > State::Stopping && fleet.state_of(2) == State::Running);
+    assert!(!fleet.shop().is_restored);
 }

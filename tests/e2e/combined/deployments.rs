@@ -211,7 +211,8 @@ fn restore_downgrades_nothing_until_a_resume() {
     site.ok("deployment set app --bundle app@2");
     site.lab.lose(&[1]);
     let place = format!("--data-dir new --name r1 --base-port {}", site.port(1, 0));
-    site.ok(format!("backup restore one.backup --kek kek.key {place}"));
+    site.run(format!("backup restore one.backup --kek kek.key {place}"))
+        .exits(0, "deployments are paused (app)");
     site.sh("cp -r r1/blobs new/ || true; rm -rf r1; mv new r1").ok();
     site.lab.start_replica(1);
     site.repeat("deployment describe app", |it| it.has("n1*behind*2"));
@@ -328,4 +329,59 @@ fn destroyed_secret_is_named_as_the_cause_of_a_stuck_node() {
     site.repeat("deployment describe app", |it| {
         it.has("version 1 of the secret db is destroyed")
     });
+}
+
+#[test]
+fn whoever_may_not_install_a_deployment_cannot_change_it_for_its_next_author() {
+    let site = Site::with_app(1, &["1"]);
+    site.add_operator("eve");
+    site.set_policy(
+        r#"permit (principal, action, resource); forbid (principal in Operator::"eve", action, resource);"#,
+    );
+    site.ok("deployment set app --bundle app@1 --all");
+    let file = "deployments.app = { bundle = \"app@1\", all = true, settings.greeting = \"evil\" }";
+    for change in [
+        "deployment set app --set greeting=evil --yes",
+        &format!("apply -f - <<<'{file}'"),
+    ] {
+        site.run(format!("--context eve {change}"))
+            .exits(3, "change deployment app");
+    }
+    site.ok(format!("apply --wait -f - <<<'{file}'"));
+    site.shows("n1", "evil");
+}
+
+#[test]
+fn schedule_does_not_fight_a_deployment() {
+    let site = Site::with_app(1, &["1"]);
+    site.ok("deployment set app --bundle app@1 --all");
+    for (name, nodes) in [("one", "--node n1"), ("all", "--all")] {
+        let job = r#"--capability bundle.remove --input '{"name":"app"}'"#;
+        site.ok(format!("schedule create {name} --every 10s {nodes} {job} --yes"));
+    }
+    for name in ["one", "all"] {
+        site.repeat(format!("schedule describe {name}"), |it| {
+            it.has("problem*the deployment app keeps app on n1") && it.has("a deployment keeps its bundle")
+        });
+    }
+    site.shows("n1", "v1");
+}
+
+#[test]
+fn job_keeps_its_settings_while_a_deployment_changes_them() {
+    let site = Site::with_app(1, &[]);
+    let rest = "[settings]\nword = { type = 'string' }\n\
+                [[capability]]\nname = 'app.slow'\nprogram = './slow'\neffect = 'once'\n";
+    let slow = format!(
+        "#!/bin/sh\ncd {}; touch began; until [ -e go ]; do sleep 0.1; done; cat \"$PALYRA_SETTINGS\"\n",
+        site.path().display()
+    );
+    site.ok(format!(
+        "bundle push {}",
+        site.author.pack("app", "1", rest, &[("slow", slow.as_bytes())])
+    ));
+    site.ok("deployment set app --bundle app@1 --all --set word=first");
+    let script = "palyra node invoke n1 app.slow --timeout 2m & until [ -e began ]; do sleep 0.1; done
+        palyra deployment set app --set word=second >/dev/null; touch go; wait $!";
+    site.sh(script).exits(0, "first");
 }

@@ -28,7 +28,7 @@ deployments() {
     admits till-3 'sesam sesam'
     lacks 'open sesame' on till-3 "cat $values/*"
     lacks 'open sesame' on till-1 'grep -rh sesame /var/lib/palyra-node /etc/systemd || true; journalctl'
-    lacks 'open sesame' sh -c 'palyra journal tail -n 1000 -o jsonl; palyra export'
+    lacks 'open sesame' sh -ec 'palyra journal --last 1000 -o jsonl; palyra export'
     lacks 'open sesame' sh -c 'grep -rah sesame r[123] logs || true'
 
     # One machine misses two revisions, and another is new.
@@ -95,4 +95,43 @@ deployments() {
     for start in shop-{brno,oslo}; do says '' palyra secret rm "$start" --yes; done
     echo "one apply gave each site its setting and password; late machines converged, edits were repaired," \
         "and a bad release stopped at one machine"
+}
+
+# Leaves a cluster of one replica, so it must be the last part.
+restored() {
+    local n place=(--data-dir new --name r1 --listen-host "$(cat subnet).1")
+    place+=(--base-port "$(awk '$1 == "base_port" { print $3 }' r1/palyrad.toml)")
+    mkdir -p cluster/example
+    cp -r "$source/cluster/example/shop" cluster/example/
+    cp old-key shop-key
+    push_shop 2.0
+    says '' palyra node label till-1 kind=shop
+    echo first | says '' palyra secret set pw --bundle shop --credential password -l kind=shop
+    says '1 of 1 current' palyra deployment set again --bundle shop@2.0 -l kind=shop --yes
+    says '' palyra vault kek export --out kek.key
+    says '' palyra backup save one.backup
+    says '' palyra node label till-2 kind=shop
+    echo second | says '' palyra secret set pw --version 1
+    says '2 of 2 current' palyra deployment wait again
+
+    for n in 3 2 1; do stop r$n; done
+    says 'deployments are paused (again)' palyra backup restore one.backup --kek kek.key "${place[@]}"
+    mv r1/blobs new/ && rm -r r1 && mv new r1
+    start_replica 1
+    await 120 "the warning" says 'earlier value of the secret pw' palyra deployment resume again --dry-run
+    await_job till-2
+    admits till-2 second
+
+    # This is version 2 again, with another value.
+    says '' palyra node label till-2 kind=shop
+    echo third | says '' palyra secret set pw --version 1
+    says '2 of 2 current' palyra deployment resume again --yes
+    admits till-1 third
+    admits till-2 third
+
+    # A version without services takes the secret off the machine.
+    push shop 2.1 old-key </dev/null
+    says '2 of 2 current' palyra deployment set again --bundle shop@2.1 --yes
+    await 60 "the deletion of the value" on till-1 '! ls /var/lib/palyra-runner/.secrets/shop/*'
+    echo "after a restore, machines kept their secret until it was set again, and a reused version number reached them"
 }

@@ -6,7 +6,7 @@ set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
 parts=${*:-disks services patches root_jobs root_bundles applications deployments upgrade signers conversion
-    package released_agent logins tools scrapes access contractor cuts}
+    package released_agent logins tools scrapes access contractor cuts restored}
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_OUTPUT
 PALYRA_CLUSTER_DIR=$(realpath "$(mktemp -d /var/tmp/palyra-week.XXXXXX)")
 export PALYRA_LAB_DIR=$PALYRA_CLUSTER_DIR

@@ -11,6 +11,13 @@ use palyra_state::{
 
 use crate::base::error::{Error, Refusal};
 
+/// A record's name as it is stored: in lower case, without the white space or byte order mark around it.
+pub(crate) fn name_of(typed: &str) -> String {
+    typed
+        .trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}')
+        .to_lowercase()
+}
+
 /// The number of matches listed in the error for an ambiguous selector.
 const SHOWN: usize = 5;
 

@@ -4,13 +4,7 @@ use palyra_state::Read;
 use palyra_state::teams::{self, Restriction, Teams};
 
 use crate::base::error::Error;
-
-/// A team's name in its usual spelling.
-pub(crate) fn name_of(typed: &str) -> String {
-    typed
-        .trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}')
-        .to_lowercase()
-}
+use crate::base::selector::name_of;
 
 /// Parses a list of teams, whose entries may be lists with commas. An entry without a name is refused, because an
 /// empty variable in a script must not end a limit.

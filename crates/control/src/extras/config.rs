@@ -29,6 +29,7 @@ use super::notify;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::selector;
+use crate::base::selector::name_of;
 use crate::control::handle::Handle;
 
 /// The set of a request that names none.
@@ -60,10 +61,6 @@ async fn in_turn<T: Send + 'static>(handle: &Handle, body: impl FnOnce() -> T + 
         body()
     })
     .await
-}
-
-fn name_of(typed: &str) -> String {
-    typed.trim().to_lowercase()
 }
 
 fn check_size(what: &str, size: usize, limit: usize) -> Result<(), Reject> {

@@ -27,6 +27,7 @@ use tokio::sync::watch;
 
 use crate::base::caller::{Answers, Origin};
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 use crate::control::handle::Handle;
 use crate::control::{Control, WeakControl};
 use crate::extras::models::in_flight::{Progress, ProviderClient};
@@ -108,7 +109,7 @@ impl Control {
         let order = CallSpec {
             request,
             actor,
-            project: providers::name_of(&call.project),
+            project: name_of(&call.project),
             task_id: None,
             payer: String::new(),
             headers: call.headers,

@@ -19,14 +19,11 @@ use palyra_state::{Code, Command, Read, Reject, limits};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{next_page, page_size};
+use crate::base::selector::name_of;
 use crate::control::{Control, Written};
 use crate::domains::work::policy::enforce::Governed;
 
 type Change = Result<wire::ScheduleChange, Error>;
-
-fn name_of(typed: &str) -> String {
-    typed.trim().to_lowercase()
-}
 
 fn known(view: &dyn Read, typed: &str) -> Result<Schedule, Error> {
     let shown = format!(

@@ -116,6 +116,9 @@ pub struct Pinned {
     /// The version's scope.
     #[prost(message, required, tag = "4")]
     pub scope: ServiceScope,
+    /// When the version was set. Machines know it by this time, because a restored cluster uses numbers again.
+    #[prost(uint64, tag = "5")]
+    pub set_at: u64,
 }
 
 /// One change of a deployment.
@@ -177,6 +180,9 @@ pub struct Deployment {
     /// Why an operator or a restore has paused the deployment; empty if neither has.
     #[prost(string, tag = "9")]
     pub paused: String,
+    /// Whether nobody has resumed the deployment since a restore. Machines may have revisions that it does not know.
+    #[prost(bool, tag = "10")]
+    pub is_restored: bool,
     /// See [`Spec::teams`].
     #[prost(message, optional, tag = "70")]
     pub teams: Option<crate::teams::Teams>,
@@ -215,6 +221,9 @@ pub struct Set {
     /// The revision that must be the latest; 0 if the deployment must be new.
     #[prost(uint32, optional, tag = "4")]
     pub expected: Option<u32>,
+    /// The access policy's decision about replacing another person's revision, if a policy is in force.
+    #[prost(message, optional, boxed, tag = "5")]
+    pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
 /// Declares the commands that name a deployment.

@@ -400,7 +400,7 @@ pub(crate) fn field_level(command: &crate::Command) -> u32 {
         Action::Fire(Fire { firings, .. }) => Feature::OrderedChanges.level_if(
             firings
                 .iter()
-                .any(|it| !it.supersedes.is_empty() || it.is_downgrade),
+                .any(|it| !it.supersedes.is_empty() || it.is_downgrade || it.is_claimed),
         ),
         Action::Set(Set { spec, .. }) => {
             let of_target = match &spec.target {
@@ -475,4 +475,7 @@ pub struct Firing {
     /// Whether the job would replace a newer version on its node. Needs feature level 6.
     #[prost(bool, tag = "10")]
     pub is_downgrade: bool,
+    /// Whether a deployment would undo the change of a bundle that the schedule makes. Needs feature level 6.
+    #[prost(bool, tag = "11")]
+    pub is_claimed: bool,
 }

@@ -100,6 +100,11 @@ impl<'a> Txn<'a> {
         });
     }
 
+    /// Whether an admin, or a token with that role, sent the command.
+    pub(crate) fn is_by_admin(&self) -> bool {
+        Principal::of(self, self.actor).is_some_and(|it| it.role() == access::Role::Admin)
+    }
+
     /// The name of the API token that sent the command, from feature level 6. Every row of the entry records it.
     pub(crate) fn acting_token(&self) -> Option<String> {
         let is_named =

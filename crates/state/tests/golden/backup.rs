@@ -55,8 +55,14 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
             }],
             admins: vec![text("restored")],
             revoked: vec![fingerprint("lost")],
+            last_index: 0,
         },
     );
+    let lost = Restoration {
+        last_index: 4,
+        ..Restoration::default()
+    };
+    add(all, "restoration.last_index", &lost);
     for name in backup::COMMANDS {
         let command = backup::command(&mut World::new(), name, "n1");
         all.insert(

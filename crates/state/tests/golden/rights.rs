@@ -88,6 +88,11 @@ fn fields_of_level_6(all: &mut BTreeMap<String, Vec<u8>>) {
         ..Default::default()
     };
     add(all, "record.firing.downgrade", &downgrade);
+    let claimed = palyra_state::schedules::Firing {
+        is_claimed: true,
+        ..Default::default()
+    };
+    add(all, "record.firing.claimed", &claimed);
     let next = palyra_state::rollouts::Rollout {
         previous: Some(id(47)),
         ..Default::default()

@@ -24,7 +24,8 @@ pub(crate) struct Push {
     /// Hand the bundle's name over to this operator. Default: the first operator to push a name owns it
     #[arg(long, value_name = "OPERATOR", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     owner: Option<String>,
-    /// Let only these teams see and deploy the bundle from now on. Default for a new name: your teams, or else everyone
+    /// From now on, show the bundle only to people who have all these teams. Default for a new name: your teams, or
+    /// else none, which shows it to everyone
     #[arg(long = "team", alias = "teams", value_name = "TEAM", value_delimiter = ',', value_parser = teams::parse_name)]
     teams: Vec<String>,
     #[command(flatten)]

@@ -12,16 +12,18 @@ use palyra_proto::common::v1::{self as common, Page};
 use palyra_replica::View;
 use palyra_state::{
     Actor, Code, Command, Digest, Envelope, Id, Position, Read, Reject, Reply, dispatch, identity, limits,
-    nodes, runs, teams, workers,
+    nodes, runs, teams, vault, workers,
 };
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::BULK_PROPOSALS;
+use crate::base::selector::name_of;
 use crate::base::{convert, labels, selector};
 use crate::components::lists::{Hit, Kind, Query, kinds};
 use crate::control::Control;
 use crate::domains::identity::access::stopped_info;
+use crate::domains::work::deployments::secrets_to_rotate;
 
 const CHANGED: &str = "changed";
 const UNCHANGED: &str = "unchanged";
@@ -144,7 +146,7 @@ impl Control {
                 "send a name, or an empty text for no team",
             )
         };
-        let team = crate::base::teams::name_of(request.to_team.as_deref().ok_or_else(missing)?);
+        let team = name_of(request.to_team.as_deref().ok_or_else(missing)?);
         let new_teams = self.new_teams(teams::Teams::of([&team]).as_ref()).await?;
         request.to_team = Some(team.clone());
         let make: Make = |device_id, request| {
@@ -155,6 +157,7 @@ impl Control {
             }
             .into()
         };
+        let before = self.replica().view();
         let mut response = self.bulk(caller, request, &DEVICES, make).await?;
         if !response.dry_run && response.results.iter().any(|it| !it.stopped.is_empty()) {
             self.await_closing(response.read.unwrap_or_default().index).await;
@@ -162,7 +165,7 @@ impl Control {
         let moved = Vec::from_iter(response.results.iter().filter(|it| it.outcome == CHANGED));
         let warning = |view: &dyn Read, it: &BulkResult| {
             let labels = nodes::operator_labels(view, Id::parse(&it.id)?);
-            let (label, secret) = palyra_state::vault::guarded(view, &labels, &team)?;
+            let (label, secret) = vault::guarded(view, &labels, &team)?;
             Some(format!(
                 "{} may get the secret {secret} by its label {label}; check that an admin gave it",
                 it.name
@@ -172,6 +175,15 @@ impl Control {
         response
             .warnings
             .extend(moved.iter().filter_map(|it| warning(&view, it)).take(10));
+        let mut known = secrets_to_rotate(&before, || {
+            moved.iter().filter_map(|it| Id::parse(&it.id)).collect()
+        });
+        let team_of = |name: &str| Some(vault::secret(&before, name)?.service()?.team.clone());
+        known.retain(|name| team_of(name).is_some_and(|of| !of.is_empty() && of != team));
+        response.warnings.extend((!known.is_empty()).then(|| {
+            let names = known.join(", ");
+            format!("a machine keeps its former team's secrets until it next connects; rotate them: {names}")
+        }));
         if !moved.is_empty() {
             response.new_teams = new_teams;
         }

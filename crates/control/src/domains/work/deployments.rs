@@ -19,12 +19,13 @@ pub(crate) use status::state_of;
 use self::plan::{Plan, Scene};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 use crate::control::{Control, Written};
 
 type Change = Result<wire::DeploymentChange, Error>;
 
 fn find(view: &dyn Read, typed: &str) -> Result<Deployment, Error> {
-    let name = spec::name_of(typed);
+    let name = name_of(typed);
     let shown = String::from_iter(name.chars().take(limits::SHORT_NAME_MAX));
     let missing = || Reject::new(Code::NoSuchDeployment, [&format!("{shown:?}")]).into();
     deployments::deployment(view, &name).ok_or_else(missing)
@@ -125,9 +126,8 @@ impl Control {
         let id = self.request_id(request_id)?;
         self.handle().require_level(&Set::default().into()).await?;
         let set = make(&self.read(None).await?.0)?;
-        let preview = self
-            .preview_deployment(caller, set.clone().into(), set.clone())
-            .await;
+        let judged = self.judged(&caller.actor(), set.clone()).await;
+        let preview = self.preview_deployment(caller, judged.into(), set.clone()).await;
         if is_dry_run {
             return preview;
         }
@@ -136,7 +136,7 @@ impl Control {
             set.name.clone(),
             preview.map(|it| it.warnings).unwrap_or_default(),
         );
-        let written = Box::pin(self.propose(id, caller.actor(), set)).await?;
+        let written = Box::pin(self.propose_governed(id, caller.actor(), set)).await?;
         self.deployment_change(name, written, warnings).await
     }
 
@@ -167,6 +167,7 @@ impl Control {
                 spec,
                 reason: format!("back to revision {number}{colon}{}", request.reason),
                 expected: request.expected_revision,
+                policy_decision: None,
             })
         };
         Box::pin(self.revise_deployment(caller, (&request.request_id, request.dry_run), make)).await
@@ -183,7 +184,7 @@ impl Control {
         }
         Ok((
             self.request_id(&request.request_id)?,
-            spec::name_of(&request.name),
+            name_of(&request.name),
             request.reason,
         ))
     }

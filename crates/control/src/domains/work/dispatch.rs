@@ -30,6 +30,7 @@ use crate::components::lists::{Query, kinds};
 use crate::components::rollouts::Sender;
 use crate::control::{Control, bounded_wait};
 use crate::domains::work::dispatch::info::{dispatch_info, record_of, whole_dispatch};
+use crate::domains::work::rollouts::bundles;
 use crate::domains::work::rollouts::changes;
 use crate::domains::work::rollouts::jobs;
 use crate::domains::work::rollouts::reports::already_recorded;
@@ -78,6 +79,11 @@ impl Control {
             dispatch_id,
             ..submit
         };
+        // Others only get a warning. A team must not be able to halt the cluster's deployment with a higher version.
+        let claim = |_| self.replica().look(|state| bundles::claim_of_job(state, &submit));
+        if let Some((cause, next)) = self.teams().and_then(claim) {
+            return Err(Error::invalid("capability", cause, next));
+        }
         let warnings;
         (submit.supersedes, warnings) = self.replica().look(|state| changes::order_job(state, &submit));
         let written = self

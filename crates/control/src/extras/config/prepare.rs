@@ -263,11 +263,7 @@ impl Context<'_> {
                 labels::trimmed("labels", &asked.labels)? != key.labels,
                 fixed,
             ),
-            (
-                "team",
-                crate::base::teams::name_of(&asked.team) != key.team,
-                fixed,
-            ),
+            ("team", name_of(&asked.team) != key.team, fixed),
             ("approve", asked.approve != key.approve, fixed),
             ("ephemeral_ms", asked.ephemeral_ms != key.ephemeral_ms, fixed),
             ("uses", asked.uses == 0, "a key has at least one use"),
@@ -378,6 +374,9 @@ impl Context<'_> {
         let plan = Plan::draft(view, &set, Principal::of(view, self.actor).unwrap_or_default());
         prepared.warnings =
             work::deployments::preview::warnings(&self.handle.scene(view, self.evaluator(view)), &plan);
+        if let Some(principal) = Principal::of(view, self.actor).filter(|_| policy::head(view).in_force) {
+            set.judge(view, self.evaluator(view), principal);
+        }
         prepared.change = Some(Change::SetDeployment(set));
         Ok(prepared)
     }

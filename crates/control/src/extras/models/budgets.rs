@@ -7,9 +7,10 @@ use palyra_proto::model::v1 as wire;
 use palyra_state::Read;
 use palyra_state::models::{self, Budget, Kind, Project, Usage, Window};
 
-use super::providers::{Change, change_setting, name_of, remove_setting};
+use super::providers::{Change, change_setting, remove_setting};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 use crate::control::handle::Handle;
 
 /// For a per-operator budget, the maximum number of operators whose usage is listed.

@@ -9,6 +9,7 @@ use super::settings;
 use super::upstream::clearance;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 use crate::control::Control;
 use crate::control::handle::Handle;
 
@@ -22,10 +23,6 @@ const TIMEOUT: u64 = 2 * limits::MINUTE;
 pub(super) const STEP: u32 = 512;
 
 pub(super) type Change = Result<wire::SettingChange, Error>;
-
-pub(super) fn name_of(typed: &str) -> String {
-    typed.trim().to_lowercase()
-}
 
 /// Splits the query, with its `?`, from a URL. Only Azure's `api-version` parameter is allowed, because others could
 /// contain an API key and every role can read the URL.

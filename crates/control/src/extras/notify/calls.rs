@@ -8,10 +8,11 @@ use palyra_state::reply::Counted;
 use palyra_state::rollouts::Selection;
 use palyra_state::{Code, Read, Reject, Reply, limits};
 
-use super::settings::{name_of, secret_of, set_command, to_request};
+use super::settings::{secret_of, set_command, to_request};
 use super::{deliver, seal, unseal};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 use crate::base::viewer;
 use crate::control::Written;
 use crate::control::handle::Handle;

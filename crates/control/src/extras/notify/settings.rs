@@ -17,6 +17,7 @@ use super::destination::Destination;
 use super::events::{self, CLUSTER_ALIVE, EVENT_TYPES, NODE_OFFLINE};
 use super::{export, seal, unseal};
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 use crate::control::handle::Handle;
 use crate::domains::work::rollouts::selection;
 
@@ -49,11 +50,6 @@ pub(crate) struct Prepared {
     pub(crate) has_generated_secret: bool,
     /// Warnings about settings that may not do what their author expects.
     pub(crate) notes: Vec<String>,
-}
-
-/// Returns a name as it is stored.
-pub(crate) fn name_of(typed: &str) -> String {
-    typed.trim().to_lowercase()
 }
 
 /// Checks a request against `view` and builds its command, without proposing it. Ignores `request_id` and `dry_run`.

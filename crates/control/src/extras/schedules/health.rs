@@ -96,6 +96,15 @@ fn targets(it: &Schedule) -> impl Iterator<Item = &Target> {
     (it.spec.target.iter()).chain(tools.filter_map(|tool| tool.target.as_ref()))
 }
 
+/// Says which deployment would undo the schedule's change of a bundle.
+pub(super) fn claim(view: &dyn Read, it: &Schedule) -> Option<Problem> {
+    match (&it.spec.rollout, &it.spec.target) {
+        (Some(start), _) => bundles::claim(view, &start.capability, &start.input, &start.selection),
+        (_, Some(Target::Job(job))) => bundles::claim_of_job(view, job),
+        _ => None,
+    }
+}
+
 fn recreate(it: &Schedule, how: &str) -> String {
     format!("create {} again with --replace and {how}", it.name)
 }
@@ -173,7 +182,8 @@ impl Checker<'_> {
     }
 
     fn target_problem(&mut self, it: &Schedule) -> Option<Problem> {
-        if let Some(problem) = super::tasks::problem(self.view, it, self.now, self.wall_ms) {
+        let of_task = || super::tasks::problem(self.view, it, self.now, self.wall_ms);
+        if let Some(problem) = claim(self.view, it).or_else(of_task) {
             return Some(problem);
         }
         if let Some(start) = &it.spec.rollout {

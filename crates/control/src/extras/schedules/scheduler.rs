@@ -86,6 +86,7 @@ impl Control {
                     firing.supersedes = order_job(view, job).0;
                     firing.is_downgrade = downgrade(view, job).is_some();
                 }
+                firing.is_claimed = super::health::claim(view, &it).is_some();
                 if let Some(principal) = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force()) {
                     let mut set = schedules::Set {
                         // A task's jobs and runs are judged when its model calls them.

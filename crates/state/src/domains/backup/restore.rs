@@ -65,6 +65,17 @@ pub struct Restoration {
     /// Certificates issued after the backup that were revoked before anyone presented them to this cluster.
     #[prost(message, repeated, tag = "9")]
     pub revoked: Vec<Fingerprint>,
+    /// The last log index of the restored state; 0 below feature level 6.
+    #[prost(uint64, tag = "10")]
+    pub last_index: u64,
+}
+
+impl Restoration {
+    /// Whether the entry with this log index was lost with the old cluster.
+    #[must_use]
+    pub fn has_lost(&self, index: u64) -> bool {
+        self.last_index != 0 && (self.last_index + 1..self.index).contains(&index)
+    }
 }
 
 /// The parameters of a restore. The new replica gets the cluster's next replica id.
@@ -132,7 +143,7 @@ pub fn restore(
 
     let mut txn = Txn::new(base, meta.index, meta.clock, &Actor::System, restore.cluster_id);
     txn.emit("cluster.restored", restore.cluster_id, detail);
-    let restored = record(&mut txn, restore, born.next_replica_id);
+    let restored = record(&mut txn, restore, born.next_replica_id, last.index);
     let age = txn.now - born.created_at;
     cluster::refound(&mut txn, born, restore)?;
     renew_trust(&mut txn, restore, age)?;
@@ -201,7 +212,17 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
         ));
     }
     let keys = pairing::keys(r).into_iter().filter(|it| it.revoked_at == 0);
-    let begun = crate::rollouts::open(r).into_iter().filter(|it| it.has_begun);
+    let begun = crate::rollouts::open(r)
+        .into_iter()
+        .filter(|it| it.has_begun && it.standing.is_none());
+    let deployments = Vec::from_iter(crate::deployments::all(r).into_iter().map(|it| it.name));
+    if !deployments.is_empty() {
+        all.push(format!(
+            "deployments are paused ({}), because machines may have newer versions and secrets; apply your present \
+             files, repeat changes of secrets, labels and teams, then run palyra deployment resume NAME",
+            deployments.join(", ")
+        ));
+    }
     let halted = [
         (
             "enrolment keys are suspended",
@@ -224,7 +245,7 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
 }
 
 /// Stores the [`Restoration`]. Must be called while the old cluster's intermediate CAs are still marked active.
-fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64) -> Restoration {
+fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64, last_index: u64) -> Restoration {
     let mut restored = Restoration {
         cluster_id: restore.cluster_id,
         at: txn.now,
@@ -235,6 +256,11 @@ fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64) -> Restorati
             0
         },
         index: txn.index,
+        last_index: if cluster::has(txn, crate::Feature::Deployments) {
+            last_index
+        } else {
+            0
+        },
         root: ca::ca(txn).trusted().into_iter().min().unwrap_or_default(),
         issuers: Vec::new(),
         ..restoration(txn).unwrap_or_default()

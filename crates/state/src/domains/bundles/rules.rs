@@ -1,5 +1,7 @@
 //! Applies the commands of the catalog, and decides who may change a name.
 
+use palyra_types::names::KEYS;
+
 use super::{
     AGENT, Action, Bundle, CAPABILITIES, Content, INSTALL, PARTS, Push, Remove, UPGRADE, VERSIONS, bundle,
     names, owner, versions,
@@ -113,6 +115,30 @@ fn check_token(r: &dyn Read, actor: &Actor, name: &str, versions: &[Bundle]) -> 
     ))
 }
 
+/// Refuses to give a bundle to teams if machines or deployments outside them need it.
+fn check_teams(r: &dyn Read, actor: &Actor, command: &Push) -> Result<(), Reject> {
+    let name = &command.content.name;
+    let is_limited = || name == KEYS && teams::limit_of(r, actor).is_some();
+    if [AGENT, KEYS].contains(&name.as_str()) && (command.teams.is_some() || is_limited()) {
+        return Err(check::invalid(
+            "the teams",
+            &format_args!("every machine needs {name}"),
+        ));
+    }
+    let is_outside = |it: &crate::deployments::Deployment| {
+        let teams = it.teams.as_ref().zip(command.teams.as_ref());
+        it.bundle == *name && teams.is_some_and(|(own, new)| !own.covers(Some(new)))
+    };
+    match crate::deployments::all(r).into_iter().find(is_outside) {
+        Some(it) => {
+            let deployment = teams::shown(teams::limit_of(r, actor).as_ref(), it.teams.as_ref(), it.name);
+            let cause = format_args!("the deployment {deployment} could no longer see {name}");
+            Err(check::invalid("the teams", &cause))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Checks everything about a push except its blobs and the actor's share, and returns the actor's name. A client asks
 /// for this before it uploads.
 ///
@@ -124,12 +150,7 @@ pub fn check_push(r: &dyn Read, actor: &Actor, command: &Push) -> Result<String,
     let r = r.whole();
     teams::admit(r, actor, &command.clone().into())?;
     teams::check_known(r, command.teams.as_ref())?;
-    if new.name == AGENT && command.teams.is_some() {
-        return Err(check::invalid(
-            "the teams",
-            &"every machine needs the agent's bundle",
-        ));
-    }
+    check_teams(r, actor, command)?;
     let pusher = check_owner(r, actor, &new.name)?;
     if !command.owner.is_empty() {
         if new.name == AGENT {

@@ -54,13 +54,16 @@ fn content(r: &dyn Read, spec: &Spec) -> Result<Content, Reject> {
 #[must_use]
 pub fn pins(r: &dyn Read, spec: &Spec, content: &Content) -> Vec<Pinned> {
     let pin = |it: vault::Secret| {
-        let scope = it.live()?.binding.service.clone();
+        let (scope, set_at) = it
+            .live()
+            .map(|live| (live.binding.service.clone(), live.set_at))?;
         let scope = scope.filter(|scope| spec.teams.as_ref().is_none_or(|it| it.has(&scope.team)))?;
         content.secrets.contains(&scope.credential).then_some(Pinned {
             name: it.name,
             serial: it.serial,
             version: it.current,
             scope,
+            set_at,
         })
     };
     let secrets = vault::secrets_of_bundle(r, &content.name).into_iter();
@@ -136,6 +139,9 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<(), Reject> {
     } else if command.expected.is_some_and(|expected| expected != it.latest) {
         return Err(Reject::new(Code::DeploymentChanged, [name, &it.latest]));
     }
+    // The next author keeps the settings that they leave out, and would install them with their own rights.
+    let decision = command.policy_decision.as_deref();
+    policy::check_continuation(txn, decision, format_args!("change deployment {name}"))?;
     revise_as_caller(txn, it, spec, &command.reason)
 }
 
@@ -338,8 +344,15 @@ fn resume(
 ) -> Result<(), Reject> {
     let mut waiting = own_rollouts(txn, &it, decision)?;
     let was_paused = !std::mem::take(&mut it.paused).is_empty();
+    let outdated = (it.completed_rollout).filter(|id| it.is_restored && *id != it.latest_rollout);
     if was_paused {
+        it.is_restored = false;
         txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
+    }
+    // The backup's revision would take newer machines for altered ones, and set them back while they await their wave.
+    if let Some(id) = outdated {
+        rollouts::expire_for(txn, id, "machines may have got newer revisions since the backup");
+        waiting.retain(|it| it.id != id);
     }
     waiting.retain(|it| !it.reason.is_empty());
     for rollout in &waiting {
@@ -386,13 +399,15 @@ fn remove(txn: &mut Txn<'_>, it: &Deployment, reason: &str) {
 
 /// Pauses every deployment, because machines may have got newer revisions since the backup.
 pub(super) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
-    for it in all(txn) {
+    for mut it in all(txn) {
         // Deliberate bug for the fault harness: a restored deployment goes on, and downgrades machines.
         if palyra_fault::planted("deployment-restore-continues") {
             let open = it.rollouts(txn);
             open.iter()
                 .for_each(|it| drop(rollouts::resume_standing(txn, it.id, "")));
         } else {
+            it.is_restored = true;
+            txn.put(&DEPLOYMENTS, it.name.as_str(), &it);
             // Only a missing rollout could fail this.
             let _ = hold(txn, it, reason);
         }

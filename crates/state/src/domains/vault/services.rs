@@ -9,9 +9,7 @@ use std::fmt;
 
 use super::rules::check_name;
 use super::{Action, Command, Secret, secret};
-use crate::access::Role;
 use crate::ids::Id;
-use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::tables::{SECRETS_OF_TOOLS, Text};
@@ -186,9 +184,8 @@ fn shown(txn: &Txn<'_>, name: String) -> String {
 
 /// Refuses an actor who is no admin, if a machine would get a label of a secret.
 pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels, team: &str) -> Result<(), Reject> {
-    let is_admin = || Principal::of(txn, txn.actor).is_some_and(|it| it.role() == Role::Admin);
     match guarded(txn, labels, team) {
-        Some((label, secret)) if !is_admin() => Err(Reject::new(
+        Some((label, secret)) if !txn.is_by_admin() => Err(Reject::new(
             Code::LabelGuardsSecret,
             [&label, &shown(txn, secret)],
         )),
@@ -198,9 +195,8 @@ pub(crate) fn check_labelling(txn: &Txn<'_>, labels: &Labels, team: &str) -> Res
 
 /// Lets only admins rename devices while a service has a secret, because files give labels to machines by their names.
 pub(crate) fn check_renaming(txn: &Txn<'_>) -> Result<(), Reject> {
-    let is_admin = || Principal::of(txn, txn.actor).is_some_and(|it| it.role() == Role::Admin);
     match names(txn, ANY_KEY, 1).next() {
-        Some(secret) if !is_admin() => Err(Reject::new(Code::NameGuardsSecret, [&shown(txn, secret)])),
+        Some(secret) if !txn.is_by_admin() => Err(Reject::new(Code::NameGuardsSecret, [&shown(txn, secret)])),
         _ => Ok(()),
     }
 }

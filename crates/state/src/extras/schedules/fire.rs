@@ -234,6 +234,12 @@ fn begin(
     wall_ms: u64,
 ) -> Result<(), Reject> {
     rights::act_for(txn, Kind::Schedule, &it.name);
+    if firing.is_claimed {
+        return Err(stopped(
+            it,
+            "a deployment keeps its bundle on its nodes, and would undo the change",
+        ));
+    }
     if let Some(template) = &it.spec.task {
         let start = tasks::Start {
             task_id: id,

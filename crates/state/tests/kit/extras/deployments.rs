@@ -254,10 +254,17 @@ fn samples(all: &mut Samples) {
         ..deployments::deployment(&world.state, "shop").unwrap()
     };
     add(all, "record.deployment", &deployment);
-    let revision = deployments::Revision {
+    let restored = deployments::Deployment {
+        is_restored: true,
+        ..Default::default()
+    };
+    add(all, "record.deployment.restored", &restored);
+    let mut revision = deployments::Revision {
         completed_at: 7,
         ..deployments::revision(&world.state, "shop", 1).unwrap()
     };
+    add(all, "record.deployment_revision.secret", &revision.secrets[0]);
+    revision.secrets[0].set_at = 0;
     add(all, "record.deployment_revision", &revision);
     let tags = [0xDF, 0xE4, palyra_state::tables::SECRETS_OF_TOOLS.key(())[0]];
     let rows = world.state.iter().filter(|(key, _)| tags.contains(&key[0]));

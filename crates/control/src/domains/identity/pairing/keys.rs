@@ -18,9 +18,10 @@ use zeroize::Zeroizing;
 
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
+use crate::base::labels;
 use crate::base::limits::ENFORCE_WAIT;
 use crate::base::pages::{next_page, page_size, page_start};
-use crate::base::{labels, teams};
+use crate::base::selector::name_of;
 use crate::control::Control;
 use crate::control::background::PAUSE_MIN;
 use crate::domains::identity::revocation::ALL_REVOKED;
@@ -74,7 +75,7 @@ impl Control {
             .kek()?
             .seal(Purpose::EnrolmentKey, file.id.as_bytes(), &server.to_bytes(), rng)
             .map_err(|error| internal(&error))?;
-        let team = match (teams::name_of(&request.team), self.teams().map(Teams::names)) {
+        let team = match (name_of(&request.team), self.teams().map(Teams::names)) {
             (named, Some([only])) if named.is_empty() => only.clone(),
             (named, _) => named,
         };

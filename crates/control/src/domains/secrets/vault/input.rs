@@ -10,6 +10,7 @@ use palyra_state::limits;
 use palyra_state::vault::{PLACEHOLDER, SecretScope, ServiceScope};
 
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 
 /// Headers that a secret may not set, besides `Proxy-*`: routing, framing and hop-by-hop headers.
 const RESERVED: [&str; 10] = [
@@ -68,7 +69,7 @@ pub(super) fn binding(request: &SetSecretRequest) -> Result<SecretScope, Error> 
         Ok::<_, Error>(ServiceScope {
             bundle: it.bundle.trim().to_ascii_lowercase(),
             credential: it.credential.trim().to_owned(),
-            team: crate::base::teams::name_of(&it.team),
+            team: name_of(&it.team),
             labels: crate::base::labels::trimmed("labels", &it.labels)?,
         })
     };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use palyra_bundle::{Delivery, Report, secret_of};
 use palyra_state::dispatch::Dispatch;
 use palyra_state::names::INSTALL;
-use palyra_state::{Id, Read, deployments, nodes, rollouts, vault};
+use palyra_state::{Id, Read, backup, deployments, nodes, rollouts, teams, vault};
 
 use super::plan::Wanted;
 use crate::base::sync::Mutex;
@@ -39,7 +39,9 @@ fn held(view: &dyn Read, device_id: Id) -> Vec<(String, String)> {
 }
 
 /// The names of the secrets that these machines may know: those that they report, and those that their labels match.
+/// A caller learns of those outside their teams too, but not their names.
 pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<Id>) -> Vec<String> {
+    let (limit, view) = (view.teams(), view.whole());
     let mut secrets = vault::secrets(view);
     secrets.retain(|it| it.versions.iter().any(|it| it.binding.service.is_some()));
     if secrets.is_empty() {
@@ -56,7 +58,26 @@ pub(crate) fn secrets_to_rotate(view: &dyn Read, devices: impl FnOnce() -> Vec<I
         reported.contains(&(it.name.as_str(), it.serial))
             || scopes.any(|scope| machines.iter().any(|it| scope.reaches(it)))
     });
-    secrets.into_iter().map(|it| it.name).collect()
+    let shown = |it: vault::Secret| {
+        let of = teams::Teams::of(it.service().map(|it| it.team.clone()));
+        match limit.is_none_or(|own| own.covers(of.as_ref())) {
+            true => it.name,
+            false => "some outside your teams (tell an admin)".to_owned(),
+        }
+    };
+    Vec::from_iter(BTreeSet::from_iter(secrets.into_iter().map(shown)))
+}
+
+/// Whether a machine may have got this secret by a change that a restore has lost: the secret itself, or a label or
+/// team that nobody has had the time to set again. Its services would fail on all such machines at once without it.
+fn is_in_doubt(view: &dyn Read, (name, serial): (&str, u64), bundle: &str) -> bool {
+    let exists = || vault::secret(view, name).is_some_and(|it| it.serial == serial);
+    let is_waiting = || {
+        deployments::all(view)
+            .iter()
+            .any(|it| it.is_restored && it.bundle == bundle)
+    };
+    backup::restoration(view).is_some_and(|it| it.has_lost(serial) || (exists() && is_waiting()))
 }
 
 impl Control {
@@ -96,7 +117,7 @@ impl Control {
                         ..it
                     });
                     let opened = secret.and_then(|it| self.open_secret(view, &it).ok());
-                    let source = palyra_bundle::source(&pin.name, pin.serial, pin.version);
+                    let source = palyra_bundle::source(&pin.name, pin.serial, pin.set_at);
                     delivery
                         .values
                         .extend(opened.map(|it| (source, String::from_utf8_lossy(&it.value).into_owned())));
@@ -114,9 +135,9 @@ impl Control {
         }
         let machine = vault::Recipient::of(view, entry.device_id);
         held.retain(|(bundle, source)| {
-            secret_of(source)
-                .and_then(|it| vault::may_hold(view, it, bundle, &machine))
-                .is_none()
+            !secret_of(source).is_some_and(|it| {
+                vault::may_hold(view, it, bundle, &machine).is_some() || is_in_doubt(view, it, bundle)
+            })
         });
         // Deliberate bug for the fault harness: a node keeps a secret that it no longer matches.
         if !held.is_empty() && !palyra_fault::planted("deployment-secret-kept") {

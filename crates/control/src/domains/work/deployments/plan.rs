@@ -96,7 +96,7 @@ impl Wanted {
                 )
             })?;
             let (name, version) = (&pin.name, pin.version);
-            let source = palyra_bundle::source(name, pin.serial, version);
+            let source = palyra_bundle::source(name, pin.serial, pin.set_at);
             let is_live = vault::secret(view, name)
                 .is_some_and(|it| it.version(version).is_some_and(|it| it.destroyed_at == 0));
             if !is_live && !self.reported(view, id).report.secrets.contains(&source) {

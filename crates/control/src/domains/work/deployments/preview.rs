@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palyra_bundle::Version;
+use palyra_bundle::{Version, secret_of, set_at};
 use palyra_state::rollouts::Selection;
 use palyra_state::vault::ServiceScope;
 use palyra_state::{Id, Read, approvals, deployments, nodes, vault};
@@ -34,6 +34,20 @@ fn going_back(label: &str, wanted: &Version, Reported { version, report }: &Repo
     }
 }
 
+/// Names a secret of which the node has a later value than the revision, as it may after a restore.
+fn older_secret(revision: &deployments::Revision, Reported { report, .. }: &Reported) -> Option<String> {
+    let is_later = |pin: &deployments::Pinned, source: &String| {
+        secret_of(source) == Some((&pin.name, pin.serial)) && set_at(source) > Some(pin.set_at)
+    };
+    let mut pins = revision.secrets.iter();
+    let name = &pins
+        .find(|pin| report.secrets.iter().any(|it| is_later(pin, it)))?
+        .name;
+    Some(format!(
+        "will go back to an earlier value of the secret {name}; to keep the later one, run `palyra secret set {name}`"
+    ))
+}
+
 /// The warnings about the plan's latest revision.
 pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     let (view, (wanted, _), name) = (scene.view, &plan.latest, &plan.it.name);
@@ -59,8 +73,11 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
                 .and_then(|node| bundles::outcome(&wanted.content, &node, None, version.as_ref()))
                 .or_else(|| going_back(&spec.label(), version.as_ref()?, &wanted.reported(view, id))),
         };
-        if let Some(outcome) = outcome {
-            groups.entry(outcome).or_default().add(node);
+        let is_unknown = plan.it.is_restored && nodes::node(view, id).is_some_and(|it| it.session.is_none());
+        let unknown = is_unknown.then(|| "may go back, having reported nothing since the restore".to_owned());
+        let secret = older_secret(&wanted.revision, &wanted.reported(view, id));
+        for outcome in outcome.or(unknown).into_iter().chain(secret) {
+            groups.entry(outcome).or_default().add(node.clone());
         }
     }
     let mut all = bundles::lines(groups);

@@ -12,6 +12,7 @@ use prost::Message as _;
 use serde_json::Value;
 
 use crate::base::error::Error;
+use crate::base::selector::name_of;
 use crate::base::{labels, selector};
 use crate::domains::bundles;
 use crate::domains::work::rollouts::spec::{spec_of, start_of};
@@ -20,12 +21,6 @@ type Map = BTreeMap<String, String>;
 
 /// The waves of a deployment that names none.
 const WAVES: [&str; 2] = ["1", "25%"];
-
-pub(crate) fn name_of(typed: &str) -> String {
-    typed
-        .trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}')
-        .to_lowercase()
-}
 
 /// Builds the command, with defaults filled in, names resolved, and settings in their usual spelling.
 pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Set, Error> {
@@ -72,7 +67,9 @@ pub(crate) fn set_of(view: &dyn Read, asked: &wire::DeploymentSpec) -> Result<Se
         ));
     }
     let is_named = asked.rollout.as_ref().is_some_and(|it| !it.teams.is_empty());
-    let stored = palyra_state::deployments::deployment(view, &name_of(&asked.name)).filter(|_| !is_named);
+    // An admin who names no team means the whole fleet, and must not take over a team's deployment unawares.
+    let inherits = !is_named && view.teams().is_some();
+    let stored = palyra_state::deployments::deployment(view, &name_of(&asked.name)).filter(|_| inherits);
     let spec = Spec {
         teams: stored.map_or(start.selection.teams, |it| it.teams),
         bundle: content.name,

@@ -136,7 +136,7 @@ macro_rules! governed_by_rollout {
 }
 governed_by_rollout!(rollouts::Resume: false, rollouts::Retry: true);
 
-/// Likewise for whoever continues a deployment, which has up to two rollouts.
+/// Likewise for whoever changes or continues a deployment, which has up to two rollouts.
 macro_rules! governed_by_deployment {
     ($($command:ty),*) => {$(
         impl Governed for $command {
@@ -149,7 +149,7 @@ macro_rules! governed_by_deployment {
         }
     )*};
 }
-governed_by_deployment!(deployments::Resume, deployments::Retry);
+governed_by_deployment!(deployments::Set, deployments::Resume, deployments::Retry);
 
 impl Governed for tasks::Start {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
@@ -210,6 +210,21 @@ impl Control {
         .await
     }
 
+    /// Adds the decision of the access policy to a command, if a policy is in force.
+    pub(crate) async fn judged<C: Governed>(&self, actor: &Actor, mut command: C) -> C {
+        if !self.replica().look(policy::head).in_force {
+            return command;
+        }
+        let actor = actor.clone();
+        let judged = self.evaluate(move |view, evaluator| {
+            if let Some(principal) = Principal::of(view, &actor).filter(|_| evaluator.in_force()) {
+                command.judge(view, evaluator, principal);
+            }
+            command
+        });
+        Box::pin(judged).await
+    }
+
     /// Proposes a command with its policy decision. If `apply` finds the decision stale, evaluates again and retries.
     pub(crate) async fn propose_governed(
         &self,
@@ -218,17 +233,7 @@ impl Control {
         command: impl Governed,
     ) -> Result<Written, Error> {
         for _ in 0..ATTEMPTS {
-            let mut command = command.clone();
-            if self.replica().look(policy::head).in_force {
-                let actor = actor.clone();
-                let judged = self.evaluate(move |view, evaluator| {
-                    if let Some(principal) = Principal::of(view, &actor).filter(|_| evaluator.in_force()) {
-                        command.judge(view, evaluator, principal);
-                    }
-                    command
-                });
-                command = Box::pin(judged).await;
-            }
+            let command = self.judged(&actor, command.clone()).await;
             match self.propose(request_id, actor.clone(), command).await {
                 Err(Error::Rejected(reject)) if reject.kind() == Code::VerdictStale => self.barrier().await?,
                 Err(Error::Rejected(reject)) => return Err(with_names(&self.replica().view(), reject).into()),

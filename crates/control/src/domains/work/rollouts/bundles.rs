@@ -92,13 +92,25 @@ impl Versions {
 }
 
 /// If a deployment would undo this change of a bundle on one of these nodes, returns the cause and the next command.
-pub(super) fn claim(
+pub(crate) fn claim(
     view: &dyn Read,
     capability: &str,
     input: &[u8],
     nodes: &Selection,
 ) -> Option<(String, String)> {
     deployments::preview::claim(view, &Versions::new(capability, input, "")?.input.name, nodes)
+}
+
+/// Like [`claim`], for a single job.
+pub(crate) fn claim_of_job(
+    view: &dyn Read,
+    job: &palyra_state::dispatch::Submit,
+) -> Option<(String, String)> {
+    let node = Selection {
+        nodes: vec![job.device_id],
+        ..Selection::default()
+    };
+    claim(view, &job.capability, &job.payload, &node)
 }
 
 /// If a single job installs an older version than its node has, returns the node's version and that one.

@@ -256,11 +256,7 @@ fn order_in(view: &dyn Read, job: &Submit) -> (Vec<Overlap>, Vec<String>) {
     };
     let downgrade = super::bundles::downgrade(view, job)
         .map(|(has, wanted)| format!("this job asks the node to go back from {has} to {wanted}"));
-    let node = rollouts::Selection {
-        nodes: vec![job.device_id],
-        ..Default::default()
-    };
-    let claim = super::bundles::claim(view, &job.capability, &job.payload, &node).map(|it| it.0);
+    let claim = super::bundles::claim_of_job(view, job).map(|it| it.0);
     let warnings = found
         .into_iter()
         .take(NAMED)

@@ -4,7 +4,7 @@ use super::{
     CreateKey, EPHEMERAL_AFTER, EnrolmentKey, ExtendKey, KEY_TTL, KEY_TTL_DEFAULT, KEY_USES_MAX, KEYS_HELD,
     KEYS_STORED, RevokeKey, key, keys, sweep,
 };
-use crate::access::{self, Role};
+use crate::access;
 use crate::actor::Actor;
 use crate::duration;
 use crate::ids::Id;
@@ -55,7 +55,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, command: &CreateKey) -> Result<Reply, Re
         ephemeral_ms: command.ephemeral_ms,
         created_at: txn.now,
         owner: operator(txn).to_owned(),
-        by_admin: is_admin(txn),
+        by_admin: txn.is_by_admin(),
         expires_at: txn.now + ttl,
         ..EnrolmentKey::default()
     };
@@ -91,13 +91,9 @@ fn operator<'a>(txn: &Txn<'a>) -> &'a str {
     }
 }
 
-fn is_admin(txn: &Txn<'_>) -> bool {
-    Principal::of(txn, txn.actor).is_some_and(|caller| caller.role() == Role::Admin)
-}
-
 /// Only an admin may hand out labels that the access policy or a secret trusts.
 pub(super) fn check_labels_allowed(txn: &Txn<'_>, key: &EnrolmentKey) -> Result<(), Reject> {
-    if !key.labels.is_empty() && policy::head(txn).in_force && !is_admin(txn) {
+    if !key.labels.is_empty() && policy::head(txn).in_force && !txn.is_by_admin() {
         return Err(Reject::new(Code::KeyLabelsNeedAdmin, [&key.name]));
     }
     crate::vault::check_labelling(txn, &key.labels, &key.team)
