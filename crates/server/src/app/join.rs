@@ -57,7 +57,8 @@ impl Drop for Pending {
 
 /// Runs `palyrad join`.
 pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
-    let token = JoinToken::parse(&token_text(&args)?).map_err(|error| Failure::new(Code::Usage, error))?;
+    let text = token_text(&args)?;
+    let token = JoinToken::parse(token_in(&text)).map_err(|error| Failure::new(Code::Usage, error))?;
     if let Some(done) = already_joined(&args, &token)? {
         println!("{done}");
         return Ok(());
@@ -105,6 +106,15 @@ fn token_text(args: &JoinArgs) -> Result<zeroize::Zeroizing<String>, Failure> {
         (None, None) => String::new(),
     };
     Ok(zeroize::Zeroizing::new(text))
+}
+
+/// Finds the one token in the saved output of `palyra cluster join-token`. Any other text is left for the parser.
+fn token_in(text: &str) -> &str {
+    let words = text.split(|it: char| it.is_whitespace() || it == '"');
+    match Vec::from_iter(words.filter(|it| it.starts_with(JoinToken::PREFIX)))[..] {
+        [token] => token,
+        _ => text,
+    }
 }
 
 /// Returns a message if this join has already completed, or `None` if the directory is empty or holds an unfinished

@@ -155,3 +155,17 @@ fn join_tries_another_replica_only_after_a_temporary_error() {
         JoinError::Next(_)
     ));
 }
+
+#[test]
+fn token_is_found_in_saved_output_unless_there_are_two() {
+    for text in [
+        "token  palyra-join.a\r\nfor  r2\r\n",
+        r#"{"token": "palyra-join.a", "name": "r2"}"#,
+    ] {
+        assert_eq!(super::token_in(text), "palyra-join.a");
+    }
+    assert_eq!(
+        super::token_in("palyra-join.a palyra-join.b"),
+        "palyra-join.a palyra-join.b"
+    );
+}
