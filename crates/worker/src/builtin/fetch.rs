@@ -59,7 +59,7 @@ struct Params {
     timeout_s: Option<u64>,
 }
 
-/// The run's result; see docs/guides/fetch.md.
+/// The run's result; see docs/reference/builtin-tools.md.
 #[derive(Debug, Default, Serialize)]
 struct Fetched {
     status: u16,

@@ -39,8 +39,8 @@ pub(crate) struct Set {
     /// How many routine rows to keep (jobs, runs, model calls, nodes going online or offline). Default: 200000
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(JOURNAL_ROWS_RANGE))]
     routine_rows: Option<u64>,
-    /// How many rows to keep in each of these classes: certificate renewals, uses of secrets, grants, denied calls.
-    /// Default: 500000
+    /// How many rows to keep in each of these classes: certificate renewals, uses of secrets, grants, denied calls,
+    /// rollouts' targets, connections. Default: 500000
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(JOURNAL_ROWS_RANGE))]
     automatic_rows: Option<u64>,
     /// Do not ask for confirmation when a lower setting will delete rows
