@@ -96,7 +96,7 @@ pub(crate) fn absence(reason: &str) -> String {
     match reason {
         "left" => "the agent was stopped".to_owned(),
         "lost_after" => "offline for too long".to_owned(),
-        "registered" => "not connected yet".to_owned(),
+        "registered" => "no session since enrolment".to_owned(),
         other => spaced(other),
     }
 }

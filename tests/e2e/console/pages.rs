@@ -284,12 +284,13 @@ fn every_page_fits_a_phone_for_an_admin_and_a_team_with_few_and_many_nodes() {
     for size in ["3", "10000"] {
         if size != "3" {
             populate(&mut desk, size);
-            ask(&desk, "team assign north --all --yes");
         }
         for (who, context, kinds) in [("admin", "", KINDS), ("team", "--context kim ", KINDS / 2)] {
             let words = format!("{context}session create -o name");
             let secret = desk.hands.say(&Vec::from_iter(words.split(' '))).ok().out;
-            desk.open(1, "sign-in");
+            desk.open(1, "");
+            desk.browser.click("form[action$='sign-out'] button");
+            desk.browser.sees("h1", "Sign in");
             desk.browser.fill("secret", &format!("{}\n", secret.trim()));
             desk.browser.sees("#s-needs-attention", "/srv is 100% full");
             walk_at_least(kinds, &desk, |kind| {

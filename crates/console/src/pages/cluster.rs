@@ -188,6 +188,7 @@ fn page_of(next: &str) -> Option<Span> {
         ["backup" | "vault", ..] => ("backups", "Show backups"),
         ["rollout", ..] => ("rollouts", "Show rollouts"),
         ["deployment", ..] => ("deployments", "Show deployments"),
+        ["node", "health", ..] => ("health", "Show checks"),
         ["node", ..] => ("nodes", "Show nodes"),
         ["approval", ..] => ("approvals", "Show approvals"),
         ["pairing", ..] => ("keys", "Show keys"),

@@ -3,6 +3,7 @@
 use palyra_proto::check::v1::{CheckInfo, ListChecksResponse, ListSilencesResponse, SilenceInfo};
 use palyra_types::facts::Health;
 
+use super::parts::wrapped;
 use crate::actions::table as action;
 use crate::params::Params;
 use crate::view::{Page, Row, Section, actor, item, link, mono, quiet, row, state, text, time};
@@ -69,7 +70,7 @@ fn check_row(visit: &Visit<'_>, it: &CheckInfo) -> Row {
         format!("{}/{}", it.device_id, it.check),
         item("nodes", &it.device_id, &it.node),
     );
-    row![key; [node], [mono(&it.check)], [state(&it.state), stale, silenced], [text(&it.cause)], [silence]]
+    row![key; [node], [mono(&it.check)], [state(&it.state), stale, silenced], [wrapped(&it.cause)], [silence]]
 }
 
 fn silence_row(visit: &Visit<'_>, it: &SilenceInfo) -> Row {

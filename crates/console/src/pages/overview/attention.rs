@@ -167,6 +167,7 @@ async fn absent(visit: &Visit<'_>, states: &str, label: &str) -> Result<Vec<Note
     }
     let mut groups = Vec::from_iter(groups.into_values());
     groups.sort_by_key(|nodes| Reverse(nodes.len()));
+    let total = found.page.as_ref().map_or(0, |page| page.total);
     let note = |nodes: &Vec<&NodeInfo>| {
         let (last, jobs) = (nodes[0], nodes.iter().map(|node| node.open_dispatches).sum());
         let (who, verb) = match nodes.len() {
@@ -174,6 +175,7 @@ async fn absent(visit: &Visit<'_>, states: &str, label: &str) -> Result<Vec<Note
             many => (link(list.at("nodes"), &count(many as u64, "node")), "are"),
         };
         let line = vec![
+            text("At least").when(total > u64::from(EXAMINED) && nodes.len() > 1),
             who,
             text(format!("{verb} {}", last.status)),
             places(
@@ -188,7 +190,6 @@ async fn absent(visit: &Visit<'_>, states: &str, label: &str) -> Result<Vec<Note
         Note::new(tone, line, vec![time(last.status_since_ms)])
     };
     let mut notes = Vec::from_iter(groups.iter().take(NAMED as usize).map(note));
-    let total = found.page.map_or(0, |page| page.total);
     if total > u64::from(EXAMINED) || groups.len() > notes.len() {
         let words = text(format!("are {} in all", states.replace(',', " or ")));
         notes.push(Note::new(
