@@ -104,10 +104,11 @@ restored() {
     mkdir -p cluster/example
     cp -r "$source/cluster/example/shop" cluster/example/
     cp old-key shop-key
-    push_shop 2.0
+    push_shop 3.0
+    for n in $(palyra secret ls -o name); do says '' palyra secret rm "$n" --yes; done
     says '' palyra node label till-1 kind=shop
     echo first | says '' palyra secret set pw --bundle shop --credential password -l kind=shop
-    says '1 of 1 current' palyra deployment set again --bundle shop@2.0 -l kind=shop --yes
+    says '1 of 1 current' palyra deployment set again --bundle shop@3.0 -l kind=shop --yes
     says '' palyra vault kek export --out kek.key
     says '' palyra backup save one.backup
     says '' palyra node label till-2 kind=shop
@@ -130,8 +131,8 @@ restored() {
     admits till-2 third
 
     # A version without services takes the secret off the machine.
-    push shop 2.1 old-key </dev/null
-    says '2 of 2 current' palyra deployment set again --bundle shop@2.1 --yes
+    push shop 3.1 old-key </dev/null
+    says '2 of 2 current' palyra deployment set again --bundle shop@3.1 --yes
     await 60 "the deletion of the value" on till-1 '! ls /var/lib/palyra-runner/.secrets/shop/*'
     echo "after a restore, machines kept their secret until it was set again, and a reused version number reached them"
 }
