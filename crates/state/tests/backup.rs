@@ -324,6 +324,8 @@ fn restore_invalidates_jobs_and_tokens_that_may_have_been_used_since_the_backup(
         world.accept(root.clone(), start);
     }
 
+    let caveats = palyra_state::backup::caveats(&world.state, true).join("\n");
+    assert!(caveats.contains("wait for offline nodes (1)"), "{caveats}");
     restore(&mut world, true);
     let [pay, read, waiting, unstarted] = ["pay", "read", "waiting", "unstarted"].map(|name| world.id(name));
     let state = &world.state;
@@ -333,7 +335,7 @@ fn restore_invalidates_jobs_and_tokens_that_may_have_been_used_since_the_backup(
         [
             dispatch::State::SessionLost,
             dispatch::State::Queued,
-            dispatch::State::Cancelled
+            dispatch::State::Queued
         ]
     );
     assert_eq!(

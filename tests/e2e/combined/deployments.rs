@@ -332,7 +332,7 @@ fn destroyed_secret_is_named_as_the_cause_of_a_stuck_node() {
 }
 
 #[test]
-fn whoever_may_not_install_a_deployment_cannot_change_it_for_its_next_author() {
+fn operator_denied_by_the_policy_cannot_change_a_deployment() {
     let site = Site::with_app(1, &["1"]);
     site.add_operator("eve");
     site.set_policy(

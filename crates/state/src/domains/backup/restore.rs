@@ -223,6 +223,7 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
             deployments.join(", ")
         ));
     }
+    all.extend(waiting_jobs(r));
     let halted = [
         (
             "enrolment keys are suspended",
@@ -242,6 +243,19 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
         ));
     }
     all
+}
+
+/// Warns about the jobs that stay queued, although the lost cluster may have delivered them.
+fn waiting_jobs(r: &dyn Read) -> Option<String> {
+    let mut waiting = dispatch::by_state(r, dispatch::State::Queued, None, usize::MAX);
+    waiting.retain(|it| it.awaits_delivery() && it.effect() != crate::nodes::Effect::Once);
+    (!waiting.is_empty()).then(|| {
+        format!(
+            "jobs that wait for offline nodes ({}) run as these connect, even if they ran after the backup, and can \
+             undo later jobs; see palyra job ls --state queued, and cancel those that are outdated",
+            waiting.len()
+        )
+    })
 }
 
 /// Stores the [`Restoration`]. Must be called while the old cluster's intermediate CAs are still marked active.

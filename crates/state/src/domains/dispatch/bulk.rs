@@ -56,14 +56,12 @@ pub(crate) fn on_paired_again(txn: &mut Txn<'_>, device_id: Id) {
     }
 }
 
-/// Finishes queued at-most-once dispatches after a restore, because the old cluster may have run them. One that awaits
-/// an absent node is cancelled, because it could undo later jobs. Assigned ones are resolved at the next attach.
+/// Finishes queued at-most-once dispatches after a restore, because the old cluster may have run them. Assigned
+/// dispatches are resolved when their nodes reconnect.
 pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
     for found in super::by_state(txn, State::Queued, None, usize::MAX) {
         if found.effect() == Effect::Once {
             finish(txn, found, State::SessionLost, reason);
-        } else if found.awaits_delivery() {
-            finish(txn, found, State::Cancelled, reason);
         }
     }
 }
