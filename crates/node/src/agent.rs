@@ -122,6 +122,12 @@ impl Agent {
         self.status
             .send_modify(|status| status.state = "stopping".to_owned());
         self.jobs.begin_stop();
+        if ended.as_ref().is_err_and(|it| it.code == "N0501") {
+            // The cluster has cancelled these jobs, and no later agent will pass that on.
+            let mut held = self.jobs.held();
+            held.retain(|id| crate::root::has_job(id));
+            futures::future::join_all(held.iter().map(|id| crate::root::client::cancel(id))).await;
+        }
         let manager = self.manager.take();
         let leases = async {
             if let Some(manager) = manager {

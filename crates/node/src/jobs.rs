@@ -229,10 +229,11 @@ impl Jobs {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .unfinished();
-        for (dispatch_id, reboots) in open {
+        for (dispatch_id, capability, reboots) in open {
             // The runner and the cluster enforce the real deadline.
             let (task, stopped) = self.hold(wire::Assignment {
                 dispatch_id,
+                capability,
                 remaining_ms: u64::MAX,
                 ..Default::default()
             });

@@ -243,6 +243,13 @@ fn copies(name: &str) -> Vec<Installed> {
         .collect()
 }
 
+/// Whether the runner has a copy of this version of the agent.
+pub(crate) fn has_agent(version: &palyra_bundle::Version) -> bool {
+    copies(palyra_bundle::AGENT)
+        .iter()
+        .any(|it| it.version == *version)
+}
+
 fn copy_of((name, digest): &(String, String)) -> Result<Installed, String> {
     let found = copies(name).into_iter().find(|it| it.digest == *digest);
     found.ok_or_else(|| format!("the root runner lacks this version of {name}; install the bundle again"))

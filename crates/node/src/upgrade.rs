@@ -28,13 +28,14 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::bundles::Keys;
+use crate::bundles::fetch::blocking;
 use crate::capability::{self, Action, Builtin, Capability, UPGRADE, parse_duration};
 use crate::data_dir::NodeConfig;
 use crate::jobs::Jobs;
 use crate::jobs::long::{self, Job};
 use crate::jobs::runner::{Event, Outcome, Runner, Stop, Task};
 use crate::process::service::AgentStatus;
-use crate::{DataDir, Error, Kind, Result, RunConfig, sys};
+use crate::{DataDir, Error, Kind, Result, RunConfig, root, sys};
 use launcher::{LAST_JOBS, THIS};
 use record::{Record, Stage, Trial, Verdict};
 
@@ -129,6 +130,15 @@ pub(crate) fn resume(data: &DataDir, config: &RunConfig, runner: &Runner, jobs: 
     }
     // The launcher has logged a record that cannot be read.
     let record = Record::read(data).unwrap_or_default();
+    if record.trial.is_none() && !root::has_agent(&THIS.version) {
+        // The owner may have installed the runner after an upgrade.
+        let (data, keys) = (data.clone(), runner.bundles.keys());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = prepare::upgrade_runner(&data, &keys) {
+                tracing::warn!("the root runner keeps its version: {}", error.message);
+            }
+        });
+    }
     let unreported = record.last.filter(|last| !last.is_reported).map(|last| last.job);
     if let Some(job) = record.trial.map(|trial| trial.job).or(unreported) {
         // The cluster enforces the real deadline.
@@ -213,7 +223,9 @@ async fn prove(job: Job, data: DataDir, trial: Trial) -> std::result::Result<Val
             let reason = format!("did not connect within {limit:?} at its second start");
             return Err(Outcome::failed("not_connected", reason));
         }
-        prepare::upgrade_runner(&job, &data, &trial).await?;
+        let (own, keys) = (data.clone(), job.runner.bundles.keys());
+        let refused = |error: palyra_bundle::Error| error.at("was refused by the root runner");
+        blocking(move || prepare::upgrade_runner(&own, &keys).map_err(refused)).await?;
         return report(
             change(&data, |record| record.decide(None)).map_err(unstored)?,
             &data,

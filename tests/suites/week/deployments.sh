@@ -130,9 +130,15 @@ restored() {
     admits till-1 third
     admits till-2 third
 
+    # The withdrawal of a secret does not start a service that its owner has stopped.
+    on till-2 'systemctl -q disable --now palyra-app-shop.web'
+    says '' palyra node label till-2 kind-
+    await 60 "the deletion of the value" on till-2 '! ls /var/lib/palyra-runner/.secrets/shop/*'
+    says '^disabled$' on till-2 'systemctl is-enabled palyra-app-shop.web || true'
+
     # A version without services takes the secret off the machine.
     push shop 3.1 old-key </dev/null
-    says '2 of 2 current' palyra deployment set again --bundle shop@3.1 --yes
+    says '1 of 1 current' palyra deployment set again --bundle shop@3.1 --yes
     await 60 "the deletion of the value" on till-1 '! ls /var/lib/palyra-runner/.secrets/shop/*'
     echo "after a restore, machines kept their secret until it was set again, and a reused version number reached them"
 }

@@ -31,7 +31,11 @@ conversion() {
     says running palyra node invoke plain service.status --set unit=dbus
     on plain 'echo "[\"--label\", \"planted=yes\"]" >/var/lib/palyra-node/run/started.json'
     lacks planted on plain 'palyra-agent restart --label a=b; systemctl cat palyra-node'
+    script wait root 'sleep 602' | define plain own
+    await 60 "a root job" palyra node invoke plain wait --no-wait
+    await 60 "its program" on plain 'pgrep -fx "sleep 602"'
     palyra device revoke plain --reason sold --yes >/dev/null 2>&1
+    await 60 "the end of the job" on plain '! pgrep -fx "sleep 602"'
     says 'plain .*,revoked' palyra node ls
     fails 1 'N05.*revoked' lab enrol plain
     lacks 'runner\|managed' on plain 'palyra-agent uninstall --data-dir /var/lib/palyra-node
@@ -51,6 +55,9 @@ package() {
     lab start packaged
     says 'systemctl enable --now palyra-agent' on packaged 'dpkg -i /share/palyra-agent_*.deb >/dev/null
         sudo -u palyra-agent palyra-agent pair --data-dir /var/lib/palyra-agent --ticket-file - </share/packaged.key'
+    # Root must not run what the agent's user has written, even if the agent is stopped.
+    says connected on packaged 'palyra-agent restart --data-dir /var/lib/palyra-agent'
+    says '^palyra-agent$' on packaged 'ps -o user:20= -C palyra-agent | sort -u | xargs; systemctl stop palyra-agent'
     # Release 0.3 documented this drop-in.
     printf '[Service]\nUser=root\nGroup=root\nCapabilityBoundingSet=~\nProtectSystem=no\n' |
         on packaged 'install -D -m 644 /dev/stdin /etc/systemd/system/palyra-agent.service.d/override.conf

@@ -16,7 +16,7 @@ works_as_an_administrator() { # works_as_an_administrator MACHINE UNIT
 }
 
 root_jobs() {
-    local job
+    local job second
     example root user.add | on till-1 'cat >/etc/palyra/capabilities.d/kiosk.toml'
     guide root 'palyra node reload' >/dev/null
     guide root 'palyra node invoke' >/dev/null
@@ -30,6 +30,11 @@ root_jobs() {
     await 60 "the job's log" says waiting palyra job logs "$job"
     on till-1 'systemctl restart palyra-node'
     await_job till-1
+    # The first job keeps the only slot.
+    second=$(palyra node invoke till-1 wait --no-wait -o name)
+    await_job till-1
+    says cancelled palyra job cancel "$second" --wait
+    lacks waiting palyra job logs "$second"
     says cancelled palyra job cancel "$job" --wait
     lacks 'sleep 601' on till-1 'ps -eo args'
 
@@ -106,6 +111,9 @@ upgrade() {
     fails 12 'runs again.*not work as the runner' palyra node upgrade 9.1.0 --node till-3 --soak 1s --yes
     says '1 of 1 succeeded' palyra node upgrade 9.0.0 --node till-3 --soak 1s --yes
     says '9.0.0 /var/lib/palyra-runner/' palyra node invoke till-3 runner
+    # A runner that was installed after the upgrade has only the installed version.
+    on till-3 'rm -r /var/lib/palyra-runner/palyra-agent; systemctl restart palyra-node'
+    await 120 "the runner's upgrade" says 9.0.0 palyra node invoke till-3 runner
     version=$(palyra --version | cut -d ' ' -f 2)
     says '1 of 1 succeeded' palyra node upgrade "$version" --node till-3 --soak 1s --rollback --yes
     lacks 9.0.0 palyra node invoke till-3 runner

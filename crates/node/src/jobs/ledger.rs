@@ -19,7 +19,7 @@ use palyra_pki::sha256;
 use palyra_worker::files::{open_append, write_atomic};
 use serde::{Deserialize, Serialize};
 
-use crate::capability::Effect;
+use crate::capability::{Capability, Effect};
 use crate::jobs::reboot;
 use crate::{Error, Kind, Result, root};
 
@@ -77,6 +77,9 @@ enum Line {
         /// The boot id at the start of a job that reboots the machine.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         boot: Option<String>,
+        /// The capability of a job of the root runner, whose slot the next agent must keep.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        capability: String,
     },
     Process {
         id: String,
@@ -103,9 +106,21 @@ impl Line {
 struct Entry {
     once: bool,
     boot: Option<String>,
+    capability: String,
     attempt: u32,
     process: Option<Started>,
     result: Option<Arc<StoredResult>>,
+}
+
+impl Entry {
+    fn begun(&self, id: &str) -> Line {
+        Line::Begun {
+            id: id.to_owned(),
+            once: self.once,
+            boot: self.boot.clone(),
+            capability: self.capability.clone(),
+        }
+    }
 }
 
 /// The reason why the ledger cannot start a job.
@@ -187,29 +202,19 @@ impl Ledger {
         ))
     }
 
-    /// Records a job's start. A `once` job needs a synced write; an idempotent job starts even if the write fails.
+    /// Records a job's start. A `once` job needs a synced write; an idempotent job starts even if the write fails. A job
+    /// that reboots the machine is `once`, and is recorded with the current boot id.
     pub(crate) fn begin(
         &mut self,
         id: &str,
         attempt: u32,
         effect: Effect,
+        definition: Option<&Capability>,
     ) -> std::result::Result<(), Refused> {
-        self.begin_with(id, attempt, effect, None)
-    }
-
-    /// Records the start of a job that reboots the machine, with the current boot id.
-    pub(crate) fn begin_reboot(&mut self, id: &str, attempt: u32) -> std::result::Result<(), Refused> {
-        let boot = reboot::boot_id(&self.boot_id_file).map_err(Refused::NoBootId)?;
-        self.begin_with(id, attempt, Effect::Once, Some(boot))
-    }
-
-    fn begin_with(
-        &mut self,
-        id: &str,
-        attempt: u32,
-        effect: Effect,
-        boot: Option<String>,
-    ) -> std::result::Result<(), Refused> {
+        let boot = definition
+            .filter(|it| it.reboots)
+            .map(|_| reboot::boot_id(&self.boot_id_file));
+        let boot = boot.transpose().map_err(Refused::NoBootId)?;
         // Replace an earlier attempt, whose outcome the control plane already knows.
         if let Some(before) = self.held.remove(id) {
             self.bytes -= size_of_held(&before);
@@ -217,26 +222,20 @@ impl Ledger {
         if self.held.len() >= MAX_HELD || self.bytes >= MAX_BYTES {
             return Err(Refused::Full);
         }
-        let once = effect == Effect::Once;
-        let line = Line::Begun {
-            id: id.to_owned(),
-            once,
-            boot: boot.clone(),
+        let of_runner = definition.filter(|it| it.user.is_some());
+        let entry = Entry {
+            once: effect == Effect::Once || boot.is_some(),
+            boot,
+            capability: of_runner.map(|it| it.name.clone()).unwrap_or_default(),
+            attempt,
+            ..Entry::default()
         };
-        match self.append(&line, once) {
-            Err(error) if once => return Err(Refused::Io(error)),
+        match self.append(&entry.begun(id), entry.once) {
+            Err(error) if entry.once => return Err(Refused::Io(error)),
             Err(error) => tracing::warn!(dispatch = id, %error, "starting the job without a ledger entry"),
             Ok(()) => {}
         }
-        self.held.insert(
-            id.to_owned(),
-            Entry {
-                once,
-                boot,
-                attempt,
-                ..Entry::default()
-            },
-        );
+        self.held.insert(id.to_owned(), entry);
         Ok(())
     }
 
@@ -291,10 +290,11 @@ impl Ledger {
         self.held.values().filter_map(|one| one.result.clone()).collect()
     }
 
-    /// Returns the jobs without a result, and whether each reboots the machine.
-    pub(crate) fn unfinished(&self) -> Vec<(String, bool)> {
+    /// Returns the jobs without a result, with the capability of each and whether it reboots the machine.
+    pub(crate) fn unfinished(&self) -> Vec<(String, String, bool)> {
         let open = self.held.iter().filter(|(_, one)| one.result.is_none());
-        open.map(|(id, one)| (id.clone(), one.boot.is_some())).collect()
+        open.map(|(id, one)| (id.clone(), one.capability.clone(), one.boot.is_some()))
+            .collect()
     }
 
     fn append(&mut self, line: &Line, durable: bool) -> io::Result<()> {
@@ -379,11 +379,7 @@ fn digest(bytes: &[u8]) -> String {
 fn render(held: &BTreeMap<String, Entry>) -> io::Result<Vec<u8>> {
     let mut text = String::new();
     for (id, one) in held {
-        text += &encode(&Line::Begun {
-            id: id.clone(),
-            once: one.once,
-            boot: one.boot.clone(),
-        })?;
+        text += &encode(&one.begun(id))?;
         if let Some(process) = &one.process {
             text += &encode(&Line::Process {
                 id: id.clone(),
@@ -433,12 +429,18 @@ fn decode(line: &[u8]) -> Option<Line> {
 
 fn replay(held: &mut BTreeMap<String, Entry>, line: Line) {
     match line {
-        Line::Begun { id, once, boot } => {
+        Line::Begun {
+            id,
+            once,
+            boot,
+            capability,
+        } => {
             held.insert(
                 id,
                 Entry {
                     once,
                     boot,
+                    capability,
                     ..Entry::default()
                 },
             );

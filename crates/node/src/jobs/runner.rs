@@ -172,6 +172,9 @@ impl Runner {
         reboots: bool,
         mut stop: watch::Receiver<Option<Stop>>,
     ) {
+        let _permit = self
+            .slot(&task.capability)
+            .map(|it| it.permits.try_acquire_owned());
         let outcome = root::client::resume(&self, &task, reboots, &mut stop).await;
         Checks::refresh(&self, &outcome).await;
         self.conclude(&task, outcome).await;
@@ -285,15 +288,13 @@ impl Runner {
             Err(outcome) => return outcome,
         };
         let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
-        let reboots = slot.capability.reboots;
-        let mut held = JoinSet::new();
-        if reboots && let Err(outcome) = Box::pin(self.prepare_reboot(task, stop, &mut held)).await {
+        let (definition, mut held) = (Arc::clone(&slot.capability), JoinSet::new());
+        if definition.reboots
+            && let Err(outcome) = Box::pin(self.prepare_reboot(task, stop, &mut held)).await
+        {
             return outcome;
         }
-        let begin = move |ledger: &mut Ledger| match reboots {
-            true => Ok(ledger.begin_reboot(&id, attempt)),
-            false => Ok(ledger.begin(&id, attempt, effect)),
-        };
+        let begin = move |ledger: &mut Ledger| Ok(ledger.begin(&id, attempt, effect, Some(&definition)));
         match self.with_ledger(begin).await {
             Ok(Ok(())) => {}
             Ok(Err(Refused::NoBootId(error))) => {

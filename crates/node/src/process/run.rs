@@ -86,7 +86,7 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     sys::become_agent(config.detached)?;
     let data = DataDir::open_mounted(&config.data_dir)?;
     #[cfg(target_os = "linux")]
-    if let Some(unit) = super::systemd::Unit::unprivileged(&data) {
+    if let Some(unit) = super::systemd::Unit::managed(&data).filter(|_| nix::unistd::geteuid().is_root()) {
         let (why, next) = (
             "an agent with a root runner does not run as root",
             format!("systemctl start {}", unit.name),

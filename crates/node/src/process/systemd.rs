@@ -1,6 +1,7 @@
 //! [`Unit`]: the systemd unit that supervises an agent. Such an agent is started through systemd, and its options are
 //! stored in the unit, because the unit's command line is the one that counts after a reboot.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -65,17 +66,27 @@ impl Unit {
             .collect()
     }
 
-    /// The agent's unit, if this process is root's and the agent has a root runner. Root must then take neither options
-    /// nor programs from the data directory, which the agent's user can change.
-    pub(crate) fn unprivileged(data: &DataDir) -> Option<Unit> {
-        let settings = crate::root::Settings::of(data.dir()).filter(|_| nix::unistd::geteuid().is_root());
-        settings.map(|it| Unit::system(&it.unit))
+    /// The unit that the agent's root runner names.
+    pub(crate) fn managed(data: &DataDir) -> Option<Unit> {
+        crate::root::Settings::of(data.dir()).map(|it| Unit::system(&it.unit))
     }
 
-    /// The unit in which the agent runs. An agent with a root runner always belongs to its unit.
+    /// The agent's unit, if this process is root's and that unit has another user. Root must then take neither options
+    /// nor programs from the data directory, which the agent's user can change.
+    pub(crate) fn unprivileged(data: &DataDir) -> Option<Unit> {
+        let has_user = |it: &Unit| !["", "0", "root"].contains(&it.show("User").as_str());
+        let packaged = || {
+            std::fs::metadata(data.dir()).ok().filter(|it| it.uid() != 0)?;
+            Unit::all_for(data.dir()).into_iter().find(has_user)
+        };
+        let is_root = nix::unistd::geteuid().is_root();
+        is_root.then(|| Unit::managed(data).or_else(packaged))?
+    }
+
+    /// The unit in which the agent runs. A managed or unprivileged agent belongs to its unit even while it is stopped.
     pub(crate) fn of(data: &DataDir) -> Result<Option<Unit>> {
-        if let Some(settings) = crate::root::Settings::of(data.dir()) {
-            return Ok(Some(Unit::system(&settings.unit)));
+        if let Some(unit) = Unit::managed(data).or_else(|| Unit::unprivileged(data)) {
+            return Ok(Some(unit));
         }
         let Some(pid) = owner(data)? else { return Ok(None) };
         let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();

@@ -123,6 +123,13 @@ pub(crate) async fn resume(
     follow(runner, task, reboots, collect(task), stop).await
 }
 
+/// Asks the runner to stop a job. The result of the job says whether this worked.
+pub(crate) async fn cancel(id: &str) {
+    if let Ok(stream) = send(&Request::Cancel(id.to_owned())).await {
+        drop(timeout(MAX_GRACE, receive(stream, |_| ())).await);
+    }
+}
+
 /// Waits until the runner has released the job's file, and reads the result from it.
 async fn collect(task: &Task) -> Option<StoredResult> {
     let file = std::fs::File::open(job_file(&task.id)?).ok()?;
@@ -146,10 +153,7 @@ async fn follow(
     let _ = runner.events.send(Event::Detached(task.id.clone()));
     let agent_stopped = async {
         if stopped(stop).await == Stop::Cancelled {
-            // The result of the job says whether this worked.
-            if let Ok(stream) = send(&Request::Cancel(task.id.clone())).await {
-                drop(timeout(MAX_GRACE, receive(stream, |_| ())).await);
-            }
+            cancel(&task.id).await;
             drop(stop.wait_for(|it| *it == Some(Stop::Agent)).await);
         }
     };

@@ -173,6 +173,15 @@ pub(super) fn install(
         _ => false,
     };
     let outdated = Vec::from_iter(present.keys().map(String::as_str).filter(|it| !is_right(it)));
+    // The withdrawal of a secret names no version, and must not start a service that the owner has stopped.
+    let is_at_rest =
+        |unit: &&str| systemctl("show --value -p ActiveState", &[unit]).is_ok_and(|it| it == "inactive");
+    let resting = Vec::from_iter(
+        outdated
+            .iter()
+            .copied()
+            .filter(|it| request.digest.is_none() && is_at_rest(it)),
+    );
     stop(request, &outdated)?;
     let path = |unit: &str| Path::new(UNITS).join(unit);
     for unit in outdated.iter().filter(|it| !wanted.contains_key(**it)) {
@@ -189,8 +198,11 @@ pub(super) fn install(
         wanted
             .keys()
             .map(String::as_str)
-            .filter(|it| request.repairs || !is_right(it)),
+            .filter(|it| (request.repairs || !is_right(it)) && !resting.contains(it)),
     );
+    if !resting.is_empty() {
+        call("systemctl", &["daemon-reload"]).map_err(|error| error.message)?;
+    }
     // This also makes systemd read the files. Its links must be on the disk, so that a power cut ends in a start.
     systemctl("enable", &started)?;
     let _ = files::sync_parent(&path("multi-user.target.wants/link"));

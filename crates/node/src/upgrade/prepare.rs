@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use super::launcher::THIS;
 use super::record::{DIR, Record, Release, Stage, Trial};
 use super::{change, failed, idle, obstacles, older, output, trial_time};
+use crate::bundles::Keys;
 use crate::bundles::fetch::{DOWNLOADED, blocking, fetch, outcome};
 use crate::jobs::long::Job;
 use crate::jobs::runner::Outcome;
@@ -216,26 +217,17 @@ async fn install(job: &Job, data: &DataDir, store: Store, has_bundle: bool) -> R
     release(data.dir(), &installed, &verified).map_err(|error| outcome(&error))
 }
 
-/// Gives the root runner, if there is one, the version that has passed its trial.
-pub(super) async fn upgrade_runner(job: &Job, data: &DataDir, trial: &Trial) -> Result<(), Outcome> {
-    if trial.release.is_none() || root::Settings::of(data.dir()).is_none() {
+/// Gives the running version to the root runner, if there is one and the version is not the installed one. Blocks.
+pub(super) fn upgrade_runner(data: &DataDir, keys: &Keys) -> palyra_bundle::Result<()> {
+    if THIS.version == THIS.installed || root::Settings::of(data.dir()).is_none() {
         return Ok(());
     }
-    let (store, keys) = (
-        Store::at(&data.dir().join(DIR).join(trial.version.as_str())),
-        job.runner.bundles.keys(),
-    );
-    let step = move || {
-        let installed = store
-            .current(AGENT)?
-            .ok_or_else(|| unusable("its files are gone"))?;
-        root::client::install(
-            &keys.read()?.verify(&installed.head()?)?,
-            &installed.dir,
-            Default::default(),
-        )
-    };
-    blocking(move || step().map_err(|error| error.at("was refused by the root runner"))).await
+    let store = Store::at(&data.dir().join(DIR).join(THIS.version.as_str()));
+    let installed = store
+        .current(AGENT)?
+        .ok_or_else(|| unusable("its files are gone"))?;
+    let verified = keys.read()?.verify(&installed.head()?)?;
+    root::client::install(&verified, &installed.dir, Default::default())
 }
 
 fn release(data: &Path, installed: &Installed, verified: &Verified) -> palyra_bundle::Result<Release> {

@@ -19,7 +19,7 @@ fn result(id: &str) -> StoredResult {
 fn story(dir: &Path) {
     let (mut ledger, left) = Ledger::open(dir).unwrap();
     assert!(left.is_empty());
-    ledger.begin("A", 1, Effect::Once).unwrap();
+    ledger.begin("A", 1, Effect::Once, None).unwrap();
     ledger
         .process(
             "A",
@@ -30,9 +30,9 @@ fn story(dir: &Path) {
             },
         )
         .unwrap();
-    ledger.begin("B", 1, Effect::Idempotent).unwrap();
+    ledger.begin("B", 1, Effect::Idempotent, None).unwrap();
     ledger.finish(result("A")).unwrap();
-    ledger.begin("C", 1, Effect::Once).unwrap();
+    ledger.begin("C", 1, Effect::Once, None).unwrap();
     ledger.forget("A", 0).unwrap();
     ledger.finish(result("B")).unwrap();
 }
@@ -118,12 +118,12 @@ fn corruption_in_the_middle_of_the_ledger_is_an_error() {
 fn ledger_tolerates_damage_only_in_unsynced_lines() {
     let dir = tempfile::tempdir().unwrap();
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
-    ledger.begin("A", 1, Effect::Once).unwrap();
+    ledger.begin("A", 1, Effect::Once, None).unwrap();
     ledger.finish(result("A")).unwrap();
     let synced = usize::try_from(ledger.length).unwrap();
-    ledger.begin("B", 1, Effect::Idempotent).unwrap();
-    ledger.begin("C", 1, Effect::Idempotent).unwrap();
-    ledger.begin("D", 1, Effect::Once).unwrap();
+    ledger.begin("B", 1, Effect::Idempotent, None).unwrap();
+    ledger.begin("C", 1, Effect::Idempotent, None).unwrap();
+    ledger.begin("D", 1, Effect::Once, None).unwrap();
     let path = dir.path().join("ledger.log");
     let whole = std::fs::read(&path).unwrap();
     // Pages reach the disk in any order, and an unwritten page reads as zeros.
@@ -155,8 +155,11 @@ fn only_idempotent_jobs_can_start_when_the_ledger_is_unwritable() {
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
     // Every write fails.
     ledger.file = File::open(dir.path().join("ledger.log")).unwrap();
-    assert!(matches!(ledger.begin("A", 1, Effect::Once), Err(Refused::Io(_))));
-    ledger.begin("B", 1, Effect::Idempotent).unwrap();
+    assert!(matches!(
+        ledger.begin("A", 1, Effect::Once, None),
+        Err(Refused::Io(_))
+    ));
+    ledger.begin("B", 1, Effect::Idempotent, None).unwrap();
     assert!(ledger.finish(result("B")).is_err());
     assert_eq!(ledger.results().len(), 1, "kept in memory, to be reported");
 }
@@ -170,7 +173,7 @@ fn reopened_ledger_lists_the_processes_left_by_a_crashed_agent() {
         boot: "b".to_owned(),
     };
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
-    ledger.begin("A", 1, Effect::Idempotent).unwrap();
+    ledger.begin("A", 1, Effect::Idempotent, None).unwrap();
     ledger.process("A", process.clone()).unwrap();
     drop(ledger);
     assert_eq!(Ledger::open(dir.path()).unwrap().1, vec![process]);
@@ -186,14 +189,16 @@ fn ledger_rejects_new_jobs_when_it_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let (mut ledger, _) = Ledger::open(dir.path()).unwrap();
     for number in 0..MAX_HELD {
-        ledger.begin(&format!("{number}"), 1, Effect::Idempotent).unwrap();
+        ledger
+            .begin(&format!("{number}"), 1, Effect::Idempotent, None)
+            .unwrap();
     }
     assert!(matches!(
-        ledger.begin("one more", 1, Effect::Once),
+        ledger.begin("one more", 1, Effect::Once, None),
         Err(Refused::Full)
     ));
     ledger.forget("0", 0).unwrap();
-    ledger.begin("one more", 1, Effect::Idempotent).unwrap();
+    ledger.begin("one more", 1, Effect::Idempotent, None).unwrap();
 }
 
 #[test]
@@ -205,12 +210,12 @@ fn ledger_is_compacted_when_most_of_its_lines_are_obsolete() {
         ..result("A")
     };
     for _ in 0..5 {
-        ledger.begin("A", 1, Effect::Idempotent).unwrap();
+        ledger.begin("A", 1, Effect::Idempotent, None).unwrap();
         ledger.finish(big.clone()).unwrap();
         ledger.forget("A", 0).unwrap();
     }
     assert!(std::fs::metadata(dir.path().join("ledger.log")).unwrap().len() < COMPACT_AT);
-    ledger.begin("Z", 1, Effect::Once).unwrap();
+    ledger.begin("Z", 1, Effect::Once, None).unwrap();
     drop(ledger);
     assert_eq!(reopened(dir.path()).len(), 1, "appending goes to the new file");
 }
