@@ -23,14 +23,14 @@ fn exchange(lab: &Lab, command: &str, messages: &[Value]) -> Vec<Value> {
         .collect()
 }
 
-fn tool(lab: &Lab, command: &str, name: &str, arguments: Value) -> Value {
+pub(crate) fn tool(lab: &Lab, command: &str, name: &str, arguments: Value) -> Value {
     let result = exchange(lab, command, &[call(1, name, &arguments)])[0]["result"].take();
     assert!(result["content"][0]["text"].as_str().unwrap().len() < 24 * 1024);
     result["structuredContent"].clone()
 }
 
 /// Creates a configuration, and returns the command that a client would run for it.
-fn configured(lab: &Lab, options: &str) -> String {
+pub(crate) fn configured(lab: &Lab, options: &str) -> String {
     let config: Value = serde_json::from_str(&lab.ok(format!("mcp config {options}"))).unwrap();
     let server = &config["mcpServers"]["palyra"];
     let env = server["env"].as_object().unwrap().iter();

@@ -137,6 +137,17 @@ fn offline_nodes_are_no_evidence_for_completion() {
 }
 
 #[test]
+fn one_of_two_nodes_may_be_offline() {
+    let mut fleet = shops(2);
+    fleet.detach(1);
+    let mut new = set("shop", "1");
+    new.spec.pace.waves = vec![kit::rollouts::amount("100%")];
+    fleet.by("ann", new);
+    fleet.finish(&[0], Succeeded);
+    assert_eq!(fleet.shop().completed, 1);
+}
+
+#[test]
 fn pause_holds_a_later_revision() {
     let mut fleet = shops(1);
     fleet.by("ann", set("shop", "1"));

@@ -257,6 +257,25 @@ fn team_changes_neither_a_shared_bundle_nor_that_of_another_team() {
 }
 
 #[test]
+fn narrowed_token_cannot_use_the_files_of_another_teams_bundle() {
+    let mut world = regions().world;
+    let own = kit::bundles::uploaded(&mut world, &operator("sue"), "till@1", "a");
+    let digest = own.content.head.digest;
+    let not_uploaded = palyra_state::Reject::new(palyra_state::Code::NotUploaded, [&digest]).code();
+    world.accept(operator("sue"), own);
+    world.accept(operator("root"), commands::add_operator("ann", Role::Operator));
+    for (team, is_known) in [("north", false), ("south", true)] {
+        world.accept(operator("ann"), token(team, team, false));
+        let removal = palyra_state::blobs::RemoveBlob {
+            digest,
+            ..Default::default()
+        };
+        let reply = world.run(with_token("ann", team), removal).reply;
+        assert_eq!(reply.is_err_and(|it| it.code() == not_uploaded), is_known);
+    }
+}
+
+#[test]
 fn deployment_of_a_team_gets_only_the_secrets_of_that_team() {
     let mut fleet = regions();
     fleet.offer(INSTALL);

@@ -178,7 +178,7 @@ fn revision_stops_with_its_author_and_waits_for_its_approver() {
     site.run(format!("--context ann apply --wait {}", file("2")))
         .exits(7, "paused by bob");
     site.run("operator remove ann --yes --reason left")
-        .exits(0, "app-r2");
+        .exits(0, "app-r2*palyra deployment resume app");
     assert_eq!(
         site.json("deployment describe app")["deployment"]["state"],
         "stopped"
@@ -256,6 +256,9 @@ fn only_an_admin_gives_a_machine_the_label_of_a_secret() {
     let label = |name: &str| site.run(format!("diff -f - <<<'labels.{name}.site = \"brno\"'"));
     label("n3").exits(2, "no admin has enrolled it");
     label("n2").exits(14, "site=brno gives n2 the secret db");
+    site.ok("apply -f - <<<'set = \"shops\"\nlabels.n1.site = \"brno\"'");
+    site.run("diff --prune -f - <<<'set = \"shops\"'")
+        .exits(14, "without site=brno, the machine deletes the secret db");
     site.run("device revoke n1 --reason stolen")
         .exits(0, "rotate secrets*db");
     assert!(!site.run("device revoke n2 --reason stolen").has("rotate"));
@@ -349,6 +352,17 @@ fn operator_denied_by_the_policy_cannot_change_a_deployment() {
     }
     site.ok(format!("apply --wait -f - <<<'{file}'"));
     site.shows("n1", "evil");
+}
+
+#[test]
+fn assistant_does_not_wait_for_a_revision_that_is_complete() {
+    let site = Site::with_app(1, &["1"]);
+    site.ok("deployment set app --bundle app@1 --all");
+    let id = site.json("rollout get app-r1")["rollout"]["id"].clone();
+    let assistant = crate::mcp::configured(&site, "");
+    let report = crate::mcp::tool(&site, &assistant, "wait", serde_json::json!({"id": id}));
+    assert_eq!(report["targets"]["succeeded"], 1, "{report}");
+    assert!(!report.to_string().contains("call wait"), "{report}");
 }
 
 #[test]

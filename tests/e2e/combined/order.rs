@@ -110,7 +110,7 @@ fn no_command_downgrades_a_node_without_saying_so() {
     )
     .exits(0, "1 node will go back from 3: n1");
     site.run("bundle install app@1 --node n2 --yes")
-        .exits(0, "will be downgraded from 2");
+        .exits(0, "will go back from 2 to app@1");
 
     site.switch_off("n2");
     site.ok("rollout start mark -l site=oslo --follow-selector --name follow --yes --no-wait");
@@ -206,7 +206,7 @@ fn schedule_does_not_downgrade_its_node_and_the_api_warns_of_a_downgrade() {
     site.sh(format!(
         r#"curl -sk -H 'Authorization: Bearer {token}' --json '{{"spec":{spec}}}' {url}"#
     ))
-    .exits(0, "warnings*will be downgraded from 2*no node has stie=brno");
+    .exits(0, "warnings*from 2*no node has stie=brno");
 
     let input = site.json("bundle get app@2")["bundle"]["install_input"].to_string();
     site.ok(format!(

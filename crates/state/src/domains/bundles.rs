@@ -205,3 +205,8 @@ pub fn owner(r: &dyn Read, name: &str) -> Option<String> {
 pub fn teams(r: &dyn Read, name: &str) -> Option<crate::teams::Teams> {
     crate::tables::BUNDLE_TEAMS.get(r, name)
 }
+
+/// Whether a caller or a deployment that is limited to the teams `own` may see a name.
+pub(crate) fn is_visible(r: &dyn Read, own: Option<&crate::teams::Teams>, name: &str) -> bool {
+    own.is_none_or(|own| teams(r.whole(), name).is_none_or(|of| own.covers(Some(&of))))
+}

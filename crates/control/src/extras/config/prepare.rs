@@ -137,6 +137,16 @@ fn secret_by_label(
     ))
 }
 
+/// Warns if a node loses a secret with these labels.
+fn secret_lost_with(view: &dyn Read, id: Id, labels: &[String]) -> Option<String> {
+    let mut lost = nodes::operator_labels(view, id);
+    lost.retain(|name, _| labels.contains(name));
+    let (label, secret) = vault::guarded(view, &lost, &palyra_state::teams::of_device(view, id))?;
+    Some(format!(
+        "without {label}, the machine deletes the secret {secret} at once"
+    ))
+}
+
 /// The inputs that all commands of one plan share.
 pub(super) struct Context<'a> {
     pub(super) handle: &'a Handle,
@@ -476,6 +486,7 @@ impl Context<'_> {
                 })
             }),
             Kind::Labels => Id::parse(&name).map(|device_id| {
+                secret_lost_with(view, device_id, labels).inspect(|it| warn(it));
                 Change::Label(nodes::Label {
                     device_id,
                     remove: labels.to_vec(),

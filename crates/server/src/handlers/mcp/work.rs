@@ -126,7 +126,14 @@ async fn follow_rollout(
     until: Instant,
     stops_at: &[&str],
 ) -> Outcome {
-    while it.ended_at_ms == 0 && !stops_at.contains(&it.state.as_str()) && left_ms(until) > 0 {
+    // A deployment's rollout does not end. It has done what it can once only offline nodes are left.
+    let is_busy = |it: &RolloutInfo| {
+        let is_idle = it
+            .targets
+            .is_some_and(|it| it.running == 0 && it.pending == it.offline);
+        it.ended_at_ms == 0 && !(is_idle && it.state == "running" && !it.deployment.is_empty())
+    };
+    while is_busy(&it) && !stops_at.contains(&it.state.as_str()) && left_ms(until) > 0 {
         let request = GetRolloutRequest {
             read: None,
             rollout: it.id.clone(),
@@ -156,7 +163,7 @@ async fn follow_rollout(
         ),
         _ => (
             format!("rollouts/{}", it.id),
-            if it.ended_at_ms == 0 { CALL_WAIT } else { "" },
+            if is_busy(&it) { CALL_WAIT } else { "" },
         ),
     };
     let (grouped, counts) = (grouped.unwrap_or_default(), it.targets.unwrap_or_default());

@@ -18,6 +18,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::shares::Pool;
 use crate::tables::{BLOB_CHARGES, BLOB_REFERENCES, BLOB_TOTALS, BLOBS};
+use crate::teams::{self, Teams};
 use crate::txn::Txn;
 use crate::{check, limits};
 
@@ -126,37 +127,45 @@ fn check_quota(
 /// job, rollout or run. If [`SEARCHED`] references of others come first, the operator must upload the file.
 #[must_use]
 pub fn may_hold(r: &dyn Read, who: &Principal, digest: Digest) -> bool {
-    has_usable_reference(r, who, digest, SEARCHED)
+    has_usable_reference(r, (who, r.teams()), digest, SEARCHED)
+}
+
+/// Like [`may_hold`], in apply. That has no lens, so the actor tells to which teams a token is limited.
+fn actor_may_hold(r: &dyn Read, actor: &Actor, who: &Principal, digest: Digest) -> bool {
+    has_usable_reference(r, (who, teams::limit_of(r, actor).as_ref()), digest, SEARCHED)
 }
 
 /// Like [`may_hold`], but reads any number of references. Apply must not call it.
 #[must_use]
 pub fn may_see(r: &dyn Read, who: &Principal, digest: Digest) -> bool {
-    has_usable_reference(r, who, digest, usize::MAX)
+    has_usable_reference(r, (who, r.teams()), digest, usize::MAX)
 }
 
 fn is_own_upload(r: &dyn Read, who: &Principal, upload: &super::Reference) -> bool {
     !crate::cluster::has(r, crate::Feature::CallerRights) || upload.is_owned_by(r, who)
 }
 
-fn has_usable_reference(r: &dyn Read, who: &Principal, digest: Digest, mut limit: usize) -> bool {
+fn has_usable_reference(
+    r: &dyn Read,
+    (who, of_token): (&Principal, Option<&Teams>),
+    digest: Digest,
+    mut limit: usize,
+) -> bool {
     let upload = reference(r, &Holder::Upload(who.operator.clone()), digest);
     if upload.is_some_and(|it| is_own_upload(r, who, &it)) {
         return true;
     }
     let has_own = BLOB_CHARGES.has(r, (digest, who.operator.as_str()));
     let mut is_found = false;
-    let own = crate::teams::restriction_of(r, &who.operator, Digest::ZERO).teams;
-    let may_see = |label: &str| {
-        let of_bundle = |own: &crate::teams::Teams| {
-            let teams = crate::bundles::teams(r.whole(), label.split('@').next()?)?;
-            Some(own.covers(Some(&teams)))
-        };
-        own.as_ref().and_then(of_bundle).unwrap_or(true)
-    };
+    let own = Teams::both(
+        teams::restriction_of(r, &who.operator, Digest::ZERO).teams,
+        of_token,
+    );
     visit_references(r, digest, &mut |it| {
         is_found = match &it.holder {
-            Holder::Bundle(label) => may_see(label),
+            Holder::Bundle(label) => {
+                crate::bundles::is_visible(r, own.as_ref(), label.split('@').next().unwrap_or(label))
+            }
             _ => it.owner == who.operator && it.is_owned_by(r, who),
         };
         limit -= 1;
@@ -182,7 +191,7 @@ pub(crate) fn hold(
     let who = Principal::of(txn, actor).ok_or_else(unknown)?;
     let (name, found) = (
         &who.operator,
-        blob(txn, digest).filter(|_| may_hold(txn, &who, digest)),
+        blob(txn, digest).filter(|_| actor_may_hold(txn, actor, &who, digest)),
     );
     let found = found.ok_or_else(unknown)?;
     if reference(txn, holder, digest).is_none() {
@@ -226,7 +235,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveBlob) -> Result<usize, Reject> {
         found = references(txn, digest, BATCH);
     } else if let Some(own) = reference(txn, &Holder::Upload(name.clone()), digest).filter(is_own) {
         found.push(own);
-    } else if may_hold(txn, &who, digest) || (is_admin && BLOBS.has(txn, digest)) {
+    } else if actor_may_hold(txn, txn.actor, &who, digest) || (is_admin && BLOBS.has(txn, digest)) {
         return Err(Reject::new(Code::NotUploaded, [&digest]));
     }
     if let Some(it) = found.iter().find(|it| it.holder.is_in_use(txn)) {

@@ -49,7 +49,8 @@ refusals! {
         "{0} has {1} deployments, or as many superseded revisions with running jobs, which is the limit",
         "wait for those jobs, or remove a deployment with `palyra deployment rm NAME`";
     2924 DeploymentForeign Denied:
-        "the latest revision of {0} runs with the rights of {1}, so only they or an admin can continue it",
+        "the latest revision of {0} runs with the rights of {1}, so only they or an admin can continue it; a later \
+         token of the same name cannot",
         "ask one of them, or make a revision of your own with `palyra deployment set {0}` or `palyra deployment \
          rollback {0}`";
     2925 DeploymentHalted Precondition:

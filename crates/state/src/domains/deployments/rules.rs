@@ -125,11 +125,10 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<(), Reject> {
             .map_or("the whole fleet".to_owned(), |it| format!("the teams {it}"));
         return Err(Reject::new(Code::TeamsFixed, [name, &teams]));
     }
-    if let (Some(own), Some(of)) = (&spec.teams, crate::bundles::teams(txn, &spec.bundle))
-        && !own.covers(Some(&of))
-    {
+    if !bundles::is_visible(txn, spec.teams.as_ref(), &spec.bundle) {
+        let [of, own] = [bundles::teams(txn, &spec.bundle), it.teams].map(Option::unwrap_or_default);
         let cause = format!("it belongs to {of}, so {own} could not see it");
-        return Err(crate::check::invalid("the bundle", &cause));
+        return Err(check::invalid("the bundle", &cause));
     }
     if it.bundle != spec.bundle {
         return Err(Reject::new(Code::DeploymentOfOtherBundle, [name, &it.bundle]));

@@ -403,7 +403,17 @@ fn cancel(txn: &mut Txn<'_>, it: &mut Rollout, reason: &str) -> Result<(), Rejec
 /// Cancels an open rollout on behalf of another domain, and returns its name; `None` if there was nothing to cancel.
 pub(crate) fn stop_for(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let mut it = store::rollout(txn, id).filter(|it| it.state().is_open() && !it.is_cancelled)?;
-    let name = it.name.clone();
+    let of = it
+        .standing
+        .as_ref()
+        .and_then(|of| crate::deployments::deployment(txn, &of.deployment));
+    let name = match of.filter(|of| of.latest_rollout == id) {
+        Some(of) => format!(
+            "{}; its deployment stops until `palyra deployment resume {}`",
+            it.name, of.name
+        ),
+        None => it.name.clone(),
+    };
     progress::stop(txn, &mut it, reason, true);
     save(txn, it);
     Some(name)

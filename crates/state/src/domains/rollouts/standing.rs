@@ -89,7 +89,7 @@ impl Rollout {
     }
 
     /// Whether every connected node has had its turn. Offline nodes are no evidence, so while they could still fill a
-    /// wave, they must be fewer than the successes. Failures need a success on a node that has changed.
+    /// wave, they must not outnumber the successes. Failures need a success on a node that has changed.
     pub(super) fn may_complete(&self) -> bool {
         let counts = self.counts;
         let has_waves_left = (self.wave as usize) < self.pace.waves.len();
@@ -97,7 +97,8 @@ impl Rollout {
             && self.state() == State::Running
             && counts.pending == counts.offline
             && (counts.failures() == 0 || counts.proved > 0)
-            && counts.succeeded > if has_waves_left { counts.offline } else { 0 }
+            && counts.succeeded > 0
+            && (counts.succeeded >= counts.offline || !has_waves_left)
     }
 }
 

@@ -213,7 +213,7 @@ fn of_bundles(r: &dyn Read, own: &Teams, action: &bundles::Action) -> Result<(),
                 .ok_or_else(stranger)
         }
         bundles::Action::Remove(it) if !is_foreign(&it.name) => Ok(()),
-        bundles::Action::Remove(it) if BUNDLE_TEAMS.has(r, it.name.as_str()) => Err(Reject::new(
+        bundles::Action::Remove(it) if !bundles::is_visible(r, Some(own), &it.name) => Err(Reject::new(
             Code::NoSuchBundle,
             [&format!("{}@{}", it.name, it.version)],
         )),
@@ -233,13 +233,12 @@ fn of_deployments(r: &dyn Read, own: &Teams, action: &deployments::Action) -> Re
                 DEPLOYMENTS.has(r, name) && !own.covers(teams(name).as_ref()),
                 name,
             )?;
-            let of_bundle = BUNDLE_TEAMS.get(r, it.spec.bundle.as_str()).or(Some(own.clone()));
-            absent_or(
-                own,
-                of_bundle,
-                Code::NoSuchBundle,
-                &check::quoted(&it.spec.label()),
-            )?;
+            if !bundles::is_visible(r, Some(own), &it.spec.bundle) {
+                return Err(Reject::new(
+                    Code::NoSuchBundle,
+                    [&check::quoted(&it.spec.label())],
+                ));
+            }
             return check_record(own, it.spec.teams.as_ref(), "a deployment");
         }
         deployments::Action::Pause(it) => &it.name,

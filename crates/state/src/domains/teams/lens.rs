@@ -187,9 +187,7 @@ impl<R: Read> Lens<R> {
             Rule::Job => last().and_then(|id| records::job(r, id)),
             Rule::Rollout => first().and_then(|id| stamp(r, &t::ROLLOUTS, id)),
             Rule::Approval => last().and_then(|id| stamp(r, &t::APPROVALS, id)),
-            Rule::Bundle => t::BUNDLE_TEAMS
-                .get(r, &*name())
-                .or_else(|| Some(self.teams.clone())),
+            Rule::Bundle => return crate::bundles::is_visible(r, Some(&self.teams), &name()),
             Rule::Deployment => stamp(r, &t::DEPLOYMENTS, &*name()),
             Rule::Stamped => Stamped::decode(value).ok().and_then(|it| it.teams),
             Rule::Value(at) => BY_VALUE[usize::from(at)].1(r, key, value),

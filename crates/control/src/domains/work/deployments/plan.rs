@@ -4,17 +4,18 @@
 //! Invariants: a node gets the last completed revision until the latest one is running its last wave; a node has a
 //! revision only if its own facts say so; a revision is tried a bounded number of times on each node.
 
-use palyra_bundle::{Config, Report, Rules, Version};
+use palyra_bundle::{Config, Rules};
 use palyra_state::bundles::{self, Content};
 use palyra_state::deployments::{self, Deployment, Pinned, Revision, Set, limits};
 use palyra_state::policy::Principal;
 use palyra_state::rollouts::{self, Candidate, Readiness, Rollout, State, Target, TargetState, reasons};
 use palyra_state::teams;
-use palyra_state::{Digest, Id, Read, facts, nodes, vault};
+use palyra_state::{Digest, Id, Read, nodes, vault};
 
 use crate::components::evaluator::Evaluator;
 pub(crate) use crate::components::evaluator::Scene;
 use crate::control::Control;
+use crate::domains::work::rollouts::bundles::Reported;
 use crate::domains::work::rollouts::selection::{Matcher, trusted_name};
 use crate::domains::work::rollouts::{preview, rights};
 
@@ -41,12 +42,6 @@ pub(crate) struct Wanted {
     pub(super) content: Content,
     rules: Rules,
     matcher: Matcher,
-}
-
-/// What a node reports about a bundle.
-pub(super) struct Reported {
-    pub(super) version: Option<Version>,
-    pub(super) report: Report,
 }
 
 impl Wanted {
@@ -111,12 +106,7 @@ impl Wanted {
     }
 
     pub(super) fn reported(&self, view: &dyn Read, id: Id) -> Reported {
-        let (values, name) = (nodes::reported_facts(view, id).values, &self.revision.spec.bundle);
-        let state = values.get(&[facts::STATE, name].concat());
-        Reported {
-            version: values.get(&facts::bundle(name)).and_then(|it| it.parse().ok()),
-            report: state.map(|it| Report::parse(it)).unwrap_or_default(),
-        }
+        Reported::of(view, id, &self.revision.spec.bundle)
     }
 
     /// Whether the node has this revision with the configuration that has this digest.

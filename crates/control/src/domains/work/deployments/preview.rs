@@ -2,37 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palyra_bundle::{Version, secret_of, set_at};
+use palyra_bundle::{secret_of, set_at};
 use palyra_state::rollouts::Selection;
 use palyra_state::vault::ServiceScope;
 use palyra_state::{Id, Read, approvals, deployments, nodes, vault};
 
-use super::plan::{Need, Plan, Reported, Scene};
+use super::plan::{Need, Plan, Scene};
 use crate::base::selector::name_or_id;
+use crate::domains::work::rollouts::bundles::Reported;
 use crate::domains::work::rollouts::results::Names;
 use crate::domains::work::rollouts::selection::{Matcher, selected, selector_warnings};
 use crate::domains::work::rollouts::{bundles, pacing};
-
-/// What a node does with a version that is older than one that it has had.
-fn going_back(label: &str, wanted: &Version, Reported { version, report }: &Reported) -> Option<String> {
-    let highest = report
-        .highest
-        .as_ref()
-        .or(version.as_ref())
-        .filter(|it| *it > wanted)?;
-    let newer = version.as_ref().filter(|it| *it > wanted);
-    match (&report.highest, &report.kept) {
-        _ if version.as_ref() == Some(wanted) => None,
-        (_, Some(kept)) if kept == wanted => newer.map(|it| format!("will go back from {it} to {label}")),
-        (None, _) => Some(format!(
-            "will go back to {label} if that is the kept version, and refuse it otherwise"
-        )),
-        _ => Some(format!(
-            "will refuse {label} (N1265), which is older than {highest} and no longer kept. Pack the old files with a \
-             version above {highest}, and deploy that"
-        )),
-    }
-}
 
 /// Names a secret of which the node has a later value than the revision, as it may after a restore.
 fn older_secret(revision: &deployments::Revision, Reported { report, .. }: &Reported) -> Option<String> {
@@ -52,8 +32,7 @@ fn older_secret(revision: &deployments::Revision, Reported { report, .. }: &Repo
 pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
     let (view, (wanted, _), name) = (scene.view, &plan.latest, &plan.it.name);
     let (spec, mut groups) = (&wanted.revision.spec, BTreeMap::<String, Names>::new());
-    let (version, mut idle, mut is_empty) =
-        (spec.version.parse::<Version>().ok(), spec.overrides.clone(), true);
+    let (mut idle, mut is_empty) = (spec.overrides.clone(), true);
     for (id, node) in plan.nodes(view) {
         is_empty = false;
         if !idle.is_empty() {
@@ -63,19 +42,18 @@ pub(crate) fn warnings(scene: &Scene<'_>, plan: &Plan) -> Vec<String> {
                     .map_or(!vault::has_all(&labels, &it.labels), |own| own != id)
             });
         }
+        let reported = wanted.reported(view, id);
         let outcome = match plan.latest_need(scene, id).1 {
             Need::Nothing => None,
             Need::Help(cause) => Some(format!("cannot get it, because {cause}")),
             Need::Settlement(other) => Some(format!(
                 "will stay unchanged, in conflict with the deployment {other}"
             )),
-            _ => nodes::node(view, id)
-                .and_then(|node| bundles::outcome(&wanted.content, &node, None, version.as_ref()))
-                .or_else(|| going_back(&spec.label(), version.as_ref()?, &wanted.reported(view, id))),
+            _ => nodes::node(view, id).and_then(|node| bundles::outcome(&wanted.content, &node, &reported)),
         };
         let is_unknown = plan.it.is_restored && nodes::node(view, id).is_some_and(|it| it.session.is_none());
         let unknown = is_unknown.then(|| "may go back, having reported nothing since the restore".to_owned());
-        let secret = older_secret(&wanted.revision, &wanted.reported(view, id));
+        let secret = older_secret(&wanted.revision, &reported);
         for outcome in outcome.or(unknown).into_iter().chain(secret) {
             groups.entry(outcome).or_default().add(node.clone());
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palyra_bundle::{ANY, Version};
+use palyra_bundle::{ANY, Report, Version};
 use palyra_state::bundles::Content;
 use palyra_state::names::{BUNDLE_CAPABILITIES, INSTALL, ROLLBACK, UNINSTALL, UPGRADE};
 use palyra_state::rollouts::{self, Rollout, Selection, Start};
@@ -30,6 +30,23 @@ struct Input {
 #[derive(Deserialize)]
 struct HeadInput {
     digest: String,
+}
+
+/// What a node reports about a bundle.
+pub(crate) struct Reported {
+    pub(crate) version: Option<Version>,
+    pub(crate) report: Report,
+}
+
+impl Reported {
+    pub(crate) fn of(view: &dyn Read, id: Id, name: &str) -> Reported {
+        let values = nodes::reported_facts(view, id).values;
+        let state = values.get(&[facts::STATE, name].concat());
+        Reported {
+            version: values.get(&facts::bundle(name)).and_then(|it| it.parse().ok()),
+            report: state.map(|it| Report::parse(it)).unwrap_or_default(),
+        }
+    }
 }
 
 /// The versions that a rollout of a bundle installs and may replace.
@@ -263,7 +280,13 @@ pub(super) fn findings(view: &dyn Read, start: &Start) -> (Vec<String>, Vec<Stri
         let (has, wanted) = (versions.on(view, id), &versions.input.version);
         match (&content, has) {
             (Some(content), has) => {
-                if let Some(outcome) = outcome(content, &node, has.as_ref(), wanted.as_ref()) {
+                let kept = (has == *wanted)
+                    .then(|| format!("will keep {}, which is already installed", content.label()));
+                let reported = Reported {
+                    version: has,
+                    ..Reported::of(view, id, &content.name)
+                };
+                if let Some(outcome) = outcome(content, &node, &reported).or(kept) {
                     groups.entry(outcome).or_default().add(name);
                 }
             }
@@ -288,13 +311,8 @@ pub(super) fn findings(view: &dyn Read, start: &Start) -> (Vec<String>, Vec<Stri
     (warnings, notes)
 }
 
-/// What installing the `wanted` version does to a node that `has` one, unless it is an ordinary installation.
-pub(crate) fn outcome(
-    content: &Content,
-    node: &nodes::Node,
-    has: Option<&Version>,
-    wanted: Option<&Version>,
-) -> Option<String> {
+/// Says why installing `content` on a node fails or goes back; `None` for an ordinary installation.
+pub(crate) fn outcome(content: &Content, node: &nodes::Node, reported: &Reported) -> Option<String> {
     let (label, agent) = (content.label(), node.agent_version.parse::<Version>().ok());
     if !fits(content, &node.platform) {
         Some(format!("will fail, because {}", lacks_platform(content)))
@@ -303,12 +321,28 @@ pub(crate) fn outcome(
         Some(format!(
             "will fail, because {label} needs an agent of version {oldest} or later"
         ))
-    } else if has == wanted {
-        Some(format!("will keep {label}, which is already installed"))
     } else {
-        let newer = has.filter(|_| has > wanted)?;
-        Some(format!(
-            "will be downgraded from {newer} if {label} is the previous version, and fail otherwise"
-        ))
+        going_back(&label, &content.version.parse().ok()?, reported)
+    }
+}
+
+/// What a node does with a version that is older than one that it has had.
+fn going_back(label: &str, wanted: &Version, Reported { version, report }: &Reported) -> Option<String> {
+    let highest = report
+        .highest
+        .as_ref()
+        .or(version.as_ref())
+        .filter(|it| *it > wanted)?;
+    let newer = version.as_ref().filter(|it| *it > wanted);
+    match (&report.highest, &report.kept) {
+        _ if version.as_ref() == Some(wanted) => None,
+        (_, Some(kept)) if kept == wanted => newer.map(|it| format!("will go back from {it} to {label}")),
+        (None, _) => Some(format!(
+            "will be downgraded from {highest} if {label} is the previous version, and fail otherwise"
+        )),
+        _ => Some(format!(
+            "will refuse {label} (N1265), which is older than {highest} and no longer kept. Pack the old files with a \
+             version above {highest}, and use that"
+        )),
     }
 }
