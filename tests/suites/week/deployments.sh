@@ -50,6 +50,11 @@ deployments() {
     on till-2 'sed -i s/Restart=always/Restart=no/ /etc/systemd/system/palyra-app-shop.web.service'
     await 90 "the repair of a file" on till-1 "! grep -r hacked $copy/1.0.1_*"
     await 90 "the repair of a unit" on till-2 'grep -q Restart=always /etc/systemd/system/palyra-app-shop.web.service'
+    # A service that has read an edited file is restarted after the repair.
+    on till-1 "sed -i s/Ahoj/Edited/ $copy/*.json; systemctl restart palyra-app-shop.web"
+    on till-3 "echo guessed | tee $values/* >/dev/null; systemctl restart palyra-app-shop.web"
+    serves till-1 'shop 1.0.1, visit [0-9]*. Ahoj'
+    admits till-3 'sesam sesam'
 
     # A rotation goes in waves, and a machine that moves to another site changes its password.
     echo 'new sesame' | says 'revision 4 of the deployment shop' palyra secret set shop-brno --version 1

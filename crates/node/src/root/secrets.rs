@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use palyra_bundle::Config;
 use palyra_host::files::{self, Folder, Mode};
 
-use super::{STORE, store};
+use super::{SOCKET, STORE, store};
 
 fn directory(bundle: &str) -> PathBuf {
     Path::new(STORE).join(".secrets").join(bundle)
@@ -25,10 +26,17 @@ pub(super) fn save(bundle: &str, config: &Config, values: &BTreeMap<String, Stri
     for (credential, source) in &config.secrets {
         let path = file(bundle, source);
         let write = |value: &String| {
-            files::make_dir(&directory(bundle), 0o700, Folder::Data)?;
-            files::sync_parent(&directory(""))?;
-            files::sync_parent(&directory(bundle))?;
-            files::replace(&path, value.as_bytes(), Mode::Secret, Folder::Data)
+            for dir in [directory(""), directory(bundle)] {
+                files::make_dir(&dir, 0o700, Folder::Data)?;
+                // The agent's group may look at the times of the files, to notice an edit.
+                chown(&dir, None, Some(fs::metadata(SOCKET)?.gid()))?;
+                fs::set_permissions(&dir, fs::Permissions::from_mode(0o710))?;
+                files::sync_parent(&dir)?;
+            }
+            match fs::read(&path).is_ok_and(|it| it == value.as_bytes()) {
+                true => files::sync_parent(&path),
+                false => files::replace(&path, value.as_bytes(), Mode::Secret, Folder::Data),
+            }
         };
         match values.get(source) {
             Some(value) => write(value).map_err(|error| format!("{}: {error}", path.display()))?,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -83,16 +84,32 @@ fn text(
         String::from_iter(service.secrets.iter().filter_map(credential)),
         bundle.config.digest(),
     );
+    let written = written(bundle, service);
     Ok(sealed(&format!(
         "[Unit]\nDescription={name} {version}: {}\nAfter=network.target\nStartLimitIntervalSec=0\n\n\
          [Service]\nType=exec\nExecStart={command}\nWorkingDirectory={dir}\nX-Configuration={config}\n\
-         Environment={variables}\n{credentials}\
+         {written}Environment={variables}\n{credentials}\
          DynamicUser=yes\nSupplementaryGroups={groups}\nStateDirectory={DIRECTORY}/{label}\nStateDirectoryMode=0700\n\
          RuntimeDirectory={DIRECTORY}/{label}\nInaccessiblePaths={hidden}\nSyslogIdentifier={label}\n\
          Restart=always\nRestartSec=2s\nTimeoutStopSec=30s\n\n\
          [Install]\nWantedBy=multi-user.target\n",
         service.name
     )))
+}
+
+/// The line of a unit that says when its settings and secrets were written. A service may have read an edited file, so
+/// the repair of that file must change the unit too. The agent cannot read a secret, but it can compare this line.
+fn written(bundle: &Installed, service: &Service) -> String {
+    let sources = service
+        .secrets
+        .iter()
+        .filter_map(|it| bundle.config.secrets.get(it));
+    let paths = sources
+        .map(|it| secrets::file(&bundle.name, it))
+        .chain([bundle.settings_file()]);
+    let times = paths.filter_map(|it| fs::metadata(it).ok());
+    let times = Vec::from_iter(times.map(|it| format!("{}.{}", it.mtime(), it.mtime_nsec())));
+    format!("X-Written={}\n", times.join(" "))
 }
 
 /// Puts a comment with the digest of a unit's settings before them, so that the agent can notice an edit.
@@ -110,7 +127,9 @@ pub(super) fn are_intact(copy: &Installed) -> bool {
     let is_intact = |service: &Service| {
         let text = present.get(&unit(&label(&copy.name, &service.name)));
         text.is_some_and(|text| {
-            runs(text, copy) && text.splitn(3, '\n').nth(2).map(sealed).as_ref() == Some(text)
+            runs(text, copy)
+                && text.contains(&written(copy, service))
+                && text.splitn(3, '\n').nth(2).map(sealed).as_ref() == Some(text)
         })
     };
     copy.head()
