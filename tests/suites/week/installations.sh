@@ -27,7 +27,10 @@ conversion() {
     says 'as the user palyra-node' on plain "$(written operate 'sudo palyra-agent manage')"
     says "$device" device_of plain
     works_as_an_administrator plain palyra-node
-    says 'palyra-node runs' lab enrol plain --manage till,dbus
+    fails 1 'nothing was installed' lab enrol plain --manage till --port 'a=1;id'
+    says 'palyra-node runs' lab enrol plain --manage till,dbus --port metrics=9100 --files /srv/exchange
+    says '' palyra node cp old-key.pub plain:/srv/exchange/
+    await 60 "the port" says metrics palyra node describe plain
     says running palyra node invoke plain service.status --set unit=dbus
     on plain 'echo "[\"--label\", \"planted=yes\"]" >/var/lib/palyra-node/run/started.json'
     lacks planted on plain 'palyra-agent restart --label a=b; systemctl cat palyra-node'

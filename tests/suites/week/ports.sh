@@ -120,7 +120,7 @@ log_index() { palyra cluster status -o json | jq -e '[.. | .last_log_index? // e
 scrapes() {
     local n rows index
     prepare_ports
-    for n in 1 2 3 4; do example exporters '"metrics"' | define till-$n metrics; done
+    for n in 1 2 3 4; do says connected on till-$n "$(written exporters 'sudo palyra-agent manage')"; done
     says '' guide ssh 'palyra node label'
     await 60 "the port of till-4" says metrics palyra node describe till-4
     listen exporters 'palyra node proxy'

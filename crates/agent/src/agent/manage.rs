@@ -18,6 +18,12 @@ pub struct Manage {
     /// logs, such as till,cups, or `none`. This replaces an earlier list
     #[arg(long, visible_alias = "unit", value_name = "UNITS", num_args = 1..)]
     units: Option<Vec<String>>,
+    /// Let the cluster connect to this port, such as metrics=9100 or printer=printer.lan:631. Can be repeated
+    #[arg(long, value_name = "NAME=ADDRESS")]
+    port: Vec<String>,
+    /// Let the cluster copy files to and from this directory, which is created if it is missing
+    #[arg(long, value_name = "DIR")]
+    files: Option<std::path::PathBuf>,
 }
 
 pub(crate) async fn run(global: &Global, options: Manage) -> Result {
@@ -39,7 +45,12 @@ pub(crate) async fn run(global: &Global, options: Manage) -> Result {
         replicas: Vec::new(),
         wait: global.timeout.unwrap_or(2 * START_WAIT),
     };
-    let done = manage::manage(config, units.as_deref()).await?;
+    let offered = manage::Offered {
+        units,
+        ports: options.port,
+        files: options.files,
+    };
+    let done = manage::manage(config, &offered).await?;
     if !done.demoted.is_empty() {
         let (names, user) = (done.demoted.join(", "), &done.user);
         note(&format!(
@@ -47,7 +58,12 @@ pub(crate) async fn run(global: &Global, options: Manage) -> Result {
              and move its entry to {DEFINITIONS}"
         ));
     }
-    for unit in units.iter().flatten().filter(|unit| !manage::has_unit(unit)) {
+    for unit in offered
+        .units
+        .iter()
+        .flatten()
+        .filter(|unit| !manage::has_unit(unit))
+    {
         note(&format!("warning: this machine has no unit {unit} now"));
     }
     let facts = [

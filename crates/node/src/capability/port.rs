@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use palyra_pki::Address;
-use palyra_types::names::{PORT_RULE, SSH_PORT, is_port};
+use palyra_types::names::{PORT_RULE, is_port};
 use serde::Deserialize;
 
 use super::{Action, Builtin, Capability, Entry, builtin, parse_duration};
@@ -85,10 +85,10 @@ impl PortEntry {
     }
 }
 
-/// The port that the option `--ssh` lists.
-pub(crate) fn ssh(address: &str) -> Result<Capability, String> {
+/// A port that an option lists.
+pub(crate) fn listed(name: &str, address: &str) -> Result<Capability, String> {
     PortEntry {
-        name: SSH_PORT.to_owned(),
+        name: name.to_owned(),
         address: address.into(),
         max_duration: None,
     }

@@ -63,7 +63,7 @@ impl Setup {
         }
         if let Some(address) = &options.ssh {
             let invalid = |why| Error::new(Kind::Usage, "N0302", why, "correct the option --ssh");
-            let port = capability::port::ssh(address).map_err(invalid)?;
+            let port = capability::port::listed(SSH_PORT, address).map_err(invalid)?;
             // An entry in a file takes precedence, even a faulty one, because it may limit the duration.
             let is_same = |it: &Fault| [SSH_PORT, &port.name].contains(&&*it.name.to_lowercase());
             if entries.iter().all(|it| it.name != port.name) && !faults.iter().any(is_same) {

@@ -202,8 +202,8 @@ impl Ledger {
         ))
     }
 
-    /// Records a job's start. A `once` job needs a synced write; an idempotent job starts even if the write fails. A job
-    /// that reboots the machine is `once`, and is recorded with the current boot id.
+    /// Records a job's start. A `once` job needs a synced write; an idempotent job starts even if the write fails.
+    /// A job that reboots the machine is `once`, and is recorded with the current boot id.
     pub(crate) fn begin(
         &mut self,
         id: &str,

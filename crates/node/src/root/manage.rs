@@ -23,6 +23,16 @@ use crate::{DataDir, Error, Kind, Result};
 
 const SOCKET_UNIT: &str = "palyra-runner.socket";
 
+/// What the owner offers to the cluster through [`manage`].
+pub struct Offered {
+    /// The units for the standard capabilities. With any list, the machine also gets the checks.
+    pub units: Option<Vec<String>>,
+    /// Ports, each as `NAME=ADDRESS`.
+    pub ports: Vec<String>,
+    /// The directory for `file.get` and `file.put`. If it is missing, it is created for the agent's user.
+    pub files: Option<PathBuf>,
+}
+
 /// The result of [`manage`].
 pub struct Managed {
     /// The user as whom the agent runs.
@@ -75,10 +85,10 @@ pub(crate) fn remove(data: &DataDir, unit: &Unit) -> Result<()> {
     put(Path::new(SETTINGS), None)
 }
 
-/// Converts the agent. With `units`, it also enables the standard capabilities for these units, and the checks.
+/// Converts the agent, and writes the definitions that the owner has asked for.
 ///
 /// Errors: N1320, or the agent's files are invalid, or it does not start.
-pub async fn manage(config: StartConfig, units: Option<&[String]>) -> Result<Managed> {
+pub async fn manage(config: StartConfig, offered: &Offered) -> Result<Managed> {
     let data = DataDir::open(&config.data_dir)?;
     let unit = find_unit(&data, &config)?;
     let settings = settings_for(&data, &unit)?;
@@ -89,13 +99,11 @@ pub async fn manage(config: StartConfig, units: Option<&[String]>) -> Result<Man
         SETTINGS.into(),
         toml::to_string(&settings).map_err(Error::internal)?,
     ));
-    files.extend(
-        units
-            .map(|it| standard_files(it, &present))
-            .transpose()?
-            .unwrap_or_default(),
-    );
-    prepare_user(user, &config, &settings)?;
+    if let Some(units) = &offered.units {
+        files.extend(standard_files(units, &present)?);
+    }
+    files.extend(offered_files(offered, &present)?);
+    prepare_user(user, &config, &settings, offered.files.as_deref())?;
     let owner = fs::metadata(data.dir()).map_err(|error| Error::io("read", data.dir(), &error))?;
     let is_converted = account(user).is_ok_and(|it| it.uid.as_raw() != owner.uid());
     let switch = async |files: &[(PathBuf, Option<String>)], owner: &str| {
@@ -209,7 +217,7 @@ fn present_entries(data: &DataDir, settings: &Settings) -> Result<Vec<Capability
 }
 
 /// Creates the user, and checks that it can reach what the agent needs outside its data directory.
-fn prepare_user(user: &str, config: &StartConfig, settings: &Settings) -> Result<()> {
+fn prepare_user(user: &str, config: &StartConfig, settings: &Settings, shared: Option<&Path>) -> Result<()> {
     let data = &settings.data_dir;
     if account(user).is_err() {
         let home = data.to_string_lossy();
@@ -226,11 +234,15 @@ fn prepare_user(user: &str, config: &StartConfig, settings: &Settings) -> Result
             ],
         )?;
     }
+    if let Some(dir) = shared.filter(|it| !it.exists()) {
+        call("install", &["-d", "-o", user, "-g", user, &dir.to_string_lossy()])?;
+    }
     let files = [settings.files(), vec![settings.trusted_keys.clone()]].concat();
     let read = files
         .iter()
         .filter(|it| it.exists() && !it.starts_with(data))
-        .map(|it| ("-r", it.as_path()));
+        .map(|it| ("-r", it.as_path()))
+        .chain(shared.map(|it| ("-w", it)));
     for (test, path) in read.chain([("-x", config.program.as_path()), ("-x", files::folder_of(data))]) {
         let (path, next) = (
             path.to_string_lossy(),
@@ -270,6 +282,51 @@ fn standard_files(units: &[String], present: &[Capability]) -> Result<Vec<(PathB
         .into_iter()
         .chain([(dir.join("standard.toml"), text)])
         .collect())
+}
+
+/// A file for each port, and one for the directory. They replace those of an earlier run, but no entry of the owner's.
+fn offered_files(offered: &Offered, present: &[Capability]) -> Result<Vec<(PathBuf, String)>> {
+    let invalid = |why: String| Error {
+        kind: Kind::Usage,
+        ..refusal(why, "for example: --port metrics=9100 --files /srv/exchange")
+    };
+    let mut all = Vec::new();
+    for port in &offered.ports {
+        let (name, address) = port.split_once('=').unwrap_or((port, ""));
+        let entry = capability::port::listed(name.trim(), address).map_err(invalid)?;
+        let name = name.trim().to_lowercase();
+        let text = format!("[[port]]\nname = {name:?}\naddress = {:?}\n", address.trim());
+        all.push((format!("port-{name}"), vec![entry.name], text));
+    }
+    if let Some(dir) = &offered.files {
+        if !dir.is_absolute() {
+            return Err(invalid(format!("{} is not an absolute path", dir.display())));
+        }
+        let (dir, names) = (
+            toml::Value::from(&*dir.to_string_lossy()),
+            ["file.get", "file.put"],
+        );
+        let entry = |name| format!("[[capability]]\nbuiltin = {name:?}\ndirectories = [{dir}]\n");
+        all.push((
+            "files".to_owned(),
+            names.map(str::to_owned).into(),
+            names.map(entry).join("\n"),
+        ));
+    }
+    let place = |(file, names, text): (String, Vec<String>, String)| {
+        let path = Path::new(DEFINITIONS).join(format!("managed-{file}.toml"));
+        match present
+            .iter()
+            .find(|it| names.contains(&it.name) && !path.exists())
+        {
+            Some(own) => Err(refusal(
+                format!("the machine defines {} already", own.name),
+                "edit that entry instead",
+            )),
+            None => Ok((path, format!("# Made by `palyra-agent manage`.\n{text}"))),
+        }
+    };
+    all.into_iter().map(place).collect()
 }
 
 fn unit_files(program: &Path, unit: &Unit) -> Vec<(PathBuf, String)> {

@@ -5,6 +5,8 @@
 #   standard input      the enrolment key
 #   arguments           options of `palyra-agent start`, such as --label, --ssh and --proxy, and these:
 #   --manage A,B        run unprivileged with the root runner, and enable the standard capabilities for these units
+#   --port NAME=ADDRESS with --manage: let the cluster connect to this port. Can be repeated
+#   --files DIR         with --manage: let the cluster copy files to and from this directory
 #   --trust-key KEY     an SSH public key that may sign upgrades of the agent. Can be repeated
 #   --trust-bundles A,B the bundles that these keys may sign. Default: palyra-agent
 #   --trust-root        these bundles may run programs as root
@@ -92,7 +94,7 @@ choose_directories() {
         [ -e "$data/identity/node.json" ] || fail "$data belongs to another user; nothing was installed" \
             "as that user: palyra-agent pair --data-dir $(quoted "$data") --ticket-file FILE"
         [ -z "$units" ] || fail "a package has installed the agent in $data; nothing was changed" \
-            "upgrade the package, then: sudo palyra-agent manage --units $(quoted "$units")"
+            "upgrade the package, then: sudo palyra-agent manage --units $(quoted "$units")$offers"
         say "This machine is already paired, in $data, which belongs to another user. Nothing was changed."
         exit 0
     }
@@ -207,6 +209,14 @@ check_units() {
     [ "$(id -u)" = 0 ] || fail "--manage needs root; nothing was installed" "put sudo before sh in the line"
 }
 
+add_offer() {
+    case $1 in
+        *[!A-Za-z0-9=:/._\[\]-]*) ;;
+        --port=?*=?* | --files=/*) offers="$offers $1" && return ;;
+    esac
+    fail "${1%%=*} has an invalid value; nothing was installed" "for example: --port metrics=9100 --files /srv/exchange"
+}
+
 # The agent saves the proxy variables itself, because a service does not inherit them.
 start_agent() {
     if [ "$(id -u)" = 0 ] && [ -d /run/systemd/system ]; then
@@ -218,7 +228,8 @@ start_agent() {
         # This ends an agent that was started by hand, so that systemd can take over.
         systemctl is-active --quiet $unit || "$agent" stop --data-dir "$data" >/dev/null
         [ "$replaced" = no ] || systemctl try-restart $unit
-        [ -z "$units" ] || "$agent" manage --data-dir "$data" --units "$units" >&2
+        # shellcheck disable=SC2086 # add_offer has checked that these words have no spaces.
+        [ -z "$units" ] || "$agent" manage --data-dir "$data" --units "$units" $offers >&2
         systemctl start $unit
         await_session
         say "The service $unit runs. To check it: $(quoted "$agent") status --data-dir $(quoted "$data")"
@@ -237,14 +248,15 @@ main() {
     umask 022
     # If the line was saved with CRLF, its last option ends with a carriage return.
     cr=$(printf '\r')
-    option='' signers='' bundles='' list='' units='' root='' services='' replaced=no
+    option='' signers='' bundles='' list='' units='' offers='' root='' services='' replaced=no
     for word; do
         shift
         [ "$word" != "$cr" ] || continue
         word=$option${word%"$cr"} option=''
         case $word in
-            --trust-key | --trust-bundles | --manage) option=$word= ;;
+            --trust-key | --trust-bundles | --manage | --port | --files) option=$word= ;;
             --manage=*) check_units "${word#*=}" && units=${units:+$units,}${word#*=} ;;
+            --port=* | --files=*) add_offer "$word" ;;
             --ssh | --ssh=*) replaced=yes && set -- "$@" "$word" ;;
             --trust-root) root=yes ;;
             --trust-services) services=yes ;;
@@ -253,7 +265,9 @@ main() {
             *) set -- "$@" "$word" ;;
         esac
     done
-    [ "$option" != --manage= ] || check_units ''
+    case $option in --manage=) check_units '' ;; --port= | --files=) add_offer "$option" ;; esac
+    [ -z "$offers" ] || [ -n "$units" ] ||
+        fail "--port and --files need --manage; nothing was installed" "add --manage none"
     if [ -n "$option" ] || { [ -n "$bundles$root$services" ] && [ -z "$signers" ]; }; then
         fail "a --trust option is incomplete; nothing was installed" "write: --trust-key 'ssh-ed25519 AAAA...'"
     fi
