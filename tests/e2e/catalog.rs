@@ -263,7 +263,7 @@ fn owners_policy_and_approvers_decide_what_is_pushed_and_installed() {
     lab.ok(format!("approval decide {approval} --allow --yes"));
     lab.ok("rollout get two --wait");
     lab.run("bundle install hello@1 --node till --dry-run")
-        .exits(0, "from 2*till");
+        .exits(0, "will refuse hello@1.0.0*above 2*till");
 
     lab.ok("approval policy set --rollouts-above off");
     let policy = format!(

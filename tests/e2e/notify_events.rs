@@ -133,6 +133,8 @@ fn guide_commands_work_as_written() {
         lab.sh(block.replace("hook-url.txt", "hook-url.txt --loopback"))
             .ok();
     }
+    lab.run("notify create jobs --url-file hook-url.txt --loopback --on job.failed")
+        .exits(0, "add rollout.finished");
     hook.expect("receiver.test", "ops");
     lab.sh("cat messages.jsonl").exits(0, "1 of 1 replicas answer");
 }

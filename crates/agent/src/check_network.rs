@@ -37,7 +37,7 @@ struct View {
 /// Prints one row for each address and way. Exits with code 14 if none works.
 pub(crate) async fn run(out: Out, check: CheckNetwork) -> Result {
     let (method, file) = Proof::without_pin(check.enrol, check.ticket, check.ticket_file).method()?;
-    let items = survey(&check.folder.dir(), &method).await;
+    let items = survey(&check.folder.existing().dir(), &method).await;
     let items = items.map_err(|error| file.explain(error))?;
     let cells = |row: &Row| {
         let through = table::prefixed(" through ", &row.proxy);

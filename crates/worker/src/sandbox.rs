@@ -307,7 +307,9 @@ fn confine(spec: &Spec, view: &View, held: &mut Vec<String>) -> Result<(), Strin
     }
     let made = ruleset(spec, view).map_err(|error| format!("landlock: {error}"))?;
     match (made.ruleset, made.landlock) {
-        (RulesetStatus::NotEnforced, _) => held.push("-landlock: this kernel has none".to_owned()),
+        (RulesetStatus::NotEnforced, _) => {
+            held.push("-landlock: this kernel has none, or a container denies it".to_owned())
+        }
         (_, LandlockStatus::Available { effective_abi, .. }) => {
             held.push(format!("landlock:{}", effective_abi as i32));
         }

@@ -256,9 +256,11 @@ fn only_an_admin_gives_a_machine_the_label_of_a_secret() {
     let label = |name: &str| site.run(format!("diff -f - <<<'labels.{name}.site = \"brno\"'"));
     label("n3").exits(2, "no admin has enrolled it");
     label("n2").exits(14, "site=brno gives n2 the secret db");
-    site.ok("apply -f - <<<'set = \"shops\"\nlabels.n1.site = \"brno\"'");
+    site.ok("node label n2 site-");
+    site.ok("apply -f - <<<'set = \"shops\"\nlabels.n2.site = \"brno\"'");
     site.run("diff --prune -f - <<<'set = \"shops\"'")
         .exits(14, "without site=brno, the machine deletes the secret db");
+    site.ok("apply --prune --yes -f - <<<'set = \"shops\"'");
     site.run("device revoke n1 --reason stolen")
         .exits(0, "rotate secrets*db");
     assert!(!site.run("device revoke n2 --reason stolen").has("rotate"));

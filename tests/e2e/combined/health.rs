@@ -95,6 +95,9 @@ fn steady_checks_write_nothing_even_across_a_restart() {
     let (before, shown) = (reports(&site), site.ok("node health"));
     site.switch_off("n1");
     site.run("node health n1").exits(0, "critical,stale");
+    site.repeat("node health --check other", |it| {
+        it.has("offline and report nothing: 1")
+    });
     site.sh(": >n1/checked").ok();
     site.switch_on("n1");
     palyra_tests::lab::wait_for("three runs", || {

@@ -135,6 +135,9 @@ async fn test(global: &Global, client: &Client, request: wire::ReceiverRequest) 
         ("message", answer.message_id.clone()),
     ];
     global.out().message(&answer, Source::default(), &facts)?;
+    if answer.answer.contains("`allow_private`") {
+        note("next: repeat `palyra notify create` with --replace and --allow-private ADDRESS");
+    }
     if answer.delivered {
         Ok(())
     } else {

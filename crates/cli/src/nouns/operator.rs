@@ -121,7 +121,7 @@ pub(crate) struct Add {
     /// The credential file to write. Default: NAME.json
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The certificate's lifetime, at most one year. Default: 30d
+    /// The first certificate's lifetime, at most one year. The operator can renew it. Default: 30d
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     ttl: Option<std::time::Duration>,
     /// Write the cluster's public addresses into the credential, for an operator who cannot reach the replicas' own
@@ -280,6 +280,12 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     write_private(&path, json.as_bytes())?;
     place.keep();
     teams::note_new(&answer.new_teams);
+    if add.ttl.is_some() {
+        let name = &add.name;
+        note(&format!(
+            "note: {name} can renew the certificate; `palyra operator remove {name}` ends the access"
+        ));
+    }
     print_added(global, &add, &path, answer.write)
 }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use palyra_client::Client;
 use palyra_proto::check::v1 as wire;
-use palyra_proto::common::v1::Page;
+use palyra_proto::common::v1::{Page, Query};
+use palyra_proto::node::v1::ListNodesRequest;
 use palyra_types::Feature;
 use palyra_types::facts::Health;
 
@@ -113,6 +114,30 @@ async fn fetch(
     }
 }
 
+/// Mentions the nodes that are away, because the list has only the checks that had failed before they left.
+async fn note_absent(client: &Client, selector: String) -> Result {
+    let request = ListNodesRequest {
+        page: Some(Page {
+            after: String::new(),
+            limit: 1,
+        }),
+        query: Some(Query {
+            selector,
+            states: vec!["offline,gone".to_owned()],
+            counts: true,
+            ..Query::default()
+        }),
+        ..Default::default()
+    };
+    match client.list_nodes(request).await?.page.unwrap_or_default().total {
+        0 => {}
+        count => note(&format!(
+            "nodes that are offline and report nothing: {count}; see: palyra node ls --status offline,gone"
+        )),
+    }
+    Ok(())
+}
+
 /// Prints the checks, the worst first.
 pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
     require(client).await?;
@@ -126,6 +151,9 @@ pub(super) async fn list(client: &Client, out: Out, list: List) -> Result {
     let (mut checks, source) = fetch(client, request.clone(), usize::MAX).await?;
     checks.sort_by_cached_key(|it| (std::cmp::Reverse(Health::parse(&it.state)), it.node.clone()));
     out.messages(&checks, CHECKS, source)?;
+    if request.node.is_empty() && out.format.is_table() {
+        note_absent(client, request.selector.clone()).await?;
+    }
     if checks.is_empty() && out.format.is_table() {
         note(
             match fetch(client, wire::ListChecksRequest { all: true, ..request }, 1)

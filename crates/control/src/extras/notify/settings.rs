@@ -336,6 +336,14 @@ fn notes(spec: &Spec, target: &Target, stored: Option<&Receiver>) -> Vec<String>
     if target.scheme == "http" && !spec.loopback {
         notes.push("an http URL and its messages travel unencrypted".to_owned());
     }
+    let is_new = stored.is_none_or(|it| it.spec.events != spec.events);
+    if is_new && events::wants(&spec.events, "job.failed") && !events::wants(&spec.events, "rollout.finished")
+    {
+        notes.push(
+            "job.failed leaves out jobs on many nodes; for those, add rollout.finished and node.unhealthy"
+                .to_owned(),
+        );
+    }
     if let Some(Receiver { name, .. }) = stored.filter(|it| !it.is_active()) {
         notes.push(format!("the receiver stays paused: palyra notify resume {name}"));
     }

@@ -19,7 +19,10 @@ pub(super) fn check(source: &Source, scratch: &Scratch, shown: &Path) -> Result<
     }
     for name in manifest.capability_names() {
         if let Some(own) = reserved(&name) {
-            let why = format!("the capability {name} needs another name, because {own} belongs to the agent");
+            let why = format!(
+                "the capability {name} needs another name, because {own} belongs to the agent. Only a machine's \
+                 owner can enable a builtin"
+            );
             return Err(Error::new(code::SOURCE, why));
         }
     }

@@ -84,8 +84,8 @@ impl Wanted {
             };
             let pin = self.revision.secrets.iter().find(is_own).ok_or_else(|| {
                 format!(
-                    "no secret for the credential {credential} matches the operator labels; an admin runs `palyra \
-                     secret set NAME --bundle {} --credential {credential} --label NAME=VALUE{}`",
+                    "no secret for the credential {credential} matches the operator labels; an admin labels the \
+                     node, or runs `palyra secret set NAME --bundle {} --credential {credential} --label NAME=VALUE{}`",
                     spec.bundle,
                     spec.teams.as_ref().map_or("", |_| " --team TEAM")
                 )
