@@ -162,3 +162,53 @@ steps_f36e38c() {
     cli pairing key revoke shops --yes
     cli device revoke web-2 --reason retired --yes
 }
+
+steps_0.4.0() {
+    ssh-keygen -q -t ed25519 -N '' -f signer
+    printf '[[key]]\npublic_key = "%s"\nbundles = ["*"]\n' "$(<signer.pub)" >keys.toml
+    cat >till.toml <<END
+check = [{name = "drawer", program = "/bin/sh", args = ["-c", "echo jammed; exit 1"], every = "5s"}]
+port = [{name = "metrics", address = "$host:$(port 1 5)"}]
+capability = [{name = "say", program = "/bin/echo", args = ["{word}"], params.word.one_of = ["hi"], effect = "once"}]
+END
+    palyra pairing key create tills --uses 1 --approve --label site=brno --file tills.key >/dev/null 2>&1
+    start till bin/palyra node run --data-dir till --name till --ticket-file tills.key --capabilities till.toml \
+        --trusted-keys keys.toml --allow-writable-keys --transport grpc
+    await 60 "the check" says drawer palyra node health
+    cli node health
+    cli node silence drawer --node till --for 1h --reason repair
+    cli node silences
+    cli node invoke till say --set word=hi --timeout 2m
+    cli node invoke till say --set word=ho --timeout 2m
+
+    mkdir app
+    printf 'name = "app"\nversion = "1"\n[settings]\nport = { min = 1, max = 99, default = 8 }\n' >app/bundle.toml
+    echo text >app/file
+    palyra bundle pack app --key signer --out app.bundle >/dev/null 2>&1
+    palyra bundle push app.bundle >/dev/null 2>&1
+    cli deployment set app --bundle app@1 --all --set port=100
+    cli deployment set app --bundle app@1 --all --set port=2 --yes --timeout 2m
+    cli deployment set app --set-for site=brno port=3 --yes --timeout 2m
+    cli deployment rollback app --yes --timeout 2m
+    cli deployment pause app
+    cli deployment wait app
+    cli deployment resume app --yes --timeout 2m
+    cli deployment describe app
+    cli deployment history app
+    cli deployment ls
+    cli secret set db --bundle app --credential password --label site=brno -f secret.txt
+
+    cli team assign north till
+    cli team ls
+    cli operator add kim --role operator --team north --work-only --out kim.json
+    cli operator set kim --no-work-only
+    cli token create north --role viewer --team north
+    token=$(last token) http GET /v1/{deployments,deployments/app,backups}
+    cli approval policy set --connections metrics
+    cli connection request till --port metrics --for 1h --no-wait
+    cli connection ls
+    http GET /v1/{deployments,deployments/app,checks,silences,teams,connections}
+    cli node unsilence drawer
+    cli deployment rm app --yes
+    cli team unassign till
+}

@@ -3,15 +3,15 @@
 # the transcripts of earlier releases. See tests/released/README.md.
 #
 #   ./tests/run compat                            prints each difference that differences.txt does not list
-#   tests/suites/compat/test.sh --record COMMIT   writes the transcript of a release, with its own programs
+#   tests/suites/compat/test.sh --record NAME     writes the transcript of a release, with its programs or PALYRA_BIN
 # shellcheck disable=SC2218 # cluster/lib.sh defines palyra, and the self-test replaces it.
 set -Eeuo pipefail
 cd "$(dirname "$0")/../../.."
-releases=(6d513a2 f36e38c)
+releases=(6d513a2 f36e38c 0.4.0)
 record=
 if [ "${1:-}" = --record ]; then
     record=$2
-    PALYRA_BIN=$(tests/released/programs --build "$record")
+    PALYRA_BIN=${PALYRA_BIN:-$(tests/released/programs --build "$record")}
 fi
 : "${PALYRA_BIN:?names the directory of palyrad and palyra}"
 unset PALYRA_TOKEN PALYRA_CACERT PALYRA_CONTEXT PALYRA_ENDPOINTS PALYRA_OUTPUT
@@ -58,6 +58,7 @@ curl -fsS --max-time 120 "http://$host:$(port 1 5)/metrics" >metrics.txt
 transcript collect "$log" --metrics metrics.txt --programs bin >current.json
 
 if [ -n "$record" ]; then
+    mkdir -p "$suite/../../released/$record"
     xz -9e <current.json >"$suite/../../released/$record/transcript.json.xz"
     exit
 fi

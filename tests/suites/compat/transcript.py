@@ -45,8 +45,8 @@ VOLATILE = (
     # Measurements, and times that are stored in the background.
     r"(last_seen_|contact_|oldest_approval_)?age_ms|(last_seen|(last_)?used|oldest)_at(_ms)?|clock_skew_ms|lag",
     r"link.(\w+_bytes|round_trip_ms)|acknowledged.\w+",
-    # The machine, whose full or slow disk would be a warning.
-    r"disk_\w+|facts|platform|install(_warning)?|replicas.conditions|out.warnings",
+    # The build, and the machine, whose full or slow disk would be a warning.
+    r"out.commit|disk_\w+|facts|platform|install(_warning)?|replicas.conditions|out.warnings",
     # Random values.
     "kek_id|pin|sas",
 )
