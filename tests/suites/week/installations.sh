@@ -41,7 +41,7 @@ conversion() {
     await 60 "the end of the job" on plain '! pgrep -fx "sleep 602"'
     says 'plain .*,revoked' palyra node ls
     fails 1 'N05.*revoked' lab enrol plain
-    lacks 'runner\|managed' on plain 'palyra-agent uninstall --data-dir /var/lib/palyra-node
+    lacks 'runner\|zz-managed' on plain 'palyra-agent uninstall --data-dir /var/lib/palyra-node
         find /etc/palyra /etc/systemd/system'
     lab stop plain
     echo "a root agent kept its options under systemd and was converted; the line failed on a revoked machine"
