@@ -178,7 +178,7 @@ async fn repeat(runner: Weak<Runner>, check: Capability, mut asked: mpsc::Receiv
         };
         damper = next;
         request = tokio::select! {
-            () = sleep_until(begun + check.every.unwrap_or_default()) => None,
+            () = sleep_until(begun + damper.pause(check.every.unwrap_or_default())) => None,
             Some(request) = asked.recv() => Some(request),
         };
     }

@@ -15,6 +15,8 @@ const BURST: u32 = 6;
 const REFILL: [Duration; 2] = [Duration::from_secs(10 * 60), Duration::from_secs(4 * 3600)];
 /// After this many improved results in a row, the change is lasting, and needs only a token of a larger bucket.
 const LASTING: u32 = 3;
+/// The longest wait for the result that decides on a doubtful first one.
+const SECOND_LOOK: Duration = Duration::from_secs(30);
 
 /// One result of a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,8 +33,10 @@ impl Reading {
 }
 
 pub(super) struct Damper {
-    /// Whether other words in the cause are a change, as when a second disk fills. Other numbers never are.
-    compares_words: bool,
+    /// Whether the check is one of the agent's. Other words in its cause are a change, as when a second disk fills.
+    is_shipped: bool,
+    /// Whether the only result so far is worse than the reported one. An application may still be starting.
+    is_doubtful: bool,
     /// The states of the last two results, newest first.
     recent: [Option<Health>; 2],
     /// How many results in a row have differed from the reported one without being worse.
@@ -42,16 +46,27 @@ pub(super) struct Damper {
 }
 
 impl Damper {
-    pub(super) fn new(compares_words: bool) -> Damper {
+    pub(super) fn new(is_shipped: bool) -> Damper {
         Damper {
-            compares_words,
+            is_shipped,
+            is_doubtful: false,
             recent: [None; 2],
             improved: 0,
             refilled_at: Instant::now(),
         }
     }
 
-    /// Whether `new` replaces the `reported` result. The first result, and one that a job asked for, count at once.
+    /// The time between the starts of the last run and the next.
+    pub(super) fn pause(&self, every: Duration) -> Duration {
+        if self.is_doubtful {
+            every.min(SECOND_LOOK)
+        } else {
+            every
+        }
+    }
+
+    /// Whether `new` replaces the `reported` result. A result that a job asked for counts at once, and so does the
+    /// first, unless it is doubtful.
     pub(super) fn admits(
         &mut self,
         reported: Option<&Reading>,
@@ -63,9 +78,10 @@ impl Damper {
         self.recent = [Some(new.state()), before[0]];
         let Some(old) = reported else { return true };
         let words = |it: &Reading| it.cause.replace(char::is_numeric, "");
-        if new.state() == old.state() && (!self.compares_words || words(new) == words(old)) {
+        self.is_doubtful = !self.is_shipped && before[0].is_none() && new.state() > old.state();
+        if new.state() == old.state() && (!self.is_shipped || words(new) == words(old)) {
             return false;
-        } else if is_asked || before[0].is_none() {
+        } else if is_asked || (before[0].is_none() && !self.is_doubtful) {
             self.recent[1] = None;
             return true;
         } else if new.state() > old.state() {
@@ -117,6 +133,21 @@ mod tests {
         assert_eq!(reported("0020022202200"), "0.....2.....0");
         assert_eq!(reported("0202020"), "0..2...");
         assert_eq!(reported("0121212"), "0.2....");
+    }
+
+    #[test]
+    fn application_that_is_still_starting_is_not_reported() {
+        let reading = |code| Reading {
+            code,
+            cause: String::new(),
+        };
+        for second in [0, 2] {
+            let mut damper = Damper::new(false);
+            assert!(!damper.admits(Some(&reading(0)), &reading(2), false, Instant::now()));
+            assert_eq!(damper.pause(REFILL[0]), SECOND_LOOK);
+            let is_news = damper.admits(Some(&reading(0)), &reading(second), false, Instant::now());
+            assert_eq!((is_news, damper.pause(REFILL[0])), (second == 2, REFILL[0]));
+        }
     }
 
     #[test]
