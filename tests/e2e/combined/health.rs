@@ -67,6 +67,12 @@ fn change_of_a_check_is_reported_unless_it_is_silenced() {
         page.has("n2*silenced*n1*jam") && !page.ok().contains("<b>jam"),
         "{page}"
     );
+    let id = site.json("node describe n1")["device_id"].clone();
+    console(
+        &site,
+        &format!("page console/nodes/{id} | sed 's/<[^>]*>/ /g' | tr -s ' \\n' ' '"),
+    )
+    .exits(0, "responding*Check till is warning*jam");
     site.run("node unsilence till").exits(8, "E2900");
     site.run("cluster status").exits(0, "E1534*n2 (till: <b>jam");
     overview().exits(0, "till is critical on n2 in oslo*till is warning on n1");

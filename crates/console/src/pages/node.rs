@@ -3,6 +3,7 @@
 use palyra_proto::node::v1::{
     DeviceInfo, GetDeviceResponse, GetNodeResponse, NodeInfo, WatchRevocationResponse,
 };
+use palyra_types::facts::{CAUSE, CHECK, Health};
 
 use super::{jobs, journal, labels, nodes};
 use crate::actions::table as action;
@@ -94,6 +95,27 @@ fn advice(status: &str) -> (&'static str, &'static str) {
     }
 }
 
+/// A note for each check that is not `ok`.
+fn failing_checks(node: &NodeInfo) -> impl Iterator<Item = Note> {
+    node.facts.iter().filter_map(|(name, state)| {
+        let check = name
+            .strip_prefix(CHECK)
+            .filter(|_| state != Health::Ok.as_str())?;
+        let cause = node.facts.get(&[CAUSE, check].concat()).map_or("", |it| it);
+        let line = vec![
+            text("Check"),
+            strong(check),
+            text(format!("is {state}")),
+            because(cause),
+        ];
+        Some(Note::new(
+            if state == "critical" { "bad" } else { "warn" },
+            line,
+            Vec::new(),
+        ))
+    })
+}
+
 fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section {
     let (what, next) = advice(&node.status);
     let mut notes = vec![Note::new(
@@ -101,6 +123,7 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
         vec![text(what), mono(next)],
         vec![time(node.status_since_ms)],
     )];
+    notes.extend(failing_checks(node));
     for condition in node
         .conditions
         .iter()
