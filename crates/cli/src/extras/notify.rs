@@ -136,7 +136,7 @@ async fn test(global: &Global, client: &Client, request: wire::ReceiverRequest) 
     ];
     global.out().message(&answer, Source::default(), &facts)?;
     if answer.answer.contains("`allow_private`") {
-        note("next: repeat `palyra notify create` with --replace and --allow-private ADDRESS");
+        note("next: create the receiver again, with --replace and --allow-private ADDRESS");
     }
     if answer.delivered {
         Ok(())
