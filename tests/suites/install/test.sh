@@ -10,6 +10,9 @@ cd "$(dirname "$0")/../../.."
 PATH=$PATH:/usr/sbin
 skip() { echo "skipped: install: $*"; exit 0; }
 if [ $$ != 1 ]; then
+    # shellcheck source=/dev/null
+    [ "${PALYRA_INSTALL_TOOLS:-}" != 1 ] || hash busybox wget 2>/dev/null ||
+        (. .ci/toolchain.sh && install_packages busybox wget) || true
     for program in curl /usr/bin/python3 ip openssl; do command -v $program >/dev/null || skip "there is no $program"; done
     namespaces=(unshare --net --mount --pid --fork --mount-proc --kill-child)
     [ "$(id -u)" = 0 ] || namespaces+=(--map-root-user)
@@ -149,13 +152,18 @@ as_root_with_systemd() {
     [ -d /etc/systemd ] || { echo "skipped: install as a service: there is no /etc/systemd"; return; }
     for directory in /run /usr/local/bin /var/lib /etc/systemd; do mount -t tmpfs none $directory; done
     mkdir -p /run/systemd/system systemd
-    printf '#!/bin/sh\necho "$*" >>%s/calls\n[ $1 != is-active ]\n' "$run" >systemd/systemctl
-    chmod +x systemd/systemctl
+    install /dev/stdin systemd/systemctl <<END
+#!/bin/sh
+echo "\$*" >>$run/calls
+case \$1 in
+    is-*) exit 1 ;;
+    start) sh -c "\$(sed -n 's/^ExecStart=//p' /etc/systemd/system/palyra-node.service)" >$run/logs/service.log 2>&1 & ;;
+esac
+END
     paste_as_root "$(from "fleet.test:$base") --name service --proxy http://$host:3128"
     says 'daemon-reload enable palyra-node .* start palyra-node' xargs -a calls
-    start service sh -c "exec $(sed -n 's/^ExecStart=//p' /etc/systemd/system/palyra-node.service)"
     works service
-    fails 7 'add --data-dir /var/lib/palyra-node' env -i HOME="$run/root" /usr/local/bin/palyra-agent status
+    says connected env -i HOME="$run/root" /usr/local/bin/palyra-agent status
     says 'nothing has changed' sh -c "$(sed -n 's/^ExecReload=//p' /etc/systemd/system/palyra-node.service)"
 }
 
