@@ -82,7 +82,7 @@ fn clock_jump_pauses_tool_until_renewal() {
             while !beat.exists() {
                 tokio::time::sleep(std::time::Duration::from_millis(2)).await;
             }
-            assert!(goes_on());
+            until("the tool runs", goes_on);
             // Simulate a wall clock that has jumped forward by one second since the renewal.
             renewals.send_replace(Term {
                 ahead_max_ms: ahead_ms() - 1_000,
