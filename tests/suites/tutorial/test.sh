@@ -63,6 +63,7 @@ for block in "$run"/share/block*; do
 done
 [ "$(as_user r1 'palyra cluster status -o json' | field voters)" = 3 ]
 says '^ok  *backups' cat "$run/screen"
+lacks 'does not let the cluster upgrade' cat "$run/screen"
 says '^2$' grep -c '^Soup of the day' "$run/screen"
 says 'till-2  *succeeded  *systemd' cat "$run/screen"
 says 'palyra-.*\.backup' as_user r1 'sudo ls /var/backups/palyra'

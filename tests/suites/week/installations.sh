@@ -29,6 +29,8 @@ conversion() {
     works_as_an_administrator plain palyra-node
     fails 1 'nothing was installed' lab enrol plain --manage till --port 'a=1;id'
     says 'palyra-node runs' lab enrol plain --manage till,dbus --port metrics=9100 --files /srv/exchange
+    on plain 'mv /etc/palyra/trusted-keys.toml /root'
+    says 'does not let the cluster upgrade' lab enrol plain --manage till,dbus "$(trusted old-key)" --trust-bundles '*'
     says '' palyra node cp old-key.pub plain:/srv/exchange/
     await 60 "the port" says metrics palyra node describe plain
     says running palyra node invoke plain service.status --set unit=dbus

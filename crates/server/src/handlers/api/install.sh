@@ -161,6 +161,19 @@ trusted_list() {
     done
 }
 
+# With --manage, an upgrade of the agent also replaces the root runner, so a pattern such as '*' does not allow it.
+warn_of_pattern() {
+    case ,$bundles, in *,palyra-agent,*) return ;; esac
+    for pattern in $(printf '%s' "$bundles" | tr , ' '); do
+        # shellcheck disable=SC2254 # The name is meant as a pattern.
+        case palyra-agent in $pattern)
+            say "warning: with --manage, '$pattern' does not let the cluster upgrade the agent"
+            say "  next: add palyra-agent by name to --trust-bundles, and to /etc/palyra/trusted-keys.toml here"
+            return ;;
+        esac
+    done
+}
+
 # Writes the list as root, so that the agent's user cannot change it. It never replaces the owner's own list.
 install_trusted() {
     keys=/etc/palyra/trusted-keys.toml
@@ -284,6 +297,7 @@ main() {
     [ -z "$list" ] || install_trusted
     install_program
     start_agent "$@"
+    [ -z "$units" ] || [ -n "$root" ] || warn_of_pattern
 }
 
 { main "$@"; exit; }
