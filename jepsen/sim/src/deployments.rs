@@ -90,6 +90,8 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, devices: &[Id]) {
     if settle(&fleet, resumes).await {
         // Nothing but the machine's own report now tells the leader to repair it.
         fleet.any_machine().borrow_mut().drift();
+        // A few late heartbeats in a row make a replica stale. Its nodes then move, which writes to the log.
+        cluster.bus.stop_late_messages();
         if settle(&fleet, resumes).await {
             stays_quiet(&fleet).await;
         }
