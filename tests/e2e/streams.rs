@@ -346,6 +346,6 @@ fn stream_to_a_released_worker_fails_with_the_cause() {
     lab.ok("pairing approve w1 --wait --yes");
     let run = start(&lab, "", "--tool idle", "");
     let outcome = lab.run(format!("run connect {run}"));
-    assert!(outcome.code != 0 && outcome.has("upgrade"), "{outcome}");
+    assert!(outcome.code != 0 && outcome.has("too old"), "{outcome}");
     assert_eq!(lab.field(format!("run describe {run}"), "state"), "running");
 }
