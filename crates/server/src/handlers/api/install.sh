@@ -163,10 +163,11 @@ trusted_list() {
 
 # With --manage, an upgrade of the agent also replaces the root runner, so a pattern such as '*' does not allow it.
 warn_of_pattern() {
-    case ,$bundles, in *,palyra-agent,*) return ;; esac
+    own=palyra-agent
+    case ,$bundles, in *,$own,*) return ;; esac
     for pattern in $(printf '%s' "$bundles" | tr , ' '); do
-        # shellcheck disable=SC2254 # The name is meant as a pattern.
-        case palyra-agent in $pattern)
+        # shellcheck disable=SC2254 # The value is a pattern.
+        case $own in $pattern)
             say "warning: with --manage, '$pattern' does not let the cluster upgrade the agent"
             say "  next: add palyra-agent by name to --trust-bundles, and to /etc/palyra/trusted-keys.toml here"
             return ;;
