@@ -109,7 +109,7 @@ fn page_fails_over_behind_one_dns_name() {
             let resolver = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&resolver, "nameserver 127.0.0.1\n").unwrap();
             let script =
-                r#"ip link set lo up && mount --bind "$1" /etc/resolv.conf && exec "$0" --console one_dns"#;
+                r#"ip link set lo up && mount --bind "$1" /etc/resolv.conf && exec "$0" --ignored one_dns"#;
             let mut copy = Command::new("unshare");
             copy.args(["-rmn", "sh", "-c", script])
                 .arg(std::env::current_exe().unwrap())
