@@ -34,9 +34,9 @@ units() {
 }
 
 logged() { await 60 "'$1' in the log" grep -q -- "$1" "$run/logs/r1.err"; grep -m 1 -- "$1" "$run/logs/r1.err"; }
-# Whether more than four connections at once are refused.
+# Whether the HTTP listener refuses more than four connections at once.
 crowd() (
-    for _ in 1 2 3 4 5 6; do exec {socket}<>"/dev/tcp/$host/$(node_port 1)"; done
+    for _ in 1 2 3 4 5 6; do exec {socket}<>"/dev/tcp/$host/$base"; done
     sleep 0.2
     grep -q 'reached limits.connections_per_source' "$run/logs/r1.err"
 )

@@ -58,7 +58,6 @@ make_root() {
     for name in palyrad palyra; do strip -o "$root/usr/bin/$name" "$PALYRA_BIN/$name"; done
     cp packaging/*.service "$root/usr/lib/systemd/system/"
     cp tests/suites/kernel/test.sh "$root/kernel"
-    cp docs/guides/install.md "$root/"
     printf '%s:x:%s:%s::%s:/bin/sh\n' root 0 0 /root palyra 901 901 /var/lib/palyra \
         palyra-node 902 902 /var/lib/palyra-node nobody 65534 65534 / >"$root/etc/passwd"
     awk -F : '{ print $1 ":x:" $4 ":" }' "$root/etc/passwd" >"$root/etc/group"
@@ -118,8 +117,8 @@ inside() {
     say "== as the user palyra-node, in the group that its unit delegates"
     limits
     mkdir /etc/systemd/system/palyra-node.service.d
-    # The last example of a unit's exceptions.
-    awk '/^```ini$/ { text = ""; on = 1; next } /^```$/ { on = 0 } on { text = text $0 "\n" } END { printf "%s", text }' /install.md \
+    # Release 0.3 documented this drop-in.
+    printf '[Service]\nUser=root\nGroup=root\nCapabilityBoundingSet=~\nProtectSystem=no\n' \
         >/etc/systemd/system/palyra-node.service.d/override.conf
     systemctl daemon-reload
     systemctl restart palyra-node
