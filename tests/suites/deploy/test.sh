@@ -34,9 +34,9 @@ units() {
 }
 
 logged() { await 60 "'$1' in the log" grep -q -- "$1" "$run/logs/r1.err"; grep -m 1 -- "$1" "$run/logs/r1.err"; }
-# Whether the HTTP listener refuses more than four connections at once.
+# Whether the node listener refuses more than four connections at once, and the 64 that are spare for operators.
 crowd() (
-    for _ in 1 2 3 4 5 6; do exec {socket}<>"/dev/tcp/$host/$base"; done
+    for _ in {1..70}; do exec {socket}<>"/dev/tcp/$host/$(node_port 1)"; done
     sleep 0.2
     grep -q 'reached limits.connections_per_source' "$run/logs/r1.err"
 )
