@@ -122,8 +122,8 @@ impl ReplicaConfig {
             max_in_snapshot_log_to_keep: self.compaction.keep,
             purge_batch_size: self.compaction.purge_batch,
             enable_pre_vote: Some(true),
-            // Do not restore leadership after a restart: a leader that lost unsynced entries would reuse their log ids.
-            // The `leader-restored` mutant (a deliberate bug) turns this on.
+            // A restarted leader would campaign at once and without a pre-vote, which can depose its successor. The
+            // mutant `leader-restored` (a deliberate bug) needs that election.
             enable_leader_restore: Some(palyra_fault::planted("leader-restored")),
             // Make a leader without a quorum step down. Otherwise a partial network partition can block elections.
             quorum_loss_probe_interval: Some(election_max * 4),

@@ -32,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use openraft::errors::RaftError;
 use palyra_platform as platform;
 use palyra_platform::trace::{Kind, Span};
 use palyra_state::teams::{Lens, Teams};
@@ -82,6 +83,9 @@ impl Replica {
             let raft_config = Arc::new(config.openraft()?);
             meta::claim(&*engine, config.identity())?;
             let log = log::LogStore::open(engine.clone())?;
+            if palyra_fault::planted("leader-restored") {
+                log.rewind_own_vote(config.replica_id);
+            }
             let peer_progress = rollback::PeerProgress::open(engine.clone(), config.restored)?;
             let machine = machine::Machine::open(engine, log.clone())?;
             log.check_reaches(*machine.watch().borrow())?;
@@ -104,7 +108,10 @@ impl Replica {
                 machine.clone(),
             )
             .await;
-            let raft = built.map_err(|fatal| OpenError::Damaged(fatal.to_string()))?;
+            let raft = built.map_err(|error| match error {
+                RaftError::APIError(setting) => OpenError::Config(setting.to_string()),
+                RaftError::Fatal(fatal) => OpenError::Damaged(fatal.to_string()),
+            })?;
             links.connect(raft.metrics());
             Ok(Replica {
                 teams: None,

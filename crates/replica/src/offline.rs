@@ -136,7 +136,8 @@ pub fn replay(engine: &dyn Engine) -> Result<(), OpenError> {
     })
 }
 
-/// Turns the database into the only voter of a new Raft group, starting from the current state plus `writes`.
+/// Turns the database into the only voter of a new Raft group, starting from the current state plus `writes`. That
+/// state has the feature level `level`.
 ///
 /// # Errors
 /// As [`reach`].
@@ -145,6 +146,7 @@ pub fn refound(
     identity: Identity,
     at: Position,
     writes: Writes,
+    level: u32,
 ) -> Result<(), OpenError> {
     let (term, replica) = (at.term, identity.replica_id);
     let last = codec::to_log_id(&wire::LogId {
@@ -179,9 +181,6 @@ pub fn refound(
     meta::put_snapshot(&mut batch, Some(&last));
     meta::put_applied(&mut batch, &applied);
     engine.write(batch)?;
-    engine.write(meta::identity_batch(
-        identity,
-        palyra_state::limits::FEATURE_LEVEL,
-    ))?;
+    engine.write(meta::identity_batch(identity, level))?;
     Ok(engine.sync()?)
 }

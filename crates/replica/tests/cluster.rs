@@ -65,12 +65,14 @@ fn followers_start_an_election_early_when_the_leader_process_exits() {
         run(seed, || async {
             let mut world = World::bootstrapped(3).await;
             let leader = world.leader().await;
+            // The exit is noticed both right after a write and after a long time without one.
+            platform::sleep(Duration::from_millis(seed.pow(5))).await;
             let died = platform::now();
             world.kill(leader);
             let next = world.leader().await;
             world.set(next, 5).await;
             let patience = palyra_replica::Timing::default().election_max;
-            assert!(died.elapsed() < patience / 2, "{:?}", died.elapsed());
+            assert!(died.elapsed() < patience / 2, "seed {seed}: {:?}", died.elapsed());
         });
     }
 }
@@ -363,6 +365,32 @@ fn replicas_join_as_learners_and_can_be_removed() {
         let index = world.set(leader.id(), 3).await;
         world.converged(index).await;
         assert!(!leader.flatten_membership().await.unwrap());
+    });
+}
+
+#[test]
+fn new_leader_is_busy_until_it_has_committed_an_entry() {
+    run(34, || async {
+        let mut world = World::bootstrapped(3).await;
+        let old = world.leader().await;
+        let index = world.set(old, 1).await;
+        world.converged(index).await;
+        // Votes are single calls and arrive at once, but the new leader's first entry travels on a stream.
+        for id in 1..=3 {
+            world.bus.make_late(id, Duration::from_millis(80));
+        }
+        world.kill(old);
+        let new = world.leader().await;
+        // It acts as the leader only once a quorum has answered it.
+        let early = loop {
+            match world.replicas[&new].remove(old).await {
+                Err(MemberError::NotLeader { .. }) => platform::sleep(Duration::from_millis(1)).await,
+                answer => break answer,
+            }
+        };
+        assert!(matches!(early, Err(MemberError::Busy(_))), "{early:?}");
+        world.set(new, 2).await;
+        world.replicas[&new].remove(old).await.unwrap();
     });
 }
 

@@ -251,7 +251,7 @@ impl FakeLeader {
     }
 }
 
-/// The leader treats the response as proof of durability, but openraft alone would respond before the sync.
+/// The leader treats the response as proof of durability.
 #[test]
 fn follower_acknowledges_a_snapshot_only_after_its_entries_are_durable() {
     run(30, || async {
@@ -272,7 +272,7 @@ fn follower_acknowledges_a_snapshot_only_after_its_entries_are_durable() {
     });
 }
 
-/// A stalled leader may send its old entry with the commit position of a later term, in which the entry was replaced.
+/// A stalled leader of release 0.3 may send its old entry with the commit position of a later term that replaced it.
 #[test]
 fn follower_ignores_a_commit_from_a_later_leader_than_the_sender() {
     run(31, || async {
@@ -289,6 +289,80 @@ fn follower_ignores_a_commit_from_a_later_leader_than_the_sender() {
             answers.next().await.unwrap().unwrap();
             let applied = follower.wait_applied(index, Duration::from_millis(200)).await;
             assert_eq!(applied, is_applied, "the commit's term is {commit_term}");
+        }
+    });
+}
+
+/// A leader of release 0.4.0 or earlier changes the membership in two entries, and may die after the first.
+#[test]
+fn new_leader_completes_the_joint_configuration_of_an_older_release() {
+    run(32, || async {
+        let mut world = World::bootstrapped(3).await;
+        let fake = FakeLeader::of(&world).await;
+        world.kill(fake.leader);
+        let remaining: Vec<u64> = world.replicas.keys().copied().collect();
+        let joint = wire::Membership {
+            configs: [vec![1, 2, 3], remaining.clone()]
+                .map(|ids| wire::Voters { ids })
+                .into(),
+            replicas: vec![1, 2, 3],
+        };
+        let entry = wire::Entry {
+            log_id: Some(fake.id(fake.last + 1)),
+            payload: Some(wire::entry::Payload::Membership(joint)),
+        };
+        let mut request = wire::AppendRequest::decode(fake.append(&[], None)).unwrap();
+        request.entries.push(entry.encode_to_vec().into());
+        let bodies = stream::iter([Ok(request.encode_to_vec().into())]).boxed();
+        let service = world.replicas[&fake.follower].peer_service();
+        service
+            .handle_append(fake.leader, bodies)
+            .next()
+            .await
+            .unwrap()
+            .unwrap();
+
+        world.set(fake.follower, 5).await;
+        let leader = &world.replicas[&world.leader().await];
+        assert!(leader.status().members.joint);
+        assert_eq!(leader.flatten_membership().await, Ok(true));
+        kit::until(leader, |status| {
+            !status.members.joint && status.members.voters.iter().eq(&remaining)
+        })
+        .await;
+    });
+}
+
+/// The wire does not say which leader authorised a transfer, so the voter infers it from the candidate's term.
+#[test]
+fn only_a_transfer_from_the_current_leader_overrides_its_lease() {
+    run(33, || async {
+        let world = World::bootstrapped(3).await;
+        let fake = FakeLeader::of(&world).await;
+        let candidate = 6 - fake.leader - fake.follower;
+        let service = world.replicas[&fake.follower].peer_service();
+        for (terms_ahead, is_transfer, is_granted) in [(1, false, false), (2, true, false), (1, true, true)] {
+            let asked = wire::request::Body::Vote(wire::VoteRequest {
+                vote: Some(wire::Vote {
+                    term: fake.term + terms_ahead,
+                    replica: candidate,
+                    committed: false,
+                }),
+                last: Some(fake.id(fake.last + 100)),
+                leadership_transfer: is_transfer,
+            });
+            let answer = service
+                .handle_call(candidate, request(candidate, fake.follower, asked))
+                .await;
+            let Some(wire::response::Body::Vote(answer)) =
+                wire::Response::decode(answer.unwrap()).unwrap().body
+            else {
+                panic!("the response is not a vote");
+            };
+            assert_eq!(
+                answer.granted, is_granted,
+                "{terms_ahead} terms ahead, transfer: {is_transfer}"
+            );
         }
     });
 }

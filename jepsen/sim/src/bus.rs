@@ -130,11 +130,6 @@ impl Bus {
         self.healed.send_modify(|n| *n += 1);
     }
 
-    /// Stops the occasional late message, which a healed network still has.
-    pub(crate) fn stop_late_messages(&self) {
-        self.inner().net.late_percent = 0;
-    }
-
     /// Heals every link of one replica.
     pub(crate) fn unclog(&self, replica: u64) {
         self.inner()

@@ -196,11 +196,9 @@ impl Engine for Watched {
             }
             let held = held(&batch);
             let records: Vec<Record> = batch.ops().iter().filter_map(inspect::record).collect();
-            let in_two = |record: &Record| match record {
-                Record::Entry { voters, .. } => voters.as_ref().is_some_and(|halves| halves.len() > 1),
-                _ => false,
-            };
-            let changes = records.iter().any(in_two);
+            let changes = records
+                .iter()
+                .any(|record| matches!(record, Record::Entry { voters: Some(_), .. }));
             self.engine.write(batch)?;
             world.raft().wrote(self.disk.replica, records);
             if changes {

@@ -47,11 +47,10 @@ impl Ended {
     }
 }
 
-/// Precomputes what every child needs: the constant tables of Raft's metrics, and the cluster's keys and certificates.
+/// Precomputes what every child needs: the cluster's keys and certificates.
 pub(crate) fn warm_up() {
     keep_memory();
     crate::papers::warm_up();
-    drop(base2histogram::Histogram::<()>::new());
 }
 
 /// Stops malloc from returning memory to the kernel, which is wasted work in a process that lives under a second.

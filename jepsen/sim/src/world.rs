@@ -387,7 +387,7 @@ impl World {
         self.inner().change_kills = true;
     }
 
-    /// Called when a replica writes a joint configuration. Arms the crash that `kill_in_change` requested.
+    /// Called when a replica writes a membership entry. Arms the crash that `kill_in_change` requested.
     pub(crate) fn change_begun(&self, replica: u64) {
         if std::mem::take(&mut self.inner().change_kills) {
             self.reach("change-cut-short");

@@ -254,6 +254,10 @@ pub(crate) struct OwnStatus {
     pub(crate) disk_sync_us: u64,
     #[prost(string, repeated, tag = "72")]
     pub(crate) conditions: Vec<String>,
+    #[prost(uint32, tag = "73")]
+    pub(crate) supported_level: u32,
+    #[prost(uint32, tag = "74")]
+    pub(crate) pinned_level: u32,
 }
 
 impl From<Result<(), Error>> for HandedOver {

@@ -306,7 +306,7 @@ impl Control {
     async fn settle_membership(&self, status: &Status, leading: &mut Leading) -> Result<(), Error> {
         let records = cluster::replicas(&self.replica().view());
         if status.members.joint {
-            // An earlier leader died during joint consensus, so finish its membership change.
+            // A leader of release 0.4.0 or earlier died during joint consensus, so finish its membership change.
             self.change(0, "flatten", async {
                 self.replica().flatten_membership().await.map(drop)
             })

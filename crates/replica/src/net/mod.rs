@@ -1,6 +1,5 @@
 //! The peer protocol, independent of its transport: the client (`network`) and the server (`service`).
 
-pub(crate) mod cancellable;
 pub(crate) mod links;
 pub(crate) mod network;
 pub(crate) mod peer;

@@ -1,15 +1,13 @@
 //! Implements openraft's network client over a [`PeerTransport`]: appends, votes, snapshots and leader transfer.
 //!
-//! openraft sets no timeout on append streams or snapshots, so this module adds them. A stream's timer runs only while
-//! a request is outstanding. Every failure is reported as `Unreachable`, because openraft retries other errors without
-//! backoff. Invariants: a failed vote request never counts as granted; responses are matched to requests by order
-//! alone; a replica never connects to itself.
+//! openraft sets no timeout on append streams or snapshots, and polls a stream to its end before it sends the next
+//! heartbeat. So every wait here has a limit, except for an idle stream's wait for its next request. Every failure is
+//! reported as `Unreachable`, because openraft retries other errors without backoff. Invariants: a failed vote request
+//! never counts as granted; responses are matched to requests by order alone; a replica never connects to itself.
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,8 +19,8 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, OptionalSend, alias};
 use palyra_platform as platform;
@@ -32,10 +30,9 @@ use tokio::sync::Notify;
 use wire::append_reply;
 
 use crate::MutexExt;
-use crate::net::cancellable::{CancelGuard, cancellable};
 use crate::net::links::Links;
 use crate::net::peer::{Bodies, Lane, Method, PeerError};
-use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::raft::types::{AppendResult, LogId, TypeConfig, Vote};
 use crate::safety::freshness::Ack;
 use crate::store::codec;
 use crate::store::log::LogStore;
@@ -55,7 +52,6 @@ const BACKOFF_MIN_MS: u64 = 50;
 const BACKOFF_MAX_MS: u64 = 500;
 
 type RpcError = RPCError<TypeConfig>;
-type AppendResult = StreamAppendResult<TypeConfig>;
 
 /// Makes clients for peers.
 pub(crate) struct Network {
@@ -106,58 +102,54 @@ fn unreachable(error: impl std::fmt::Display) -> RpcError {
     RPCError::Unreachable(gone(error))
 }
 
-/// A stream is closed as stuck after this many unexpectedly empty requests in a row.
-const MAX_EMPTY_REQUESTS: u32 = 3;
-
-/// The outstanding requests of one append stream, oldest first.
+/// The state of one append stream, which its requests and its responses share.
 #[derive(Default)]
 struct InFlight {
+    /// The requests that have no response yet, oldest first.
     sent: Mutex<VecDeque<Sent>>,
-    arrived: Notify,
-    /// openraft has no more requests for this stream.
-    complete: AtomicBool,
-    /// Counts consecutive empty requests whose commit index is beyond their previous log id.
-    empty_requests: AtomicU32,
+    /// When and why the requests ended.
+    ended: Mutex<Option<(platform::Instant, End)>>,
+    /// Notified when a request is sent, and when the requests end.
+    changed: Notify,
 }
 
 struct Sent {
     at: platform::Instant,
     boot_ms: u64,
-    number: u64,
     /// The leader's term.
     term: u64,
     /// The request's commit index, if it covers every write acknowledged before the request was sent.
     commit: Option<u64>,
 }
 
+/// Why an append stream sends no more requests.
+#[derive(Clone, Copy)]
+enum End {
+    /// openraft has no more requests for this stream.
+    Complete,
+    /// This replica's disk is stalled: see [`DISK_STALL`].
+    DiskStalled,
+}
+
 impl InFlight {
-    /// Detects a stuck stream. If the entries that a follower needs are purged while its stream opens, openraft keeps
-    /// reading them, sends each empty result as a heartbeat, and never switches to a snapshot. A real heartbeat or
-    /// empty probe occurs only once per stream.
-    fn look_at(&self, request: &AppendEntriesRequest<TypeConfig>) {
-        let is_empty = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
-        if is_empty {
-            self.empty_requests.fetch_add(1, Ordering::AcqRel);
-        } else {
-            self.empty_requests.store(0, Ordering::Release);
-        }
-    }
-
-    fn is_stuck(&self) -> bool {
-        self.empty_requests.load(Ordering::Acquire) >= MAX_EMPTY_REQUESTS
-    }
-
     fn push(&self, sent: Sent) {
         self.sent.locked().push_back(sent);
-        self.arrived.notify_one();
+        self.changed.notify_one();
     }
 
     fn pop(&self) -> Option<Sent> {
         self.sent.locked().pop_front()
     }
 
-    fn oldest(&self) -> Option<platform::Instant> {
-        self.sent.locked().front().map(|sent| sent.at)
+    fn end(&self, reason: End) {
+        *self.ended.locked() = Some((platform::now(), reason));
+        self.changed.notify_one();
+    }
+
+    /// Since when the peer owes a response, or else the end of the stream. `None` while it owes nothing.
+    fn waiting_since(&self) -> Option<platform::Instant> {
+        let oldest = self.sent.locked().front().map(|sent| sent.at);
+        oldest.or_else(|| self.ended.locked().map(|(at, _)| at))
     }
 }
 
@@ -167,16 +159,6 @@ pub(crate) fn own_commit(vote: &Vote, commit: Option<&LogId>) -> Option<u64> {
     commit
         .filter(|id| id.leader_id == vote.leader_id)
         .map(|id| id.index)
-}
-
-/// Drops a commit position that a later leader than the request's sender has set.
-///
-/// openraft's replication task checks that it still leads, and then reads the commit position. If it stalls in between
-/// while this replica loses an election and wins another, it sends an old term's entry with the new term's commit, and
-/// a lagging follower would commit that entry although it was replaced (openraft issue 2245). Sender and receiver both
-/// check, because the other may run an earlier release.
-pub(crate) fn valid_commit(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
-    commit.filter(|id| id.leader_id <= vote.leader_id)
 }
 
 impl Links {
@@ -195,7 +177,7 @@ impl Links {
             vote: Some(codec::vote(&request.vote)),
             prev: codec::maybe_log_id(request.prev_log_id.as_ref()),
             entries: request.entries.iter().map(codec::entry).collect(),
-            leader_commit: codec::maybe_log_id(valid_commit(&request.vote, request.leader_commit).as_ref()),
+            leader_commit: codec::maybe_log_id(request.leader_commit.as_ref()),
             quorum_age_ms,
             echo,
             log_ms: Some(self.clock.tell(platform::wall_ms(), now)),
@@ -203,7 +185,6 @@ impl Links {
         let sent = Sent {
             at: platform::now(),
             boot_ms: now,
-            number: self.freshness.number(),
             term,
             commit,
         };
@@ -218,16 +199,17 @@ impl Links {
         let sent = flight.pop().ok_or_else(|| lost("a response without a request"))?;
         let result = match reply.result.ok_or_else(|| lost("an empty response"))? {
             append_reply::Result::Matched(matched) => Ok(codec::to_maybe_log_id(matched.log_id.as_ref())),
-            append_reply::Result::Conflict(id) => Err(StreamAppendError::Conflict(codec::to_log_id(&id))),
-            append_reply::Result::HigherVote(vote) => {
-                Err(StreamAppendError::HigherVote(codec::to_vote(&vote)))
-            }
+            // The peer protocol has no conflict hints, so openraft searches for the last matching entry.
+            append_reply::Result::Conflict(id) => Err(AppendError::Conflict {
+                log_id: codec::to_log_id(&id),
+                hint: None,
+            }),
+            append_reply::Result::HigherVote(vote) => Err(AppendError::HigherVote(codec::to_vote(&vote))),
         };
-        if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
             let ack = Ack {
                 term: sent.term,
                 sent: sent.boot_ms,
-                number: sent.number,
                 commit: sent.commit,
                 stamp: reply.stamp,
             };
@@ -238,10 +220,34 @@ impl Links {
     }
 }
 
-/// The responses of an append stream, until it closes, fails, or a request gets no response for `idle`.
+/// The encoded requests of an append stream, until openraft has no more or the disk stays stalled for `idle`.
+struct Requests<S> {
+    input: S,
+    links: Arc<Links>,
+    log: LogStore,
+    to: u64,
+    flight: Arc<InFlight>,
+    idle: Duration,
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Requests<S> {
+    async fn next(mut self) -> Option<(Bytes, Self)> {
+        let Some(request) = self.input.next().await else {
+            self.flight.end(End::Complete);
+            return None;
+        };
+        let disk_works = self.log.wait_if_disk_stalled(DISK_STALL);
+        if platform::timeout(self.idle, disk_works).await.is_err() {
+            self.flight.end(End::DiskStalled);
+            return None;
+        }
+        let body = self.links.encode_append(self.to, &request, &self.flight);
+        Some((body, self))
+    }
+}
+
+/// The responses of an append stream, until it closes, fails, or the peer owes a response for `idle`.
 struct Replies {
-    /// Cancels the request stream when the responses are dropped.
-    _open: CancelGuard<Bytes>,
     links: Arc<Links>,
     to: u64,
     bodies: Bodies,
@@ -253,16 +259,16 @@ impl Replies {
     async fn next_body(&mut self) -> Option<Result<Bytes, PeerError>> {
         loop {
             let expired = async {
-                match self.flight.oldest() {
+                match self.flight.waiting_since() {
                     Some(at) => platform::sleep_until(at + self.idle).await,
-                    None => self.flight.arrived.notified().await,
+                    None => self.flight.changed.notified().await,
                 }
             };
             tokio::select! {
                 biased;
                 body = self.bodies.next() => return body,
                 () = expired => {
-                    if self.flight.oldest().is_some_and(|at| at + self.idle <= platform::now()) {
+                    if self.flight.waiting_since().is_some_and(|at| at + self.idle <= platform::now()) {
                         return Some(Err(PeerError::Timeout(self.idle)));
                     }
                 }
@@ -272,18 +278,15 @@ impl Replies {
 
     async fn next(mut self) -> Option<(Result<AppendResult, RpcError>, Option<Replies>)> {
         let Some(body) = self.next_body().await else {
-            // Only the leader closes a stream normally. If a close by the follower counted as success, openraft would
-            // reconnect in a busy loop.
-            let complete = self.flight.complete.load(Ordering::Acquire);
-            let cut = unreachable("the peer closed the stream");
-            return (!complete).then_some((Err(cut), None));
+            // If any other end counted as success, openraft would reconnect in a busy loop.
+            let cause = match *self.flight.ended.locked() {
+                Some((_, End::Complete)) => return None,
+                Some((_, End::DiskStalled)) => "this replica's disk is stalled",
+                None => "the peer closed the stream",
+            };
+            return Some((Err(unreachable(cause)), None));
         };
-        let taken = body.and_then(|body| self.links.take_append_reply(self.to, body, &self.flight));
-        if self.flight.is_stuck() {
-            let gone = "the entries that the follower needs next were purged from the log";
-            return Some((Err(unreachable(gone)), None));
-        }
-        match taken {
+        match body.and_then(|body| self.links.take_append_reply(self.to, body, &self.flight)) {
             Ok(Ok(matched)) => Some((Ok(Ok(matched)), Some(self))),
             Ok(Err(rejected)) => Some((Ok(Err(rejected)), None)),
             Err(error) => Some((Err(unreachable(error)), None)),
@@ -300,54 +303,33 @@ impl NetStreamAppend<TypeConfig> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let (links, log, to, lane) = (self.links.clone(), self.log.clone(), self.to, self.lane);
         let flight = Arc::new(InFlight::default());
-        let idle = if lane == Lane::Heartbeat {
+        let idle = if self.lane == Lane::Heartbeat {
             option.hard_ttl()
         } else {
             REPLICATION_IDLE
         };
+        // The transport reads the requests in a task of its own. openraft ends `input` when it drops the responses,
+        // which stops that task.
+        let requests = Requests {
+            input,
+            links: self.links.clone(),
+            log: self.log.clone(),
+            to: self.to,
+            flight: flight.clone(),
+            idle,
+        };
+        let requests = stream::unfold(requests, Requests::next).fuse().boxed();
         Box::pin(async move {
-            // openraft implements backoff by delaying a stream's first request. Wait for that request before
-            // connecting, or a dead peer would be redialled in a busy loop.
-            let mut input = input;
-            let Some(first) = input.next().await else {
-                return Ok(stream::empty().boxed() as BoxStream<'s, _>);
-            };
-            let input = stream::iter([first]).chain(input);
-            let requests = {
-                let (links, flight) = (links.clone(), flight.clone());
-                let complete = flight.clone();
-                let end = stream::poll_fn(move |_| {
-                    complete.complete.store(true, Ordering::Release);
-                    Poll::Ready(None)
-                });
-                input
-                    .then(move |request| {
-                        let log = log.clone();
-                        async move {
-                            log.wait_if_disk_stalled(DISK_STALL).await;
-                            request
-                        }
-                    })
-                    .map(move |request| {
-                        flight.look_at(&request);
-                        links.encode_append(to, &request, &flight)
-                    })
-                    .chain(end)
-                    .boxed()
-            };
-            let (open, requests) = cancellable(requests);
-            let opened = links.transport.stream(to, lane, requests.boxed());
+            let opened = self.links.transport.stream(self.to, self.lane, requests);
             let bodies = match platform::timeout(SETUP, opened).await {
                 Ok(Ok(bodies)) => bodies,
                 Ok(Err(error)) => return Err(unreachable(error)),
                 Err(_) => return Err(unreachable(PeerError::Timeout(SETUP))),
             };
             let replies = Replies {
-                _open: open,
-                links,
-                to,
+                links: self.links.clone(),
+                to: self.to,
                 bodies,
                 flight,
                 idle,
@@ -377,10 +359,17 @@ impl Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        // Mutant (deliberate bug): a restarted leader counts the votes of its old term again. Only under this mutant
+        // can a candidate have entries of the term in which it campaigns: see `LogStore::rewind_own_vote`.
+        if palyra_fault::planted("leader-restored")
+            && request.last_log_id.map(|id| id.leader_id) == Some(request.vote.leader_id)
+        {
+            return Ok(VoteResponse::new(request.vote, None, true));
+        }
         let message = wire::VoteRequest {
             vote: Some(codec::vote(&request.vote)),
             last: codec::maybe_log_id(request.last_log_id.as_ref()),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
         };
         let body = match method {
             Method::PreVote => wire::request::Body::PreVote(message),

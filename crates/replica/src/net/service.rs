@@ -5,6 +5,7 @@
 //! leave a gap that the sender does not know about.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use palyra_platform as platform;
 use palyra_proto::peer::v1 as wire;
 use prost::Message;
@@ -21,10 +23,10 @@ use wire::{request, response};
 
 use crate::MutexExt;
 use crate::net::links::Links;
-use crate::net::network::{own_commit, valid_commit};
+use crate::net::network::own_commit;
 use crate::net::peer::{Bodies, PeerError, Refusal};
 use crate::raft::core::Core;
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::raft::types::{AppendResult, Entry, LogId, TypeConfig, Vote};
 use crate::request::forward_session;
 use crate::request::propose::Attempt;
 use crate::store::codec::{self, Malformed};
@@ -65,11 +67,55 @@ struct Claim {
 /// State shared by the request and response halves of an append stream.
 #[derive(Default)]
 struct Exchange {
+    /// The sender ended the stream, or Raft rejected a request. Any other end can mean that the sender has exited.
+    closed_in_order: AtomicBool,
     claims: Mutex<VecDeque<Claim>>,
     broken: Mutex<Option<PeerError>>,
 }
 
+/// The requests of an append stream from replica `from`.
+struct AppendRequests {
+    core: Arc<Core>,
+    from: u64,
+    bodies: Bodies,
+    exchange: Arc<Exchange>,
+}
+
+impl AppendRequests {
+    async fn next(mut self) -> Option<(AppendEntriesRequest<TypeConfig>, Self)> {
+        let Some(body) = self.bodies.next().await else {
+            self.exchange.close_in_order();
+            return None;
+        };
+        let request = body.and_then(|body| decode_append(&self.core.links, self.from, body));
+        match request.and_then(|request| agreed(&self.core, request)) {
+            Ok((request, claim)) => {
+                self.exchange.push(claim);
+                Some((request, self))
+            }
+            Err(error) => {
+                self.exchange.fail(error);
+                None
+            }
+        }
+    }
+}
+
+impl Drop for AppendRequests {
+    /// A broken connection does not always show as an error among the requests: if the transport drops the responses
+    /// first, openraft drops the requests unread.
+    fn drop(&mut self) {
+        if !self.exchange.closed_in_order.load(Ordering::Acquire) {
+            self.core.cut_off(self.from);
+        }
+    }
+}
+
 impl Exchange {
+    fn close_in_order(&self) {
+        self.closed_in_order.store(true, Ordering::Release);
+    }
+
     fn push(&self, claim: Claim) {
         self.claims.locked().push_back(claim);
     }
@@ -145,12 +191,16 @@ impl PeerService {
     ) -> Result<wire::VoteResponse, PeerError> {
         let vote = codec::need_vote(asked.vote.as_ref())?;
         Links::check_vote(from, &vote)?;
+        let raft = &self.core.raft;
+        // The wire has only a flag, and openraft wants the leader that authorised the transfer. A successor campaigns
+        // in the term after its predecessor's, so a late transfer from an earlier term does not override the lease.
+        let own = raft.server_metrics().borrow_watched().vote;
+        let is_next_term = vote.leader_id.term.checked_sub(1) == Some(own.leader_id.term);
         let request = VoteRequest {
             vote,
             last_log_id: codec::to_maybe_log_id(asked.last.as_ref()),
-            leadership_transfer: asked.leadership_transfer,
+            leadership_transfer_from: (asked.leadership_transfer && is_next_term).then_some(own),
         };
-        let raft = &self.core.raft;
         let answer = if pre {
             raft.pre_vote(request).await
         } else {
@@ -245,33 +295,20 @@ impl PeerService {
     /// request that is invalid or that Raft rejects.
     pub fn handle_append(&self, from: u64, bodies: Bodies) -> Bodies {
         let exchange = Arc::new(Exchange::default());
-        let requests = {
-            let (core, exchange) = (self.core.clone(), exchange.clone());
-            stream::unfold(bodies, move |mut bodies| {
-                let (core, exchange) = (core.clone(), exchange.clone());
-                async move {
-                    let body = bodies.next().await?;
-                    if matches!(body, Err(PeerError::Lost(_))) {
-                        core.cut_off(from);
-                    }
-                    let request = body.and_then(|body| decode_append(&core.links, from, body));
-                    match request.and_then(|request| agreed(&core, request)) {
-                        Ok((request, claim)) => {
-                            exchange.push(claim);
-                            Some((request, bodies))
-                        }
-                        Err(error) => {
-                            exchange.fail(error);
-                            None
-                        }
-                    }
-                }
-            })
+        let requests = AppendRequests {
+            core: self.core.clone(),
+            from,
+            bodies,
+            exchange: exchange.clone(),
         };
+        let requests = stream::unfold(requests, AppendRequests::next);
         let core = self.core.clone();
         let failed = exchange.clone();
         let replies = self.core.raft.stream_append(requests).map(move |result| {
             let result = result.map_err(stopped)?;
+            if result.is_err() {
+                exchange.close_in_order();
+            }
             Ok(encode_append_reply(&core.links, result, exchange.pop()))
         });
         let last = stream::once(async move { failed.take_failure() })
@@ -325,9 +362,6 @@ impl PeerService {
         // Raft responds after installing the snapshot, or at once if it does not need it.
         if self.core.machine.generation() != receiver.generation() {
             receiver.discard();
-            // Raft skips a snapshot whose entries it has accepted, even if they are unwritten. The leader treats our
-            // response as proof that they are durable and never resends them, so flush first.
-            self.core.log.flushed().await.map_err(stopped)?;
         }
         Ok(wire::SnapshotReply {
             vote: Some(codec::vote(&answer.vote)),
@@ -398,6 +432,15 @@ fn agreed(core: &Arc<Core>, (request, claim): Append) -> Result<Append, PeerErro
     Ok((request, claim))
 }
 
+/// Drops a commit position that a later leader than the request's sender has set.
+///
+/// A leader of release 0.3 or earlier checks that it still leads, and then reads the commit position. If it stalls in
+/// between while it loses an election and wins another, it sends an old term's entry with the new term's commit. A
+/// lagging follower would commit that entry although it was replaced (openraft issue 2245).
+fn valid_commit(vote: &Vote, commit: Option<LogId>) -> Option<LogId> {
+    commit.filter(|id| id.leader_id <= vote.leader_id)
+}
+
 fn decode_append(links: &Links, from: u64, body: Bytes) -> Result<Append, PeerError> {
     let message = wire::AppendRequest::decode(body).map_err(malformed)?;
     links.check(from, message.origin.as_ref())?;
@@ -441,14 +484,10 @@ fn in_sequence(prev: Option<&LogId>, entries: &[Entry]) -> Result<(), PeerError>
     Ok(())
 }
 
-fn encode_append_reply(
-    links: &Links,
-    result: openraft::raft::StreamAppendResult<TypeConfig>,
-    claim: Option<Claim>,
-) -> Bytes {
+fn encode_append_reply(links: &Links, result: AppendResult, claim: Option<Claim>) -> Bytes {
     use wire::append_reply::Result as Outcome;
     // Use the request's quorum age and log time only if its sender is still the leader.
-    if let Some(claim) = claim.filter(|_| !matches!(result, Err(StreamAppendError::HigherVote(_)))) {
+    if let Some(claim) = claim.filter(|_| !matches!(result, Err(AppendError::HigherVote(_)))) {
         if let (Some(commit), Some(echo), Some(age)) = (claim.commit, claim.echo, claim.age_ms) {
             links.freshness.heard(commit, echo, age);
         }
@@ -460,8 +499,8 @@ fn encode_append_reply(
         Ok(matched) => Outcome::Matched(wire::Matched {
             log_id: codec::maybe_log_id(matched.as_ref()),
         }),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(codec::log_id(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(codec::vote(&vote)),
+        Err(AppendError::Conflict { log_id, .. }) => Outcome::Conflict(codec::log_id(&log_id)),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(codec::vote(&vote)),
     };
     wire::AppendReply {
         result: Some(result),

@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use palyra_platform as platform;
 
 use crate::raft::core::Core;
-use crate::raft::types::Vote;
+use crate::raft::types::{TypeConfig, Vote};
 
 /// Delays before each probe of the leader's address. An exiting process does not close all its sockets at once.
 const PROBE_DELAYS_MS: [u64; 4] = [0, 5, 20, 100];
@@ -66,9 +67,7 @@ impl Core {
             return;
         }
         tracing::warn!(leader, "the leader's process has exited; starting an election");
-        // Drop this follower's leader lease by requesting a transfer to replica 0, which does not exist.
-        let release = TransferLeaderRequest::new(vote, 0, None);
-        if let Err(fatal) = self.raft.handle_transfer_leader(release).await {
+        if let Err(fatal) = self.drop_leader_lease(vote).await {
             return self.raft_died(&fatal);
         }
         // Stagger candidates by id to avoid split votes. Each gets a turn, so the one with the longest log can win.
@@ -79,10 +78,23 @@ impl Core {
             if self.stopping() || self.led_by(leader) != Some(vote) {
                 return;
             }
-            if let Err(fatal) = self.raft.trigger().elect(true).await {
+            if let Err(fatal) = self.ask_for_pre_votes(vote).await {
                 return self.raft_died(&fatal);
             }
             platform::sleep(STAGGER).await;
         }
+    }
+
+    /// Drops the lease each time: a last request of the old leader can still arrive on another stream and renew it,
+    /// and openraft neither requests nor grants pre-votes under a lease.
+    async fn ask_for_pre_votes(&self, old_leader: Vote) -> Result<(), Fatal<TypeConfig>> {
+        self.drop_leader_lease(old_leader).await?;
+        self.raft.trigger().elect(true).await
+    }
+
+    /// Drops this follower's leader lease by requesting a transfer to replica 0, which does not exist.
+    async fn drop_leader_lease(&self, leader: Vote) -> Result<(), Fatal<TypeConfig>> {
+        let request = TransferLeaderRequest::new(leader, 0, None);
+        self.raft.handle_transfer_leader(request).await.map(drop)
     }
 }

@@ -1,19 +1,20 @@
 //! Membership changes: bootstrap, adding learners, promotion, demotion, removal and leader transfer.
 //!
-//! openraft leaves a joint configuration in place if the leader dies between its two steps, and it lets two changes
-//! interleave. So each change here is conditional on the membership that it was computed from, and the next leader
-//! completes any joint configuration. Only the leader makes changes; other replicas reject them with the leader's id.
+//! Each change adds or removes one replica, which openraft writes as one entry. It is conditional on the membership
+//! that it was computed from, so two changes cannot interleave. A leader of release 0.4.0 or earlier writes a joint
+//! configuration first, and may die before its second entry: the next leader completes it. Only the leader makes
+//! changes; other replicas reject them with the leader's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, InitializeError, RaftError};
-use openraft::{ChangeMembers, EmptyNode, Precondition, ServerState};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
+use openraft::{ChangeMembers, EmptyNode, Precondition, RaftTypeConfig, ServerState};
 use palyra_platform as platform;
 
 use crate::raft::core::Core;
-use crate::raft::types::{Metrics, TypeConfig};
+use crate::raft::types::{LeaderId, Metrics, TypeConfig};
 
 /// Timeout for one membership change.
 const CHANGE: Duration = Duration::from_secs(10);
@@ -23,6 +24,7 @@ pub(crate) const HAND_OVER: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 type Change = ChangeMembers<u64, EmptyNode>;
+type ChangeError = ChangeMembershipError<LeaderId, u64, <TypeConfig as RaftTypeConfig>::ErrorSource>;
 
 /// The error returned by a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +35,7 @@ pub enum MemberError {
         /// The id of the known leader, if any.
         leader_hint: Option<u64>,
     },
-    /// Another membership change is in progress or was committed first.
+    /// Another membership change is in progress or was committed first, or the leader has only just been elected.
     #[error("another membership change is in progress ({0}); check `palyra cluster status` and retry")]
     Busy(String),
     /// The change is invalid for the current membership.
@@ -42,6 +44,25 @@ pub enum MemberError {
     /// The change may or may not have been committed.
     #[error("the outcome of the membership change is unknown; check `palyra cluster status`")]
     Unknown,
+}
+
+impl MemberError {
+    /// Names every cause, so that a new one in openraft fails the build instead of counting as permanent.
+    fn refused(error: &ChangeError) -> MemberError {
+        match error {
+            // A new leader changes the membership only after it has committed an entry of its own term.
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
+                MemberError::Busy(error.to_string())
+            }
+            ChangeMembershipError::EmptyMembership(_)
+            | ChangeMembershipError::LearnerNotFound(_)
+            | ChangeMembershipError::UnsupportedMembershipTransition(_)
+            | ChangeMembershipError::NodeMetadataChanged(_)
+            | ChangeMembershipError::UnprovenReadWriteIntersection(_)
+            | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+            | ChangeMembershipError::UserDefined(_) => MemberError::Impossible(error.to_string()),
+        }
+    }
 }
 
 impl Core {
@@ -65,9 +86,9 @@ impl Core {
                     "the log is not empty, but holds no membership".to_owned(),
                 ))
             }
-            Err(RaftError::APIError(InitializeError::NotInMembers(error))) => {
-                Err(MemberError::Impossible(error.to_string()))
-            }
+            Err(RaftError::APIError(
+                error @ (InitializeError::NotInMembers(_) | InitializeError::InvalidMembership(_)),
+            )) => Err(MemberError::Impossible(error.to_string())),
             Err(RaftError::Fatal(fatal)) => {
                 self.raft_died(&fatal);
                 Err(MemberError::Unknown)
@@ -178,11 +199,8 @@ impl Core {
             Err(RaftError::APIError(ClientWriteError::PreconditionFailed(error))) => {
                 Err(MemberError::Busy(error.to_string()))
             }
-            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-                error @ openraft::errors::ChangeMembershipError::InProgress(_),
-            ))) => Err(MemberError::Busy(error.to_string())),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
-                Err(MemberError::Impossible(error.to_string()))
+                Err(MemberError::refused(&error))
             }
             Err(RaftError::Fatal(fatal)) => {
                 self.raft_died(&fatal);

@@ -160,7 +160,7 @@ fn members(metrics: &Metrics) -> Members {
     let membership = metrics.membership_config.membership();
     Members {
         voters: membership.voter_ids().collect(),
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         joint: membership.get_joint_config().len() > 1,
     }
 }

@@ -60,6 +60,7 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
+pub(crate) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type Entry = alias::EntryOf<TypeConfig>;
 pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
@@ -119,6 +120,14 @@ impl Sub for Moment {
 impl openraft::Instant for Moment {
     fn now() -> Moment {
         Moment(platform::now())
+    }
+
+    fn checked_add(&self, duration: Duration) -> Option<Moment> {
+        self.0.checked_add(duration).map(Moment)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Moment> {
+        self.0.checked_sub(duration).map(Moment)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Linearizable reads (ReadIndex): get the commit index from the leader, wait until it is applied, then read locally.
 //!
 //! Reads that arrive during a ReadIndex round share the next round. A round thus starts after all its readers arrived
-//! and covers every write acknowledged before them. Leader leases are not used, because a restarted follower forgets
-//! the lease that it granted.
+//! and covers every write acknowledged before them. Leader leases are not used: they depend on the rates of clocks,
+//! fast failover drops them early, and a restarted follower of release 0.4.0 or earlier forgets the one it granted.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -85,20 +85,8 @@ impl Core {
     /// As leader: returns the log id that a read starting now must wait for. On failure, returns the leader hint.
     pub(crate) async fn read_index_here(&self) -> Result<LogId, Option<u64>> {
         platform::io_point("read.index").await;
-        let mark = self.links.freshness.mark();
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => {
-                let id = *linearizer.read_log_id().log_id();
-                // Check the quorum again, because openraft counts a response to an old request for newer requests that
-                // end at the same entry. A late response from before a new leader's election could otherwise confirm
-                // this read.
-                let members = self.links.members();
-                let confirmed = self
-                    .links
-                    .freshness
-                    .confirmed(id.leader_id.term, mark, &members, self.me());
-                if confirmed { Ok(id) } else { Err(None) }
-            }
+            Ok(linearizer) => Ok(*linearizer.read_log_id().log_id()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
                 Err(to.leader_id.filter(|leader| *leader != self.me()))
             }

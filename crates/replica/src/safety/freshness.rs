@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use palyra_platform as platform;
@@ -27,8 +26,6 @@ const PENDING: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Freshness {
     contacts: Mutex<Contacts>,
-    /// Counts the requests sent to all peers.
-    sent: AtomicU64,
     /// Random high bits that identify this process's stamps. After this machine reboots, the leader may echo a stamp
     /// from the previous boot, which can be hours ahead of the restarted boot clock.
     process_bits: u64,
@@ -38,8 +35,6 @@ pub(crate) struct Freshness {
 struct Contacts {
     /// As leader: term and send time of the newest request that each peer acknowledged.
     acked: BTreeMap<u64, (u64, u64)>,
-    /// As leader: term and number of the newest request that each peer acknowledged.
-    rounds: BTreeMap<u64, (u64, u64)>,
     /// As leader: the newest timestamp received from each follower, to be echoed back.
     stamps: BTreeMap<u64, u64>,
     /// As leader: the term and time of the last confirmation by a quorum.
@@ -98,7 +93,6 @@ impl Freshness {
     pub(crate) fn new() -> Freshness {
         Freshness {
             contacts: Mutex::default(),
-            sent: AtomicU64::new(0),
             process_bits: platform::random_u64() << CLOCK_BITS,
         }
     }
@@ -106,26 +100,6 @@ impl Freshness {
     /// Returns the timestamp that a follower puts in a response. The leader echoes it back to [`Self::heard`].
     pub(crate) fn stamp(&self, now: u64) -> u64 {
         self.process_bits | (now & CLOCK)
-    }
-
-    /// Allocates the sequence number for a request that is about to be sent.
-    pub(crate) fn number(&self) -> u64 {
-        self.sent.fetch_add(1, Ordering::AcqRel) + 1
-    }
-
-    /// The sequence number of the last request sent.
-    pub(crate) fn mark(&self) -> u64 {
-        self.sent.load(Ordering::Acquire)
-    }
-
-    /// As leader: whether a quorum acknowledged requests of `term` that were sent after `mark`.
-    pub(crate) fn confirmed(&self, term: u64, mark: u64, members: &Membership, me: u64) -> bool {
-        let contacts = self.contacts.locked();
-        let round = |id: u64| {
-            let newest = contacts.rounds.get(&id).filter(|(in_term, _)| *in_term == term);
-            newest.map(|(_, number)| *number)
-        };
-        quorum_time(members, me, u64::MAX, round).is_some_and(|reached| reached > mark)
     }
 
     /// As leader: returns two values for an append request to follower `to`: the time since the last quorum
@@ -143,8 +117,6 @@ impl Freshness {
     pub(crate) fn acknowledged(&self, peer: u64, ack: Ack, members: &Membership, me: u64, now: u64) {
         let mut contacts = self.contacts.locked();
         contacts.stamps.insert(peer, ack.stamp);
-        let round = contacts.rounds.entry(peer).or_default();
-        *round = (*round).max((ack.term, ack.number));
         let newest = contacts.acked.entry(peer).or_insert((ack.term, ack.sent));
         *newest = (*newest).max((ack.term, ack.sent));
         let acked = |id: u64| {
@@ -209,8 +181,6 @@ pub(crate) struct Ack {
     pub(crate) term: u64,
     /// When the request was sent.
     pub(crate) sent: u64,
-    /// The request's sequence number, from [`Freshness::number`].
-    pub(crate) number: u64,
     /// The request's commit index, if this leader created that entry.
     pub(crate) commit: Option<u64>,
     /// The timestamp in the follower's response, from [`Freshness::stamp`].
@@ -229,28 +199,9 @@ mod tests {
         Ack {
             term,
             sent,
-            number: sent,
             commit,
             stamp: 0,
         }
-    }
-
-    #[test]
-    fn linearizable_read_is_confirmed_only_by_requests_sent_after_it() {
-        let fresh = Freshness::new();
-        let three = three();
-        assert!(fresh.number() < fresh.number() && fresh.mark() == 2);
-        assert!(!fresh.confirmed(1, 0, &three, 1), "nobody has answered");
-        fresh.acknowledged(2, ack(1, 5, None), &three, 1, 1_000);
-        assert!(fresh.confirmed(1, 4, &three, 1));
-        assert!(!fresh.confirmed(1, 5, &three, 1), "the request was sent before");
-        assert!(!fresh.confirmed(2, 4, &three, 1), "of another term");
-        assert!(
-            !fresh.confirmed(1, 4, &three, 9),
-            "an outsider's own word does not count"
-        );
-        let alone = Membership::new_with_defaults(vec![[1].into()], []);
-        assert!(fresh.confirmed(1, 99, &alone, 1));
     }
 
     #[test]

@@ -459,8 +459,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        // Only a closed replication stream asks for purged entries, since openraft keeps what active streams need. An
-        // error would stop the leader's Raft, whereas an empty result only becomes a heartbeat.
+        // openraft purges only entries that no stream reads. But installing a snapshot deletes entries at once, while a
+        // closed stream from this replica's time as leader may finish a read. An error would stop Raft.
         Ok(self.read_from(start, end, READ_BYTES)?.unwrap_or_default())
     }
 

@@ -1,4 +1,4 @@
-//! Tests how append requests are encoded, and when a stream counts as stuck.
+//! Tests how append requests are encoded, and that the responses of a stream always end.
 #![allow(clippy::unwrap_used)]
 
 use palyra_state::Id;
@@ -8,49 +8,62 @@ use super::*;
 use crate::raft::types::{LeaderId, Membership};
 use crate::store::meta::Identity;
 
-#[test]
-fn replication_stream_counts_as_stuck_after_three_unexpected_empty_requests() {
-    let leader_id = LeaderId { term: 1, node_id: 1 };
-    let request = |follows: u64, committed: u64| AppendEntriesRequest {
-        vote: Vote {
-            leader_id,
-            committed: true,
-        },
-        prev_log_id: Some(LogId::new(leader_id, follows)),
-        entries: Vec::new(),
-        leader_commit: Some(LogId::new(leader_id, committed)),
+fn links(applied: watch::Receiver<u64>) -> Links {
+    let me = Identity {
+        cluster_id: Id::from_bytes([7; 16]),
+        replica_id: 1,
     };
-    let flight = InFlight::default();
-    let look = |follows, committed| {
-        flight.look_at(&request(follows, committed));
-        flight.is_stuck()
+    let transport = crate::testing::Bus::new().transport(1);
+    Links::new(me, transport, applied, Arc::default(), 1)
+}
+
+/// Returns the first result of a stream whose requests have ended for `reason`.
+async fn first_result(reason: End, bodies: Bodies) -> Option<Result<AppendResult, RpcError>> {
+    let flight = Arc::new(InFlight::default());
+    flight.end(reason);
+    let replies = Replies {
+        links: Arc::new(links(watch::channel(0).1)),
+        to: 2,
+        bodies,
+        flight,
+        idle: Duration::from_millis(1),
     };
-    assert!((0..10).all(|_| !look(9, 9)), "nothing is left to send");
-    assert_eq!([look(5, 9), look(5, 9), look(9, 9)], [false; 3]);
-    assert_eq!([look(5, 9), look(5, 9), look(5, 9)], [false, false, true]);
+    replies.next().await.map(|(result, _)| result)
+}
+
+#[tokio::test]
+async fn responses_end_although_the_peer_never_closes_the_stream() {
+    let result = first_result(End::Complete, stream::pending().boxed()).await;
+    assert!(matches!(result, Some(Err(RPCError::Unreachable(_)))));
+}
+
+#[tokio::test]
+async fn stream_that_a_stalled_disk_ended_is_a_failure() {
+    assert!(
+        first_result(End::Complete, stream::empty().boxed())
+            .await
+            .is_none()
+    );
+    let result = first_result(End::DiskStalled, stream::empty().boxed()).await;
+    assert!(
+        result
+            .unwrap()
+            .unwrap_err()
+            .to_string()
+            .contains("disk is stalled")
+    );
 }
 
 #[test]
 fn delayed_append_request_does_not_prove_that_a_follower_is_up_to_date() {
     let (applied, watched) = watch::channel(5);
-    let me = Identity {
-        cluster_id: Id::from_bytes([7; 16]),
-        replica_id: 1,
-    };
-    let links = Links::new(
-        me,
-        crate::testing::Bus::new().transport(1),
-        watched,
-        Arc::default(),
-        1,
-    );
+    let links = links(watched);
     let leader_id = LeaderId { term: 1, node_id: 1 };
     let three = Membership::new_with_defaults(vec![[1, 2, 3].into()], []);
     let now = platform::boot_ms();
     let ack = Ack {
         term: 1,
         sent: now,
-        number: 1,
         commit: Some(5),
         stamp: 77,
     };
@@ -75,15 +88,4 @@ fn delayed_append_request_does_not_prove_that_a_follower_is_up_to_date() {
     // Another entry was committed and acknowledged meanwhile, so this request's commit index is stale.
     applied.send_replace(6);
     assert_eq!(send(), (false, None));
-    // A follower of an earlier release would trust the commit of a later leader, so it is not sent.
-    let later = Some(LogId::new(LeaderId { term: 3, node_id: 1 }, 6));
-    let body = links.encode_append(
-        2,
-        &AppendEntriesRequest {
-            leader_commit: later,
-            ..request
-        },
-        &flight,
-    );
-    assert_eq!(wire::AppendRequest::decode(body).unwrap().leader_commit, None);
 }

@@ -13,6 +13,16 @@ impl LogStore {
         (voted, mem.last.map_or(0, |id| id.index))
     }
 
+    /// Mutant (deliberate bug): a replica that led before its restart forgets that term, and so campaigns in it again.
+    pub(crate) fn rewind_own_vote(&self, me: u64) {
+        if let Some(vote) = &mut self.mem().vote
+            && vote.committed
+            && vote.leader_id.node_id == me
+        {
+            vote.leader_id.term = vote.leader_id.term.saturating_sub(1);
+        }
+    }
+
     /// Rejects a log that ends before the applied index, which means that its files were replaced or truncated.
     pub(crate) fn check_reaches(&self, applied: u64) -> Result<(), OpenError> {
         let (_, last) = self.reach();
