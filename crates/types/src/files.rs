@@ -33,7 +33,7 @@ pub fn is_device(name: &str) -> bool {
         .to_ascii_lowercase();
     let port = stem.strip_prefix("com").or(stem.strip_prefix("lpt"));
     ["con", "prn", "aux", "nul", "conin$", "conout$"].contains(&stem.as_str())
-        || port.is_some_and(|number| number.chars().count() == 1 && number.chars().all(char::is_numeric))
+        || port.is_some_and(|number| number.chars().count() == 1 && "0123456789¹²³".contains(number))
 }
 
 /// The milliseconds that a job's default timeout allows for transferring this many bytes: five minutes for failovers,

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
 
-use crate::{Version, facts};
+use crate::{Version, facts, quote};
 use compare::Comparison;
 
 pub use changes::Changes;
@@ -107,14 +107,16 @@ impl Requirement {
             && let Some(wrong) = values.iter().find(|text| Network::parse(text).is_none())
         {
             return Err(format!(
-                "{wrong:?} is not an IP address or network; write fact.address=10.1.2.3 or fact.address=10.1.0.0/16"
+                "{} is not an IP address or network; write fact.address=10.1.2.3 or fact.address=10.1.0.0/16",
+                quote(wrong)
             ));
         }
         if let (true, Test::In(values) | Test::NotIn(values)) = (fact.starts_with(facts::CHECK), &self.test)
             && let Some(wrong) = values.iter().find(|text| facts::Health::parse(text).is_none())
         {
             return Err(format!(
-                "{wrong:?} is not the state of a check; write ok, warning, critical or unknown"
+                "{} is not the state of a check; write ok, warning, critical or unknown",
+                quote(wrong)
             ));
         }
         Ok(self)
@@ -181,7 +183,7 @@ impl Selector {
             let requirements = vec![Requirement::new(it.key.clone(), Test::Present)];
             Some((
                 Selector { requirements },
-                format!("there is no fact {fact:?}; the facts are: {known}"),
+                format!("there is no fact {}; the facts are: {known}", quote(fact)),
             ))
         })
     }
@@ -442,7 +444,8 @@ fn key(text: &[Character]) -> Result<String, String> {
     }
     match text.iter().find(|(c, means)| *means && "!<>)".contains(*c)) {
         Some((c, _)) => Err(format!(
-            "{shown:?} has a {c:?} in it; put a backslash before it if it is part of the name"
+            "{} has a '{c}' in it; put a backslash before it if it is part of the name",
+            quote(&shown)
         )),
         None => Ok(shown),
     }
@@ -504,8 +507,9 @@ impl Rest {
         let (operator, bound) = (comparison.as_str(), told(&self.until(",")));
         if compare::order(&key, &bound, &bound).is_none() {
             return Err(format!(
-                "{key}{operator} needs a whole number, a size or a version, such as 4, 8GiB or 1.4.2, not {bound:?}; \
-                 put a backslash before a sign that is part of a name"
+                "{key}{operator} needs a whole number, a size or a version, such as 4, 8GiB or 1.4.2, not {}; \
+                 put a backslash before a sign that is part of a name",
+                quote(&bound)
             ));
         }
         if key == "fact.memory" && bound.parse::<u32>().is_ok_and(|bytes| bytes < 1 << 20) {
@@ -516,9 +520,8 @@ impl Rest {
 
     /// Parses the value list of `in` or `notin`. `head` holds the label name and that keyword.
     fn set(&mut self, head: &[Character]) -> Result<Requirement, String> {
-        let said = told(head);
-        let wrong =
-            || format!("{said:?} before a bracket; write: role in (web, db), or: role notin (web, db)");
+        let said = quote(&told(head));
+        let wrong = || format!("{said} before a bracket; write: role in (web, db), or: role notin (web, db)");
         let head = trimmed(head);
         let space = head.iter().rposition(|(c, means)| *means && c.is_whitespace());
         let (name, word) = head.split_at(space.ok_or_else(wrong)?);
@@ -529,12 +532,12 @@ impl Rest {
         self.0.remove(0);
         let inside = self.until(")");
         if self.0.is_empty() {
-            return Err(format!("the bracket behind {word:?} is not closed"));
+            return Err(format!("the bracket behind \"{word}\" is not closed"));
         }
         self.0.remove(0);
         if !told(&self.until(",")).is_empty() {
             return Err(format!(
-                "there is something between the values of {word:?} and the comma"
+                "there is something between the values of \"{word}\" and the comma"
             ));
         }
         let values = inside.split(|(c, means)| *means && *c == ',');
@@ -557,8 +560,9 @@ fn excluded(text: &[Character], is_typed: bool) -> Result<String, String> {
         text.contains(&('(', true)) && [" in(", " in (", " notin"].iter().any(|it| value.contains(it));
     if is_typed && (has_set || signs.any(|(c, means)| *means && "=!<>".contains(*c))) {
         return Err(format!(
-            "the value {value:?} contains another condition; separate conditions with commas, as in \
-             site!=brno,role=till, or put a backslash before a sign that is part of the value"
+            "the value {} contains another condition; separate conditions with commas, as in \
+             site!=brno,role=till, or put a backslash before a sign that is part of the value",
+            quote(&value)
         ));
     }
     Ok(value)
@@ -568,7 +572,10 @@ fn excluded(text: &[Character], is_typed: bool) -> Result<String, String> {
 fn one_word(text: &[Character]) -> Result<String, String> {
     let text = trimmed(text);
     if text.iter().any(|(c, means)| *means && c.is_whitespace()) {
-        return Err(format!("{:?} is no name of a label; write: role=web", told(text)));
+        return Err(format!(
+            "{} is no name of a label; write: role=web",
+            quote(&told(text))
+        ));
     }
     key(text)
 }

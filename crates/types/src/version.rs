@@ -101,7 +101,8 @@ impl FromStr for Version {
 
     fn from_str(text: &str) -> Result<Version, String> {
         Version::parse(text.strip_prefix(['v', 'V']).unwrap_or(text)).ok_or_else(|| {
-            format!("{text:?} is not a version: use one to four numbers, as in 3, 1.4.2 or 2.0.0-rc.1")
+            let text = crate::quote(text);
+            format!("{text} is not a version: use one to four numbers, as in 3, 1.4.2 or 2.0.0-rc.1")
         })
     }
 }

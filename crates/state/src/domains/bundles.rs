@@ -79,8 +79,10 @@ impl Content {
     /// The input of the job that installs this version. An approver reads it, so the name and the version come first.
     #[must_use]
     pub fn install_input(&self) -> String {
-        let (Content { name, version, .. }, Part { digest, size, .. }) = (self, &self.head);
-        format!(r#"{{"name":{name:?},"version":{version:?},"head":{{"digest":"{digest}","size":{size}}}}}"#)
+        let name = palyra_types::quote(&self.name);
+        let version = palyra_types::quote(&self.version);
+        let Part { digest, size, .. } = &self.head;
+        format!(r#"{{"name":{name},"version":{version},"head":{{"digest":"{digest}","size":{size}}}}}"#)
     }
 
     /// Whether the bundle declares this capability, or an MCP server that may offer it.

@@ -83,21 +83,15 @@ impl Spec {
 
     /// Lists the settings for an approver.
     pub(crate) fn settings_text(&self, r: &dyn Read) -> String {
-        let layer = |it: &Override| {
-            let node = it
-                .device_id
-                .map(|id| crate::identity::device(r, id).map_or(id.to_string(), |it| it.name));
-            format!(
-                "; for {}: {:?}",
-                node.unwrap_or_else(|| format!("{:?}", it.labels)),
-                it.settings
-            )
-        };
-        format!(
-            "{:?}{}",
-            self.settings,
-            String::from_iter(self.overrides.iter().map(layer))
-        )
+        let mut text = palyra_types::quote_map(&self.settings);
+        for layer in &self.overrides {
+            let nodes = match layer.device_id {
+                Some(id) => crate::identity::device(r, id).map_or(id.to_string(), |device| device.name),
+                None => palyra_types::quote_map(&layer.labels),
+            };
+            text += &format!("; for {nodes}: {}", palyra_types::quote_map(&layer.settings));
+        }
+        text
     }
 }
 

@@ -58,7 +58,8 @@ impl Changes {
         // Reject the operators of selectors, which would otherwise become part of a name or value.
         if name.is_empty() || name.ends_with('!') || value.is_some_and(|value| value.starts_with('=')) {
             return Err(format!(
-                "{change:?} is not a label change; write NAME=VALUE to set a label, or NAME- to remove one"
+                "{} is not a label change; write NAME=VALUE to set a label, or NAME- to remove one",
+                crate::quote(change)
             ));
         }
         let conflicts = match value {
@@ -73,7 +74,8 @@ impl Changes {
         };
         if conflicts {
             return Err(format!(
-                "the label {name:?} is given twice, with different values"
+                "the label {} is given twice, with different values",
+                crate::quote(name)
             ));
         }
         Ok(())

@@ -68,7 +68,7 @@ pub(super) fn order(key: &str, value: &str, bound: &str) -> Option<Ordering> {
 
 /// Parses a whole number, with or without a unit of size.
 fn number(text: &str) -> Option<i128> {
-    let (digits, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let (digits, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(text.len()));
     let unit = unit.to_ascii_lowercase();
     let mut prefixes = (1..).zip(["k", "m", "g", "t"]);
     let scale = match prefixes.find_map(|(power, prefix)| Some((power, unit.strip_prefix(prefix)?))) {

@@ -114,9 +114,9 @@ pub(crate) fn covering_access(
         it.access.as_ref().is_some_and(|access| {
             access.devices.contains(&device_id)
                 && access.ports.iter().any(|it| it == port)
-                && Owner::of(&access.owner, it.requested_at).is(r, who)
+                && Owner::of(&access.owner, it.requested_at).is_without_sharing(r, who)
                 // A person owns their token's request, but the approver has seen only the token.
- && Owner::of(who, now).is(r, &access.owner)
+                && Owner::of(who, now).is_without_sharing(r, &access.owner)
         })
     };
     let all = standing(r, &format!("operator/{}", who.operator), "", "", RISK as u32, now);

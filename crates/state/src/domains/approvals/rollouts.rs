@@ -126,7 +126,7 @@ impl RolloutScope {
                 "deployment",
                 "the nodes keep this version, with no time limit".to_owned(),
             ));
-            terms.push(("secrets", format!("{:?}", Vec::from_iter(secrets))));
+            terms.push(("secrets", palyra_types::quote_list(secrets)));
             terms.push(("settings", escaped(&it.spec.settings_text(r))));
         }
         terms

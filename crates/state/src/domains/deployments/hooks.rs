@@ -76,7 +76,7 @@ refusals! {
 fn invariants(r: &dyn Read, findings: &mut Findings) {
     let mut expected = Vec::new();
     for it in all(r) {
-        let (name, open) = (|| format!("{it:?}"), it.rollouts(r));
+        let (name, open) = (|| crate::invariants::describe(&it), it.rollouts(r));
         let is_stored = |number| number == 0 || revision(r, &it.name, number).is_some();
         let is_bounded = revisions(r, &it.name).len() <= limits::REVISIONS as usize + 1;
         let has_revisions = is_stored(it.latest) && is_stored(it.completed) && is_bounded;

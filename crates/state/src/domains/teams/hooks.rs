@@ -71,7 +71,9 @@ fn invariants(r: &dyn Read, findings: &mut Findings) {
     for it in access::operators(r) {
         let teams: Option<&Teams> = it.restriction.as_ref().and_then(|it| it.teams.as_ref());
         let is_valid = it.restriction.is_none() || (it.role() < Role::Admin && unknown(r, teams).is_empty());
-        findings.expect("an admin is never limited", is_valid, || format!("{it:?}"));
+        findings.expect("an admin is never limited", is_valid, || {
+            crate::invariants::describe(&it)
+        });
     }
     for it in rollouts::open(r).iter().filter(|it| it.teams.is_some()) {
         let is_outside = |target: &rollouts::Target| {

@@ -42,7 +42,7 @@ fn invariants(r: &dyn Read, findings: &mut Findings) {
             None => super::version(r, owned.kind(), &owned.name) != Digest::ZERO,
         };
         findings.expect("a set owns only objects that exist", exists, || {
-            format!("{owned:?}")
+            crate::invariants::describe(&owned)
         });
     }
 }
