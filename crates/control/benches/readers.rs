@@ -136,6 +136,7 @@ fn calling(role: CertificateRole, name: &str) -> &'static Calling {
             cluster_id: born.cluster_id,
             trust_domain: domain.clone(),
             version: "counted".to_owned(),
+            pinned_level: None,
             timings: Timings::default(),
             limits: Limits::default(),
         };

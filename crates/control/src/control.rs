@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
 use palyra_platform as platform;
 use palyra_proto::common::v1::{Consistency, ReadInfo, ReadOptions, WriteInfo};
@@ -64,6 +65,8 @@ pub struct ControlConfig {
     pub trust_domain: TrustDomain,
     /// Version of this binary, for `cluster status`.
     pub version: String,
+    /// The feature level at which this replica's configuration holds the cluster, for `cluster status`.
+    pub pinned_level: Option<u32>,
     /// Timeouts and intervals.
     pub timings: Timings,
     /// Limits on in-memory resources.
@@ -352,6 +355,10 @@ impl Control {
         &self.inner.config.version
     }
 
+    pub(crate) fn pinned_level(&self) -> Option<u32> {
+        self.inner.config.pinned_level
+    }
+
     pub(crate) fn limits(&self) -> &Limits {
         &self.inner.config.limits
     }
@@ -424,13 +431,23 @@ impl Control {
     }
 
     /// Proposes a command and waits for its outcome.
-    pub(crate) async fn propose(
+    ///
+    /// Only the conversion is generic. As an `async fn`, all of this would be compiled again for each kind of command.
+    pub(crate) fn propose(
         &self,
         request_id: Id,
         actor: Actor,
         command: impl Into<Command>,
-    ) -> Result<Written, Error> {
-        let envelope = Envelope::new(request_id, actor, command);
+    ) -> BoxFuture<'_, Result<Written, Error>> {
+        self.propose_boxed(Envelope::new(request_id, actor, command))
+    }
+
+    fn propose_boxed(&self, envelope: Envelope) -> BoxFuture<'_, Result<Written, Error>> {
+        Box::pin(self.propose_envelope(envelope))
+    }
+
+    async fn propose_envelope(&self, envelope: Envelope) -> Result<Written, Error> {
+        let request_id = envelope.request_id;
         if self.check_level(&envelope.command).is_err() {
             Box::pin(self.await_level(&envelope.command)).await?;
         }

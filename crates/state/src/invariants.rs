@@ -109,6 +109,11 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     findings.found
 }
 
+/// Describes a record for a [`Violation`]. The text depends on the compiler, so apply must never store it.
+pub(crate) fn describe(record: &impl std::fmt::Debug) -> String {
+    format!("{record:?}")
+}
+
 /// All rows of a table.
 pub(crate) fn all<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<V> {
     table.list(r, (), usize::MAX)

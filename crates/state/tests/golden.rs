@@ -10,6 +10,7 @@ mod certificates;
 mod dispatches;
 mod egress;
 mod levels;
+mod ownership;
 mod policy;
 mod records;
 mod replies;
@@ -29,6 +30,8 @@ use palyra_state::{
     reply, state_hash, tables,
 };
 use records::{id, records, text};
+
+pub(crate) use levels::released_commands;
 
 #[test]
 fn commands_and_records_encode_to_their_golden_bytes() {
@@ -76,6 +79,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::shapes(&mut all);
     backup::samples(&mut all);
     rights::samples(&mut all);
+    ownership::samples(&mut all);
     retention::samples(&mut all);
     egress::samples(&mut all);
     workers::records(&mut all);

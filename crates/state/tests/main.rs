@@ -37,6 +37,7 @@ mod owners;
 mod ports;
 mod props;
 mod public_address;
+mod replay;
 mod requests;
 mod rights;
 mod rollouts;

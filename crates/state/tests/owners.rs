@@ -198,3 +198,61 @@ fn only_its_owner_or_an_admin_closes_a_connection() {
         bob ports.cut",
     );
 }
+
+fn shared_token(name: &str) -> access::CreateToken {
+    access::CreateToken {
+        shared_ownership: true,
+        ..commands::create_token(name, limits::DAY)
+    }
+}
+
+#[test]
+fn token_with_shared_ownership_changes_what_its_operator_owns() {
+    let mut world = world();
+    world.accept(operator("root"), commands::add_operator("bob", Role::Operator));
+    let ci = token(&mut world, "ci", Role::Operator);
+    for (who, label) in [
+        (ci.clone(), "app@1"),
+        (ci.clone(), "app@2"),
+        (operator("bob"), "till@1"),
+    ] {
+        let push = bundles::uploaded(&mut world, &who, label, "a");
+        world.accept(who, push);
+    }
+    let plain = token(&mut world, "plain", Role::Operator);
+    world.refuse("E2562", plain, remove("1"));
+
+    world.accept(operator("root"), shared_token("shared"));
+    let shared = Actor::Operator {
+        name: "root".to_owned(),
+        fingerprint: shared_token("shared").key,
+    };
+    world.accept(shared.clone(), remove("1"));
+    let child = token_from(&mut world, shared.clone(), "child", Role::Operator);
+    assert!(
+        access::token(&world.state, child.credential())
+            .unwrap()
+            .shared_ownership
+    );
+    world.accept(child, remove("2"));
+    let of_bob = Remove {
+        name: "till".to_owned(),
+        ..remove("1")
+    };
+    world.refuse("E2562", shared, of_bob);
+}
+
+#[test]
+fn token_cannot_gain_shared_ownership_by_creating_another() {
+    let mut world = world();
+    let ci = token(&mut world, "ci", Role::Operator);
+    let refusal = world.run(ci, shared_token("wider")).reply.unwrap_err();
+    assert_eq!(refusal.kind(), palyra_state::Code::NotAllowed);
+}
+
+#[test]
+fn shared_ownership_waits_for_feature_level_7() {
+    let mut world = World::born();
+    world.raise_level(6);
+    world.refuse("E0115", operator("root"), shared_token("shared"));
+}

@@ -1,7 +1,7 @@
 //! Property tests on random histories: invariants hold after each entry, and the same log gives the same state.
 
 #[path = "kit/history/mod.rs"]
-mod history;
+pub(crate) mod history;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
@@ -36,7 +36,7 @@ const SWEEPS: [&str; 15] = [
 ];
 
 /// Plays a history on a fresh cluster; every step is checked by `World::apply`.
-fn play(steps: &[Step]) -> World {
+pub(crate) fn play(steps: &[Step]) -> World {
     let mut world = fleet();
     // Half of the histories run at the newest feature level.
     if steps.len().is_multiple_of(2) {

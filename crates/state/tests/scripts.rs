@@ -25,7 +25,7 @@ fn state_machine_scripts_produce_their_expected_output() {
     let mut failed = Vec::new();
     for path in paths {
         let expected = std::fs::read_to_string(&path).unwrap();
-        let found = play(&expected);
+        let found = play(&mut World::new(), &expected);
         if found == expected {
             continue;
         }
@@ -51,8 +51,7 @@ fn state_machine_scripts_produce_their_expected_output() {
 }
 
 /// Runs a script, and returns its text with the actual output under each command.
-fn play(script: &str) -> String {
-    let mut world = World::new();
+pub(crate) fn play(world: &mut World, script: &str) -> String {
     let mut out = String::new();
     for line in script.lines() {
         let line = line.trim_end();
@@ -68,13 +67,13 @@ fn play(script: &str) -> String {
             continue;
         }
         if let Some(made) = line.strip_prefix("given ") {
-            runs_script::given(&mut world, made);
+            runs_script::given(world, made);
             continue;
         }
-        let outcome = run(&mut world, line);
-        runs_script::name_all(&mut world);
+        let outcome = run(world, line);
+        runs_script::name_all(world);
         for line in outcome.lines() {
-            writeln!(out, "  {}", named(&world, line)).unwrap();
+            writeln!(out, "  {}", named(world, line)).unwrap();
         }
     }
     out

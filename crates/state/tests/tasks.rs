@@ -4,9 +4,9 @@ use palyra_state::access::{RemoveOperator, Role};
 use palyra_state::approvals::{self, GrantState};
 use palyra_state::models::Reserve;
 use palyra_state::tasks::{self, Append, Kind, State};
-use palyra_state::{Actor, limits, tables};
+use palyra_state::{Actor, Feature, limits, tables};
 
-use crate::kit::tasks::{append, command, newest, start};
+use crate::kit::tasks::{append, command, newest, remember, start, with_memory};
 use crate::kit::{World, commands, models, operator};
 
 fn claim(world: &mut World) {
@@ -171,4 +171,46 @@ fn approval_for_a_task_cannot_be_reused_outside_that_task() {
     );
     world.accept(operator("root"), command(&world, "cancel"));
     assert_eq!(asked(&world).state(), approvals::ApprovalState::Withdrawn);
+}
+
+/// A task with memory, at this feature level, that waits for the approval of a run.
+fn awaiting_approval(level: u32) -> World {
+    let mut world = running();
+    world.raise_level(level);
+    world.accept(operator("ann"), with_memory(&world));
+    claim(&mut world);
+    world.accept(Actor::System, append(&world, Kind::Approval));
+    claim(&mut world);
+    world
+}
+
+#[test]
+fn task_that_waits_for_an_approval_accepts_only_the_approved_run() {
+    let mut world = awaiting_approval(Feature::AwaitedSteps.level());
+    let work = newest(&world).work.unwrap();
+    let other_tool = Append {
+        tool: "other".to_owned(),
+        ..append(&world, Kind::Run)
+    };
+    let result = append(&world, Kind::ToolResult);
+    for step in [
+        remember(&world),
+        result,
+        append(&world, Kind::Approval),
+        other_tool,
+    ] {
+        let refusal = world.run(Actor::System, step).reply.unwrap_err();
+        assert!(refusal.to_string().contains("waits for an approval"), "{refusal}");
+    }
+    world.clone().accept(Actor::System, append(&world, Kind::Run));
+    world.accept(operator("ann"), command(&world, "cancel"));
+    let grant = approvals::grant_of_run(&world.state, work).unwrap();
+    assert_eq!(grant.state(), GrantState::Revoked);
+}
+
+#[test]
+fn unexpected_step_is_accepted_while_a_replica_of_release_0_4_0_may_apply_it() {
+    let mut world = awaiting_approval(Feature::AwaitedSteps.level() - 1);
+    world.accept(Actor::System, remember(&world));
+    assert_eq!(newest(&world).work, None);
 }

@@ -121,6 +121,10 @@ features! {
     Deployments = 6,
     /// Devices belong to teams, and operators and tokens may be limited to teams or to work.
     Teams = 6,
+    /// A task that waits for an approval or a result accepts only the step that it waits for.
+    AwaitedSteps = 7,
+    /// A token may own everything that its operator owns.
+    SharedOwnership = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

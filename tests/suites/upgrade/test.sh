@@ -66,7 +66,7 @@ replicas() {
         start_replica "${name#r}"
     done
     await 120 "the end of the upgrade" says '"step": *"done"' palyra cluster upgrade status -o json
-    await 60 "feature level 6" says '"feature_level": *6' palyra cluster status -o json
+    await 60 "feature level 7" says '"feature_level": *7' palyra cluster status -o json
     stop load
     says ok cat logs/load.out
     lacks failed cat logs/load.out logs/load.err

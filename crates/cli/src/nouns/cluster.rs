@@ -6,7 +6,7 @@ mod join_tokens;
 mod quorum;
 mod replace;
 mod status;
-mod upgrade;
+pub(crate) mod upgrade;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -80,6 +80,9 @@ pub(crate) struct Create {
     /// Let the token connect to the ports of nodes, as far as its role and the policies allow
     #[arg(long)]
     connect: bool,
+    /// Let the token change what you and your other tokens made, as in release 0.3. Default: only what it made itself
+    #[arg(long)]
+    shared_ownership: bool,
     #[command(flatten)]
     restriction: teams::Restriction,
 }
@@ -88,6 +91,7 @@ impl Create {
     fn request(&self, global: &Global) -> CreateTokenRequest {
         CreateTokenRequest {
             connect: self.connect,
+            shared_ownership: self.shared_ownership,
             request_id: global.request_id(),
             name: self.name.clone().or(self.named.clone()).unwrap_or_default(),
             role: self.role.to_string(),
@@ -106,6 +110,9 @@ impl Create {
         }
         if self.connect {
             features::require(client, Feature::Ports, "--connect").await?;
+        }
+        if self.shared_ownership {
+            features::require(client, Feature::SharedOwnership, "--shared-ownership").await?;
         }
         teams::require(client, self.restriction.is_given()).await
     }
@@ -240,6 +247,7 @@ view! {
         issue_credentials: bool,
         no_approve: bool,
         connect: bool,
+        shared_ownership: bool,
         #[serde(skip_serializing_if = "Vec::is_empty")]
         teams: Vec<String>,
         #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -273,6 +281,7 @@ impl TokenView {
             ("last used", self.last_used_at.to_text(now)),
             ("issues credentials", yes_no(self.issue_credentials)),
             ("connects to ports", yes_no(self.connect)),
+            ("shared ownership", yes_no(self.shared_ownership)),
         ]
     }
 }

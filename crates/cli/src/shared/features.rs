@@ -53,7 +53,9 @@ pub(crate) fn too_old(feature: Feature, option: &str) -> Failure {
     let level = feature.level();
     Failure::local(
         Class::Precondition,
-        format!("{option} needs feature level {level}, and this cluster runs an older version"),
-        "upgrade all replicas; see `palyra cluster status`",
+        format!(
+            "{option} needs feature level {level}, and this cluster runs an older version or pins its level"
+        ),
+        "upgrade all replicas; see `palyra cluster upgrade status`",
     )
 }

@@ -140,6 +140,7 @@ async fn tokens(visit: &Visit<'_>) -> Result<Section> {
                 quiet("work only").when(token.work_only),
                 quiet("cannot approve").when(token.no_approve),
                 quiet("connects").when(token.connect),
+                quiet("shared ownership").when(token.shared_ownership),
             ],
             [time(token.last_used_at_ms)],
             [time(token.expires_at_ms)],

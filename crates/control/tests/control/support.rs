@@ -256,6 +256,7 @@ impl Cluster {
                 cluster_id,
                 trust_domain: domain.clone(),
                 version: "test".to_owned(),
+                pinned_level: None,
                 timings,
                 limits,
             },
@@ -303,6 +304,7 @@ impl Cluster {
             cluster_id,
             trust_domain: self.domain.clone(),
             version: "test".to_owned(),
+            pinned_level: None,
             timings: self.timings,
             limits: Limits::default(),
         };

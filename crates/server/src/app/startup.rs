@@ -456,6 +456,7 @@ fn control_config(config: &Config) -> Result<ControlConfig, Failure> {
         cluster_id: cluster_id(config)?,
         trust_domain: domain,
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        pinned_level: config.upgrade.pinned_level(),
         timings,
         limits: control_limits(config),
     })

@@ -15,7 +15,7 @@ use palyra_state::cluster::{self, Addresses, ReplicaStatus, UpdateReplicaAddress
 use palyra_state::{Actor, Envelope, Id, limits};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::config::Config;
+use crate::base::config::{Config, UpgradeSection};
 use crate::base::exit::{Code, Failure};
 use crate::net::listener::Stop;
 use crate::net::tls::Tls;
@@ -51,15 +51,23 @@ pub(crate) fn maintain_addresses(
         quic: told.quic,
         public: told.public,
     };
+    let upgrade = config.upgrade.clone();
     async move {
         let mut applied = replica.applied();
         let mut marked = 0;
         while !stop.is_cancelled() {
             applied.borrow_and_update();
-            let settled = sync_addresses(&replica, &book, &wanted, staleness).await?;
+            let settled = sync_addresses(&replica, &book, &wanted, staleness, &upgrade).await?;
             let level = feature_level(&replica);
             if std::mem::replace(&mut marked, level) != level {
                 replica.require_level(level).await;
+                if let Some(pin) = upgrade.pinned_level().filter(|pin| *pin < level) {
+                    tracing::warn!(
+                        pin,
+                        level,
+                        "upgrade.pin_feature_level cannot lower the cluster's feature level"
+                    );
+                }
             }
             let changed = async {
                 if !settled {
@@ -109,6 +117,7 @@ async fn sync_addresses(
     book: &AddressBook,
     wanted: &Addresses,
     staleness: u64,
+    upgrade: &UpgradeSection,
 ) -> Result<bool, Failure> {
     let members: Vec<cluster::Replica> = cluster::replicas(&replica.view());
     // The state is still empty. A new replica keeps the addresses that it received when it joined.
@@ -134,9 +143,9 @@ async fn sync_addresses(
     if !palyra_state::Feature::PublicAddress.is_in(level) {
         wanted.public.clear();
     }
-    let is_known = me.addresses == wanted
-        && me.understands() == limits::FEATURE_LEVEL
-        && me.max_staleness_ms == staleness;
+    let announced = upgrade.announced_level(level);
+    let is_known =
+        me.addresses == wanted && me.understands() == announced && me.max_staleness_ms == staleness;
     if !me.is_member() || is_known {
         return Ok(true);
     }
@@ -144,7 +153,7 @@ async fn sync_addresses(
     let command = UpdateReplicaAddresses {
         replica_id: me.id,
         addresses: wanted.clone(),
-        feature_level: limits::FEATURE_LEVEL,
+        feature_level: announced,
         max_staleness_ms: staleness,
     };
     let envelope = Envelope::new(id, Actor::Replica { id: me.id }, command);

@@ -169,6 +169,7 @@ async fn start(
         cluster_id,
         trust_domain: domain,
         version: "test".to_owned(),
+        pinned_level: None,
         timings: Timings::default(),
         limits: Limits::default(),
     };

@@ -4,6 +4,7 @@
 //! bootstrapped once; a replica id is never reused; a join token admits one replica; a removed replica stays removed;
 //! the feature level never decreases.
 
+mod levels;
 mod rules;
 
 pub(crate) use rules::{apply, refound, revoke_token};
@@ -415,6 +416,13 @@ pub fn next_feature_level(r: &dyn Read) -> Option<u32> {
     let members = replicas(r).into_iter().filter(Replica::is_member);
     let common = members.map(|member| member.understands()).min()?;
     (common > has).then_some(common)
+}
+
+/// The feature level of a cluster that is restored from a state at `level`. A restore writes records of level 6. The
+/// new replica announces any higher level when it starts, unless its level is pinned.
+#[must_use]
+pub fn restored_level(level: u32) -> u32 {
+    level.max(Feature::Deployments.level())
 }
 
 /// The replica with this id.

@@ -129,11 +129,17 @@ impl Command {
             crate::ports::field_level(self),
             crate::vault::field_level(self),
             crate::teams::field_level(self),
+            access::owner::field_level(self),
             Feature::BoundApprovals.level_if(self.binds_or_limits_approvals()),
             Feature::PolicyDecisions.level_if(policy::has_policy_decision(self)),
         ];
-        let own = self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level);
-        of_fields.into_iter().fold(own, u32::max)
+        of_fields.into_iter().fold(self.introduced_in(), u32::max)
+    }
+
+    /// The feature level that introduced the command, whichever fields it sets.
+    #[must_use]
+    pub fn introduced_in(&self) -> u32 {
+        self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level)
     }
 
     /// Whether the command sets an approval-related field that an older replica would ignore.

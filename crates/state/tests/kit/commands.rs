@@ -151,6 +151,7 @@ pub fn create_token(name: &str, ttl_ms: u64) -> access::CreateToken {
         issue_credentials: false,
         no_approve: false,
         connect: false,
+        shared_ownership: false,
         restriction: None,
     }
 }

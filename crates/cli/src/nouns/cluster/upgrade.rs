@@ -3,6 +3,9 @@
 //! The target is the newest release among the replicas and this program. The command never suggests stopping a replica
 //! while another one is unreachable or lagging.
 
+use std::time::Duration;
+
+use futures::future::join_all;
 use palyra_client::{Client, ConnectOptions, Endpoints};
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use palyra_types::limits::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
@@ -17,6 +20,8 @@ use crate::shared::session::Session;
 
 /// The lag, in log entries, that is ignored because busy replicas report their status at slightly different times.
 const LAG: u64 = 1_000;
+/// How long one replica may take to report its status, when each is asked directly.
+const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The subcommands of `palyra cluster upgrade`.
 #[derive(Debug, clap::Subcommand)]
@@ -45,7 +50,10 @@ struct Replica {
     name: String,
     role: String,
     version: String,
+    /// The highest feature level of this replica's release.
     feature_level: Option<u32>,
+    /// The level at which this replica's configuration holds the cluster.
+    pinned_feature_level: Option<u32>,
     /// The state of this replica's upgrade: `done`, `pending` or `unknown`.
     upgrade: &'static str,
 }
@@ -83,6 +91,42 @@ fn late(status: &StatusResponse) -> Option<&ReplicaStatus> {
     })
 }
 
+/// The highest feature level of a replica's release; 0 if unknown. A pinned replica announces a lower one.
+fn supported_level(replica: &ReplicaStatus) -> u32 {
+    replica.feature_level.max(replica.supported_feature_level)
+}
+
+/// The names of the replicas whose pin keeps the cluster's feature level from rising, separated by commas.
+pub(crate) fn pinning_replicas(status: &StatusResponse) -> Option<String> {
+    let names: Vec<&str> = status
+        .replicas
+        .iter()
+        .filter(|replica| {
+            replica.pinned_feature_level != 0 && replica.feature_level < replica.supported_feature_level
+        })
+        .map(|replica| replica.name.as_str())
+        .collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+impl Replica {
+    fn of(replica: &ReplicaStatus, target_level: u32, target_version: &str) -> Replica {
+        Replica {
+            id: replica.id,
+            name: replica.name.clone(),
+            role: replica.role.clone(),
+            version: replica.version.clone(),
+            feature_level: Some(supported_level(replica)).filter(|level| *level != 0),
+            pinned_feature_level: Some(replica.pinned_feature_level).filter(|level| *level != 0),
+            upgrade: match supported_level(replica) {
+                level if level == 0 || !replica.reachable => "unknown",
+                level if level < target_level || rank(&replica.version) < rank(target_version) => "pending",
+                _ => "done",
+            },
+        }
+    }
+}
+
 impl Upgrade {
     fn of(status: &StatusResponse) -> Upgrade {
         let members = || {
@@ -91,32 +135,21 @@ impl Upgrade {
                 .iter()
                 .filter(|replica| replica.status != "allocated")
         };
-        let target_level = members()
-            .map(|replica| replica.feature_level)
-            .fold(FEATURE_LEVEL, u32::max);
+        let target_level = members().map(supported_level).fold(FEATURE_LEVEL, u32::max);
         let versions = members()
             .map(|replica| replica.version.as_str())
             .chain([env!("CARGO_PKG_VERSION")]);
         let target_version = versions.max_by_key(|version| rank(version)).unwrap_or_default();
-        let row = |replica: &ReplicaStatus| Replica {
-            id: replica.id,
-            name: replica.name.clone(),
-            role: replica.role.clone(),
-            version: replica.version.clone(),
-            feature_level: Some(replica.feature_level).filter(|level| *level != 0),
-            upgrade: match replica.feature_level {
-                level if level == 0 || !replica.reachable => "unknown",
-                level if level < target_level || rank(&replica.version) < rank(target_version) => "pending",
-                _ => "done",
-            },
-        };
-        let replicas: Vec<Replica> = members().map(row).collect();
+        let replicas: Vec<Replica> = members()
+            .map(|replica| Replica::of(replica, target_level, target_version))
+            .collect();
         let mut pending: Vec<&Replica> = replicas
             .iter()
             .filter(|replica| replica.upgrade == "pending")
             .collect();
         pending.sort_by_key(|replica| replica.id == status.leader_id);
-        let rises = status.feature_level < target_level;
+        let pinning = pinning_replicas(status);
+        let rises = status.feature_level < target_level && pinning.is_none();
         let (step, replica, next) = match (late(status), pending.first()) {
             (Some(ReplicaStatus { name, .. }), _) => (
                 "wait",
@@ -140,11 +173,15 @@ impl Upgrade {
                 None,
                 format!("the leader is about to raise the level to {target_level}"),
             ),
-            (None, None) => (
-                "done",
-                None,
-                "nothing: all replicas run the same release".to_owned(),
-            ),
+            (None, None) => {
+                let mut next = "nothing: all replicas run the same release".to_owned();
+                if let Some(names) = pinning {
+                    next += &format!(
+                        "\nto reach level {target_level}, remove the pin on {names} and restart each"
+                    );
+                }
+                ("done", None, next)
+            }
         };
         Upgrade {
             feature_level: status.feature_level,
@@ -158,21 +195,42 @@ impl Upgrade {
     }
 }
 
-/// Fetches the status with the replicas' feature levels. If an old replica omits them, queries each replica.
-async fn status_with_levels(global: &Global, session: &Session) -> Result<StatusResponse> {
-    let has_levels =
-        |status: &StatusResponse| status.replicas.iter().any(|replica| replica.feature_level != 0);
+fn has_levels(status: &StatusResponse) -> bool {
+    status.replicas.iter().any(|replica| replica.feature_level != 0)
+}
+
+fn has_pins(status: &StatusResponse) -> bool {
+    status
+        .replicas
+        .iter()
+        .any(|replica| replica.supported_feature_level != 0)
+}
+
+/// Fetches the status with the replicas' feature levels and pins. If an older replica omits them, asks every replica.
+async fn status_with_levels(session: &Session) -> Result<StatusResponse> {
     let mut status = session.client.status().await?;
-    let Some(stored) = session.stored().ok().filter(|_| !has_levels(&status)) else {
+    let Some(stored) = session.stored().ok().filter(|_| !has_pins(&status)) else {
         return Ok(status);
     };
-    for replica in status.replicas.iter_mut().filter(|replica| takes_part(replica)) {
+    let mut clients = Vec::new();
+    for replica in status.replicas.iter().filter(|replica| takes_part(replica)) {
         let only = Endpoints::new([&replica.node_addr])?;
         let client = Client::new(&stored.credential, Some(only), ConnectOptions::default())?;
-        match global.limited(client).status().await {
-            Ok(answer) if has_levels(&answer) => return Ok(answer),
-            Ok(_) => replica.feature_level = FIRST_FEATURE_LEVEL,
-            Err(_) => {}
+        clients.push(client.with_timeout(ASK_TIMEOUT));
+    }
+    let answers = join_all(clients.iter().map(Client::status)).await;
+    let known = || answers.iter().flatten().chain([&status]);
+    let best = known()
+        .find(|answer| has_pins(answer))
+        .or_else(|| known().find(|answer| has_levels(answer)));
+    if let Some(best) = best {
+        return Ok(best.clone());
+    }
+    // Only the first release reports no levels.
+    let asked = status.replicas.iter_mut().filter(|replica| takes_part(replica));
+    for (replica, answer) in asked.zip(answers) {
+        if answer.is_ok() {
+            replica.feature_level = FIRST_FEATURE_LEVEL;
         }
     }
     Ok(status)
@@ -180,7 +238,7 @@ async fn status_with_levels(global: &Global, session: &Session) -> Result<Status
 
 /// Prints the progress of the upgrade.
 pub(super) async fn status(global: &Global, session: &Session) -> Result {
-    let status = status_with_levels(global, session).await?;
+    let status = status_with_levels(session).await?;
     let (upgrade, out) = (Upgrade::of(&status), global.out());
     let level = upgrade.feature_level;
     let head = [
@@ -199,10 +257,11 @@ pub(super) async fn status(global: &Global, session: &Session) -> Result {
         return out.one(&upgrade, Source::from(status.read), &head);
     }
     let cells = |replica: Replica| {
-        let level = replica
-            .feature_level
-            .map(|level| level.to_string())
-            .unwrap_or_default();
+        let level = match (replica.feature_level, replica.pinned_feature_level) {
+            (Some(level), Some(pin)) => format!("{level}, pinned at {pin}"),
+            (Some(level), None) => level.to_string(),
+            (None, _) => String::new(),
+        };
         vec![
             replica.name,
             replica.role,
@@ -242,6 +301,18 @@ mod tests {
         assert_eq!(next(&status), "done ");
         status.feature_level = OLD;
         assert_eq!(next(&status), "wait ");
+    }
+
+    #[test]
+    fn pinned_replica_counts_as_upgraded_and_keeps_the_way_back() {
+        let mut status = example(&[OLD; 3]);
+        for (id, expected) in [(2, "upgrade r3"), (3, "upgrade r1"), (1, "done ")] {
+            status.replicas[id - 1].supported_feature_level = NEW;
+            status.replicas[id - 1].pinned_feature_level = OLD;
+            assert_eq!(next(&status), expected);
+            assert!(!Upgrade::of(&status).next.contains("no rollback"));
+        }
+        assert!(Upgrade::of(&status).next.contains("remove the pin on r1, r2, r3"));
     }
 
     #[test]

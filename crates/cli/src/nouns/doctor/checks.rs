@@ -234,6 +234,9 @@ fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {
             .map(|replica| format!("{} runs {}", replica.name, replica.version))
             .collect();
         found.add(Warning, "", each.join(", "), fix);
+    } else if let Some(names) = crate::nouns::cluster::upgrade::pinning_replicas(&facts.status) {
+        let fix = "once you trust this release, remove upgrade.pin_feature_level and restart each replica";
+        found.add(Info, "", format!("{evidence}, which is pinned on {names}"), fix);
     } else if (version, level) != (own, own_level) {
         found.add(
             Info,
@@ -241,6 +244,16 @@ fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {
             format!("{evidence}; this program is {own} at level {own_level}"),
             fix,
         );
+    }
+    for replica in facts
+        .reachable()
+        .filter(|replica| (1..level).contains(&replica.pinned_feature_level))
+    {
+        let pin = replica.pinned_feature_level;
+        let problem =
+            format!("its pin at feature level {pin} came too late: the cluster is at level {level}");
+        let fix = "remove upgrade.pin_feature_level; to go back, see docs/guides/upgrade.md#going-back";
+        found.add(Warning, &replica.name, problem, fix);
     }
     Some(evidence)
 }

@@ -156,6 +156,8 @@ impl Control {
             } else {
                 record.understands()
             },
+            supported_feature_level: status.supported_level,
+            pinned_feature_level: status.pinned_level,
             id: record.id,
             status: record.status().as_str().to_owned(),
             name: record.name,
@@ -211,6 +213,8 @@ impl Control {
             diverged_index: diverged_at.unwrap_or(0),
             disk_sync_us: disk.sync_us,
             conditions: conditions.map(str::to_owned).collect(),
+            supported_level: palyra_state::limits::FEATURE_LEVEL,
+            pinned_level: self.pinned_level().unwrap_or(0),
         }
     }
 

@@ -140,6 +140,7 @@ impl Control {
             issue_credentials: false,
             no_approve: false,
             restriction: None,
+            shared_ownership: false,
             connect: may_connect
                 && role != access::Role::Viewer
                 && self.replica().has(palyra_state::Feature::Ports),

@@ -106,6 +106,7 @@ impl Control {
             issue_credentials: request.issue_credentials,
             no_approve: request.no_approve,
             connect: request.connect,
+            shared_ownership: request.shared_ownership,
             restriction: teams::restriction(&request.teams, request.work_only)?,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
@@ -136,6 +137,7 @@ impl Control {
             issue_credentials: request.issue_credentials,
             no_approve: request.no_approve,
             connect: false,
+            shared_ownership: false,
             restriction: None,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
@@ -419,6 +421,7 @@ pub(crate) fn token_info((token, last_used_at_ms): (Token, u64)) -> wire::TokenI
         issue_credentials: token.issue_credentials,
         no_approve: token.no_approve,
         connect: token.connect,
+        shared_ownership: token.shared_ownership,
     }
 }
 

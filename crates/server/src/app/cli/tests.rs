@@ -67,7 +67,9 @@ fn systemd_unit_starts_palyrad_with_valid_arguments() {
 
 #[test]
 fn example_configuration_lists_every_key_with_its_default() {
-    let example = packaged("palyrad.toml").replace("# [oidc]", "[oidc]");
+    let example = packaged("palyrad.toml")
+        .replace("# [oidc]", "[oidc]")
+        .replace("# [upgrade]", "[upgrade]");
     let mut keys = BTreeSet::new();
     let mut section = "";
     let mut switched_on = String::new();

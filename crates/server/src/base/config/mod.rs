@@ -15,6 +15,7 @@ mod quantity;
 mod quic;
 mod reload;
 mod search;
+mod upgrade;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -31,6 +32,7 @@ pub(crate) use oidc::{ClientAuthMethod, OidcSection, https_url};
 use quantity::{Count, Size, Span};
 use quic::QuicSection;
 pub(crate) use search::SearchSection;
+pub(crate) use upgrade::UpgradeSection;
 
 /// The maximum size of a configuration file in bytes.
 const MAX_FILE: u64 = 256 * 1024;
@@ -79,6 +81,9 @@ pub(crate) struct Config {
     /// The blob directory.
     #[serde(default)]
     pub(crate) blobs: BlobsSection,
+    /// The pinned feature level.
+    #[serde(default)]
+    pub(crate) upgrade: UpgradeSection,
     /// The log level and format.
     #[serde(default)]
     pub(crate) log: LogSection,

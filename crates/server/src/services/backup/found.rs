@@ -63,11 +63,11 @@ impl Founded {
             replica_id: born.next_replica_id,
         };
         let mut report = report_of(&view, identity, target);
-        report
-            .notes
-            .extend(level_note(born.feature_level, limits::FEATURE_LEVEL));
         let text = config_text(&born, identity, target, former, &mut report.notes)?;
         let config = Config::parse(&text, Path::new(layout::CONFIG))?;
+        let level = palyra_state::cluster::restored_level(born.feature_level);
+        let final_level = config.upgrade.announced_level(level);
+        report.notes.extend(level_note(born.feature_level, final_level));
         if !config.kek.command.is_empty() {
             report.notes.push(
                 "kek.command runs in the new data directory: copy the files that it needs from the old one"
@@ -115,7 +115,8 @@ impl Founded {
         let (at, applied) = backup::restore(&view, last, wall_ms(), &restore)
             .map_err(|reject| Failure::new(Code::Usage, reject))?;
         (report.ended, report.credential) = (ended(&applied.rows), issued.credential);
-        offline::refound(&database.0, identity, at, applied.writes).map_err(|error| open_failure(&error))?;
+        offline::refound(&database.0, identity, at, applied.writes, level)
+            .map_err(|error| open_failure(&error))?;
         report.missing_blobs = super::blobs::by_holder(&database.view()?);
         Ok(Founded {
             report,

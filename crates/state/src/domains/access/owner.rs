@@ -34,6 +34,40 @@ pub(crate) fn acting_name(r: &dyn Read, chain: impl Iterator<Item = String>) -> 
     names.pop().unwrap_or_default()
 }
 
+/// Whether `who` is a person: with a certificate, in a browser, or with the token of `palyra login`.
+fn is_person(who: &Principal) -> bool {
+    who.token.is_empty() || is_login(&who.token)
+}
+
+/// Whether `who` is a token that was created with shared ownership.
+fn shares_ownership(r: &dyn Read, who: &Principal) -> bool {
+    let mut tokens = super::tokens(r, Some(&who.operator)).into_iter();
+    tokens.any(|(_, token)| token.name == who.token && token.shared_ownership)
+}
+
+/// Checks that the caller owns everything that its operator owns, and so may pass that on to a new token.
+pub(super) fn check_owns_all(txn: &Txn<'_>) -> Result<(), Reject> {
+    let (who, _) = caller(txn)?;
+    if is_person(&who) || shares_ownership(txn, &who) {
+        return Ok(());
+    }
+    Err(Reject::new(
+        Code::NotAllowed,
+        [&who, &"a token with shared ownership"],
+    ))
+}
+
+/// The feature level that a command needs for shared ownership.
+pub(crate) fn field_level(command: &crate::Command) -> u32 {
+    let is_asked = match command {
+        crate::Command::Access(super::Command {
+            action: Some(super::Action::CreateToken(create)),
+        }) => create.shared_ownership,
+        _ => false,
+    };
+    Feature::SharedOwnership.level_if(is_asked)
+}
+
 /// The maker of a record. Every rule about "its owner" asks [`Owner::is`] or [`Owner::yields_to`].
 #[derive(Clone, Copy, Debug)]
 pub struct Owner<'a> {
@@ -56,18 +90,26 @@ impl<'a> Owner<'a> {
         }
     }
 
-    /// Whether `who` is the owner. A person owns what their tokens made, but a token owns only what it made itself,
-    /// and a later operator or token with the same name owns nothing. The token of `palyra login` is the person.
+    /// Whether `who` is the owner. A token with shared ownership counts as its operator.
     #[must_use]
     pub fn is(self, r: &dyn Read, who: &Principal) -> bool {
+        self.is_without_sharing(r, who) || (self.has_operator(r, who) && shares_ownership(r, who))
+    }
+
+    /// Like [`Owner::is`], but ignores shared ownership. A person owns what their tokens made, but a token owns only
+    /// what it made itself, and a later token with the same name owns nothing.
+    pub(crate) fn is_without_sharing(self, r: &dyn Read, who: &Principal) -> bool {
         let is_later_token = || {
             let mut tokens = super::tokens(r, Some(self.operator)).into_iter();
             crate::cluster::has(r, Feature::CallerRights)
                 && tokens.any(|(_, it)| it.name == who.token && it.created_at > self.since)
         };
-        let is_person = who.token.is_empty() || is_login(&who.token);
+        self.has_operator(r, who) && (is_person(who) || (who.token == self.token && !is_later_token()))
+    }
+
+    /// Whether `who` acts for the record's operator, and not for a later one with the same name.
+    fn has_operator(self, r: &dyn Read, who: &Principal) -> bool {
         who.operator == self.operator
-            && (is_person || (who.token == self.token && !is_later_token()))
             && super::operator(r, self.operator).is_some_and(|it| it.created_at <= self.since)
     }
 

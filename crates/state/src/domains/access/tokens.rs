@@ -76,6 +76,9 @@ pub struct Token {
     /// Whether this API token may connect to the ports of nodes.
     #[prost(bool, tag = "17")]
     pub connect: bool,
+    /// Whether the token owns everything that its operator owns, and not only what it made.
+    #[prost(bool, tag = "18")]
+    pub shared_ownership: bool,
     /// The limits of the token and its descendants, in addition to those of their operator.
     #[prost(message, optional, tag = "20")]
     pub restriction: Option<crate::teams::Restriction>,
@@ -138,6 +141,9 @@ pub struct CreateToken {
     /// A restriction beyond that of the caller's credential. Needs feature level 6.
     #[prost(message, optional, tag = "9")]
     pub restriction: Option<crate::teams::Restriction>,
+    /// Lets the token own everything that its operator owns, if the caller does. Needs feature level 7.
+    #[prost(bool, tag = "10")]
+    pub shared_ownership: bool,
 }
 
 /// Exchanges a sign-in secret for a session. Actor: replica. Reply: `Done`.
@@ -295,7 +301,9 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         parent: Some(shown),
         issue_credentials: command.issue_credentials,
         source: String::new(),
-        no_approve: command.no_approve || parent.is_some_and(|parent| parent.no_approve),
+        no_approve: command.no_approve || parent.as_ref().is_some_and(|parent| parent.no_approve),
+        // A token acts under the name of the token that created it, and so owns the same.
+        shared_ownership: command.shared_ownership || parent.is_some_and(|parent| parent.shared_ownership),
         connect: command.connect,
         left_project: false,
     };
@@ -311,6 +319,10 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
             ("issue_credentials", made.issue_credentials.to_string()),
             ("no_approve", if made.no_approve { "true" } else { "" }.to_owned()),
             ("connect", if made.connect { "true" } else { "" }.to_owned()),
+            (
+                "shared_ownership",
+                if made.shared_ownership { "true" } else { "" }.to_owned(),
+            ),
             limit,
             work_only,
         ],
@@ -326,6 +338,9 @@ fn check_rights(txn: &Txn<'_>, owner: &str, shown: Fingerprint, command: &Create
     }
     if command.connect {
         crate::ports::check_credential(txn, shown)?;
+    }
+    if command.shared_ownership {
+        super::owner::check_owns_all(txn)?;
     }
     let asked = command.restriction.as_ref();
     teams::check_restriction(txn, command.role(), asked)?;
@@ -443,6 +458,7 @@ pub(super) fn open_company_session(
         source: command.source.clone(),
         no_approve: false,
         connect: false,
+        shared_ownership: false,
         left_project: false,
         restriction: None,
     };

@@ -1,10 +1,10 @@
 //! Applies the commands for bootstrap, join tokens and replica membership.
 
+use super::levels::{migrate, raise_level};
 use super::{
     Action, Addresses, AdmitReplica, AllocateReplica, AnnounceCertificate, Cluster, Genesis, JoinToken,
-    MintJoinToken, RaiseFeatureLevel, RemoveReplica, Replica, ReplicaStatus, RevokeJoinToken,
-    SetReplicaStatus, UpdateReplicaAddresses, cluster, join_token, join_tokens, next_feature_level, replica,
-    replicas,
+    MintJoinToken, RemoveReplica, Replica, ReplicaStatus, RevokeJoinToken, SetReplicaStatus,
+    UpdateReplicaAddresses, cluster, join_token, join_tokens, replica, replicas,
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
@@ -118,7 +118,7 @@ fn check_genesis(command: &Genesis) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Replaces all replicas with the one that a restore creates, and raises the feature level to this release's.
+/// Replaces all replicas with the one that a restore creates, and sets the level to [`super::restored_level`].
 pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -> Result<(), Reject> {
     check_replica_name(&restore.replica_name)?;
     check_addresses(&restore.addresses)?;
@@ -129,19 +129,20 @@ pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -
     }
     let id = born.next_replica_id;
     born.next_replica_id += 1;
-    let before = std::mem::replace(&mut born.feature_level, limits::FEATURE_LEVEL);
+    let level = super::restored_level(born.feature_level);
+    let before = std::mem::replace(&mut born.feature_level, level);
     txn.put(&tables::CLUSTER, (), &born);
     // `migrate` counts the shares of an older backup.
     if Feature::Shares.is_in(before) {
         crate::shares::count_existing(txn);
     }
-    migrate(txn, before, limits::FEATURE_LEVEL);
+    migrate(txn, before, level);
     let new = Replica {
         id,
         name: restore.replica_name.clone(),
         addresses: restore.addresses.clone(),
         joined_at: txn.now,
-        feature_level: limits::FEATURE_LEVEL,
+        feature_level: level,
         ..Replica::default()
     };
     txn.put(&tables::REPLICAS, id, &new);
@@ -513,44 +514,6 @@ fn set_removed(txn: &mut Txn<'_>, replica: &mut Replica) {
         replica.id,
         [("name", replica.name.clone())],
     );
-}
-
-fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, Reject> {
-    let mut born = cluster(txn).ok_or_else(|| Reject::new(Code::NoCluster, []))?;
-    let (before, after) = (born.feature_level, command.level);
-    if before == after {
-        return Ok(Reply::done());
-    }
-    // Use the levels that members reported, not this binary's, so that replicas of all versions get the same result.
-    if next_feature_level(txn).is_none_or(|common| after > common) || after < before {
-        return Err(Reject::new(Code::FeatureLevel, [&before, &after]));
-    }
-    born.feature_level = after;
-    if (before + 1..=after).contains(&crate::Feature::CallerRights.level()) {
-        born.records_tokens_since = txn.now;
-    }
-    txn.put(&tables::CLUSTER, (), &born);
-    txn.emit(
-        "cluster.feature_level",
-        born.cluster_id,
-        [("from", before.to_string()), ("to", after.to_string())],
-    );
-    migrate(txn, before, after);
-    Ok(Reply::done())
-}
-
-/// Brings the stored records up to date with the features that a rise of the level adds.
-fn migrate(txn: &mut Txn<'_>, before: u32, after: u32) {
-    let adds = |feature: Feature| !feature.is_in(before) && feature.is_in(after);
-    if adds(Feature::Shares) {
-        crate::shares::count_existing(txn);
-    }
-    if adds(Feature::RecordOrigins) {
-        rights::adopt(txn);
-    }
-    if adds(Feature::Isolation) {
-        crate::workers::ask_for_claims(txn);
-    }
 }
 
 fn known(r: &dyn Read, id: u64) -> Result<Replica, Reject> {

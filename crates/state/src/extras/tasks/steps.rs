@@ -1,6 +1,6 @@
 //! Starts and stops a task's jobs, approvals and runs. The model chooses only the tool and its input.
 
-use super::tape::{record, record_step};
+use super::tape::{record, record_step, tape};
 use super::{Append, Kind, Task, Tool, spec};
 use crate::approvals::{self, CreateGrant, RevokeGrant, Risk};
 use crate::dispatch::{self, Submit};
@@ -60,8 +60,34 @@ pub(super) fn check_tools(txn: &Txn<'_>, tools: &[Tool]) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Records a step. Rejected work becomes a tool result for the model; only a stale policy decision is an error.
+/// Checks that a task with unfinished work gets the step that it waits for: the run after its approval, or the result
+/// after a job or run. Any other step would drop the task's reference to that work, so that nothing could cancel it.
+fn check_awaited(txn: &Txn<'_>, task: &Task, step: &Append) -> Result<(), Reject> {
+    if task.work.is_none() || !cluster::has(txn, Feature::AwaitedSteps) {
+        return Ok(());
+    }
+    let mut newest_first = (0..task.entries)
+        .rev()
+        .flat_map(|after| tape(txn, task.id, after, 1));
+    let Some(started) = newest_first.find(|entry| entry.kind() != Kind::Claimed) else {
+        return Ok(());
+    };
+    let (awaited, cause) = match started.kind() {
+        Kind::Approval => (Kind::Run, "the task waits for an approval"),
+        _ => (Kind::ToolResult, "the task waits for a result"),
+    };
+    let is_awaited = step.kind() == awaited && step.tool == started.tool && step.memory.is_none();
+    // Mutant (deliberate bug): a new driver gives up the job of the previous one.
+    if is_awaited || palyra_fault::planted("job-started-again") {
+        return Ok(());
+    }
+    Err(check::invalid("the step", &cause))
+}
+
+/// Records a step. Rejected work becomes a tool result for the model. Only a stale policy decision, or a step that the
+/// task does not wait for, is an error.
 pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Result<(), Reject> {
+    check_awaited(txn, &it, command)?;
     let (kind, earlier) = (command.kind(), it.work.take());
     let spec = spec(txn, it.id);
     if let Some(told) = super::memory::step(txn, &it, &spec, command) {

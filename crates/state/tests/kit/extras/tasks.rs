@@ -160,8 +160,7 @@ pub fn step(world: &mut World, chance: u8) {
     let (actor, command) = match (chance / 5 % 3, chance % 5) {
         (1, 0) => (root, follow_up(world).into()),
         (1, 3) => (root, with_memory(world).into()),
-        // A driver records no other step while the task waits for an approval or a result.
-        (1, 4) if newest(world).work.is_none() => (Actor::System, remember(world).into()),
+        (1, 4) => (Actor::System, remember(world).into()),
         (2, 0) => (root, routine(world).into()),
         (2, 1) => return super::schedules::step(world, chance / 15),
         (2, 2 | 3) => (Actor::System, super::schedules::command(world, "fire", "n0")),
