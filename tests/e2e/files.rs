@@ -199,6 +199,11 @@ fn paths_and_outputs_cannot_leave_their_directories() {
     lab.sh(copies).ok();
     let modes = lab.sh("stat -c %a exchange/key key2 keys/web-2/key").ok();
     assert_eq!(modes, "600\n600\n600");
+    let chosen = "umask 022; palyra node cp key web-1:open --mode 0644; palyra node cp new web-1:closed --mode 600; \
+        PALYRA_CP_MODE=644 palyra node cp web-1:key key3; stat -c %a exchange/open exchange/closed key3";
+    assert_eq!(lab.sh(chosen).ok(), "644\n600\n644");
+    lab.run("node cp key web-1: --mode 755")
+        .exits(2, "write 0644 or 0600");
     copy_names_the_file_and_the_cause(&lab);
     outputs_are_regular_files_under_safe_names(&lab);
     agent_refuses_directories_that_expose_it(&lab);

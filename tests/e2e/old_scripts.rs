@@ -1,4 +1,4 @@
-//! The options and settings that give scripts from release 0.2 their behaviour back, as the upgrade guide lists them.
+//! The options and settings that give scripts from releases 0.2 and 0.3 their behaviour back, as in the upgrade guide.
 
 use palyra_tests::lab::{Lab, wait_for};
 use serde_json::Value;
@@ -83,4 +83,83 @@ fn strict_client_gets_the_fields_of_its_release() {
     let schemas = &get("/openapi.json", "X: y")["components"]["schemas"];
     assert!(schemas["node.NodeInfo"].get("additionalProperties").is_none());
     assert_eq!(schemas["vault.SetSecretRequest"]["additionalProperties"], false);
+}
+
+#[test]
+fn option_and_header_hide_the_result_of_a_failed_job() {
+    const FAILS: &str = "[[capability]]\nname = 'fails'\nprogram = '/bin/sh'\nargs = ['-c', 'echo 42; exit 1']\n\
+                         effect = 'idempotent'";
+    let mut lab = Lab::new(1);
+    std::fs::write(lab.path().join("fails.toml"), FAILS).unwrap();
+    lab.pair("web", "node run --capabilities fails.toml");
+    lab.await_job_on("web");
+
+    assert_eq!(lab.ok("node invoke web fails || echo $?"), "42\n1");
+    assert_eq!(
+        lab.ok("node invoke web fails --no-failed-results || echo $?"),
+        "1"
+    );
+    let id = lab.ok("job ls --state failed -o name | head -n 1");
+    let result = |line: String| lab.sh(line).json()["result"].clone();
+    assert_eq!(
+        result(format!("PALYRA_NO_FAILED_RESULTS=0 palyra job get {id} -o json")),
+        42
+    );
+    assert_eq!(
+        result(format!("PALYRA_NO_FAILED_RESULTS=1 palyra job get {id} -o json")),
+        Value::Null
+    );
+    assert_eq!(
+        result("palyra node invoke web echo --input 7 --no-failed-results -o json".to_owned()),
+        7
+    );
+
+    lab.run("rollout start fails --all --name all --yes");
+    let outputs = |options: &str| lab.ok(format!("rollout results all -o json {options} || true"));
+    for form in ["", "--per-node"] {
+        assert!(outputs(form).contains("\"output\": 42"), "{}", outputs(form));
+        assert!(outputs(&format!("{form} --no-failed-results")).contains("\"output\": null"));
+    }
+
+    lab.sh("palyra ca export > roots.pem; palyra token create t --role admin -o name > token")
+        .ok();
+    let get = |header: &str| {
+        let curl = r#"curl -sS --cacert roots.pem -H "authorization: Bearer $(cat token)""#;
+        lab.sh(format!(
+            "{curl} -H '{header}' https://127.0.0.1:{}/v1/jobs/{id}",
+            lab.port(1, 0)
+        ))
+        .json()
+    };
+    assert_eq!(get("Palyra-Fields: 0.3")["dispatch"]["result"], 42);
+    let omitted = get("Palyra-Failed-Results: omit")["dispatch"].take();
+    assert_eq!(
+        (&omitted["state"], &omitted["result"]),
+        (&"failed".into(), &Value::Null)
+    );
+    assert_eq!(get("Palyra-Failed-Results: no")["status"], 400);
+}
+
+#[test]
+fn token_with_shared_ownership_extends_the_key_of_another_token() {
+    let lab = Lab::new(1);
+    lab.ok("ca export > roots.pem");
+    for (name, option) in [("maker", ""), ("plain", ""), ("shared", "--shared-ownership")] {
+        lab.ok(format!(
+            "token create {name} --role operator {option} -o name > {name}"
+        ));
+    }
+    let with_token = |name: &str, arguments: &str| {
+        let endpoint = format!("--endpoint 127.0.0.1:{} --cacert roots.pem", lab.port(1, 0));
+        lab.sh(format!(
+            "PALYRA_TOKEN=$(cat {name}) palyra {arguments} {endpoint}"
+        ))
+    };
+    with_token("maker", "pairing key create shops --uses 1 --file shops.key").ok();
+    assert_eq!(with_token("plain", "pairing key extend shops --uses 2").code, 3);
+    with_token("shared", "pairing key extend shops --uses 2").ok();
+    assert_eq!(
+        with_token("plain", "token create wider --shared-ownership").code,
+        3
+    );
 }

@@ -37,6 +37,8 @@ pub struct Client {
     pool: Pool,
     timeout: Duration,
     read: ReadOptions,
+    /// See [`Client::without_failed_results`].
+    pub(crate) omits_failed_results: bool,
 }
 
 impl Client {
@@ -88,6 +90,7 @@ impl Client {
             pool: pool.with_patience(PATIENCE),
             timeout: DEFAULT_TIMEOUT,
             read: ReadOptions::default(),
+            omits_failed_results: false,
         }
     }
 
@@ -112,6 +115,13 @@ impl Client {
     #[must_use]
     pub fn with_local_reads(mut self) -> Client {
         self.read.consistency = Consistency::Local.into();
+        self
+    }
+
+    /// Leaves the result of a job or run empty unless it has succeeded, as release 0.3 did.
+    #[must_use]
+    pub fn without_failed_results(mut self) -> Client {
+        self.omits_failed_results = true;
         self
     }
 

@@ -5,6 +5,7 @@
 
 pub mod calls;
 mod codec;
+pub mod failed_results;
 
 macro_rules! package {
     ($name:ident, $package:literal) => {

@@ -63,6 +63,8 @@ pub(crate) struct Carry {
     pub(crate) copied: Option<OsString>,
     /// For `palyra node cp`: whether some users cannot read the file that is sent.
     pub(crate) is_private: bool,
+    /// For `palyra node cp`: the mode of a new file, if the user has chosen one.
+    pub(crate) mode: Option<u32>,
     pub(crate) rate: RateOption,
 }
 
@@ -117,6 +119,7 @@ impl FileArgs {
             out: self.out.clone(),
             copied: None,
             is_private: false,
+            mode: None,
             rate: self.rate,
         })
     }
@@ -294,7 +297,10 @@ impl Carry {
         shows: bool,
     ) -> Result<Vec<(PathBuf, u64)>> {
         // An agent of 0.3 does not report who can read the file that it sends.
-        let mode = mode.unwrap_or(if self.copied.is_some() { 0o600 } else { 0o666 });
+        let mode = self
+            .mode
+            .or(mode)
+            .unwrap_or(if self.copied.is_some() { 0o600 } else { 0o666 });
         let (holder, mut saved) = (of.output_holder.clone().unwrap_or_default(), Vec::new());
         for file in &of.outputs {
             if !is_name(&file.name) {

@@ -67,6 +67,10 @@ pub(crate) struct Global {
         hide_default_value = true
     )]
     pub(crate) min_index: u64,
+    /// Show no result for a job or run that failed, as release 0.3 did. Default: the result is the program's output
+    #[arg(long, global = true, env = "PALYRA_NO_FAILED_RESULTS", hide_short_help = true)]
+    #[arg(value_parser = clap::builder::FalseyValueParser::new())]
+    pub(crate) no_failed_results: bool,
 }
 
 fn parse_ulid(text: &str) -> std::result::Result<String, String> {
@@ -114,6 +118,9 @@ impl Global {
         }
         if self.local {
             client = client.with_local_reads();
+        }
+        if self.no_failed_results {
+            client = client.without_failed_results();
         }
         client.at_least(self.min_index)
     }

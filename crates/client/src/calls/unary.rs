@@ -91,11 +91,20 @@ impl Client {
         encode: &(dyn Fn() -> Vec<u8> + Sync),
     ) -> Result<A, Error> {
         let response = OnceLock::new();
-        let decode = |bytes| A::decode(bytes).map(|message| drop(response.set(message)));
+        let path = plan.path;
+        let decode = |bytes| A::decode(self.as_asked(path, bytes)).map(|message| drop(response.set(message)));
         self.send_bytes(plan, encode, &decode).await?;
         Ok(response
             .into_inner()
             .expect("a successful call has decoded a response"))
+    }
+
+    /// Applies [`Client::without_failed_results`] to the encoded response of the call at `path`.
+    fn as_asked(&self, path: &str, response: Bytes) -> Bytes {
+        if !self.omits_failed_results {
+            return response;
+        }
+        palyra_proto::failed_results::omit(path, &response).map_or(response, Bytes::from)
     }
 
     /// Runs the retry loop. The future is boxed so that other crates do not compile it again.

@@ -224,6 +224,7 @@ pub(super) async fn print(global: &Global, options: Options, capabilities: &[Str
         issue_credentials: false,
         no_approve: true,
         connect: false,
+        shared_ownership: false,
         teams: Vec::new(),
         work_only: false,
     };

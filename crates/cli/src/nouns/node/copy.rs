@@ -38,8 +38,20 @@ pub(crate) struct Cp {
     /// How long to wait for an offline node, as for `palyra node invoke`
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     until: Option<Duration>,
+    /// The mode of a new file, less the umask: 0644 or 0600. Default: 0644 if everyone can read the source, else 0600
+    #[arg(long, env = "PALYRA_CP_MODE", value_name = "MODE", value_parser = parse_mode)]
+    mode: Option<u32>,
     #[command(flatten)]
     rate: RateOption,
+}
+
+/// Parses one of the two modes that agents can give a new file.
+fn parse_mode(typed: &str) -> std::result::Result<u32, &'static str> {
+    match typed.trim().trim_start_matches(['0', 'o']) {
+        "644" => Ok(0o644),
+        "600" => Ok(0o600),
+        _ => Err("write 0644 or 0600"),
+    }
 }
 
 /// Splits `NODE:PATH` as scp does: the colon must come before any slash. On Windows, `C:` is a drive.
@@ -72,6 +84,7 @@ pub(super) async fn run(global: &Global, client: &Client, cp: Cp) -> Result {
     let is_many = cp.all || !cp.labels.is_empty();
     let mut carry = Carry {
         rate: cp.rate,
+        mode: cp.mode,
         ..Carry::default()
     };
     let (capability, node, input) = match (remote(&cp.source), remote(&cp.destination)) {
@@ -90,6 +103,7 @@ pub(super) async fn run(global: &Global, client: &Client, cp: Cp) -> Result {
             let name = local.file_name().unwrap_or_default().to_string_lossy();
             let mode = std::fs::File::open(local).and_then(|file| palyra_host::files::mode_of_copy(&file));
             let mode = mode.map_err(|error| Failure::file("read", local, &error))?;
+            let mode = cp.mode.unwrap_or(mode);
             carry.is_private = mode != 0o644;
             let name = name_with_mode(&name, mode);
             (FILE_PUT, node, json!({ "path": path, "name": name }))

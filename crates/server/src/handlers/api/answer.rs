@@ -40,17 +40,16 @@ const FIRST_ROW: Duration = Duration::from_millis(250);
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// A static JSON document. It is compressed only once, because unauthenticated clients may request it.
-#[derive(Clone)]
 pub(super) struct Fixed {
     plain: Bytes,
-    packed: Arc<OnceLock<Option<Bytes>>>,
+    packed: OnceLock<Option<Bytes>>,
 }
 
 impl Fixed {
     pub(super) fn new(text: String) -> Fixed {
         Fixed {
             plain: text.into(),
-            packed: Arc::default(),
+            packed: OnceLock::new(),
         }
     }
 
@@ -70,10 +69,15 @@ impl Api {
         parts: &Parts,
     ) -> Result<Response, Problem> {
         let shows = released::asked(&parts.headers).map_err(|error| self.fail(&error))?;
+        let omits_results =
+            released::omits_failed_results(&parts.headers).map_err(|error| self.fail(&error))?;
         let answer = self.ask(call, Arc::clone(&principal.peer), message).await;
         self.confirm_read(call, principal)
             .map_err(|error| self.fail(&error))?;
-        let answer = answer.map_err(|status| self.refused(&status, message))?;
+        let mut answer = answer.map_err(|status| self.refused(&status, message))?;
+        if omits_results {
+            answer = released::without_failed_results(call.rpc.path(), answer);
+        }
         let mut text = self.text(&answer, READ, shows);
         let mut headers = HeaderMap::new();
         if call.method == Method::GET {

@@ -7,7 +7,7 @@ use http::uri::PathAndQuery;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDescriptor, MethodDescriptor};
 
 /// A gRPC method and its HTTP route.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) method: Method,
     /// The path template, with field names in braces.
@@ -45,7 +45,7 @@ impl Call {
 }
 
 /// The kind of request body that a call accepts.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum BodyKind {
     Nothing,
     /// A JSON object with the request's fields.

@@ -29,7 +29,7 @@ mod tunnel;
 mod unread;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -76,7 +76,11 @@ fn router(
     let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS)?;
     let calls = calls::all(&pool)?;
     let forms = BytesFormats::of(&pool);
-    let document = answer::Fixed::new(openapi::document(&calls, &forms).to_string());
+    // The document is built at its first request, because that would take a third of the time of each start.
+    let described = calls.clone();
+    let document = Arc::new(LazyLock::new(move || {
+        answer::Fixed::new(openapi::document(&described, &BytesFormats::of(&pool)).to_string())
+    }));
     let (routes, _) = Gateway::new(control.clone()).node_routes(largest)?;
     let mut router = console::routes()
         .merge(models::routes())

@@ -1,6 +1,7 @@
-//! Limits responses to the fields of release 0.2 or 0.3, for clients that were generated from its OpenAPI document.
+//! The request headers with which a client asks for the responses of an earlier release.
 //!
-//! Those documents forbid other fields in a response. Later ones allow them, so this list never grows.
+//! `Palyra-Fields` limits responses to the fields of release 0.2 or 0.3, whose OpenAPI documents forbid other fields.
+//! Later documents allow them, so this list never grows. `Palyra-Failed-Results` hides the output of failed programs.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -8,7 +9,8 @@ use std::sync::LazyLock;
 use http::HeaderMap;
 use palyra_control::Error;
 use palyra_json::FieldFilter;
-use prost_reflect::FieldDescriptor;
+use prost::Message as _;
+use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage as _};
 
 use super::{openapi, text_of};
 
@@ -52,4 +54,24 @@ pub(super) fn asked(headers: &HeaderMap) -> Result<FieldFilter, Error> {
             "send 0.2 or 0.3, or leave it out",
         )),
     }
+}
+
+/// Whether a request has the header `Palyra-Failed-Results: omit`.
+pub(super) fn omits_failed_results(headers: &HeaderMap) -> Result<bool, Error> {
+    match text_of(headers, "palyra-failed-results").map(str::trim) {
+        None => Ok(false),
+        Some(value) if value.eq_ignore_ascii_case("omit") => Ok(true),
+        Some(_) => Err(Error::invalid(
+            "Palyra-Failed-Results",
+            "it is unknown",
+            "send omit, or leave it out",
+        )),
+    }
+}
+
+/// Removes the results of failed jobs and runs from the response of the call at the gRPC `path`.
+pub(super) fn without_failed_results(path: &str, response: DynamicMessage) -> DynamicMessage {
+    palyra_proto::failed_results::omit(path, &response.encode_to_vec())
+        .and_then(|edited| DynamicMessage::decode(response.descriptor(), edited.as_slice()).ok())
+        .unwrap_or(response)
 }
