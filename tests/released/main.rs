@@ -5,9 +5,12 @@
 mod agents;
 mod client_v0_2;
 mod client_v0_3;
+mod client_v0_4;
 mod day;
+mod deployments;
 mod files;
 mod folders;
+mod pin;
 mod programs;
 mod records;
 mod rollouts;
@@ -29,6 +32,7 @@ macro_rules! for_releases {
     (@release v0_1) => { &palyra_tests::released::V0_1 };
     (@release v0_2) => { &palyra_tests::released::V0_2 };
     (@release v0_3) => { &palyra_tests::released::V0_3 };
+    (@release v0_4) => { &palyra_tests::released::V0_4 };
     ($($needs:ident $module:ident::$test:ident: $($release:ident)*;)*) => {$(
         mod $test {$(
             #[test]
@@ -40,19 +44,23 @@ macro_rules! for_releases {
 }
 
 for_releases! {
-    Data folders::current_build_starts_on_released_data: v0_1 v0_2 v0_3;
-    Data folders::cluster_starts_after_its_certificates_expired: v0_1 v0_2 v0_3;
-    Data rollouts::paused_and_waiting_rollouts_continue: v0_3;
-    Data records::released_backup_restores: v0_2 v0_3;
-    Programs records::mixed_builds_keep_same_state: v0_2 v0_3;
-    Programs programs::released_cli_works_with_current_cluster: v0_1 v0_2 v0_3;
-    Programs programs::current_cli_works_with_released_cluster: v0_1 v0_2 v0_3;
-    Programs agents::released_agent_stays_connected_to_current_replicas: v0_1 v0_2 v0_3;
-    Programs agents::current_agent_stays_connected_to_released_replicas: v0_1 v0_2 v0_3;
-    Programs agents::data_directory_works_with_both_agents: v0_1 v0_2 v0_3;
-    Programs upgrade::rolling_upgrade_under_load_loses_no_jobs: v0_1 v0_2 v0_3;
+    Data folders::current_build_starts_on_released_data: v0_1 v0_2 v0_3 v0_4;
+    Data folders::cluster_starts_after_its_certificates_expired: v0_1 v0_2 v0_3 v0_4;
+    Data rollouts::paused_and_waiting_rollouts_continue: v0_3 v0_4;
+    Data deployments::deployment_and_team_continue: v0_4;
+    Data records::released_backup_restores: v0_2 v0_3 v0_4;
+    Programs records::mixed_builds_keep_same_state: v0_2 v0_3 v0_4;
+    Programs programs::released_cli_works_with_current_cluster: v0_1 v0_2 v0_3 v0_4;
+    Programs programs::current_cli_works_with_released_cluster: v0_1 v0_2 v0_3 v0_4;
+    Programs agents::released_agent_stays_connected_to_current_replicas: v0_1 v0_2 v0_3 v0_4;
+    Programs agents::current_agent_stays_connected_to_released_replicas: v0_1 v0_2 v0_3 v0_4;
+    Programs agents::data_directory_works_with_both_agents: v0_1 v0_2 v0_3 v0_4;
+    Programs upgrade::rolling_upgrade_under_load_loses_no_jobs: v0_1 v0_2 v0_3 v0_4;
+    Programs pin::pinned_cluster_goes_back_to_the_release: v0_4;
+    Programs pin::pinned_restore_opens_with_the_release: v0_4;
+    Programs pin::level_rises_when_the_last_pin_is_removed: v0_4;
     Programs upgrade::doctor_warns_about_a_cluster_of_two_releases: v0_3;
-    Programs rollouts::released_agent_takes_part: v0_1 v0_2 v0_3;
+    Programs rollouts::released_agent_takes_part: v0_1 v0_2 v0_3 v0_4;
     Programs rollouts::cluster_below_level_5_refuses_rollouts: v0_1 v0_2;
     Programs files::agent_registers_its_files_after_the_upgrade: v0_1 v0_2;
     Programs schemas::agent_stores_its_schemas_after_the_upgrade: v0_1 v0_2;

@@ -6,6 +6,26 @@ use serde_json::Value;
 
 use crate::upgrade::await_same_state;
 
+/// Removes the fields that change as soon as the cluster runs: a receiver retries, and a rollout goes on.
+fn lasting_fields(noun: &str, mut item: Value) -> Value {
+    let changing: &[&str] = match noun {
+        "notify" => &[
+            "state",
+            "unsent",
+            "oldest_unsent_at_ms",
+            "failing_since_at_ms",
+            "problem",
+            "fix",
+        ],
+        "rollout" if item["ended_at_ms"] == 0 => &["waits_for", "targets", "revision"],
+        "deployment" => &["nodes"],
+        _ => &[],
+    };
+    let fields = item.as_object_mut().unwrap();
+    fields.retain(|name, _| !changing.contains(&name.as_str()));
+    item
+}
+
 /// Checks that each list that the release saved in `lists/` is still there with the same values. `except` names lists
 /// to leave out, besides those of nodes and devices, which change with time.
 pub(crate) fn check_lists(stored: &StoredCluster, operator: &Hands, except: &[&str]) {
@@ -19,13 +39,9 @@ pub(crate) fn check_lists(stored: &StoredCluster, operator: &Hands, except: &[&s
         let saved = std::fs::read(&path).unwrap();
         let saved: Value = serde_json::from_slice(&saved).unwrap();
         let words: Vec<&str> = noun.split('-').chain(["ls"]).collect();
-        // A receiver retries and a rollout goes on as soon as the cluster runs, so only their names stay the same.
-        let items = |list: &Value| match noun {
-            "notify" | "rollout" => {
-                let items = list["items"].as_array().unwrap().iter();
-                items.map(|item| item["name"].clone()).collect()
-            }
-            _ => list["items"].clone(),
+        let items = |list: &Value| -> Value {
+            let items = list["items"].as_array().unwrap().iter();
+            items.map(|item| lasting_fields(noun, item.clone())).collect()
         };
         let lost = lost(&items(&saved), &items(&operator.ask(&words)));
         changes.extend(lost.iter().map(|change| format!("{noun}{change}")));
@@ -71,19 +87,25 @@ pub(crate) fn mixed_builds_keep_same_state(_: &Release, stored: &mut StoredClust
     ];
     for (tag, build, endpoint) in rounds {
         let operator = stored.hands(build);
-        for line in commands(tag, &text(&stored.dir)).lines() {
-            let mut words: Vec<&str> = line.split_whitespace().collect();
-            words.extend(["--endpoint", endpoint]);
-            let answer = operator.say(&words);
-            assert_eq!(answer.code, 0, "{build:?} at {endpoint}: {line}\n{}", answer.err);
-        }
+        run_commands(&operator, &commands(tag, &text(&stored.dir)), endpoint);
         await_same_state(&operator);
     }
     node.stop();
 }
 
+/// Runs each line at the replica `endpoint`. All must succeed.
+pub(crate) fn run_commands(operator: &Hands, lines: &str, endpoint: &str) {
+    for line in lines.lines() {
+        let mut words: Vec<&str> = line.split_whitespace().collect();
+        words.extend(["--endpoint", endpoint]);
+        let answer = operator.say(&words);
+        let program = operator.program.display();
+        assert_eq!(answer.code, 0, "{program} at {endpoint}: {line}\n{}", answer.err);
+    }
+}
+
 /// Returns commands that add an operator, create one record of each kind as that operator, and remove the operator.
-fn commands(tag: &str, dir: &str) -> String {
+pub(crate) fn commands(tag: &str, dir: &str) -> String {
     let own = format!("--context op-{tag}");
     format!(
         "operator add op-{tag} --role admin --out {dir}/op-{tag}.json

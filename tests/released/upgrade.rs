@@ -239,6 +239,17 @@ fn recover_admin(stored: &StoredCluster, id: u64) -> Answer {
 /// A new command is rejected while replicas of the release are running, because they could not apply it.
 fn newer_commands_wait(release: &Release, stored: &StoredCluster, today: u64) {
     let endpoint = format!("--endpoint=127.0.0.1:{}", 7431 + 10 * today);
+    if release.level == 6 {
+        let refused =
+            stored
+                .hands(Build::Current)
+                .say(&["token", "create", "new", "--shared-ownership", &endpoint]);
+        return assert!(
+            refused.code == 7 && refused.err.contains("feature level 7"),
+            "{}",
+            refused.err
+        );
+    }
     if release.level == 5 {
         let start = [
             "rollout",

@@ -62,6 +62,13 @@ pub const V0_3: Release = Release {
     revoked: "till-3",
     stopped: 1_798_379_910,
 };
+/// Release 0.4.0.
+pub const V0_4: Release = Release {
+    commit: "ddfb04c",
+    level: 6,
+    revoked: "till-3",
+    stopped: 1_798_687_290,
+};
 
 /// Selects which build's programs to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,6 +211,8 @@ pub struct StoredCluster {
     release: &'static Release,
     programs: Result<PathBuf, String>,
     clock: Clock,
+    /// The feature level at which replicas are pinned when they start.
+    pin: Option<u32>,
     replicas: BTreeMap<u64, Process>,
     _watchdog: Watchdog,
     temporary: TempDir,
@@ -222,6 +231,7 @@ impl StoredCluster {
             clock: Clock::at(&dir, release.stopped)?,
             programs: release.programs(),
             release,
+            pin: None,
             replicas: BTreeMap::new(),
             _watchdog: block(async { Watchdog::start(&dir, true) }).unwrap(),
             dir,
@@ -274,10 +284,19 @@ impl StoredCluster {
         self.clock.advance(Duration::from_secs(days * 24 * 3_600));
     }
 
+    /// Sets or removes the variable that pins the feature level, for replicas that start from now on.
+    pub fn pin(&mut self, level: Option<u32>) {
+        self.pin = level;
+    }
+
     /// Starts a replica and waits until it is ready.
     pub fn start(&mut self, id: u64, build: Build) {
         let mut palyrad = tokio::process::Command::new(self.program(build, "palyrad"));
         palyrad.envs(self.clock.environment());
+        palyrad.envs(
+            self.pin
+                .map(|level| ("PALYRAD_UPGRADE_PIN_FEATURE_LEVEL", level.to_string())),
+        );
         let dir = self.dir.join(format!("r{id}"));
         let (log, stdout) = (dir.with_extension("log"), dir.with_extension("out"));
         let spawned = block(async { Process::spawn_replica(&mut palyrad, &dir, &log, Some(&stdout)) });

@@ -3,6 +3,9 @@
 //! `instruction-budgets` fails and names the benchmarks that exceed their budget. `--set [NAME..]` sets the budgets of
 //! the named benchmarks, or of all, to 10 % above the current count. Every benchmark must have a budget, and every
 //! budget a benchmark. No result depends on a clock.
+//!
+//! Budgets are also compared with those of the last release, so that small rises cannot add up unnoticed. One that is
+//! higher needs a comment with the whole rise and its reason, such as `# +12 %: reads the token's teams`.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;
@@ -16,6 +19,8 @@ use anyhow::{Context as _, bail, ensure};
 const BENCHMARKS: [&str; 2] = ["commands", "readers"];
 /// The path of the budgets file, relative to the checkout.
 const FILE: &str = "tests/budgets.txt";
+/// The budgets of the last release.
+const RELEASED: &str = "tests/released/ddfb04c/budgets.txt";
 /// If a count is below this percentage of its budget, the report suggests lowering the budget.
 const LOW: u64 = 75;
 
@@ -43,7 +48,7 @@ fn count(line: &str) -> anyhow::Result<(String, Count)> {
     Ok((format!("{}.{}", word("function_name")?, word("id")?), count))
 }
 
-/// Parses the budgets file, which has a name and a number on each line.
+/// Parses the budgets file, which has a name, a number and possibly a comment on each line.
 fn budgets(text: &str) -> anyhow::Result<Budgets> {
     let lines = text
         .lines()
@@ -51,6 +56,7 @@ fn budgets(text: &str) -> anyhow::Result<Budgets> {
     let mut found = Budgets::new();
     for line in lines {
         let (name, budget) = line.split_once(' ').with_context(|| format!("{FILE}: {line}"))?;
+        let (budget, _) = budget.split_once('#').unwrap_or((budget, ""));
         let budget = budget
             .trim()
             .replace('_', "")
@@ -60,6 +66,33 @@ fn budgets(text: &str) -> anyhow::Result<Budgets> {
             found.insert(name.to_owned(), budget).is_none(),
             "{FILE} names {name} twice"
         );
+    }
+    Ok(found)
+}
+
+/// Returns the comment after the budget of `name`, if it has one.
+fn comment<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let line = text.lines().find(|line| line.split(' ').next() == Some(name))?;
+    Some(line.split_once('#')?.1.trim())
+}
+
+/// Returns a message for each budget in `text` that exceeds the last release's, unless its comment explains that rise.
+fn unexplained_rises(text: &str, released: &Budgets) -> anyhow::Result<Vec<String>> {
+    let mut found = Vec::new();
+    for (name, budget) in budgets(text)? {
+        let Some(before) = released.get(&name).filter(|before| **before < budget) else {
+            continue;
+        };
+        let rise = format!("+{} %:", ((budget - before) * 100).div_ceil(*before));
+        let reason = comment(text, &name).and_then(|comment| comment.strip_prefix(&rise));
+        if reason.is_none_or(str::is_empty) {
+            found.push(format!(
+                "{name} may take {} instructions, and {} in the last release. In {FILE}, end its line with \
+                 `# {rise} REASON`",
+                grouped(budget),
+                grouped(*before)
+            ));
+        }
     }
     Ok(found)
 }
@@ -97,7 +130,7 @@ fn problems(counts: &Counts, budgets: &Budgets) -> Vec<String> {
             Some(budget) if now > *budget => found.push(format!(
                 "{name} takes {} instructions; its budget is {} ({} %).\n  \
                  Where they go: callgrind_annotate {}/*.out\n  \
-                 If it is meant to be dearer: ./tests/run budgets --set {name}, and say in the commit why.",
+                 If it is meant to be dearer: ./tests/run budgets --set {name}, and give the reason in {FILE}.",
                 grouped(now),
                 grouped(*budget),
                 now * 100 / budget.max(&1),
@@ -145,7 +178,8 @@ fn set(text: &str, counts: &Counts, names: &[String]) -> anyhow::Result<String> 
         .take_while(|line| line.is_empty() || line.starts_with('#'));
     let mut out: String = comments.flat_map(|line| [line, "\n"]).collect();
     for (name, budget) in now {
-        writeln!(out, "{name:<44} {:>12}", grouped(budget))?;
+        let comment = comment(text, &name).map_or_else(String::new, |comment| format!("  # {comment}"));
+        writeln!(out, "{name:<44} {:>12}{comment}", grouped(budget))?;
     }
     Ok(out)
 }
@@ -182,7 +216,9 @@ fn run(words: &[String]) -> anyhow::Result<bool> {
             let budgets = budgets(&text)?;
             let counts = measure(root)?;
             print!("{}", table(&counts, &budgets));
-            let problems = problems(&counts, &budgets);
+            let released = self::budgets(&std::fs::read_to_string(root.join(RELEASED))?)?;
+            let mut problems = problems(&counts, &budgets);
+            problems.extend(unexplained_rises(&text, &released)?);
             for problem in &problems {
                 println!("error: {problem}");
             }
@@ -271,6 +307,34 @@ mod tests {
             [("a.one".to_owned(), 1_100), ("b.two".to_owned(), 7)].into()
         );
         assert!(set(text, &counts, &["c.gone".to_owned()]).is_err());
+    }
+
+    #[test]
+    fn budget_above_the_last_release_needs_its_whole_rise_and_a_reason() {
+        let released = budgets("a.one 100").unwrap();
+        let problems = |text: &str| unexplained_rises(text, &released).unwrap();
+        for accepted in [
+            "a.one 100",
+            "a.one 90\nb.new 500",
+            "a.one 121  # +21 %: checks more",
+        ] {
+            assert_eq!(problems(accepted), [""; 0]);
+        }
+        for refused in [
+            "a.one 121",
+            "a.one 121  # +10 %: an earlier rise",
+            "a.one 121  # +21 %:",
+        ] {
+            assert!(problems(refused)[0].contains("# +21 %: REASON"), "{refused}");
+        }
+    }
+
+    /// Unlike the counts, this comparison needs no optimised build, so every test run makes it.
+    #[test]
+    fn budgets_explain_each_rise_since_the_last_release() {
+        let read = |path: &str| std::fs::read_to_string(Path::new("..").join(path)).unwrap();
+        let released = budgets(&read(RELEASED)).unwrap();
+        assert_eq!(unexplained_rises(&read(FILE), &released).unwrap(), [""; 0]);
     }
 
     #[test]

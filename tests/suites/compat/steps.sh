@@ -163,7 +163,7 @@ steps_f36e38c() {
     cli device revoke web-2 --reason retired --yes
 }
 
-steps_0.4.0() {
+steps_ddfb04c() {
     ssh-keygen -q -t ed25519 -N '' -f signer
     printf '[[key]]\npublic_key = "%s"\nbundles = ["*"]\n' "$(<signer.pub)" >keys.toml
     cat >till.toml <<END
