@@ -13,6 +13,7 @@
 
 mod machine;
 mod operators;
+mod quiet;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -44,8 +45,6 @@ const NAME: &str = "shop";
 const AFTERMATH_MS: u64 = 5_000;
 /// The time allowed after that. It covers all tries, and two reports of a machine whose facts are rate-limited.
 const SETTLE: Duration = Duration::from_secs(180);
-/// How long the log must not grow. It is longer than the longest backoff, which is 16 times `suspect_for`.
-const QUIET_MS: u64 = 20_000;
 
 /// The machines, and what the operators know to be true.
 struct Fleet {
@@ -90,11 +89,12 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, devices: &[Id]) {
     if settle(&fleet, resumes).await {
         // Nothing but the machine's own report now tells the leader to repair it.
         fleet.any_machine().borrow_mut().drift();
-        // A few late heartbeats in a row make a replica stale. Its nodes then move, which writes to the log.
-        cluster.bus.stop_late_messages();
+        let stale_at = Rc::new(Cell::new(None));
+        let watcher = spawn_local(quiet::watch_staleness(cluster.clone(), stale_at.clone()));
         if settle(&fleet, resumes).await {
-            stays_quiet(&fleet).await;
+            quiet::check(cluster, &stale_at).await;
         }
+        watcher.abort();
     }
     cluster.phase.set(Phase::Over);
     join_all(machines).await;
@@ -179,28 +179,6 @@ async fn settle(fleet: &Fleet, resumes: bool) -> bool {
             }
             return state == "complete";
         }
-    }
-}
-
-async fn stays_quiet(fleet: &Fleet) {
-    let cluster = &fleet.cluster;
-    let end = || {
-        cluster.read(cluster.any_member(), |view| {
-            history::journal(&oracle::state_of(view))
-        })
-    };
-    let before = end().await;
-    sleep(QUIET_MS).await;
-    let Some(((first, _), (last, rows))) = before.zip(end().await) else {
-        return;
-    };
-    cluster.world.reach("deployment.quiet");
-    if last > first {
-        let new = rows.iter().filter(|it| it.index > first).take(8);
-        let actions = Vec::from_iter(new.map(|it| (&it.action, it.detail("replica"), it.detail("reason"))));
-        cluster.problem(format!(
-            "deployment.quiet: the log grew from {first} to {last}, and its rows begin with {actions:?}"
-        ));
     }
 }
 

@@ -109,6 +109,7 @@ const DEPLOYMENTS: &[&str] = &[
     "machine-ends-conflict",
     "machine-ends-current",
     "machine-ends-stuck",
+    "quiet-disturbed-by-stale-replica",
     "secret-withdrawn",
 ];
 const PAIRING: &[&str] = &["code-raced", "approval-raced"];
