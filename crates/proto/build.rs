@@ -7,7 +7,7 @@ mod calls;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use tonic_prost_build::Builder;
+use prost_build::{Service, ServiceGenerator};
 
 /// Messages that were released with `Eq` and `Hash`, and their fields' types. prost does not derive these traits for a
 /// message that contains a list of messages.
@@ -20,6 +20,49 @@ const HASHABLE: [&str; 7] = [
     "palyra.node.v1.ReportRequest",
     "palyra.node.v1.Result",
 ];
+
+/// The services whose generated servers Palyra or its tests use. The table of calls routes all others, so their servers
+/// would only take time to compile. The feature `all-servers` generates them too.
+const SERVERS: [&str; 7] = [
+    "AccessService",
+    "EnrolService",
+    "JoinService",
+    "JournalService",
+    "LoginService",
+    "NodeService",
+    "Peer",
+];
+
+/// Generates a client for every service, and a server for those in [`SERVERS`].
+struct Services {
+    with_server: Box<dyn ServiceGenerator>,
+    without_server: Box<dyn ServiceGenerator>,
+}
+
+impl Services {
+    fn new() -> Services {
+        let tonic = tonic_prost_build::configure().codec_path("crate::codec::SmallBuffers");
+        Services {
+            with_server: tonic.clone().service_generator(),
+            without_server: tonic.build_server(false).service_generator(),
+        }
+    }
+}
+
+impl ServiceGenerator for Services {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        if cfg!(feature = "all-servers") || SERVERS.contains(&service.name.as_str()) {
+            self.with_server.generate(service, code);
+        } else {
+            self.without_server.generate(service, code);
+        }
+    }
+
+    fn finalize(&mut self, code: &mut String) {
+        self.with_server.finalize(code);
+        self.without_server.finalize(code);
+    }
+}
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
@@ -39,13 +82,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     // Let protox encode the descriptors, because `prost_types` would drop our custom options.
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    let derive = |builder: Builder, name| builder.message_attribute(name, "#[derive(Eq, Hash)]");
-    HASHABLE
-        .into_iter()
-        .fold(tonic_prost_build::configure(), derive)
-        .btree_map(".")
-        .bytes(".")
-        .codec_path("crate::codec::SmallBuffers")
+    let mut config = prost_build::Config::new();
+    for name in HASHABLE {
+        config.message_attribute(name, "#[derive(Eq, Hash)]");
+    }
+    config
+        .btree_map(["."])
+        .bytes(["."])
+        .service_generator(Box::new(Services::new()))
         .compile_fds(compiler.file_descriptor_set())?;
 
     let pool = compiler.descriptor_pool();

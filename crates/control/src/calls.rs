@@ -20,7 +20,13 @@ use crate::components::pools::Permit;
 use crate::control::Control;
 
 /// A function that authorises the caller and returns the response `A` for the request `Q`.
-pub type Handler<Q, A> = fn(Control, Origin, Q) -> BoxFuture<'static, Result<A, Error>>;
+pub type Handler<Q, A> = fn(Control, Origin, Q) -> Pending<A>;
+
+/// The response that a handler will return.
+type Pending<A> = BoxFuture<'static, Result<A, Error>>;
+
+/// The requests of a bidirectional streaming call.
+type Requests<Q> = BoxStream<'static, Result<Q, Error>>;
 
 /// A transport that serves calls. Paths have the gRPC form `/package.Service/Method`.
 pub trait Router {
@@ -42,7 +48,7 @@ pub trait Router {
     fn duplex<Q: Message + Default + 'static, A: Message + 'static>(
         &mut self,
         path: &'static str,
-        handler: Handler<BoxStream<'static, Result<Q, Error>>, Answers<A>>,
+        handler: Handler<Requests<Q>, Answers<A>>,
     );
 }
 
@@ -55,9 +61,11 @@ fn holding<A: 'static>(permit: Option<Permit>, answers: Answers<A>) -> Answers<A
     held.boxed()
 }
 
+/// Registers one call. Its handler is a function and not a closure, because a closure would be compiled again for each
+/// [`Router`], together with all the asynchronous code that it awaits.
 macro_rules! route {
-    ($router:ident, $path:expr, $access:expr, $effect:literal, unary, $method:ident) => {
-        $router.unary($path, |control, origin, request| {
+    (unary, $router:ident, $path:expr, $access:expr, $effect:literal, $method:ident, $request:ty, $response:ty) => {{
+        fn handler(control: Control, origin: Origin, request: $request) -> Pending<$response> {
             Box::pin(async move {
                 let answer = async {
                     let (own, caller) = control.admit_call(&origin.peer, $access)?;
@@ -71,10 +79,11 @@ macro_rules! route {
                 };
                 control.noted(&origin, $path, answer.await)
             })
-        })
-    };
-    ($router:ident, $path:expr, $access:expr, $effect:literal, local, $method:ident) => {
-        $router.unary($path, |control, origin, request| {
+        }
+        $router.unary($path, handler)
+    }};
+    (local, $router:ident, $path:expr, $access:expr, $effect:literal, $method:ident, $request:ty, $response:ty) => {{
+        fn handler(control: Control, origin: Origin, request: $request) -> Pending<$response> {
             Box::pin(async move {
                 const { assert!(matches!($access.role, Role::Viewer)) };
                 let (own, caller) =
@@ -82,10 +91,11 @@ macro_rules! route {
                 let reply = own.$method(&origin.peer, request).await?;
                 Ok(viewer::redact(&caller, reply))
             })
-        })
-    };
-    ($router:ident, $path:expr, $access:expr, $effect:literal, stream, $method:ident) => {
-        $router.stream($path, |control, origin, request| {
+        }
+        $router.unary($path, handler)
+    }};
+    (stream, $router:ident, $path:expr, $access:expr, $effect:literal, $method:ident, $request:ty, $response:ty) => {{
+        fn handler(control: Control, origin: Origin, request: $request) -> Pending<Answers<$response>> {
             Box::pin(async move {
                 let (own, caller) =
                     control.noted(&origin, $path, control.admit_call(&origin.peer, $access))?;
@@ -93,18 +103,24 @@ macro_rules! route {
                 let answers = control.noted(&origin, $path, own.$method(origin.clone(), request).await)?;
                 Ok(holding(permit, answers))
             })
-        })
-    };
-    ($router:ident, $path:expr, $access:expr, $effect:literal, duplex, $method:ident) => {
-        $router.duplex($path, |control, origin, requests| {
+        }
+        $router.stream($path, handler)
+    }};
+    (duplex, $router:ident, $path:expr, $access:expr, $effect:literal, $method:ident, $request:ty, $response:ty) => {{
+        fn handler(
+            control: Control,
+            origin: Origin,
+            requests: Requests<$request>,
+        ) -> Pending<Answers<$response>> {
             Box::pin(async move {
                 let (own, caller) =
                     control.noted(&origin, $path, control.admit_call(&origin.peer, $access))?;
                 let permit = own.enter_call(&caller, stringify!($method))?;
                 Ok(holding(permit, own.$method(origin, requests)))
             })
-        })
-    };
+        }
+        $router.duplex($path, handler)
+    }};
 }
 
 macro_rules! access {
@@ -118,7 +134,10 @@ macro_rules! access {
 }
 
 macro_rules! calls {
-    ($($path:literal $role:ident $teams:ident $devices:literal $effect:literal $kind:ident $method:ident;)*) => {
+    ($(
+        $path:literal $role:ident $teams:ident $devices:literal $effect:literal $kind:ident
+        $method:ident ($request:ty) -> $response:ty;
+    )*) => {
         /// The path of each call, and the lowest role that may make it.
         pub const ALL: &[(&str, Role)] = &[$(($path, Role::$role),)*];
 
@@ -130,7 +149,7 @@ macro_rules! calls {
 
         /// Registers every operator call with a transport.
         pub fn route(router: &mut impl Router) {
-            $(route!(router, $path, access!($role $teams $devices), $effect, $kind, $method);)*
+            $(route!($kind, router, $path, access!($role $teams $devices), $effect, $method, $request, $response);)*
         }
     };
 }

@@ -99,12 +99,14 @@ impl Output {
             (false, false) => "unary",
         };
         let (teams, devices) = (options.teams.unwrap_or("Closed"), options.devices);
-        self.routes += &format!("{path:?} {role} {teams} {devices} {effect:?} {kind} {handler};\n");
+        let (request, response) = (rust_type(&rpc.input()), rust_type(&rpc.output()));
+        self.routes += &format!(
+            "{path:?} {role} {teams} {devices} {effect:?} {kind} {handler} ($crate::{request}) -> $crate::{response};\n"
+        );
         if rpc.is_server_streaming() {
             return;
         }
 
-        let (request, response) = (rust_type(&rpc.input()), rust_type(&rpc.output()));
         let has = |field| rpc.input().get_field_by_name(field).is_some();
         let accessor = |field| match has(field) {
             true => format!("Some(|request| &mut request.{field})"),
