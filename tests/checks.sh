@@ -5,11 +5,14 @@ declare -A commands levels
 names=()
 check() { names+=("$2"); levels[$2]=$1; commands[$2]=${*:3}; } # check LEVEL NAME COMMAND...
 
-previous_release=f36e38c
+previous_release=ddfb04c
+earlier_releases=(9dfe7bb 6d513a2 f36e38c)
 quick_mutants=M1,M2,M3,M7,M8,M9,M10,M11,M13,M17,M18,M19,M21,M22,M24,K1,K2,K3,W1,W2,W3,D1,D2,D3,D4
 quick_mutants+=,P1,P2,P5,P6,P7,P9,P10,P17,P22,P25,P26,P27,P28,P29,P30,P31,P32,P33,P34
 
-check lint    rustfmt           lint_format
+# A failed check of the text ends the run, so that a long line is reported before anything large is compiled.
+check text    tidy              or_abort tidy
+check style   rustfmt           or_abort lint_format
 check lint    shellcheck        lint_scripts
 check lint    ruff-and-mypy     lint_python
 check lint    cargo-deny        deny licenses bans sources
@@ -23,16 +26,25 @@ check default short-simulation  simulation 1..5
 check default readme            suite readme
 check default compat            suite compat
 check default demo              demo
-check default models-basics     suite models basics
-check default egress            suite egress
-check default setup             suite setup
-check default wasm-runner       cargo test --manifest-path wasm/Cargo.toml --locked
-check default wasm              wasm_suite
 
-check full    real-partition    real journal 40 --nemesis kill,pause,partition:leader
-check full    power-cut         real journal 40 --nemesis power,partition:leader
+check ci      sim-checkers      simulator_checkers
+check ci      models-basics     suite models basics
+check ci      egress            suite egress
+check ci      setup             suite setup
+check ci      wasm-runner       cargo test --manifest-path wasm/Cargo.toml --locked
+check ci      wasm              wasm_suite
+check ci      real-partition    real journal 40 --nemesis kill,pause,partition:leader
+check ci      power-cut         real journal 40 --nemesis power,partition:leader
+check ci      rolling-upgrade   rolling_upgrade $previous_release
+
+# CI runs these parts of suites that take too long without optimisation. --full runs the whole suites instead.
+check parts   console-basics    suite console form_input_survives markup_in_user_text_is_escaped
+check parts   api-story         suite api story
+check parts   week-basics       suite week disks services patches root_jobs root_bundles applications \
+    deployments conversion logins tools scrapes access contractor cuts restored
+
 check full    real-registry     real registry 25 --nemesis power,partition:leader
-check full    rolling-upgrade   rolling_upgrade
+check full    upgrade-from-0.3  rolling_upgrade f36e38c
 check full    real-mix          real mix 60 --nemesis kill,pause,partition:leader --rate 300
 check full    real-rollouts     real rollout 40 --nemesis kill,pause,partition:leader
 check full    harness-tests     harness_tests
@@ -46,6 +58,7 @@ check full    bundle-mutants    bundle_mutants
 check full    quick-mutants     jepsen mutants --level sim --only $quick_mutants
 check full    budgets           budgets
 check full    slow-tests        unit_tests --ignored
+check full    slow-sim-checkers simulator_checkers --ignored
 check full    slow-e2e          cluster_tests e2e --ignored --skip console::
 check full    slow-harness      harness_tests --ignored
 check full    doc-tests         doc_tests
@@ -73,11 +86,7 @@ check long    leader-recover    real recover 60 --target leader
 check long    all-faults        real mix 1800 --nemesis all
 check long    all-scenarios     scenarios
 
-# These run only by name. CI runs the first three, which are parts of suites that take too long without optimisation.
-check manual  console-basics    suite console form_input_survives
-check manual  api-story         suite api story
-check manual  week-basics       suite week disks services patches root_jobs root_bundles applications \
-    deployments conversion logins tools scrapes access contractor cuts restored
+# These run only by name.
 check manual  advisories        deny advisories
 check manual  locomo            suite locomo
 
@@ -104,6 +113,9 @@ programs=(--bin palyrad --bin palyra --bin palyra-agent)
 budget_options=()
 
 # Linters
+
+or_abort() { "$@" || abort; } # or_abort COMMAND...
+tidy() { workspace test "${without_harness[@]}" --test tidy -- --quiet; }
 
 lint_format() { cargo fmt --all --check && cargo fmt --manifest-path wasm/Cargo.toml --check; }
 
@@ -169,10 +181,15 @@ build_tests() {
 
 # Runs each test program on standard input as cargo would, even after one has failed.
 run_programs() { # run_programs ARGUMENT...
-    local program directory code=0
+    # Many tests wait for a disk, a timer or another process, so three run on each core.
+    local program directory timing code=0 threads=${RUST_TEST_THREADS:-$((3 * $(nproc)))}
     while IFS=$'\t' read -r program directory; do
         say "-- ${directory#"$PWD"/}: ${program##*/}"
-        (cd "$directory" && CARGO_MANIFEST_DIR=$directory "$program" "$@" </dev/null) || code=$?
+        # The standard harness prints durations only with an unstable option, which other harnesses refuse.
+        timing=(-Zunstable-options --report-time)
+        RUSTC_BOOTSTRAP=1 "$program" "${timing[@]}" --list </dev/null &>/dev/null || timing=()
+        (cd "$directory" && CARGO_MANIFEST_DIR=$directory RUSTC_BOOTSTRAP=1 RUST_TEST_THREADS=$threads \
+            "$program" "${timing[@]}" "$@" </dev/null) || code=$?
     done
     return "$code"
 }
@@ -182,16 +199,21 @@ need_test_tools() { command -v ssh-keygen >/dev/null || install_packages openssh
 unit_tests() {
     need_test_tools
     build_tests "${without_harness[@]}" --lib --bins --tests
-    grep -vE '/deps/(e2e|released)-' "$scratch/programs" | run_programs "$@"
+    grep -vE '/deps/(e2e|released|tidy|checkers)-' "$scratch/programs" | run_programs "$@"
 }
 
-# Tests on real clusters mostly wait, so two run on each core.
+# These test the simulator and not the product: that its checkers detect deliberate defects.
+simulator_checkers() { # simulator_checkers ARGUMENT...
+    build_tests "${without_harness[@]}" --lib --test checkers
+    run_programs "$@" <"$scratch/programs"
+}
+
 cluster_tests() { # cluster_tests TARGET ARGUMENT...
     need_test_tools
     [ -z "${PALYRA_INSTALL_TOOLS:-}" ] || need_browser
     [[ $1 != released || -z ${CI:-} ]] || tests/released/programs --build $previous_release >/dev/null || return
     build_tests "${without_harness[@]}" --lib --test "$1"
-    run_programs --test-threads "${RUST_TEST_THREADS:-$((2 * $(nproc)))}" "${@:2}" <"$scratch/programs"
+    run_programs "${@:2}" <"$scratch/programs"
 }
 
 harness_tests() {
@@ -285,9 +307,9 @@ real() { # real WORKLOAD SECONDS ARGUMENT...
     jepsen run --workload "$workload" --time "$((seconds * 2))s" --seed 2 --store "$store" "$@"
 }
 
-rolling_upgrade() {
+rolling_upgrade() { # rolling_upgrade RELEASE
     local old
-    old=$(tests/released/programs --build $previous_release) || return
+    old=$(tests/released/programs --build "$1") || return
     real upgrade 60 --old-binary "$old" &&
         real journal 60 --nemesis upgrade,kill,partition:leader --old-binary "$old"
 }

@@ -8,7 +8,7 @@ export PALYRA_BIN=$CARGO_TARGET_DIR/${PALYRA_PROFILE/dev/debug}
 
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-touch "$scratch/skips"
+touch "$scratch/skips" "$scratch/durations"
 passed=0 failed=0 exit_code=0 failed_checks=()
 
 # The output of each check that has passed is kept here for --resume, under a digest of the source.
@@ -16,7 +16,7 @@ source_digest=$({ git rev-parse HEAD && git diff HEAD && git ls-files -zo --excl
     2>/dev/null | sha256sum) || source_digest=$RANDOM
 results=$PALYRA_BIN/passed-checks/${source_digest:0:16}
 
-# Fails the running check and ends the run, because no later check could pass.
+# Fails the running check and ends the run, because later checks could not pass, or are not worth the wait.
 abort() { touch "$scratch/aborted"; exit 101; }
 
 # Prints the skips in a log. A test that cannot run prints `skipped: NAME: REASON`, on either stream.
@@ -34,6 +34,11 @@ count() { # count LOG EXIT-CODE
     failed=$((failed + failures))
 }
 
+# Prints "SECONDS<tab>CHECK<tab>TEST" for each Rust test in a log.
+durations_in() { # durations_in LOG CHECK
+    sed -n "s|^test \([^ ]*\) \.\.\. .*<\([0-9.]*\)s>\$|\2\t${2//[^[:alnum:]_:.-]/_}\t\1|p" "$1"
+}
+
 # Runs a check, and prints how long it took.
 step() { # step NAME COMMAND...
     local name=$1 log=$scratch/log from=$SECONDS code=0 unlisted
@@ -45,6 +50,8 @@ step() { # step NAME COMMAND...
         [ "$code" != 0 ] || code=1
     fi
     count "$log" "$code"
+    durations_in "$log" "$name" >>"$scratch/durations"
+    printf '%s\t%s\n' $((SECONDS - from)) "$name" >>"$scratch/checks"
     if [ "$code" = 0 ]; then
         say "== $name: $((SECONDS - from)) s"
         mkdir -p "$results" && mv "$log" "$results/$name"
@@ -52,7 +59,7 @@ step() { # step NAME COMMAND...
         say "== FAILED: $name, after $((SECONDS - from)) s"
         failed_checks+=("$name") exit_code=$code
     fi
-    [ ! -e "$scratch/aborted" ] || { say "== the build failed, so no further check runs"; summary; }
+    [ ! -e "$scratch/aborted" ] || { say "== no further check runs"; summary; }
 }
 
 # Counts a check that has already passed on this source, and fails if it has not. A check with a skip runs again.
@@ -72,8 +79,18 @@ make_room() { # make_room DIRECTORY...
     rm -rf "$@"
 }
 
+# Records how long each check and each Rust test took, and prints the slowest tests.
+report_durations() {
+    local file=$PALYRA_BIN/durations.tsv
+    [ "$(wc -l <"$scratch/durations")" -gt 10 ] || return 0
+    LC_ALL=C sort -rn "$scratch/checks" "$scratch/durations" >"$file"
+    say "== the slowest tests; $file has all tests and checks"
+    awk -F '\t' 'NF == 3 && ++listed <= 10 { printf "%7.1f s  %s\n", $1, $3 }' "$file" >&2
+}
+
 # Prints the totals, and exits.
 summary() {
+    report_durations
     say "== finished in $SECONDS s"
     cat "$scratch/skips"
     [ "$exit_code" = 0 ] || echo "failed: ${failed_checks[*]}"

@@ -1,14 +1,19 @@
 //! Passes the commit to the crate. A build outside a Git checkout takes it from the variable `PALYRA_COMMIT`.
+//!
+//! Only release builds look the commit up, and the packages and `cargo install` are such builds. In a development
+//! build, each commit would recompile the programs, even one that changes only the documentation.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-env-changed=PALYRA_COMMIT");
-    let given = std::env::var("PALYRA_COMMIT")
-        .ok()
-        .filter(|text| !text.is_empty());
-    let commit = given.or_else(checked_out).unwrap_or_else(|| "unknown".to_owned());
+    let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let commit = match std::env::var("PALYRA_COMMIT") {
+        Ok(given) if !given.is_empty() => given,
+        _ if is_release => checked_out().unwrap_or_else(|| "unknown".to_owned()),
+        _ => "dev".to_owned(),
+    };
     println!("cargo:rustc-env=PALYRA_COMMIT={commit}");
 }
 

@@ -40,6 +40,7 @@ mod mcp;
 mod mcp_servers;
 mod memory;
 mod moves;
+mod mutants;
 mod notify_events;
 mod old_scripts;
 mod opaque;

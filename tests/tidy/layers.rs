@@ -8,8 +8,6 @@ use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
 /// Our crates, and the crates of ours that each may depend on, not counting dev-dependencies.
 const LAYERS: &[(&str, &[&str])] = &[
-    // The stub that replaces a dependency of openraft.
-    ("base2histogram", &[]),
     ("palyra-fault", &[]),
     ("palyra-host", &[]),
     ("palyra-proto", &[]),
@@ -190,6 +188,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// Workspace members outside the product. They may depend on anything, but no product crate may depend on them.
 const OUTSIDE: &[&str] = &[
     "palyra-tests",
+    "palyra-tidy",
     "palyra-jepsen",
     "palyra-jepsen-check",
     "palyra-jepsen-faultfs",
@@ -201,6 +200,8 @@ const OUTSIDE: &[&str] = &[
 
 /// Members that may not depend on our crates: a checker that shared code with the product would share its bugs.
 const STRANGERS: &[&str] = &[
+    // So that the checks of the text need not wait for the product to compile.
+    "palyra-tidy",
     "palyra-jepsen-check",
     "palyra-jepsen-faultfs",
     "palyra-jepsen-skew",
@@ -390,7 +391,7 @@ fn excluding_harness_changes_no_features() {
     }
 }
 
-/// `patches/histogram` discards openraft's samples, so `runtime-stats` would report only zeros.
+/// With `runtime-stats`, openraft fills 26 MiB of histogram tables in every replica.
 #[test]
 fn openraft_runtime_stats_feature_is_off() {
     let resolved = metadata().resolve.unwrap();
@@ -400,10 +401,7 @@ fn openraft_runtime_stats_feature_is_off() {
         .features
         .iter()
         .any(|feature| feature.contains("runtime-stats"));
-    assert!(
-        !on,
-        "openraft's `runtime-stats` is on: take the patch of patches/histogram out first"
-    );
+    assert!(!on, "openraft's `runtime-stats` is on");
 }
 
 /// The CLI needs `state` to check a new cluster's first entry and an audit export, but not for these.

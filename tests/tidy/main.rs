@@ -2,10 +2,10 @@
 //! markers, working links in the documentation, and a page for every error code.
 #![allow(clippy::unwrap_used)]
 
+mod determinism;
 mod layers;
 mod links;
 mod modules;
-mod mutants;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,7 +16,12 @@ const FILE_LINES_MAX: usize = 600;
 const LINE_CHARS_MAX: usize = 120;
 
 fn root() -> PathBuf {
-    std::env::current_dir().unwrap().parent().unwrap().to_path_buf()
+    std::env::current_dir()
+        .unwrap()
+        .ancestors()
+        .nth(2)
+        .unwrap()
+        .to_path_buf()
 }
 
 /// Returns the path and text of every file with one of the suffixes, outside the build and run directories.
@@ -143,13 +148,24 @@ fn codes(text: &str) -> BTreeSet<String> {
     found
 }
 
+/// Returns the codes in the state machine's tables of refusals, whose rows begin like `904 NotAllowed Denied:`.
+fn refusal_codes(text: &str) -> Vec<String> {
+    let rows = text.lines().filter_map(|line| {
+        let [number, _name, class] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let number: u16 = number.parse().ok()?;
+        class.ends_with(':').then(|| format!("E{number:04}"))
+    });
+    rows.collect()
+}
+
 #[test]
 fn error_codes_and_error_pages_match() {
     let used: BTreeSet<String> = files(&[".rs"])
         .into_iter()
         .filter(|(path, _)| path.starts_with("crates") && path.components().any(|c| c.as_os_str() == "src"))
-        .flat_map(|(_, text)| codes(&text))
-        .chain(palyra_state::Code::all().map(|code| code.to_string()))
+        .flat_map(|(_, text)| codes(&text).into_iter().chain(refusal_codes(&text)))
         .collect();
     let pages: BTreeSet<String> = std::fs::read_dir(root().join("docs/errors"))
         .unwrap()
@@ -167,9 +183,23 @@ fn error_codes_and_error_pages_match() {
         .difference(&pages)
         .map(|c| format!("docs/errors/{c}.md is missing"))
         .collect();
-    // The state machine's codes (E0xxx) are numbers in the source. Its own tests check their pages.
-    let unused = pages.difference(&used).filter(|code| !code.starts_with("E0"));
+    let unused = pages.difference(&used);
     problems.extend(unused.map(|c| format!("docs/errors/{c}.md: nothing answers with this code")));
+    report(problems);
+}
+
+/// A crate that includes a page is compiled again after each change to that page. Only `palyra explain` needs that.
+#[test]
+fn sources_include_no_documentation_except_error_pages() {
+    let includes = |line: &str| line.contains(&["include_", "str!("].concat()) && line.contains(".md\"");
+    let problems = files(&[".rs"])
+        .into_iter()
+        .filter(|(_, text)| {
+            text.lines()
+                .any(|line| includes(line) && !line.contains("docs/errors/"))
+        })
+        .map(|(path, _)| format!("{}: read the page when the test runs", path.display()))
+        .collect();
     report(problems);
 }
 

@@ -73,12 +73,12 @@ const EXTRAS_USE_CONTROL: &[&str] = &[
 
 /// Returns the code of each file in a crate's `src`, without comment lines, by its path below `crates/`.
 fn sources(name: &str) -> BTreeMap<String, String> {
-    let files = walkdir::WalkDir::new(format!("../crates/{name}/src")).into_iter();
+    let files = walkdir::WalkDir::new(format!("../../crates/{name}/src")).into_iter();
     let read = |entry: walkdir::Result<walkdir::DirEntry>| {
         let path = entry.unwrap().into_path();
         let text = std::fs::read_to_string(&path).ok()?;
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-        let path = path.strip_prefix("../crates").unwrap().to_str()?;
+        let path = path.strip_prefix("../../crates").unwrap().to_str()?;
         Some((path.to_owned(), code.collect::<Vec<_>>().join("\n")))
     };
     files.filter_map(read).collect()

@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn protocol_doc_lists_every_close_code() {
-        let page = include_str!("../../../docs/design/protocol/quic.md");
+        let page = std::fs::read_to_string("../../docs/design/protocol/quic.md").unwrap();
         let listed = page.lines().filter(|line| line.starts_with("| 0x")).count();
         assert_eq!(listed, Close::NAMED.len());
         for (code, _, word) in Close::NAMED {

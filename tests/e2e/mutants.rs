@@ -29,17 +29,16 @@ fn names() -> BTreeSet<String> {
 
 /// Returns the mutant names that occur in the file.
 fn in_file(path: &Path) -> Vec<String> {
-    let mut bytes = std::fs::read(path).unwrap();
-    // Convert to a string, which is much faster to search than bytes.
-    bytes
-        .iter_mut()
-        .filter(|byte| !byte.is_ascii())
-        .for_each(|byte| *byte = 0);
-    let text = String::from_utf8(bytes).unwrap();
-    names()
-        .into_iter()
-        .filter(|name| text.contains(name.as_str()))
-        .collect()
+    // One pass of grep takes a second. A search for each name in this unoptimised program takes a minute.
+    let mut grep = Command::new("grep");
+    grep.env("LC_ALL", "C").arg("-aoF");
+    for name in names() {
+        grep.arg("-e").arg(name);
+    }
+    let output = grep.arg(path).output().unwrap();
+    assert!(matches!(output.status.code(), Some(0 | 1)), "{output:?}");
+    let found: BTreeSet<&str> = std::str::from_utf8(&output.stdout).unwrap().lines().collect();
+    found.into_iter().map(str::to_owned).collect()
 }
 
 #[test]
