@@ -127,6 +127,7 @@ impl Replica {
         platform::spawn(rollback::monitor(Arc::downgrade(&self.core))).detach();
         let metrics = self.core.raft.metrics();
         platform::spawn(core::guard(Arc::downgrade(&self.core), metrics)).detach();
+        platform::spawn(raft::failover::check_broken_streams(Arc::downgrade(&self.core))).detach();
         platform::spawn(core::limit_log_size(Arc::downgrade(&self.core))).detach();
     }
 

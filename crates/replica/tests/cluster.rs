@@ -395,6 +395,26 @@ fn new_leader_is_busy_until_it_has_committed_an_entry() {
 }
 
 #[test]
+fn transfer_to_a_dead_replica_fails_and_one_without_a_target_avoids_it() {
+    run(35, || async {
+        let mut world = World::bootstrapped(3).await;
+        let index = world.set(1, 1).await;
+        world.converged(index).await;
+        world.kill(3);
+        platform::sleep(Duration::from_secs(1)).await;
+        world.replicas[&1].transfer_leader(None).await.unwrap();
+        assert_eq!(world.leader().await, 2);
+
+        let answer = world.replicas[&2].transfer_leader(Some(3)).await;
+        let stays = world.leader().await == 2;
+        assert!(
+            stays && matches!(answer, Err(MemberError::Busy(_))),
+            "{stays} {answer:?}"
+        );
+    });
+}
+
+#[test]
 fn leadership_transfer_completes_without_waiting_for_an_election_timeout() {
     run(8, || async {
         let mut world = World::bootstrapped(3).await;

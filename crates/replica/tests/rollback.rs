@@ -264,7 +264,10 @@ fn replica_rejoins_after_all_its_known_peers_were_replaced() {
             if world.leader().await == gone {
                 world.replicas[&gone].transfer_leader(Some(4)).await.unwrap();
             }
-            world.replicas[&world.leader().await].remove(gone).await.unwrap();
+            // A new leader changes the membership only after it has committed an entry.
+            let leader = world.leader().await;
+            world.set(leader, gone).await;
+            world.replicas[&leader].remove(gone).await.unwrap();
         }
         world.kill(1);
         world.kill(2);

@@ -5,14 +5,14 @@
 //! unreachable gets the normal timeout; other voters agree only if they saw the exit too or their own lease expired, so
 //! one follower's broken link cannot depose a leader.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use palyra_platform as platform;
+use tokio::sync::watch;
 
 use crate::raft::core::Core;
 use crate::raft::types::{TypeConfig, Vote};
@@ -26,22 +26,28 @@ const STAGGER: Duration = Duration::from_millis(25);
 /// Maximum election attempts. After that many, the normal election timeout is just as fast.
 const TRIES: u32 = 12;
 
-/// Whether a failover check is running. It prevents duplicate checks when several streams break at once.
+/// The leader whose append stream broke last. Streams that break at once cause a single check.
 #[derive(Default)]
-pub(crate) struct Failover(AtomicBool);
+pub(crate) struct Failover(watch::Sender<u64>);
+
+/// Checks the leader each time that one of its streams has broken, until the replica is dropped.
+pub(crate) async fn check_broken_streams(core: Weak<Core>) {
+    let Some(mut broken) = core.upgrade().map(|core| core.failover.0.subscribe()) else {
+        return;
+    };
+    while broken.changed().await.is_ok() {
+        let leader = *broken.borrow_and_update();
+        let Some(core) = core.upgrade() else { return };
+        core.fail_over(leader).await;
+    }
+}
 
 impl Core {
-    /// Starts a failover check if replica `from`, whose append stream just broke, is the leader.
-    pub(crate) fn cut_off(self: &Arc<Self>, from: u64) {
-        if self.stopping() || self.led_by(from).is_none() || self.failover.0.swap(true, Ordering::AcqRel) {
-            return;
+    /// Asks for a failover check if replica `from`, whose append stream just broke, is the leader.
+    pub(crate) fn cut_off(&self, from: u64) {
+        if !self.stopping() && self.led_by(from).is_some() {
+            self.failover.0.send_replace(from);
         }
-        let core = self.clone();
-        platform::spawn(async move {
-            core.fail_over(from).await;
-            core.failover.0.store(false, Ordering::Release);
-        })
-        .detach();
     }
 
     /// Returns the committed vote if replica `id` is this follower's leader.

@@ -237,9 +237,15 @@ impl Core {
             return Err(MemberError::Unknown);
         }
         let end = platform::now() + limit;
-        while self.raft.server_metrics().borrow_watched().state == ServerState::Leader {
+        loop {
+            let now = self.raft.server_metrics().borrow_watched().clone();
+            if now.current_leader.is_some_and(|leader| leader != self.me()) {
+                return Ok(());
+            }
+            // A leader whose transfer times out steps down, campaigns, and usually wins.
+            let leads_again = now.state == ServerState::Leader && now.vote != metrics.vote;
             let left = end.saturating_duration_since(platform::now());
-            if left.is_zero() {
+            if leads_again || left.is_zero() {
                 return Err(MemberError::Busy(format!(
                     "replica {target} did not take over in time"
                 )));
@@ -247,16 +253,16 @@ impl Core {
             // Use a short timeout, because a change just before the wait starts would be missed.
             self.changed(left.min(LOOK_AGAIN)).await;
         }
-        Ok(())
     }
 }
 
-/// Returns the voter with the highest replicated index.
+/// Returns the voter with the highest replicated index. Among equals it is the one that answered last, because in an
+/// idle cluster a dead voter has every entry too.
 fn furthest(metrics: &Metrics, voters: &BTreeSet<u64>) -> Option<u64> {
     let replication = metrics.replication.as_ref()?;
+    let heartbeats = metrics.heartbeat.as_ref()?;
     voters.iter().copied().max_by_key(|id| {
-        replication
-            .get(id)
-            .and_then(|matched| matched.as_ref().map(|id| id.index))
+        let matched = replication.get(id).copied().flatten().map(|last| last.index);
+        (matched, heartbeats.get(id).copied().flatten())
     })
 }
