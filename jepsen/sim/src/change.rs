@@ -134,9 +134,21 @@ async fn joined(cluster: &Rc<Cluster>, id: u64) {
         let found = state::replica(view, id);
         found.is_some_and(|record| record.status() == ReplicaStatus::Voter)
     };
+    let lacks_level = move |view: &View| {
+        let found = state::replica(view, id).zip(state::cluster(view));
+        found.is_some_and(|(record, born)| record.understands() < born.feature_level)
+    };
     while cluster.phase.get() != Phase::Over {
-        if let Some((_, true)) = cluster.read(cluster.any_member(), is_voter).await {
-            return cluster.world.reach("replica-joined");
+        let progress = move |view: &View| (is_voter(view), lacks_level(view));
+        match cluster.read(cluster.any_member(), progress).await {
+            Some((_, (true, _))) => return cluster.world.reach("replica-joined"),
+            // A real replica announces its level by itself. A lost announcement is repeated in the next round.
+            Some((_, (false, true))) => drop(
+                cluster
+                    .ask(cluster.any_member(), commands::announce_level(id))
+                    .await,
+            ),
+            _ => {}
         }
         platform::sleep(AGAIN).await;
     }

@@ -50,7 +50,10 @@ fn check_level(state: &dyn Read, command: &Command) -> Result<(), Reject> {
             .collect();
         let has = match behind.as_slice() {
             [] => format!("{has}, which is about to be raised"),
-            names => format!("{has}, the highest that {} supports", names.join(", ")),
+            names => format!(
+                "{has}, the highest that {} supports or is pinned at",
+                names.join(", ")
+            ),
         };
         Reject::new(Code::FeatureMissing, [&command.name(), &needed, &has])
     })

@@ -356,7 +356,8 @@ impl Control {
                     Ok(false)
                 } else if is_learner {
                     let recorded = self.record_status(record, ReplicaStatus::Learner).await?;
-                    let close = self.promote_if_caught_up(id, status, leading).await?;
+                    let close =
+                        self.supports_level(record) && self.promote_if_caught_up(id, status, leading).await?;
                     Ok(recorded || close)
                 } else {
                     self.change(id, "add as learner", self.replica().add_learner(id))
@@ -365,6 +366,13 @@ impl Control {
                 }
             }
         }
+    }
+
+    /// Whether a replica has announced the cluster's feature level. One of an older release stores the log, but exits
+    /// when it applies the level. With a vote, it could take the quorum with it.
+    fn supports_level(&self, record: &Record) -> bool {
+        let born = cluster::cluster(&self.replica().view());
+        born.is_some_and(|born| record.understands() >= born.feature_level)
     }
 
     /// Commits a replica's status if it differs. Returns whether it did.

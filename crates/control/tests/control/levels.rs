@@ -6,26 +6,46 @@ use palyra_pki::{KeyPair, PeerIdentity};
 use palyra_platform as platform;
 use palyra_proto::ca::v1::RotateAuthorityRequest;
 use palyra_state::access::Role;
-use palyra_state::cluster::{self, UpdateReplicaAddresses};
+use palyra_state::cluster::{self, ReplicaStatus, UpdateReplicaAddresses};
 use palyra_state::{Actor, Code, Envelope, ca, limits};
 
 use crate::requests::request;
 use crate::support::{Cluster, addresses, fresh_id, until};
 
-/// Makes replica 1 announce this build's feature level, and waits until the leader raises the cluster's level.
-pub(crate) async fn upgrade(one: &Cluster) {
+/// Makes replica `id` announce this build's feature level.
+async fn announce_level(one: &Cluster, id: u64) {
     let announce = UpdateReplicaAddresses {
-        replica_id: 1,
+        replica_id: id,
         addresses: addresses(),
         feature_level: limits::FEATURE_LEVEL,
         max_staleness_ms: 0,
     };
-    let envelope = Envelope::new(fresh_id(), Actor::Replica { id: 1 }, announce);
+    let envelope = Envelope::new(fresh_id(), Actor::Replica { id }, announce);
     one.replica.propose(envelope).await.unwrap().reply.unwrap();
+}
+
+/// Makes replica 1 announce this build's feature level, and waits until the leader raises the cluster's level.
+pub(crate) async fn upgrade(one: &Cluster) {
+    announce_level(one, 1).await;
     until(&one.replica, |view| {
         cluster::cluster(view).is_some_and(|born| born.feature_level == limits::FEATURE_LEVEL)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_replica_gets_a_vote_only_after_it_announces_the_level() {
+    let one = Cluster::found().await;
+    upgrade(&one).await;
+    // The leader handles both in the same passes, so the first has had every chance when the second votes.
+    let (_silent, _current) = (one.join("r2").await, one.join("r3").await);
+    announce_level(&one, 3).await;
+    until(&one.replica, |view| {
+        cluster::replica(view, 3).is_some_and(|record| record.status() == ReplicaStatus::Voter)
+    })
+    .await;
+    let members = one.replica.status().members;
+    assert_eq!((members.voters, members.learners), ([1, 3].into(), [2].into()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
