@@ -155,13 +155,20 @@ pub struct Refusal {
     pub exit: u8,
 }
 
-/// Returns a warning if restoring will raise the state's feature level from `found` to this release's level `own`.
+/// Returns a note on going back to the release that wrote a state at feature level `found`. The restore raises the
+/// level to `restored`, and the first start raises it to this release's level `own`, unless it is pinned.
 #[must_use]
-pub fn level_note(found: u32, own: u32) -> Option<String> {
+pub fn level_note(found: u32, restored: u32, own: u32) -> Option<String> {
+    if found < restored {
+        return Some(format!(
+            "the new cluster has feature level {restored} or higher, not {found}, so the release that wrote this state \
+             cannot run it; to go back to that release, see docs/guides/upgrade.md#going-back"
+        ));
+    }
     (found < own).then(|| {
         format!(
-            "the new cluster has feature level {own}, not {found}, so the release that wrote this state cannot run it; \
-             to go back to that release, see docs/guides/upgrade.md#going-back"
+            "the feature level rises from {found} to {own} at the first start, and the release that wrote this state \
+             then cannot run it; to keep the way back, start palyrad with PALYRAD_UPGRADE_PIN_FEATURE_LEVEL={found}"
         )
     })
 }

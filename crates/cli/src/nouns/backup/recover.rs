@@ -114,9 +114,10 @@ fn survey_text(survey: &Survey) -> String {
     }
     lines.push(("lost", loss(survey)));
     lines.push(("ended", ENDED.to_owned()));
-    let level = usable
-        .first()
-        .and_then(|best| level_note(best.feature_level, palyra_types::limits::FEATURE_LEVEL));
+    let level = usable.first().and_then(|best| {
+        let restored = palyra_state::cluster::restored_level(best.feature_level);
+        level_note(best.feature_level, restored, palyra_types::limits::FEATURE_LEVEL)
+    });
     lines.extend(level.map(|note| ("note", note)));
     if survey.has_majority {
         lines.push((

@@ -198,7 +198,13 @@ async fn remove(client: &Client, old: &RemovedReplica) -> Result {
 /// Asks for confirmation, then checks that the replica is still down: it may have come back in the meantime.
 async fn make_sure(client: &Client, args: &Args, old: &RemovedReplica) -> Result {
     if !args.yes {
-        let what = format!("{} (replica {}) will be removed permanently", old.name, old.id);
+        let mut what = format!("{} (replica {}) will be removed permanently", old.name, old.id);
+        if let Some(level) = super::upgrade::level_without(&client.status().await?, old.id) {
+            what += &format!(
+                ". The feature level then rises to {level} and no rollback is possible, unless you first pin it on \
+                 another replica"
+            );
+        }
         confirm(&what, &format!("palyra cluster replace {} --yes", old.name))?;
     }
     let status = client.status().await?;

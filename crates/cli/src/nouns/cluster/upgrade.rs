@@ -12,6 +12,7 @@ use palyra_types::limits::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
 use serde::Serialize;
 
 use super::quorum::{majority, takes_part};
+use crate::shared::bearer;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 use crate::shared::output::Source;
@@ -96,14 +97,26 @@ fn supported_level(replica: &ReplicaStatus) -> u32 {
     replica.feature_level.max(replica.supported_feature_level)
 }
 
+/// Whether a pin makes this replica announce a lower feature level than it supports.
+fn is_pinning(replica: &ReplicaStatus) -> bool {
+    replica.pinned_feature_level != 0 && replica.feature_level < replica.supported_feature_level
+}
+
+/// The level to which the cluster rises once replica `id` is removed, if that replica alone holds it back.
+pub(super) fn level_without(status: &StatusResponse, id: u64) -> Option<u32> {
+    let is_other_member =
+        |replica: &&ReplicaStatus| replica.id != id && !matches!(&*replica.status, "allocated" | "removed");
+    let others = status.replicas.iter().filter(is_other_member);
+    let common = others.map(|replica| replica.feature_level).min()?;
+    (common > status.feature_level).then_some(common)
+}
+
 /// The names of the replicas whose pin keeps the cluster's feature level from rising, separated by commas.
 pub(crate) fn pinning_replicas(status: &StatusResponse) -> Option<String> {
     let names: Vec<&str> = status
         .replicas
         .iter()
-        .filter(|replica| {
-            replica.pinned_feature_level != 0 && replica.feature_level < replica.supported_feature_level
-        })
+        .filter(|replica| is_pinning(replica))
         .map(|replica| replica.name.as_str())
         .collect();
     (!names.is_empty()).then(|| names.join(", "))
@@ -148,8 +161,12 @@ impl Upgrade {
             .filter(|replica| replica.upgrade == "pending")
             .collect();
         pending.sort_by_key(|replica| replica.id == status.leader_id);
-        let pinning = pinning_replicas(status);
-        let rises = status.feature_level < target_level && pinning.is_none();
+        // A pin above the cluster's level lets it rise that far.
+        let pins = members().filter(|replica| is_pinning(replica));
+        let next_level = pins
+            .map(|replica| replica.feature_level)
+            .fold(target_level, u32::min);
+        let rises = status.feature_level < next_level;
         let (step, replica, next) = match (late(status), pending.first()) {
             (Some(ReplicaStatus { name, .. }), _) => (
                 "wait",
@@ -163,7 +180,9 @@ impl Upgrade {
                 }
                 if rises && pending.len() == 1 {
                     next += &format!(
-                        "\nthe feature level then rises to {target_level}, after which no rollback is possible"
+                        "\nthe feature level then rises to {next_level}, after which no rollback is possible\
+                         \nto keep the way back, start it with PALYRAD_UPGRADE_PIN_FEATURE_LEVEL={}",
+                        status.feature_level
                     );
                 }
                 ("upgrade", Some(name), next)
@@ -171,13 +190,13 @@ impl Upgrade {
             (None, None) if rises => (
                 "wait",
                 None,
-                format!("the leader is about to raise the level to {target_level}"),
+                format!("the leader is about to raise the level to {next_level}"),
             ),
             (None, None) => {
                 let mut next = "nothing: all replicas run the same release".to_owned();
-                if let Some(names) = pinning {
+                if let Some(names) = pinning_replicas(status) {
                     next += &format!(
-                        "\nto reach level {target_level}, remove the pin on {names} and restart each"
+                        "\nto reach level {target_level}, remove the pin on {names} and restart palyrad there"
                     );
                 }
                 ("done", None, next)
@@ -206,19 +225,30 @@ fn has_pins(status: &StatusResponse) -> bool {
         .any(|replica| replica.supported_feature_level != 0)
 }
 
-/// Fetches the status with the replicas' feature levels and pins. If an older replica omits them, asks every replica.
-async fn status_with_levels(session: &Session) -> Result<StatusResponse> {
-    let mut status = session.client.status().await?;
-    let Some(stored) = session.stored().ok().filter(|_| !has_pins(&status)) else {
-        return Ok(status);
+/// Asks one replica for the cluster's status, with the session's certificate or token.
+async fn ask_directly(global: &Global, session: &Session, replica: &ReplicaStatus) -> Result<StatusResponse> {
+    let (context, cacert) = (global.context.as_deref(), global.cacert.as_deref());
+    let client = match session.stored() {
+        Ok(stored) => {
+            let only = Endpoints::new([&replica.node_addr])?;
+            Client::new(&stored.credential, Some(only), ConnectOptions::default())?
+        }
+        Err(no_certificate) => {
+            let with_token = bearer::client(context, Some(&replica.http_addr), cacert)?;
+            with_token.ok_or(no_certificate)?.0
+        }
     };
-    let mut clients = Vec::new();
-    for replica in status.replicas.iter().filter(|replica| takes_part(replica)) {
-        let only = Endpoints::new([&replica.node_addr])?;
-        let client = Client::new(&stored.credential, Some(only), ConnectOptions::default())?;
-        clients.push(client.with_timeout(ASK_TIMEOUT));
+    Ok(client.with_timeout(ASK_TIMEOUT).status().await?)
+}
+
+/// Fetches the status with the replicas' feature levels and pins. If an older replica omits them, asks every replica.
+async fn status_with_levels(global: &Global, session: &Session) -> Result<StatusResponse> {
+    let mut status = session.client.status().await?;
+    if has_pins(&status) {
+        return Ok(status);
     }
-    let answers = join_all(clients.iter().map(Client::status)).await;
+    let asked = status.replicas.iter().filter(|replica| takes_part(replica));
+    let answers = join_all(asked.map(|replica| ask_directly(global, session, replica))).await;
     let known = || answers.iter().flatten().chain([&status]);
     let best = known()
         .find(|answer| has_pins(answer))
@@ -238,7 +268,7 @@ async fn status_with_levels(session: &Session) -> Result<StatusResponse> {
 
 /// Prints the progress of the upgrade.
 pub(super) async fn status(global: &Global, session: &Session) -> Result {
-    let status = status_with_levels(session).await?;
+    let status = status_with_levels(global, session).await?;
     let (upgrade, out) = (Upgrade::of(&status), global.out());
     let level = upgrade.feature_level;
     let head = [
@@ -313,6 +343,30 @@ mod tests {
             assert!(!Upgrade::of(&status).next.contains("no rollback"));
         }
         assert!(Upgrade::of(&status).next.contains("remove the pin on r1, r2, r3"));
+    }
+
+    #[test]
+    fn pin_above_the_level_does_not_hide_the_rise() {
+        let mut status = example(&[OLD - 1, OLD, OLD]);
+        for replica in &mut status.replicas[1..] {
+            (replica.supported_feature_level, replica.pinned_feature_level) = (NEW, OLD);
+        }
+        let next = Upgrade::of(&status).next;
+        assert!(
+            next.contains(&format!("rises to {OLD}, after which no rollback")),
+            "{next}"
+        );
+        assert!(
+            next.ends_with(&format!("PIN_FEATURE_LEVEL={}", OLD - 1)),
+            "{next}"
+        );
+    }
+
+    #[test]
+    fn removing_the_last_replica_of_the_old_level_raises_it() {
+        assert_eq!(level_without(&example(&[OLD, NEW, NEW]), 1), Some(NEW));
+        assert_eq!(level_without(&example(&[OLD, OLD, NEW]), 1), None);
+        assert_eq!(level_without(&example(&[NEW; 3]), 1), None);
     }
 
     #[test]

@@ -235,7 +235,8 @@ fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {
             .collect();
         found.add(Warning, "", each.join(", "), fix);
     } else if let Some(names) = crate::nouns::cluster::upgrade::pinning_replicas(&facts.status) {
-        let fix = "once you trust this release, remove upgrade.pin_feature_level and restart each replica";
+        let fix = "once you trust this release, remove PALYRAD_UPGRADE_PIN_FEATURE_LEVEL or \
+                   upgrade.pin_feature_level, and restart the replica";
         found.add(Info, "", format!("{evidence}, which is pinned on {names}"), fix);
     } else if (version, level) != (own, own_level) {
         found.add(
@@ -252,7 +253,7 @@ fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {
         let pin = replica.pinned_feature_level;
         let problem =
             format!("its pin at feature level {pin} came too late: the cluster is at level {level}");
-        let fix = "remove upgrade.pin_feature_level; to go back, see docs/guides/upgrade.md#going-back";
+        let fix = format!("set the pin to {level}; to go back, see docs/guides/upgrade.md#going-back");
         found.add(Warning, &replica.name, problem, fix);
     }
     Some(evidence)

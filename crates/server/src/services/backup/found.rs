@@ -66,8 +66,8 @@ impl Founded {
         let text = config_text(&born, identity, target, former, &mut report.notes)?;
         let config = Config::parse(&text, Path::new(layout::CONFIG))?;
         let level = palyra_state::cluster::restored_level(born.feature_level);
-        let final_level = config.upgrade.announced_level(level);
-        report.notes.extend(level_note(born.feature_level, final_level));
+        let own = palyra_state::limits::FEATURE_LEVEL;
+        report.notes.extend(level_note(born.feature_level, level, own));
         if !config.kek.command.is_empty() {
             report.notes.push(
                 "kek.command runs in the new data directory: copy the files that it needs from the old one"
