@@ -14,7 +14,7 @@ pub(crate) fn deployment_and_team_continue(_: &Release, stored: &mut StoredClust
         &["--trusted-keys", &keys, "--allow-writable-keys"],
     );
     operator.until(&["node", "ls"], |list| {
-        item(list, "name", "till-2")["facts"]["bundle.app"] == "1.1"
+        item(list, "name", "till-2")["bundles"]["app"] == "1.1"
     });
     node.stop();
 

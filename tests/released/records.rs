@@ -19,6 +19,7 @@ fn lasting_fields(noun: &str, mut item: Value) -> Value {
         ],
         "rollout" if item["ended_at_ms"] == 0 => &["waits_for", "targets", "revision"],
         "deployment" => &["nodes"],
+        "team" => &["online"],
         _ => &[],
     };
     let fields = item.as_object_mut().unwrap();
@@ -58,13 +59,33 @@ pub(crate) fn released_backup_restores(_: &Release, stored: &mut StoredCluster) 
     operator.ask(&[&["backup", "restore", &backup, "--kek", &kek], &place[..]].concat());
     stored.start(4, Build::Current);
     operator.until(&["cluster", "status"], |status| status["leader_id"] != 0);
-    // A restore adds an admin, who cannot read the first one's memory. It also suspends enrolment keys, and holds
-    // schedules back until cluster wall time is known.
-    check_lists(
-        stored,
-        &operator,
-        &["memory", "operator", "pairing-key", "schedule", "token"],
-    );
+    // A restore adds an admin, who cannot read the first one's memory. It also suspends enrolment keys, pauses rollouts
+    // and deployments, and holds schedules back until cluster wall time is known.
+    let changed = [
+        "deployment",
+        "memory",
+        "operator",
+        "pairing-key",
+        "rollout",
+        "schedule",
+        "token",
+    ];
+    check_lists(stored, &operator, &changed);
+    for noun in ["deployment", "rollout"] {
+        let names = |list: &Value| {
+            Vec::from_iter(
+                list["items"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|it| it["name"].clone()),
+            )
+        };
+        if let Ok(saved) = std::fs::read(stored.dir.join(format!("lists/{noun}.json"))) {
+            let saved = serde_json::from_slice(&saved).unwrap();
+            assert_eq!(names(&operator.ask(&[noun, "ls"])), names(&saved), "{noun}");
+        }
+    }
     assert_eq!(operator.ask(&["schedule", "ls"])["items"][0]["name"], "nightly");
     assert_eq!(operator.ask(&["journal", "verify"])["intact"], true);
 }
