@@ -181,8 +181,8 @@ build_tests() {
 
 # Runs each test program on standard input as cargo would, even after one has failed.
 run_programs() { # run_programs ARGUMENT...
-    # Many tests wait for a disk, a timer or another process, so three run on each core.
-    local program directory timing code=0 threads=${RUST_TEST_THREADS:-$((3 * $(nproc)))}
+    # Many tests wait for a disk, a timer or another process, so two run on each core.
+    local program directory timing code=0 threads=${RUST_TEST_THREADS:-$((2 * $(nproc)))}
     while IFS=$'\t' read -r program directory; do
         say "-- ${directory#"$PWD"/}: ${program##*/}"
         # The standard harness prints durations only with an unstable option, which other harnesses refuse.

@@ -139,7 +139,7 @@ fn schedule_and_apply_give_the_warnings_of_the_preview() {
 #[test]
 fn node_that_a_schedule_has_lost_keeps_its_place_at_the_next_occurrence() {
     let mut site = Site::new(2);
-    let limits = "--per-label site=1 --max-failures 5 --deadline 1m";
+    let limits = "--per-label site=1 --max-failures 5 --deadline 20s";
     site.ok(format!(
         "schedule create rb --cron @yearly --all --capability reboot {limits}"
     ));

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 /// Runs `jepsen-sim` and returns its exit code and standard output.
-pub fn sim(arguments: &str) -> (i32, String) {
+pub(crate) fn sim(arguments: &str) -> (i32, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_jepsen-sim"))
         .args(arguments.split_whitespace())
         .output()
