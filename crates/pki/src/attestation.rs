@@ -199,6 +199,7 @@ mod tests {
     /// Uses the test vector in the protocol document, which the state's tests compare with prost's encoding.
     #[test]
     fn attestation_messages_match_protocol_test_vector() {
+        #[allow(clippy::disallowed_methods)]
         let text = std::fs::read_to_string("../../docs/design/protocol/attestation.md").unwrap();
         let vector = text.split("```\n").nth(1).unwrap().replace('\n', "");
         for label in [STATEMENT_LABEL, EGRESS_LABEL, QUOTE_LABEL] {

@@ -205,6 +205,7 @@ fn event_names_are_accepted_as_people_type_them() {
 
 #[test]
 fn reference_lists_every_event() {
+    #[allow(clippy::disallowed_methods)]
     let reference = std::fs::read_to_string("../../docs/reference/events.md").unwrap();
     for it in EVENT_TYPES {
         assert_eq!(parse(it.name).as_deref(), Ok(it.name));

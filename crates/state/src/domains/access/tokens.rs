@@ -308,26 +308,33 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         left_project: false,
     };
     store(txn, command.key, &made);
+    emit_created(txn, action, noun, &made);
+    Ok(Reply::done())
+}
+
+/// Writes the journal row of a new token or session.
+fn emit_created(txn: &mut Txn<'_>, action: &'static str, noun: &'static str, made: &Token) {
     let [limit, work_only] = teams::Restriction::details(made.restriction.as_ref());
     txn.emit(
         action,
-        owner,
+        &made.operator,
         [
             (noun, made.name.clone()),
             ("role", made.role().as_str().to_owned()),
             ("expires_at", made.expires_at.to_string()),
             ("issue_credentials", made.issue_credentials.to_string()),
-            ("no_approve", if made.no_approve { "true" } else { "" }.to_owned()),
-            ("connect", if made.connect { "true" } else { "" }.to_owned()),
-            (
-                "shared_ownership",
-                if made.shared_ownership { "true" } else { "" }.to_owned(),
-            ),
+            flag("no_approve", made.no_approve),
+            flag("connect", made.connect),
+            flag("shared_ownership", made.shared_ownership),
             limit,
             work_only,
         ],
     );
-    Ok(Reply::done())
+}
+
+/// A detail of a journal row that is empty, and so left out, unless it is set.
+fn flag(name: &'static str, is_set: bool) -> (&'static str, String) {
+    (name, if is_set { "true" } else { "" }.to_owned())
 }
 
 /// Checks that the new token may do no more than the credential `shown`.
