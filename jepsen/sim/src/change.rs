@@ -17,6 +17,7 @@ use serde_json::json;
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
 use crate::commands;
+use crate::raft::Change;
 use crate::world::Life;
 
 /// Maximum membership changes per run, not counting those injected as faults. Keeps replica ids small.
@@ -124,6 +125,7 @@ async fn invite(cluster: &Cluster) -> Option<u64> {
         return None;
     };
     let id = allocated.replica_id;
+    cluster.world.raft().expect(id, Change::Joins);
     cluster.insist(commands::admit(id, &cluster.papers)).await?;
     Some(id)
 }
@@ -157,6 +159,7 @@ async fn joined(cluster: &Rc<Cluster>, id: u64) {
 /// Removes a replica and waits until the leader drops it from the Raft group. Its process keeps running for a while,
 /// unaware of the removal.
 async fn leave(cluster: &Rc<Cluster>, id: u64) {
+    cluster.world.raft().expect(id, Change::Leaves);
     // Ignore the result, because `insist` already reports a rejection as a violation.
     let _ = cluster.insist(commands::remove(id)).await;
     while cluster.phase.get() != Phase::Over {

@@ -86,6 +86,13 @@ struct Disk {
     pending: VecDeque<Vec<Record>>,
 }
 
+/// A change of the voters that an operator has asked for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Change {
+    Joins,
+    Leaves,
+}
+
 /// Observes all disks and checks Raft's safety properties.
 #[derive(Debug, Default)]
 pub(crate) struct Raft {
@@ -94,6 +101,8 @@ pub(crate) struct Raft {
     known: BTreeMap<LogPosition, (u64, Option<LogPosition>)>,
     /// The voter sets of each membership entry, by log id.
     voters: BTreeMap<LogPosition, Vec<BTreeSet<u64>>>,
+    /// The latest change that was asked for each replica.
+    changes: BTreeMap<u64, Change>,
     /// The log ids applied on any replica, by index.
     committed: BTreeMap<u64, LogPosition>,
     leaders: BTreeMap<Leader, Life>,
@@ -104,6 +113,11 @@ impl Raft {
     /// Returns and clears the violations found since the last call.
     pub(crate) fn take_problems(&mut self) -> Vec<String> {
         std::mem::take(&mut self.problems)
+    }
+
+    /// Records that a leader may change the voters from now on.
+    pub(crate) fn expect(&mut self, replica: u64, change: Change) {
+        self.changes.insert(replica, change);
     }
 
     fn problem(&mut self, check: &str, replica: u64, what: &str) {
@@ -199,9 +213,16 @@ impl Raft {
         let since = named.find(|(at, _)| at.index <= place.index && is_committed(at));
         let before = since.map(|(_, voters)| voters);
         // A leader uses the newest voters in its log, and openraft (`append_membership`) switches to them before any
-        // disk has that entry. So after a joint configuration commits, a quorum of only the new voters may be enough.
-        let ends = since.filter(|(at, _)| at.index < place.index).and(before);
-        let ended: Option<Vec<BTreeSet<u64>>> = ends.and_then(|sets| Some(vec![sets.last()?.clone()]));
+        // disk has that entry. That is safe for a change of one voter, whose quorums overlap the earlier ones.
+        let changed = |(id, change): (&u64, &Change)| {
+            let mut voters = before?.last()?.clone();
+            match change {
+                Change::Joins => voters.insert(*id),
+                Change::Leaves => voters.remove(id),
+            };
+            Some(vec![voters])
+        };
+        let unwritten: Vec<Vec<BTreeSet<u64>>> = self.changes.iter().filter_map(changed).collect();
         let has = |at: &LogPosition| {
             let mut logs = self.disks.values().map(|disk| &disk.present.log);
             logs.any(|log| log.get(&at.index) == Some(at))
@@ -215,7 +236,7 @@ impl Raft {
             let half = |voters: &BTreeSet<u64>| voters.intersection(&holders).count() * 2 > voters.len();
             config.iter().all(half)
         };
-        let mut configs = before.into_iter().chain(later).chain(ended.as_ref());
+        let mut configs = before.into_iter().chain(later).chain(&unwritten);
         (!configs.any(quorum)).then(|| format!("which only {holders:?} have durable of {before:?}"))
     }
 
@@ -417,6 +438,37 @@ mod tests {
         }
         raft.wrote(1, vec![entry(1, 3, 13), Record::Applied(place(1, 3))]);
         assert_eq!(found(&mut raft), Vec::<String>::new());
+    }
+
+    #[test]
+    fn half_of_the_voters_suffice_only_while_one_of_the_other_half_leaves() {
+        for (leaving, problems) in [(None, 1), (Some(2), 1), (Some(3), 0)] {
+            let mut raft = three();
+            raft.wrote(4, vec![vote(1), entry(1, 1, 11)]);
+            for id in 1..=4 {
+                let (place, voters) = (place(1, 2), Some(vec![[1, 2, 3, 4].into()]));
+                raft.wrote(
+                    id,
+                    vec![Record::Entry {
+                        place,
+                        voters,
+                        sum: 20,
+                    }],
+                );
+                raft.synced(id);
+            }
+            raft.wrote(1, vec![Record::Applied(place(1, 2))]);
+            raft.take_problems();
+            if let Some(id) = leaving {
+                raft.expect(id, Change::Leaves);
+            }
+            for id in [2, 4] {
+                raft.wrote(id, vec![entry(1, 3, 13)]);
+                raft.synced(id);
+            }
+            raft.wrote(1, vec![entry(1, 3, 13), Record::Applied(place(1, 3))]);
+            assert_eq!(found(&mut raft), vec!["raft.quorum"; problems], "{leaving:?}");
+        }
     }
 
     #[test]
