@@ -2,9 +2,11 @@
 //!
 //! A healed network still has late messages, and a few late heartbeats in a row make a replica stale. That replica
 //! closes its sessions and its nodes move, which is correct and does write to the log. The check accepts such a growth
-//! only if it has seen a stale replica and every new journal row is about a session. It then checks again.
+//! only if it has seen a stale replica and every new journal row is about a session. It then checks again. So it
+//! does after a replica has written its summary of the calls that it denied earlier, which it does once a minute.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -45,6 +47,7 @@ pub(super) async fn check(cluster: &Rc<Cluster>, stale_at: &Cell<Option<platform
         let latency_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
         spawn_local(async move { bus.slow(latency_ms, 2 * limit).await });
     }
+    let denied_before = denied_calls(cluster);
     for _ in 0..PERIODS {
         let began = platform::now();
         let Some((first, _)) = journal(cluster).await else {
@@ -59,7 +62,18 @@ pub(super) async fn check(cluster: &Rc<Cluster>, stale_at: &Cell<Option<platform
         }
         rows.retain(|row| row.index > first);
         let was_stale = stale_at.get().is_some_and(|at| at + MOVE >= began);
-        let unexplained = rows.iter().filter(|row| !(was_stale && is_about_a_session(row)));
+        let none_denied = denied_calls(cluster) == denied_before;
+        let is_late_summary = |row: &Row| none_denied && row.action == "access.denied";
+        let summaries = BTreeSet::from_iter(
+            rows.iter()
+                .filter(|row| is_late_summary(row))
+                .map(|row| row.index),
+        );
+        if (first + 1..=last).all(|index| summaries.contains(&index)) {
+            continue;
+        }
+        let is_explained = |row: &Row| is_late_summary(row) || (was_stale && is_about_a_session(row));
+        let unexplained = rows.iter().filter(|row| !is_explained(row));
         let actions = Vec::from_iter(unexplained.take(8).map(|row| (&row.action, row.detail("reason"))));
         if !was_stale || !actions.is_empty() {
             return cluster.problem(format!(
@@ -79,6 +93,13 @@ async fn journal(cluster: &Cluster) -> Option<(u64, Vec<Row>)> {
         history::journal(&oracle::state_of(view))
     });
     read.await
+}
+
+/// Counts the calls that the running members have denied.
+fn denied_calls(cluster: &Cluster) -> u64 {
+    let controls = cluster.members().into_iter().filter_map(|id| cluster.control(id));
+    let counts = controls.flat_map(|(_, control)| control.denied_calls());
+    counts.map(|(_, count)| count).sum()
 }
 
 fn is_about_a_session(row: &Row) -> bool {
