@@ -53,7 +53,7 @@ pub use raft::status::{Members, Peer, Role, Status};
 pub use request::feed::{Feed, FeedItem};
 pub use request::propose::{Committed, ProposeError};
 pub use request::read::ReadError;
-pub use safety::rollback::StopReason;
+pub use safety::rollback::{QUORUM_WAIT, StopReason};
 pub use store::meta::{Identity, OpenError, diverged_at, identity};
 pub use store::view::{Version, View};
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use palyra_pki::KeyPair;
 use palyra_platform as platform;
-use palyra_replica::Replica;
+use palyra_replica::{QUORUM_WAIT, Replica};
+use palyra_state::cluster::{self as state, ReplicaStatus};
 use palyra_state::journal::Row;
 use palyra_state::{Fingerprint, Id, MemRead};
 use serde_json::json;
@@ -188,6 +189,7 @@ async fn live(cluster: &Rc<Cluster>, devices: Devices) {
     cluster.phase.set(Phase::Drain);
     cluster.relieve(true);
     let keeper = spawn_local(keep_up(cluster.clone()));
+    let delay = spawn_local(startup_delay(cluster.clone()));
     // A healed cluster must respond to every client in time, and finish all open work.
     ended(cluster, busy).await;
     finish_change(cluster).await;
@@ -206,7 +208,34 @@ async fn live(cluster: &Rc<Cluster>, devices: Devices) {
     cluster.tape.borrow_mut().fault(settled, "healed", json!({}));
     last_words(cluster, watchers).await;
     keeper.abort();
+    let calm = calm + delay.await.unwrap_or_default();
     check(cluster, &Times { calm, settled }).await;
+}
+
+/// Returns for how many nanoseconds the faults keep the healed cluster from electing a leader.
+///
+/// A starting replica first waits for a quorum of the voters that it knows. If it missed a removal and another voter
+/// has lost its disk, that quorum no longer exists, and it waits for [`QUORUM_WAIT`].
+async fn startup_delay(cluster: Rc<Cluster>) -> u64 {
+    // By then, every replica that can start has done so.
+    platform::sleep(Duration::from_secs(1)).await;
+    let knows_no_quorum = |(life, replica): (Life, Replica)| {
+        // Raft reports no members until it runs.
+        let is_waiting =
+            Cluster::status(life, &replica).is_some_and(|status| status.members.voters.is_empty());
+        let mut voters = platform::scope_sync(life.tag(), || replica.look(state::replicas));
+        voters.retain(|record| record.status() == ReplicaStatus::Voter);
+        let running = voters
+            .iter()
+            .filter(|record| cluster.replica(record.id).is_some());
+        is_waiting && !voters.is_empty() && running.count() * 2 <= voters.len()
+    };
+    let mut running = cluster.members().into_iter().filter_map(|id| cluster.replica(id));
+    if !cluster.leaders().is_empty() || !running.any(knows_no_quorum) {
+        return 0;
+    }
+    cluster.world.reach("start-waited-for-lost-quorum");
+    u64::try_from(QUORUM_WAIT.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn watching(cluster: &Rc<Cluster>, registers: &[Id]) -> Vec<JoinHandle<Watcher>> {

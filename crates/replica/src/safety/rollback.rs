@@ -34,7 +34,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Initial backoff between startup rounds. Doubles up to [`RESPONSE_TIMEOUT`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
 /// A replica starts after this long even if no quorum responds, because all its known peers may have been replaced.
-const QUORUM_WAIT: Duration = Duration::from_secs(10);
+pub const QUORUM_WAIT: Duration = Duration::from_secs(10);
 
 /// The reason why a replica with a healthy process and disk has stopped participating in Raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
