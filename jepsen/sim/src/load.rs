@@ -149,6 +149,8 @@ impl Workload {
                 clients: 4,
                 roaming: 4,
                 settled: 2,
+                // A machine pairs after the faults, so the watchers have a new row to reach.
+                doors: 1,
                 ..calm
             },
             Workload::Membership => Load {
