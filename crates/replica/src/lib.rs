@@ -370,12 +370,13 @@ impl Replica {
         self.core.flatten().boxed()
     }
 
-    /// As leader: transfers leadership to `to`, or to the most up-to-date voter, and waits for the transfer.
+    /// As leader: transfers leadership to `to`, or to the most up-to-date voter, and waits for the transfer. If that
+    /// voter does not take over, another one may.
     ///
     /// # Errors
     /// [`MemberError`].
     pub fn transfer_leader(&self, to: Option<u64>) -> BoxFuture<'_, Result<(), MemberError>> {
-        self.core.transfer_leader(to, members::HAND_OVER).boxed()
+        self.core.transfer_leader(to, members::TRANSFER).boxed()
     }
 
     /// Asks for a snapshot and a purge of the log now. Does not wait for them.

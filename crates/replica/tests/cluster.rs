@@ -395,7 +395,7 @@ fn new_leader_is_busy_until_it_has_committed_an_entry() {
 }
 
 #[test]
-fn transfer_to_a_dead_replica_fails_and_one_without_a_target_avoids_it() {
+fn transfer_passes_over_a_dead_replica() {
     run(35, || async {
         let mut world = World::bootstrapped(3).await;
         let index = world.set(1, 1).await;
@@ -405,12 +405,12 @@ fn transfer_to_a_dead_replica_fails_and_one_without_a_target_avoids_it() {
         world.replicas[&1].transfer_leader(None).await.unwrap();
         assert_eq!(world.leader().await, 2);
 
-        let answer = world.replicas[&2].transfer_leader(Some(3)).await;
-        let stays = world.leader().await == 2;
-        assert!(
-            stays && matches!(answer, Err(MemberError::Busy(_))),
-            "{stays} {answer:?}"
-        );
+        world.replicas[&2].transfer_leader(Some(3)).await.unwrap();
+        assert_eq!(world.leader().await, 1);
+
+        world.kill(2);
+        let answer = world.replicas[&1].transfer_leader(Some(3)).await;
+        assert!(matches!(answer, Err(MemberError::Busy(_))), "{answer:?}");
     });
 }
 

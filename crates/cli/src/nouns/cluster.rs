@@ -18,8 +18,8 @@ use serde::Serialize;
 
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
-use crate::shared::output::Source;
 use crate::shared::output::time::{Moment, millis, parse_limit};
+use crate::shared::output::{Source, note};
 use crate::shared::session::Session;
 use crate::shared::values::parse_host;
 
@@ -242,6 +242,11 @@ async fn transfer_leader(global: &Global, client: &Client, to: Option<&str>) -> 
     let leader = Leader {
         leader_id: answer.leader_id,
     };
+    if to != 0 && to != leader.leader_id {
+        note(&format!(
+            "warning: replica {to} did not take over. See whether it is up: palyra cluster status"
+        ));
+    }
     global
         .out()
         .plain(&leader, &format!("leader: replica {}\n", leader.leader_id))

@@ -11,7 +11,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use openraft::{ChangeMembers, EmptyNode, Precondition, RaftTypeConfig, ServerState};
-use palyra_platform as platform;
+use palyra_platform::{self as platform, Instant};
 
 use crate::raft::core::Core;
 use crate::raft::types::{LeaderId, Metrics, TypeConfig};
@@ -20,6 +20,8 @@ use crate::raft::types::{LeaderId, Metrics, TypeConfig};
 const CHANGE: Duration = Duration::from_secs(10);
 /// How long a leader that is shutting down waits for a successor.
 pub(crate) const HAND_OVER: Duration = Duration::from_secs(2);
+/// Timeout for a requested leader transfer. It leaves time for a second target, if the first is down.
+pub(crate) const TRANSFER: Duration = Duration::from_secs(4);
 /// How often a leader transfer checks whether it has completed.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
@@ -209,7 +211,8 @@ impl Core {
         }
     }
 
-    /// Transfers leadership to `to`, or to the most up-to-date voter, and waits until another replica leads.
+    /// Transfers leadership to `to`, or to the most up-to-date voter, and waits until another replica leads. If that
+    /// voter does not take over, the next most up-to-date one is tried.
     pub(crate) async fn transfer_leader(&self, to: Option<u64>, limit: Duration) -> Result<(), MemberError> {
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader {
@@ -217,12 +220,12 @@ impl Core {
                 leader_hint: metrics.current_leader,
             });
         }
-        let voters: BTreeSet<u64> = metrics
+        let mut voters: BTreeSet<u64> = metrics
             .membership_config
             .voter_ids()
             .filter(|id| *id != self.me())
             .collect();
-        let target = match to {
+        let mut target = match to {
             Some(id) if voters.contains(&id) => id,
             Some(id) => {
                 return Err(MemberError::Impossible(format!(
@@ -232,23 +235,33 @@ impl Core {
             None => furthest(&metrics, &voters)
                 .ok_or_else(|| MemberError::Impossible("there is no other voter".to_owned()))?,
         };
+        let end = platform::now() + limit;
+        while !self.offer_leadership(target, end).await? {
+            voters.remove(&target);
+            let next = furthest(&self.metrics(), &voters).filter(|_| platform::now() < end);
+            target =
+                next.ok_or_else(|| MemberError::Busy(format!("replica {target} did not take over in time")))?;
+        }
+        Ok(())
+    }
+
+    /// Asks `target` to take over. Returns whether another replica leads by `end`.
+    async fn offer_leadership(&self, target: u64, end: Instant) -> Result<bool, MemberError> {
+        let vote = self.metrics().vote;
         if let Err(fatal) = self.raft.trigger().transfer_leader(target).await {
             self.raft_died(&fatal);
             return Err(MemberError::Unknown);
         }
-        let end = platform::now() + limit;
         loop {
             let now = self.raft.server_metrics().borrow_watched().clone();
             if now.current_leader.is_some_and(|leader| leader != self.me()) {
-                return Ok(());
+                return Ok(true);
             }
             // A leader whose transfer times out steps down, campaigns, and usually wins.
-            let leads_again = now.state == ServerState::Leader && now.vote != metrics.vote;
+            let leads_again = now.state == ServerState::Leader && now.vote != vote;
             let left = end.saturating_duration_since(platform::now());
             if leads_again || left.is_zero() {
-                return Err(MemberError::Busy(format!(
-                    "replica {target} did not take over in time"
-                )));
+                return Ok(false);
             }
             // Use a short timeout, because a change just before the wait starts would be missed.
             self.changed(left.min(LOOK_AGAIN)).await;
