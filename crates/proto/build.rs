@@ -22,7 +22,7 @@ const HASHABLE: [&str; 7] = [
 ];
 
 /// The services whose generated servers Palyra or its tests use. The table of calls routes all others, so their servers
-/// would only take time to compile. The feature `all-servers` generates them too.
+/// would only take time to compile.
 const SERVERS: [&str; 7] = [
     "AccessService",
     "EnrolService",
@@ -33,8 +33,12 @@ const SERVERS: [&str; 7] = [
     "Peer",
 ];
 
-/// Generates a client for every service, and a server for those in [`SERVERS`].
+/// This workspace's `.cargo/config.toml` sets it. Other programs that depend on this crate get every server.
+const USED_SERVERS_ONLY: &str = "PALYRA_USED_SERVERS_ONLY";
+
+/// Generates a client for every service, and a server for all or for those in [`SERVERS`].
 struct Services {
+    wants_all_servers: bool,
     with_server: Box<dyn ServiceGenerator>,
     without_server: Box<dyn ServiceGenerator>,
 }
@@ -42,7 +46,9 @@ struct Services {
 impl Services {
     fn new() -> Services {
         let tonic = tonic_prost_build::configure().codec_path("crate::codec::SmallBuffers");
+        println!("cargo:rerun-if-env-changed={USED_SERVERS_ONLY}");
         Services {
+            wants_all_servers: std::env::var_os(USED_SERVERS_ONLY).is_none(),
             with_server: tonic.clone().service_generator(),
             without_server: tonic.build_server(false).service_generator(),
         }
@@ -51,7 +57,7 @@ impl Services {
 
 impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, code: &mut String) {
-        if cfg!(feature = "all-servers") || SERVERS.contains(&service.name.as_str()) {
+        if self.wants_all_servers || SERVERS.contains(&service.name.as_str()) {
             self.with_server.generate(service, code);
         } else {
             self.without_server.generate(service, code);
