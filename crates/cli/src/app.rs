@@ -29,7 +29,7 @@ pub(crate) fn main() -> ExitCode {
     let mut words: Vec<OsString> = std::env::args_os().collect();
     nouns::ssh::protect_options(&mut words);
     args::uniform::move_yes(&mut words);
-    let matches = args::tree().try_get_matches_from(&words).unwrap_or_else(|error| {
+    let matches = args::parse(&words).unwrap_or_else(|error| {
         program::exit_with(&args::uniform::with_rm_tip(
             with_equals_tip(error, &words),
             &words,

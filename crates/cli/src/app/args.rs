@@ -3,9 +3,10 @@
 pub(super) mod man;
 pub(super) mod uniform;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Arg, Command as Tree, CommandFactory, Parser, Subcommand};
+use clap::{Arg, ArgMatches, Command as Tree, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::shared::failure::Result;
@@ -118,7 +119,13 @@ fn overview() -> String {
     format!("{FIRST_STEPS}\n\n{EXIT_CODES}")
 }
 
-/// The command tree for parsing and `--help`, where each command shows a one-line footer instead of the global options.
+/// Parses a command line. Formatting the help takes longer than parsing, so it is done only if something is printed.
+pub(crate) fn parse(words: &[OsString]) -> std::result::Result<ArgMatches, clap::Error> {
+    let parsed = Cli::command().try_get_matches_from(words);
+    parsed.or_else(|_| tree().try_get_matches_from(words))
+}
+
+/// The command tree for errors and `--help`, where each command shows a one-line footer instead of the global options.
 /// Manual pages list all options, so they are generated from [`Cli`] directly.
 pub(crate) fn tree() -> Tree {
     let hidden = |arg: Arg| {

@@ -90,7 +90,7 @@ fn replaced(words: &[OsString], typed: &Typed, whole: &str) -> Option<Vec<OsStri
         let mut next = words.to_vec();
         next[at] = format!("{before}{whole}").into();
         // The same text may appear in another argument, such as a reason, so check which argument changed.
-        let matches = args::tree().try_get_matches_from(&next).ok()?;
+        let matches = args::parse(&next).ok()?;
         let inner = typed
             .path
             .iter()
