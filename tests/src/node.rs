@@ -225,7 +225,7 @@ impl Agent {
 
     /// Suspends the agent with SIGSTOP, as if its machine were asleep.
     pub fn freeze(&self) {
-        self.process.signal(Signal::SIGSTOP).unwrap();
+        self.process.freeze().unwrap();
     }
 
     /// Resumes a frozen agent.

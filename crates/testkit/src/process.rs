@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -215,6 +216,15 @@ impl Process {
     /// Sends a signal. Fails if the exit status has been collected, since the process id may have been reused.
     pub fn signal(&self, which: Signal) -> Result<()> {
         signal(self.child.id().context("the process has exited")?, which)
+    }
+
+    /// Sends SIGSTOP, and blocks until every thread has stopped. On a busy machine, some run on after the signal.
+    pub fn freeze(&self) -> Result<()> {
+        self.signal(Signal::SIGSTOP)?;
+        let pid = Pid::from_raw(i32::try_from(self.pid)?);
+        let stops_or_exits = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        waitid(Id::Pid(pid), stops_or_exits).context("cannot wait for the process to stop")?;
+        Ok(())
     }
 
     /// Sends SIGKILL and waits for the exit. Returns the time at which the signal was sent.
