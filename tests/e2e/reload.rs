@@ -137,12 +137,11 @@ async fn reload_keeps_the_session_and_running_jobs() {
     a_broken_file_changes_nothing(&node).await;
     node.write(&[says("signalled", "new", "")]);
     hang_up(before.pid);
-    let has_it = |status: &AgentStatus| status.capabilities.iter().any(|name| name == "signalled");
+    let has_it = |status: &AgentStatus| {
+        status.capabilities.iter().any(|name| name == "signalled") && status.reload_error.is_empty()
+    };
     let after = node.status("the reload on SIGHUP", has_it).await;
-    assert!(
-        after.epoch == before.epoch && after.reload_error.is_empty(),
-        "{after:?}"
-    );
+    assert_eq!(after.epoch, before.epoch, "{after:?}");
     assert!(
         std::fs::read_to_string(&agent.log)
             .unwrap()
