@@ -3,6 +3,7 @@
 use palyra_state::limits::FEATURE_LEVEL;
 use palyra_tests::hands::{Hands, text};
 use palyra_tests::released::{Build, Release, StoredCluster};
+use serde_json::Value;
 
 use crate::records::{commands, run_commands};
 use crate::upgrade::await_same_state;
@@ -57,26 +58,44 @@ pub(crate) fn pinned_cluster_goes_back_to_the_release(release: &Release, stored:
         stored.stop(id);
         stored.start(id, Build::Released);
         await_same_state(&old);
+        if id == 1 {
+            token_sees_the_pins_through_a_released_replica(release, &operator);
+        }
     }
     assert_eq!(old.ask(&["cluster", "status"])["feature_level"], release.level);
     assert_eq!(old.ask(&["journal", "verify"])["intact"], true);
     restore(stored, Build::Released, &backup);
 }
 
-/// Restores a backup into `r4`, and returns the new cluster's operator.
-fn restore(stored: &StoredCluster, build: Build, backup: &str) -> Hands {
+/// `r1` runs the release, which knows nothing of pins, so the command has to ask the others.
+fn token_sees_the_pins_through_a_released_replica(release: &Release, operator: &Hands) {
+    let created = operator.ask(&["token", "create", "upgrades", "--role", "viewer"]);
+    let viewer = operator.with_token(created["token"].as_str().unwrap());
+    let status = viewer.ask(&["cluster", "upgrade", "status", "--endpoint", "127.0.0.1:7440"]);
+    let pinned = &status["replicas"][1];
+    assert_eq!(pinned["pinned_feature_level"], release.level, "{status:#}");
+    assert_eq!(pinned["upgrade"], "done", "{status:#}");
+}
+
+/// Restores a backup into `r4`, and returns the new cluster's operator and the report.
+fn restore(stored: &StoredCluster, build: Build, backup: &str) -> (Hands, Value) {
     let mut operator = stored.hands(build);
     operator.home = stored.dir.join("restored-operator");
     let [kek, dir] = ["r1/kek.key", "r4"].map(|name| text(&stored.dir.join(name)));
     let place = ["--data-dir", &dir, "--name=r4", "--base-port=7470"];
-    operator.ask(&[&["backup", "restore", backup, "--kek", &kek], &place[..]].concat());
-    operator
+    let report = operator.ask(&[&["backup", "restore", backup, "--kek", &kek], &place[..]].concat());
+    (operator, report)
 }
 
 /// A disaster while the level is pinned does not cost the way back.
 pub(crate) fn pinned_restore_opens_with_the_release(release: &Release, stored: &mut StoredCluster) {
     stored.pin(Some(release.level));
-    let operator = restore(stored, Build::Current, &text(&stored.dir.join("cluster.backup")));
+    let (operator, report) = restore(stored, Build::Current, &text(&stored.dir.join("cluster.backup")));
+    let advice = format!(
+        "start palyrad with PALYRAD_UPGRADE_PIN_FEATURE_LEVEL={}",
+        release.level
+    );
+    assert!(report["notes"].to_string().contains(&advice), "{report:#}");
     for build in [Build::Current, Build::Released] {
         stored.start(4, build);
         let status = operator.until(&["cluster", "upgrade", "status"], |status| {

@@ -41,6 +41,14 @@ impl Hands {
         }
     }
 
+    /// Returns a copy whose commands use `token` in place of the context's certificate.
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> Self {
+        let mut hands = self.clone();
+        hands.environment.push(("PALYRA_TOKEN", token.into()));
+        hands
+    }
+
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.env("PALYRA_HOME", &self.home);
