@@ -180,19 +180,48 @@ build_tests() {
         "$scratch/artifacts" | sort -k 2 >"$scratch/programs"
 }
 
-# Runs each test program on standard input as cargo would, even after one has failed.
+# Runs a test program as cargo would.
+run_program() { # run_program PROGRAM DIRECTORY THREADS ARGUMENT...
+    # The standard harness prints durations only with an unstable option, which other harnesses refuse.
+    local timing=(-Zunstable-options --report-time)
+    say "-- ${2#"$PWD"/}: ${1##*/}"
+    RUSTC_BOOTSTRAP=1 "$1" "${timing[@]}" --list </dev/null &>/dev/null || timing=()
+    (cd "$2" && CARGO_MANIFEST_DIR=$2 RUSTC_BOOTSTRAP=1 RUST_TEST_THREADS=${RUST_TEST_THREADS:-$3} \
+        "$1" "${timing[@]}" "${@:4}" </dev/null)
+}
+
+# Runs each test program on standard input, even after one has failed.
 run_programs() { # run_programs ARGUMENT...
-    # Many tests wait for a disk, a timer or another process, so two run on each core.
-    local program directory timing code=0 threads=${RUST_TEST_THREADS:-$((2 * $(nproc)))}
+    local program directory code=0
     while IFS=$'\t' read -r program directory; do
-        say "-- ${directory#"$PWD"/}: ${program##*/}"
-        # The standard harness prints durations only with an unstable option, which other harnesses refuse.
-        timing=(-Zunstable-options --report-time)
-        RUSTC_BOOTSTRAP=1 "$program" "${timing[@]}" --list </dev/null &>/dev/null || timing=()
-        (cd "$directory" && CARGO_MANIFEST_DIR=$directory RUSTC_BOOTSTRAP=1 RUST_TEST_THREADS=$threads \
-            "$program" "${timing[@]}" "$@" </dev/null) || code=$?
+        # Many tests wait for a disk, a timer or another process, so more than two run on each core.
+        run_program "$program" "$directory" $((2 * $(nproc) + 1)) "$@" || code=$?
     done
     return "$code"
+}
+
+# Like run_programs, but runs three at a time, so that no core is idle during a program's last test. Those with the
+# most tests start first. Each program's output is printed when it ends.
+run_programs_together() { # run_programs_together ARGUMENT...
+    local program directory running=0 failures=$scratch/failed-programs
+    rm -f "$failures"
+    while IFS=$'\t' read -r _ program directory; do
+        if [ $running = 3 ]; then wait -n; else running=$((running + 1)); fi
+        {
+            local output=$scratch/${program##*/}.log
+            run_program "$program" "$directory" "$(nproc)" "$@" &>"$output" || touch "$failures"
+            flock "$scratch" cat "$output"
+        } &
+    done < <(with_test_counts | sort -rn)
+    wait
+    [ ! -e "$failures" ] || return 101
+}
+
+with_test_counts() {
+    local line
+    while IFS= read -r line; do
+        printf '%s\t%s\n' "$("${line%%$'\t'*}" --list </dev/null 2>/dev/null | wc -l)" "$line"
+    done
 }
 
 need_test_tools() { command -v ssh-keygen >/dev/null || install_packages openssh-client || true; }
@@ -200,7 +229,7 @@ need_test_tools() { command -v ssh-keygen >/dev/null || install_packages openssh
 unit_tests() {
     need_test_tools
     build_tests "${without_harness[@]}" --lib --bins --tests
-    grep -vE '/deps/(e2e|released|tidy|checkers)-' "$scratch/programs" | run_programs "$@"
+    grep -vE '/deps/(e2e|released|tidy|checkers)-' "$scratch/programs" | run_programs_together "$@"
 }
 
 # These test the simulator and not the product: that its checkers detect deliberate defects.

@@ -47,6 +47,7 @@ directories = ["NODE"]
 "#;
 
 /// A cluster with the nodes `n1`, `n2` and so on, at the site `oslo`. Rollouts take them in that order.
+/// A node without a session is offline after a second, and deployments retry as soon.
 pub(crate) struct Site {
     pub(crate) lab: Lab,
     pub(crate) author: Author,
@@ -54,7 +55,8 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn new(count: usize) -> Site {
-        let (lab, author) = (Lab::new(1), Author::new());
+        let lab = Lab::with_settings(1, "timers.suspect_for = '1s'");
+        let author = Author::new();
         std::fs::write(lab.path().join("keys.toml"), author.trust(&["app"])).unwrap();
         let mut site = Site { lab, author };
         (1..=count).for_each(|number| site.add(&format!("n{number}")));

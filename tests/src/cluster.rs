@@ -74,9 +74,13 @@ impl Cluster {
     /// Bootstraps a cluster of `count` voters, and waits until it has settled at this build's feature level.
     #[must_use]
     pub fn bootstrap(count: u64) -> Self {
+        Self::bootstrap_with(count, Settings::new())
+    }
+
+    /// Like [`Cluster::bootstrap`], with `settings` in each replica's `palyrad.toml`.
+    pub(crate) fn bootstrap_with(count: u64, settings: Settings) -> Self {
         let ports = Ports::for_cluster().unwrap();
-        let started =
-            palyra_testkit::Cluster::start(None, Network::Loopback(ports.base), count, Settings::new());
+        let started = palyra_testkit::Cluster::start(None, Network::Loopback(ports.base), count, settings);
         let cluster = Self(block(started).unwrap(), (ports, Deadline::start()));
         block(async {
             for id in 1..=count {
@@ -143,7 +147,7 @@ impl Cluster {
 
     /// Suspends a replica with SIGSTOP. Its connections stay open.
     pub fn freeze(&self, id: u64) {
-        self.0.running[&id].signal(Signal::SIGSTOP).unwrap();
+        self.0.running[&id].freeze().unwrap();
     }
 
     /// Resumes a frozen replica.

@@ -15,6 +15,9 @@ use crate::cluster::{Answer, Cluster, block, output};
 
 /// Timeout for a command, and for a condition. The programs may be unoptimised, and the machine busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause before a command is repeated grows from the first of these to the second.
+const MIN_PAUSE: Duration = Duration::from_millis(150);
+const MAX_PAUSE: Duration = Duration::from_millis(600);
 
 /// A cluster with its background processes. Dropping it kills them all. A failed test keeps the directory.
 pub struct Lab {
@@ -26,8 +29,14 @@ impl Lab {
     /// Bootstraps a cluster of `replicas` voters, and waits until its feature level has risen.
     #[must_use]
     pub fn new(replicas: u64) -> Lab {
+        Lab::with_settings(replicas, "")
+    }
+
+    /// Like [`Lab::new`], with settings in TOML for each replica, such as `timers.suspect_for = "1s"`.
+    #[must_use]
+    pub fn with_settings(replicas: u64, settings: &str) -> Lab {
         Lab {
-            cluster: Cluster::bootstrap(replicas),
+            cluster: Cluster::bootstrap_with(replicas, settings.parse().unwrap()),
             processes: BTreeMap::new(),
         }
     }
@@ -97,7 +106,8 @@ impl Lab {
                 return outcome;
             }
             assert!(began.elapsed() < TIMEOUT, "timed out: {outcome}");
-            std::thread::sleep(Duration::from_millis(200));
+            // Each attempt starts a process, which takes processor time from the other tests.
+            std::thread::sleep((began.elapsed() / 8).clamp(MIN_PAUSE, MAX_PAUSE));
         }
     }
 

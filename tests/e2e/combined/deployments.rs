@@ -11,13 +11,9 @@ const CHECK: &str =
     "#!/bin/sh\n[ ! -e broken ] && ! grep -q bad \"$PALYRA_SETTINGS\" || { echo unwell; exit 1; }\n";
 
 impl Site {
-    /// A site whose replica retries after a second, with these versions of `app`.
+    /// A site with these versions of `app`.
     fn with_app(count: usize, versions: &[&str]) -> Site {
         let mut site = Site::new(0);
-        site.sh(r#"printf '[timers]\nsuspect_for = "1s"\n' >>r1/palyrad.toml"#)
-            .ok();
-        site.lab.kill(1);
-        site.lab.start_replica(1);
         site.retry("approval policy set --rollouts-above off");
         (1..=count).for_each(|number| site.add(&format!("n{number}")));
         for version in versions {
