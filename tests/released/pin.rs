@@ -48,7 +48,10 @@ pub(crate) fn pinned_cluster_goes_back_to_the_release(release: &Release, stored:
         "{}",
         refused.err
     );
-    assert!(operator.say(&["doctor"]).out.contains("pinned on r1, r2, r3"));
+    for command in [&["doctor"][..], &["cluster", "status"]] {
+        let shown = operator.say(command).out;
+        assert!(shown.contains("pinned on r1, r2, r3"), "{shown}");
+    }
     let backup = text(&stored.dir.join("pinned.backup"));
     operator.ask(&["backup", "save", &backup]);
     node.stop();

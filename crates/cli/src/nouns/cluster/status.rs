@@ -48,6 +48,9 @@ struct StatusView {
     journal: Option<RetentionView>,
     #[serde(skip)]
     backup_ages: String,
+    /// The replicas whose pin holds the feature level.
+    #[serde(skip)]
+    pinned_on: Option<String>,
 }
 
 view! {
@@ -91,6 +94,7 @@ view! {
 
 impl From<StatusResponse> for StatusView {
     fn from(answer: StatusResponse) -> StatusView {
+        let pinned_on = super::upgrade::pinning_replicas(&answer);
         let mut replicas: Vec<ReplicaView> = answer.replicas.into_iter().map(ReplicaView::from).collect();
         let head = replicas
             .iter()
@@ -111,6 +115,7 @@ impl From<StatusResponse> for StatusView {
             leader_id: answer.leader_id,
             term: answer.term,
             feature_level: answer.feature_level,
+            pinned_on,
             voters: answer.voters,
             failures_tolerated: answer.failures_tolerated,
             session_imbalance: answer.session_imbalance,
@@ -215,10 +220,7 @@ impl StatusView {
             ("leader", leader),
             ("voters", format!("{}; {tolerates}", self.voters)),
             ("advice", advice(self.voters)),
-            (
-                "versions",
-                format!("{}; feature level {}", self.versions(), self.feature_level),
-            ),
+            ("versions", format!("{}; {}", self.versions(), self.level())),
             ("state", self.state()),
             ("disks", self.disks()),
             ("clocks", self.clocks()),
@@ -262,6 +264,13 @@ impl StatusView {
             .map(|replica| format!("{} {}", replica.name, replica.version))
             .collect();
         each.join(", ")
+    }
+
+    fn level(&self) -> String {
+        match &self.pinned_on {
+            Some(names) => format!("feature level {}, pinned on {names}", self.feature_level),
+            None => format!("feature level {}", self.feature_level),
+        }
     }
 
     /// Summarises whether the state hashes agree. Only replicas at the newest applied index can be compared here.
