@@ -1,13 +1,15 @@
 //! [`RocksEngine`] is the production engine: one RocksDB with one write-ahead log and a column family per [`Family`].
 //!
-//! `options` has the tuning, `format` the directory's format and lock, and `wal` the check of the log before replay.
-//! `docs/design/decisions/rocksdb.md` explains the single database and the recovery mode.
+//! `options` has the tuning, `format` the directory's format and lock, and `manifest` and `wal` the checks before
+//! replay. `docs/design/decisions/rocksdb.md` explains the single database and the recovery mode.
 //!
 //! Invariants: every `write` reaches the operating system before it returns (`manual_wal_flush` is off), so a process
 //! crash cannot lose it; all data visible after `open` is durable, because RocksDB flushes what it replays to synced
 //! table files; the database is never called after a failed write or sync.
 
 mod format;
+mod fragments;
+mod manifest;
 mod monitor;
 mod options;
 mod pinned;
@@ -99,6 +101,7 @@ impl RocksEngine {
         lock: format::Lock,
         open: impl FnOnce() -> Result<DB, rocksdb::Error>,
     ) -> Result<RocksEngine> {
+        manifest::check(dir)?;
         wal::check(dir, || oldest_needed_log(dir, &options))?;
         let db = open().map_err(|error| classify(dir, "opening the database", &error))?;
         let sequence = db.latest_sequence_number();

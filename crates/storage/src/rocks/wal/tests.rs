@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::rocks::fragments::{BLOCK, Fragment, HEADER, fragment};
 use crate::{Batch, Engine, Family, Options, RocksEngine};
 
 /// Returns the bytes of a write-ahead log with `batches` batches, as a killed process would leave it.
@@ -76,18 +77,15 @@ fn wal_truncated_at_any_offset_is_accepted() {
 }
 
 #[test]
-fn wal_check_detects_any_bit_flip_outside_the_last_records_length() {
+fn wal_check_detects_any_bit_flip() {
     let mut bytes = log(20, 40);
-    let last = *fragments(&bytes).last().unwrap();
     for at in 0..bytes.len() {
         for bit in 0..8 {
             bytes[at] ^= 1 << bit;
-            if check_log(&bytes).is_ok() {
-                assert!(
-                    (last + 4..last + 6).contains(&at),
-                    "bit {bit} of byte {at} went unnoticed"
-                );
-            }
+            assert!(
+                check_log(&bytes).is_err(),
+                "bit {bit} of byte {at} went unnoticed"
+            );
             bytes[at] ^= 1 << bit;
         }
     }
