@@ -18,7 +18,9 @@ check lint    shellcheck        lint_scripts
 check lint    ruff-and-mypy     lint_python
 check lint    cargo-deny        deny licenses bans sources
 check lint    clippy-wasm       lint_wasm
-check lint    clippy            lint_rust
+
+# This check comes last in CI. It compiles in advance, while the checks before it wait for timers and faults.
+check clippy  clippy            lint_rust
 
 check quick   unit-tests        unit_tests
 check quick   e2e               cluster_tests e2e
@@ -161,9 +163,11 @@ lint_wasm() {
     done
 }
 
+# Clippy has a directory of its own, because cargo's lock on the shared one would hold up the other checks' builds.
 lint_rust() {
-    cargo clippy --workspace --locked --all-targets -- -D warnings &&
-        cargo clippy --workspace --locked --bin palyra-agent --features palyra-agent/jobs-only -- -D warnings
+    local clippy=(cargo clippy --workspace --locked --target-dir "$CARGO_TARGET_DIR/clippy")
+    "${clippy[@]}" --all-targets -- -D warnings &&
+        "${clippy[@]}" --bin palyra-agent --features palyra-agent/jobs-only -- -D warnings
 }
 
 # Rust tests

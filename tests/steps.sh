@@ -7,7 +7,8 @@ export PALYRA_BIN=$CARGO_TARGET_DIR/${PALYRA_PROFILE/dev/debug}
 [ "$PALYRA_PROFILE" != dev ] || export PROPTEST_CASES=${PROPTEST_CASES:-12}
 
 scratch=$(mktemp -d)
-trap 'rm -rf "$scratch"' EXIT
+background_group=''
+trap 'stop_background; rm -rf "$scratch"' EXIT
 touch "$scratch/skips" "$scratch/durations"
 passed=0 failed=0 exit_code=0 failed_checks=()
 
@@ -61,6 +62,23 @@ step() { # step NAME COMMAND...
     fi
     [ ! -e "$scratch/aborted" ] || { say "== no further check runs"; summary; }
 }
+
+# Starts a later check's command at the lowest priority, unless it has been started. The result is ignored: the check
+# runs the command again, and finds its work in cargo's cache.
+prepare_in_background() { # prepare_in_background COMMAND...
+    [ -z "$background_group" ] || return 0
+    # Job control gives the command a process group, through which stop_background reaches its compilers.
+    set -m
+    (
+        pid=$BASHPID
+        chrt --idle --pid 0 "$pid" || renice -n 19 -p "$pid"
+        "$@"
+    ) </dev/null &>/dev/null &
+    background_group=$!
+    set +m
+}
+
+stop_background() { [ -z "$(jobs -pr)" ] || kill -- "-$background_group" 2>/dev/null || true; }
 
 # Counts a check that has already passed on this source, and fails if it has not. A check with a skip runs again.
 resumed() { # resumed NAME
