@@ -24,4 +24,4 @@ pub use engine::{Engine, Family, Snapshot, Visit, prefix_end};
 pub use error::{EngineError, Result};
 pub use memory::{Disk, Fault, MemEngine};
 #[cfg(feature = "rocks")]
-pub use rocks::{Calls, FORMAT_VERSION, Monitor, Options, RocksEngine};
+pub use rocks::{Calls, FORMAT_VERSION, Monitor, Options, RereadCursor, RocksEngine};

@@ -19,7 +19,7 @@ use crate::error::{EngineError, Result};
 /// The newest format that this release reads and writes. Raise it if an older release could misread the data.
 pub const FORMAT_VERSION: u64 = 1;
 
-const FILE: &str = "FORMAT";
+pub(super) const FILE: &str = "FORMAT";
 const TITLE: &str = "palyra data folder";
 
 /// A lock on a data directory, released on drop.
@@ -78,6 +78,13 @@ pub(super) fn lock(dir: &Path, writes: bool) -> Result<Lock> {
     file.read_to_string(&mut text).map_err(read)?;
     accept(dir, &text)?;
     Ok(Lock { _file: file })
+}
+
+/// Checks the format of a directory that this process has locked already.
+pub(super) fn check(dir: &Path) -> Result<()> {
+    let text = fs::read_to_string(dir.join(FILE))
+        .map_err(|error| EngineError::from_io(dir, "reading the file FORMAT", &error))?;
+    accept(dir, &text)
 }
 
 fn accept(dir: &Path, text: &str) -> Result<()> {

@@ -1,7 +1,8 @@
 //! [`RocksEngine`] is the production engine: one RocksDB with one write-ahead log and a column family per [`Family`].
 //!
 //! `options` has the tuning, `format` the directory's format and lock, and `manifest` and `wal` the checks before
-//! replay. `docs/design/decisions/rocksdb.md` explains the single database and the recovery mode.
+//! replay. `presence` and `reread` check the files of an open database.
+//! `docs/design/decisions/rocksdb.md` explains the single database and the recovery mode.
 //!
 //! Invariants: every `write` reaches the operating system before it returns (`manual_wal_flush` is off), so a process
 //! crash cannot lose it; all data visible after `open` is durable, because RocksDB flushes what it replays to synced
@@ -13,11 +14,13 @@ mod manifest;
 mod monitor;
 mod options;
 mod pinned;
+mod presence;
+mod reread;
 mod wal;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
@@ -27,10 +30,12 @@ use crate::batch::{Batch, Op};
 use crate::engine::{Engine, Family, Snapshot, Visit};
 use crate::error::{EngineError, Result};
 use pinned::Pinned;
+use presence::Presence;
 
 pub use format::FORMAT_VERSION;
 pub use monitor::{Calls, Monitor};
 pub use options::Options;
+pub use reread::RereadCursor;
 
 /// An engine backed by RocksDB. Its directory stays locked until the engine and all its snapshots are dropped.
 #[derive(Debug)]
@@ -44,6 +49,8 @@ struct Database {
     path: PathBuf,
     /// The error message of the first failed write or sync.
     poisoned: OnceLock<String>,
+    /// Set by [`RocksEngine::watch_files`].
+    presence: OnceLock<Mutex<Presence>>,
     writes: monitor::Counter,
     syncs: monitor::Counter,
     /// Declared after `db`, so that the lock is released after the database closes.
@@ -111,6 +118,7 @@ impl RocksEngine {
                 db,
                 path: dir.to_owned(),
                 poisoned: OnceLock::new(),
+                presence: OnceLock::new(),
                 writes: monitor::Counter::default(),
                 syncs: monitor::Counter::default(),
                 _lock: lock,
@@ -121,6 +129,17 @@ impl RocksEngine {
     /// The path of the data directory.
     pub fn path(&self) -> &Path {
         &self.folder.path
+    }
+
+    /// From now on, a sync fails with `Corrupt` if the directory was deleted, moved or replaced.
+    ///
+    /// # Errors
+    /// `Io` if the directory cannot be listed.
+    pub fn watch_files(&self) -> Result<()> {
+        let presence = Presence::of(self.path())
+            .map_err(|error| EngineError::from_io(self.path(), "listing the data directory", &error))?;
+        self.folder.presence.get_or_init(|| Mutex::new(presence));
+        Ok(())
     }
 
     /// Returns a [`Monitor`] for this engine. It keeps the database open, so drop it before the engine.
@@ -153,13 +172,7 @@ impl RocksEngine {
 
     fn run(&self, during: &'static str, body: impl FnOnce(&DB) -> Result<(), rocksdb::Error>) -> Result<()> {
         self.folder.usable()?;
-        body(&self.folder.db).map_err(|error| {
-            let error = classify(&self.folder.path, during, &error);
-            tracing::error!(%error, "the database has failed; this process will not use it again");
-            // If the engine is already poisoned, keep the first error.
-            let _ = self.folder.poisoned.set(error.to_string());
-            error
-        })
+        body(&self.folder.db).map_err(|error| self.folder.poison(classify(&self.folder.path, during, &error)))
     }
 }
 
@@ -195,8 +208,12 @@ impl Engine for RocksEngine {
     fn sync(&self) -> Result<()> {
         // Flush the WAL instead of writing an empty batch with `sync = true`. A flush bypasses the write queue, so the
         // state machine's unsynced writes do not wait for the log's fsync.
-        let sync = || self.run("sync", |db| db.flush_wal(true));
-        self.folder.syncs.count(sync)
+        self.folder.syncs.count(|| {
+            self.run("sync", |db| db.flush_wal(true))?;
+            self.folder
+                .ensure_present()
+                .map_err(|error| self.folder.poison(error))
+        })
     }
 
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
@@ -261,13 +278,22 @@ impl Database {
         }
     }
 
+    /// Makes all later calls fail, and returns `error`. Only the first error is kept.
+    fn poison(&self, error: EngineError) -> EngineError {
+        tracing::error!(%error, "the database has failed; this process will not use it again");
+        let _ = self.poisoned.set(error.to_string());
+        error
+    }
+
     fn handle(&self, family: Family) -> Result<&ColumnFamily> {
-        self.db
-            .cf_handle(family.name())
-            .ok_or_else(|| EngineError::Corrupt {
-                folder: self.path.clone(),
-                cause: format!("the column family `{}` is not there", family.name()),
-            })
+        self.handle_in(&self.db, family)
+    }
+
+    fn handle_in<'a>(&self, db: &'a DB, family: Family) -> Result<&'a ColumnFamily> {
+        db.cf_handle(family.name()).ok_or_else(|| EngineError::Corrupt {
+            folder: self.path.clone(),
+            cause: format!("the column family `{}` is not there", family.name()),
+        })
     }
 
     fn get(&self, family: Family, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>> {

@@ -1,4 +1,4 @@
-//! [`Monitor`] lets a health check detect that the database has stopped accepting writes.
+//! [`Monitor`] lets a health check detect that the database has stopped accepting writes, or is damaged.
 //!
 //! RocksDB can stall writes for ever without an error, for example when the disk has room for the log but not for a
 //! compaction. The caller does the timing and decides how to react.
@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rocksdb::properties::{BACKGROUND_ERRORS, IS_WRITE_STOPPED};
 
-use super::Database;
+use super::{Database, RereadCursor};
+use crate::error::Result;
 
 /// Counts of started and finished calls of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,6 +73,15 @@ impl Monitor {
     /// The number of failed flushes and compactions since the database was opened. May block on a hung disk.
     pub fn background_errors(&self) -> u64 {
         self.property(BACKGROUND_ERRORS)
+    }
+
+    /// Checks that the database could be opened again, and rereads about `bytes` of its records, starting at `from`.
+    /// Returns the next position, which is the default after the last record. Blocks on the disk.
+    ///
+    /// # Errors
+    /// `Corrupt` if data is damaged or missing. Any other error means that the check could not be made.
+    pub fn reread(&self, from: &RereadCursor, bytes: usize) -> Result<RereadCursor> {
+        self.folder.reread(from, bytes)
     }
 
     fn property(&self, name: &rocksdb::properties::PropName) -> u64 {

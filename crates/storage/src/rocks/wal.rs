@@ -55,7 +55,8 @@ pub(super) fn check(dir: &Path, oldest_needed: impl FnOnce() -> Result<u64>) -> 
     Ok(())
 }
 
-fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+/// Lists the numbers and paths of the log files, oldest first.
+pub(super) fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
