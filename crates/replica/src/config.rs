@@ -10,11 +10,12 @@ use crate::store::meta::{Identity, OpenError};
 /// The heartbeat interval, election timeouts and request deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// The leader's heartbeat interval, and the timeout for each heartbeat's response.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
     /// The minimum random delay before a follower starts an election.
     pub election_min: Duration,
     /// The maximum delay before an election. It is also the leader lease: how long followers trust a silent leader.
+    /// Heartbeats and votes time out after it.
     pub election_max: Duration,
     /// How long a write or read waits for a leader and for its response.
     pub deadline: Duration,

@@ -99,6 +99,7 @@ impl Replica {
             let network = network::Network {
                 links: links.clone(),
                 log: log.clone(),
+                response_timeout: config.timing.election_max,
             };
             let built = types::Raft::build(
                 config.replica_id,

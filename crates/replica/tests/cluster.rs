@@ -395,6 +395,25 @@ fn new_leader_is_busy_until_it_has_committed_an_entry() {
 }
 
 #[test]
+fn replicas_that_are_300_ms_apart_keep_their_leader() {
+    run(36, || async {
+        let mut world = World::bootstrapped(3).await;
+        let leader = world.leader().await;
+        let term = world.replicas[&leader].status().term;
+        for id in 1..=3 {
+            world.bus.make_late(id, Duration::from_millis(150));
+        }
+        // Time is virtual. Without writes, only heartbeats keep the leader's lease.
+        platform::sleep(Duration::from_secs(60)).await;
+        for replica in world.replicas.values() {
+            assert_eq!(replica.status().term, term);
+            assert!(replica.quorum_age().unwrap() < Duration::from_secs(2));
+        }
+        world.set(leader, 1).await;
+    });
+}
+
+#[test]
 fn transfer_passes_over_a_dead_replica() {
     run(35, || async {
         let mut world = World::bootstrapped(3).await;

@@ -3,4 +3,5 @@
 pub(crate) mod links;
 pub(crate) mod network;
 pub(crate) mod peer;
+mod progress;
 pub(crate) mod service;

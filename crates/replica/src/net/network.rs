@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ use wire::append_reply;
 use crate::MutexExt;
 use crate::net::links::Links;
 use crate::net::peer::{Bodies, Lane, Method, PeerError};
+use crate::net::progress::{SnapshotProgress, transfer_time};
 use crate::raft::types::{AppendResult, LogId, TypeConfig, Vote};
 use crate::safety::freshness::Ack;
 use crate::store::codec;
@@ -39,8 +41,10 @@ use crate::store::log::LogStore;
 use crate::store::machine::SnapshotData;
 use crate::store::snapshot;
 
-/// A replication stream is closed if a request gets no response for this long.
+/// A replication stream is closed if a response is this much later than the slowest supported link explains.
 const REPLICATION_IDLE: Duration = Duration::from_secs(2);
+/// A request can share an HTTP/2 frame with this many bytes of later requests, and arrives only with the whole frame.
+const SHARED_FRAME_BYTES: usize = 256 << 10;
 /// A leader stops sending heartbeats while one disk write takes longer than this. It cannot complete writes, and its
 /// heartbeats would prevent the election of another leader.
 const DISK_STALL: Duration = Duration::from_millis(500);
@@ -57,6 +61,9 @@ type RpcError = RPCError<TypeConfig>;
 pub(crate) struct Network {
     pub(crate) links: Arc<Links>,
     pub(crate) log: LogStore,
+    /// The timeout for a heartbeat or a vote. openraft suggests shorter ones, which a distant peer can never meet, but
+    /// it counts a late response.
+    pub(crate) response_timeout: Duration,
 }
 
 /// A client for one peer on one [`Lane`].
@@ -65,6 +72,7 @@ pub(crate) struct Client {
     log: LogStore,
     to: u64,
     lane: Lane,
+    response_timeout: Duration,
 }
 
 impl Network {
@@ -74,6 +82,7 @@ impl Network {
             log: self.log.clone(),
             to,
             lane,
+            response_timeout: self.response_timeout,
         }
     }
 }
@@ -107,6 +116,10 @@ fn unreachable(error: impl std::fmt::Display) -> RpcError {
 struct InFlight {
     /// The requests that have no response yet, oldest first.
     sent: Mutex<VecDeque<Sent>>,
+    /// The total size of these requests.
+    bytes: AtomicUsize,
+    /// When the last response arrived.
+    answered_at: Mutex<Option<platform::Instant>>,
     /// When and why the requests ended.
     ended: Mutex<Option<(platform::Instant, End)>>,
     /// Notified when a request is sent, and when the requests end.
@@ -116,6 +129,7 @@ struct InFlight {
 struct Sent {
     at: platform::Instant,
     boot_ms: u64,
+    bytes: usize,
     /// The leader's term.
     term: u64,
     /// The request's commit index, if it covers every write acknowledged before the request was sent.
@@ -133,12 +147,16 @@ enum End {
 
 impl InFlight {
     fn push(&self, sent: Sent) {
+        self.bytes.fetch_add(sent.bytes, Ordering::Relaxed);
         self.sent.locked().push_back(sent);
         self.changed.notify_one();
     }
 
     fn pop(&self) -> Option<Sent> {
-        self.sent.locked().pop_front()
+        let sent = self.sent.locked().pop_front()?;
+        self.bytes.fetch_sub(sent.bytes, Ordering::Relaxed);
+        *self.answered_at.locked() = Some(platform::now());
+        Some(sent)
     }
 
     fn end(&self, reason: End) {
@@ -146,10 +164,17 @@ impl InFlight {
         self.changed.notify_one();
     }
 
-    /// Since when the peer owes a response, or else the end of the stream. `None` while it owes nothing.
-    fn waiting_since(&self) -> Option<platform::Instant> {
-        let oldest = self.sent.locked().front().map(|sent| sent.at);
-        oldest.or_else(|| self.ended.locked().map(|(at, _)| at))
+    /// From when the peer owes a response, or else the end of the stream. `None` while it owes nothing.
+    fn due_at(&self) -> Option<platform::Instant> {
+        let oldest = self.sent.locked().front().map(|sent| (sent.at, sent.bytes));
+        let (sent_at, own_bytes) = oldest.or_else(|| self.ended.locked().map(|(at, _)| (at, 0)))?;
+        // A request waits behind the earlier ones, so its time starts with the response to the one before.
+        let start = self.answered_at.locked().map_or(sent_at, |at| at.max(sent_at));
+        let bytes = self
+            .bytes
+            .load(Ordering::Relaxed)
+            .min(own_bytes + SHARED_FRAME_BYTES);
+        Some(start + transfer_time(bytes))
     }
 }
 
@@ -182,14 +207,16 @@ impl Links {
             echo,
             log_ms: Some(self.clock.tell(platform::wall_ms(), now)),
         };
+        let body = message.encode_to_vec();
         let sent = Sent {
             at: platform::now(),
             boot_ms: now,
+            bytes: body.len(),
             term,
             commit,
         };
         flight.push(sent);
-        message.encode_to_vec().into()
+        body.into()
     }
 
     /// Decodes an append response and records the acknowledgement in `Freshness`.
@@ -250,6 +277,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Requests<S> {
 struct Replies {
     links: Arc<Links>,
     to: u64,
+    lane: Lane,
     bodies: Bodies,
     flight: Arc<InFlight>,
     idle: Duration,
@@ -259,7 +287,7 @@ impl Replies {
     async fn next_body(&mut self) -> Option<Result<Bytes, PeerError>> {
         loop {
             let expired = async {
-                match self.flight.waiting_since() {
+                match self.flight.due_at() {
                     Some(at) => platform::sleep_until(at + self.idle).await,
                     None => self.flight.changed.notified().await,
                 }
@@ -268,7 +296,8 @@ impl Replies {
                 biased;
                 body = self.bodies.next() => return body,
                 () = expired => {
-                    if self.flight.waiting_since().is_some_and(|at| at + self.idle <= platform::now()) {
+                    if self.flight.due_at().is_some_and(|at| at + self.idle <= platform::now()) {
+                        self.links.transport.report_stall(self.to, self.lane);
                         return Some(Err(PeerError::Timeout(self.idle)));
                     }
                 }
@@ -298,14 +327,14 @@ impl NetStreamAppend<TypeConfig> for Client {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let flight = Arc::new(InFlight::default());
         let idle = if self.lane == Lane::Heartbeat {
-            option.hard_ttl()
+            self.response_timeout
         } else {
             REPLICATION_IDLE
         };
@@ -325,11 +354,15 @@ impl NetStreamAppend<TypeConfig> for Client {
             let bodies = match platform::timeout(SETUP, opened).await {
                 Ok(Ok(bodies)) => bodies,
                 Ok(Err(error)) => return Err(unreachable(error)),
-                Err(_) => return Err(unreachable(PeerError::Timeout(SETUP))),
+                Err(_) => {
+                    self.links.transport.report_stall(self.to, self.lane);
+                    return Err(unreachable(PeerError::Timeout(SETUP)));
+                }
             };
             let replies = Replies {
                 links: self.links.clone(),
                 to: self.to,
+                lane: self.lane,
                 bodies,
                 flight,
                 idle,
@@ -348,7 +381,12 @@ impl Client {
         option: &RPCOption,
     ) -> Result<wire::response::Body, RpcError> {
         self.links
-            .call(self.to, method, body, option.hard_ttl())
+            .call(
+                self.to,
+                method,
+                body,
+                option.hard_ttl().max(self.response_timeout),
+            )
             .await
             .map_err(unreachable)
     }
@@ -431,25 +469,6 @@ impl NetTransferLeader<TypeConfig> for Client {
     }
 }
 
-/// The time at which the snapshot's receiver last accepted a frame.
-struct Progress(Mutex<platform::Instant>);
-
-impl Progress {
-    fn touch(&self) {
-        *self.0.locked() = platform::now();
-    }
-
-    async fn stalled(&self, limit: Duration) {
-        loop {
-            let end = *self.0.locked() + limit;
-            if end <= platform::now() {
-                return;
-            }
-            platform::sleep_until(end).await;
-        }
-    }
-}
-
 impl NetSnapshot<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
@@ -470,16 +489,19 @@ impl NetSnapshot<TypeConfig> for Client {
             meta: Some(codec::snapshot_meta(&snapshot.meta)),
             format: snapshot::FORMAT,
         };
-        let progress = Arc::new(Progress(Mutex::new(platform::now())));
+        let progress = Arc::new(SnapshotProgress::new());
         let taken = progress.clone();
         let frames = snapshot::frames(header, view, generation, self.links.chunk_bytes)
-            .inspect(move |_| taken.touch())
+            .inspect(move |frame| taken.accepted(frame.len()))
             .boxed();
         let answer = tokio::select! {
             biased;
             answer = self.links.transport.snapshot(self.to, frames) => answer,
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            () = progress.stalled(option.hard_ttl()) => Err(PeerError::Timeout(option.hard_ttl())),
+            () = progress.stalled(option.hard_ttl()) => {
+                self.links.transport.report_stall(self.to, Lane::Snapshot);
+                Err(PeerError::Timeout(option.hard_ttl()))
+            }
         };
         let reply = answer
             .and_then(|body| {

@@ -136,6 +136,11 @@ pub trait PeerTransport: Send + Sync + 'static {
         frames: BoxStream<'static, Bytes>,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 
+    /// Reports that a stream has timed out, so that the next one need not use the same connection.
+    fn report_stall(&self, to: u64, lane: Lane) {
+        let _ = (to, lane);
+    }
+
     /// Whether a replica's process has certainly exited, because its host refuses connections. A timeout does not
     /// count.
     fn is_gone(&self, id: u64) -> BoxFuture<'static, bool> {

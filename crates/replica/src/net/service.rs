@@ -33,8 +33,8 @@ use crate::store::codec::{self, Malformed};
 use crate::store::machine::SnapshotData;
 use crate::store::snapshot::{self, Receiver};
 
-/// Timeout for the next snapshot frame. It is longer than the sender's own stall timeout.
-const SNAPSHOT_SILENCE: Duration = Duration::from_secs(15);
+/// Timeout for the next snapshot frame. The slowest supported link carries 2 MiB in that time.
+const SNAPSHOT_SILENCE: Duration = Duration::from_secs(45);
 
 /// Serves requests from other replicas. Cheap to clone.
 #[derive(Clone)]

@@ -25,10 +25,13 @@ use super::{AddressBook, MESSAGE_MAX, REFUSAL};
 use crate::MutexExt;
 use crate::net::peer::{Bodies, Lane, Method, PeerError, PeerTransport, Refusal};
 
-/// How long dialling and the TLS handshake may take.
-const CONNECT: Duration = Duration::from_secs(1);
+/// How long dialling and the TLS handshake may take. They need two round trips.
+const CONNECT: Duration = Duration::from_secs(2);
 /// The keepalive ping interval, and the timeout for each ping's response.
 const KEEPALIVE: Duration = Duration::from_secs(2);
+/// The kernel closes a connection on which the peer has acknowledged no byte for this long.
+#[cfg(target_os = "linux")]
+const NO_PROGRESS: Duration = Duration::from_secs(10);
 /// Flow-control window of one stream: more than one full batch of entries.
 const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
 /// Flow-control window of a connection.
@@ -80,7 +83,7 @@ impl GrpcTransport {
         let channel = match pooled {
             Some((_, channel)) => channel.clone(),
             None => {
-                let channel = self.dial(to, &places);
+                let channel = self.dial(to, lane, &places);
                 pool.insert((to, lane), (places, channel.clone()));
                 channel
             }
@@ -91,13 +94,16 @@ impl GrpcTransport {
     }
 
     /// Creates a lazy channel, which connects on first use and reconnects after a failure.
-    fn dial(&self, to: u64, places: &Candidates) -> Channel {
-        let endpoint = Endpoint::from_static(AUTHORITY)
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE)
-            .keep_alive_while_idle(true)
+    fn dial(&self, to: u64, lane: Lane, places: &Candidates) -> Channel {
+        let mut endpoint = Endpoint::from_static(AUTHORITY)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
+        if has_pings(lane) {
+            endpoint = endpoint
+                .http2_keep_alive_interval(KEEPALIVE)
+                .keep_alive_timeout(KEEPALIVE)
+                .keep_alive_while_idle(true);
+        }
         let (tls, book, places) = (self.tls.clone(), self.book.clone(), places.clone());
         let connector = tower::service_fn(move |_: Uri| {
             let (tls, book, [said, named]) = (tls.clone(), book.clone(), places.clone());
@@ -116,6 +122,23 @@ impl GrpcTransport {
         });
         endpoint.connect_with_connector_lazy(connector)
     }
+}
+
+/// Whether pings check a lane's connection. On a slow link, a ping would time out behind entries or a snapshot, so
+/// those lanes rely on the kernel and on [`PeerTransport::report_stall`].
+fn has_pings(lane: Lane) -> bool {
+    !matches!(lane, Lane::Replication | Lane::Snapshot)
+}
+
+/// Makes the kernel close the connection if the peer's host stops acknowledging, whether or not data is under way.
+fn require_progress(socket: &Socket) -> io::Result<()> {
+    let socket = socket2::SockRef::from(socket);
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(NO_PROGRESS))?;
+    let probes = socket2::TcpKeepalive::new()
+        .with_time(KEEPALIVE)
+        .with_interval(KEEPALIVE);
+    socket.set_tcp_keepalive(&probes)
 }
 
 /// Dials all of a replica's addresses at once, and returns the first connection that presents its certificate.
@@ -153,6 +176,9 @@ async fn connect(to: u64, address: &str, tls: &TlsFor) -> io::Result<Tls> {
 async fn connect_one(place: SocketAddr, config: Arc<rustls::ClientConfig>) -> io::Result<Tls> {
     let socket = Socket::connect(place).await?;
     socket.set_nodelay(true)?;
+    if let Err(error) = require_progress(&socket) {
+        tracing::debug!(%error, "only timeouts will detect a dead connection");
+    }
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
     tokio_rustls::TlsConnector::from(config)
         .connect(name, socket)
@@ -264,6 +290,12 @@ impl PeerTransport for GrpcTransport {
                 .map(|answer| answer.into_inner().body)
                 .map_err(|status| failure(to, &status))
         })
+    }
+
+    fn report_stall(&self, to: u64, lane: Lane) {
+        if !has_pings(lane) {
+            self.pool.locked().remove(&(to, lane));
+        }
     }
 
     fn address_book(&self) -> Option<Arc<AddressBook>> {

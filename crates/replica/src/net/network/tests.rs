@@ -24,6 +24,7 @@ async fn first_result(reason: End, bodies: Bodies) -> Option<Result<AppendResult
     let replies = Replies {
         links: Arc::new(links(watch::channel(0).1)),
         to: 2,
+        lane: Lane::Replication,
         bodies,
         flight,
         idle: Duration::from_millis(1),
@@ -35,6 +36,39 @@ async fn first_result(reason: End, bodies: Bodies) -> Option<Result<AppendResult
 async fn responses_end_although_the_peer_never_closes_the_stream() {
     let result = first_result(End::Complete, stream::pending().boxed()).await;
     assert!(matches!(result, Some(Err(RPCError::Unreachable(_)))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn catch_up_times_out_only_when_it_stops_advancing() {
+    let flight = Arc::new(InFlight::default());
+    for _ in 0..6 {
+        flight.push(Sent {
+            at: platform::now(),
+            boot_ms: 0,
+            bytes: 1_000_000,
+            term: 1,
+            commit: None,
+        });
+    }
+    // At 1 Mbit/s, each request takes eight seconds. The link dies after the fifth.
+    let responses = stream::iter(0..5).then(|_| async {
+        platform::sleep(Duration::from_secs(8)).await;
+        Ok(Bytes::new())
+    });
+    let mut replies = Replies {
+        links: Arc::new(links(watch::channel(0).1)),
+        to: 2,
+        lane: Lane::Replication,
+        bodies: responses.chain(stream::pending()).boxed(),
+        flight: flight.clone(),
+        idle: REPLICATION_IDLE,
+    };
+    for _ in 0..5 {
+        assert_eq!(replies.next_body().await, Some(Ok(Bytes::new())));
+        flight.pop();
+    }
+    let last = platform::timeout(Duration::from_secs(30), replies.next_body()).await;
+    assert!(matches!(last, Ok(Some(Err(PeerError::Timeout(_))))));
 }
 
 #[tokio::test]
