@@ -141,7 +141,15 @@ impl KekStore {
 }
 
 fn stored(dir: &Path) -> Result<Keyring, FilesError> {
-    let mut ring = read(&dir.join(layout::KEK))?;
+    let path = dir.join(layout::KEK);
+    if matches!(path.try_exists(), Ok(false)) && dir.join(layout::AUTHORITY_KEY).exists() {
+        let path = path.display();
+        return Err(lasting(format!(
+            "{path} is missing; put your copy of the key there, or get it from a running replica (`palyra vault kek \
+             export --out {path}`), and give the file to the replica's user"
+        )));
+    }
+    let mut ring = read(&path)?;
     next_keys(dir)?.keys().iter().for_each(|kek| ring.add(kek));
     Ok(ring)
 }

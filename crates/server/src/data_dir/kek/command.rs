@@ -35,8 +35,9 @@ pub(super) fn run(command: &[String], dir: &Path, patience: Duration) -> Result<
         .spawn()
         .map_err(|error| failed(Code::Precondition, format!("cannot be started: {error}")))?;
     let text = output(&mut child, patience).map_err(|cause| failed(Code::KekCommand, cause))?;
+    // A pipe such as `fetch-key | base64 -d` exits with 0 while its key service is down, so this may be temporary too.
     Keyring::from_text(&text)
-        .map_err(|error| failed(Code::Precondition, format!("printed invalid output: {error}")))
+        .map_err(|error| failed(Code::KekCommand, format!("printed invalid output: {error}")))
 }
 
 fn output(child: &mut Child, patience: Duration) -> Result<Zeroizing<String>, String> {

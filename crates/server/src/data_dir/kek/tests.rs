@@ -61,17 +61,18 @@ fn replica_can_start_after_an_interrupted_kek_rotation() {
 }
 
 #[test]
-fn error_from_a_failed_kek_command_does_not_contain_its_output() {
+fn failure_of_a_kek_command_is_temporary_and_does_not_show_its_output() {
     for (script, patience, cause) in [
         ("echo canary; exit 3", command::TIMEOUT, "exit status: 3"),
         ("echo canary", command::TIMEOUT, "not a key"),
+        ("false | cat", command::TIMEOUT, "empty"),
         ("yes canary", command::TIMEOUT, "too much"),
         ("sleep 600", Duration::ZERO, "did not exit"),
     ] {
         let words = ["sh", "-c", script].map(str::to_owned);
-        let error = command::run(&words, Path::new("."), patience)
-            .unwrap_err()
-            .to_string();
+        let error = command::run(&words, Path::new("."), patience).unwrap_err();
+        assert_eq!(error.code(), crate::base::exit::Code::KekCommand, "{script}");
+        let error = error.to_string();
         assert!(error.contains(cause) && !error.contains("canary"), "{error}");
     }
 }
