@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palyra_tests::cluster::{Cluster, binary};
+use palyra_tests::lab::wait_for;
 
 use crate::faults::caught_up;
 
@@ -113,6 +114,7 @@ async fn all_replicas_can_change_address_with_peers_flag() {
         }
         cluster.start_replica(2);
         cluster.start_replica(3);
+        wait_for("advice in the log", || cluster.log(2).contains("--peers"));
         let told = WithPeers::start(cluster, 1, [places[1], places[2]]);
         let all: Vec<(u64, u64)> = (1..).zip(places).collect();
         settled(cluster, &all).await;

@@ -26,6 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer that has not responded for this long is logged as unresponsive.
 const SILENT: Duration = Duration::from_secs(3);
+/// After this many checks without a leader, the log names the possible causes.
+const LEADERLESS_CHECKS: u64 = 10;
 /// The delay before a failed announcement is retried.
 const RETRY: Duration = Duration::from_secs(2);
 
@@ -264,6 +266,7 @@ pub(crate) async fn announce_certificate(control: Control, tls: Arc<Tls>) {
 pub(crate) async fn log_raft_changes(replica: Replica) {
     let mut leader = None;
     let mut silent = BTreeSet::new();
+    let mut checks_without_leader = 0;
     loop {
         tokio::time::sleep(STATUS_INTERVAL).await;
         let status = replica.status();
@@ -273,6 +276,19 @@ pub(crate) async fn log_raft_changes(replica: Replica) {
                 None => tracing::warn!(term = status.term, "there is no leader"),
             }
             leader = Some(status.leader);
+        }
+        // The leader's name is no evidence: after a restart, Raft names the one from before.
+        let has_contact = replica.quorum_age().is_some_and(|age| age < SILENT);
+        if has_contact || replica.diverged_at().is_some() {
+            checks_without_leader = 0;
+        } else {
+            checks_without_leader += 1;
+        }
+        if checks_without_leader == LEADERLESS_CHECKS {
+            tracing::warn!(
+                "no leader can be reached; check that a majority of the replicas is running. If their addresses have \
+                 changed, restart this replica once with --peers HOST:PORT,HOST:PORT"
+            );
         }
         let is_silent = |peer: &&Peer| peer.silent_for.is_none_or(|age| age > SILENT);
         let now: BTreeSet<u64> = status
