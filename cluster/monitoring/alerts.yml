@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} has diverged from the state of its peers.
           runbook: docs/alerts/PalyraStateDiverged.md
+      - alert: PalyraSelfCheckFailing
+        expr: palyra_self_check_failing == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.instance }} could not start again.
+          runbook: docs/alerts/PalyraSelfCheckFailing.md
       - alert: PalyraCallsFailing
         expr: |
           sum without (grpc_service, grpc_method, grpc_code) (rate(grpc_server_handled_total{grpc_service=~"palyra.*",grpc_code=~"Unknown|DeadlineExceeded|Internal|Unavailable"}[5m]))

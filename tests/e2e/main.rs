@@ -63,6 +63,7 @@ mod schedules;
 mod schemas;
 mod search;
 mod selections;
+mod self_check;
 mod settings;
 mod storms;
 mod streams;

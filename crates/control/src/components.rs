@@ -6,6 +6,7 @@ pub(crate) mod arrivals;
 pub(crate) mod backups;
 pub(crate) mod blob_store;
 pub(crate) mod connections;
+pub(crate) mod defects;
 pub(crate) mod denials;
 pub(crate) mod disk;
 pub(crate) mod endpoints;

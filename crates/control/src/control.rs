@@ -5,6 +5,7 @@
 
 pub(crate) mod background;
 pub(crate) mod handle;
+mod health;
 mod level;
 mod screen;
 pub(crate) mod settings;
@@ -30,6 +31,7 @@ use crate::components::admission::Admission;
 use crate::components::arrivals::Arrivals;
 use crate::components::backups::BackupWriter;
 use crate::components::connections::Connections;
+use crate::components::defects::Defect;
 use crate::components::denials::Denials;
 use crate::components::disk::DiskReport;
 use crate::components::endpoints::EndpointCache;
@@ -142,6 +144,7 @@ struct Inner {
     endpoint_cache: EndpointCache,
     draining: AtomicBool,
     disk: watch::Sender<DiskReport>,
+    defects: watch::Sender<Vec<Defect>>,
     /// The cluster's feature level when it was last checked. The real level may be higher, but never lower.
     level: AtomicU32,
     stopping: watch::Sender<bool>,
@@ -289,6 +292,7 @@ impl Control {
                 endpoint_cache: EndpointCache::default(),
                 draining: AtomicBool::new(false),
                 disk: watch::Sender::default(),
+                defects: watch::Sender::default(),
                 level: AtomicU32::new(0),
                 stopping: watch::Sender::new(false),
             }),
@@ -382,16 +386,6 @@ impl Control {
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.inner.draining.load(Ordering::SeqCst)
-    }
-
-    /// Stores the latest disk measurement, which is shown in the cluster status and blocks new work if the disk is
-    /// full.
-    pub fn note_disk(&self, disk: DiskReport) {
-        self.inner.disk.send_replace(disk);
-    }
-
-    pub(crate) fn disk(&self) -> DiskReport {
-        *self.inner.disk.borrow()
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -15,6 +15,7 @@ pub(crate) mod cluster {
     pub(crate) mod backup;
     pub(crate) mod bootstrap;
     pub(crate) mod debug;
+    pub(crate) mod defects;
     pub(crate) mod join;
     pub(crate) mod peers;
     pub(crate) mod removal;

@@ -42,6 +42,7 @@ pub use base::{convert, files, limits};
 pub use components::backups::{BackupWriter, PROBE_LIMIT};
 pub use components::blob_store::{BlobReport, BlobStore, TransferRequest};
 pub use components::connections::{ConnectionGuard, Unwelcome};
+pub use components::defects::Defect;
 pub use components::disk::DiskReport;
 pub use components::endpoints::Endpoint;
 pub use components::key_store::{Installed, KeyStore, MemoryKeyStore};

@@ -3,5 +3,6 @@
 pub(crate) mod cli;
 mod join;
 mod offline;
+mod self_check;
 mod startup;
 mod systemd;

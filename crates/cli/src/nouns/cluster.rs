@@ -3,7 +3,7 @@
 pub(crate) mod fleet;
 pub(crate) mod init;
 mod join_tokens;
-mod quorum;
+pub(crate) mod quorum;
 mod replace;
 mod status;
 pub(crate) mod upgrade;

@@ -136,7 +136,9 @@ fn tell(global: &Global, status: &wire::GetVaultResponse) -> Result {
         "distribute" if !status.exported => {
             "palyra vault kek export --next --out FILE; palyra vault rekey advance"
         }
-        _ if is_missing(status) => "start the replicas that lack the key, or check their logs",
+        _ if is_missing(status) => {
+            "check the logs of the replicas that lack the key, and start any that is down"
+        }
         "distribute" => "palyra vault rekey advance",
         _ if !status.exported => "keep a copy: palyra vault kek export --out FILE",
         _ => "",

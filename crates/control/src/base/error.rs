@@ -139,6 +139,8 @@ pub enum Refusal {
     },
     /// This replica's disk has too little room for new work.
     DiskFull,
+    /// This replica's database is damaged, so it cannot write a backup; another replica may.
+    DatabaseDamaged,
     /// This replica's disk cannot hold a backup's temporary files; another replica's may.
     Disk {
         /// The directory and the problem with it.
@@ -200,6 +202,7 @@ impl Refusal {
             Refusal::WrongJoinProof => "E1030",
             Refusal::WouldLoseMajority { .. } => "E1031",
             Refusal::DiskFull => "E1512",
+            Refusal::DatabaseDamaged => "E1515",
             Refusal::Disk { .. } => "E9113",
             Refusal::BackupTarget { .. } => "E1402",
             Refusal::Signing { .. } => "E1032",
@@ -227,7 +230,9 @@ impl Refusal {
                 Class::Unauthenticated
             }
             Refusal::DiskFull | Refusal::Limit(_) => Class::Exhausted,
-            Refusal::Disk { .. } | Refusal::BackupTarget { .. } => Class::Precondition,
+            Refusal::DatabaseDamaged | Refusal::Disk { .. } | Refusal::BackupTarget { .. } => {
+                Class::Precondition
+            }
             Refusal::NotFound { .. } => Class::NotFound,
             Refusal::TeamsChanged => Class::Unavailable,
             Refusal::Ambiguous { .. } | Refusal::ShownOnce { .. } => Class::Conflict,
@@ -253,7 +258,11 @@ impl Refusal {
             Refusal::Session(refusal) => refusal.pace().is_some(),
             other => matches!(
                 other,
-                Refusal::DiskFull | Refusal::Disk { .. } | Refusal::Limit(_) | Refusal::TeamsChanged
+                Refusal::DatabaseDamaged
+                    | Refusal::DiskFull
+                    | Refusal::Disk { .. }
+                    | Refusal::Limit(_)
+                    | Refusal::TeamsChanged
             ),
         }
     }
@@ -303,6 +312,7 @@ impl Refusal {
             Refusal::DiskFull | Refusal::Disk { .. } => {
                 "free some space there; palyra cluster status shows all disks".to_owned()
             }
+            Refusal::DatabaseDamaged => "try another replica with --endpoint, and replace this one".to_owned(),
             Refusal::BackupTarget { .. } => "correct the target, or add --force to skip the test".to_owned(),
             Refusal::SessionEnded { .. } => "connect again, to any replica".to_owned(),
             Refusal::Protocol { .. } => {
@@ -399,6 +409,7 @@ impl fmt::Display for Refusal {
                 alive,
             } => without(f, *replica_id, *voters_left, *alive),
             Refusal::DiskFull => f.write_str("this replica's disk is nearly full, so it takes no new work"),
+            Refusal::DatabaseDamaged => f.write_str("this replica's database is damaged"),
             Refusal::Disk { cause } => write!(f, "this replica cannot take a backup: {cause}"),
             Refusal::BackupTarget { cause } => write!(
                 f,

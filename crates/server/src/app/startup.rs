@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::app::systemd;
+use crate::app::{self_check, systemd};
 use crate::base::config::Config;
 use crate::base::exit::{Code, Failure, engine_failure, open_failure};
 use crate::base::open_files;
@@ -97,6 +97,12 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
     let beside = [
         tokio::spawn(config.clone().follow(path.to_owned(), hangup)),
         tokio::spawn(systemd::report(running.replica.clone())),
+        tokio::spawn(self_check::run(
+            config.clone(),
+            path.to_owned(),
+            Arc::clone(&running.watch.database),
+            running.control.clone(),
+        )),
     ]
     .map(AbortOnDropHandle::new);
     let ended = running.wait(&mut signals).await;
@@ -125,7 +131,7 @@ struct Running {
     tasks: TaskTracker,
     /// The first fatal error, if any.
     failed: watch::Receiver<Option<Failure>>,
-    _watch: health::Watch,
+    watch: health::Watch,
     _lock: DataDirLock,
 }
 
@@ -197,7 +203,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
         stop_peers,
         tasks: serving.tasks,
         failed,
-        _watch: watch,
+        watch,
         _lock: lock,
     })
 }
@@ -404,14 +410,24 @@ async fn open_engine(dir: &Path, meter: &Arc<Meter>) -> Result<health::OpenDatab
     files::make_private_dir(&path)?;
     // Opening replays the write-ahead log, which can take seconds.
     let opened = tokio::task::spawn_blocking(move || RocksEngine::open(&path, Options::default())).await;
-    match opened.map_err(anyhow::Error::from)? {
-        Ok(engine) => Ok(health::OpenDatabase {
-            monitor: engine.monitor(),
-            meter: Arc::clone(meter),
-            engine: Arc::new(Metered::new(engine, Arc::clone(meter))),
-        }),
-        Err(error) => Err(engine_failure(error)),
+    let engine = opened.map_err(anyhow::Error::from)?.map_err(engine_failure)?;
+    engine.watch_files().map_err(engine_failure)?;
+    Ok(health::OpenDatabase {
+        monitor: engine.monitor(),
+        meter: Arc::clone(meter),
+        engine: Arc::new(Metered::new(engine, Arc::clone(meter))),
+    })
+}
+
+/// Checks what a start builds from the configuration and the replica's files, without starting anything.
+pub(crate) fn check_settings(config: &Config, files: &ReplicaFiles) -> Result<(), Failure> {
+    let tls = tls_of(config, files)?;
+    if !config.listen_addresses().http.is_empty() {
+        api::check(config, &tls)?;
     }
+    replica_config(config)?;
+    control_config(config)?;
+    Ok(())
 }
 
 fn cluster_id(config: &Config) -> Result<Id, Failure> {

@@ -82,8 +82,12 @@ pub(crate) struct ReplicaFiles {
 impl ReplicaFiles {
     /// Loads the files from the configured data directory.
     pub(crate) fn load(config: &Config) -> Result<ReplicaFiles, FilesError> {
+        ReplicaFiles::load_with(config, KekStore::load(config)?)
+    }
+
+    /// Like [`ReplicaFiles::load`], with key encryption keys that are already loaded.
+    pub(crate) fn load_with(config: &Config, keks: KekStore) -> Result<ReplicaFiles, FilesError> {
         let dir = &config.replica.data_dir;
-        let keks = KekStore::load(config)?;
         let domain = TrustDomain::new(&config.replica.trust_domain)
             .map_err(|error| lasting(format!("replica.trust_domain: {error}")))?;
         let root_path = dir.join(layout::ROOT_CERT);

@@ -10,11 +10,15 @@ mod save;
 mod schedule;
 mod store;
 
+use std::path::Path;
+
 use palyra_control::Control;
 use palyra_replica::Replica;
 use palyra_state::backup;
 
 use crate::base::config::Config;
+use crate::base::exit::{Code, Failure};
+use crate::data_dir::damage;
 
 pub(crate) use offline::answer;
 pub(crate) use recovery::refuse_fenced;
@@ -36,6 +40,15 @@ pub(crate) fn serve(
         !config.kek.command.is_empty(),
     )));
     schedule::Runner::new(scratch, control.clone(), replica.clone()).run()
+}
+
+/// Passes damage that a backup has found in this replica's database to the self-check. `scratch` is [`SCRATCH`].
+fn report_damage(scratch: &Path, failure: &Failure) {
+    if failure.code() == Code::Damaged
+        && let Some(data_dir) = scratch.parent()
+    {
+        damage::set_marked(data_dir, true);
+    }
 }
 
 /// Returns the name, help text and value of each backup gauge.

@@ -28,7 +28,7 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
     loop {
         ticks.tick().await;
         control.note_disk(disk.report());
-        let fresh = control.check_fresh().is_ok() && disk.trouble().is_none();
+        let fresh = control.check_fresh().is_ok() && storage_problem(&control, &disk).is_none();
         // Notify watchers only when the status changes.
         if told.replace(fresh) == Some(fresh) {
             continue;
@@ -42,6 +42,14 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
             reporter.set_service_status(service, status).await;
         }
     }
+}
+
+/// Returns the problem of the disk or the database for which clients should avoid this replica.
+fn storage_problem(control: &Control, disk: &Disk) -> Option<&'static str> {
+    if control.is_damaged_and_has_peers() {
+        return Some("the database is damaged");
+    }
+    disk.trouble()
 }
 
 /// Returns a function that collects a [`Sample`] on demand.
@@ -70,10 +78,15 @@ fn sample(
         (Some(_), Ok(())) => None,
     };
     // Report a disk problem first, because a hung disk soon causes the other symptoms (no leader, stale state).
-    let not_ready = disk.trouble().map(str::to_owned).or(symptom);
+    let not_ready = storage_problem(control, disk).map(str::to_owned).or(symptom);
     let not_ready = crate::services::registration::divergence(replica).or(not_ready);
     let mut figures = raft_figures(&status);
     figures.extend(condition_figures(replica, disk));
+    figures.push(gauge((
+        "self_check_failing",
+        "1 if this replica's database is damaged, or it could not start again for another reason.",
+        u64::from(!control.defects().is_empty()),
+    )));
     figures.extend(control_figures(control, replica));
     figures.extend(worker_figures(control, replica));
     figures.extend(crate::services::backup::gauges(control, replica).map(gauge));

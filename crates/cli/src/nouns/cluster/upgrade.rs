@@ -1,7 +1,7 @@
 //! `palyra cluster upgrade status`: shows each replica's release and the next step of a rolling upgrade.
 //!
 //! The target is the newest release among the replicas and this program. The command never suggests stopping a replica
-//! while another one is unreachable or lagging.
+//! while another one is unreachable or lagging, or while any replica could not start again.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use palyra_types::limits::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
 use serde::Serialize;
 
-use super::quorum::{majority, takes_part};
+use super::quorum::{fails_self_check, majority, takes_part};
 use crate::shared::bearer;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
@@ -73,7 +73,7 @@ fn rank(version: &str) -> (Vec<u64>, bool, &str) {
     )
 }
 
-/// A member that is unreachable, draining or lagging, or has not reported its feature level.
+/// A member that is unreachable, draining or lagging, fails its self-check, or has not reported its feature level.
 fn late(status: &StatusResponse) -> Option<&ReplicaStatus> {
     let head = status
         .replicas
@@ -87,9 +87,18 @@ fn late(status: &StatusResponse) -> Option<&ReplicaStatus> {
     members.find(|replica| {
         !takes_part(replica)
             || replica.draining
+            || fails_self_check(replica)
             || replica.feature_level == 0
             || head - replica.applied_index > LAG
     })
+}
+
+fn advice_for_late(replica: &ReplicaStatus) -> String {
+    let name = &replica.name;
+    if fails_self_check(replica) {
+        return format!("{name} could not start again; repair it first: palyra cluster status says how");
+    }
+    format!("wait until {name} responds and has caught up; do not stop another replica")
 }
 
 /// The highest feature level of a replica's release; 0 if unknown. A pinned replica announces a lower one.
@@ -168,11 +177,7 @@ impl Upgrade {
             .fold(target_level, u32::min);
         let rises = status.feature_level < next_level;
         let (step, replica, next) = match (late(status), pending.first()) {
-            (Some(ReplicaStatus { name, .. }), _) => (
-                "wait",
-                Some(name),
-                format!("wait until {name} responds and has caught up; do not stop another replica"),
-            ),
+            (Some(replica), _) => ("wait", Some(&replica.name), advice_for_late(replica)),
             (None, Some(Replica { name, .. })) => {
                 let mut next = format!("on {name}: stop palyrad, install the new one, start it");
                 if status.voters == majority(status.voters) {

@@ -10,6 +10,7 @@ use palyra_proto::cluster::v1::ReplicaStatus;
 
 use super::Severity::{self, Critical, Info, Skipped, Warning};
 use super::{Facts, Finding};
+use crate::nouns::cluster::quorum::fails_self_check;
 use crate::shared::output::time::{Moment, span};
 use crate::shared::reports::{bytes, micros};
 
@@ -39,8 +40,8 @@ const LAG: u64 = 10_000;
 const SKEW_MS: u64 = 500;
 /// New certificates are rejected at about five minutes of skew, so one minute is already critical.
 const SKEW_CRITICAL_MS: u64 = 60_000;
-/// The round-trip time that causes a warning: the default `raft.heartbeat`.
-const ROUND_TRIP_US: u64 = 100_000;
+/// The round-trip time that causes a warning. Two of them and a heartbeat must fit the default leader lease.
+const ROUND_TRIP_US: u64 = 350_000;
 /// The median disk sync time that causes a warning. Even a spinning disk syncs faster.
 const SYNC_MEDIAN_US: u64 = 25_000;
 /// The sync time that counts as very slow: half the time after which a leader with a stalled disk steps down.
@@ -116,6 +117,8 @@ fn quorum(facts: &Facts, found: &mut Findings) -> Option<String> {
     } else if facts.status.failures_tolerated == 0 {
         let fix = if present < voters {
             "bring the missing replicas back"
+        } else if facts.reachable().any(fails_self_check) {
+            "repair the replicas that could not start again"
         } else {
             add
         };
@@ -207,12 +210,13 @@ fn differ(one: &ReplicaStatus, other: &ReplicaStatus) -> bool {
 }
 
 fn status(facts: &Facts, found: &mut Findings) -> Option<String> {
-    // Skip the warnings that other checks cover: replica state and disks (E151x), and the backup key (E1403).
+    // Skip the warnings that other checks cover: replica state, disks, and the backup key.
+    const COVERED: [&str; 6] = ["E1510", "E1511", "E1512", "E1513", "E1514", "E1403"];
     for warning in facts
         .status
         .warnings
         .iter()
-        .filter(|warning| !warning.starts_with("E151") && !warning.starts_with("E1403"))
+        .filter(|warning| !COVERED.iter().any(|code| warning.starts_with(code)))
     {
         found.pass_on(warning, "palyra cluster status -o wide");
     }
@@ -297,7 +301,7 @@ fn network(facts: &Facts, found: &mut Findings) -> Option<String> {
         } else if link.round_trip_us > ROUND_TRIP_US {
             let evidence = format!("a round trip to {} takes {}", to.name, micros(link.round_trip_us));
             let fix =
-                format!("compare with `ping {host}`; on a slow network raise the timeouts under [raft]");
+                format!("compare with `ping {host}`; for distant replicas: docs/guides/cluster.md#regions");
             found.add(Warning, &from.name, evidence, fix);
         }
     }

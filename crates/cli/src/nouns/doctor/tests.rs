@@ -156,7 +156,7 @@ fn doctor_finds_cluster_wide_problems() {
         f.status.replicas[0].public_addr = "fleet.example:443".to_owned()
     });
     finds("warning network r2", |f| {
-        f.reports[1].links[1].round_trip_us = 200_000
+        f.reports[1].links[1].round_trip_us = 400_000
     });
 }
 

@@ -128,6 +128,9 @@ impl Control {
             .ok_or(Error::Unavailable { leader_hint: None })?;
         // Check before the stream starts, so that the client tries another replica and no journal row is written.
         writer.check_room()?;
+        if self.substitute_if_damaged().await.is_some() {
+            return Err(Refusal::DatabaseDamaged.into());
+        }
         // During an upgrade the cluster may not support the `Export` command yet. If so, skip it and take the backup.
         if self.check_level(&backup::Export {}.into()).is_ok() {
             self.propose(self.fresh_id(), caller.actor(), backup::Export {})

@@ -14,9 +14,11 @@ use palyra_state::{Read, access, approvals, dispatch, identity, nodes, pairing};
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
+use crate::components::defects::Defect;
 use crate::components::disk::DiskReport;
 use crate::components::peer_messages::{Answer, AskStatus, Call, HandOver, OwnStatus};
 use crate::control::Control;
+use crate::domains::cluster::defects;
 
 /// How long the status waits for another replica's response.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -27,6 +29,11 @@ const REMOVED: usize = palyra_state::limits::REPLICAS;
 /// Whether a replica counts towards a majority: it must be reachable and in recent contact with a quorum.
 pub(crate) fn takes_part(replica: &wire::ReplicaStatus) -> bool {
     replica.reachable && replica.contact_age_ms <= replica.max_staleness_ms
+}
+
+/// Whether a replica counts towards the failures that are tolerated: it takes part, and could start again.
+fn is_dependable(replica: &wire::ReplicaStatus) -> bool {
+    takes_part(replica) && !Defect::ALL.iter().any(|defect| defect.is_reported_by(replica))
 }
 
 pub(crate) fn is_voter(replica: &&wire::ReplicaStatus) -> bool {
@@ -56,7 +63,7 @@ impl Control {
             .map(|_| [work.warnings.clone(), keys.clone()].concat());
         let status = self.replica().status();
         let voters: Vec<&wire::ReplicaStatus> = replicas.iter().filter(is_voter).collect();
-        let present = voters.iter().filter(|replica| takes_part(replica)).count();
+        let dependable = voters.iter().filter(|replica| is_dependable(replica)).count();
         let majority = voters.len() / 2 + 1;
         let response = wire::StatusResponse {
             cluster_id: self.present_id().to_string(),
@@ -70,7 +77,7 @@ impl Control {
             term: status.term,
             feature_level,
             voters: count(voters.len()),
-            failures_tolerated: count(present.saturating_sub(majority)),
+            failures_tolerated: count(dependable.saturating_sub(majority)),
             removed: removed(&view),
             fleet: Some(fleet(&view)),
             work: Some(work.status),
@@ -92,6 +99,7 @@ impl Control {
                 .chain(crate::domains::work::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
+                .chain(defects::warnings(&replicas))
                 .chain(crate::domains::journal::retention::warnings(
                     &view,
                     self.now_ms(&view),
@@ -187,6 +195,7 @@ impl Control {
             .map(|_| "Diverged")
             .into_iter()
             .chain(disk.conditions())
+            .chain(self.defects().into_iter().map(Defect::condition))
             .chain(self.arrivals().is_full().then_some("NodesRefused"));
         OwnStatus {
             role: diverged_at

@@ -17,6 +17,7 @@ use zeroize::Zeroizing;
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
+use crate::components::defects::Defect;
 use crate::components::peer_messages::KekText;
 use crate::control::Control;
 
@@ -59,7 +60,7 @@ impl Control {
         let members = cluster::replicas(&view)
             .into_iter()
             .filter(cluster::Replica::is_member);
-        let replicas: Vec<_> = members.map(|member| holder(&keks, member)).collect();
+        let mut replicas: Vec<_> = members.map(|member| holder(&keks, member)).collect();
         keks.current = kek.id();
         let survey = self.survey(view).await?;
         let phase = if !keks.next.is_empty() {
@@ -69,6 +70,13 @@ impl Control {
         } else {
             "reseal"
         };
+        // The state records that a replica once stored the key. Only its self-check shows that it still has it.
+        let without_key = self.replicas_with(Defect::KeyUnavailable).await;
+        for replica in &mut replicas {
+            if without_key.contains(&replica.replica_id) {
+                "missing".clone_into(&mut replica.status);
+            }
+        }
         Ok(wire::GetVaultResponse {
             phase: phase.to_owned(),
             exported: keks.exported == keks.newest(),

@@ -5,12 +5,11 @@ use std::path::Path;
 use clap::Subcommand;
 
 use super::ConfigFile;
-use crate::app::startup::{replica_config, tls_of};
+use crate::app::startup::check_settings;
 use crate::base::config::{Config, DEFAULTS, Environment};
 use crate::base::exit::Failure;
 use crate::data_dir::expired_ca;
 use crate::data_dir::files::ReplicaFiles;
-use crate::handlers::api;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -33,11 +32,7 @@ pub(super) fn check(path: &Path) -> Result<(), Failure> {
     let config = Config::load(path)?;
     let mut files = ReplicaFiles::load(&config)?;
     expired_ca::renew_if_expired(&config, &mut files)?;
-    let tls = tls_of(&config, &files)?;
-    if !config.listen_addresses().http.is_empty() {
-        api::check(&config, &tls)?;
-    }
-    replica_config(&config)?;
+    check_settings(&config, &files)?;
     let (listens, told) = (config.listen_addresses(), config.advertised_addresses());
     println!(
         "{}: replica {} ({}) of cluster {}",

@@ -91,7 +91,7 @@ impl Database {
             .map_err(engine_failure)
     }
 
-    /// Unpacks the backup `file` into the new directory `db`, and checks the state against the manifest.
+    /// Unpacks the backup `file` into the new directory `db`, reads it, and checks the state against the manifest.
     pub(super) fn unpack(
         file: &Path,
         reader: Reader<'_>,
@@ -104,7 +104,20 @@ impl Database {
         files::make_private_dir(db)?;
         check_room(db, reader.size())?;
         reader.unpack(ring, db, read).map_err(refused)?;
-        let database = Database::open(db)?;
+        // The signature covers the bytes that were copied, which may have been damaged before.
+        let opened = Database::open(db).and_then(Database::with_verified_blocks);
+        let database = opened.map_err(|failure| {
+            if !failure.is_damage() {
+                return failure;
+            }
+            let message = format!(
+                "{} is damaged: it was taken from a damaged database ({}); use an earlier backup, or take a new one \
+                 from another replica",
+                file.display(),
+                failure.cause()
+            );
+            Failure::new(Code::BackupDamaged, message)
+        })?;
         let view = database.view()?;
         if view.index() != manifest.index
             || palyra_state::state_hash(&view).to_string() != manifest.state_hash
@@ -120,13 +133,19 @@ impl Database {
         View::of(&self.0).map_err(|error| open_failure(&error))
     }
 
-    /// Verifies the checksum of every state block, and the journal's hash chain.
-    pub(super) fn verify(&self) -> Result<(), Failure> {
-        self.0
-            .scan(Family::State, &[], &[u8::MAX; 8], &mut |_, _| {
-                ControlFlow::Continue(())
-            })
-            .map_err(engine_failure)?;
+    /// Verifies the checksum of every block of the state. Call this before reading a [`View`], which aborts the process
+    /// at a damaged block.
+    pub(super) fn with_verified_blocks(self) -> Result<Database, Failure> {
+        for family in [Family::Meta, Family::State] {
+            self.0
+                .scan(family, &[], &[u8::MAX; 8], &mut |_, _| ControlFlow::Continue(()))
+                .map_err(engine_failure)?;
+        }
+        Ok(self)
+    }
+
+    /// Verifies the journal's hash chain.
+    pub(super) fn verify_journal(&self) -> Result<(), Failure> {
         journal::verify_all(&self.view()?)
             .map(drop)
             .map_err(|broken| Failure::new(Code::Problems, format!("its journal is broken: {broken}")))

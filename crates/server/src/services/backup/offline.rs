@@ -93,7 +93,7 @@ pub(super) fn trial(
 ) -> Result<Restored, Failure> {
     let scratch = Scratch::within(scratch)?;
     let (database, manifest) = Database::unpack(file, reader, ring, &scratch.0, read)?;
-    database.verify()?;
+    database.verify_journal()?;
     Ok(Restored {
         cluster_id: String::new(),
         last_at_ms: manifest.taken_at_ms,

@@ -59,8 +59,8 @@ impl Usable {
         if !db.join("CURRENT").exists() {
             return Err(Failure::new(Code::Absent, "it has no database"));
         }
-        let database = Database::open(&db)?;
-        database.verify()?;
+        let database = Database::open(&db)?.with_verified_blocks()?;
+        database.verify_journal()?;
         let owner = palyra_replica::identity(&database.0).map_err(|error| open_failure(&error))?;
         if let Some(index) = palyra_replica::diverged_at(&database.0).map_err(|error| open_failure(&error))? {
             return Err(Failure::new(

@@ -1,4 +1,4 @@
-//! Takes a backup: creates a database [`Checkpoint`] and encrypts its files while streaming them.
+//! Takes a backup: creates a database [`Checkpoint`], verifies it, and encrypts its files while streaming them.
 //!
 //! The manifest is read from the checkpoint, so it describes exactly the files that follow it.
 
@@ -45,7 +45,7 @@ impl Checkpoint {
         let (db, taken_at_ms) = (scratch.0.join(layout::DB), replica.log_ms());
         replica.checkpoint(&db).map_err(engine_failure)?;
         drop(replica);
-        let database = Database::open_without_log(&db)?;
+        let database = Database::open_without_log(&db)?.with_verified_blocks()?;
         let view = database.view()?;
         let keys = copy::keys_of(&view, ring)?;
         let mut salt = [0; 32];
@@ -132,6 +132,7 @@ pub(super) fn error_of(failure: &Failure) -> Error {
             cause: failure.cause().to_owned(),
         }
         .into(),
+        Code::Damaged => Refusal::DatabaseDamaged.into(),
         _ => Error::Internal(format!("the backup failed: {failure}")),
     }
 }
@@ -166,6 +167,7 @@ impl BackupWriter for Host {
             });
             if let Err(cause) = sent {
                 tracing::warn!(%cause, "a backup was not sent");
+                super::report_damage(&scratch, &cause);
                 let _ = send(Err(error_of(&cause)));
             }
         });

@@ -2,6 +2,8 @@
 //!
 //! A stored backup is kept unless its test restore (a "trial") finds damage. Old backups are pruned only after the new
 //! one is stored and has passed any trial that is due. A failed trial or prune is retried without a new backup.
+//!
+//! Invariant: unless trials are off, pruning leaves a file in the store that has passed a trial.
 
 #[cfg(test)]
 mod tests;
@@ -25,7 +27,7 @@ use tokio::task::spawn_blocking;
 use super::copy::{self, Scratch};
 use super::offline;
 use super::save::Checkpoint;
-use super::store::{self, Retention, Store};
+use super::store::{self, Pruning, Retention, Store};
 use crate::base::exit::Failure;
 
 /// How often the runner checks whether a backup is due.
@@ -60,6 +62,8 @@ pub(super) struct Runner {
     control: Control,
     replica: Replica,
     unfinished: Option<Unfinished>,
+    /// The name of the last file that passed a trial on this replica. Not knowing it costs one more trial.
+    tested: Option<String>,
     /// The time at which this replica last transferred leadership because it lacked disk space.
     handed_over_at: u64,
 }
@@ -71,6 +75,7 @@ impl Runner {
             control,
             replica,
             unfinished: None,
+            tested: None,
             handed_over_at: 0,
         }
     }
@@ -127,8 +132,14 @@ impl Runner {
             Ok(run) => run.complete(&mut stored, tries, &mut record.tried).await,
             Err(error) => Err((retried.as_ref().map_or(Step::Write, |it| it.step), error)),
         };
+        if record.tried {
+            self.tested = stored.as_ref().map(|stored| store::name_of(&stored.manifest));
+        }
         let step = outcome.as_ref().err().map(|failed| failed.0);
         if let Err((step, error)) = outcome {
+            if let Some(failure) = error.downcast_ref::<Failure>() {
+                super::report_damage(&self.scratch, failure);
+            }
             let text = format!("on {}: {error:#}", own_name(&self.replica)).replace(char::is_control, " ");
             text[..text.floor_char_boundary(limits::BACKUP_TEXT_MAX)].clone_into(&mut record.failure);
             record.set_failed_step(step);
@@ -181,6 +192,8 @@ struct Run {
     ring: Keyring,
     store: Store,
     retention: Retention,
+    /// See [`Runner::tested`].
+    tested: Option<String>,
     scratch: Scratch,
 }
 
@@ -196,13 +209,15 @@ impl Run {
                 keep: schedule.keep as usize,
                 spare_before: if is_unexported { known.unexported_since } else { 0 },
             },
+            tested: runner.tested.clone(),
             scratch: Scratch::within(&runner.scratch)?,
             known,
             ring,
         })
     }
 
-    /// Stores a new backup unless `stored` holds one, test-restores it if `tries` is set, and prunes old backups.
+    /// Stores a new backup unless `stored` holds one, and prunes old backups. In between, it test-restores the backup
+    /// if `tries` is set or if pruning needs that.
     async fn complete(
         &self,
         stored: &mut Option<Stored>,
@@ -213,24 +228,63 @@ impl Run {
             Some(stored) => stored,
             None => stored.insert(self.store_new().await.map_err(|error| (Step::Write, error))?),
         };
-        if tries {
+        let pruning = self.store.plan_pruning(&self.retention).await;
+        if tries || pruning.as_ref().is_ok_and(|pruning| self.needs_trial(pruning)) {
             self.try_stored(stored).await?;
             *tried = true;
         }
-        match self.store.prune(&self.retention).await {
-            Ok(_) => Ok(()),
-            Err(error) => Err((Step::Prune, error.context("older files were not deleted"))),
+        let not_pruned = |error: anyhow::Error| (Step::Prune, error.context("older files were not deleted"));
+        let mut pruning = pruning.map_err(not_pruned)?;
+        // If the replicas were reset to older copies, the new file sorts before older ones.
+        pruning.spare(&store::name_of(&stored.manifest));
+        self.store.prune(pruning).await.map_err(not_pruned)?;
+        Ok(())
+    }
+
+    /// Whether `pruning` may delete the newest file that has passed a trial.
+    fn needs_trial(&self, pruning: &Pruning) -> bool {
+        let schedule = self.known.schedule.as_ref();
+        let has_trials = schedule.is_some_and(|schedule| schedule.trial_every != 0);
+        let keeps_tested = self
+            .tested
+            .as_ref()
+            .is_some_and(|name| pruning.newest.contains(name));
+        has_trials && !keeps_tested && !pruning.surplus.is_empty()
+    }
+
+    /// Prunes a store that has no room for a new backup, and returns the number of deleted files.
+    async fn make_room(&self) -> Result<usize> {
+        let mut pruning = self.store.plan_pruning(&self.retention).await?;
+        if self.needs_trial(&pruning)
+            && let Some(newest) = pruning.newest.last()
+            && let Err(error) = self.try_existing(newest).await
+        {
+            tracing::warn!("the store is full, and its newest backup has not passed a trial: {error:#}");
+            // The trial may need the same full disk. Keep the file that passed an earlier one.
+            match &self.tested {
+                Some(tested) if pruning.surplus.contains(tested) => pruning.spare(tested),
+                _ => return Ok(0),
+            }
         }
+        self.store.prune(pruning).await
+    }
+
+    /// Test-restores a file that an earlier run has stored.
+    async fn try_existing(&self, name: &str) -> Result<()> {
+        let scratch = self.scratch.0.clone();
+        let size = self.known.newest.as_ref().map_or(0, |newest| newest.size);
+        let file = self.store.get(name, size, &scratch).await?;
+        let ring = self.ring.clone();
+        Ok(spawn_blocking(move || trial(&file, None, &ring, &scratch)).await??)
     }
 
     async fn store_new(&self) -> Result<Stored> {
         let stored = self.write().await;
-        // If the store is full on a schedule's first run, prune, so that lowering `keep` frees space. Later runs must
-        // not, because the old files may be the only ones that passed a test restore.
+        // If the store is full on a schedule's first run, prune, so that lowering `keep` frees space.
         let is_first_run = self.known.scheduled_at == 0 && self.known.failure.is_empty();
         if stored.as_ref().is_err_and(|error| self.store.is_full(error))
             && is_first_run
-            && let Ok(count @ 1..) = self.store.prune(&self.retention).await
+            && let Ok(count @ 1..) = Box::pin(self.make_room()).await
         {
             tracing::warn!(
                 count,
@@ -287,7 +341,7 @@ impl Run {
         // The local copy of the backup. It exists only if this run uploaded it.
         let original = scratch.join(&name);
         let inputs = (file.clone(), original.clone(), self.ring.clone(), scratch.clone());
-        let verdict = spawn_blocking(move || trial(&inputs.0, &inputs.1, &inputs.2, &inputs.3)).await;
+        let verdict = spawn_blocking(move || trial(&inputs.0, Some(&inputs.1), &inputs.2, &inputs.3)).await;
         let damage = match verdict.map_err(|error| untried(error.into()))? {
             Ok(()) => return Ok(()),
             Err(failure) if failure.is_damage() => anyhow!(failure).context("the trial restore"),
@@ -306,7 +360,7 @@ impl Run {
 }
 
 /// Test-restores `file`. Deletes `original` first to free space, but only if `file` is verified as complete.
-fn trial(file: &Path, original: &Path, ring: &Keyring, scratch: &Path) -> Result<(), Failure> {
+fn trial(file: &Path, original: Option<&Path>, ring: &Keyring, scratch: &Path) -> Result<(), Failure> {
     let refused = |error| copy::refused(file, &error);
     let open = || {
         File::open(file)
@@ -314,7 +368,7 @@ fn trial(file: &Path, original: &Path, ring: &Keyring, scratch: &Path) -> Result
             .and_then(Reader::new)
             .map_err(refused)
     };
-    if original.exists() {
+    if let Some(original) = original.filter(|path| path.exists()) {
         open()?.verify(&mut |_| {}).map_err(refused)?;
         let _ = std::fs::remove_file(original);
     }

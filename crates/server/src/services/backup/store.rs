@@ -50,9 +50,25 @@ pub(super) struct Retention {
     pub(super) spare_before: u64,
 }
 
+/// The effect of a [`Retention`] on the files in a store. Both lists start with the oldest file.
+#[derive(Default)]
+pub(super) struct Pruning {
+    /// The files to delete.
+    pub(super) surplus: Vec<String>,
+    /// The files that are kept because they are the newest.
+    pub(super) newest: Vec<String>,
+}
+
+impl Pruning {
+    /// Keeps the file `name` in any case.
+    pub(super) fn spare(&mut self, name: &str) {
+        self.surplus.retain(|other| other != name);
+    }
+}
+
 impl Retention {
-    /// The files among `names` that are to be deleted, oldest first.
-    fn surplus(&self, names: Vec<String>) -> Vec<String> {
+    /// Decides which of the files `names` are deleted.
+    fn plan(&self, names: Vec<String>) -> Pruning {
         let start = format!("palyra-{}-", self.cluster_id);
         let indexed = |name: String| {
             let index = name.strip_prefix(&start)?.strip_suffix(SUFFIX)?;
@@ -65,9 +81,12 @@ impl Retention {
             .iter()
             .map(|file| file.0)
             .rfind(|index| *index < self.spare_before);
-        files.truncate(files.len().saturating_sub(self.keep));
+        let newest = files.split_off(files.len().saturating_sub(self.keep));
         files.retain(|file| Some(file.0) != spared);
-        files.into_iter().map(|file| file.1).collect()
+        Pruning {
+            surplus: files.into_iter().map(|file| file.1).collect(),
+            newest: newest.into_iter().map(|file| file.1).collect(),
+        }
     }
 }
 
@@ -241,12 +260,16 @@ impl Store {
         }
     }
 
-    /// Deletes the files that `retention` does not keep, and returns their number.
-    pub(super) async fn prune(&self, retention: &Retention) -> Result<usize> {
+    /// Lists the files, and decides which of them `retention` keeps.
+    pub(super) async fn plan_pruning(&self, retention: &Retention) -> Result<Pruning> {
         if retention.keep == 0 {
-            return Ok(0);
+            return Ok(Pruning::default());
         }
-        let surplus = retention.surplus(self.list(&retention.cluster_id).await?);
+        Ok(retention.plan(self.list(&retention.cluster_id).await?))
+    }
+
+    /// Deletes the surplus files, and returns their number.
+    pub(super) async fn prune(&self, Pruning { surplus, .. }: Pruning) -> Result<usize> {
         let mut errors = Vec::new();
         for name in &surplus {
             errors.extend(self.delete(name).await.err());
@@ -323,7 +346,8 @@ mod tests {
                 store.set_aside(&name("A", index), &file, &aside).await.unwrap();
             }
         }
-        store.prune(&keeping(1, 0)).await.unwrap();
+        let pruning = store.plan_pruning(&keeping(1, 0)).await.unwrap();
+        store.prune(pruning).await.unwrap();
         assert!(dir.path().join(name("A", 1)).exists());
         assert_eq!(dir.path().read_dir().unwrap().count(), 2);
     }
@@ -336,7 +360,8 @@ mod tests {
             std::fs::write(dir.path().join(name("A", index)), "").unwrap();
         }
         let store = Store::Directory(dir.path().to_owned());
-        store.prune(&keeping(1, 0)).await.unwrap_err();
+        let pruning = store.plan_pruning(&keeping(1, 0)).await.unwrap();
+        store.prune(pruning).await.unwrap_err();
         assert!(!dir.path().join(name("A", 2)).exists());
     }
 
@@ -350,8 +375,8 @@ mod tests {
             name("A", 1) + ".keep",
             "palyra-A-0.backup".to_owned(),
         ];
-        assert_eq!(keeping(2, 0).surplus(names.clone()), [name("A", 9)]);
-        assert_eq!(keeping(1, 50).surplus(names), [name("A", 9)]);
+        assert_eq!(keeping(2, 0).plan(names.clone()).surplus, [name("A", 9)]);
+        assert_eq!(keeping(1, 50).plan(names).surplus, [name("A", 9)]);
     }
 
     #[test]

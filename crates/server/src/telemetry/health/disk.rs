@@ -114,7 +114,11 @@ pub(crate) struct OpenDatabase {
 }
 
 /// A guard that stops the disk monitor when it is dropped.
-pub(crate) struct Watch(#[allow(dead_code, reason = "dropping it is what counts")] Sender<()>);
+pub(crate) struct Watch {
+    _stop: Sender<()>,
+    /// The monitored database.
+    pub(crate) database: Arc<OpenDatabase>,
+}
 
 /// Monitors the database in `dir`. If writes stall for too long, sends a failure to `fail`, and aborts the process if
 /// it has not exited after `stop` plus [`ABORT_GRACE`].
@@ -130,7 +134,7 @@ pub(crate) fn start_monitor(
     let (ask, asked) = mpsc::sync_channel(1);
     let database = Arc::new(database);
     let teller = (Arc::clone(&database), Arc::clone(disk), dir.to_owned());
-    let detector = (database, Arc::clone(disk), dir.to_owned());
+    let detector = (Arc::clone(&database), Arc::clone(disk), dir.to_owned());
     spawn("disk-teller", move || {
         tell(&teller.0, &teller.1, &teller.2, &asked)
     })?;
@@ -144,7 +148,10 @@ pub(crate) fn start_monitor(
             std::process::abort();
         }
     })?;
-    Ok(Watch(watch))
+    Ok(Watch {
+        _stop: watch,
+        database,
+    })
 }
 
 fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Result<()> {

@@ -203,6 +203,82 @@ async fn older_backups_are_kept_when_the_new_backup_is_corrupt() {
 }
 
 #[tokio::test]
+async fn untested_backups_do_not_push_out_the_last_tested_one() {
+    let mut cluster = Cluster::new().await;
+    cluster.set(|schedule, _| schedule.keep = 2).await.unwrap();
+    let first = cluster.after(0).await;
+    let tested = cluster.store.keys().remove(0);
+    cluster.store.state().corrupts = true;
+    assert_eq!(cluster.after(DAY).await.failure, "", "no trial is due");
+    assert_eq!(cluster.after(DAY).await.failed_at(), Some(Step::Write));
+    assert!(cluster.store.keys().contains(&tested));
+
+    cluster.store.state().corrupts = false;
+    assert!(cluster.after(DAY).await.tried_at > first.tried_at);
+    assert!(!cluster.store.keys().contains(&tested));
+}
+
+#[tokio::test]
+async fn full_store_keeps_its_tested_backup_until_a_newer_one_passes_a_trial() {
+    let mut cluster = Cluster::new().await;
+    cluster.set(|schedule, _| schedule.keep = 2).await.unwrap();
+    cluster.after(0).await;
+    cluster.after(DAY).await;
+    let both = cluster.store.keys();
+    cluster.store.state().capacity = Some(2);
+    cluster.store.state().corrupts = true;
+    assert!(cluster.back_up().await.failure.contains("StorageFull"));
+    assert_eq!(cluster.store.keys(), both);
+
+    cluster.store.state().corrupts = false;
+    assert_eq!(cluster.back_up().await.failure, "");
+}
+
+#[tokio::test]
+async fn schedule_without_trials_prunes_without_reading_backups() {
+    let mut cluster = Cluster::new().await;
+    cluster.store.state().corrupts = true;
+    cluster
+        .set(|schedule, _| schedule.trial_every_ms = 0)
+        .await
+        .unwrap();
+    cluster.after(0).await;
+    assert_eq!(cluster.after(DAY).await.failure, "");
+    assert_eq!(cluster.store.keys().len(), 1);
+}
+
+/// Release 0.4.0 signs such files. A real restore and a trial both start with `Database::unpack`.
+#[tokio::test]
+async fn correctly_signed_backup_of_a_damaged_database_is_refused() {
+    let cluster = Cluster::new().await;
+    let ring = cluster.fixture.control.prepare_backup().await.unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let checkpoint = Checkpoint::take(scratch.path(), cluster.fixture.replica.clone(), &ring).unwrap();
+    let parts = checkpoint.manifest.parts.iter();
+    let table = parts
+        .filter(|part| part.name.ends_with(".sst"))
+        .max_by_key(|part| part.size);
+    let copy = scratch.path().read_dir().unwrap().next().unwrap().unwrap().path();
+    let path = copy.join("db").join(&table.unwrap().name);
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[100] ^= 1;
+    // The file is a hard link to a file of the running replica.
+    std::fs::remove_file(&path).unwrap();
+    std::fs::write(&path, bytes).unwrap();
+    let mut file = Vec::new();
+    checkpoint.write(&mut |piece| file.write_all(&piece)).unwrap();
+
+    let reader = Reader::new(&file[..]).unwrap();
+    let db = scratch.path().join("restored");
+    let unpacked = copy::Database::unpack(Path::new("b"), reader, &ring, &db, &mut |_| {});
+    let message = unpacked.err().unwrap().to_string();
+    assert!(
+        message.starts_with("E9124") && message.contains("checksum"),
+        "{message}"
+    );
+}
+
+#[tokio::test]
 async fn failure_to_delete_old_backups_does_not_trigger_extra_backups() {
     for level in [4, 5] {
         let mut cluster = Cluster::with(level, false).await;
