@@ -45,11 +45,13 @@ use crate::store::snapshot;
 const REPLICATION_IDLE: Duration = Duration::from_secs(2);
 /// A request can share an HTTP/2 frame with this many bytes of later requests, and arrives only with the whole frame.
 const SHARED_FRAME_BYTES: usize = 256 << 10;
+/// The most bytes under way with which a request still carries the log time: one second on the slowest link.
+const TIMELY_BYTES: usize = 50_000;
 /// A leader stops sending heartbeats while one disk write takes longer than this. It cannot complete writes, and its
 /// heartbeats would prevent the election of another leader.
 const DISK_STALL: Duration = Duration::from_millis(500);
-/// How long setting up a stream may take.
-const SETUP: Duration = Duration::from_secs(2);
+/// How long setting up a stream may take: dialling the peer's address, then its fallback, and one round trip.
+const SETUP: Duration = Duration::from_secs(5);
 /// Initial backoff for an unreachable peer. Doubles up to [`BACKOFF_MAX_MS`].
 const BACKOFF_MIN_MS: u64 = 50;
 /// Maximum backoff, and so the longest time to notice that a peer is back.
@@ -197,7 +199,7 @@ impl Links {
         // that every write acknowledged before `now` is included.
         let commit = own.filter(|commit| self.covers_answers(*commit));
         let quorum_age_ms = age.filter(|_| commit.is_some());
-        let message = wire::AppendRequest {
+        let mut message = wire::AppendRequest {
             origin: Some(self.origin(to)),
             vote: Some(codec::vote(&request.vote)),
             prev: codec::maybe_log_id(request.prev_log_id.as_ref()),
@@ -207,6 +209,10 @@ impl Links {
             echo,
             log_ms: Some(self.clock.tell(platform::wall_ms(), now)),
         };
+        // A time that arrives seconds late would set the follower's log clock back. Heartbeats carry it too.
+        if flight.bytes.load(Ordering::Relaxed) + message.encoded_len() > TIMELY_BYTES {
+            message.log_ms = None;
+        }
         let body = message.encode_to_vec();
         let sent = Sent {
             at: platform::now(),

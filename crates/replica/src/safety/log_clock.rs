@@ -80,9 +80,18 @@ impl LogClock {
 
     /// Returns [`LogClock::now`] for sending to followers, and marks the time as shared.
     pub(crate) fn tell(&self, wall_ms: u64, boot_ms: u64) -> u64 {
-        let now = self.now(wall_ms, boot_ms);
-        self.0.locked().shared = true;
-        now
+        {
+            let mut clock = self.0.locked();
+            // The wall clock was ahead at the start, and was corrected before the election. Do not spread its error.
+            let is_ahead = clock
+                .time
+                .is_some_and(|time| time.at(boot_ms) > wall_ms + LATE_MS);
+            if !clock.shared && is_ahead {
+                clock.time = None;
+            }
+            clock.shared = true;
+        }
+        self.now(wall_ms, boot_ms)
     }
 
     /// Updates the log time from a leader's message.
@@ -150,6 +159,15 @@ mod tests {
         }
         let ahead = last - (5_000 + 900_069 - 50);
         assert!((850..=900).contains(&ahead), "a thousandth of the time: {ahead}");
+    }
+
+    #[test]
+    fn first_leader_does_not_spread_a_time_that_its_clock_has_taken_back() {
+        let clock = LogClock::default();
+        clock.applied(5_000, 10);
+        assert_eq!(clock.now(48 * HOUR, 10), 48 * HOUR);
+        assert_eq!(clock.tell(HOUR, 20), HOUR);
+        assert_eq!(clock.tell(0, 30), HOUR + 10, "a shared time stays");
     }
 
     #[test]

@@ -33,8 +33,8 @@ use crate::store::codec;
 use crate::store::log_size::LogSize;
 use crate::store::meta::{self, OpenError};
 
-/// Maximum bytes of entries returned by one read for replication.
-const READ_BYTES: usize = 1024 * 1024;
+/// Maximum bytes of entries returned by one read for replication. A link that breaks loses about that much.
+const READ_BYTES: usize = 256 * 1024;
 /// Bytes of entries read from the engine at a time when streaming a range.
 const STREAM_BYTES: usize = 4 * 1024 * 1024;
 /// Bytes of already written entries that the in-memory tail keeps.
