@@ -265,6 +265,7 @@ targets_of() {
         crate=${file%/tests/*}
         case $file in
             tests/released/*) printf '%s\n' --lib --test=released ;;
+            tests/e2e/clocks.rs | tests/e2e/main.rs) printf '%s\n' --lib --test=e2e ;;
             */src/*) printf '%s\n' --lib --bins --tests ;;
             tests/*) echo "--test=$(cut -d / -f 2 <<<"$file")" ;;
             */tests/*)

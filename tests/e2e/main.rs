@@ -19,6 +19,7 @@ mod bundle_kit;
 mod bundle_pack;
 mod catalog;
 mod certificates;
+mod clocks;
 mod combined;
 mod console;
 mod copies;

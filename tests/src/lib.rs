@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 pub mod browser;
+pub mod clock;
 pub mod cluster;
 pub mod hands;
 pub mod lab;

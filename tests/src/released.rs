@@ -7,26 +7,19 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::{TcpListener, UdpSocket};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use palyra_testkit::Process;
 use palyra_testkit::process::Watchdog;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::clock::Clock;
 use crate::cluster::{Answer, binary, block, output};
 use crate::hands::Hands;
 use crate::skip;
-
-/// The layout of the shared clock page. Included as source, because linking the library would shift our own clock.
-#[allow(dead_code, unreachable_pub)]
-#[path = "../../jepsen/skew/src/page.rs"]
-mod page;
-
-use page::{SETTING_AT, Setting, VARIABLE};
 
 /// An earlier release, with its data in `tests/released`.
 #[derive(Debug)]
@@ -281,7 +274,7 @@ impl StoredCluster {
 
     /// Advances the wall clock of all processes in this cluster by `days`.
     pub fn advance_days(&mut self, days: u64) {
-        self.clock.advance(Duration::from_secs(days * 24 * 3_600));
+        self.clock.shift(days.cast_signed() * 24 * 3_600);
     }
 
     /// Sets or removes the variable that pins the feature level, for replicas that start from now on.
@@ -331,49 +324,5 @@ impl Drop for StoredCluster {
             self.temporary.disable_cleanup(true);
             println!("the test's directory is kept: {}", self.dir.display());
         }
-    }
-}
-
-/// A fake wall clock that a preloaded library shows to child processes.
-struct Clock {
-    page: PathBuf,
-    shim: PathBuf,
-    offset: i64,
-}
-
-impl Clock {
-    /// Creates a clock that starts at `now`, in seconds since the Unix epoch.
-    fn at(dir: &Path, now: u64) -> Result<Self, String> {
-        let here = std::env::current_exe().unwrap();
-        let mut folders = here.ancestors().skip(1).take(2);
-        let shim = folders.find_map(|folder| {
-            let shim = folder.join("libjepsen_skew.so");
-            shim.is_file().then_some(shim)
-        });
-        let page = dir.join("clock");
-        std::fs::write(&page, page::blank()).unwrap();
-        let real = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        let offset = i128::from(now) * 1_000_000_000 - i128::try_from(real.as_nanos()).unwrap();
-        let mut clock = Self {
-            shim: shim.ok_or("libjepsen_skew.so is missing: cargo build --workspace --bins")?,
-            page,
-            offset: i64::try_from(offset).unwrap(),
-        };
-        clock.advance(Duration::ZERO);
-        Ok(clock)
-    }
-
-    fn advance(&mut self, by: Duration) {
-        self.offset += i64::try_from(by.as_nanos()).unwrap();
-        let setting = Setting {
-            offset: self.offset,
-            ..Setting::default()
-        };
-        let file = File::options().write(true).open(&self.page).unwrap();
-        file.write_all_at(&setting.encode(), SETTING_AT as u64).unwrap();
-    }
-
-    fn environment(&self) -> Vec<(&'static str, PathBuf)> {
-        vec![("LD_PRELOAD", self.shim.clone()), (VARIABLE, self.page.clone())]
     }
 }

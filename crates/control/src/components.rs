@@ -22,6 +22,7 @@ pub(crate) mod lists;
 pub(crate) mod liveness;
 pub(crate) mod outbox;
 pub(crate) mod outputs;
+pub(crate) mod peer_clocks;
 pub(crate) mod peer_messages;
 pub(crate) mod polled;
 pub(crate) mod pools;

@@ -141,6 +141,8 @@ pub enum Refusal {
     DiskFull,
     /// This replica's database is damaged, so it cannot write a backup; another replica may.
     DatabaseDamaged,
+    /// The other voters contradict this replica's clock; another replica may sign.
+    ClockWrong,
     /// This replica's disk cannot hold a backup's temporary files; another replica's may.
     Disk {
         /// The directory and the problem with it.
@@ -203,6 +205,7 @@ impl Refusal {
             Refusal::WouldLoseMajority { .. } => "E1031",
             Refusal::DiskFull => "E1512",
             Refusal::DatabaseDamaged => "E1515",
+            Refusal::ClockWrong => "E1518",
             Refusal::Disk { .. } => "E9113",
             Refusal::BackupTarget { .. } => "E1402",
             Refusal::Signing { .. } => "E1032",
@@ -234,7 +237,7 @@ impl Refusal {
                 Class::Precondition
             }
             Refusal::NotFound { .. } => Class::NotFound,
-            Refusal::TeamsChanged => Class::Unavailable,
+            Refusal::ClockWrong | Refusal::TeamsChanged => Class::Unavailable,
             Refusal::Ambiguous { .. } | Refusal::ShownOnce { .. } => Class::Conflict,
             Refusal::UnknownExchange | Refusal::UnknownNonce => Class::Expired,
             Refusal::OtherCsr | Refusal::Protocol { .. } => Class::Invalid,
@@ -258,7 +261,8 @@ impl Refusal {
             Refusal::Session(refusal) => refusal.pace().is_some(),
             other => matches!(
                 other,
-                Refusal::DatabaseDamaged
+                Refusal::ClockWrong
+                    | Refusal::DatabaseDamaged
                     | Refusal::DiskFull
                     | Refusal::Disk { .. }
                     | Refusal::Limit(_)
@@ -312,6 +316,7 @@ impl Refusal {
             Refusal::DiskFull | Refusal::Disk { .. } => {
                 "free some space there; palyra cluster status shows all disks".to_owned()
             }
+            Refusal::ClockWrong => "on its machine: timedatectl set-ntp true".to_owned(),
             Refusal::DatabaseDamaged => "try another replica with --endpoint, and replace this one".to_owned(),
             Refusal::BackupTarget { .. } => "correct the target, or add --force to skip the test".to_owned(),
             Refusal::SessionEnded { .. } => "connect again, to any replica".to_owned(),
@@ -353,6 +358,16 @@ fn without(f: &mut fmt::Formatter<'_>, replica_id: u64, voters_left: u64, alive:
     }
 }
 
+fn not_yet_valid(f: &mut fmt::Formatter<'_>, not_before_ms: u64, now_ms: u64) -> fmt::Result {
+    write!(
+        f,
+        "the certificate begins on {}, {} after the time that this replica's clock shows, {}",
+        date(not_before_ms),
+        apart(not_before_ms, now_ms),
+        date(now_ms)
+    )
+}
+
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -363,13 +378,7 @@ impl fmt::Display for Refusal {
             Refusal::NotYetValid {
                 not_before_ms,
                 now_ms,
-            } => write!(
-                f,
-                "the certificate begins on {}, {} after the time that this replica's clock shows, {}",
-                date(*not_before_ms),
-                apart(*not_before_ms, *now_ms),
-                date(*now_ms)
-            ),
+            } => not_yet_valid(f, *not_before_ms, *now_ms),
             Refusal::NoToken => f.write_str("the request has no token"),
             Refusal::OtherCluster { found, expected } => write!(
                 f,
@@ -410,6 +419,7 @@ impl fmt::Display for Refusal {
             } => without(f, *replica_id, *voters_left, *alive),
             Refusal::DiskFull => f.write_str("this replica's disk is nearly full, so it takes no new work"),
             Refusal::DatabaseDamaged => f.write_str("this replica's database is damaged"),
+            Refusal::ClockWrong => f.write_str("this replica's clock is wrong, so it signs nothing"),
             Refusal::Disk { cause } => write!(f, "this replica cannot take a backup: {cause}"),
             Refusal::BackupTarget { cause } => write!(
                 f,

@@ -250,8 +250,13 @@ fn next_config(running: &Config, path: &Path) -> Result<Config, Failure> {
 
 fn check_files(config: &Config, keks: KekStore) -> Result<(), Failure> {
     let files = ReplicaFiles::load_with(config, keks)?;
-    // A start signs an expired intermediate CA again. That needs the database, which this process has locked.
-    if files.authority.not_after_ms() <= palyra_platform::wall_ms() {
+    // A start signs an expired intermediate CA again, if a root is still valid. That needs the database, which this
+    // process has locked.
+    let now = palyra_platform::wall_ms();
+    let mut roots = files.trust.roots().iter();
+    let has_valid_root =
+        roots.any(|root| palyra_pki::ca::describe(root).is_ok_and(|root| now < root.not_after_ms));
+    if files.authority.not_after_ms() <= now && has_valid_root {
         return Ok(());
     }
     check_settings(config, &files)

@@ -209,7 +209,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 }
 
 /// Runs the background tasks until shutdown: Raft status logging, certificates, backups, schedules, model calls, tasks,
-/// the search index, blobs and admin recovery.
+/// the search index, blobs, admin recovery and the comparison of clocks.
 fn background_tasks(
     config: &Config,
     replica: Replica,
@@ -226,7 +226,7 @@ fn background_tasks(
     let extras = Box::pin(control.clone().run_extras());
     let indexing = crate::services::search::serve(dir, &config.search, &control, replica.clone());
     let telling = registration::log_raft_changes(replica);
-    let announcing = registration::announce_certificate(control, Arc::clone(&tls));
+    let announcing = registration::announce_certificate(control.clone(), Arc::clone(&tls));
     let all = async move {
         tokio::join!(
             telling,
@@ -236,7 +236,8 @@ fn background_tasks(
             indexing,
             extras,
             Box::pin(blobs.keep()),
-            tls.renew_forever()
+            Box::pin(control.clone().compare_clocks()),
+            tls.renew_forever(|| control.clock_problem().is_some())
         )
     };
     async move {

@@ -21,10 +21,10 @@ use tokio::sync::watch;
 /// The default lifetime of the replica's certificate: 30 days.
 const VALIDITY: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The maximum interval between checks for renewal. `CHECK_MIN` is the minimum.
-const CHECK_MAX: Duration = Duration::from_secs(24 * 3600);
+const CHECK_MAX: Duration = Duration::from_secs(5);
 const CHECK_MIN: Duration = Duration::from_millis(500);
 /// The maximum delay before a failed renewal is retried.
-const RETRY_MAX: Duration = Duration::from_secs(3600);
+const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// The certificates and TLS configurations for the listeners and for connections to other replicas.
 pub(crate) struct Tls {
@@ -222,14 +222,22 @@ impl Tls {
         Duration::from_millis(self.not_after_ms().saturating_sub(now))
     }
 
-    /// Renews the certificate at half its lifetime, forever. A failure is logged and retried after an hour, or sooner
-    /// if expiry is near.
-    pub(crate) async fn renew_forever(&self) {
+    /// Whether the certificate has passed half its lifetime, or was signed by a clock that has since been set back.
+    fn is_due(&self) -> bool {
+        let now = palyra_platform::wall_ms();
+        let issued = self.issued.borrow();
+        // The issuer's expiry can shorten the lifetime, so this does not use the configured one.
+        now < issued.not_before_ms || now >= issued.not_before_ms.midpoint(issued.not_after_ms)
+    }
+
+    /// Renews the certificate whenever it is due and the clock is not known to be wrong. A failure is logged and
+    /// retried after a minute, or sooner if expiry is near.
+    pub(crate) async fn renew_forever(&self, is_clock_wrong: impl Fn() -> bool) {
         self.log_certificate();
         loop {
             // Check repeatedly instead of sleeping once, because the machine may suspend or its clock may change.
             tokio::time::sleep((self.left() / 8).clamp(CHECK_MIN, CHECK_MAX)).await;
-            if self.left() > self.validity / 2 {
+            if !self.is_due() || is_clock_wrong() {
                 continue;
             }
             match self.renew() {

@@ -28,7 +28,7 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
     loop {
         ticks.tick().await;
         control.note_disk(disk.report());
-        let fresh = control.check_fresh().is_ok() && storage_problem(&control, &disk).is_none();
+        let fresh = control.check_fresh().is_ok() && local_problem(&control, &disk).is_none();
         // Notify watchers only when the status changes.
         if told.replace(fresh) == Some(fresh) {
             continue;
@@ -44,12 +44,14 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
     }
 }
 
-/// Returns the problem of the disk or the database for which clients should avoid this replica.
-fn storage_problem(control: &Control, disk: &Disk) -> Option<&'static str> {
+/// Returns the problem of the database, the disk or the clock for which clients should avoid this replica.
+fn local_problem(control: &Control, disk: &Disk) -> Option<String> {
     if control.is_damaged_and_has_peers() {
-        return Some("the database is damaged");
+        return Some("the database is damaged".to_owned());
     }
     disk.trouble()
+        .map(str::to_owned)
+        .or_else(|| control.clock_problem())
 }
 
 /// Returns a function that collects a [`Sample`] on demand.
@@ -78,7 +80,7 @@ fn sample(
         (Some(_), Ok(())) => None,
     };
     // Report a disk problem first, because a hung disk soon causes the other symptoms (no leader, stale state).
-    let not_ready = storage_problem(control, disk).map(str::to_owned).or(symptom);
+    let not_ready = local_problem(control, disk).or(symptom);
     let not_ready = crate::services::registration::divergence(replica).or(not_ready);
     let mut figures = raft_figures(&status);
     figures.extend(condition_figures(replica, disk));

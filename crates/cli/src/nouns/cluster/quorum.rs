@@ -7,10 +7,15 @@ pub(super) fn takes_part(replica: &ReplicaStatus) -> bool {
     replica.reachable && replica.contact_age_ms <= replica.max_staleness_ms
 }
 
-/// Whether a replica's self-check has found a reason why it could not start again.
-pub(crate) fn fails_self_check(replica: &ReplicaStatus) -> bool {
+/// Whether a replica reports a reason why it could not start again.
+pub(crate) fn could_not_restart(replica: &ReplicaStatus) -> bool {
     let mut conditions = replica.conditions.iter().map(String::as_str);
-    conditions.any(|condition| matches!(condition, "DatabaseDamaged" | "KeyUnavailable" | "CannotRestart"))
+    conditions.any(|condition| {
+        matches!(
+            condition,
+            "DatabaseDamaged" | "KeyUnavailable" | "CannotRestart" | "ClockWrong"
+        )
+    })
 }
 
 /// The number of voters that are reachable and in contact with a quorum.

@@ -322,6 +322,20 @@ impl StatusView {
             .map_or_else(String::new, |skew| format!("within {}", span(skew)))
     }
 
+    /// The skew that most reachable replicas share, or 0. Skews are measured against the responding replica, so this is
+    /// the error of its own clock.
+    fn common_skew(&self) -> u64 {
+        let reachable = self.shown().filter(|replica| replica.reachable);
+        let credible =
+            reachable.filter(|replica| !replica.conditions.iter().any(|name| name == "ClockWrong"));
+        let skews: Vec<u64> = credible.map(|replica| replica.clock_skew_ms).collect();
+        let shared = skews.iter().copied().filter(|skew| {
+            let similar = skews.iter().filter(|other| other.abs_diff(*skew) <= SKEW_MS);
+            similar.count() > skews.len() / 2
+        });
+        shared.min().unwrap_or(0)
+    }
+
     fn shown(&self) -> impl Iterator<Item = &ReplicaView> {
         self.replicas.iter().filter(|replica| replica.status != "removed")
     }
@@ -329,6 +343,7 @@ impl StatusView {
     /// The cluster's own warnings, plus those derived from the replicas' status.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.warnings.clone();
+        let common_skew = self.common_skew();
         for replica in self.shown().filter(|replica| replica.diverged_index == 0) {
             if !replica.reachable {
                 warnings.push(format!(
@@ -340,8 +355,8 @@ impl StatusView {
                     "replica {} ({}) follows no leader, and does not count towards the quorum: check its log",
                     replica.id, replica.name
                 ));
-            } else if replica.clock_skew_ms > SKEW_MS {
-                let skew = span(replica.clock_skew_ms);
+            } else if replica.clock_skew_ms.abs_diff(common_skew) > SKEW_MS {
+                let skew = span(replica.clock_skew_ms.abs_diff(common_skew));
                 warnings.push(format!(
                     "the clock of replica {} is off by {skew}: check NTP",
                     replica.id

@@ -11,7 +11,7 @@ use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use palyra_types::limits::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
 use serde::Serialize;
 
-use super::quorum::{fails_self_check, majority, takes_part};
+use super::quorum::{could_not_restart, majority, takes_part};
 use crate::shared::bearer;
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
@@ -87,7 +87,7 @@ fn late(status: &StatusResponse) -> Option<&ReplicaStatus> {
     members.find(|replica| {
         !takes_part(replica)
             || replica.draining
-            || fails_self_check(replica)
+            || could_not_restart(replica)
             || replica.feature_level == 0
             || head - replica.applied_index > LAG
     })
@@ -95,7 +95,7 @@ fn late(status: &StatusResponse) -> Option<&ReplicaStatus> {
 
 fn advice_for_late(replica: &ReplicaStatus) -> String {
     let name = &replica.name;
-    if fails_self_check(replica) {
+    if could_not_restart(replica) {
         return format!("{name} could not start again; repair it first: palyra cluster status says how");
     }
     format!("wait until {name} responds and has caught up; do not stop another replica")

@@ -10,7 +10,7 @@ use palyra_proto::cluster::v1::ReplicaStatus;
 
 use super::Severity::{self, Critical, Info, Skipped, Warning};
 use super::{Facts, Finding};
-use crate::nouns::cluster::quorum::fails_self_check;
+use crate::nouns::cluster::quorum::could_not_restart;
 use crate::shared::output::time::{Moment, span};
 use crate::shared::reports::{bytes, micros};
 
@@ -117,7 +117,7 @@ fn quorum(facts: &Facts, found: &mut Findings) -> Option<String> {
     } else if facts.status.failures_tolerated == 0 {
         let fix = if present < voters {
             "bring the missing replicas back"
-        } else if facts.reachable().any(fails_self_check) {
+        } else if facts.reachable().any(could_not_restart) {
             "repair the replicas that could not start again"
         } else {
             add
@@ -210,8 +210,8 @@ fn differ(one: &ReplicaStatus, other: &ReplicaStatus) -> bool {
 }
 
 fn status(facts: &Facts, found: &mut Findings) -> Option<String> {
-    // Skip the warnings that other checks cover: replica state, disks, and the backup key.
-    const COVERED: [&str; 6] = ["E1510", "E1511", "E1512", "E1513", "E1514", "E1403"];
+    // Skip the warnings that other checks cover: replica state, disks, log time, and the backup key.
+    const COVERED: [&str; 7] = ["E1510", "E1511", "E1512", "E1513", "E1514", "E1519", "E1403"];
     for warning in facts
         .status
         .warnings
@@ -370,7 +370,7 @@ fn clock(facts: &Facts, found: &mut Findings) -> Option<String> {
             Warning,
             "",
             evidence,
-            "set the clocks, stop all replicas, start them: docs/reference/health.md#clocks",
+            "check the clocks, then: palyra explain E1519",
         );
     }
     Some(format!(

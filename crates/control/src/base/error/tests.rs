@@ -78,6 +78,7 @@ fn all() -> Vec<Error> {
         Refusal::WrongJoinProof,
         Refusal::TeamsChanged,
         Refusal::DiskFull,
+        Refusal::ClockWrong,
         Refusal::DatabaseDamaged,
         Refusal::Disk { cause: text() },
         Refusal::BackupTarget { cause: text() },

@@ -264,6 +264,8 @@ impl Control {
         if let Some(record) = earlier.as_ref().filter(|record| record.is_member()) {
             return Ok(record.id);
         }
+        // Refuse before the token is spent.
+        self.signing_time()?;
         let replica_id = match earlier {
             Some(record) => record.id,
             None => self.allocate(token_id, join).await?,
@@ -355,7 +357,7 @@ impl Control {
     fn sign_replica(&self, join: &Join, replica_id: u64) -> Result<Signed, Error> {
         let internal = |cause: String| Error::Internal(format!("signing replica {replica_id}: {cause}"));
         let (root_number, root) = self.open_root()?;
-        let now_ms = platform::wall_ms();
+        let now_ms = self.signing_time()?;
         let authority = root
             .sign_authority(
                 &join.authority_csr,

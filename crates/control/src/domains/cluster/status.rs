@@ -33,7 +33,10 @@ pub(crate) fn takes_part(replica: &wire::ReplicaStatus) -> bool {
 
 /// Whether a replica counts towards the failures that are tolerated: it takes part, and could start again.
 fn is_dependable(replica: &wire::ReplicaStatus) -> bool {
-    takes_part(replica) && !Defect::ALL.iter().any(|defect| defect.is_reported_by(replica))
+    let has_defect = Defect::ALL.iter().any(|defect| defect.is_reported_by(replica));
+    // After a start with a wrong clock, the replica and its peers may refuse each other's certificates.
+    let has_wrong_clock = replica.conditions.iter().any(|name| name == "ClockWrong");
+    takes_part(replica) && !has_defect && !has_wrong_clock
 }
 
 pub(crate) fn is_voter(replica: &&wire::ReplicaStatus) -> bool {
@@ -100,6 +103,7 @@ impl Control {
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
                 .chain(defects::warnings(&replicas))
+                .chain(self.log_time_warning())
                 .chain(crate::domains::journal::retention::warnings(
                     &view,
                     self.now_ms(&view),
@@ -195,6 +199,7 @@ impl Control {
             .map(|_| "Diverged")
             .into_iter()
             .chain(disk.conditions())
+            .chain(self.clock_problem().map(|_| "ClockWrong"))
             .chain(self.defects().into_iter().map(Defect::condition))
             .chain(self.arrivals().is_full().then_some("NodesRefused"));
         OwnStatus {
@@ -345,6 +350,10 @@ fn condition_warnings(replica: &wire::ReplicaStatus) -> impl Iterator<Item = Str
             "DiskStalled" => (
                 "E1513",
                 "gets no answer from its disk; see dmesg there".to_owned(),
+            ),
+            "ClockWrong" => (
+                "E1518",
+                "has a wrong clock and signs nothing; on its machine: timedatectl set-ntp true".to_owned(),
             ),
             "NodesRefused" => (
                 "E1535",

@@ -1,19 +1,23 @@
 //! Cluster wall time: the median of the voters' wall clocks. Log time may differ from it by hours.
 //!
-//! A minority of clocks that run ahead cannot move it forward.
+//! A minority of clocks that run ahead cannot move it forward. A replica also judges its own clock by the others.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
+use palyra_pki::moment::apart;
 use palyra_platform as platform;
 
-use crate::base::error::Error;
+use crate::base::error::{Error, Refusal};
+use crate::components::peer_clocks::FAR_MS;
 use crate::components::peer_messages::{Answer, AskStatus, Call};
 use crate::control::Control;
 
 /// The timeout for reading a voter's clock. It exceeds the election timeout, so any working network is fast enough.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// How often a replica reads the other voters' clocks to judge its own.
+const COMPARE_EVERY: Duration = Duration::from_secs(5);
 
 /// Returns the median of the voters' clocks. For an even count it takes the earlier value, so schedules never fire
 /// early.
@@ -23,26 +27,95 @@ fn median(mut clocks: Vec<u64>, voters: usize) -> Option<u64> {
     clocks.len().checked_sub(voters / 2 + 1).map(|at| clocks[at])
 }
 
+/// Describes `time` relative to `reference`, such as `2 hours ahead of`.
+fn relation(time: u64, reference: u64) -> String {
+    let direction = if time > reference { "ahead of" } else { "behind" };
+    format!("{} {direction}", apart(time, reference))
+}
+
 impl Control {
+    /// Reads a replica's wall clock as an offset from the local boot clock, so that readings taken at different times
+    /// are comparable.
+    async fn clock_offset(&self, id: u64) -> Option<u64> {
+        let wall_ms = if id == self.replica_id() || palyra_fault::planted("slot-by-own-clock") {
+            platform::wall_ms()
+        } else {
+            let asked = self.call_peer(id, Call::Status(AskStatus {}), PATIENCE);
+            match platform::timeout(PATIENCE, asked).await {
+                Ok(Ok(Answer::Status(status))) => status.wall_ms,
+                _ => return None,
+            }
+        };
+        Some(wall_ms.saturating_sub(platform::boot_ms()))
+    }
+
+    /// Reads the other voters' clocks until this replica stops, and logs when its own becomes wrong or right.
+    pub async fn compare_clocks(self) {
+        let mut was_wrong = false;
+        loop {
+            let mut peers = self.replica().status().members.voters;
+            let voters = peers.len();
+            peers.remove(&self.replica_id());
+            let asked: Vec<_> = peers.iter().map(|id| self.clock_offset(*id)).collect();
+            let readings = peers.into_iter().zip(join_all(asked).await);
+            self.liveness().clocks.lock().update(readings, voters);
+            let problem = self.clock_problem();
+            match &problem {
+                Some(problem) if !was_wrong => tracing::error!("{problem}; set it: timedatectl set-ntp true"),
+                None if was_wrong => tracing::info!("no replica contradicts this replica's clock any more"),
+                _ => {}
+            }
+            was_wrong = problem.is_some();
+            // Raft reports no members until it runs. If all clocks were set together, the readings are merely old.
+            let is_unsettled = voters == 0 || was_wrong;
+            if !self
+                .pause(if is_unsettled { PATIENCE } else { COMPARE_EVERY })
+                .await
+            {
+                return;
+            }
+        }
+    }
+
+    /// Describes how wrong this replica's wall clock is, if the other voters contradict it.
+    #[must_use]
+    pub fn clock_problem(&self) -> Option<String> {
+        let clocks = self.liveness().clocks.lock();
+        if clocks.offsets.is_empty() {
+            return None;
+        }
+        let own = platform::wall_ms();
+        let theirs = clocks.contradiction(own, self.replica().log_ms(), platform::boot_ms())?;
+        Some(format!(
+            "this replica's clock is {} the other replicas'",
+            relation(own, theirs)
+        ))
+    }
+
+    /// Returns the time for a new certificate. Fails with [`Refusal::ClockWrong`].
+    pub(crate) fn signing_time(&self) -> Result<u64, Error> {
+        let now_ms = platform::wall_ms();
+        match self.clock_problem() {
+            Some(_) => Err(Refusal::ClockWrong.into()),
+            None => Ok(now_ms),
+        }
+    }
+
+    /// Returns a warning if log time is far from this replica's clock, which no other replica contradicts.
+    pub(crate) fn log_time_warning(&self) -> Option<String> {
+        const CODE: &str = "E1519";
+        let wall_ms = self.signing_time().ok()?;
+        let log_ms = self.replica().log_ms();
+        (log_ms.abs_diff(wall_ms) > FAR_MS).then(|| {
+            let relation = relation(log_ms, wall_ms);
+            format!("{CODE}: log time is {relation} the replicas' clocks; palyra explain {CODE}")
+        })
+    }
+
     /// Measures cluster wall time by asking the voters for their clocks.
     pub(crate) async fn measure_wall_time(&self) -> Result<u64, Error> {
         let voters = self.replica().status().members.voters;
-        // Store each clock as an offset from the local boot clock, so that readings taken at different times are
-        // comparable.
-        let offset_of = async |id| {
-            let wall_ms = if id == self.replica_id() || palyra_fault::planted("slot-by-own-clock") {
-                platform::wall_ms()
-            } else {
-                match platform::timeout(PATIENCE, self.call_peer(id, Call::Status(AskStatus {}), PATIENCE))
-                    .await
-                {
-                    Ok(Ok(Answer::Status(status))) => status.wall_ms,
-                    _ => return None,
-                }
-            };
-            Some(wall_ms.saturating_sub(platform::boot_ms()))
-        };
-        let asked: Vec<_> = voters.iter().map(|id| offset_of(*id)).collect();
+        let asked: Vec<_> = voters.iter().map(|id| self.clock_offset(*id)).collect();
         let offset = median(
             join_all(asked).await.into_iter().flatten().collect(),
             voters.len(),

@@ -139,7 +139,7 @@ impl Control {
         self.barrier().await?;
         let number = ca::ca(&self.replica().view()).next_root;
         let cluster_id = self.cluster_id().to_string();
-        let now = platform::wall_ms();
+        let now = self.signing_time()?;
         let root = if request.certificate.is_empty() {
             Root::create_next(
                 &cluster_id,

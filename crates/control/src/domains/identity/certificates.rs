@@ -25,7 +25,7 @@ use crate::base::error::{Error, Refusal};
 use crate::base::limits::{DISPATCH_WAIT_MAX, OPERATOR_TTL_MAX_MS};
 use crate::base::selector::parse_exact_id;
 use crate::components::exchange::{self, Stage, exactly_32};
-use crate::components::outbox::Waiting;
+use crate::components::outbox::{End, Waiting};
 use crate::components::registry::Entry;
 use crate::control::{Control, Written};
 use crate::domains::identity::devices::info::device_of;
@@ -104,6 +104,12 @@ impl Control {
             )));
         };
         let request_id = self.request_id(&renewal.request_id)?;
+        // An agent renews only at the replica of its session, so it has to move to one that can sign.
+        if self.clock_problem().is_some() {
+            for entry in self.registry().of_device(*device_id) {
+                self.end_session(&entry, End::Stale);
+            }
+        }
         let command = RenewCertificate {
             device_id: *device_id,
             certificate: self.sign_node(&renewal.csr, *device_id)?,

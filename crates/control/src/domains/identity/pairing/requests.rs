@@ -233,7 +233,7 @@ impl Control {
         let id = SpiffeId::new(self.trust_domain().clone(), role, id).map_err(|error| {
             Error::invalid("name", error.to_string(), "use lower-case letters, digits, . - _")
         })?;
-        let now_ms = platform::wall_ms();
+        let now_ms = self.signing_time()?;
         let (number, authority) = self.issuing()?;
         let issued = authority
             .issue_from_csr(

@@ -1,0 +1,106 @@
+//! One replica has a wrong wall clock. Correcting the clock must correct everything, without a restart.
+
+use palyra_tests::clock::Clock;
+use palyra_tests::lab::{Lab, wait_for};
+
+use crate::disks::page;
+
+const TWO_HOURS: i64 = 7_200;
+
+/// Restarts replica 1 with a fake clock that is `seconds` ahead.
+fn restart_with_clock(lab: &mut Lab, seconds: i64) -> Clock {
+    let mut clock = Clock::real(lab.path()).unwrap();
+    clock.shift(seconds);
+    let mut line = "env".to_owned();
+    for (name, path) in clock.environment() {
+        line += &format!(" {name}='{}'", path.display());
+    }
+    lab.terminate(1);
+    lab.serve("skewed", line + " palyrad run --config r1/palyrad.toml");
+    clock
+}
+
+fn await_readiness(lab: &Lab, text: &str) {
+    wait_for(text, || page(lab, 1, "/health/ready").contains(text));
+}
+
+#[test]
+fn replica_with_a_wrong_clock_signs_nothing_and_is_the_one_that_is_blamed() {
+    let mut lab = Lab::new(3);
+    let mut clock = restart_with_clock(&mut lab, 0);
+    let at_r1 = format!("--endpoint {}", lab.node_addr(1));
+    await_readiness(&lab, "200 OK");
+
+    clock.shift(TWO_HOURS);
+    await_readiness(&lab, "ahead of the other replicas");
+    let add = format!("{at_r1} operator add audit --role viewer --out audit.json");
+    lab.repeat(format!("{add} --timeout 2s"), |outcome| {
+        assert_ne!(outcome.code, 0, "{outcome}");
+        outcome.has("E1518")
+    });
+    let status = lab.repeat(format!("{at_r1} cluster status"), |outcome| {
+        outcome.has("clock of replica 1")
+    });
+    assert!(
+        status.has("E1518: r1") && !status.has("clock of replica 2 is off by *h:"),
+        "{status}"
+    );
+
+    clock.shift(-TWO_HOURS);
+    await_readiness(&lab, "200 OK");
+    lab.ok(add);
+    lab.ok("context add audit --credential audit.json");
+    lab.ok("node ls --context audit");
+}
+
+#[test]
+fn node_leaves_a_replica_that_cannot_sign_its_next_certificate() {
+    let mut lab = Lab::new(3);
+    let mut clock = restart_with_clock(&mut lab, 0);
+    lab.add_node("n1");
+    // An agent chooses its replica at random when it starts.
+    loop {
+        let node = lab.until("node describe n1", |node| {
+            node["session_replica"].as_u64() > Some(0)
+        });
+        let replica = node["session_replica"].as_u64().unwrap();
+        if replica == 1 {
+            break;
+        }
+        lab.stop("n1");
+        lab.spawn("n1", "palyra node run --data-dir n1");
+        lab.await_job_on("n1");
+    }
+
+    clock.shift(TWO_HOURS);
+    await_readiness(&lab, "ahead of the other replicas");
+    lab.until("cluster status", |status| status["failures_tolerated"] == 0);
+    lab.ok("device rotate n1 --reason test --wait --timeout 1m");
+}
+
+#[test]
+fn replica_that_started_in_the_future_serves_once_its_clock_is_corrected() {
+    let mut lab = Lab::new(3);
+    let mut clock = restart_with_clock(&mut lab, TWO_HOURS);
+    let list = format!("--endpoint {} node ls --timeout 2s", lab.node_addr(1));
+    assert_ne!(lab.run(&list).code, 0);
+
+    clock.shift(-TWO_HOURS);
+    lab.retry(list);
+    await_readiness(&lab, "200 OK");
+}
+
+#[test]
+fn cluster_keeps_serving_and_warns_if_only_log_time_differs() {
+    let mut lab = Lab::new(1);
+    let mut clock = restart_with_clock(&mut lab, TWO_HOURS);
+    await_readiness(&lab, "200 OK");
+    // Reading the metrics makes the replica take its log time from the wrong clock, if it has not yet.
+    page(&lab, 1, "/metrics");
+
+    clock.shift(-TWO_HOURS);
+    lab.repeat("cluster status --timeout 2s", |outcome| {
+        outcome.has("E1519: log time is * ahead")
+    });
+    lab.add_node("n1");
+}
