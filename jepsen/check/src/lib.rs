@@ -22,6 +22,7 @@ pub mod lease;
 pub mod linear;
 pub mod membership;
 pub mod pairing;
+pub mod probe;
 pub mod recover;
 pub mod registry;
 pub mod resolve;
@@ -30,6 +31,7 @@ pub mod rollout;
 pub mod schedule;
 #[cfg(test)]
 mod sketch;
+pub mod status;
 pub mod verdict;
 pub mod watch;
 pub mod wgl;

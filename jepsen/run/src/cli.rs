@@ -106,7 +106,7 @@ pub struct RunArgs {
     /// Number of clients, or 2n for two per replica. Default: 2n, or more if the workload needs them
     #[arg(long, short)]
     pub concurrency: Option<String>,
-    /// Approximate time between faults. Default: set by the workload, usually 5s
+    /// Approximate time between faults. Default: set by the workload or a slow fault, usually 5s
     #[arg(long, value_parser = duration)]
     pub nemesis_interval: Option<Duration>,
     /// Replicas to target: one, minority, majority, all, leader, follower, or a name such as r2. Default: set by the

@@ -7,10 +7,12 @@
 mod bootstrap;
 mod launch;
 mod removed;
+mod status;
 mod watch;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -28,6 +30,7 @@ use crate::net::{Net, Seat};
 pub use launch::{Launch, prefixed};
 pub use palyra_testkit::process::signal;
 pub use palyra_testkit::{Metrics, Programs};
+pub use status::follow_status;
 pub use watch::{Leader, Leaders, follow_leaders, mind};
 
 /// Timeout for a graceful shutdown. The daemon's own limit is 8 s.
@@ -64,6 +67,10 @@ struct Member {
     child: Option<Process>,
     /// Number of times the replica was started.
     starts: u32,
+    /// Number of starts at which the replica exited with an error code before it served.
+    refusals: u32,
+    /// How the newest process exited, once the supervisor has seen that.
+    exit: Option<ExitStatus>,
     launch: Launch,
     /// True if the replica's removal was requested but its outcome is unknown. [`Cluster::settled`] finds the outcome.
     doubted: bool,
@@ -205,6 +212,15 @@ impl Cluster {
         self.members().get(&id).map_or(0, |member| member.starts)
     }
 
+    /// Returns how many starts a replica did not refuse. While this stays the same, it has acknowledged nothing new.
+    #[must_use]
+    pub fn accepted_starts(&self, id: u64) -> u32 {
+        let members = self.members();
+        members
+            .get(&id)
+            .map_or(0, |member| member.starts - member.refusals)
+    }
+
     /// Returns a replica's data directory. It is a subdirectory of the mount point, as it must not exist before a join.
     #[must_use]
     pub fn folder(&self, id: u64) -> PathBuf {
@@ -285,6 +301,29 @@ impl Cluster {
         let turn = self.turn(id);
         let _mine = turn.lock().await;
         self.force_exit(id, self.take(id)?).await
+    }
+
+    /// Leaves a replica stopped, even if the supervisor keeps restarting it. Returns whether it was running. An exit
+    /// that the supervisor has not seen yet is never reported, so the caller should hold an [`Excuse`].
+    ///
+    /// # Errors
+    /// When there is no such replica, or it can't be killed.
+    pub async fn halt(&self, id: u64) -> Result<bool> {
+        let turn = self.turn(id);
+        let _mine = turn.lock().await;
+        let process = self.with(id, |member| {
+            if member.state.is_member() {
+                member.state = State::Down;
+            }
+            member.child.take()
+        })?;
+        let Some(mut process) = process else {
+            return Ok(false);
+        };
+        if process.exited()?.is_some() {
+            return Ok(false);
+        }
+        self.force_exit(id, process).await.map(|_| true)
     }
 
     /// Sends SIGKILL, which also ends a paused process, and waits for the exit. Returns the process id.

@@ -1,5 +1,5 @@
 //! Drives a run through its phases: preparation, a period without faults, faults, another period without faults,
-//! recovery and final reads.
+//! recovery, final reads and the restore of backups.
 //!
 //! Every started fault is stopped before the final phase. That phase clears any remaining faults and waits, with a
 //! timeout, for the replicas to converge. A harness problem is an error, never a verdict.
@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::backup;
 use crate::cluster::{self, State};
 use crate::nemesis::{Asked, Outcome};
 use crate::plan::Step;
@@ -104,6 +105,7 @@ pub async fn conduct(
 
     run.enter(Phase::Before);
     let mut clients = JoinSet::new();
+    clients.spawn(cluster::follow_status(Arc::clone(run)));
     for number in 0..run.settings.concurrency {
         let (workload, run) = (Arc::clone(workload), Arc::clone(run));
         clients.spawn(async move { workload.client(&run, number).await });
@@ -130,6 +132,11 @@ pub async fn conduct(
         course.diverged = make_whole(run).await.err().map(|error| format!("{error:#}"));
         run.record.fault("healed", json!({}));
         last_reads(run, workload.as_ref(), &mut course).await?;
+        let restores = run
+            .stop
+            .run_until_cancelled(Box::pin(backup::test_restores(run)))
+            .await;
+        course.broken_off |= restores.transpose().context("restoring the backups")?.is_none();
     }
     run.enter(Phase::Over);
     over.cancel();

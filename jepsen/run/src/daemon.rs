@@ -6,16 +6,17 @@ use palyra_testkit::{Output, Programs};
 
 use crate::abilities::{Abilities, Ability};
 use crate::cli::Usage;
+use crate::nemesis::Asked;
 use crate::run::Settings;
 
 /// Settings that keep the Raft log short, so that every run creates and sends snapshots.
 const SHORT_LOG: &str = "[raft]\nsnapshot_entries = 400\nlog_entries = 200\n";
 
-/// Builds the `palyrad.toml` settings: a short log if supported, merged with the workload's TOML.
+/// Builds the `palyrad.toml` settings: a short log if supported, and the workload's and nemeses' TOML.
 ///
 /// # Errors
-/// When `workload` is not valid TOML.
-pub fn configuration(workload: &str, short_log: bool) -> Result<toml::Table> {
+/// When some settings are not valid TOML.
+pub fn configuration(workload: &str, asked: &[Asked], short_log: bool) -> Result<toml::Table> {
     let text = if short_log {
         SHORT_LOG
     } else {
@@ -24,6 +25,10 @@ pub fn configuration(workload: &str, short_log: bool) -> Result<toml::Table> {
     let mut table: toml::Table = text.parse().context("the harness's settings are no TOML")?;
     let more: toml::Table = workload.parse().context("the workload's settings are no TOML")?;
     merge(&mut table, &more);
+    for asked in asked {
+        let more = asked.nemesis.settings().parse();
+        merge(&mut table, &more.context("a nemesis's settings are no TOML")?);
+    }
     if !short_log && let Some(raft) = table.get_mut("raft").and_then(toml::Value::as_table_mut) {
         raft.remove("log_entries");
     }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use palyra_jepsen_check::export::{self, Title};
-use palyra_jepsen_check::{Check, Event, Facts, History, Kind, Outcome, Process, Verdict, Violation};
+use palyra_jepsen_check::{
+    Check, Event, Facts, History, Kind, Outcome, Process, Verdict, Violation, probe, status,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::floors;
@@ -113,6 +115,8 @@ fn checks(kept: &Kept, history: &History) -> Vec<Check> {
     checks.extend(procedure(kept, history));
     checks.push(converges(kept, history));
     checks.extend(ends_on_disk_errors(kept, history));
+    checks.extend(status::check(history));
+    checks.extend(probe::check(history, kept.course.late_ms > STARVED_MS));
     let kinds: Vec<&str> = kept.floors.iter().map(String::as_str).collect();
     checks.push(floors::operations(history, &kinds));
     if !kept.nemeses.is_empty() {

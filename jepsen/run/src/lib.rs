@@ -8,6 +8,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod abilities;
+mod backup;
 pub mod chance;
 pub mod cli;
 pub mod clock;

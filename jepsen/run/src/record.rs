@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use palyra_jepsen_check::history::{Answer, Pending};
+use palyra_jepsen_check::probe::{PROBE, Probe};
 use palyra_jepsen_check::{History, Kind, Recorder};
 use serde_json::Value;
 
@@ -84,6 +85,17 @@ impl Record {
         recorder.fault(now, f, value);
     }
 
+    /// Records the result of a direct test for the check named `check`. [`Probe`] describes the arguments.
+    pub fn probe(&self, check: &str, fault: Option<u64>, is_timed: bool, result: anyhow::Result<String>) {
+        let probe = Probe {
+            check: check.to_owned(),
+            fault,
+            is_timed,
+            result: result.map_err(|error| one_line(&error)),
+        };
+        self.fault(PROBE, serde_json::json!(probe));
+    }
+
     /// Calls `look` with the history so far. Writers are blocked meanwhile.
     pub fn read<T>(&self, look: impl FnOnce(&History) -> T) -> T {
         look(self.lock().history())
@@ -94,6 +106,12 @@ impl Record {
     pub fn close(&self) -> History {
         std::mem::take(&mut *self.lock()).into_history()
     }
+}
+
+/// Formats an error for the verdict, which must be one line. The programs' messages can have several.
+pub(crate) fn one_line(error: &anyhow::Error) -> String {
+    let text = format!("{error:#}");
+    text.lines().map(str::trim).collect::<Vec<_>>().join("; ")
 }
 
 /// A client in the history.

@@ -248,7 +248,7 @@ fn phase(event: &Event) -> Option<&str> {
 }
 
 /// Nemesis events that are not faults.
-const NO_FAULTS: &[&str] = &["leader", "phase", "healed"];
+const NO_FAULTS: &[&str] = &["leader", "phase", "healed", crate::status::STATUS];
 
 /// Returns the faults that have a start and an end, drawn as bands.
 fn bands(history: &History, end: u64) -> Vec<Value> {

@@ -180,6 +180,8 @@ impl Cluster {
             state: State::Down,
             child: None,
             starts: 0,
+            refusals: 0,
+            exit: None,
             launch,
             doubted: false,
             excuses: Arc::default(),
@@ -322,6 +324,33 @@ fn unsettled(status: &StatusResponse, members: &[u64], wanted: u64) -> Option<St
 mod tests {
     use super::*;
     use palyra_proto::cluster::v1::ReplicaStatus;
+
+    #[tokio::test]
+    async fn refused_start_is_known_before_the_supervisor_sees_the_exit() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster = Cluster::new(crate::cluster::Parts {
+            data: folder.path().to_owned(),
+            logs: folder.path().to_owned(),
+            programs: Programs {
+                palyrad: "palyrad".into(),
+                palyra: "palyra".into(),
+            },
+            settings: toml::Table::new(),
+            net: crate::net::Net::new(None),
+            clocks: crate::clock::Clocks::default(),
+            disks: crate::disk::Disks::new(crate::disk::Medium::Dir, 1),
+        })
+        .unwrap();
+        cluster.enlist(1).await.unwrap();
+        for (script, accepted) in [("exit 7", 0), ("kill -KILL $$", 1)] {
+            let wrap = ["sh", "-c", script].map(str::to_owned).to_vec();
+            cluster.launch(1, |launch| launch.wrap = wrap).unwrap();
+            cluster.start(1).await.unwrap_err();
+            assert_eq!(cluster.accepted_starts(1), accepted, "{script}");
+            assert!(!cluster.halt(1).await.unwrap());
+            assert_eq!(cluster.state(1), State::Down);
+        }
+    }
 
     #[test]
     fn status_check_explains_why_the_cluster_is_not_ready() {

@@ -3,16 +3,20 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use palyra_testkit::process::{self, Process, Ready};
+use palyra_testkit::retry;
 use tokio::process::Command;
 
 use super::{Cluster, State};
 
 /// Timeout for a replica to start serving. It first replays its log, possibly on a busy machine.
 const READY: Duration = Duration::from_secs(60);
+/// Timeout for a process to exit after it has closed its output.
+const EXIT: Duration = Duration::from_secs(2);
 
 /// How a replica is started, besides what its configuration says.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +37,20 @@ impl Cluster {
     pub async fn start(&self, id: u64) -> Result<()> {
         let turn = self.turn(id);
         let _mine = turn.lock().await;
+        self.start_in_turn(id).await
+    }
+
+    /// Restarts a replica that exited, unless a nemesis has stopped or started it since.
+    pub(super) async fn start_if_ended(&self, id: u64) -> Result<()> {
+        let turn = self.turn(id);
+        let _mine = turn.lock().await;
+        if self.state(id) != State::Ended {
+            return Ok(());
+        }
+        self.start_in_turn(id).await
+    }
+
+    async fn start_in_turn(&self, id: u64) -> Result<()> {
         ensure!(self.state(id).is_member(), "r{id} is no member any more");
         ensure!(self.pid(id).is_none(), "r{id} runs already");
         let (process, ready) = self.spawn(id)?;
@@ -40,8 +58,26 @@ impl Cluster {
             member.child = Some(process);
             member.state = State::Up;
             member.starts += 1;
+            member.exit = None;
         })?;
-        ready.wait(READY).await
+        let started = ready.wait(READY).await;
+        // An abort is no refusal, because the replica may have voted or stored entries before it.
+        if started.is_err() && self.exit(id).await.is_ok_and(|status| status.code().is_some()) {
+            self.with(id, |member| member.refusals += 1)?;
+        }
+        started
+    }
+
+    /// Waits for the exit status of a replica that has closed its output, whether or not the supervisor has seen it.
+    async fn exit(&self, id: u64) -> Result<ExitStatus> {
+        let look = || async {
+            let status = self.with(id, |member| match &mut member.child {
+                Some(process) => process.exited(),
+                None => Ok(member.exit),
+            })??;
+            status.with_context(|| format!("r{id} still runs"))
+        };
+        retry(EXIT, Duration::from_millis(10), look).await
     }
 
     pub(super) fn spawn(&self, id: u64) -> Result<(Process, Ready)> {

@@ -139,8 +139,8 @@ pub async fn mind(cluster: Arc<Cluster>, record: Record, stop: CancellationToken
                     sleep(AGAIN).await;
                     // A nemesis may have stopped or started the replica meanwhile. Ignore a failed start, because the
                     // final wait for a healthy cluster detects it.
-                    if cluster.state(id) == State::Ended && !stop.is_cancelled() {
-                        drop(cluster.start(id).await);
+                    if !stop.is_cancelled() {
+                        drop(cluster.start_if_ended(id).await);
                     }
                 });
             }
@@ -158,6 +158,7 @@ impl Cluster {
             .with(id, |member| {
                 let status = member.child.as_mut()?.exited().ok()??;
                 member.child = None;
+                member.exit = Some(status);
                 member.state = State::Ended;
                 Some((status, Arc::strong_count(&member.excuses) > 1))
             })

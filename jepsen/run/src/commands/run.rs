@@ -33,12 +33,16 @@ use crate::{daemon, equipment};
 pub fn main(args: &RunArgs) -> Result<u8> {
     // Validate the arguments before entering the namespaces, to report errors at once.
     let workload: Arc<dyn Workload> = workloads::find(&args.workload).map_err(usage)?.into();
-    let settings = settings(args, workload.as_ref())?;
+    let mut settings = settings(args, workload.as_ref())?;
     let (ground, reduced) = match inside::here() {
         Some(ground) => (ground, None),
         None => inside::best_ground(),
     };
-    nemesis::parse(&settings.nemeses, |_| true).map_err(usage)?;
+    let asked = nemesis::parse(&settings.nemeses, |_| true).map_err(usage)?;
+    if args.nemesis_interval.is_none() {
+        let needed = asked.iter().map(|asked| asked.nemesis.interval());
+        settings.interval = needed.fold(settings.interval, Duration::max);
+    }
     Programs::find(settings.binary.as_deref()).map_err(usage)?;
     first_programs(&settings, workload.as_ref()).map_err(usage)?;
     if inside::here().is_none() {
@@ -169,7 +173,7 @@ async fn whole(
         data: data.clone(),
         logs: folder.join("logs"),
         programs,
-        settings: daemon::configuration(workload.settings(), short_log)?,
+        settings: daemon::configuration(workload.settings(), &asked, short_log)?,
         net: net.clone(),
         clocks: equipment::clocks(&settings, &asked, &data)?,
         disks: Disks::new(medium, settings.seed),

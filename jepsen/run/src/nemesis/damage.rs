@@ -5,6 +5,8 @@
 //! and the lost entries might be needed for a majority. So bits flip only in the first half of logs and manifests, and
 //! only tables and older logs are truncated.
 //!
+//! `bitflip:backup` damages a table of a running replica, and asks it for a backup. `crate::backup` has the check.
+//!
 //! Membership changes are blocked meanwhile, because one corrupt and one new replica would be half of four.
 //!
 //! Afterwards, a replica that refused to start gets its old directory back, since it wrote nothing. A replica that
@@ -23,8 +25,9 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use super::{Evidence, Fault, Kind, Nemesis, Scene, revive};
+use crate::backup;
 use crate::chance::Chance;
-use crate::cluster::{Excuse, State};
+use crate::cluster::Excuse;
 use crate::plan::Step;
 use crate::run::Run;
 use crate::target::Target;
@@ -36,7 +39,7 @@ pub(super) const KINDS: &[Kind] = &[
         does: "one bit of a stored table, log or manifest of a minority flips, then a start",
         needs: &[],
         all: Some(""),
-        make: |_| Ok(Box::new(Damage { cut: false })),
+        make: |_| Ok(Box::new(Damage::Flip)),
     },
     Kind {
         name: "truncate",
@@ -44,16 +47,26 @@ pub(super) const KINDS: &[Kind] = &[
         does: "a stored table or older log of a minority is cut short, then a start",
         needs: &[],
         all: Some(""),
-        make: |_| Ok(Box::new(Damage { cut: true })),
+        make: |_| Ok(Box::new(Damage::Truncate)),
+    },
+    Kind {
+        name: "bitflip:backup",
+        argument: None,
+        does: "a bit flips in a table of a running replica, which is then asked for a backup; that must restore",
+        needs: &[],
+        all: None,
+        make: |_| Ok(Box::new(Damage::FlipAndSave)),
     },
 ];
 
 /// Timeout for a running membership change to finish.
 const TURN: Duration = Duration::from_secs(60);
 
-struct Damage {
-    /// Whether to truncate the file instead of flipping a bit.
-    cut: bool,
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Damage {
+    Flip,
+    Truncate,
+    FlipAndSave,
 }
 
 /// The kind of a database file, derived from its name.
@@ -105,8 +118,12 @@ struct Wish {
     number: u64,
 }
 
-fn draw(chance: &mut Chance, cut: bool) -> String {
-    let sorts = if cut { &SORTS[..2] } else { SORTS };
+fn draw(chance: &mut Chance, damage: Damage) -> String {
+    let sorts = match damage {
+        Damage::Flip => SORTS,
+        Damage::Truncate => &SORTS[..2],
+        Damage::FlipAndSave => &SORTS[..1],
+    };
     let (word, _) = chance.one(sorts);
     format!("{word} {} {}", chance.below(1_000), chance.below(1 << 20))
 }
@@ -227,14 +244,17 @@ impl Done {
         Ok(file.read_at(&mut byte, self.at)? == 1 && u64::from(byte[0]) == self.after)
     }
 
-    /// Restores the file from `copy`, the backup of its data directory.
-    fn undo(&self, folder: &Path, copy: &Path) -> Result<()> {
-        if self.is_there()? {
-            let from = copy.join(self.path.strip_prefix(folder)?);
-            fs::write(&self.path, fs::read(&from)?)?;
-            File::open(&self.path)?.sync_all()?;
+    /// Restores the file from `copy`, the backup of its data directory. Without a copy, restores the flipped byte.
+    fn undo(&self, folder: &Path, copy: Option<&Path>) -> Result<()> {
+        if !self.is_there()? {
+            return Ok(());
         }
-        Ok(())
+        let file = OpenOptions::new().write(true).open(&self.path)?;
+        match copy {
+            Some(copy) => fs::write(&self.path, fs::read(copy.join(self.path.strip_prefix(folder)?))?)?,
+            None => file.write_all_at(&[u8::try_from(self.before)?], self.at)?,
+        }
+        Ok(file.sync_all()?)
     }
 
     fn tell(&self, folder: &Path) -> String {
@@ -251,22 +271,38 @@ impl Done {
 
 struct Hurt {
     replicas: Vec<HurtReplica>,
+    /// For `bitflip:backup`: whether a damaged replica was asked for a backup, and what it did.
+    backups: Option<Evidence>,
     _turn: OwnedMutexGuard<()>,
 }
 
 struct HurtReplica {
     id: u64,
-    copy: PathBuf,
+    /// The copy of the data directory, if the replica was stopped when it was damaged.
+    copy: Option<PathBuf>,
     done: Done,
     /// The error, if the replica refused to start with the damage.
     refused: Option<String>,
+    /// The replica's accepted starts when its directory was copied.
+    accepted: u32,
     _excuse: Excuse,
 }
 
 #[async_trait]
 impl Nemesis for Damage {
     fn name(&self) -> &str {
-        if self.cut { "truncate" } else { "bitflip" }
+        match self {
+            Damage::Flip => "bitflip",
+            Damage::Truncate => "truncate",
+            Damage::FlipAndSave => "bitflip:backup",
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        match self {
+            Damage::FlipAndSave => Duration::from_secs(10),
+            Damage::Flip | Damage::Truncate => Duration::ZERO,
+        }
     }
 
     fn targets(&self) -> &'static [Target] {
@@ -274,7 +310,7 @@ impl Nemesis for Damage {
     }
 
     fn draw(&self, chance: &mut Chance, _: &Scene) -> String {
-        draw(chance, self.cut)
+        draw(chance, *self)
     }
 
     async fn start(&self, run: &Arc<Run>, step: &Step, targets: &[u64]) -> Result<Box<dyn Fault>> {
@@ -300,16 +336,47 @@ impl Nemesis for Damage {
             }
         }
         ensure!(!replicas.is_empty(), "{}", spared.join("; "));
+        let backups = match self {
+            Damage::FlipAndSave => {
+                let damaged: Vec<u64> = replicas.iter().map(|hurt| hurt.id).collect();
+                Some(backup::save_despite_damage(&run.cluster, &damaged, step.number).await)
+            }
+            Damage::Flip | Damage::Truncate => None,
+        };
         Ok(Box::new(Hurt {
             replicas,
+            backups,
             _turn: turn,
         }))
     }
 }
 
+/// Starts a stopped replica, which flushes its log to tables, and then flips a bit in one of the three largest. A
+/// start would read much of a small database, and refuse the damage before a backup could copy it.
+async fn hurt_running(run: &Arc<Run>, id: u64, wish: &Wish) -> Result<HurtReplica> {
+    run.cluster.start(id).await?;
+    let mut tables = files(&run.cluster.folder(id))?;
+    tables.retain(|found| found.sort == Sort::Table);
+    tables.sort_by_key(|found| std::cmp::Reverse(found.len));
+    tables.truncate(3);
+    let found = choose(tables, wish, false).context("it has no table to damage")?;
+    Ok(HurtReplica {
+        id,
+        _excuse: run.cluster.may_end(id)?,
+        copy: None,
+        done: Done::make(&found, wish, false)?,
+        refused: None,
+        accepted: run.cluster.accepted_starts(id),
+    })
+}
+
 impl Damage {
     /// Backs up a stopped replica's data directory, damages one file, and starts the replica.
     async fn hurt(&self, run: &Arc<Run>, id: u64, wish: &Wish) -> Result<HurtReplica> {
+        if *self == Damage::FlipAndSave {
+            return hurt_running(run, id, wish).await;
+        }
+        let cut = *self == Damage::Truncate;
         let folder = run.cluster.folder(id);
         if !files(&folder)?.iter().any(|found| found.sort == Sort::Table) {
             // A new replica has all its data in the log. A restart flushes it to a table.
@@ -318,19 +385,21 @@ impl Damage {
         }
         let copy = run.cluster.disk_folder(id).with_extension("before");
         crate::net::tool(&["rm", "-rf", path(&copy)?], "").await?;
-        let found = choose(files(&folder)?, wish, self.cut);
+        let found = choose(files(&folder)?, wish, cut);
         let found = found.with_context(|| format!("{} has no file to damage", folder.display()))?;
+        let accepted = run.cluster.accepted_starts(id);
         crate::net::tool(&["cp", "-a", path(&folder)?, path(&copy)?], "").await?;
         let excuse = run.cluster.may_end(id)?;
-        let done = Done::make(&found, wish, self.cut)?;
-        // Another fault may have started the replica first. It is then writing, and must keep its directory.
+        let done = Done::make(&found, wish, cut)?;
         let refused = run.cluster.start(id).await.err();
-        let refused = refused.filter(|_| run.cluster.state(id) != State::Up);
+        // Another fault may have started the replica first, or the replica may have aborted.
+        let refused = refused.filter(|_| run.cluster.accepted_starts(id) == accepted);
         Ok(HurtReplica {
             id,
-            copy,
+            copy: Some(copy),
             done,
             refused: refused.map(|error| format!("{error:#}")),
+            accepted,
             _excuse: excuse,
         })
     }
@@ -345,30 +414,32 @@ fn path(path: &Path) -> Result<&str> {
 impl Fault for Hurt {
     async fn stop(self: Box<Self>, run: &Arc<Run>) -> Result<Evidence> {
         let healed = futures::future::join_all(self.replicas.iter().map(|hurt| hurt.heal(run))).await;
-        let seen = healed.into_iter().collect::<Result<Vec<String>>>()?;
+        let mut seen = healed.into_iter().collect::<Result<Vec<String>>>()?;
         // The damage was verified when it was made, and the replica was started afterwards.
-        Ok(Evidence::when(true, seen.join("; ")))
+        let happened = self.backups.as_ref().is_none_or(|backups| backups.happened);
+        seen.extend(self.backups.map(|backups| backups.seen));
+        Ok(Evidence::when(happened, seen.join("; ")))
     }
 }
 
 impl HurtReplica {
     async fn heal(&self, run: &Arc<Run>) -> Result<String> {
         let folder = run.cluster.folder(self.id);
-        // The supervisor may be restarting the replica in a loop. Killing the replica here stops that loop.
-        let up = run.cluster.state(self.id) == State::Up;
-        drop(run.cluster.kill(self.id).await);
-        let word = match &self.refused {
+        let up = run.cluster.halt(self.id).await?;
+        // If the replica accepted one of the supervisor's later starts, it may have acknowledged writes.
+        let is_unchanged = run.cluster.accepted_starts(self.id) == self.accepted;
+        let refused = self.refused.as_ref().filter(|_| is_unchanged);
+        let word = match refused {
             None if up => "it served".to_owned(),
             None => "it served until it met it".to_owned(),
             Some(said) => format!("it refused: {}", said.rsplit(" | ").next().unwrap_or_default()),
         };
-        if self.refused.is_none() {
-            self.done.undo(&folder, &self.copy)?;
-        } else {
-            restore(&folder, &self.copy)?;
+        match (refused, self.copy.as_deref()) {
+            (Some(_), Some(copy)) => restore(&folder, copy)?,
+            (_, copy) => self.done.undo(&folder, copy)?,
         }
         revive::serves(run, self.id).await?;
-        fs::remove_dir_all(&self.copy)?;
+        self.copy.iter().try_for_each(fs::remove_dir_all)?;
         Ok(format!("r{}: {}, {word}", self.id, self.done.tell(&folder)))
     }
 }
@@ -438,8 +509,8 @@ mod tests {
     fn generated_file_corruption_parameters_can_be_parsed() {
         let mut chance = Chance::of(9);
         for _ in 0..100 {
-            read(&draw(&mut chance, false)).unwrap();
-            assert!(read(&draw(&mut chance, true)).unwrap().sort != Sort::Manifest);
+            read(&draw(&mut chance, Damage::Flip)).unwrap();
+            assert!(read(&draw(&mut chance, Damage::Truncate)).unwrap().sort != Sort::Manifest);
         }
         for wrong in ["", "log", "table x 1", "table 1 x", "heap 1 1"] {
             assert!(read(wrong).is_err(), "{wrong}");
@@ -482,7 +553,7 @@ mod tests {
                     assert!(done.at < found.len.div_ceil(2));
                 }
                 assert!(done.is_there().unwrap());
-                done.undo(folder.path(), copy.path()).unwrap();
+                done.undo(folder.path(), cut.then(|| copy.path())).unwrap();
                 assert!(!done.is_there().unwrap());
                 assert_eq!(
                     fs::read(&found.path).unwrap(),

@@ -134,6 +134,20 @@ impl Member {
     }
 }
 
+/// Replaces a replica that cannot start again, and describes the result. The caller holds [`Run::membership`].
+pub(super) async fn replace_dead(run: &Arc<Run>, old: u64) -> Result<String> {
+    run.cluster.halt(old).await?;
+    run.cluster.strike_out(old)?;
+    // Another fault may have started the replica between these two steps.
+    run.cluster.halt(old).await?;
+    remove(run, old).await?;
+    let mut seen = String::new();
+    let (new, started) = Member { replace: true }.join(run, &mut seen).await?;
+    started?;
+    run.cluster.settled(CALL).await?;
+    Ok(format!("{seen}r{new} replaces it"))
+}
+
 /// Removes a replica, retrying unknown outcomes. Otherwise the cluster might keep a member that the run never starts.
 async fn remove(run: &Arc<Run>, id: u64) -> Result<()> {
     if let Err(error) = run.cluster.remove(id, DECIDED).await {

@@ -11,6 +11,7 @@ mod admin;
 mod behind;
 mod clock;
 mod damage;
+mod delete;
 pub(crate) mod disk;
 mod failpoint;
 mod frames;
@@ -25,6 +26,8 @@ mod pause;
 mod power;
 mod restart;
 mod revive;
+mod wan;
+mod wrong_start;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +57,16 @@ pub trait Nemesis: Send + Sync {
     /// The minimum and maximum duration, if the plan has room. Both are zero for an instant fault.
     fn lasts(&self) -> (Duration, Duration) {
         (Duration::from_secs(1), Duration::from_secs(5))
+    }
+
+    /// The time between faults that a slow nemesis needs. It applies without `--nemesis-interval`.
+    fn interval(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Non-default `palyrad.toml` settings that the nemesis needs, as TOML.
+    fn settings(&self) -> &'static str {
+        ""
     }
 
     /// Draws further random parameters, such as a file or a rate, as text that only this nemesis parses.
@@ -156,7 +169,9 @@ pub fn kinds() -> Vec<Kind> {
         pause::KINDS,
         partition::KINDS,
         frames::KINDS,
+        wan::KINDS,
         clock::KINDS,
+        wrong_start::KINDS,
         failpoint::KINDS,
         links::KINDS,
         restart::KINDS,
@@ -166,6 +181,7 @@ pub fn kinds() -> Vec<Kind> {
         power::KINDS,
         disk::KINDS,
         damage::KINDS,
+        delete::KINDS,
         limits::KINDS,
         machines::KINDS,
     ]
