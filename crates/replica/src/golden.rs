@@ -13,7 +13,7 @@ use crate::store::codec;
 use crate::store::log::LogStore;
 use crate::store::machine::Machine;
 use crate::store::meta::{self, Identity};
-use crate::store::snapshot::{FORMAT, Receiver, frames};
+use crate::store::snapshot::{Cursor, FORMAT, Receiver, frames};
 
 /// Returns the golden records whose names start with `kind`, keyed by the rest of the name.
 pub(crate) fn golden(kind: &str) -> BTreeMap<&'static str, Bytes> {
@@ -132,9 +132,12 @@ async fn snapshot_frames_match_the_bytes_of_a_released_version() {
         }),
         meta: None,
         format: FORMAT,
+        resume: None,
     };
     let view = sender.engine().snapshot().expect("a healthy disk");
-    let sent: Vec<Bytes> = frames(header, view, generation, 1024).collect().await;
+    let sent: Vec<Bytes> = frames(header, view, generation, 1024, Cursor::start(generation))
+        .collect()
+        .await;
     let released: Vec<Bytes> = golden("snapshot.").into_values().collect();
     assert_eq!(sent, released);
 

@@ -99,6 +99,7 @@ impl Replica {
             let network = network::Network {
                 links: links.clone(),
                 log: log.clone(),
+                machine: machine.clone(),
                 response_timeout: config.timing.election_max,
             };
             let built = types::Raft::build(
@@ -130,6 +131,7 @@ impl Replica {
         platform::spawn(core::guard(Arc::downgrade(&self.core), metrics)).detach();
         platform::spawn(raft::failover::check_broken_streams(Arc::downgrade(&self.core))).detach();
         platform::spawn(core::limit_log_size(Arc::downgrade(&self.core))).detach();
+        platform::spawn(core::expire_transfers(Arc::downgrade(&self.core))).detach();
     }
 
     /// This replica's id.

@@ -29,9 +29,10 @@ struct State {
     cut: BTreeSet<(u64, u64)>,
     /// Pairs of sender and receiver whose connections a simulated firewall rejects.
     rejected: BTreeSet<(u64, u64)>,
-    /// Replicas that simulate an old release, without command streams or rollback detection.
+    /// Replicas that simulate an old release, without command streams, rollback detection or resumed snapshots.
     old: BTreeSet<u64>,
     snapshots: u64,
+    snapshot_bytes: usize,
     /// How long each frame of a snapshot takes.
     frame_takes: Duration,
     /// The extra delay of streams to each replica.
@@ -100,7 +101,7 @@ impl Bus {
         state.rejected.clear();
     }
 
-    /// Makes a replica act like an old release, without command streams or rollback detection.
+    /// Makes a replica act like an old release, without command streams, rollback detection or resumed snapshots.
     pub fn make_old(&self, id: u64) {
         self.state().old.insert(id);
     }
@@ -120,6 +121,12 @@ impl Bus {
     #[must_use]
     pub fn snapshots(&self) -> u64 {
         self.state().snapshots
+    }
+
+    /// The bytes of all snapshot frames that were sent so far, including those that a cut link dropped.
+    #[must_use]
+    pub fn snapshot_bytes(&self) -> usize {
+        self.state().snapshot_bytes
     }
 
     fn passes(&self, from: u64, to: u64) -> bool {
@@ -219,7 +226,7 @@ impl PeerTransport for Sender {
                 std::future::pending::<()>().await;
             }
             let service = bus.service(to)?;
-            if method == Method::Recall && bus.state().old.contains(&to) {
+            if matches!(method, Method::Recall | Method::SnapshotPosition) && bus.state().old.contains(&to) {
                 let message = "the request is empty, or of a kind not known here";
                 return Err(PeerError::refused(Refusal::Malformed, message));
             }
@@ -277,6 +284,7 @@ impl PeerTransport for Sender {
             // If the link is cut during a transfer, the remaining frames never arrive.
             let frames = frames
                 .then(move |frame| {
+                    stop.state().snapshot_bytes += frame.len();
                     let (open, takes) = (stop.passes(from, to), stop.state().frame_takes);
                     async move {
                         platform::sleep(takes).await;

@@ -239,6 +239,7 @@ impl FakeLeader {
                 membership: None,
             }),
             format: 1,
+            resume: None,
         };
         let trailer = wire::SnapshotTrailer {
             count: 0,
@@ -406,6 +407,7 @@ fn snapshot(origin: wire::Origin, vote: wire::Vote, last_term: u64) -> Bytes {
             membership: None,
         }),
         format: 1,
+        resume: None,
     }))
 }
 
@@ -519,6 +521,10 @@ fn incomplete_or_corrupt_snapshot_leaves_the_replica_unchanged() {
         };
         let trailer = frame(wire::snapshot_frame::Frame::Trailer(wrong_count));
         let impossible = snapshot(origin(kit::CLUSTER, 1, 2), vote(1), 100);
+        // The part that this transfer leaves is deleted when the next snapshot begins.
+        let cut = stream::iter([Ok(header()), Ok(chunk())]).boxed();
+        let lost = service.handle_snapshot(1, cut).await;
+        assert!(matches!(lost, Err(PeerError::Lost(_))), "{lost:?}");
         for frames in [
             vec![chunk()],
             vec![header(), Bytes::from(torn)],
@@ -530,9 +536,6 @@ fn incomplete_or_corrupt_snapshot_leaves_the_replica_unchanged() {
             let refused = service.handle_snapshot(1, frames).await;
             assert_eq!(refusal(refused), Some(Refusal::Malformed));
         }
-        let cut = stream::iter([Ok(header()), Ok(chunk())]).boxed();
-        let lost = service.handle_snapshot(1, cut).await;
-        assert!(matches!(lost, Err(PeerError::Lost(_))), "{lost:?}");
         let index = world.set(1, 5).await;
         world.converged(index).await;
         // No partial snapshot remains on disk.

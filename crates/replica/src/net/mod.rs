@@ -1,5 +1,6 @@
 //! The peer protocol, independent of its transport: the client (`network`) and the server (`service`).
 
+pub(crate) mod incoming;
 pub(crate) mod links;
 pub(crate) mod network;
 pub(crate) mod peer;

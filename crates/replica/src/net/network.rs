@@ -5,8 +5,9 @@
 //! reported as `Unreachable`, because openraft retries other errors without backoff. Invariants: a failed vote request
 //! never counts as granted; responses are matched to requests by order alone; a replica never connects to itself.
 
+mod outgoing;
+
 use std::collections::VecDeque;
-use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,16 +15,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, Stream, StreamExt};
-use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{RPCError, Unreachable};
 use openraft::network::{
-    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
-    RaftNetworkFactory,
+    Backoff, NetBackoff, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
-use openraft::{EmptyNode, OptionalSend, alias};
+use openraft::{EmptyNode, OptionalSend};
 use palyra_platform as platform;
 use palyra_proto::peer::v1 as wire;
 use prost::Message;
@@ -33,13 +33,12 @@ use wire::append_reply;
 use crate::MutexExt;
 use crate::net::links::Links;
 use crate::net::peer::{Bodies, Lane, Method, PeerError};
-use crate::net::progress::{SnapshotProgress, transfer_time};
+use crate::net::progress::transfer_time;
 use crate::raft::types::{AppendResult, LogId, TypeConfig, Vote};
 use crate::safety::freshness::Ack;
 use crate::store::codec;
 use crate::store::log::LogStore;
-use crate::store::machine::SnapshotData;
-use crate::store::snapshot;
+use crate::store::machine::Machine;
 
 /// A replication stream is closed if a response is this much later than the slowest supported link explains.
 const REPLICATION_IDLE: Duration = Duration::from_secs(2);
@@ -63,6 +62,7 @@ type RpcError = RPCError<TypeConfig>;
 pub(crate) struct Network {
     pub(crate) links: Arc<Links>,
     pub(crate) log: LogStore,
+    pub(crate) machine: Machine,
     /// The timeout for a heartbeat or a vote. openraft suggests shorter ones, which a distant peer can never meet, but
     /// it counts a late response.
     pub(crate) response_timeout: Duration,
@@ -72,6 +72,7 @@ pub(crate) struct Network {
 pub(crate) struct Client {
     links: Arc<Links>,
     log: LogStore,
+    machine: Machine,
     to: u64,
     lane: Lane,
     response_timeout: Duration,
@@ -82,6 +83,7 @@ impl Network {
         Client {
             links: self.links.clone(),
             log: self.log.clone(),
+            machine: self.machine.clone(),
             to,
             lane,
             response_timeout: self.response_timeout,
@@ -472,50 +474,6 @@ impl NetTransferLeader<TypeConfig> for Client {
                 "the response to a leader transfer has the wrong type",
             )),
         }
-    }
-}
-
-impl NetSnapshot<TypeConfig> for Client {
-    type SnapshotData = SnapshotData;
-
-    async fn full_snapshot(
-        &mut self,
-        vote: Vote,
-        snapshot: alias::SnapshotOf<TypeConfig, SnapshotData>,
-        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
-    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let failed = |error: &dyn std::fmt::Display| StreamingError::Unreachable(gone(error));
-        let SnapshotData::Pinned(view, generation) = snapshot.snapshot else {
-            return Err(failed(&"the snapshot is not a view that can be sent"));
-        };
-        let header = wire::SnapshotHeader {
-            origin: Some(self.links.origin(self.to)),
-            vote: Some(codec::vote(&vote)),
-            meta: Some(codec::snapshot_meta(&snapshot.meta)),
-            format: snapshot::FORMAT,
-        };
-        let progress = Arc::new(SnapshotProgress::new());
-        let taken = progress.clone();
-        let frames = snapshot::frames(header, view, generation, self.links.chunk_bytes)
-            .inspect(move |frame| taken.accepted(frame.len()))
-            .boxed();
-        let answer = tokio::select! {
-            biased;
-            answer = self.links.transport.snapshot(self.to, frames) => answer,
-            closed = cancel => return Err(StreamingError::Closed(closed)),
-            () = progress.stalled(option.hard_ttl()) => {
-                self.links.transport.report_stall(self.to, Lane::Snapshot);
-                Err(PeerError::Timeout(option.hard_ttl()))
-            }
-        };
-        let reply = answer
-            .and_then(|body| {
-                wire::SnapshotReply::decode(body).map_err(|error| PeerError::Lost(error.to_string()))
-            })
-            .map_err(|error| failed(&error))?;
-        let vote = codec::need_vote(reply.vote.as_ref()).map_err(|error| failed(&error))?;
-        Ok(SnapshotResponse::new(vote))
     }
 }
 

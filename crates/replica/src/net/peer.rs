@@ -50,6 +50,8 @@ pub enum Method {
     Application,
     /// Exchanges progress and state hashes, to detect rollback and divergence.
     Recall,
+    /// Asks from where a broken snapshot transfer can resume.
+    SnapshotPosition,
 }
 
 /// The reason why a replica rejected a peer's request.

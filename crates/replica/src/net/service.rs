@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -18,7 +17,6 @@ use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, V
 use palyra_platform as platform;
 use palyra_proto::peer::v1 as wire;
 use prost::Message;
-use tokio::sync::watch;
 use wire::{request, response};
 
 use crate::MutexExt;
@@ -31,10 +29,7 @@ use crate::request::forward_session;
 use crate::request::propose::Attempt;
 use crate::store::codec::{self, Malformed};
 use crate::store::machine::SnapshotData;
-use crate::store::snapshot::{self, Receiver};
-
-/// Timeout for the next snapshot frame. The slowest supported link carries 2 MiB in that time.
-const SNAPSHOT_SILENCE: Duration = Duration::from_secs(45);
+use crate::store::snapshot;
 
 /// Serves requests from other replicas. Cheap to clone.
 #[derive(Clone)]
@@ -178,6 +173,9 @@ impl PeerService {
                     self.core.check_admitted(from)?;
                 }
                 response::Body::Recall(self.core.exchange_progress(from, &asked).await)
+            }
+            request::Body::SnapshotPosition(_) => {
+                response::Body::SnapshotPosition(self.core.incoming.position().await)
             }
         };
         Ok(wire::Response { body: Some(answer) }.encode_to_vec().into())
@@ -341,13 +339,7 @@ impl PeerService {
             return Err(malformed("the snapshot's term is later than its sender's vote"));
         }
         self.core.check_agrees(&vote, &meta.last_log_id)?;
-        // Only one transfer runs at a time. A new one cancels the old one, which its sender has abandoned.
-        let turn = self.core.begin_transfer();
-        let mut receiver = Receiver::new(self.core.machine.clone());
-        if let Err(error) = receive(&mut receiver, &mut bodies, turn).await {
-            receiver.discard();
-            return Err(error);
-        }
+        let receiver = self.core.incoming.receive(&header, &mut bodies).await?;
         platform::io_point("snapshot.received").await;
         let data = SnapshotData::Received(receiver.generation());
         let snapshot = openraft::Snapshot { meta, snapshot: data };
@@ -392,33 +384,6 @@ impl PeerService {
             )));
         }
         Ok(header)
-    }
-}
-
-/// Receives all frames of a snapshot. Fails if a newer transfer starts or the sender times out.
-async fn receive(
-    receiver: &mut Receiver,
-    bodies: &mut Bodies,
-    (turn, mut newest): (u64, watch::Receiver<u64>),
-) -> Result<(), PeerError> {
-    loop {
-        let body = tokio::select! {
-            biased;
-            _ = newest.wait_for(|at| *at != turn) => {
-                return Err(PeerError::Lost("a newer snapshot transfer began".to_owned()));
-            }
-            body = platform::timeout(SNAPSHOT_SILENCE, bodies.next()) => {
-                body.map_err(|_| PeerError::Timeout(SNAPSHOT_SILENCE))?
-            }
-        };
-        let Some(body) = body else {
-            return Err(PeerError::Lost(
-                "the snapshot stream ended before its trailer".to_owned(),
-            ));
-        };
-        if receiver.take(body?).await? {
-            return Ok(());
-        }
     }
 }
 

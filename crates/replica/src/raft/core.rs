@@ -1,5 +1,5 @@
 //! [`Core`] holds the components of a running replica: Raft, the state machine, the log and the peer links.
-//! Its background tasks limit the log's size and abort the process if Raft fails.
+//! Its background tasks limit the log's size, expire broken snapshot transfers, and abort the process if Raft fails.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -14,6 +14,7 @@ use palyra_proto::peer::v1 as wire;
 use tokio::sync::{Semaphore, watch};
 
 use crate::config::ReplicaConfig;
+use crate::net::incoming::IncomingSnapshot;
 use crate::net::links::{Links, MetricsReceiver};
 use crate::net::peer::{Method, PeerError, PeerHandler, Refusal};
 use crate::raft::failover::Failover;
@@ -27,6 +28,8 @@ use crate::store::machine::Machine;
 
 /// How often the size of the log is checked.
 const LOG_SIZE_CHECK: Duration = Duration::from_secs(2);
+/// How often broken snapshot transfers are checked for expiry.
+const TRANSFER_CHECK: Duration = Duration::from_secs(2);
 /// Delay between Raft's failure and aborting the process. It lets a runtime that is shutting down finish first.
 const ABORT_DELAY: Duration = Duration::from_millis(20);
 
@@ -38,6 +41,7 @@ pub(crate) struct Core {
     pub(crate) log: LogStore,
     pub(crate) links: Arc<Links>,
     pub(crate) forwarder: Forwarder,
+    pub(crate) incoming: IncomingSnapshot,
     /// Limits the bytes of pending commands from local callers.
     pub(crate) in_flight: Semaphore,
     /// Limits the bytes of forwarded commands pending on this leader. Separate from `in_flight`, so that two replicas
@@ -49,8 +53,6 @@ pub(crate) struct Core {
     pub(crate) stop_reason: watch::Sender<Option<StopReason>>,
     handler: RwLock<Option<Arc<dyn PeerHandler>>>,
     stopping: AtomicBool,
-    /// Counts incoming snapshot transfers.
-    transfers: watch::Sender<u64>,
 }
 
 impl Core {
@@ -66,6 +68,7 @@ impl Core {
         Core {
             in_flight: Semaphore::new(room),
             forwarded: Semaphore::new(room),
+            incoming: IncomingSnapshot::new(machine.clone()),
             config,
             raft,
             machine,
@@ -78,7 +81,6 @@ impl Core {
             stop_reason: watch::channel(None).0,
             handler: RwLock::new(None),
             stopping: AtomicBool::new(false),
-            transfers: watch::channel(0).0,
         }
     }
 
@@ -241,16 +243,6 @@ impl Core {
         }
         self.log.stop().await;
     }
-
-    /// Registers an incoming snapshot. Returns its number and a watch that changes when a newer transfer starts.
-    pub(crate) fn begin_transfer(&self) -> (u64, watch::Receiver<u64>) {
-        let mut turn = 0;
-        self.transfers.send_modify(|count| {
-            *count += 1;
-            turn = *count;
-        });
-        (turn, self.transfers.subscribe())
-    }
 }
 
 /// Waits for Raft to stop, then aborts the process unless the stop was requested.
@@ -300,6 +292,23 @@ pub(crate) async fn limit_log_size(core: std::sync::Weak<Core>) {
             core.raft_died(&fatal);
             return;
         }
+    }
+}
+
+/// Frees what both sides keep of snapshot transfers that will not be resumed.
+pub(crate) async fn expire_transfers(core: std::sync::Weak<Core>) {
+    loop {
+        platform::sleep(TRANSFER_CHECK).await;
+        let Some(core) = core.upgrade() else { return };
+        if core.stopping() {
+            return;
+        }
+        core.incoming.expire();
+        // Only a leader lists followers, and only current members. So a leader change or a removal frees the view too.
+        let followers = core.metrics().replication.unwrap_or_default();
+        core.machine
+            .kept_view()
+            .retain(|id, last| followers.get(&id).is_some_and(|matched| *matched < last));
     }
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod codec;
 #[cfg(test)]
 mod conformance;
+pub(crate) mod kept_view;
 pub(crate) mod log;
 pub(crate) mod log_size;
 pub(crate) mod machine;

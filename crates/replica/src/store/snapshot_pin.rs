@@ -2,7 +2,8 @@
 //!
 //! Each new snapshot lets Raft purge the log. A slow follower would finish receiving a snapshot, find the next entries
 //! purged, and need another snapshot, for ever. So no snapshot is taken during a transfer, nor for the same duration
-//! afterwards while the follower catches up. An unreachable follower reads nothing and so causes no such delay.
+//! afterwards while the follower catches up. A transfer begins when the follower has responded, so an unreachable
+//! follower causes no delay. A broken transfer counts as running for as long as `kept_view` holds its view.
 
 use std::sync::{Arc, Mutex};
 
