@@ -27,6 +27,30 @@ pub enum Request {
     /// Creates a cluster from the most up-to-date data directory, if the survey is still accurate. The response is
     /// [`Restored`]. The optional key file text supplies keys that the directories lack.
     Recover(Survey, Target, Option<String>),
+    /// Runs the value of `--kek-command` as a replica will. The response is [`KekOutput`].
+    KekCommand {
+        /// The command as the user typed it.
+        line: String,
+        /// The future data directory, in which the command runs. It need not exist.
+        dir: PathBuf,
+    },
+}
+
+/// The response to [`Request::KekCommand`]. It does not implement `Debug`, because it holds a KEK.
+#[derive(Serialize, Deserialize)]
+pub struct KekOutput {
+    /// The value for `kek.command`.
+    pub command: Vec<String>,
+    /// The key files that the command printed.
+    pub keys: String,
+}
+
+/// Returns the section that sets `kek.command`, to be appended to a new `palyrad.toml`.
+#[must_use]
+pub fn kek_section(command: &[String]) -> String {
+    // A JSON list of strings is valid TOML, except that TOML also requires an escape for DEL.
+    let list = serde_json::Value::from(command).to_string();
+    format!("\n[kek]\ncommand = {}\n", list.replace('\x7f', "\\u007f"))
 }
 
 /// Settings of the new cluster. Defaults come from the best data directory (recovery) or `cluster init` (restore).
@@ -46,6 +70,9 @@ pub struct Target {
     pub operator: Option<String>,
     /// Whether to keep rejecting certificates that the restored state does not know.
     pub no_readmit: bool,
+    /// The value for `kek.command`. If it is set, the KEK is not written to disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kek_command: Option<Vec<String>>,
 }
 
 /// The result of a restore or recovery, or of a dry run.

@@ -1,7 +1,7 @@
 //! `palyra backup`: saves the cluster's state to an encrypted file, and verifies and restores such files.
 
 mod file;
-mod offline;
+pub(crate) mod offline;
 pub(crate) mod recover;
 mod restore;
 pub(crate) mod schedule;

@@ -122,6 +122,11 @@ pub(crate) struct Init {
     /// The trust domain in all certificates. Default: palyra.<start of the cluster id>.internal
     #[arg(long, value_name = "DOMAIN")]
     pub(crate) trust_domain: Option<String>,
+    /// A command line that prints the key encryption key to use. It becomes kek.command, runs in the data directory,
+    /// and the key is not written to disk. docs/guides/vault.md shows how to generate a key. Default: a new key in
+    /// kek.key
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) kek_command: Option<String>,
 }
 
 /// Runs a subcommand of `palyra cluster`.

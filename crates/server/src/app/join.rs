@@ -3,11 +3,15 @@
 //! The server is trusted only if its TLS chain ends in the root CA that the token pins. Private keys are generated
 //! locally and never sent. The request is saved to disk first, so a retry after a crash gets the same replica id.
 //! `palyrad.toml` is written last. `palyrad run` then starts the replica.
+//!
+//! `--kek-command` runs before the token is used. The cluster reveals its KEK only to a replica that it has admitted,
+//! so a command that prints another key is found later. The saved request lets the same token finish the join.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use palyra_backup::offline::kek_section;
 use palyra_host::text;
 use palyra_pki::join::JoinRequest as Proved;
 use palyra_pki::layout::{self, NewConfig};
@@ -25,6 +29,7 @@ use crate::base::config::{Addresses, Config};
 use crate::base::exit::{Code, Failure};
 use crate::base::status::TRAILER;
 use crate::data_dir::files::{self, NewFiles};
+use crate::data_dir::kek::first_start::{self, Fetched};
 use crate::net::dial::{self, Dialled};
 
 /// The file that stores the keys of an unfinished join.
@@ -64,6 +69,10 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let addresses = addresses(&args)?;
+    let line = args.kek_command.as_deref();
+    let fetched = line
+        .map(|line| first_start::fetch(line, &args.data_dir))
+        .transpose()?;
     let pending = begin(&args, &token, addresses)?;
     let admitted = match ask_all(&args, &token, &pending).await {
         Ok(admitted) => admitted,
@@ -84,7 +93,11 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
         Err(JoinError::Final(failure)) => return Err(failure),
     };
     let replica_id = admitted.replica_id;
-    store(&args, &token, &admitted)?;
+    if let Some(fetched) = &fetched {
+        check_kek(&args.name, fetched, &admitted.kek)?;
+    }
+    let kek_command = fetched.as_ref().map(|fetched| fetched.command.as_slice());
+    store(&args, &token, &admitted, kek_command)?;
     let config = args.data_dir.join(layout::CONFIG);
     println!(
         "joined cluster {} as replica {replica_id} ({}); start it with: {}",
@@ -94,6 +107,22 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
             .unwrap_or(format!("palyrad run --config {}", config.display()))
     );
     Ok(())
+}
+
+/// Fails unless `--kek-command` has printed the cluster's current KEK.
+fn check_kek(name: &str, fetched: &Fetched, current: &Kek) -> Result<(), Failure> {
+    let id = current.id();
+    if fetched.ring.get(&id).is_some() {
+        return Ok(());
+    }
+    let printed: Vec<String> = fetched.ring.keys().iter().map(Kek::id).collect();
+    let message = format!(
+        "--kek-command prints the key {}, but the cluster's key encryption key is {id}; make it print the output of \
+         `palyra vault kek export --out -`, and repeat this join with the same token and data directory; to give up \
+         instead, run `palyra cluster remove-replica {name}`",
+        printed.join(", ")
+    );
+    Err(Failure::new(Code::Auth, message))
 }
 
 fn token_text(args: &JoinArgs) -> Result<zeroize::Zeroizing<String>, Failure> {
@@ -124,8 +153,20 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
     let config = dir.join(layout::CONFIG);
     if config.exists() {
         crate::services::backup::refuse_fenced(dir)?;
-        let found = Config::load(&config)?.replica;
+        let Config {
+            replica: found, kek, ..
+        } = Config::load(&config)?;
         if found.present_id() == token.cluster_id && found.name == args.name {
+            if args.kek_command.is_some() && kek.command.is_empty() {
+                let problem = format!(
+                    "{} has joined already, with its key in {}, so --kek-command has no effect; set kek.command in \
+                     {} (docs/guides/vault.md#the-kek-from-a-command)",
+                    args.name,
+                    layout::KEK,
+                    config.display()
+                );
+                return Err(Failure::new(Code::Conflict, problem));
+            }
             files::remove(&dir.join(PENDING))?;
             let run = format!("palyrad run --config {}", config.display());
             return Ok(Some(format!(
@@ -436,7 +477,12 @@ fn open(
     })
 }
 
-fn store(args: &JoinArgs, token: &JoinToken, admitted: &Admitted) -> Result<(), Failure> {
+fn store(
+    args: &JoinArgs,
+    token: &JoinToken,
+    admitted: &Admitted,
+    kek_command: Option<&[String]>,
+) -> Result<(), Failure> {
     let context = layout::authority_context(&admitted.founding_id, admitted.replica_id);
     let secret = admitted.authority.key().to_pkcs8();
     let sealed = admitted
@@ -458,8 +504,11 @@ fn store(args: &JoinArgs, token: &JoinToken, admitted: &Admitted) -> Result<(), 
     if *id != admitted.founding_id {
         config = config.replacen("[replica]\n", &format!("[replica]\nrestored_as = \"{id}\"\n"), 1);
     }
+    if let Some(command) = kek_command {
+        config += &kek_section(command);
+    }
     let new = NewFiles {
-        kek: &admitted.kek,
+        kek: kek_command.is_none().then_some(&admitted.kek),
         authority_key_sealed: &sealed,
         authority_cert: admitted.authority.der(),
         root_certs: &admitted.roots,

@@ -5,6 +5,8 @@
 //!
 //! A problem is reported only if a second check finds it too, because a key rotation or an editor can be between two
 //! writes.
+//!
+//! With `kek.recheck = false`, the keys in memory stand in for the output of `kek.command`, and the log says so.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,7 +22,7 @@ use crate::app::startup::check_settings;
 use crate::base::config::Config;
 use crate::base::exit::{Code, Failure};
 use crate::data_dir::damage;
-use crate::data_dir::files::ReplicaFiles;
+use crate::data_dir::files::{FilesError, ReplicaFiles};
 use crate::data_dir::kek::KekStore;
 use crate::telemetry::health::OpenDatabase;
 
@@ -58,10 +60,21 @@ trait Check: Send + 'static {
 
     /// The pause that the last run asks for. It is kept between one and [`LONGEST_PAUSE`] intervals.
     fn pause(&self) -> Duration;
+
+    /// Whether the last run left out `kek.command`, and so cannot show that a failure of the command is resolved.
+    fn has_skipped_kek_command(&self) -> bool {
+        false
+    }
 }
 
 /// Checks this replica until the future is dropped. `path` is the file from which `config` was loaded.
-pub(super) async fn run(config: Config, path: PathBuf, database: Arc<OpenDatabase>, control: Control) {
+pub(super) async fn run(
+    config: Config,
+    path: PathBuf,
+    database: Arc<OpenDatabase>,
+    keks: KekStore,
+    control: Control,
+) {
     let interval = config.timers.self_check.get();
     let database = DatabaseCheck {
         database,
@@ -73,7 +86,9 @@ pub(super) async fn run(config: Config, path: PathBuf, database: Arc<OpenDatabas
     };
     let known = damage::is_marked(&database.data_dir).then_some(Defect::DatabaseDamaged);
     let files = FilesCheck {
-        has_run_kek_command: !config.kek.command.is_empty(),
+        has_run_kek_command: config.kek.has_checked_command(),
+        has_skipped_kek_command: false,
+        keks,
         running: config,
         path,
     };
@@ -140,9 +155,14 @@ async fn repeat(mut check: Box<dyn Check>, interval: Duration, report: watch::Se
                 "the self-check has failed: {cause}"
             );
         } else if let Some(Problem { defect, .. }) = &logged {
+            let outcome = if *defect == Defect::KeyUnavailable && check.has_skipped_kek_command() {
+                "no longer reported, but kek.command was not checked"
+            } else {
+                "resolved"
+            };
             tracing::info!(
                 condition = defect.condition(),
-                "a finding of the self-check is resolved"
+                "a finding of the self-check is {outcome}"
             );
         }
         logged = problem;
@@ -206,6 +226,27 @@ struct FilesCheck {
     path: PathBuf,
     /// Whether the last run passed, and ran `kek.command`.
     has_run_kek_command: bool,
+    /// Whether the last configuration that was read forbids running its `kek.command`.
+    has_skipped_kek_command: bool,
+    /// The keys of the running replica, which follow each rekey.
+    keks: KekStore,
+}
+
+impl FilesCheck {
+    fn load_keks(&mut self, config: &Config) -> Result<KekStore, FilesError> {
+        let skips = config.kek.has_unchecked_command();
+        if skips && !self.has_skipped_kek_command {
+            tracing::info!(
+                "kek.recheck is false, so the self-check does not check that kek.command still works"
+            );
+        }
+        self.has_skipped_kek_command = skips;
+        if skips {
+            self.keks.load_without_command(config)
+        } else {
+            KekStore::load(config)
+        }
+    }
 }
 
 impl Check for FilesCheck {
@@ -213,9 +254,11 @@ impl Check for FilesCheck {
         self.has_run_kek_command = false;
         let config = next_config(&self.running, &self.path)
             .map_err(|failure| Problem::new(Defect::CannotRestart, failure))?;
-        let keks = KekStore::load(&config).map_err(|error| Problem::new(Defect::KeyUnavailable, error))?;
+        let keks = self
+            .load_keks(&config)
+            .map_err(|error| Problem::new(Defect::KeyUnavailable, error))?;
         check_files(&config, keks).map_err(|failure| Problem::new(Defect::CannotRestart, failure))?;
-        self.has_run_kek_command = !config.kek.command.is_empty();
+        self.has_run_kek_command = config.kek.has_checked_command();
         Ok(())
     }
 
@@ -225,6 +268,10 @@ impl Check for FilesCheck {
         } else {
             Duration::ZERO
         }
+    }
+
+    fn has_skipped_kek_command(&self) -> bool {
+        self.has_skipped_kek_command
     }
 }
 

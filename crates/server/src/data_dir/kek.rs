@@ -4,24 +4,27 @@
 //! removed only when no file uses it. With `kek.command`, no KEK is written to disk.
 
 mod command;
+pub(crate) mod first_start;
 #[cfg(test)]
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use palyra_pki::{Kek, Keyring, Purpose, layout};
 
 use crate::base::config::Config;
 use crate::data_dir::files::{self, FilesError, lasting, unusable};
 
-/// Holds the KEKs. While the replica runs, all encrypted key files are written through this type.
+/// Holds the KEKs. While the replica runs, all encrypted key files are written through this type. Clones
+/// share the keys.
+#[derive(Clone)]
 pub(crate) struct KekStore {
     dir: PathBuf,
     command: Vec<String>,
     /// The encryption context of this replica's intermediate CA keys.
     context: Vec<u8>,
-    held: Mutex<Keys>,
+    held: Arc<Mutex<Keys>>,
 }
 
 struct Keys {
@@ -38,6 +41,20 @@ impl KekStore {
         KekStore::open(&replica.data_dir, &config.kek.command, context)
     }
 
+    /// Like [`KekStore::load`], but takes this store's keys instead of running `kek.command`.
+    pub(crate) fn load_without_command(&self, config: &Config) -> Result<KekStore, FilesError> {
+        let replica = &config.replica;
+        let context = layout::authority_context(&replica.cluster_id, replica.id);
+        let source = "the keys in this replica's memory";
+        KekStore::with_ring(
+            &replica.data_dir,
+            &config.kek.command,
+            context,
+            self.ring(),
+            source,
+        )
+    }
+
     fn open(dir: &Path, command: &[String], context: Vec<u8>) -> Result<KekStore, FilesError> {
         let file = dir.join(layout::KEK);
         let (ring, source) = if command.is_empty() {
@@ -51,6 +68,17 @@ impl KekStore {
                 "the output of kek.command".to_owned(),
             )
         };
+        KekStore::with_ring(dir, command, context, ring, &source)
+    }
+
+    /// Finds the key in `ring` that decrypts this replica's CA key. `source` names the ring's origin in the error.
+    fn with_ring(
+        dir: &Path,
+        command: &[String],
+        context: Vec<u8>,
+        ring: Keyring,
+        source: &str,
+    ) -> Result<KekStore, FilesError> {
         let path = dir.join(layout::AUTHORITY_KEY);
         let sealed = files::read(&path)?;
         let opens = |kek: &&Kek| kek.open(Purpose::ReplicaKey, &context, &sealed).is_ok();
@@ -65,7 +93,7 @@ impl KekStore {
             dir: dir.to_owned(),
             command: command.to_vec(),
             context,
-            held: Mutex::new(Keys { own, ring }),
+            held: Arc::new(Mutex::new(Keys { own, ring })),
         })
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use palyra_backup::Reader;
-use palyra_backup::offline::{Refusal, Request, Restored, Target};
+use palyra_backup::offline::{KekOutput, Refusal, Request, Restored, Target};
 use palyra_client::Class;
 use palyra_pki::Keyring;
 use serde::de::DeserializeOwned;
@@ -18,14 +18,23 @@ const KEY_FILE_MAX: u64 = 16 * 1024;
 /// The size of each write to the pipe, equal to the pipe's capacity.
 const PIPE: usize = 64 * 1024;
 
-/// Restores the backup that `reader` has opened at `path`, either for real or as a trial.
-pub(super) fn restore(path: &Path, reader: Reader<'_>, kek: &Path, target: Target) -> Result<Restored> {
+/// Restores the backup that `reader` has opened at `path`, either for real or as a trial. `kek` is the text of a key
+/// file.
+pub(super) fn restore(path: &Path, reader: Reader<'_>, kek: String, target: Target) -> Result<Restored> {
     let request = Request::Restore {
         file: super::file::location_of(path).into(),
-        kek: read_kek(kek)?,
+        kek,
         target,
     };
     ask_with(&request, path, reader.into_bytes())
+}
+
+/// Has `palyrad` run the value of `--kek-command` in the future data directory `dir`.
+pub(crate) fn run_kek_command(line: &str, dir: &Path) -> Result<KekOutput> {
+    ask(&Request::KekCommand {
+        line: line.to_owned(),
+        dir: dir.to_owned(),
+    })
 }
 
 pub(super) fn ask<T: DeserializeOwned>(request: &Request) -> Result<T> {

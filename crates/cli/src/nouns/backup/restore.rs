@@ -1,6 +1,6 @@
 //! `palyra backup restore`. The options and report for the new cluster are shared with `palyra cluster recover`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use palyra_backup::offline::{MissingBlobs, Restored, Target};
@@ -26,8 +26,12 @@ pub(crate) struct Restore {
     /// The backup file, or - for standard input
     file: PathBuf,
     /// The key encryption key that the cluster used when the backup was made. Use - for standard input
-    #[arg(long, value_name = "FILE")]
-    kek: PathBuf,
+    #[arg(long, value_name = "FILE", required_unless_present = "kek_command")]
+    kek: Option<PathBuf>,
+    /// A command line that prints that key, instead of --kek. It becomes kek.command, runs in the data directory, and
+    /// the key is not written to disk
+    #[arg(long, value_name = "COMMAND", conflicts_with = "kek")]
+    kek_command: Option<String>,
     #[command(flatten)]
     new: NewCluster,
 }
@@ -71,9 +75,19 @@ pub(super) fn run(global: &Global, restore: &Restore) -> Result {
             "add --data-dir DIR, or --dry-run",
         ));
     }
-    let target = restore.new.target(global)?;
-    let reader = file::open(&restore.file, Some(&restore.kek))?;
-    let restored = offline::restore(&restore.file, reader, &restore.kek, target.clone())?;
+    let mut target = restore.new.target(global)?;
+    let reader = file::open(&restore.file, restore.kek.as_deref())?;
+    let kek = match (&restore.kek, &restore.kek_command) {
+        (Some(path), _) => offline::read_kek(path)?,
+        (None, Some(line)) => {
+            let dir = restore.new.data_dir.as_deref().unwrap_or(Path::new("."));
+            let output = offline::run_kek_command(line, dir)?;
+            target.kek_command = Some(output.command);
+            output.keys
+        }
+        (None, None) => return Err(Failure::usage("no key was given", "add --kek FILE")),
+    };
+    let restored = offline::restore(&restore.file, reader, kek, target.clone())?;
     let lost = "every later change, including revocations: repeat them".to_owned();
     report(global, &restore.new, &target, restored, lost, None)
 }
@@ -100,6 +114,7 @@ impl NewCluster {
             base_port: self.base_port,
             operator: self.operator.clone(),
             no_readmit: self.no_readmit,
+            kek_command: None,
         })
     }
 }

@@ -1,23 +1,25 @@
-//! `palyra cluster init`: bootstraps a cluster offline. It starts no process.
+//! `palyra cluster init`: bootstraps a cluster offline. It starts no replica.
 //!
 //! It creates the root CA, the key encryption key, the first replica's intermediate CA, the first operator's
 //! credential, and the genesis log entry that records them. `palyra_pki::layout` defines the files.
 //!
 //! The data directory appears completely or not at all (staged, synced, renamed), and nothing is overwritten. The
 //! genesis entry is validated by the state machine first. Private keys are written encrypted, except the operator's,
-//! which only its owner can read. The root key is stored only in the genesis entry.
+//! which only its owner can read. The root key is stored only in the genesis entry. With `--kek-command`, the key
+//! encryption key comes from that command and is never written.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use palyra_backup::offline::kek_section;
 use palyra_client::context::{Adding, Contexts, check_name};
 use palyra_client::{Class, fill_random, new_ulid, wall_ms};
 use palyra_host::files::{Folder, Mode, create_new, make_dir};
 use palyra_pki::ca::{CaError, HostNames, IssuedCert};
 use palyra_pki::layout::{self, NewConfig};
 use palyra_pki::{
-    Authority, Credential, Kek, KeyPair, Purpose, Role, Root, SpiffeId, TrustBundle, TrustDomain,
+    Authority, Credential, Kek, KeyPair, Keyring, Purpose, Role, Root, SpiffeId, TrustBundle, TrustDomain,
 };
 use palyra_state::cluster::{Action, Addresses, Command, Genesis};
 use palyra_state::identity::NewCertificate;
@@ -27,6 +29,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use zeroize::Zeroizing;
 
 use super::Init;
+use crate::nouns::backup::offline::run_kek_command;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 use crate::shared::output::note;
@@ -46,6 +49,8 @@ struct NewCluster {
     cluster_id: String,
     trust_domain: TrustDomain,
     kek: Kek,
+    /// The value for `kek.command`, or `None` if the KEK is stored in a file.
+    kek_command: Option<Vec<String>>,
     authority_key_sealed: Vec<u8>,
     authority_cert: Vec<u8>,
     root_cert: Vec<u8>,
@@ -166,6 +171,22 @@ fn invalid(what: &dyn std::fmt::Display) -> Failure {
     Failure::usage(what, "palyra cluster init --help")
 }
 
+/// Generates the KEK, or takes it from `--kek-command` and also returns the value for `kek.command`.
+fn first_kek(init: &Init) -> Result<(Kek, Option<Vec<String>>)> {
+    let Some(line) = &init.kek_command else {
+        return Ok((Kek::generate(&mut fill_random), None));
+    };
+    let output = run_kek_command(line, &init.data_dir)?;
+    let ring = Keyring::from_text(&Zeroizing::new(output.keys)).map_err(|error| defect(&error))?;
+    match ring.keys() {
+        [kek] => Ok((kek.clone(), Some(output.command))),
+        keys => Err(Failure::usage(
+            format!("--kek-command prints {} keys; nothing was changed", keys.len()),
+            "make it print only the key for the new cluster",
+        )),
+    }
+}
+
 /// Generates all keys and certificates, and the genesis entry that records them.
 fn conceive(init: &Init, now_ms: u64) -> Result<NewCluster> {
     let rng = &mut fill_random;
@@ -175,7 +196,7 @@ fn conceive(init: &Init, now_ms: u64) -> Result<NewCluster> {
         None => TrustDomain::for_cluster(&cluster_id),
     };
     let trust_domain = trust_domain.map_err(|error| invalid(&error))?;
-    let kek = Kek::generate(rng);
+    let (kek, kek_command) = first_kek(init)?;
     let root = Root::create(&cluster_id, &trust_domain, now_ms, rng).map_err(|error| defect(&error))?;
     let key = KeyPair::generate(rng).map_err(|error| defect(&error))?;
     let csr = key.make_csr().map_err(|error| defect(&error))?;
@@ -212,6 +233,7 @@ fn conceive(init: &Init, now_ms: u64) -> Result<NewCluster> {
         cluster_id,
         trust_domain,
         kek,
+        kek_command,
         authority_key_sealed,
         credential,
     })
@@ -349,7 +371,7 @@ fn write_aside(data_dir: &Path, init: &Init, newborn: &NewCluster) -> Result<Pat
     let tls = aside.join(layout::TLS_DIR);
     make_dir(&tls, 0o700, Folder::Any)
         .map_err(|error| Failure::file("create the directory", &tls, &error))?;
-    let config = layout::render_config(&NewConfig {
+    let mut config = layout::render_config(&NewConfig {
         cluster_id: &newborn.cluster_id,
         trust_domain: newborn.trust_domain.as_str(),
         replica_id: FIRST,
@@ -358,17 +380,20 @@ fn write_aside(data_dir: &Path, init: &Init, newborn: &NewCluster) -> Result<Pat
         base_port: init.base_port,
         advertise_host: advertise_host(init),
     });
+    config.extend(newborn.kek_command.as_deref().map(kek_section));
     let kek: Zeroizing<String> = newborn.kek.to_text();
     let authority = layout::certificates_to_pem(&[&newborn.authority_cert]);
     let root = layout::certificates_to_pem(&[&newborn.root_cert]);
-    let files: [(&str, &[u8], u32); 6] = [
-        (layout::KEK, kek.as_bytes(), 0o600),
+    let mut files: Vec<(&str, &[u8], u32)> = vec![
         (layout::AUTHORITY_KEY, &newborn.authority_key_sealed, 0o600),
         (layout::AUTHORITY_CERT, authority.as_bytes(), 0o644),
         (layout::ROOT_CERT, root.as_bytes(), 0o644),
         (layout::GENESIS, &newborn.genesis, 0o600),
         (layout::CONFIG, config.as_bytes(), 0o644),
     ];
+    if newborn.kek_command.is_none() {
+        files.push((layout::KEK, kek.as_bytes(), 0o600));
+    }
     let written = files
         .iter()
         .try_for_each(|(name, contents, mode)| write_new(&aside.join(name), contents, *mode));
@@ -446,6 +471,13 @@ fn report(global: &Global, init: &Init, newborn: &NewCluster, data_dir: &Path, c
         context,
         endpoints: &newborn.credential.endpoints,
     };
+    let (key, join_hint) = match newborn.kek_command {
+        Some(_) => (
+            "the key that --kek-command prints".to_owned(),
+            "\nGive palyrad join --kek-command too, or it writes the key to disk.\n",
+        ),
+        None => (data_dir.join(layout::KEK).display().to_string(), ""),
+    };
     let text = facts(&[
         ("cluster", format!("{} ({})", born.cluster_id, born.trust_domain)),
         ("root pin", born.root_pin.clone()),
@@ -459,10 +491,7 @@ fn report(global: &Global, init: &Init, newborn: &NewCluster, data_dir: &Path, c
         ),
         (
             "keep safe",
-            format!(
-                "{}: it decrypts every stored key of the cluster",
-                data_dir.join(layout::KEK).display()
-            ),
+            format!("{key}: it decrypts every stored key of the cluster"),
         ),
     ]);
     let next = format!(
@@ -474,7 +503,7 @@ fn report(global: &Global, init: &Init, newborn: &NewCluster, data_dir: &Path, c
             crate::shared::hint::quoted(&born.config)
         ))
     );
-    global.out().plain(&born, &(text + &next))
+    global.out().plain(&born, &(text + &next + join_hint))
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ fn args(dir: &Path, name: &str) -> JoinArgs {
         listen_host: "127.0.0.1".to_owned(),
         base_port: 7450,
         advertise_host: Some("r2.example".to_owned()),
+        kek_command: None,
     }
 }
 

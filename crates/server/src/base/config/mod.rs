@@ -9,6 +9,7 @@ mod blobs;
 mod environment;
 mod explain;
 mod http;
+mod kek;
 mod oidc;
 mod public;
 mod quantity;
@@ -28,6 +29,7 @@ pub(crate) use addresses::{Addresses, resolve};
 pub(crate) use blobs::BlobsSection;
 pub(crate) use environment::Environment;
 use http::HttpSection;
+use kek::KekSection;
 pub(crate) use oidc::{ClientAuthMethod, OidcSection, https_url};
 use quantity::{Count, Size, Span};
 use quic::QuicSection;
@@ -122,14 +124,6 @@ impl ReplicaSection {
     pub(crate) fn present_id(&self) -> &str {
         self.restored_as.as_ref().unwrap_or(&self.cluster_id)
     }
-}
-
-/// The source of the key encryption key.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(crate) struct KekSection {
-    /// A command and its arguments. It must print one or more key files. If empty, `kek.key` is read instead.
-    pub(crate) command: Vec<String>,
 }
 
 fn here() -> PathBuf {

@@ -1,10 +1,11 @@
-//! `palyrad offline`: the part of `palyra backup restore` and `palyra cluster recover` that needs the database.
+//! `palyrad offline`: the part of `palyra backup restore` and `palyra cluster recover` that needs the database. It
+//! also runs `--kek-command` for `palyra`, so that the command behaves as it will at a start.
 
 use std::io::{self, BufRead as _};
 use std::path::Path;
 
 use nix::sys::signal::{SigSet, Signal};
-use palyra_backup::offline::{Request, Restored, Target};
+use palyra_backup::offline::{KekOutput, Request, Restored, Target};
 use palyra_backup::{Progress, Reader};
 use palyra_pki::{Keyring, layout};
 use serde_json::{Value, json};
@@ -13,6 +14,7 @@ use super::copy::{self, Database, Scratch};
 use super::found::{Founded, NewDataDir};
 use super::recovery;
 use crate::base::exit::{Code, Failure};
+use crate::data_dir::kek::first_start;
 
 /// Reads a request from standard input, and prints the response or error as JSON.
 pub(crate) fn answer() -> Result<(), Failure> {
@@ -34,6 +36,13 @@ fn carry_out(request: Request) -> Result<Value, Failure> {
         Request::Recover(survey, target, kek) => {
             let given = kek.as_deref().map(ring_of).transpose()?.unwrap_or_default();
             json!(recovery::recover(&survey, &target, given)?)
+        }
+        Request::KekCommand { line, dir } => {
+            let fetched = first_start::fetch(&line, &dir)?;
+            json!(KekOutput {
+                command: fetched.command,
+                keys: fetched.ring.to_text().to_string(),
+            })
         }
         Request::Restore { file, kek, target } => {
             let ring = ring_of(&kek)?;

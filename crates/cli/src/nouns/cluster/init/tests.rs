@@ -16,6 +16,7 @@ fn init(data_dir: &Path) -> Init {
         base_port: 7440,
         operator: "admin".to_owned(),
         trust_domain: None,
+        kek_command: None,
     }
 }
 
