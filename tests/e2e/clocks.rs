@@ -8,7 +8,7 @@ use crate::disks::page;
 const TWO_HOURS: i64 = 7_200;
 
 /// Restarts replica 1 with a fake clock that is `seconds` ahead.
-fn restart_with_clock(lab: &mut Lab, seconds: i64) -> Clock {
+pub(crate) fn restart_with_clock(lab: &mut Lab, seconds: i64) -> Clock {
     let mut clock = Clock::real(lab.path()).unwrap();
     clock.shift(seconds);
     let mut line = "env".to_owned();

@@ -12,14 +12,14 @@ use crate::dispatch::{invoke, request, working_node};
 use crate::faults::caught_up;
 
 /// A loop-mounted file system that can be filled and frozen. Dropping the value unmounts it.
-struct Disk {
+pub(crate) struct Disk {
     at: PathBuf,
     is_frozen: bool,
 }
 
 impl Disk {
     /// Returns `None` if this user cannot mount.
-    fn mount(at: &Path) -> Option<Disk> {
+    pub(crate) fn mount(at: &Path) -> Option<Disk> {
         let image = at.with_extension("image");
         std::fs::File::create(&image).unwrap().set_len(192 << 20).unwrap();
         let run = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
@@ -42,13 +42,13 @@ impl Disk {
     }
 
     /// Freezes the file system, so that all writes block.
-    fn freeze(&mut self) {
+    pub(crate) fn freeze(&mut self) {
         self.is_frozen = true;
         let frozen = Command::new("fsfreeze").arg("-f").arg(&self.at).status().unwrap();
         assert!(frozen.success());
     }
 
-    fn thaw(&mut self) {
+    pub(crate) fn thaw(&mut self) {
         self.is_frozen = false;
         let _ = Command::new("fsfreeze").arg("-u").arg(&self.at).status();
     }

@@ -23,9 +23,8 @@ fn await_tolerance(lab: &Lab) {
     lab.until("cluster status", |status| status["failures_tolerated"] == 1);
 }
 
-/// Stores records that no background task reads, and flushes them to a table file of replica 1.
-fn store_cold_records(lab: &mut Lab) {
-    lab.add_node("n1");
+/// Has the node `n1` store records that no background task reads, and flushes them to a table file of replica 1.
+pub(crate) fn store_cold_records(lab: &mut Lab) {
     // The first and the last job share their blocks with other tables, so the tests damage the second.
     for name in ["first", "input", "last"] {
         let random = "$(head -c 30000 /dev/urandom | base64 -w0)";
@@ -37,7 +36,7 @@ fn store_cold_records(lab: &mut Lab) {
 }
 
 /// Overwrites four bytes in each table file of replica 1 that holds those records.
-fn damage_cold_records(lab: &Lab) {
+pub(crate) fn damage_cold_records(lab: &Lab) {
     let input = std::fs::read(lab.path().join("input.json")).unwrap();
     let text = &input[20_000..20_016];
     let mut damaged = 0;
@@ -56,6 +55,7 @@ fn damage_cold_records(lab: &Lab) {
 #[test]
 fn damaged_leader_hands_over_and_is_replaced_as_the_status_says() {
     let mut lab = Lab::with_settings(3, OFTEN);
+    lab.add_node("n1");
     store_cold_records(&mut lab);
     wait_for("r1 to lead", || {
         lab.run("cluster transfer-leader --to r1");
@@ -79,6 +79,7 @@ fn damaged_leader_hands_over_and_is_replaced_as_the_status_says() {
 #[test]
 fn only_replica_keeps_serving_but_writes_no_backup_of_damaged_data() {
     let mut lab = Lab::with_settings(1, OFTEN);
+    lab.add_node("n1");
     store_cold_records(&mut lab);
     damage_cold_records(&lab);
 

@@ -123,14 +123,14 @@ fn compare(before: &Value, now: &Value) {
 /// operators after a year.
 pub(crate) fn cluster_starts_after_its_certificates_expired(_: &Release, stored: &mut StoredCluster) {
     let operator = stored.hands(Build::Current);
-    stored.advance_days(20);
+    stored.shift_days(20);
     stored.start_all(Build::Current);
     let node = operator.agent("node", "node", &[]);
     operator.online("example");
     node.stop();
     stored.power_off();
 
-    stored.advance_days(200);
+    stored.shift_days(200);
     stored.start_all(Build::Current);
     operator.until(&["cluster", "status"], |status| {
         status["leader_id"] != 0 && status["voters"] == 3
@@ -139,9 +139,14 @@ pub(crate) fn cluster_starts_after_its_certificates_expired(_: &Release, stored:
     assert!(code["pin"].is_string(), "a write is accepted: {code}");
     stored.power_off();
 
-    stored.advance_days(200);
+    stored.shift_days(200);
+    await_new_authorities(stored, Build::Current);
+}
+
+/// Starts all replicas, and waits until each has replaced its intermediate CA.
+pub(crate) fn await_new_authorities(stored: &mut StoredCluster, build: Build) {
     let ended = authorities(stored);
-    stored.start_all(Build::Current);
+    stored.start_all(build);
     // Renewing an intermediate CA needs a log entry, and therefore a leader.
     let began = Instant::now();
     while authorities(stored).iter().any(|one| ended.contains(one)) {

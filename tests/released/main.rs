@@ -16,6 +16,7 @@ mod records;
 mod rollouts;
 mod schemas;
 mod upgrade;
+mod wrong_clocks;
 
 use palyra_tests::released::{Release, StoredCluster, in_own_network};
 use palyra_tests::skip;
@@ -59,6 +60,7 @@ for_releases! {
     Programs pin::pinned_cluster_goes_back_to_the_release: v0_4;
     Programs pin::pinned_restore_opens_with_the_release: v0_4;
     Programs pin::level_rises_when_the_last_pin_is_removed: v0_4;
+    Programs wrong_clocks::cluster_and_backup_of_a_start_two_years_ahead_are_repaired: v0_4;
     Programs upgrade::doctor_warns_about_a_cluster_of_two_releases: v0_3;
     Programs rollouts::released_agent_takes_part: v0_1 v0_2 v0_3 v0_4;
     Programs rollouts::cluster_below_level_5_refuses_rollouts: v0_1 v0_2;

@@ -81,7 +81,7 @@ fn token_sees_the_pins_through_a_released_replica(release: &Release, operator: &
 }
 
 /// Restores a backup into `r4`, and returns the new cluster's operator and the report.
-fn restore(stored: &StoredCluster, build: Build, backup: &str) -> (Hands, Value) {
+pub(crate) fn restore(stored: &StoredCluster, build: Build, backup: &str) -> (Hands, Value) {
     let mut operator = stored.hands(build);
     operator.home = stored.dir.join("restored-operator");
     let [kek, dir] = ["r1/kek.key", "r4"].map(|name| text(&stored.dir.join(name)));

@@ -99,9 +99,15 @@ impl Lab {
     /// Repeats `palyra ARGUMENTS` until the outcome satisfies `wanted`.
     #[track_caller]
     pub fn repeat(&self, arguments: impl AsRef<str>, wanted: impl Fn(&Outcome) -> bool) -> Outcome {
+        self.repeat_line(format!("palyra {}", arguments.as_ref()), wanted)
+    }
+
+    /// Repeats a shell command line until the outcome satisfies `wanted`.
+    #[track_caller]
+    pub fn repeat_line(&self, line: impl AsRef<str>, wanted: impl Fn(&Outcome) -> bool) -> Outcome {
         let began = Instant::now();
         loop {
-            let outcome = self.run(&arguments);
+            let outcome = self.sh(&line);
             if wanted(&outcome) {
                 return outcome;
             }
@@ -269,6 +275,14 @@ impl Outcome {
             let rest = parts.try_fold(line, |rest, part| Some(rest.split_once(part)?.1));
             rest.is_some()
         })
+    }
+
+    /// Returns the command that standard error ends with, after the last `marker`.
+    #[track_caller]
+    #[must_use]
+    pub fn command_after(&self, marker: &str) -> String {
+        let (_, command) = self.err.rsplit_once(marker).unwrap_or_else(|| panic!("{self}"));
+        command.trim().to_owned()
     }
 
     /// Parses standard output as JSON, whatever the exit code.

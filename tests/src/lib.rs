@@ -10,6 +10,7 @@ pub mod hands;
 pub mod lab;
 pub mod node;
 pub mod released;
+pub mod shifted;
 mod skip;
 pub mod worker;
 

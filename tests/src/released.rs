@@ -272,9 +272,9 @@ impl StoredCluster {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("r{id}: {error}: {said}"))
     }
 
-    /// Advances the wall clock of all processes in this cluster by `days`.
-    pub fn advance_days(&mut self, days: u64) {
-        self.clock.shift(days.cast_signed() * 24 * 3_600);
+    /// Sets the wall clock of all processes in this cluster forward or back.
+    pub fn shift_days(&mut self, days: i64) {
+        self.clock.shift(days * 24 * 3_600);
     }
 
     /// Sets or removes the variable that pins the feature level, for replicas that start from now on.

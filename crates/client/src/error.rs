@@ -37,7 +37,7 @@ pub const E_OUT_OF_ORDER: &str = "E1074";
 pub const E_LOCAL: &str = "E9010";
 /// The hint for a rejected certificate. It suggests an offline command, which needs no valid certificate.
 pub(crate) const CERTIFICATE_HINT: &str = "`palyra context show` shows the certificate's owner and \
-    expiry date; an admin can issue a new one";
+    expiry date; an admin can issue a new one, and the last admin needs `palyrad admin-recover`";
 
 /// The kind of a failure, which determines the exit code and whether to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

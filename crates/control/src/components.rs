@@ -20,6 +20,7 @@ pub(crate) mod leaving;
 pub(crate) mod link;
 pub(crate) mod lists;
 pub(crate) mod liveness;
+pub(crate) mod other_cluster;
 pub(crate) mod outbox;
 pub(crate) mod outputs;
 pub(crate) mod peer_clocks;

@@ -142,6 +142,7 @@ struct Inner {
     enforced: watch::Sender<u64>,
     leaving: Leaving,
     endpoint_cache: EndpointCache,
+    started: platform::Instant,
     draining: AtomicBool,
     disk: watch::Sender<DiskReport>,
     defects: watch::Sender<Vec<Defect>>,
@@ -290,6 +291,7 @@ impl Control {
                 enforced: watch::Sender::new(0),
                 leaving: Leaving::default(),
                 endpoint_cache: EndpointCache::default(),
+                started: platform::now(),
                 draining: AtomicBool::new(false),
                 disk: watch::Sender::default(),
                 defects: watch::Sender::default(),
@@ -353,6 +355,10 @@ impl Control {
     #[must_use]
     pub fn attaches_waiting(&self) -> usize {
         self.admission().waiting()
+    }
+
+    pub(crate) fn running_for(&self) -> Duration {
+        self.inner.started.elapsed()
     }
 
     pub(crate) fn version(&self) -> &str {

@@ -17,6 +17,7 @@ pub(crate) mod cluster {
     pub(crate) mod debug;
     pub(crate) mod defects;
     pub(crate) mod join;
+    pub(crate) mod other_cluster;
     pub(crate) mod peers;
     pub(crate) mod removal;
     pub(crate) mod status;

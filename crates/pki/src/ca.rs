@@ -6,8 +6,10 @@
 //! issuer; an intermediate CA cannot issue CAs (path length 0); serial numbers are 127 random bits.
 
 mod crl;
+mod extension;
 
 pub use crl::{Crl, Revoked, RevokedFor};
+pub use extension::extension_of;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -261,7 +263,7 @@ impl Root {
         self.certify(&signed.name, &signed.public_key, signed.not_after_ms, now_ms, rng)
     }
 
-    /// Re-signs an expired intermediate CA for another year, keeping its key and subject.
+    /// Re-signs an intermediate CA for a year from `now_ms`, keeping its key and subject.
     pub fn extend_authority(
         &self,
         authority_der: &[u8],

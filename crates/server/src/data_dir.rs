@@ -5,4 +5,5 @@ pub(crate) mod expired_ca;
 pub(crate) mod files;
 pub(crate) mod kek;
 pub(crate) mod key_store;
+pub(crate) mod time_confirmation;
 pub(crate) mod watermark;

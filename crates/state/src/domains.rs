@@ -6,6 +6,7 @@ pub mod backup;
 pub mod blobs;
 pub mod bundles;
 pub mod ca;
+pub mod clock;
 pub mod cluster;
 pub mod deployments;
 pub mod dispatch;

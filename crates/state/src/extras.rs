@@ -89,6 +89,15 @@ pub(crate) fn scheduled_inputs(r: &dyn Read) -> Vec<bytes::Bytes> {
         .collect()
 }
 
+/// Times of the last day at which the cluster was running, and the longest gap between two of them while it runs.
+pub(crate) fn signs_of_life(r: &dyn Read) -> (Vec<u64>, u64) {
+    let samples = crate::tables::HISTORY.list(r, (), usize::MAX);
+    (
+        samples.iter().map(|sample| sample.at).collect(),
+        2 * history::PERIOD,
+    )
+}
+
 /// The warnings of these features for the cluster status, each as `CODE: problem; next step`.
 pub fn feature_warnings(r: &dyn Read) -> impl Iterator<Item = String> + use<> {
     let (code, problem) = ("E2320", memory::totals(r).problem);
@@ -112,6 +121,8 @@ pub(crate) struct Extra {
     pub(crate) invariants: fn(&dyn Read, &mut Findings),
     /// Stops the domain's open work, with the given reason, after a restore has cancelled all runs and dispatches.
     pub(crate) on_restore: fn(&mut Txn<'_>, &str),
+    /// Corrects the log times in the domain's records and indexes, when log time is set back.
+    pub(crate) on_time_reset: fn(&mut Txn<'_>, crate::clock::Correction),
     /// Called in the entry in which a rollout finishes, before the rollout is stored.
     pub(crate) on_rollout_end: fn(&mut Txn<'_>, &crate::rollouts::Rollout),
     /// Called in the entry that removes the operator with this name, from feature level 5.

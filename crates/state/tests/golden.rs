@@ -18,6 +18,7 @@ mod retention;
 mod rights;
 mod runs;
 mod shares;
+mod time;
 mod vault;
 mod workers;
 
@@ -80,6 +81,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     backup::samples(&mut all);
     rights::samples(&mut all);
     ownership::samples(&mut all);
+    time::samples(&mut all);
     retention::samples(&mut all);
     egress::samples(&mut all);
     workers::records(&mut all);

@@ -50,6 +50,7 @@ mod scripts;
 mod shares;
 mod tasks;
 mod teams;
+mod time_jumps;
 mod vault;
 mod workers;
 

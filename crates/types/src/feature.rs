@@ -125,6 +125,8 @@ features! {
     AwaitedSteps = 7,
     /// A token may own everything that its operator owns.
     SharedOwnership = 7,
+    /// A jump of log time holds deletions for a day, and what was signed for the future is not handed out again.
+    TimeJumps = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -127,6 +127,8 @@ pub(crate) fn restore(papers: &Papers) -> palyra_state::backup::Restore {
         replica_certificate: certificate("replica/restored"),
         operator_name: "restorer".into(),
         operator_certificate: certificate("operator/restorer"),
+        correction: None,
+        extended_roots: Vec::new(),
         readmits: true,
     }
 }

@@ -49,6 +49,11 @@ pub trait KeyStore: Send + Sync + fmt::Debug {
     /// Deletes a key that is not needed any more.
     fn forget_key(&self, name: &[u8; 32]) -> Result<(), String>;
 
+    /// Returns the root CAs' certificates that were found at startup. An operator may have extended one.
+    fn roots(&self) -> &[Vec<u8>] {
+        &[]
+    }
+
     /// Returns the key encryption keys that were found at startup.
     fn keks(&self) -> Keyring;
 
@@ -158,10 +163,12 @@ impl Authorities {
         Some(described)
     }
 
-    /// Whether the intermediate CA with these certificates has expired.
-    pub(crate) fn has_ended(&self, own: &[Vec<u8>]) -> bool {
+    /// Whether the intermediate CA with these certificates has expired, or is not valid yet.
+    pub(crate) fn is_invalid(&self, own: &[Vec<u8>]) -> bool {
         let first = own.first().and_then(|der| self.describe(der));
-        first.is_some_and(|first| first.not_after_ms <= palyra_platform::wall_ms())
+        first.is_some_and(|first| {
+            !(first.not_before_ms..first.not_after_ms).contains(&palyra_platform::wall_ms())
+        })
     }
 
     /// Returns the SHA-256 of the certificate's public key.

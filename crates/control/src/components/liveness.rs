@@ -9,6 +9,7 @@ use palyra_platform::{self as platform, Instant};
 use palyra_state::Id;
 
 use crate::base::sync::Mutex;
+use crate::components::other_cluster::OtherCluster;
 use crate::components::peer_clocks::PeerClocks;
 use crate::components::peer_messages::Digest;
 
@@ -18,6 +19,7 @@ pub(crate) struct Liveness {
     /// Cluster wall time minus the boot clock, as last measured. 0 before the first measurement.
     pub(crate) wall_offset: std::sync::atomic::AtomicU64,
     pub(crate) clocks: Mutex<PeerClocks>,
+    pub(crate) other_cluster: Mutex<OtherCluster>,
     known: Mutex<PeerReports>,
     /// The effective `max_staleness` in milliseconds. 0 before it is first looked up.
     pub(crate) staleness: AtomicU64,

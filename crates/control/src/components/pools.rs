@@ -311,7 +311,9 @@ impl Pools {
     ) -> Result<(), u64> {
         self.with_paces(holder, now_ms, |paces| {
             let bucket = &mut paces.buckets[write as usize];
-            let full_at_us = if bucket.0 == rate { bucket.1 } else { 0 };
+            // A bucket is never full later than this, unless log time was set back since it was used.
+            let is_current = bucket.0 == rate && bucket.1 <= (now_ms + 2 * rate.per_ms) * 1_000;
+            let full_at_us = if is_current { bucket.1 } else { 0 };
             *bucket = (
                 rate,
                 (0..count).try_fold(full_at_us, |at, _| rate.take(at, now_ms))?,
@@ -330,7 +332,7 @@ impl Pools {
         self.paces
             .lock()
             .get(holder)
-            .is_some_and(|paces| now_ms < paces.check_until)
+            .is_some_and(|paces| (now_ms + 1..=now_ms + CHECK_AFTER_REFUSAL).contains(&paces.check_until))
     }
 
     pub(crate) fn count_refusal(&self, reason: &'static str) {

@@ -85,7 +85,7 @@ impl Control {
         };
         self.fetch_kek(&keks.current).await?;
         let now = self.replica().log_ms();
-        let is_due = done.resealed.0 != keks.current || now >= done.resealed.1 + RESEAL_EVERY_MS;
+        let is_due = done.resealed.0 != keks.current || now.abs_diff(done.resealed.1) >= RESEAL_EVERY_MS;
         if is_due && self.replica().leads() {
             self.reseal().await?;
             done.resealed = (keks.current, now);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use palyra_platform::{self as platform, Instant};
 use palyra_state::{Id, limits, runs, workers};
 
+use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::limits::DIGEST_ATTACHING;
 use crate::control::Control;
@@ -59,7 +60,10 @@ impl Control {
                 let view = self.replica().view();
                 // Deliberate bug for the fault harness: also expire leases that are not due yet.
                 let ahead = 1_000 * u64::from(palyra_fault::planted("sweeper-decides"));
-                runs::due(&view, self.now_ms(&view) + ahead)
+                let mut due = runs::due(&view, self.now_ms(&view) + ahead);
+                due.leases
+                    .retain(|id| runs::lease(&view, *id).is_none_or(|lease| !self.may_be_held(&lease)));
+                due
             };
             if due.leases.is_empty() && due.runs.is_empty() {
                 break;
@@ -67,6 +71,14 @@ impl Control {
             ended += self.as_system(due).await?;
         }
         Ok(ended)
+    }
+
+    /// Whether a worker may still hold a lease whose deadline has passed. A start with clocks that are ahead passes the
+    /// deadline at once, while the worker counts the lease's time on its own clock.
+    fn may_be_held(&self, lease: &runs::Lease) -> bool {
+        let running_ms = millis(self.running_for());
+        let was_due_at_start = lease.deadline_at + running_ms < self.replica().log_ms();
+        was_due_at_start && running_ms < lease.ttl
     }
 
     /// Rechecks the workers' attestation statements against the current worker policy.
@@ -118,6 +130,13 @@ impl Control {
         };
         let mut ids = workers::due(&view, self.now_ms(&view), limits::LAPSE_BATCH * 4);
         ids.retain(may);
+        // Giving up a worker ends its leases.
+        let overdue = runs::due(&view, self.now_ms(&view)).leases.into_iter();
+        let held = overdue
+            .filter_map(|id| runs::lease(&view, id))
+            .filter(|lease| self.may_be_held(lease));
+        let holders: BTreeSet<Id> = held.map(|lease| lease.worker_id).collect();
+        ids.retain(|id| !holders.contains(id));
         ids.truncate(limits::LAPSE_BATCH);
         ids
     }

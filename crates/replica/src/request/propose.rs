@@ -153,7 +153,10 @@ impl Core {
             return Attempt::NotLeader(None);
         }
         let command = LogCommand {
-            at_ms: self.machine.log_ms(),
+            at_ms: self
+                .machine
+                .clock()
+                .stamp(platform::wall_ms(), platform::boot_ms()),
             bytes,
         };
         if let Some(early) = self.answer_early(&command) {

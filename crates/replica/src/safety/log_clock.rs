@@ -5,6 +5,9 @@
 //! own boot clocks, so a leader change causes no jump either. A restarted replica that wins an election gets the time
 //! from its voters. Only if none of them knows it, as after a full outage, does the leader use its wall clock.
 //!
+//! The timestamps of entries and heartbeats never go back. After log time was set back they are ahead of it by a fixed
+//! offset, which the state records, so that an entry in flight during the reset still gets the right time.
+//!
 //! Invariants: [`LogClock::now`] is never earlier than the state's clock, and time keeps advancing from the last
 //! applied timestamp.
 
@@ -40,6 +43,8 @@ struct ClockState {
     time: Option<Anchor>,
     /// Whether other replicas use this time too, because it was received from or sent to them.
     shared: bool,
+    /// The difference between timestamps, which the anchors hold, and log time.
+    set_back_ms: u64,
 }
 
 /// Tracks log time on one replica.
@@ -47,9 +52,11 @@ struct ClockState {
 pub(crate) struct LogClock(Mutex<ClockState>);
 
 impl LogClock {
-    /// Records that the state's clock was `state_ms` at boot time `boot_ms`.
-    pub(crate) fn applied(&self, state_ms: u64, boot_ms: u64) {
+    /// Records the state's clock and its offset at boot time `boot_ms`.
+    pub(crate) fn applied(&self, clock_ms: u64, set_back_ms: u64, boot_ms: u64) {
         let mut clock = self.0.locked();
+        clock.set_back_ms = set_back_ms;
+        let state_ms = clock_ms + set_back_ms;
         // Ignore a timestamp that advanced less than the boot clock did: it comes from a stalled clock.
         let late = clock.state.is_some_and(|state| state_ms < state.at(boot_ms));
         if !late {
@@ -78,20 +85,20 @@ impl LogClock {
         }
     }
 
-    /// Returns [`LogClock::now`] for sending to followers, and marks the time as shared.
+    /// Returns [`LogClock::stamp`] for sending to followers, and marks the time as shared.
     pub(crate) fn tell(&self, wall_ms: u64, boot_ms: u64) -> u64 {
         {
             let mut clock = self.0.locked();
             // The wall clock was ahead at the start, and was corrected before the election. Do not spread its error.
             let is_ahead = clock
                 .time
-                .is_some_and(|time| time.at(boot_ms) > wall_ms + LATE_MS);
+                .is_some_and(|time| time.at(boot_ms) > wall_ms + clock.set_back_ms + LATE_MS);
             if !clock.shared && is_ahead {
                 clock.time = None;
             }
             clock.shared = true;
         }
-        self.now(wall_ms, boot_ms)
+        self.stamp(wall_ms, boot_ms)
     }
 
     /// Updates the log time from a leader's message.
@@ -107,9 +114,20 @@ impl LogClock {
         }
     }
 
-    /// Returns the log time, used to stamp entries and check deadlines.
+    /// Returns the log time, which deadlines are checked against.
     pub(crate) fn now(&self, wall_ms: u64, boot_ms: u64) -> u64 {
         let mut clock = self.0.locked();
+        let stamp = LogClock::advance(&mut clock, wall_ms, boot_ms);
+        stamp.saturating_sub(clock.set_back_ms)
+    }
+
+    /// Returns the timestamp for a new entry.
+    pub(crate) fn stamp(&self, wall_ms: u64, boot_ms: u64) -> u64 {
+        LogClock::advance(&mut self.0.locked(), wall_ms, boot_ms)
+    }
+
+    fn advance(clock: &mut ClockState, wall_ms: u64, boot_ms: u64) -> u64 {
+        let wall_ms = wall_ms + clock.set_back_ms;
         let state = clock.state.map_or(0, |state| state.at(boot_ms));
         let Some(time) = clock.time else {
             let now = wall_ms.max(state);
@@ -164,10 +182,23 @@ mod tests {
     #[test]
     fn first_leader_does_not_spread_a_time_that_its_clock_has_taken_back() {
         let clock = LogClock::default();
-        clock.applied(5_000, 10);
+        clock.applied(5_000, 0, 10);
         assert_eq!(clock.now(48 * HOUR, 10), 48 * HOUR);
         assert_eq!(clock.tell(HOUR, 20), HOUR);
         assert_eq!(clock.tell(0, 30), HOUR + 10, "a shared time stays");
+    }
+
+    #[test]
+    fn reset_moves_log_time_back_and_leaves_timestamps_alone() {
+        let clock = LogClock::default();
+        clock.heard(48 * HOUR, 10);
+        clock.applied(HOUR, 47 * HOUR, 10);
+        assert_eq!(clock.now(HOUR + 10, 20), HOUR + 10);
+        assert_eq!(clock.stamp(HOUR + 10, 20), 48 * HOUR + 10);
+        let restarted = LogClock::default();
+        restarted.applied(HOUR, 47 * HOUR, 10);
+        assert_eq!(restarted.tell(2 * HOUR, 20), 49 * HOUR);
+        assert_eq!(restarted.now(2 * HOUR, 20), 2 * HOUR);
     }
 
     #[test]
@@ -214,10 +245,10 @@ mod tests {
             (900, 9_002, 20),
             (5_000, 9_003, 30),
         ] {
-            clock.applied(state, boot);
+            clock.applied(state, 0, boot);
             assert!(clock.now(wall, boot) >= state);
         }
-        clock.applied(5_000, 9_050);
+        clock.applied(5_000, 0, 9_050);
         assert_eq!(
             clock.now(40, 9_103),
             5_100,

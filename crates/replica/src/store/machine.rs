@@ -29,6 +29,7 @@ use crate::raft::types::{
 };
 use crate::safety::divergence::{Hashes, is_checkpoint};
 use crate::safety::log_clock::LogClock;
+use crate::store::kept_view::{KeptView, SnapshotView};
 use crate::store::log::LogStore;
 use crate::store::meta::{self, Applied, OpenError};
 use crate::store::snapshot_pin::SnapshotPins;
@@ -50,6 +51,8 @@ pub(crate) struct Machine {
 struct Shared {
     /// Declared before `engine`, so that cached views are dropped before the engine closes.
     views: ViewCache,
+    /// Declared before `engine` for the same reason.
+    kept_view: KeptView,
     engine: Arc<dyn Engine>,
     log: LogStore,
     applied: Mutex<Applied>,
@@ -93,6 +96,7 @@ impl Machine {
             hashes: Hashes::new(meta::diverged_at(&*engine)?),
             trust: TrustChanges::new(),
             views: ViewCache::default(),
+            kept_view: KeptView::default(),
             engine,
             log,
             index,
@@ -131,8 +135,13 @@ impl Machine {
     }
 
     /// The tracker of snapshots being sent to followers.
-    pub(crate) fn pins(&self) -> &SnapshotPins {
+    pub(crate) fn pins(&self) -> &Arc<SnapshotPins> {
         &self.shared.pins
+    }
+
+    /// The view of unfinished snapshot transfers.
+    pub(crate) fn kept_view(&self) -> &KeptView {
+        &self.shared.kept_view
     }
 
     pub(crate) fn trust_changes(&self) -> &TrustChanges {
@@ -144,7 +153,7 @@ impl Machine {
         &self.shared.clock
     }
 
-    /// Returns the log time in Unix milliseconds, which is used for entry timestamps and deadlines.
+    /// Returns the log time in Unix milliseconds, which deadlines are checked against.
     pub(crate) fn log_ms(&self) -> u64 {
         self.shared.clock.now(platform::wall_ms(), platform::boot_ms())
     }
@@ -152,7 +161,9 @@ impl Machine {
     /// Resets the clock, journal tail and hashes after the state is opened or replaced by a snapshot.
     fn reset_derived_state(&self) {
         let meta = self.look(|state| palyra_state::meta(state));
-        self.shared.clock.applied(meta.clock, platform::boot_ms());
+        self.shared
+            .clock
+            .applied(meta.clock, meta.set_back_ms, platform::boot_ms());
         self.shared.journal_tail.begin(meta.journal_last);
         self.shared
             .hashes
@@ -212,7 +223,9 @@ impl Machine {
         *self.shared.cache.locked() = cache;
         self.shared.journal_tail.extend(rows);
         *self.shared.applied.locked() = applied;
-        self.shared.clock.applied(reached.clock, platform::boot_ms());
+        self.shared
+            .clock
+            .applied(reached.clock, reached.set_back_ms, platform::boot_ms());
         self.shared.index.send_replace(last.index);
         platform::io_point("apply.answer").await;
         for (responder, answer) in answers {
@@ -391,6 +404,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
 
     async fn build_snapshot(&mut self) -> Result<alias::SnapshotOf<TypeConfig, SnapshotData>, io::Error> {
         let (pinned, applied) = self.pin()?;
+        self.shared.kept_view.release_before(applied.last);
         let mut batch = Batch::new();
         meta::put_snapshot(&mut batch, applied.last.as_ref());
         platform::io_point("snapshot.build").await;
@@ -452,6 +466,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             SnapshotData::Received(generation) => generation,
             SnapshotData::Pinned(source, from) => self.copy(&*source, from)?,
         };
+        self.shared.kept_view.release_before(meta.last_log_id);
         let applied = Applied {
             last: meta.last_log_id,
             membership: meta.last_membership.clone(),
@@ -481,11 +496,21 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<alias::SnapshotOf<TypeConfig, SnapshotData>>, io::Error> {
-        // Serve the current state: it is at least as new as the recorded snapshot.
         if !self.shared.has_snapshot.load(Ordering::Acquire) {
             return Ok(None);
         }
+        // openraft takes the position returned here as delivered, so a retry that resumes must get its view from here.
+        if let Some(SnapshotView {
+            meta,
+            state,
+            generation,
+        }) = self.shared.kept_view.get()
+        {
+            let snapshot = SnapshotData::Pinned(state, generation);
+            return Ok(Some(openraft::Snapshot { meta, snapshot }));
+        }
+        // Serve the current state: it is at least as new as the recorded snapshot.
         let (pinned, applied) = self.pin()?;
-        Ok(Some(snapshot_of(self.shared.pins.pin(pinned), applied)))
+        Ok(Some(snapshot_of(pinned, applied)))
     }
 }

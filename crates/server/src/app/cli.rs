@@ -17,7 +17,8 @@ use crate::app::{join, offline, startup};
 use crate::base::config::{Config, Environment};
 use crate::base::exit::{Code, Failure};
 use crate::base::logging;
-use crate::services::recover;
+use crate::data_dir::expired_ca;
+use crate::services::{recover, reset_time};
 
 /// Runs one replica of a Palyra cluster.
 #[derive(Debug, Parser)]
@@ -56,6 +57,22 @@ enum Verb {
         after_help = "Example:\n  palyrad admin-recover --data-dir /var/lib/palyra/r1 --out admin.json"
     )]
     AdminRecover(recover::Args),
+    /// Sets the cluster's log time back, after its replicas were started with clocks that were ahead.
+    ///
+    /// With this command you confirm that this machine's clock is right now. Run it as root or as the replica's user,
+    /// on one running replica, or on each replica that refuses to start. It changes nothing if log time is not ahead.
+    #[command(after_help = "Example:\n  palyrad reset-time --data-dir /var/lib/palyra/r1")]
+    ResetTime(reset_time::Args),
+    /// Extends an expired root CA by a year, so that a stopped replica can start again.
+    ///
+    /// The root keeps its key and name, so nodes and operators still trust it. Run this on each replica that refuses to
+    /// start. It changes nothing if the root has not expired.
+    #[command(after_help = "Example:\n  palyrad extend-root --data-dir /var/lib/palyra/r1")]
+    ExtendRoot {
+        /// The data directory of a stopped replica on this machine.
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+    },
     /// Runs a request from `palyra backup restore` or `palyra cluster recover`, read from standard input.
     #[command(hide = true)]
     Offline,
@@ -154,6 +171,10 @@ pub(crate) struct JoinArgs {
     /// The host name or address that others use to reach this replica. Default: the listen address.
     #[arg(long, value_name = "HOST", value_parser = host)]
     pub(crate) advertise_host: Option<String>,
+    /// A command line that prints the cluster's key encryption key. It becomes kek.command, runs in the data
+    /// directory, and the key is not written to disk. Default: the key is stored in kek.key.
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) kek_command: Option<String>,
 }
 
 /// Parses the command line, runs the command, and returns the exit code.
@@ -170,6 +191,8 @@ pub fn main() -> ExitCode {
         Verb::CheckConfig(file) => config::check(&file.config),
         Verb::JournalVerify(args) => offline::verify_journal(&args.data_dir, args.output == "json"),
         Verb::AdminRecover(args) => with_runtime(|| recover::ask(args)),
+        Verb::ResetTime(args) => reset_time::ask(&args),
+        Verb::ExtendRoot { data_dir } => expired_ca::extend_roots(&data_dir),
         Verb::Offline => crate::services::backup::answer(),
         Verb::Version => {
             println!("palyrad {}", env!("CARGO_PKG_VERSION"));

@@ -28,6 +28,7 @@ use crate::base::exit::{Code, Failure, engine_failure, open_failure};
 use crate::base::open_files;
 use crate::data_dir::expired_ca;
 use crate::data_dir::files::{self, DataDirLock, ReplicaFiles};
+use crate::data_dir::kek::KekStore;
 use crate::data_dir::key_store::{self, FileKeyStore};
 use crate::handlers::{api, ports, quic};
 use crate::net::door::Door;
@@ -36,7 +37,7 @@ use crate::net::public;
 use crate::net::sockets::{self, Sockets};
 use crate::net::tls::Tls;
 use crate::services::blobs::Store;
-use crate::services::{backup, recover, registration};
+use crate::services::{backup, predecessor, recover, registration, reset_time};
 use crate::telemetry::health::{self, Disk};
 use crate::telemetry::metered::{Meter, Metered};
 use crate::telemetry::observe::Observer;
@@ -101,6 +102,7 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
             config.clone(),
             path.to_owned(),
             Arc::clone(&running.watch.database),
+            running.keks.clone(),
             running.control.clone(),
         )),
     ]
@@ -122,6 +124,7 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
 struct Running {
     /// Whether the HTTP API is served.
     has_api: bool,
+    keks: KekStore,
     control: Control,
     replica: Replica,
     /// Stops the listeners for clients.
@@ -140,21 +143,30 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let lock = DataDirLock::claim(dir)?;
     backup::refuse_fenced(dir)?;
     let mut files = ReplicaFiles::load(config)?;
-    expired_ca::renew_if_expired(config, &mut files)?;
+    expired_ca::renew_if_invalid(config, &mut files)?;
     let tls = Arc::new(tls_of(config, &files)?);
     let mut sockets = Sockets::bind(config).await?;
     let book = AddressBook::cached(dir.join(layout::PEERS));
     let transport = ports::transport(&tls, &book);
     let (fail, failed) = watch::channel(None);
     let (replica, meter, disk, watch) = open_replica(config, database, transport, fail.clone()).await?;
-    let kek = files.keks.own();
+    let keks = files.keks.clone();
+    let kek = keks.own();
     let control = start_control(config, files, &tls, &replica)?;
     let blobs = Store::start(config, &control, &replica, &tls, &book).await;
 
     let (stop, stop_peers) = (Stop::default(), Stop::default());
     let serving = Serving::new(fail);
     let (tunnels, routing) = public::serve(config, &mut sockets, &control, &stop);
-    let peers = ports::serve_peers(config, &tls, sockets.peers, &replica, &blobs, &stop_peers);
+    let peers = ports::serve_peers(
+        config,
+        &tls,
+        sockets.peers,
+        &replica,
+        &control,
+        &blobs,
+        &stop_peers,
+    );
     serving.run("the listener for replicas", &stop_peers, peers);
     replica.start();
     serving.supervise(
@@ -197,6 +209,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     serving.supervise("the background tasks", background);
     Ok(Running {
         has_api,
+        keks,
         control,
         replica,
         stop,
@@ -209,7 +222,8 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 }
 
 /// Runs the background tasks until shutdown: Raft status logging, certificates, backups, schedules, model calls, tasks,
-/// the search index, blobs, admin recovery and the comparison of clocks.
+/// the search index, blobs, admin recovery, the comparison of clocks, the reset of log time,
+/// and the search for a predecessor.
 fn background_tasks(
     config: &Config,
     replica: Replica,
@@ -220,11 +234,19 @@ fn background_tasks(
 ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
     let dir = &config.replica.data_dir;
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
+    let resetting = Box::pin(reset_time::serve(dir.clone(), control.clone()));
     let backing_up = Box::pin(backup::serve(config, &control, &replica));
     control.call_providers_with(crate::services::providers::client());
     control.notify_with(Arc::new(crate::services::receivers::Http::default()));
     let extras = Box::pin(control.clone().run_extras());
     let indexing = crate::services::search::serve(dir, &config.search, &control, replica.clone());
+    let every = config.timers.self_check.get();
+    let looking = Box::pin(predecessor::look_for(
+        replica.clone(),
+        control.clone(),
+        Arc::clone(&tls),
+        every,
+    ));
     let telling = registration::log_raft_changes(replica);
     let announcing = registration::announce_certificate(control.clone(), Arc::clone(&tls));
     let all = async move {
@@ -232,6 +254,8 @@ fn background_tasks(
             telling,
             announcing,
             recovering,
+            resetting,
+            looking,
             backing_up,
             indexing,
             extras,
@@ -254,7 +278,7 @@ fn start_control(
 ) -> Result<Control, Failure> {
     let settings = control_config(config)?;
     let keys = keys_of(&files)?;
-    let key_store = FileKeyStore::new(config, settings.trust_domain.clone(), Arc::clone(tls), files.keks);
+    let key_store = FileKeyStore::new(config, &files.trust, Arc::clone(tls), files.keks);
     Ok(Control::start_with(
         settings,
         replica.clone(),
@@ -385,7 +409,11 @@ impl Signals {
 }
 
 pub(crate) fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failure> {
-    files::refuse_early(&files.authority, palyra_platform::wall_ms())?;
+    files::refuse_early(
+        &config.replica.data_dir,
+        &files.authority,
+        palyra_platform::wall_ms(),
+    )?;
     let authority = Arc::new(key_store::copy(&files.authority)?);
     let tls = Tls::with_certificates(
         authority,

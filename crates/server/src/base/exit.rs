@@ -62,6 +62,8 @@ pub(crate) enum Code {
     Fenced,
     /// A file is not a backup, or is a damaged backup.
     BackupDamaged,
+    /// The root CA has expired by this machine's clock.
+    RootExpired,
 }
 
 impl Code {
@@ -81,6 +83,7 @@ impl Code {
             Code::Address | Code::InUse | Code::Disk | Code::Clock | Code::Absent | Code::KekCommand => {
                 MAY_PASS
             }
+            Code::RootExpired => MAY_PASS,
         }
     }
 
@@ -109,6 +112,7 @@ impl Code {
             Code::KekCommand => "E9122",
             Code::Fenced => "E9123",
             Code::BackupDamaged => "E9124",
+            Code::RootExpired => "E9125",
         }
     }
 }
@@ -203,7 +207,7 @@ mod tests {
 
     use super::*;
 
-    const ALL: [Code; 20] = [
+    const ALL: [Code; 21] = [
         Code::Internal,
         Code::Usage,
         Code::Auth,
@@ -224,6 +228,7 @@ mod tests {
         Code::Clock,
         Code::Absent,
         Code::KekCommand,
+        Code::RootExpired,
     ];
 
     fn text(path: &str) -> String {

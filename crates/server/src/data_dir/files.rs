@@ -124,7 +124,7 @@ impl ReplicaFiles {
 
 /// Fails if this replica's CA certificate is not yet valid by the local clock. This happens on machines without a
 /// battery-backed clock, which boot with an old date until the network is up.
-pub(crate) fn refuse_early(authority: &Authority, now_ms: u64) -> Result<(), FilesError> {
+pub(crate) fn refuse_early(dir: &Path, authority: &Authority, now_ms: u64) -> Result<(), FilesError> {
     let begins = palyra_pki::ca::describe(authority.der()).map_or(0, |own| own.not_before_ms);
     let minutes = begins.saturating_sub(now_ms).div_ceil(60_000);
     if minutes == 0 {
@@ -136,7 +136,9 @@ pub(crate) fn refuse_early(authority: &Authority, now_ms: u64) -> Result<(), Fil
     };
     let text = format!(
         "the clock of this machine is at least {behind} behind, so this replica's certificate is not valid yet; set \
-         the clock (`timedatectl` shows whether it is synchronised automatically)"
+         the clock (`timedatectl` shows whether it is synchronised automatically). If the clock is right now and \
+         was ahead before, run: palyrad reset-time --data-dir {}",
+        dir.display()
     );
     Err(FilesError::new(Code::Clock, text))
 }
@@ -171,8 +173,8 @@ pub(crate) fn first_certificate(path: &Path) -> Result<Vec<u8>, FilesError> {
 
 /// The contents of a newly joined replica's data directory.
 pub(crate) struct NewFiles<'a> {
-    /// The cluster's key encryption key.
-    pub(crate) kek: &'a Kek,
+    /// The cluster's key encryption key, or `None` if `kek.command` supplies it.
+    pub(crate) kek: Option<&'a Kek>,
     /// The intermediate CA's encrypted key.
     pub(crate) authority_key_sealed: &'a [u8],
     /// The intermediate CA's DER certificate.
@@ -190,7 +192,11 @@ impl NewFiles<'_> {
     pub(crate) fn store(&self, dir: &Path) -> Result<(), FilesError> {
         make_private_dir(dir)?;
         make_private_dir(&dir.join(layout::TLS_DIR))?;
-        replace(&dir.join(layout::KEK), self.kek.to_text().as_bytes(), 0o600)?;
+        match self.kek {
+            Some(kek) => replace(&dir.join(layout::KEK), kek.to_text().as_bytes(), 0o600)?,
+            // An interrupted join without the command may have written the file.
+            None => remove(&dir.join(layout::KEK))?,
+        }
         replace(&dir.join(layout::AUTHORITY_KEY), self.authority_key_sealed, 0o600)?;
         let authority = layout::certificates_to_pem(&[self.authority_cert]);
         replace(&dir.join(layout::AUTHORITY_CERT), authority.as_bytes(), 0o644)?;
@@ -301,6 +307,15 @@ fn refuse_vacant(dir: &Path) -> Result<(), FilesError> {
         dir.display()
     );
     Err(FilesError::new(Code::Absent, text))
+}
+
+/// Rejects a directory in which no replica has run, for the commands that repair one.
+pub(crate) fn refuse_foreign(dir: &Path) -> Result<(), FilesError> {
+    let Err(error) = fs::metadata(dir.join(layout::STARTED)) else {
+        return Ok(());
+    };
+    let next = "name the data directory of a replica that has run, as root or as the replica's user";
+    Err(lasting(format!("cannot use {}: {error}; {next}", dir.display())))
 }
 
 /// Fails if the replica has run before but its database is missing. Without its Raft votes and log, it could help to
@@ -481,8 +496,8 @@ mod tests {
             .sign_authority(&key.make_csr().unwrap(), 1, NOW, rng)
             .unwrap();
         let authority = Authority::new(signed.der, key).unwrap();
-        refuse_early(&authority, NOW).unwrap();
-        let early = refuse_early(&authority, NOW - 400 * DAY).unwrap_err();
+        refuse_early(Path::new("r1"), &authority, NOW).unwrap();
+        let early = refuse_early(Path::new("r1"), &authority, NOW - 400 * DAY).unwrap_err();
         assert_eq!(early.code(), Code::Clock);
         assert!(early.to_string().contains("399 days"), "{early}");
     }

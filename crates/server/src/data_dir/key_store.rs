@@ -21,6 +21,8 @@ pub(crate) struct FileKeyStore {
     dir: PathBuf,
     cluster_id: String,
     domain: TrustDomain,
+    /// The root CAs that were on disk at startup.
+    roots: Vec<Vec<u8>>,
     tls: Arc<Tls>,
     keks: KekStore,
 }
@@ -32,11 +34,12 @@ impl std::fmt::Debug for FileKeyStore {
 }
 
 impl FileKeyStore {
-    pub(crate) fn new(config: &Config, domain: TrustDomain, tls: Arc<Tls>, keks: KekStore) -> FileKeyStore {
+    pub(crate) fn new(config: &Config, trust: &TrustBundle, tls: Arc<Tls>, keks: KekStore) -> FileKeyStore {
         FileKeyStore {
             dir: config.replica.data_dir.clone(),
             cluster_id: config.replica.cluster_id.clone(),
-            domain,
+            domain: trust.trust_domain().clone(),
+            roots: trust.roots().iter().map(|root| root.to_vec()).collect(),
             tls,
             keks,
         }
@@ -96,6 +99,10 @@ impl KeyStore for FileKeyStore {
         files::key_paths(&self.dir)
             .and_then(|paths| paths.iter().map(|path| files::read(path)).collect())
             .map_err(|error| error.to_string())
+    }
+
+    fn roots(&self) -> &[Vec<u8>] {
+        &self.roots
     }
 
     fn keks(&self) -> Keyring {

@@ -199,6 +199,7 @@ pub(crate) fn serve_peers(
     tls: &Arc<Tls>,
     socket: TcpListener,
     replica: &Replica,
+    control: &Control,
     blobs: &Arc<Store>,
     stop: &Stop,
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {
@@ -207,8 +208,13 @@ pub(crate) fn serve_peers(
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_replica(replica.clone());
     let blobs = Arc::clone(blobs);
+    let (replica, control) = (replica.clone(), control.clone());
     let listener = Listener::new("peers", socket, limits(config), handshake, admit, stop.clone())
         .with_streams(Arc::new(move |connection| {
+            if let Some(peer) = connection.successor() {
+                crate::services::predecessor::greeted_by(peer, &replica, &control);
+                return Box::pin(async {});
+            }
             Box::pin(Arc::clone(&blobs).serve_peer(connection))
         }));
     listener.follow(config, limits);

@@ -34,6 +34,7 @@ use tonic::transport::server::Connected;
 use crate::base::config::Config;
 use crate::net::door::{Door, Lane};
 use crate::net::inbound_limit;
+use crate::net::tls::ALPN_SUCCESSOR;
 
 pub(crate) use accept::{Accepted, Acceptor, Arrival, Entrance, Port, set_options};
 pub(crate) use limiter::{ConnectionLimiter, ConnectionPermit};
@@ -352,7 +353,10 @@ async fn unless_aborted<T>(
 }
 
 fn is_stream(tls: &TlsStream<Box<dyn Pipe>>) -> bool {
-    tls.get_ref().1.alpn_protocol() == Some(ALPN_STREAM)
+    matches!(
+        tls.get_ref().1.alpn_protocol(),
+        Some(ALPN_STREAM | ALPN_SUCCESSOR)
+    )
 }
 
 fn next_id() -> u64 {
@@ -457,6 +461,13 @@ impl AsyncWrite for Connection {
         // first FIN, so only TLS announces the end. Dropping the connection sends the FIN.
         self.tls.get_mut().1.send_close_notify();
         Pin::new(&mut self.tls).poll_flush(cx)
+    }
+}
+
+impl Connection {
+    /// Returns the peer, if it is a restored cluster that only greets this replica.
+    pub(crate) fn successor(&self) -> Option<&Peer> {
+        (self.tls.get_ref().1.alpn_protocol() == Some(ALPN_SUCCESSOR)).then_some(&*self.peer)
     }
 }
 

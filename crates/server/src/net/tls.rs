@@ -18,6 +18,8 @@ use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
+/// The protocol name with which a restored cluster greets the replicas of its predecessor.
+pub(crate) const ALPN_SUCCESSOR: &[u8] = b"palyra-successor/1";
 /// The default lifetime of the replica's certificate: 30 days.
 const VALIDITY: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The maximum interval between checks for renewal. `CHECK_MIN` is the minimum.
@@ -116,7 +118,7 @@ impl Tls {
         let callers = [Role::Node, Role::Worker, Role::Operator];
         let node = mutual(&callers, &[ALPN_STREAM, ALPN_H2])?;
         let quic = mutual(&callers, &[ALPN_NODE])?;
-        let peers = mutual(&[Role::Replica], &[ALPN_H2, ALPN_STREAM])?;
+        let peers = mutual(&[Role::Replica], &[ALPN_SUCCESSOR, ALPN_H2, ALPN_STREAM])?;
         let enrol = issuer.enrol(&fresh, &clock)?;
         Ok(Tls {
             issuer: RwLock::new(issuer),

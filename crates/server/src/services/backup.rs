@@ -5,6 +5,7 @@ mod copy;
 mod found;
 mod offline;
 mod recovery;
+mod repairs;
 pub(crate) mod s3;
 mod save;
 mod schedule;

@@ -164,8 +164,7 @@ fn refused(why: &str) -> Answer {
 
 async fn admit(question: &Question, uid: Uid, control: &Control) -> Answer {
     let Question { name, csr, login } = question;
-    let host = gethostname().map_or_else(|_| "?".to_owned(), |host| host.to_string_lossy().into_owned());
-    let asked_by = who(&user(uid), &host, login.as_deref());
+    let asked_by = who(&user(uid), &host(), login.as_deref());
     let request_id = Id::from_bytes(palyra_platform::new_ulid_bytes()).to_string();
     let mut is_unknown = false;
     for _ in 0..TRIES {
@@ -209,6 +208,15 @@ fn user(uid: Uid) -> String {
         Ok(Some(user)) => user.name,
         _ => format!("user {uid}"),
     }
+}
+
+fn host() -> String {
+    gethostname().map_or_else(|_| "?".to_owned(), |host| host.to_string_lossy().into_owned())
+}
+
+/// Describes the person who runs this process, for the journal.
+pub(super) fn own_identity() -> String {
+    who(&user(geteuid()), &host(), ask::login().as_deref())
 }
 
 /// Describes the requester for the journal.

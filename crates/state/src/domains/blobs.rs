@@ -327,7 +327,8 @@ pub fn held_by(r: &dyn Read, holder: &Holder, limit: usize) -> Vec<Digest> {
 #[must_use]
 pub fn needs_sweep(r: &dyn Read, now: u64) -> bool {
     let sums = totals(r);
-    !sums.released.is_empty() || (sums.references > 0 && BLOBS_DUE.next_due(r).is_some_and(|at| at <= now))
+    let is_due = |at| at <= crate::clock::deletion_time(r, now);
+    !sums.released.is_empty() || (sums.references > 0 && BLOBS_DUE.next_due(r).is_some_and(is_due))
 }
 
 /// Formats a size for people, rounded down: `512 B`, `1.5 MiB`, `64 GiB`.

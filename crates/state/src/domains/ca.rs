@@ -14,6 +14,7 @@ mod rules;
 pub(crate) use issuance::{
     born, device_gone, device_trusted, issued, operator_added, operator_gone, revoked,
 };
+pub(crate) use rotation::extend_root;
 pub(crate) use rules::{apply, check_issuer, replica_admitted, replica_removed};
 
 use std::ops::ControlFlow;
@@ -262,6 +263,18 @@ pub struct BeginRoot {
     /// The reason for the rotation; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
+}
+
+/// Replaces a trusted root's certificate by one with the same key and name that lasts longer. The proposer has checked
+/// that. Actor: a replica. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ExtendRoot {
+    /// The root's number.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// The new certificate, DER.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub der: Bytes,
 }
 
 /// Advances the root rotation by one phase. Unless forced, it is rejected while acknowledgements of the current phase

@@ -11,6 +11,7 @@ pub(crate) use rules::{apply, refound, revoke_token};
 
 use bytes::Bytes;
 
+pub use crate::clock::ResetTime;
 pub use crate::commands::cluster::{Action, Command};
 use crate::identity::NewCertificate;
 use crate::ids::{Fingerprint, Id};

@@ -27,6 +27,11 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &[],
     invariants,
     on_restore: |_, _| {},
+    on_time_reset: |txn, fix| {
+        txn.change_all(&crate::tables::SILENCES, |it| {
+            fix.fields([&mut it.at, &mut it.until])
+        })
+    },
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };

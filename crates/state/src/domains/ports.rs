@@ -30,6 +30,7 @@ pub(crate) const EXTRA: Extra = Extra {
         abandon(txn, &CONNECTIONS.ids(txn, (), None, usize::MAX), "restored");
         approvals::withdraw_all_access(txn, reason);
     },
+    on_time_reset: |txn, fix| txn.change_all(&crate::tables::CONNECTIONS, |it| fix.fields([&mut it.at])),
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };

@@ -26,6 +26,7 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &["history.record"],
     invariants: check,
     on_restore: |_, _| {},
+    on_time_reset: forget_wrong_samples,
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };
@@ -57,6 +58,15 @@ pub(crate) fn apply(txn: &mut Txn<'_>, Action::Record(_): &Action) -> Result<Rep
         txn.put(&HISTORY, place(txn.now), &sample);
     }
     Ok(Reply::done())
+}
+
+/// Deletes the samples that were taken with a wrong clock, because their places in the ring are wrong too.
+fn forget_wrong_samples(txn: &mut Txn<'_>, fix: crate::clock::Correction) {
+    for sample in HISTORY.list(txn, (), usize::MAX) {
+        if sample.at >= fix.wrong_since().min(txn.now) {
+            txn.delete(&HISTORY, place(sample.at));
+        }
+    }
 }
 
 /// The key in the ring for the period that contains `at`.

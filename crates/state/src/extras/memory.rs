@@ -351,5 +351,6 @@ pub fn unembedded(r: &dyn Read, after: Option<(u64, Id)>, limit: usize) -> Vec<(
 #[must_use]
 pub fn needs_sweep(r: &dyn Read, now: u64) -> bool {
     let sums = totals(r);
-    sums.items > 0 && (!sums.cleared.is_empty() || MEMORY_DUE.next_due(r).is_some_and(|at| at <= now))
+    let is_due = |at| at <= crate::clock::deletion_time(r, now);
+    sums.items > 0 && (!sums.cleared.is_empty() || MEMORY_DUE.next_due(r).is_some_and(is_due))
 }

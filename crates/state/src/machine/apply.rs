@@ -16,7 +16,7 @@ use crate::read::{Read, Writes};
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{admit, cluster, dispatch, identity, journal, runs, tables};
+use crate::{admit, clock, cluster, dispatch, identity, journal, runs, tables};
 
 /// The typical size in bytes of an entry's hash input, used to preallocate the buffer.
 const HASHED: usize = 4 * 1024;
@@ -45,12 +45,13 @@ pub struct Applied {
 
 /// Applies one entry.
 ///
-/// `at_ms` is the leader's clock at proposal time. `encoded` is the envelope's bytes as stored in the log.
+/// `at_ms` is the entry's [timestamp](crate::clock::stamp). `encoded` is the envelope's bytes as stored in the log.
 pub fn apply(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope, encoded: &[u8]) -> Applied {
     execute(base, pos, at_ms, envelope, Some(encoded))
 }
 
-/// Returns the reply and the journal rows that [`apply`] would give. Its writes are incomplete, and must be discarded.
+/// Returns the reply and the journal rows that [`apply`] would give at the log time `at_ms`. Its writes are incomplete,
+/// and must be discarded.
 ///
 /// It does not store the reply for retries, because that evicts the actor's oldest one. On a view, the search for it
 /// would step over the storage engine's tombstones of all earlier evictions.
@@ -69,11 +70,24 @@ fn execute(
     // A dry run must decide as the log would, whoever asks for it.
     let base = base.whole();
     let mut meta = meta(base);
-    meta.clock = meta.clock.max(at_ms);
+    let now = match encoded {
+        Some(_) => at_ms.saturating_sub(meta.set_back_ms),
+        None => at_ms,
+    };
+    let has_jumped = clock::note_jump(base, &mut meta, pos.term, now);
+    meta.clock = meta.clock.max(now);
     meta.index = pos.index;
     meta.term = pos.term;
     let mut txn = Txn::new(base, pos.index, meta.clock, &envelope.actor, envelope.request_id);
+    if has_jumped {
+        // The hold on deletions applies to this entry too.
+        txn.put(&tables::META, (), &meta);
+    }
     let (reply, duplicate) = decide(&mut txn, &mut meta, envelope, encoded.is_some());
+    if let Some(correction) = txn.correction {
+        meta.set_back_ms += correction.by_ms;
+        clock::finish_reset(&mut txn, &mut meta);
+    }
     let rows = journal::append(&mut txn, &mut meta);
     meta.state_hash = state_hash(&meta, txn.writes(), encoded.unwrap_or_default());
     txn.put(&tables::META, (), &meta);

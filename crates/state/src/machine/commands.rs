@@ -159,6 +159,8 @@ commands! {
         8 RaiseFeatureLevel(_) "cluster.raise_feature_level" 3 Always, Need::ReplicaOr(Role::Admin), NO_ENUMS;
         9 RevokeJoinToken(_) "cluster.revoke_join_token" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
         20 AnnounceCertificate(_) "cluster.announce_certificate" 3 Always, Need::Replica, NO_ENUMS;
+        // Not deduplicated, because the command names the state that it applies to.
+        21 ResetTime(_) "cluster.reset_time" 7 Never, Need::Replica, NO_ENUMS;
     }
     11 Access access {
         1 AddOperator(command) "access.add_operator" 3 Always, Need::Issuer, Role::is_valid(command.role);
@@ -251,6 +253,7 @@ commands! {
         8 Acknowledge(_) "ca.acknowledge" 3 Always, Need::Replica, NO_ENUMS;
         9 ReplicaReady(_) "ca.replica_ready" 3 Always, Need::Replica, NO_ENUMS;
         10 PublishCrl(_) "ca.publish_crl" 3 Always, Need::Replica, NO_ENUMS;
+        11 ExtendRoot(_) "ca.extend_root" 7 Always, Need::Replica, NO_ENUMS;
     }
     17 Approvals approvals {
         1 CreateGrant(command) "approvals.create_grant" 3 Always, Need::Role(Role::Operator),

@@ -23,6 +23,11 @@ use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
 use crate::txn::Txn;
 use crate::{Feature, cluster, limits};
 
+/// How long a client or replica may still retry a request when log time is set back.
+const RETRIED_WITHIN: u64 = limits::MINUTE;
+/// How far a floor that was in the future is put before the true time, for clients with a slow clock.
+const FLOOR_BEHIND: u64 = limits::MINUTE;
+
 /// The stored outcome of a request.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Seen {
@@ -238,6 +243,40 @@ fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
         }
         forget(txn, meta, owner, id);
     }
+}
+
+/// Removes the effects of a wrong clock, after log time was set back. Replicas make their request ids from log time,
+/// and evicting such an id would raise the floor above every new one.
+///
+/// A retry with an id from the future is refused, unless the id is less than [`limits::REQUEST_AHEAD_MAX`] ahead. So
+/// the replies to those are kept while they are recent.
+pub(crate) fn forget_future(txn: &mut Txn<'_>, meta: &mut Meta) {
+    let now = txn.now;
+    let by = txn.correction.map_or(0, |correction| correction.by_ms);
+    let keys = REQUESTS_BY_AGE.suffixes(txn, (), usize::MAX);
+    for (age, id, requester) in keys.iter().filter_map(|key| split(key)) {
+        let is_future_id = !id.is_key() && id.time_ms() > now;
+        let may_be_retried =
+            id.time_ms() <= now + limits::REQUEST_AHEAD_MAX && age + RETRIED_WITHIN > now + by;
+        if is_future_id && !may_be_retried {
+            forget(txn, meta, requester, id);
+        } else if age > now && !is_future_id {
+            let seen = REQUESTS_SEEN.get(txn, (requester, id)).unwrap_or_default();
+            txn.put(&REQUESTS_SEEN, (requester, id), &Seen { age: now, ..seen });
+            txn.reindex(
+                &REQUESTS_BY_AGE,
+                Some((age, id, requester)),
+                Some((now, id, requester)),
+            );
+        }
+    }
+    let latest_floor = Id::from_bytes((u128::from(now.saturating_sub(FLOOR_BEHIND)) << 80).to_be_bytes());
+    txn.change_all(&REQUESTERS, |record| {
+        if record.floor.time_ms() > now {
+            record.floor = latest_floor;
+        }
+    });
+    meta.requests_oldest = meta.requests_oldest.min(now);
 }
 
 /// Splits a key of [`REQUESTS_BY_AGE`] into its age, request id and requester.

@@ -8,7 +8,7 @@ use crate::tables;
 /// The state machine's clock, log position and hash, and the bounds of the journal.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Meta {
-    /// The state machine's clock: the highest timestamp of any entry so far.
+    /// The state machine's clock: the highest timestamp of any entry so far, minus [`Meta::set_back_ms`].
     #[prost(uint64, tag = "1")]
     pub clock: u64,
     /// Log index of the last entry.
@@ -48,6 +48,15 @@ pub struct Meta {
     /// Whether a team exists. Until then, no journal row needs a search for its teams.
     #[prost(bool, tag = "13")]
     pub has_teams: bool,
+    /// The milliseconds by which log time was set back in all. From feature level 7, like the next two fields.
+    #[prost(uint64, tag = "14")]
+    pub set_back_ms: u64,
+    /// The clock before its last jump, for [`crate::clock::deletion_time`].
+    #[prost(uint64, tag = "15")]
+    pub jumped_from: u64,
+    /// The clock after its last jump; 0 if there was none.
+    #[prost(uint64, tag = "16")]
+    pub jumped_to: u64,
 }
 
 /// The bookkeeping record; all zero before the first entry.

@@ -43,6 +43,8 @@ pub(crate) struct Txn<'a> {
     pub(crate) request_id: Id,
     /// If set, new records are attributed to this operator and credential instead of the actor.
     pub(crate) origin: Option<crate::rights::Origin>,
+    /// Set once this entry has set log time back.
+    pub(crate) correction: Option<crate::clock::Correction>,
 }
 
 impl<'a> Txn<'a> {
@@ -56,6 +58,7 @@ impl<'a> Txn<'a> {
             actor,
             request_id,
             origin: None,
+            correction: None,
         }
     }
 

@@ -500,6 +500,9 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
         journal_trimmed_hash: Digest::of(b"trimmed"),
         requests_oldest: 0,
         has_teams: false,
+        set_back_ms: 0,
+        jumped_from: 0,
+        jumped_to: 0,
     };
     add(all, "record.meta", &meta);
     let meta = Meta {

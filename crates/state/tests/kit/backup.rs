@@ -33,6 +33,8 @@ pub fn restore(world: &mut World, readmits: bool) {
         replica_certificate: issued(&format!("{admin} replica")),
         operator_name: admin.clone(),
         operator_certificate: issued(&admin),
+        correction: None,
+        extended_roots: Vec::new(),
         readmits,
     };
     let last = Position {

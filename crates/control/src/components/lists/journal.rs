@@ -279,7 +279,7 @@ fn scan_notable(view: &dyn Read, notable: &Mutex<Newest>, visit: &mut dyn FnMut(
     }
 }
 
-/// Returns the first log index whose rows are at `time` or later. The state's clock is monotonic, so this can bisect.
+/// Returns the first log index whose rows are at `time` or later. Corrected times are monotonic, so this can bisect.
 fn first_index_at(view: &dyn Read, time: u64) -> u64 {
     let meta = palyra_state::meta(view);
     let (mut low, mut high) = (meta.journal_first.index, meta.journal_last.index + 1);
@@ -294,8 +294,10 @@ fn first_index_at(view: &dyn Read, time: u64) -> u64 {
     low
 }
 
-/// Returns the time of the first row at or after this log index.
+/// Returns the time of the first row at or after this log index, corrected if log time was set back since.
 fn time_from(view: &dyn Read, index: u64) -> u64 {
     let rows = tables::JOURNAL.between(view, index, u64::MAX, 1);
-    rows.first().map_or(u64::MAX, |row| row.at_ms)
+    let corrections = palyra_state::clock::corrections(view);
+    rows.first()
+        .map_or(u64::MAX, |row| corrections.true_time(row.index, row.at_ms))
 }

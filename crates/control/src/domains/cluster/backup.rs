@@ -258,7 +258,8 @@ impl Control {
                 index: view.index() + 1,
             };
             // Do a dry run first, so that a caller who may not set the schedule cannot trigger a test write.
-            let preview = palyra_state::apply(&view, position, self.now_ms(&view), envelope, &[]);
+            let stamp = palyra_state::clock::stamp(&view, self.now_ms(&view));
+            let preview = palyra_state::apply(&view, position, stamp, envelope, &[]);
             preview.reply?;
             backup::backups(&view).schedule.filter(|_| !preview.duplicate)
         };

@@ -19,6 +19,7 @@ use crate::components::disk::DiskReport;
 use crate::components::peer_messages::{Answer, AskStatus, Call, HandOver, OwnStatus};
 use crate::control::Control;
 use crate::domains::cluster::defects;
+use crate::domains::identity::ca::expiry;
 
 /// How long the status waits for another replica's response.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -36,6 +37,8 @@ fn is_dependable(replica: &wire::ReplicaStatus) -> bool {
     let has_defect = Defect::ALL.iter().any(|defect| defect.is_reported_by(replica));
     // After a start with a wrong clock, the replica and its peers may refuse each other's certificates.
     let has_wrong_clock = replica.conditions.iter().any(|name| name == "ClockWrong");
+    // Deliberate bug for the fault harness: the findings of the self-check are ignored.
+    let has_defect = has_defect && !palyra_fault::planted("defect-counted");
     takes_part(replica) && !has_defect && !has_wrong_clock
 }
 
@@ -101,9 +104,11 @@ impl Control {
                 .chain(keys)
                 .chain(crate::domains::work::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
+                .chain(expiry::warnings(&view, self.ca_time(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
                 .chain(defects::warnings(&replicas))
                 .chain(self.log_time_warning())
+                .chain(self.other_cluster_warnings())
                 .chain(crate::domains::journal::retention::warnings(
                     &view,
                     self.now_ms(&view),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use palyra_pki::moment::apart;
 use palyra_platform as platform;
+use palyra_state::{Read, clock};
 
 use crate::base::error::{Error, Refusal};
 use crate::components::peer_clocks::FAR_MS;
@@ -18,6 +19,8 @@ use crate::control::Control;
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How often a replica reads the other voters' clocks to judge its own.
 const COMPARE_EVERY: Duration = Duration::from_secs(5);
+/// Log time is not set back by less than this, because the clocks of working replicas may differ so much.
+const RESET_FROM_MS: u64 = 30_000;
 
 /// Returns the median of the voters' clocks. For an even count it takes the earlier value, so schedules never fire
 /// early.
@@ -106,10 +109,54 @@ impl Control {
         const CODE: &str = "E1519";
         let wall_ms = self.signing_time().ok()?;
         let log_ms = self.replica().log_ms();
+        let next = if log_ms > wall_ms {
+            "if the clocks are right, on a replica's machine: palyrad reset-time --data-dir DIR".to_owned()
+        } else {
+            format!("palyra explain {CODE}")
+        };
         (log_ms.abs_diff(wall_ms) > FAR_MS).then(|| {
             let relation = relation(log_ms, wall_ms);
-            format!("{CODE}: log time is {relation} the replicas' clocks; palyra explain {CODE}")
+            format!("{CODE}: log time is {relation} the replicas' clocks; {next}")
         })
+    }
+
+    /// Sets log time back to the voters' clocks, which `asked_by` has confirmed. Returns by how many milliseconds: 0 if
+    /// log time is not ahead.
+    ///
+    /// Fails with [`Refusal::ClockWrong`], without a quorum, and below feature level 7.
+    pub async fn reset_time(&self, asked_by: &str) -> Result<u64, Error> {
+        self.barrier().await?;
+        let wall_ms = self.measure_wall_time().await?;
+        // The person has confirmed only this machine's clock.
+        if wall_ms.abs_diff(self.signing_time()?) > FAR_MS {
+            return Err(Refusal::ClockWrong.into());
+        }
+        let view = self.replica().view();
+        let log_ms = self.now_ms(&view);
+        // Deliberate bug for the fault harness: log time is never set back.
+        if log_ms < wall_ms + RESET_FROM_MS || palyra_fault::planted("log-time-stays-ahead") {
+            return Ok(0);
+        }
+        let earlier_ms = palyra_state::meta(&view).set_back_ms;
+        let correction = platform::blocking(move || clock::plan_reset(&view, log_ms, wall_ms)).await;
+        let reset = clock::ResetTime {
+            correction,
+            earlier_ms,
+            asked_by: asked_by.to_owned(),
+        };
+        self.write(self.fresh_id(), self.as_replica(), reset).await?;
+        tracing::warn!(asked_by, "log time was set back by {}", apart(log_ms, wall_ms));
+        Ok(correction.by_ms)
+    }
+
+    /// Returns the time by which CAs are signed and judged: the earlier of log time and this replica's clock. Either
+    /// may be ahead, and a CA that is signed for the future stays invalid after the correction.
+    pub(crate) fn ca_time(&self, view: &dyn Read) -> u64 {
+        let log_ms = self.now_ms(view);
+        match self.signing_time() {
+            Ok(wall_ms) if wall_ms + FAR_MS < log_ms => wall_ms,
+            _ => log_ms,
+        }
     }
 
     /// Measures cluster wall time by asking the voters for their clocks.

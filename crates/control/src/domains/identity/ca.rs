@@ -4,6 +4,7 @@
 //! states the expected current phase. A step that would lock out nodes is refused, and the status lists those nodes.
 
 mod acks;
+pub(crate) mod expiry;
 mod keep;
 mod lists;
 

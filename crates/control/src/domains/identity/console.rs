@@ -69,10 +69,15 @@ impl Control {
         }
     }
 
+    /// Returns the time for sealed tickets. It does not go back with log time, because a reset cannot correct them.
+    pub(crate) fn ticket_time(&self) -> u64 {
+        palyra_state::clock::stamp(&self.replica().view(), self.replica().log_ms())
+    }
+
     /// Encrypts a browser session's secret into a ticket that only replica `to` accepts, for [`HAND_OVER_LIFE`].
     #[must_use]
     pub fn seal_hand_over(&self, secret: &str, to: u64) -> Option<Vec<u8>> {
-        let ends = self.replica().log_ms() + millis(HAND_OVER_LIFE);
+        let ends = self.ticket_time() + millis(HAND_OVER_LIFE);
         let plain = ticket(ends, secret);
         self.kek()
             .ok()?
@@ -91,7 +96,7 @@ impl Control {
         let plain = self
             .open_sealed(Purpose::SessionHandOver, &self.replica_id().to_be_bytes(), ticket)
             .ok()?;
-        secret_of(&plain, self.replica().log_ms())
+        secret_of(&plain, self.ticket_time())
     }
 }
 

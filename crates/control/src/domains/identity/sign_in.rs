@@ -28,7 +28,7 @@ impl Control {
     /// Encrypts the state of a sign-in in progress, so that any replica can complete it for this browser within `life`.
     #[must_use]
     pub fn seal_sign_in(&self, state: &str, browser: &str, life: Duration) -> Option<Vec<u8>> {
-        let plain = ticket(self.replica().log_ms() + millis(life), state);
+        let plain = ticket(self.ticket_time() + millis(life), state);
         let kek = self.kek().ok()?;
         kek.seal(
             Purpose::SignInState,
@@ -43,7 +43,7 @@ impl Control {
     #[must_use]
     pub fn open_sign_in(&self, sealed: &[u8], browser: &str) -> Option<String> {
         let plain = self.open_sealed(Purpose::SignInState, browser.as_bytes(), sealed);
-        secret_of(&plain.ok()?, self.replica().log_ms())
+        secret_of(&plain.ok()?, self.ticket_time())
     }
 
     /// Opens a session for a person whom the identity provider has authenticated, and returns its secret. A person

@@ -460,7 +460,8 @@ impl Plan {
             term: 0,
             index: self.view.index() + 1,
         };
-        let applied = palyra_state::apply(&self.view, position, self.now, &envelope, &[]);
+        let stamp = palyra_state::clock::stamp(&self.view, self.now);
+        let applied = palyra_state::apply(&self.view, position, stamp, &envelope, &[]);
         let mut step = Step::default();
         step.result.id = id.to_string();
         step.result.stopped = applied

@@ -292,7 +292,7 @@ fn command(mut batch: Batch<'_>, cursor: Cursor, leader: u64) -> Enqueue {
 /// Runs the watcher whenever this replica is the leader, until it stops.
 pub(crate) async fn run(handle: Handle) {
     // The Raft term, when this replica was first seen leading in it, and the watcher.
-    let mut leading: Option<(u64, platform::Instant, Watcher)> = None;
+    let mut leading: Option<((u64, u64), platform::Instant, Watcher)> = None;
     let mut validity_ms = 0;
     while handle
         .pause(if leading.as_ref().is_some_and(|it| it.2.is_behind) {
@@ -307,9 +307,11 @@ pub(crate) async fn run(handle: Handle) {
             continue;
         }
         let status = handle.raft_status();
-        let before = before.filter(|(term, ..)| *term == status.term);
+        // The watcher's timers are in log time, so it also starts over when that is set back.
+        let present = (status.term, palyra_state::meta(&handle.view()).set_back_ms);
+        let before = before.filter(|(term, ..)| *term == present);
         let (term, since, mut watcher) =
-            before.unwrap_or_else(|| (status.term, platform::now(), Watcher::default()));
+            before.unwrap_or_else(|| (present, platform::now(), Watcher::default()));
         let silent = status
             .peers
             .iter()

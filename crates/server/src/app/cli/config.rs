@@ -31,7 +31,7 @@ pub(super) fn run(verb: Verb) -> Result<(), Failure> {
 pub(super) fn check(path: &Path) -> Result<(), Failure> {
     let config = Config::load(path)?;
     let mut files = ReplicaFiles::load(&config)?;
-    expired_ca::renew_if_expired(&config, &mut files)?;
+    expired_ca::renew_if_invalid(&config, &mut files)?;
     check_settings(&config, &files)?;
     let (listens, told) = (config.listen_addresses(), config.advertised_addresses());
     println!(

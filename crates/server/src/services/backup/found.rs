@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use palyra_backup::offline::{Restored, Target, level_note};
+use palyra_backup::offline::{Restored, Target, kek_section, level_note};
 use palyra_control::new_certificate;
 use palyra_pki::ca::HostNames;
 use palyra_pki::layout::{self, NewConfig};
@@ -16,10 +16,11 @@ use palyra_replica::{Identity, View, offline};
 use palyra_state::backup::{self, Restore};
 use palyra_state::cluster::{self, Addresses, Cluster};
 use palyra_state::identity::NewCertificate;
-use palyra_state::{Id, Position, Row, access, ca, limits};
+use palyra_state::{Id, Position, Row, access, limits};
 use toml::{Table, Value};
 
 use super::copy::{self, Database};
+use super::repairs::Repairs;
 use crate::base::config::Config;
 use crate::base::exit::{Code, Failure, open_failure};
 use crate::data_dir::files::{self, DataDirLock};
@@ -57,7 +58,7 @@ impl Founded {
         file: Option<backup::Backup>,
     ) -> Result<Founded, Failure> {
         let view = database.view()?;
-        let (born, keys) = (copy::cluster_of(&view)?, copy::keys_of(&view, ring)?);
+        let (born, mut keys) = (copy::cluster_of(&view)?, copy::keys_of(&view, ring)?);
         let identity = Identity {
             cluster_id: Id::from_bytes(palyra_platform::new_ulid_bytes()),
             replica_id: born.next_replica_id,
@@ -68,23 +69,12 @@ impl Founded {
         let level = palyra_state::cluster::restored_level(born.feature_level);
         let own = palyra_state::limits::FEATURE_LEVEL;
         report.notes.extend(level_note(born.feature_level, level, own));
-        if !config.kek.command.is_empty() {
-            report.notes.push(
-                "kek.command runs in the new data directory: copy the files that it needs from the old one"
-                    .to_owned(),
-            );
-        } else if former.is_some_and(|dir| !dir.join(layout::KEK).exists()) {
-            report.notes.push(
-                "the new data directory stores its key in kek.key: remove that file if you use kek.command"
-                    .to_owned(),
-            );
-        }
+        report.notes.extend(former.and_then(|dir| kek_note(&config, dir)));
+        check_kek_command(target, ring, &keys.kek)?;
         let told = config.advertised_addresses();
         (report.replica, report.endpoint) = (config.replica.name.clone(), told.node.clone());
-        let roots: Vec<_> = ca::trusted_roots(&view)
-            .iter()
-            .map(|root| root.der.to_vec())
-            .collect();
+        let repairs = Repairs::plan(&view, ring, &mut keys, &mut report.notes)?;
+        let roots = repairs.roots;
         let issued = Issued::by(&keys, &config, &roots, &report.operator).map_err(|error| {
             Failure::new(
                 Code::Usage,
@@ -110,6 +100,8 @@ impl Founded {
             operator_name: report.operator.clone(),
             operator_certificate: issued.operator,
             readmits: !target.no_readmit,
+            correction: repairs.correction,
+            extended_roots: repairs.extended_roots,
         };
         let last = view.position().unwrap_or(Position { term: 0, index: 0 });
         let (at, applied) = backup::restore(&view, last, wall_ms(), &restore)
@@ -127,6 +119,30 @@ impl Founded {
             roots,
         })
     }
+}
+
+/// Returns a note on the source of the KEK, for a cluster that is recovered from the data directory `former`.
+fn kek_note(config: &Config, former: &Path) -> Option<String> {
+    let note = if !config.kek.command.is_empty() {
+        "kek.command runs in the new data directory: copy the files that it needs from the old one"
+    } else if !former.join(layout::KEK).exists() {
+        "the new data directory stores its key in kek.key: remove that file if you use kek.command"
+    } else {
+        return None;
+    };
+    Some(note.to_owned())
+}
+
+/// Fails unless `--kek-command` has printed `current`. The new key of an unfinished rekey can decrypt the current key
+/// in the state, but a start needs the current key itself.
+fn check_kek_command(target: &Target, printed: &Keyring, current: &Kek) -> Result<(), Failure> {
+    let id = current.id();
+    if target.kek_command.is_none() || printed.get(&id).is_some() {
+        return Ok(());
+    }
+    let message =
+        format!("--kek-command does not print the backup's key {id}; make it print that key as well");
+    Err(Failure::new(Code::Auth, message))
 }
 
 fn report_of(view: &View, identity: Identity, target: &Target) -> Restored {
@@ -183,7 +199,7 @@ fn config_text(
     notes: &mut Vec<String>,
 ) -> anyhow::Result<String> {
     let host = target.listen_host.as_deref().unwrap_or("127.0.0.1");
-    let text = match former {
+    let mut text = match former {
         Some(dir) => palyra_host::text::read(&dir.join(layout::CONFIG))?,
         None => layout::render_config(&NewConfig {
             cluster_id: &born.cluster_id.to_string(),
@@ -195,6 +211,7 @@ fn config_text(
             advertise_host: host,
         }),
     };
+    text.extend(target.kek_command.as_deref().map(kek_section));
     let mut config: Table = text.parse()?;
     for (section, key) in PATHS {
         let path = config.get(section).and_then(|section| section.get(key)?.as_str());
@@ -204,15 +221,10 @@ fn config_text(
             ));
         }
     }
-    let is_reachable = |host: &String| {
-        !host
-            .parse::<std::net::IpAddr>()
-            .is_ok_and(|ip| ip.is_unspecified())
-    };
     let advertised = target
         .advertise_host
         .clone()
-        .or(target.listen_host.clone().filter(is_reachable));
+        .or(target.listen_host.clone().filter(|host| is_reachable(host)));
     let changes = [
         (
             "replica",
@@ -244,6 +256,12 @@ fn config_text(
     Ok(format!(
         "# One replica of a Palyra cluster; docs/reference/configuration.md explains every key.\n\n{config}"
     ))
+}
+
+fn is_reachable(host: &str) -> bool {
+    !host
+        .parse::<std::net::IpAddr>()
+        .is_ok_and(|ip| ip.is_unspecified())
 }
 
 /// The new replica's intermediate CA and the certificates issued for the new cluster.

@@ -97,7 +97,8 @@ impl Usable {
         } = usable.reach;
         (shown.term, shown.last_index) = (last.term, last.index);
         (shown.vote_term, shown.vote) = (vote.0, usable.name(vote.1));
-        shown.last_at_ms = last_at_ms.max(palyra_state::clock(&view));
+        let meta = palyra_state::meta(&view);
+        shown.last_at_ms = last_at_ms.saturating_sub(meta.set_back_ms).max(meta.clock);
         shown.applied_index = view.index();
         shown.state_hash = palyra_state::state_hash(&view).to_string();
         Ok(usable)

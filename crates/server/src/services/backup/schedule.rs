@@ -170,7 +170,7 @@ impl Runner {
     async fn hands_over(&mut self, known: &Backups, now: u64) -> bool {
         let uploads = known.schedule.as_ref().is_some_and(|it| it.bucket().is_some());
         let size = known.newest.as_ref().filter(|_| uploads).map_or(0, |it| it.size);
-        if copy::check_room(&self.scratch, size).is_ok() || now < self.handed_over_at + RETRY {
+        if copy::check_room(&self.scratch, size).is_ok() || now.abs_diff(self.handed_over_at) < RETRY {
             return false;
         }
         self.handed_over_at = now;

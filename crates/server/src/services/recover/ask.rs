@@ -130,7 +130,7 @@ async fn exchange(mut stream: UnixStream, question: &Question) -> io::Result<Ans
 }
 
 /// Returns the name of the user who logged in to this session.
-fn login() -> Option<String> {
+pub(super) fn login() -> Option<String> {
     let text = fs::read_to_string("/proc/self/loginuid").ok()?;
     // The kernel uses `u32::MAX` for "not set".
     let uid = text.trim().parse().ok().filter(|uid| *uid != u32::MAX)?;

@@ -256,7 +256,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
     let (owner, shown) = asker(txn, "access.create_token")?;
     check_fields(command)?;
     check_rights(txn, owner, shown, command)?;
-    let live = forget_expired(txn, owner);
+    let live = forget_expired(txn, owner, name);
     if TOKENS_OF.has(txn, (Text(owner), name)) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
     }
@@ -442,7 +442,7 @@ pub(super) fn open_company_session(
         browser: true,
         ..CreateToken::default()
     })?;
-    forget_expired(txn, owner);
+    forget_expired(txn, owner, &name);
     if TOKENS_OF.has(txn, (Text(owner), name.as_str())) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
     }
@@ -482,7 +482,7 @@ pub(super) fn open_company_session(
 
 /// Revokes some tokens and sessions of an operator, who stays. Their descendants must be among them.
 pub(crate) fn revoke_tokens(txn: &mut Txn<'_>, owner: &str, reason: &str, is_ended: impl Fn(&Token) -> bool) {
-    forget_expired(txn, owner);
+    forget_expired(txn, owner, "");
     for (key, token) in tokens(txn, Some(owner)).into_iter().filter(|it| is_ended(&it.1)) {
         end(txn, key, &token, reason);
     }
@@ -558,13 +558,15 @@ pub(super) fn operator_gone(txn: &mut Txn<'_>, owner: &str) {
     }
 }
 
-/// Deletes the operator's expired tokens and returns the rest.
-fn forget_expired(txn: &mut Txn<'_>, owner: &str) -> Vec<Token> {
+/// Deletes the operator's expired tokens and returns the valid ones. A token that only a recent jump of log time has
+/// expired is kept, unless a new one is to have its name.
+fn forget_expired(txn: &mut Txn<'_>, owner: &str, new_name: &str) -> Vec<Token> {
     let mut live = Vec::new();
+    let now = crate::clock::deletion_time(txn, txn.now);
     for (key, token) in tokens(txn, Some(owner)) {
         if txn.now < token.ends_at() {
             live.push(token);
-        } else {
+        } else if !(token.created_at..token.ends_at()).contains(&now) || token.name == new_name {
             delete(txn, key, &token);
         }
     }

@@ -12,6 +12,7 @@ use crate::access::Role;
 use crate::actor::Actor;
 use crate::apply::{Applied, Position, state_hash};
 use crate::approvals::GrantState;
+use crate::clock::{self, Correction};
 use crate::cluster::Addresses;
 use crate::identity::NewCertificate;
 use crate::ids::{Fingerprint, Id};
@@ -101,6 +102,10 @@ pub struct Restore {
     pub operator_certificate: NewCertificate,
     /// Whether to readmit certificates that were issued after the backup.
     pub readmits: bool,
+    /// Sets log time back, if it is ahead of the time of the restore.
+    pub correction: Option<Correction>,
+    /// New certificates for the trusted roots that have expired.
+    pub extended_roots: Vec<ca::ExtendRoot>,
 }
 
 /// The last restore; `None` if the cluster was never restored.
@@ -127,7 +132,8 @@ pub fn restore(
     at_ms: u64,
     restore: &Restore,
 ) -> Result<(Position, Applied), Reject> {
-    let born = cluster::cluster(base).ok_or_else(|| Reject::new(Code::NoCluster, []))?;
+    let cluster_of = |r: &dyn Read| cluster::cluster(r).ok_or_else(|| Reject::new(Code::NoCluster, []));
+    let born = cluster_of(base)?;
     let mut meta = meta(base);
     let detail = [
         ("from", cluster_id(base).unwrap_or(born.cluster_id).to_string()),
@@ -138,13 +144,25 @@ pub fn restore(
     ];
     meta.clock = meta.clock.max(at_ms);
     let reached = last.index.max(runs::totals(base).last_fence);
-    meta.index = (reached + JUMP).max(JUMP + (meta.clock - born.created_at) * ENTRIES_PER_MS);
+    let age = match restore.correction {
+        Some(fix) => fix.time(meta.clock).saturating_sub(fix.time(born.created_at)),
+        None => meta.clock - born.created_at,
+    };
+    meta.index = (reached + JUMP).max(JUMP + age * ENTRIES_PER_MS);
     meta.term = last.term + 1;
 
     let mut txn = Txn::new(base, meta.index, meta.clock, &Actor::System, restore.cluster_id);
     txn.emit("cluster.restored", restore.cluster_id, detail);
+    if let Some(correction) = restore.correction {
+        // The new log has no entries with the old time, so its timestamps need no offset for this.
+        clock::set_back(&mut txn, correction, "the restore");
+        clock::finish_reset(&mut txn, &mut meta);
+    }
+    for root in &restore.extended_roots {
+        ca::extend_root(&mut txn, root)?;
+    }
+    let born = cluster_of(&txn)?;
     let restored = record(&mut txn, restore, born.next_replica_id, last.index);
-    let age = txn.now - born.created_at;
     cluster::refound(&mut txn, born, restore)?;
     renew_trust(&mut txn, restore, age)?;
     end_single_uses(&mut txn)?;
@@ -156,7 +174,14 @@ pub fn restore(
         ..backups(&txn)
     };
     if let Some(file) = &restore.backup {
-        (known.newest, known.tried_at) = (Some(file.clone()), txn.now);
+        let taken_at = restore
+            .correction
+            .map_or(file.taken_at, |fix| fix.time(file.taken_at));
+        known.newest = Some(Backup {
+            taken_at,
+            ..file.clone()
+        });
+        known.tried_at = txn.now;
     }
     txn.put(&tables::BACKUPS, (), &known);
 

@@ -140,8 +140,9 @@ pub(crate) fn release(txn: &mut Txn<'_>, holder: &Holder) {
 /// Removes up to [`BATCH`] references that have expired or were released, and returns their number.
 pub(super) fn sweep(txn: &mut Txn<'_>) -> usize {
     let mut found = Vec::new();
+    let now = crate::clock::deletion_time(txn, txn.now);
     BLOBS_DUE.visit(txn, (), None, &mut |key, _| match key.split_first_chunk() {
-        Some((time, rest)) if u64::from_be_bytes(*time) <= txn.now && found.len() < BATCH => {
+        Some((time, rest)) if u64::from_be_bytes(*time) <= now && found.len() < BATCH => {
             found.extend(BLOB_REFERENCES.get(txn, Raw(rest)));
             ControlFlow::Continue(())
         }

@@ -17,6 +17,7 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &[],
     invariants: super::invariants::check,
     on_restore: super::rules::on_restore,
+    on_time_reset: |txn, fix| txn.change_all(&crate::tables::BUNDLES, |it| fix.fields([&mut it.pushed_at])),
     on_rollout_end: |_, _| {},
     on_operator_removed: super::rules::on_operator_removed,
 };

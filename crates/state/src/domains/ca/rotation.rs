@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    AdvanceRoot, Authority, BeginRoot, Ca, Phase, RevertRoot, Root, authorities, ca, operator_ack,
-    replica_step, root, roots,
+    AdvanceRoot, Authority, BeginRoot, Ca, ExtendRoot, Phase, RevertRoot, Root, authorities, ca,
+    operator_ack, replica_step, root, roots,
 };
 use crate::access;
 use crate::read::Read;
@@ -55,6 +55,33 @@ pub(super) fn begin(txn: &mut Txn<'_>, command: &BeginRoot) -> Result<Reply, Rej
             ("reason", command.reason.clone()),
         ],
     );
+    Ok(Reply::done())
+}
+
+pub(crate) fn extend_root(txn: &mut Txn<'_>, command: &ExtendRoot) -> Result<Reply, Reject> {
+    check::bytes("the root certificate", &command.der, limits::CERTIFICATE_MAX)?;
+    let mut state = ca(txn);
+    let trusted = root(txn, command.number).filter(|_| state.trusted().contains(&command.number));
+    let mut extended = trusted.ok_or_else(|| Reject::new(Code::BadRoot, [&"it is not trusted"]))?;
+    if extended.der == command.der {
+        return Ok(Reply::done());
+    }
+    let before = extended.fingerprint();
+    extended.der = command.der.clone();
+    txn.put(&tables::ROOTS, extended.number, &extended);
+    if extended.number == state.issuing {
+        let mut born = cluster::cluster(txn).ok_or_else(|| Reject::new(Code::NoCluster, []))?;
+        born.root_cert_der = command.der.clone();
+        txn.put(&tables::CLUSTER, (), &born);
+    }
+    change_bundle(&mut state);
+    txn.put(&tables::CA, (), &state);
+    backup::make_due(txn);
+    let detail = [
+        ("root", extended.number.to_string()),
+        ("from", before.to_string()),
+    ];
+    txn.emit("ca.root_extended", extended.fingerprint(), detail);
     Ok(Reply::done())
 }
 

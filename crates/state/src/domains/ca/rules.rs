@@ -28,6 +28,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::RetireAuthority(command) => retire_authority(txn, command),
         Action::Acknowledge(command) => acknowledge(txn, command),
         Action::ReplicaReady(command) => ready(txn, command),
+        Action::ExtendRoot(command) => super::extend_root(txn, command),
         Action::PublishCrl(command) => publish(txn, command),
     }
 }
@@ -231,7 +232,8 @@ fn ask(txn: &mut Txn<'_>, command: &AskRotation) -> Result<Reply, Reject> {
 
 fn retire_authority(txn: &mut Txn<'_>, command: &RetireAuthority) -> Result<Reply, Reject> {
     let one = known(txn, command.replica_id, command.number)?;
-    if one.status() == AuthorityStatus::Active || one.last_not_after > txn.now {
+    let now = crate::clock::deletion_time(txn, txn.now);
+    if one.status() == AuthorityStatus::Active || one.last_not_after > now {
         return Err(Reject::new(
             Code::AuthorityInUse,
             [&one.replica_id, &one.number, &one.last_not_after],

@@ -30,6 +30,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::RemoveReplica(command) => remove(txn, command),
         Action::RaiseFeatureLevel(command) => raise_level(txn, command),
         Action::AnnounceCertificate(command) => announce(txn, command),
+        Action::ResetTime(command) => crate::clock::reset(txn, command),
     }
 }
 

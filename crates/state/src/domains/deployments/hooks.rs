@@ -31,6 +31,11 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &[],
     invariants,
     on_restore: super::rules::on_restore,
+    on_time_reset: |txn, fix| {
+        txn.change_all(&crate::tables::REVISIONS, |it| {
+            fix.fields([&mut it.created_at, &mut it.completed_at])
+        });
+    },
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };

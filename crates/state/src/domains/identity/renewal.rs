@@ -325,7 +325,7 @@ fn next_certificate(txn: &mut Txn<'_>, mut device: Device, asked: &Asked<'_>) ->
     let mut counter = asked.counter;
     if counter <= device.counter {
         let same = counter == device.counter && asked.certificate.spki == device.spki;
-        if same && let Some(known) = working_with_key(txn, &device) {
+        if same && let Some(known) = working_with_key(txn, &device, asked.certificate) {
             return Ok(Reply::Renewed(Renewed {
                 outcome: RenewalOutcome::Repeated as i32,
                 fingerprint: known,
@@ -343,10 +343,14 @@ fn next_certificate(txn: &mut Txn<'_>, mut device: Device, asked: &Asked<'_>) ->
 }
 
 /// The device's newest valid certificate for its current key.
-fn working_with_key(txn: &Txn<'_>, device: &Device) -> Option<Fingerprint> {
+fn working_with_key(txn: &Txn<'_>, device: &Device, offered: &NewCertificate) -> Option<Fingerprint> {
+    // A certificate that begins well after the one just signed came from a wrong clock, and the node would refuse it.
+    let is_for_the_future = |found: &Certificate| {
+        found.not_before > offered.not_before + 5 * limits::MINUTE && cluster::has(txn, Feature::TimeJumps)
+    };
     certificates_of(txn, CertificateKind::Node, &device.id.to_string())
         .into_iter()
-        .rfind(|found| found.spki == device.spki && works(found, txn.now))
+        .rfind(|found| found.spki == device.spki && works(found, txn.now) && !is_for_the_future(found))
         .map(|found| found.fingerprint)
 }
 

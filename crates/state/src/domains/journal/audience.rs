@@ -103,6 +103,7 @@ const CORE: &[Audience] = &[
     operators("ca.authority_rotated", &[]),
     operators("ca.crl_published", &[]),
     operators("ca.replica_ready", &[]),
+    operators("ca.root_extended", &[]),
     of("ca.root_retired", Nodes::All, &["root"]),
     of("ca.rotation_advanced", Nodes::All, &["from", "to"]),
     operators("ca.rotation_asked", &[]),
@@ -126,6 +127,7 @@ const CORE: &[Audience] = &[
     operators("cluster.replica_staleness", &[]),
     of("cluster.replica_status", Nodes::All, &["name", "from", "to"]),
     operators("cluster.restored", &[]),
+    operators("cluster.time_reset", &[]),
     of(
         "dispatch.assigned",
         Nodes::Device,

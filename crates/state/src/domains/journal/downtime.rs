@@ -24,8 +24,15 @@ struct Mark {
 
 /// The milliseconds between `since` and `now` during which the cluster was down. Trimmed periods count as uptime.
 pub(crate) fn off_between(r: &dyn Read, since: u64, now: u64) -> u64 {
+    let corrections = crate::clock::shared_corrections(r);
+    let corrected = |mark: Mark| Mark {
+        at: corrections.true_time(mark.index, mark.at),
+        ..mark
+    };
     let held = after(r, crate::meta(r).journal_first.index.saturating_sub(1));
-    let Some(first) = held else { return 0 };
+    let Some(first) = held.map(corrected) else {
+        return 0;
+    };
     let end = Mark {
         index: u64::MAX,
         at: now,
@@ -39,7 +46,8 @@ pub(crate) fn off_between(r: &dyn Read, since: u64, now: u64) -> u64 {
         }
         // Check the gap between two adjacent rows near the middle, then search both halves.
         let middle = from.index + (to.index - from.index) / 2;
-        let (before, behind) = (up_to(r, middle).unwrap_or(from), after(r, middle).unwrap_or(end));
+        let before = up_to(r, middle).map_or(from, corrected);
+        let behind = after(r, middle).map_or(end, corrected);
         let pause = behind.at.saturating_sub(before.at);
         if pause > LONGEST {
             total += behind.at.saturating_sub(before.at.max(since));

@@ -115,6 +115,7 @@ pub fn ledger(r: &dyn Read, class: Class) -> Option<Ledger> {
 #[must_use]
 pub fn is_trim_due(r: &dyn Read, now: u64) -> bool {
     let retention = retention(r);
+    let now = meta(r).deletion_time(now);
     let is_due = |class| ledger(r, class).is_some_and(|it| it.is_due(class, &retention, now));
     Class::ALL.into_iter().any(is_due)
 }
@@ -196,7 +197,7 @@ pub(super) fn account(txn: &mut Txn<'_>, meta: &mut Meta, rows: &[Row]) -> bool 
         let Some(mut it) = ledgers[class as usize].or_else(untouched) else {
             continue;
         };
-        if it.is_due(class, &retention, txn.now) {
+        if it.is_due(class, &retention, meta.deletion_time(txn.now)) {
             trim(
                 txn,
                 meta,
@@ -240,10 +241,12 @@ fn trim(
         Some(max) if it.rows > max => max - limits::JOURNAL_TRIM,
         _ => u64::MAX,
     };
-    let oldest_kept = txn.now.saturating_sub(retention.max_age_ms);
+    let oldest_kept = meta.deletion_time(txn.now).saturating_sub(retention.max_age_ms);
     let (mut gone, mut read) = (Vec::new(), 0);
-    visit(txn, it.oldest, |row| {
+    let corrections = crate::clock::shared_corrections(txn);
+    visit(txn, it.oldest, |mut row| {
         read += 1;
+        row.at_ms = corrections.true_time(row.index, row.at_ms);
         (it.oldest, it.oldest_at, it.unfinished) = (row.cursor(), row.at_ms, read > budget);
         if it.unfinished || it.rows == 0 {
             return ControlFlow::Break(());

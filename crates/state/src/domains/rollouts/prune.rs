@@ -20,7 +20,7 @@ pub fn next_to_prune(r: &dyn Read, now: u64) -> Option<Id> {
     finished.retain(|it| !it.state().is_open());
     finished.sort_by_key(|it| (!it.is_pruned, it.ended_at));
     let first = finished.first()?;
-    if first.is_pruned || now >= first.ended_at + limits::KEPT_FOR {
+    if first.is_pruned || crate::clock::deletion_time(r, now) >= first.ended_at + limits::KEPT_FOR {
         return Some(first.id);
     }
     let (used, limit) = (Usage::of(finished.iter()).parts(), limits::KEPT.parts());
@@ -36,6 +36,11 @@ pub fn next_to_prune(r: &dyn Read, now: u64) -> Option<Id> {
 pub(super) fn prune(txn: &mut Txn<'_>, id: Id) -> Result<Reply, Reject> {
     let found = tables::ROLLOUTS.get(txn, id).filter(|it| !it.state().is_open());
     let mut it = found.ok_or_else(|| Reject::new(Code::NoSuchRollout, [&id]))?;
+    // The leader may have chosen the rollout before the jump of log time was recorded.
+    let is_held = crate::clock::deletion_time(txn, txn.now) < txn.now;
+    if is_held && next_to_prune(txn, txn.now) != Some(id) {
+        return Ok(Reply::done());
+    }
     txn.emit("rollout.pruned", id, [("name", it.name.clone())]);
     // Continue after the deleted targets, because the storage engine is slow to skip them.
     let targets = store::targets(

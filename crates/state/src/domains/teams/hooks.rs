@@ -24,6 +24,7 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &[],
     invariants,
     on_restore: |_, _| {},
+    on_time_reset: |txn, fix| txn.change_all(&crate::tables::TEAMS, |it| fix.fields([&mut it.created_at])),
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };

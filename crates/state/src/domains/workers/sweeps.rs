@@ -119,7 +119,16 @@ pub(super) fn recheck(txn: &mut Txn<'_>, command: &Recheck) -> Result<Reply, Rej
         }
         let outcome = Statement::decode(attested.statement.clone())
             .map_err(|_| Reject::new(Code::StatementMalformed, [id, &"it does not decode"]))
-            .and_then(|statement| verify::hold(txn.now, *id, &policy, &statement));
+            .and_then(|statement| {
+                // Log time was set back since the statement was signed, so only the stored expiry is true.
+                let is_ahead = statement.issued_at > txn.now + limits::ISSUED_AHEAD;
+                if !(is_ahead && crate::cluster::has(txn, crate::Feature::TimeJumps)) {
+                    return verify::hold(txn.now, *id, &policy, &statement);
+                }
+                let mut passed = verify::hold(statement.issued_at, *id, &policy, &statement)?;
+                passed.expires_at = passed.expires_at.min(attested.expires_at);
+                Ok(passed)
+            });
         match outcome {
             Ok(passed) => keep(txn, *id, policy.version, passed),
             Err(fault) if needs_another_proxy(txn, &fault) => unbind(txn, *id, &fault),

@@ -17,6 +17,7 @@ pub(crate) const EXTRA: Extra = Extra {
     invariants,
     // The objects survive a restore, and so do their records.
     on_restore: |_, _| {},
+    on_time_reset: |_, _| {},
     on_rollout_end: |_, _| {},
     // A set belongs to the cluster. Each object follows the rules of its own domain when its creator leaves.
     on_operator_removed: |_, _| {},

@@ -160,7 +160,7 @@ fn store_vectors(txn: &mut Txn<'_>, command: &StoreVectors) -> Result<u64, Rejec
 }
 
 fn sweep(txn: &mut Txn<'_>) -> u64 {
-    let expired = MEMORY_DUE.due(txn, txn.now, DELETE_BATCH);
+    let expired = MEMORY_DUE.due(txn, crate::clock::deletion_time(txn, txn.now), DELETE_BATCH);
     for id in &expired {
         store::delete(txn, *id);
     }

@@ -25,6 +25,7 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &["models.reserve", "models.extend"],
     invariants: super::invariants::check,
     on_restore: |_, _| {},
+    on_time_reset: super::rules::on_time_reset,
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };

@@ -273,3 +273,20 @@ fn remove(txn: &mut Txn<'_>, command: &Remove) -> Result<(), Reject> {
     txn.emit(action, name, []);
     Ok(())
 }
+
+/// Corrects the deadlines of open calls, and ends each budget's window when the true one ends. What was spent stays.
+pub(super) fn on_time_reset(txn: &mut Txn<'_>, fix: crate::clock::Correction) {
+    txn.change_all(&crate::tables::MODEL_CALLS, |it| {
+        fix.fields([&mut it.deadline_at])
+    });
+    txn.change_keys(&crate::tables::MODEL_CALLS_DUE, 0, &|time| fix.time(time));
+    for budget in super::budgets(txn) {
+        let until = budget.window().end_after(txn.now);
+        for mut usage in super::usages(txn, &budget.name) {
+            if usage.until > until {
+                usage.until = until;
+                txn.put(&BUDGET_USAGE, (Text(&budget.name), usage.holder.as_str()), &usage);
+            }
+        }
+    }
+}

@@ -26,6 +26,15 @@ pub(crate) const EXTRA: Extra = Extra {
     invariants: super::invariants::check,
     // Receivers continue after a restore. Their messages get new ids from the cluster's new id.
     on_restore: |_, _| {},
+    on_time_reset: |txn, fix| {
+        txn.change_all(&crate::tables::RECEIVERS, |it| {
+            fix.fields([&mut it.created_at, &mut it.set_at, &mut it.previous_secret_until]);
+            fix.fields([&mut it.health.failing_since, &mut it.health.delivered_at]);
+        });
+        txn.change_all(&crate::tables::RECEIVER_OUTBOXES, |it| {
+            fix.fields([&mut it.at_ms])
+        });
+    },
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };

@@ -34,6 +34,7 @@ pub(crate) const EXTRA: Extra = Extra {
     invariants: super::invariants::check,
     // Nothing to do here: a restore calls `schedules::on_restore` directly, before it cancels dispatches.
     on_restore: |_, _| {},
+    on_time_reset: super::rules::on_time_reset,
     on_rollout_end: super::rollouts::on_end,
     on_operator_removed: |_, _| {},
 };

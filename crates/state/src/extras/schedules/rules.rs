@@ -250,6 +250,23 @@ fn rewind(txn: &mut Txn<'_>, it: &mut Schedule, command: &Resume) {
     plan(it, now, command.next_at);
 }
 
+/// Rewinds the schedules that a wrong clock has carried into the future. The leader then plans their next occurrence.
+pub(super) fn on_time_reset(txn: &mut Txn<'_>, fix: crate::clock::Correction) {
+    let command = Resume {
+        wall_ms: txn.now,
+        reason: "log time was set back".to_owned(),
+        ..Resume::default()
+    };
+    for mut it in super::schedules(txn, "", usize::MAX) {
+        it.set_at = fix.time(it.set_at);
+        // Schedules use the replicas' wall clocks, which may differ a little from the one that gave the true time.
+        if it.settled_at > txn.now + crate::limits::MINUTE {
+            rewind(txn, &mut it, &command);
+        }
+        super::store::put(txn, &it.name, Some(&it));
+    }
+}
+
 fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
     let mut it = owned(txn, &command.name, &command.reason)?;
     reclaim(txn, &it)?;

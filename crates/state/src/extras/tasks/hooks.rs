@@ -16,6 +16,12 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &[],
     invariants: super::invariants::check,
     on_restore: super::rules::on_restore,
+    on_time_reset: |txn, fix| {
+        txn.change_all(&crate::tables::TASKS, |it| {
+            fix.fields([&mut it.created_at, &mut it.deadline_at, &mut it.ended_at]);
+        });
+        txn.change_keys(&crate::tables::TASKS_ENDED, 0, &|time| fix.time(time));
+    },
     on_rollout_end: |_, _| {},
     on_operator_removed: |_, _| {},
 };

@@ -45,6 +45,11 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             }
             .into()
         }
+        "ca.extend_root" => ca::ExtendRoot {
+            number: 1,
+            der: "extended root".into(),
+        }
+        .into(),
         "ca.replica_ready" => ca::ReplicaReady {
             replica_id,
             step: args.number("step"),

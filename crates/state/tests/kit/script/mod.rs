@@ -207,6 +207,14 @@ fn cluster_command(args: &mut Args<'_>, name: &str) -> Command {
         }
         .into(),
         "cluster.announce_certificate" => commands::announce(args.number("id"), &args.certificate()).into(),
+        "cluster.reset_time" => {
+            let (state, now) = (&args.world.state, args.world.at);
+            cluster::ResetTime {
+                correction: palyra_state::clock::plan_reset(state, now, now - palyra_state::limits::HOUR),
+                ..Default::default()
+            }
+            .into()
+        }
         "cluster.raise_feature_level" => cluster::RaiseFeatureLevel {
             level: args.number("level") as u32,
         }

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use palyra_pki::ca::{Described, extension_of};
 use palyra_pki::{Authority, KeyPair, Purpose, layout};
 use palyra_platform as platform;
 use palyra_replica::View;
 use palyra_state::ca::{
-    self, AuthorityStatus, CertifyAuthority, Phase, ReplicaReady, RetireAuthority, RotateAuthority,
+    self, AuthorityStatus, CertifyAuthority, ExtendRoot, Phase, ReplicaReady, RetireAuthority,
+    RotateAuthority,
 };
 use palyra_state::{Actor, Feature, Read, cluster, limits};
 
@@ -88,6 +90,7 @@ impl Control {
         while self.write_acks().await? {
             platform::sleep(LOOK).await;
         }
+        let extended = self.record_extended_roots().await;
         // Return a renewal error only at the end, because retiring old CAs below may be what lets the renewal succeed.
         let renewed = self.renew_authority().await;
         self.publish_own_lists().await?;
@@ -96,7 +99,7 @@ impl Control {
             self.retire_authorities().await?;
             self.publish_root_lists().await?;
         }
-        renewed
+        extended.and(renewed)
     }
 
     pub(super) async fn as_this(&self, command: impl Into<palyra_state::Command>) -> Result<(), Error> {
@@ -108,8 +111,9 @@ impl Control {
     fn install(&self, view: &View) -> Result<(), Error> {
         self.load_keys()?;
         let wanted = self.wanted(view);
-        // If the intermediate CA expired while this replica was down, install nothing until a new CA is committed.
-        let Some(wanted) = wanted.filter(|wanted| !self.authorities().has_ended(&wanted.own)) else {
+        // The intermediate CA may have expired while this replica was down, or have been signed by a wrong clock. Then
+        // install nothing until a new CA is committed.
+        let Some(wanted) = wanted.filter(|wanted| !self.authorities().is_invalid(&wanted.own)) else {
             return Ok(());
         };
         let same = {
@@ -204,6 +208,21 @@ impl Control {
 
     /// Returns the intermediate CA that this replica currently issues certificates with, and its number.
     pub(crate) fn issuing(&self) -> Result<(u32, Arc<Authority>), Error> {
+        let (number, authority) = self.newest_authority()?;
+        let validity = self.authorities().describe(authority.der());
+        // A wrong clock has signed this CA for the future, and the CA loop is about to replace it.
+        if validity.is_some_and(|validity| self.is_for_the_future(&validity, &self.replica().view())) {
+            return Err(Error::Unavailable { leader_hint: None });
+        }
+        Ok((number, authority))
+    }
+
+    /// Whether a CA begins later than both log time and this replica's clock.
+    fn is_for_the_future(&self, validity: &Described, view: &dyn Read) -> bool {
+        validity.not_before_ms > platform::wall_ms() && validity.not_before_ms > self.now_ms(view)
+    }
+
+    fn newest_authority(&self) -> Result<(u32, Arc<Authority>), Error> {
         if let Some((number, authority)) = &self.authorities().read().issuing {
             return Ok((*number, Arc::clone(authority)));
         }
@@ -219,8 +238,28 @@ impl Control {
         }
     }
 
-    /// Creates a new intermediate CA if the active one is old, is marked for rotation, has a large revocation list, or
-    /// has lost its key.
+    /// Proposes the certificates that `palyrad extend-root` has left on disk for the roots that have expired.
+    async fn record_extended_roots(&self) -> Result<(), Error> {
+        for root in ca::trusted_roots(&self.replica().view()) {
+            let validity = self.authorities().describe(&root.der);
+            if validity.is_none_or(|validity| platform::wall_ms() < validity.not_after_ms) {
+                continue;
+            }
+            let on_disk = self.authorities().key_store.roots().iter().map(Vec::as_slice);
+            let Some(der) = extension_of(&root.der, on_disk).map(<[u8]>::to_vec) else {
+                continue;
+            };
+            let extend = ExtendRoot {
+                number: root.number,
+                der: der.into(),
+            };
+            self.as_this(extend).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates a new intermediate CA if the active one is old or not valid yet, is marked for rotation, has a large
+    /// revocation list, or has lost its key.
     async fn renew_authority(&self) -> Result<(), Error> {
         let (active, root_number, now) = {
             let view = self.replica().view();
@@ -234,7 +273,7 @@ impl Control {
             if ca::authorities_of(&view, self.replica_id()).len() >= limits::AUTHORITIES {
                 return Ok(());
             }
-            (active, ca::ca(&view).issuing, self.now_ms(&view))
+            (active, ca::ca(&view).issuing, self.ca_time(&view))
         };
         // The same rotation may already be committed but not yet applied here.
         self.barrier().await?;
@@ -302,11 +341,10 @@ impl Control {
             keys.is_some_and(|keys| keys.contains_key(&life.spki_sha256))
         };
         let third = life.not_after_ms.saturating_sub(life.not_before_ms) / 3;
-        // Use log time. A fast wall clock would create a CA that is not yet valid once the clock is corrected.
-        let old = self.now_ms(view) > life.not_after_ms.saturating_sub(third);
+        let old = self.ca_time(view) > life.not_after_ms.saturating_sub(third);
         let listed = ca::crl(view, active.replica_id, active.number).map_or(0, |crl| crl.entries);
         let full = listed as usize > limits::CRL_ENTRIES / 2;
-        !has_key || old || full || active.rotation_asked_at != 0
+        !has_key || old || full || self.is_for_the_future(&life, view) || active.rotation_asked_at != 0
     }
 
     /// Deletes the keys of intermediate CAs that the state no longer lists.
@@ -365,7 +403,7 @@ impl Control {
                         continue;
                     };
                     let signed = root
-                        .certify_authority(&known.der, self.now_ms(&view), &mut platform::fill_random)
+                        .certify_authority(&known.der, self.ca_time(&view), &mut platform::fill_random)
                         .map_err(|error| internal("an authority under another root", &error))?;
                     missing.push(CertifyAuthority {
                         replica_id: one.replica_id,
@@ -387,7 +425,7 @@ impl Control {
     async fn retire_authorities(&self) -> Result<(), Error> {
         let over = {
             let view = self.replica().view();
-            let now = self.now_ms(&view);
+            let now = palyra_state::clock::deletion_time(&view, self.ca_time(&view));
             let mut all = ca::authorities(&view);
             all.retain(|one| {
                 let end = one.last_not_after + RETIRE_AFTER_MS;

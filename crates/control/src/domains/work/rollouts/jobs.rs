@@ -16,9 +16,14 @@ const SEARCHED: usize = 20_000;
 
 /// The rollouts that were open when this job was opened, smallest first.
 fn rollouts_of(view: &dyn Read, job: Id) -> Vec<Rollout> {
-    let at = job.time_ms();
+    // The id keeps its time when log time is set back, and the rollouts do not.
+    let times = [
+        job.time_ms(),
+        palyra_state::clock::corrections(view).true_time(0, job.time_ms()),
+    ];
+    let was_open = |it: &Rollout, at: u64| it.created_at <= at && (it.state().is_open() || at <= it.ended_at);
     let mut found = rollouts::all(view);
-    found.retain(|it| it.created_at <= at && (it.state().is_open() || at <= it.ended_at));
+    found.retain(|it| times.iter().any(|at| was_open(it, *at)));
     found.sort_by_key(|it| it.counts.total());
     found
 }

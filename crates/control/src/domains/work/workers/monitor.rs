@@ -69,6 +69,7 @@ impl Control {
     /// Checks this replica's workers for expiring statements and unsent requests, until the replica stops.
     pub(crate) async fn monitor_workers(self) {
         let mut had_isolation = false;
+        let mut set_back_ms = palyra_state::meta(&self.replica().view()).set_back_ms;
         while self.pause(LOOK).await {
             if self.check_fresh().is_err() {
                 continue;
@@ -77,9 +78,20 @@ impl Control {
             // The entry that raises the feature level to 5 asks all admitted workers to attest again.
             let has_risen = !had_isolation && self.replica().has(Feature::Isolation);
             had_isolation |= has_risen;
+            let before = std::mem::replace(
+                &mut set_back_ms,
+                palyra_state::meta(&self.replica().view()).set_back_ms,
+            );
+            let set_back_by = set_back_ms.saturating_sub(before);
             for entry in self.registry().all() {
                 let due = {
-                    let worker_state = entry.worker.lock();
+                    let mut worker_state = entry.worker.lock();
+                    if set_back_by != 0 {
+                        // The session's copies of log times go back too.
+                        worker_state.cleanup = worker_state.cleanup.saturating_sub(set_back_by);
+                        worker_state.statement = None;
+                        worker_state.shown = None;
+                    }
                     // Workers without a valid attestation are checked on every pass, which is cheap because they are
                     // few.
                     let runs_out = |(from, until)| is_expiring(entry.device_id, from, until, now);

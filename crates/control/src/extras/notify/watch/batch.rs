@@ -173,7 +173,20 @@ impl Batch<'_> {
     }
 
     pub(super) fn sent(&self, kind: &str) -> Sent {
-        self.get(&format!("sent/{kind}")).unwrap_or_default()
+        let mut sent: Sent = self.get(&format!("sent/{kind}")).unwrap_or_default();
+        // The state cannot correct the times in a memo when log time is set back. They would hold messages up.
+        let corrected = |time| {
+            palyra_state::clock::corrections(self.view)
+                .true_time(0, time)
+                .min(self.now)
+        };
+        if sent.until > self.now {
+            sent.until = corrected(sent.until);
+        }
+        if sent.rested_at > self.now + 2 * BURST * PACE {
+            sent.rested_at = corrected(sent.rested_at);
+        }
+        sent
     }
 
     pub(super) fn set_sent(&mut self, kind: &str, sent: Sent) {

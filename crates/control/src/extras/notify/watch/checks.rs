@@ -7,12 +7,13 @@ use palyra_state::labels::Selector;
 use palyra_state::limits::{DAY, MINUTE, SECOND};
 use palyra_state::notify::{Receiver, Severity};
 use palyra_state::schedules::{self, Schedule};
-use palyra_state::{Id, Read, access, backup, ca, facts, nodes, rollouts};
+use palyra_state::{Id, Read, backup, facts, nodes, rollouts};
 
 use super::Inputs;
 use super::batch::{Report, span};
 use super::conditions::{Finding, Findings};
 use super::presence::is_selected;
+use crate::domains::identity::ca::expiry::{Expiring, expiring};
 use crate::domains::work::rollouts::selection::trusted_name;
 use crate::extras::notify::format::timestamp;
 use crate::extras::schedules::health::Checker;
@@ -188,13 +189,6 @@ pub(super) fn receivers(all: &[Receiver], me: &Receiver, now: u64) -> Findings {
         .collect()
 }
 
-/// The end of a CA's certificate, and the last quarter of its lifetime, up to `most`.
-fn validity(der: &[u8], most: u64) -> Option<(u64, u64)> {
-    let it = palyra_pki::ca::describe(der).ok()?;
-    let lifetime = it.not_after_ms.saturating_sub(it.not_before_ms);
-    Some((it.not_after_ms, (lifetime / 4).min(most)))
-}
-
 fn expiry(key: &str, what: &str, left: u64) -> Report {
     let severity = if left <= 7 * DAY {
         Severity::Critical
@@ -210,12 +204,14 @@ fn expiry(key: &str, what: &str, left: u64) -> Report {
 
 /// Finds the certificates whose renewal is late. The key changes at 30 days, 7 days and 1 day, which repeats the event.
 pub(super) fn certificates(view: &dyn Read, inputs: &Inputs) -> Findings {
-    let (mut findings, now) = (Findings::new(), inputs.now);
-    let mut check = |key: String, what: String, not_after: u64, warn: u64, next: String| {
-        let left = not_after.saturating_sub(now);
-        if not_after == 0 || left > warn {
-            return;
-        }
+    let finding = |certificate: Expiring| {
+        let Expiring {
+            key,
+            what,
+            not_after,
+            next,
+        } = certificate;
+        let left = not_after.saturating_sub(inputs.now);
         let stage = [1, 7, 30]
             .into_iter()
             .find(|days| left <= days * DAY)
@@ -223,59 +219,10 @@ pub(super) fn certificates(view: &dyn Read, inputs: &Inputs) -> Findings {
         let report = expiry(&key, &what, left)
             .with("not_after", &timestamp(not_after))
             .see("/security".to_owned(), next);
-        findings.insert(format!("{key}/{not_after}/{stage}"), Finding::Problem(report));
+        (format!("{key}/{not_after}/{stage}"), Finding::Problem(report))
     };
-    let issuing = ca::ca(view).issuing;
-    if let Some((end, warn)) = ca::root(view, issuing).and_then(|it| validity(&it.der, 365 * DAY)) {
-        check(
-            "root".to_owned(),
-            "root CA".to_owned(),
-            end,
-            warn,
-            "palyra ca rotate root begin".to_owned(),
-        );
-    }
-    for it in cluster::replicas(view)
-        .into_iter()
-        .filter(cluster::Replica::is_member)
-    {
-        let (id, name) = (it.id, &it.name);
-        let authority = ca::active_authority(view, id);
-        if let Some((end, warn)) = authority.and_then(|it| validity(&it.under(issuing)?.der, 30 * DAY)) {
-            let next = format!("palyra ca rotate authority --replica {name} --reason expiry");
-            check(
-                format!("authority/{id}"),
-                format!("intermediate CA of {name}"),
-                end,
-                warn,
-                next,
-            );
-        }
-        // A replica renews its certificate halfway through the lifetime.
-        let (what, warn) = (
-            format!("certificate of replica {name}"),
-            inputs.replica_validity_ms / 4,
-        );
-        check(
-            format!("replica/{id}"),
-            what,
-            it.certificate_not_after,
-            warn,
-            "palyra doctor".to_owned(),
-        );
-    }
-    if let Some(it) = access::last_admin_certificate(view, now) {
-        let (name, warn) = (&it.subject, it.not_after.saturating_sub(it.issued_at) / 3);
-        let next = format!("as {name}: palyra operator renew");
-        check(
-            "admin".to_owned(),
-            format!("last admin certificate ({name})"),
-            it.not_after,
-            warn,
-            next,
-        );
-    }
-    findings
+    let found = expiring(view, inputs.now, Some(inputs.replica_validity_ms));
+    found.into_iter().map(finding).collect()
 }
 
 pub(super) fn alive(view: &dyn Read, inputs: &Inputs, every_ms: u64) -> Report {

@@ -21,6 +21,7 @@ const BANS_KEPT: u64 = limits::BANS / 2;
 /// Whether [`super::SweepKeys`] has work at `now`.
 #[must_use]
 pub fn keys_need_sweep(r: &dyn Read, now: u64) -> bool {
+    let now = crate::clock::deletion_time(r, now);
     revoking(r).is_some() || tables::EPHEMERAL_DUE.next_due(r).is_some_and(|at| at <= now)
 }
 
@@ -35,7 +36,8 @@ pub(crate) fn sweep(txn: &mut Txn<'_>) -> Result<Reply, Reject> {
             revoke_batch(txn, &key)?
         }
         None => {
-            let due = tables::EPHEMERAL_DUE.due_keys(txn, txn.now, KEY_SWEEP_BATCH);
+            let now = crate::clock::deletion_time(txn, txn.now);
+            let due = tables::EPHEMERAL_DUE.due_keys(txn, now, KEY_SWEEP_BATCH);
             for &(at, id) in &due {
                 txn.delete(&tables::EPHEMERAL_DUE, (at, id));
                 if let Some(next) = check_ephemeral(txn, id)? {
@@ -67,7 +69,7 @@ pub(super) fn revoke_batch(txn: &mut Txn<'_>, key: &EnrolmentKey) -> Result<usiz
 fn check_ephemeral(txn: &mut Txn<'_>, device_id: Id) -> Result<Option<u64>, Reject> {
     let is_crowded = nodes::totals(txn).bans > BANS_KEPT;
     if let Some(ban) = identity::ban(txn, device_id) {
-        if ban.expires_at > txn.now && !is_crowded {
+        if ban.expires_at > crate::clock::deletion_time(txn, txn.now) && !is_crowded {
             return Ok(Some(ban.expires_at));
         }
         let purge = PurgeDevice {
@@ -81,7 +83,7 @@ fn check_ephemeral(txn: &mut Txn<'_>, device_id: Id) -> Result<Option<u64>, Reje
         return Ok(None);
     };
     let due = offline_since(txn, &device) + device.ephemeral_ms;
-    if due > txn.now {
+    if due > crate::clock::deletion_time(txn, txn.now) {
         return Ok(Some(due));
     }
     let reason = format!(

@@ -1,0 +1,305 @@
+//! Jumps of log time: the hold on deletions, and setting the time back.
+
+use std::collections::BTreeSet;
+
+use palyra_state::clock::{self, ResetTime};
+use palyra_state::limits::{DAY, FEATURE_LEVEL, HOUR, MINUTE};
+use palyra_state::{
+    Actor, Applied, Command, Envelope, Fingerprint, Position, Reply, access, apply, ca, identity, journal,
+    meta, runs, tables,
+};
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use prost::encoding::{WireType, decode_key, decode_varint};
+
+use crate::kit::{T0, World, fingerprint, id_at, operator, replica};
+use crate::props::history::step;
+use crate::props::play;
+
+fn current() -> World {
+    let mut world = World::born();
+    world.raise_level(FEATURE_LEVEL);
+    world
+}
+
+/// Sets log time back by `by`, as a replica would.
+fn reset(world: &mut World, by: u64) -> Applied {
+    let before = meta(&world.state);
+    let log_ms = (world.at - before.set_back_ms).max(before.clock);
+    let command = ResetTime {
+        correction: clock::plan_reset(&world.state, log_ms, log_ms - by),
+        earlier_ms: before.set_back_ms,
+        asked_by: "root on r1".to_owned(),
+    };
+    world.accept(replica(1), command)
+}
+
+/// Applies the first command of a new leader, `later` milliseconds after the last entry.
+fn restart(world: &mut World, later: u64, command: impl Into<Command>) {
+    world.advance(later);
+    world.index += 1;
+    let envelope = Envelope::new(id_at(world.at, world.index), Actor::System, command);
+    let position = Position {
+        term: meta(&world.state).term + 1,
+        index: world.index,
+    };
+    let applied = apply(&world.state, position, world.at, &envelope, &envelope.encode());
+    world.state.absorb(&applied.writes);
+}
+
+fn token_key(name: &str) -> Fingerprint {
+    access::token_key(name.as_bytes())
+}
+
+fn create_token(world: &mut World, name: &str, ttl_ms: u64) {
+    let command = access::CreateToken {
+        name: name.to_owned(),
+        key: token_key(name),
+        ttl_ms,
+        ..Default::default()
+    };
+    world.accept(operator("root"), command);
+}
+
+fn is_valid(world: &World, name: &str) -> bool {
+    access::check_token(
+        &world.state,
+        token_key(name),
+        "root",
+        palyra_state::clock(&world.state),
+    )
+    .is_ok()
+}
+
+#[test]
+fn reset_revives_only_the_tokens_that_are_valid_by_the_true_time() {
+    let mut world = current();
+    create_token(&mut world, "day", DAY);
+    create_token(&mut world, "month", 30 * DAY);
+    create_token(&mut world, "revoked", DAY);
+    create_token(&mut world, "over", 10 * MINUTE);
+    restart(&mut world, 2 * DAY, journal::Trim {});
+    create_token(&mut world, "over-meanwhile", 10 * MINUTE);
+    create_token(&mut world, "new", 2 * HOUR);
+    let revoke = access::RevokeToken {
+        operator: "root".to_owned(),
+        name: "revoked".to_owned(),
+        ..Default::default()
+    };
+    world.accept(operator("root"), revoke);
+    assert!(!is_valid(&world, "day"));
+
+    world.advance(HOUR);
+    reset(&mut world, 2 * DAY);
+    assert_eq!(palyra_state::clock(&world.state), T0 + HOUR);
+    let names = ["day", "month", "revoked", "over", "over-meanwhile", "new"];
+    let valid: Vec<_> = names.into_iter().filter(|name| is_valid(&world, name)).collect();
+    assert_eq!(valid, ["day", "month", "new"]);
+    let expiry = |name| access::token(&world.state, token_key(name)).unwrap().expires_at;
+    assert_eq!((expiry("month"), expiry("new")), (T0 + 30 * DAY, T0 + 2 * HOUR));
+}
+
+#[test]
+fn reset_without_a_visible_jump_revives_nothing() {
+    let mut world = current();
+    create_token(&mut world, "over", HOUR);
+    world.advance(2 * HOUR);
+    create_token(&mut world, "later", HOUR);
+    reset(&mut world, 90 * MINUTE);
+    assert!(!is_valid(&world, "over") && is_valid(&world, "later"));
+}
+
+#[test]
+fn old_outage_is_not_taken_for_a_small_jump() {
+    let mut world = current();
+    world.advance(3 * DAY);
+    for day in 0..4 {
+        create_token(&mut world, &format!("t{day}"), 3 * DAY);
+        world.advance(12 * HOUR);
+    }
+    reset(&mut world, 2 * HOUR);
+    assert!(is_valid(&world, "t0"));
+}
+
+#[test]
+fn token_from_the_wrong_time_expires_while_the_cluster_is_off() {
+    let mut world = current();
+    world.advance(2 * DAY);
+    create_token(&mut world, "short", HOUR);
+    // Three hours pass, during which log time stands still.
+    reset(&mut world, 2 * DAY - 3 * HOUR);
+    assert!(!is_valid(&world, "short"));
+}
+
+#[test]
+fn entries_in_flight_and_a_second_reset_do_not_move_the_time_again() {
+    let mut world = current();
+    world.advance(2 * DAY);
+    let command = ResetTime {
+        correction: clock::plan_reset(&world.state, world.at, T0),
+        earlier_ms: 0,
+        asked_by: String::new(),
+    };
+    world.accept(replica(1), command.clone());
+    world.advance(7);
+    let second = world.accept(replica(1), command);
+    assert!(matches!(second.reply, Ok(Reply::Counted(counted)) if counted.count == 0));
+    assert_eq!(palyra_state::clock(&world.state), T0 + 7);
+}
+
+#[test]
+fn request_ids_from_the_future_lock_nobody_out() {
+    let mut world = current();
+    world.advance(3 * DAY);
+    for round in 0..8 {
+        create_token(&mut world, &format!("t{round}"), DAY);
+        // Later requests evict the earlier ones, which raises the floor of their actor.
+        world.advance(2 * HOUR);
+    }
+    reset(&mut world, 3 * DAY);
+    let command = access::CreateToken {
+        name: "after".to_owned(),
+        key: token_key("after"),
+        ttl_ms: DAY,
+        ..Default::default()
+    };
+    let request_id = id_at(palyra_state::clock(&world.state), 1);
+    let applied = world.apply(&Envelope::new(request_id, operator("root"), command));
+    assert!(applied.reply.is_ok(), "{:?}", applied.reply);
+}
+
+#[test]
+fn revoked_certificate_returns_to_the_revocation_list() {
+    let mut world = current();
+    world.pair("stolen");
+    let revoke = identity::RevokeDevice {
+        device_id: world.id("stolen"),
+        reason: String::new(),
+    };
+    world.accept(operator("root"), revoke);
+    world.advance(700 * DAY);
+    let list = crate::kit::commands::crl(1, 1, world.index, world.at);
+    world.accept(replica(1), list);
+    assert!(ca::revoked_of(&world.state, 1, 1, T0, 9).is_empty());
+
+    reset(&mut world, 700 * DAY);
+    let listed = ca::revoked_of(&world.state, 1, 1, T0, 9);
+    assert_eq!(listed[0].fingerprint, fingerprint("stolen"));
+    assert!(ca::crls(&world.state).is_empty(), "the list was for the future");
+}
+
+#[test]
+fn journal_is_not_trimmed_for_a_day_after_a_jump() {
+    let mut world = current();
+    let first_row = |world: &World| meta(&world.state).journal_first;
+    let before = first_row(&world);
+    restart(&mut world, 700 * DAY, journal::Trim {});
+    world.advance(DAY - MINUTE);
+    assert!(!journal::is_trim_due(&world.state, world.at));
+    world.accept(Actor::System, journal::Trim {});
+    assert_eq!(first_row(&world), before);
+
+    world.advance(MINUTE);
+    world.accept(Actor::System, journal::Trim {});
+    assert_ne!(first_row(&world), before);
+}
+
+/// Collects the paths of the fields whose value `is_time`. It takes any bytes that parse as a message for one.
+fn find_times(mut bytes: &[u8], path: &str, is_time: &dyn Fn(u64) -> bool) -> Option<Vec<String>> {
+    let mut found = Vec::new();
+    while !bytes.is_empty() {
+        let (tag, wire_type) = decode_key(&mut bytes).ok()?;
+        let path = format!("{path}.{tag}");
+        match wire_type {
+            WireType::Varint => found.extend(is_time(decode_varint(&mut bytes).ok()?).then_some(path)),
+            WireType::LengthDelimited => {
+                let length = decode_varint(&mut bytes).ok()? as usize;
+                let (inner, rest) = bytes.split_at_checked(length)?;
+                found.extend(find_times(inner, &path, is_time).unwrap_or_default());
+                bytes = rest;
+            }
+            WireType::SixtyFourBit => bytes = bytes.get(8..)?,
+            WireType::ThirtyTwoBit => bytes = bytes.get(4..)?,
+            WireType::StartGroup | WireType::EndGroup => return None,
+        }
+    }
+    Some(found)
+}
+
+/// The stored times that a reset leaves alone, by the start of their path.
+const UNCORRECTED: &[&str] = &[
+    // Hashed, sent or compared as they were written.
+    "journal.",
+    "workers.7.1.",
+    "tapes.",
+    "requests_seen.",
+    "secrets.",
+    "deployment_revisions.",
+    "time_corrections.",
+    // Wall time: the validity of certificates, occurrences of schedules, and past windows of budgets.
+    "certificates.",
+    "replicas.",
+    "authorities.7",
+    "bans.",
+    "bans_due key",
+    "revoked.3",
+    "schedules.",
+    "budget_history",
+];
+
+fn config() -> ProptestConfig {
+    let cases = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|text| text.parse().ok());
+    ProptestConfig {
+        cases: cases.unwrap_or(4),
+        rng_seed: RngSeed::Fixed(7),
+        // A failure names the field or the invariant, and each further attempt takes seconds.
+        max_shrink_iters: 0,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
+}
+
+proptest! {
+    #![proptest_config(config())]
+
+    /// The whole history counts as wrong here, so every log time in the state must go back.
+    #[test]
+    fn reset_corrects_every_stored_time(steps in prop::collection::vec(step(), 60..110)) {
+        let mut world = play(&steps[..steps.len() / 2 * 2]);
+        let lease_times = |world: &World| {
+            let now = palyra_state::clock(&world.state);
+            let leases = tables::LEASES.list(&world.state, (), usize::MAX);
+            Vec::from_iter(leases.iter().map(|lease: &runs::Lease| lease.deadline_at.saturating_sub(now)))
+        };
+        world.run(Actor::System, journal::Trim {});
+        let left = lease_times(&world);
+        reset(&mut world, 3_000 * DAY);
+        prop_assert_eq!(lease_times(&world), left);
+
+        let is_wrong = |time: u64| (T0 - 1_000 * DAY..T0 + 1_000 * DAY).contains(&time);
+        let mut missed = BTreeSet::new();
+        for (key, value) in world.state.iter() {
+            let table = tables::ALL.iter().find(|(tag, _)| *tag == key[0]).unwrap().1;
+            missed.extend(find_times(value, table, &is_wrong).unwrap_or_default());
+            // The invariants compare the other indexes with their records.
+            let has_time = key.array_windows().any(|bytes| is_wrong(u64::from_be_bytes(*bytes)));
+            if has_time && table.ends_with("_due") {
+                missed.insert(format!("{table} key"));
+            }
+        }
+        missed.retain(|path| !UNCORRECTED.iter().any(|start| path.starts_with(start)));
+        prop_assert!(missed.is_empty(), "correct {missed:?} in `on_time_reset`");
+    }
+
+    /// `World` checks the invariants after each entry.
+    #[test]
+    fn reset_after_a_jump_keeps_the_invariants(mut steps in prop::collection::vec(step(), 60..110)) {
+        steps.truncate(steps.len() / 2 * 2);
+        steps[40].wait = 2 * DAY;
+        let mut world = play(&steps);
+        reset(&mut world, 2 * DAY);
+        prop_assert_ne!(clock::corrections(&world.state).applied[0].last_right, 0);
+    }
+}

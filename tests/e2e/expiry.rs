@@ -1,0 +1,84 @@
+//! Certificates expire while the cluster is off. It must start by itself or with the printed command, with its nodes.
+
+use palyra_tests::shifted::{DAY, ShiftedLab};
+
+const YEAR: i64 = 365 * DAY;
+
+/// Checks that a new admin can be made, and that the node returns.
+fn fleet_returns(lab: &ShiftedLab) {
+    lab.recover_admin();
+    lab.await_shifted_job("n1");
+}
+
+#[test]
+fn cluster_that_was_off_for_two_years_starts_unattended() {
+    let mut lab = ShiftedLab::new(3);
+    lab.add_shifted_node("n1");
+    lab.ok("pairing key create shops --uses 9 --ttl 30d --file shops.key");
+    lab.ok("token create monitor");
+    lab.stop_all();
+    lab.shift(2 * YEAR);
+    lab.start_all();
+    lab.await_ready();
+    lab.run_shifted("node ls --timeout 2s").exits(3, "admin-recover");
+    fleet_returns(&lab);
+
+    assert!(!lab.run_shifted("cluster status").has("E1519"));
+    lab.run_shifted("pairing key extend shops --ttl 30d").ok();
+    lab.run_shifted("token create monitor").ok();
+    lab.until_shifted("ca status", |outcome| {
+        outcome.code == 0 && !outcome.has("out of date")
+    });
+}
+
+#[test]
+fn expired_root_is_announced_and_then_extended_by_the_printed_command() {
+    let mut lab = ShiftedLab::new(3);
+    lab.add_shifted_node("n1");
+    lab.ok("backup save early.backup");
+    lab.stop_all();
+    lab.shift(9 * YEAR + 200 * DAY);
+    lab.start_all();
+    lab.await_ready();
+    fleet_returns(&lab);
+    lab.until_shifted("cluster status", |outcome| {
+        outcome.has("E1520: the root CA expires on *; palyra ca rotate root begin")
+    });
+    lab.stop_all();
+
+    lab.shift(YEAR);
+    for id in 1..=3 {
+        let failed = lab.sh_shifted(format!("palyrad run --config r{id}/palyrad.toml"));
+        failed.exits(75, "E9125");
+        lab.sh_shifted(failed.command_after("run: "))
+            .exits(0, "valid until");
+    }
+    lab.start_all();
+    lab.await_ready();
+    fleet_returns(&lab);
+    lab.until_shifted("cluster status", |outcome| {
+        outcome.code == 0 && !outcome.has("E1520")
+    });
+    lab.run_shifted("ca rotate root begin --reason expiry").ok();
+    lab.stop_all();
+    lab.stop("n1");
+
+    let place = format!("--data-dir new --name r1 --base-port {} --use", lab.port(1, 0));
+    let restore = lab.run_shifted(format!("backup restore early.backup --kek r1/kek.key {place}"));
+    restore.exits(0, "the root CA expired on");
+    let line = lab.shifted("palyrad run --config new/palyrad.toml");
+    lab.serve("restored", line);
+    lab.add_shifted_node("n2");
+}
+
+#[test]
+fn extend_root_leaves_a_valid_root_alone() {
+    let mut lab = ShiftedLab::new(1);
+    lab.sh("palyrad extend-root --data-dir r1")
+        .exits(75, "stop that process");
+    lab.stop_all();
+    let before = lab.sh("cat r1/tls/root.pem").ok();
+    lab.sh("palyrad extend-root --data-dir r1")
+        .exits(0, "nothing was changed");
+    assert_eq!(lab.sh("cat r1/tls/root.pem").ok(), before);
+}

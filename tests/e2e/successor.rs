@@ -1,0 +1,27 @@
+//! A restored cluster runs beside the replicas that it was meant to replace. Both must say so.
+
+use palyra_tests::lab::Lab;
+
+#[test]
+fn predecessor_and_its_restored_successor_both_warn() {
+    let mut lab = Lab::new(3);
+    lab.await_feature_level();
+    lab.ok("backup save one.backup");
+    lab.lose(&[1, 2, 3]);
+    let place = format!("--data-dir new --name r1 --base-port {}", lab.port(1, 0));
+    let report = lab.json(format!("backup restore one.backup --kek r1/kek.key {place}"));
+    let status = format!("cluster status --context {}", report["context"].as_str().unwrap());
+    let run = "env PALYRAD_TIMERS_SELF_CHECK=500ms palyrad run --config new/palyrad.toml";
+    lab.serve("restored", run);
+    assert!(!lab.repeat(&status, |outcome| outcome.code == 0).has("E1521"));
+
+    lab.start_replica(2);
+    lab.start_replica(3);
+    lab.repeat(&status, |outcome| outcome.has("E1521: * (r2 at *, r3 at *)"));
+    let old = format!("--endpoint {} doctor", lab.node_addr(2));
+    lab.repeat(old, |outcome| outcome.has("E1522"));
+    assert!(lab.log(2).contains("E1522") && lab.output_of("restored").contains("E1521"));
+
+    lab.lose(&[2, 3]);
+    lab.repeat(&status, |outcome| outcome.code == 0 && !outcome.has("E1521"));
+}

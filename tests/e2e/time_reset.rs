@@ -1,0 +1,137 @@
+//! All replicas were started with clocks that were ahead. The printed command must bring them and their nodes back.
+
+use palyra_tests::lab::wait_for;
+use palyra_tests::shifted::{DAY, ShiftedLab};
+
+/// Starts all replicas `seconds` ahead, lets them elect a leader, stops them, and corrects the clock.
+fn start_ahead(lab: &mut ShiftedLab, seconds: i64, meanwhile: impl FnOnce(&mut ShiftedLab)) {
+    lab.shift(seconds);
+    lab.start_all();
+    lab.await_ready();
+    meanwhile(lab);
+    lab.stop_all();
+    lab.shift(-seconds);
+}
+
+/// Waits until every replica has replaced its intermediate CA.
+fn await_new_authorities(lab: &ShiftedLab, before: &str) {
+    wait_for("new intermediate CAs", || {
+        lab.authorities().lines().all(|line| !before.contains(line))
+    });
+}
+
+#[test]
+fn reset_time_ends_the_lockout_after_a_start_two_days_ahead() {
+    let mut lab = ShiftedLab::new(3);
+    lab.add_node("n1");
+    lab.add_node("stolen");
+    lab.ok("device revoke stolen --reason test");
+    lab.stop("stolen");
+    let token = lab.ok("token create monitor --ttl 1d -o name");
+    lab.ok("schedule create tick --every 1h --node n1 --capability echo");
+    lab.stop_all();
+    start_ahead(&mut lab, 2 * DAY, |lab| {
+        lab.until_shifted("schedule get tick", |outcome| {
+            outcome.has("missed") || outcome.has("skipped")
+        });
+    });
+    lab.start_all();
+    lab.repeat("doctor", |outcome| outcome.has("palyrad reset-time --data-dir"));
+    let with_token = format!("curl -sf --cacert r1/tls/root.pem -H 'Authorization: Bearer {token}'");
+    let list = format!("{with_token} https://localhost:{}/v1/nodes", lab.port(1, 0));
+    assert_ne!(lab.sh(&list).code, 0);
+
+    lab.sh("palyrad reset-time --data-dir r2").exits(0, "set back by");
+    lab.await_job_on("n1");
+    wait_for("the token to work", || lab.sh(&list).code == 0);
+    assert_eq!(lab.field("device get stolen", "status"), "revoked");
+    let code = lab.run("pairing code");
+    assert!(
+        code.has("expires  in 10m") || code.has("expires  in 9m"),
+        "{code}"
+    );
+    assert!(lab.ok("journal ls --since 10m").contains("cluster.time_reset"));
+    lab.ok("journal verify");
+    lab.sh("palyrad reset-time --data-dir r1")
+        .exits(0, "nothing was changed");
+
+    lab.stop_all();
+    lab.start_all();
+    lab.await_job_on("n1");
+    let status = lab.repeat("cluster status", |outcome| outcome.has("same hash on 3"));
+    assert!(!status.has("E1519") && !status.has("E171"), "{status}");
+}
+
+#[test]
+fn replicas_and_backups_start_again_after_a_start_two_years_ahead() {
+    let mut lab = ShiftedLab::new(3);
+    lab.add_node("n1");
+    let rows = lab.json("journal ls --action pairing.");
+    let before = lab.authorities();
+    lab.stop_all();
+    start_ahead(&mut lab, 730 * DAY, |lab| {
+        await_new_authorities(lab, &before);
+        lab.sh("cp -a \"$PALYRA_HOME\" home").ok();
+        lab.recover_admin();
+        lab.until_shifted("backup save future.backup", |outcome| outcome.code == 0);
+        lab.sh("rm -r \"$PALYRA_HOME\"; mv home \"$PALYRA_HOME\"").ok();
+    });
+    lab.sh("cp -a r1 survivor").ok();
+
+    for id in 1..=3 {
+        let failed = lab.sh(format!("palyrad run --config r{id}/palyrad.toml"));
+        failed.exits(75, "E9114");
+        lab.sh(failed.command_after("run: "))
+            .exits(0, "start this replica");
+    }
+    lab.start_all();
+    lab.await_job_on("n1");
+    assert_eq!(lab.json("journal ls --action pairing.")["items"], rows["items"]);
+    lab.add_node("n2");
+    // The confirmation is no longer needed, because the replicas have replaced their CAs.
+    lab.until("ca status", |status| {
+        status["warnings"].as_array().is_some_and(Vec::is_empty)
+    });
+    wait_for("valid CAs on disk", || {
+        let check = "for r in r1 r2 r3; do palyrad config check --config $r/palyrad.toml; done";
+        lab.sh(format!("rm -f r?/reset-time.json; {check}")).code == 0
+    });
+    lab.stop("n2");
+    lab.stop_all();
+
+    let place = format!("--name r1 --base-port {} --use", lab.port(1, 0));
+    let sources = [
+        "backup restore future.backup --kek r1/kek.key",
+        "cluster recover survivor --yes",
+    ];
+    for (number, source) in sources.into_iter().enumerate() {
+        let restore = format!("{source} --data-dir new{number} --operator new{number} {place}");
+        lab.run(restore).exits(0, "log time was * ahead");
+        lab.serve(
+            "restored",
+            format!("palyrad run --config new{number}/palyrad.toml"),
+        );
+        lab.await_job_on("n1");
+        assert!(!lab.run("cluster status").has("E1519"));
+        lab.stop("restored");
+    }
+}
+
+#[test]
+fn node_that_shared_the_wrong_clock_replaces_its_future_certificate() {
+    let mut lab = ShiftedLab::new(1);
+    lab.add_shifted_node("n1");
+    lab.stop_all();
+    start_ahead(&mut lab, 2 * DAY, |lab| lab.await_shifted_job("n1"));
+    lab.start_all();
+    lab.sh("palyrad reset-time --data-dir r1").ok();
+    lab.await_job_on("n1");
+}
+
+#[test]
+fn reset_time_names_the_cause_for_a_directory_without_a_replica() {
+    let lab = ShiftedLab::new(1);
+    lab.sh("palyrad reset-time --data-dir .")
+        .exits(7, "name the data directory of a replica");
+    assert!(!lab.path().join("reset-time.json").exists());
+}
