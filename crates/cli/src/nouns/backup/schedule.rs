@@ -224,9 +224,15 @@ fn trial_text(status: &wire::BackupStatus, now: u64) -> String {
 
 /// The backup line of `palyra cluster status`.
 pub(crate) fn summary(status: &wire::BackupStatus, now: u64) -> String {
+    let is_failing = status.schedule.is_some() && !status.failure.is_empty();
+    let failing = if is_failing {
+        "; the schedule is failing"
+    } else {
+        ""
+    };
     match &status.newest {
         Some(file) => format!(
-            "{}; trial restore: {}",
+            "{}{failing}; trial restore: {}",
             Moment(file.taken_at_ms).to_text(now),
             trial_text(status, now)
         ),

@@ -207,6 +207,15 @@ impl StatusView {
 
     fn text(&self, style: Style) -> String {
         let leader = match self.replicas.iter().find(|replica| replica.id == self.leader_id) {
+            // A leader that has lost its quorum keeps its role, but can commit nothing.
+            Some(leader)
+                if leader.reachable && leader.contact_age_ms > leader.max_staleness_ms.max(ALONE_MS) =>
+            {
+                format!(
+                    "none that has a quorum (last: {}), term {}",
+                    leader.name, self.term
+                )
+            }
             Some(leader) => format!("{} (replica {}), term {}", leader.name, leader.id, self.term),
             None => format!("none, term {}", self.term),
         };

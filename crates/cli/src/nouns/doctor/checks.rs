@@ -1,5 +1,6 @@
 //! The checks of `palyra doctor`, as pure functions of [`Facts`]. To add one, write it and list it in [`CHECKS`].
 
+mod disks;
 mod public;
 mod work;
 
@@ -12,7 +13,7 @@ use super::Severity::{self, Critical, Info, Skipped, Warning};
 use super::{Facts, Finding};
 use crate::nouns::cluster::quorum::could_not_restart;
 use crate::shared::output::time::{Moment, span};
-use crate::shared::reports::{bytes, micros};
+use crate::shared::reports::micros;
 
 /// A check adds its findings and returns a summary to show if it found none. Returns `None` if its data is missing.
 type Check = fn(&Facts, &mut Findings) -> Option<String>;
@@ -25,8 +26,8 @@ const CHECKS: &[(&str, Check)] = &[
     ("versions", versions),
     ("network", network),
     ("clock", clock),
-    ("disk-latency", disk_latency),
-    ("disk-space", disk_space),
+    ("disk-latency", disks::latency),
+    ("disk-space", disks::space),
     ("open-files", open_files),
     ("certificates", certificates),
     ("backups", backups),
@@ -42,10 +43,6 @@ const SKEW_MS: u64 = 500;
 const SKEW_CRITICAL_MS: u64 = 60_000;
 /// The round-trip time that causes a warning. Two of them and a heartbeat must fit the default leader lease.
 const ROUND_TRIP_US: u64 = 350_000;
-/// The median disk sync time that causes a warning. Even a spinning disk syncs faster.
-const SYNC_MEDIAN_US: u64 = 25_000;
-/// The sync time that counts as very slow: half the time after which a leader with a stalled disk steps down.
-const SYNC_SLOW_US: u64 = 250_000;
 
 const SYNC_CLOCK: &str = "on that machine: timedatectl set-ntp true";
 const READ_LOG: &str = "on its machine: journalctl -u 'palyrad*' -n 50";
@@ -210,8 +207,10 @@ fn differ(one: &ReplicaStatus, other: &ReplicaStatus) -> bool {
 }
 
 fn status(facts: &Facts, found: &mut Findings) -> Option<String> {
-    // Skip the warnings that other checks cover: replica state, disks, log time, and the backup key.
-    const COVERED: [&str; 7] = ["E1510", "E1511", "E1512", "E1513", "E1514", "E1519", "E1403"];
+    // Skip the warnings that other checks cover: replica state, disks, log time, expiry, and the backup key.
+    const COVERED: [&str; 8] = [
+        "E1510", "E1511", "E1512", "E1513", "E1514", "E1519", "E1520", "E1403",
+    ];
     for warning in facts
         .status
         .warnings
@@ -366,71 +365,17 @@ fn clock(facts: &Facts, found: &mut Findings) -> Option<String> {
         .min();
     if let Some(skew) = log.filter(|skew| *skew > SKEW_CRITICAL_MS) {
         let evidence = format!("the log's time differs from the wall clocks by {}", span(skew));
-        found.add(
-            Warning,
-            "",
-            evidence,
-            "check the clocks, then: palyra explain E1519",
-        );
+        let is_ahead = facts.vitals().all(|(_, vitals)| vitals.log_ms > vitals.wall_ms);
+        let fix = if is_ahead {
+            "if the clocks are right, on a replica's machine: palyrad reset-time --data-dir DIR"
+        } else {
+            "check the clocks, then: palyra explain E1519"
+        };
+        found.add(Warning, "", evidence, fix);
     }
     Some(format!(
         "skew of {}",
         span(skews.iter().map(|(_, skew)| *skew).max()?)
-    ))
-}
-
-fn disk_latency(facts: &Facts, found: &mut Findings) -> Option<String> {
-    let measured = || facts.vitals().filter(|(_, vitals)| vitals.recent_syncs > 0);
-    for (name, vitals) in measured() {
-        let (median, p99) = (vitals.sync_median_us, vitals.sync_p99_us);
-        if median > SYNC_MEDIAN_US || p99 > SYNC_SLOW_US {
-            let evidence = format!(
-                "its last {} syncs took {} in the median, {} at p99",
-                vitals.recent_syncs,
-                micros(median),
-                micros(p99)
-            );
-            let fix =
-                "move its data directory to a local SSD, or find other writers on that disk: pidstat -d 1";
-            found.add(critical_if(median > SYNC_SLOW_US), name, evidence, fix);
-        }
-    }
-    let worst = measured().map(|(_, vitals)| vitals.sync_p99_us).max()?;
-    Some(format!("recent syncs take up to {} at p99", micros(worst)))
-}
-
-fn disk_space(facts: &Facts, found: &mut Findings) -> Option<String> {
-    let known = || facts.reachable().filter(|replica| replica.disk_bytes > 0);
-    for replica in known() {
-        let (free, size) = (replica.disk_free_bytes, replica.disk_bytes);
-        // A database compaction needs about 256 MiB of free space, even on a small disk.
-        let is_critical = free < 256 << 20;
-        if is_critical || free < size / 10 {
-            let evidence = format!("{} of {} are free", bytes(free), bytes(size));
-            found.add(
-                critical_if(is_critical),
-                &replica.name,
-                evidence,
-                "enlarge its disk, or find what fills it: du -xh -d 2 MOUNT",
-            );
-        }
-        if replica
-            .conditions
-            .iter()
-            .any(|condition| condition == "InodesLow")
-        {
-            let (free, all) = (replica.disk_free_inodes, replica.disk_inodes);
-            found.add(
-                critical_if(free < 100),
-                &replica.name,
-                format!("{free} of {all} inodes are free"),
-                "find what holds the files: du -x --inodes -d 2 MOUNT",
-            );
-        }
-    }
-    Some(format!(
-        "at least {} free",
-        bytes(known().map(|replica| replica.disk_free_bytes).min()?)
     ))
 }
 
@@ -541,6 +486,9 @@ fn backups(facts: &Facts, found: &mut Findings) -> Option<String> {
     let ages = format!("newest: {}", crate::nouns::backup::schedule::summary(known, now));
     match &known.newest {
         None => found.add(Warning, "", "there is no backup", schedule),
+        Some(_) if known.schedule.is_some() && !known.failure.is_empty() => {
+            found.add(Warning, "", &ages, "palyra backup status")
+        }
         Some(newest) if known.schedule.is_none() && newest.taken_at_ms + 7 * DAY_MS < now => {
             found.add(Warning, "", &ages, schedule)
         }
