@@ -8,6 +8,7 @@
 mod bundles;
 mod deployments;
 mod egress;
+mod slow_faults;
 mod teams;
 
 /// Where a mutant is run.
@@ -146,12 +147,19 @@ const fn real(
 /// Returns all mutants.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
     let all = DESIGNED.iter().chain(OWN).chain(deployments::DEPLOYMENTS);
-    all.chain(
-        [REAL, egress::PROXY, bundles::BUNDLES, teams::TEAMS, BLIND]
+    all.chain(REAL)
+        .chain(
+            [
+                slow_faults::SLOW_FAULTS,
+                egress::PROXY,
+                bundles::BUNDLES,
+                teams::TEAMS,
+                BLIND,
+            ]
             .into_iter()
             .flatten(),
-    )
-    .copied()
+        )
+        .copied()
 }
 
 const BLIND: &[Mutant] = &[
@@ -532,6 +540,15 @@ const OWN: &[Mutant] = &[
         "An input schema is deleted while another node still refers to it",
         &["replica.invariants"],
     ),
+    Mutant {
+        options: &["--workload", "registry"],
+        ..sim(
+            ("P35", "resume-without-first-part"),
+            "A resumed snapshot lacks the records that arrived before the transfer broke",
+            ("registry", "isolate-until-snapshot"),
+            &["replica.same-state"],
+        )
+    },
 ];
 
 const REAL: &[Mutant] = &[
