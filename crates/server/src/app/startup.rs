@@ -19,7 +19,6 @@ use palyra_state::Id;
 use palyra_storage::{Engine, Options, RocksEngine};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::app::{self_check, systemd};
@@ -158,15 +157,8 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let (stop, stop_peers) = (Stop::default(), Stop::default());
     let serving = Serving::new(fail);
     let (tunnels, routing) = public::serve(config, &mut sockets, &control, &stop);
-    let peers = ports::serve_peers(
-        config,
-        &tls,
-        sockets.peers,
-        &replica,
-        &control,
-        &blobs,
-        &stop_peers,
-    );
+    let socket = sockets.peers;
+    let peers = ports::serve_peers(config, &tls, socket, &replica, &control, &blobs, &stop_peers);
     serving.run("the listener for replicas", &stop_peers, peers);
     replica.start();
     serving.supervise(
@@ -198,14 +190,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
         "address registration",
         registration::maintain_addresses(config, has_api, replica.clone(), book, stop.gently.clone()),
     );
-    let background = background_tasks(
-        config,
-        replica.clone(),
-        control.clone(),
-        tls,
-        blobs,
-        stop.gently.clone(),
-    );
+    let background = background_tasks(config, &replica, &control, tls, blobs, &stop);
     serving.supervise("the background tasks", background);
     Ok(Running {
         has_api,
@@ -222,16 +207,19 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 }
 
 /// Runs the background tasks until shutdown: Raft status logging, certificates, backups, schedules, model calls, tasks,
-/// the search index, blobs, admin recovery, the comparison of clocks, the reset of log time,
-/// and the search for a predecessor.
+/// the search index, blobs, admin recovery, the comparison of clocks, the reset of log time, and the search for a
+/// predecessor.
 fn background_tasks(
     config: &Config,
-    replica: Replica,
-    control: Control,
+    replica: &Replica,
+    control: &Control,
     tls: Arc<Tls>,
     blobs: Arc<Store>,
-    stop: CancellationToken,
+    stop: &Stop,
 ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
+    let replica = replica.clone();
+    let control = control.clone();
+    let stop = stop.gently.clone();
     let dir = &config.replica.data_dir;
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
     let resetting = Box::pin(reset_time::serve(dir.clone(), control.clone()));
