@@ -208,7 +208,8 @@ pub(crate) fn serve_peers(
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_replica(replica.clone());
     let blobs = Arc::clone(blobs);
-    let (replica, control) = (replica.clone(), control.clone());
+    let replica = replica.clone();
+    let control = control.clone();
     let listener = Listener::new("peers", socket, limits(config), handshake, admit, stop.clone())
         .with_streams(Arc::new(move |connection| {
             if let Some(peer) = connection.successor() {

@@ -58,7 +58,8 @@ impl Founded {
         file: Option<backup::Backup>,
     ) -> Result<Founded, Failure> {
         let view = database.view()?;
-        let (born, mut keys) = (copy::cluster_of(&view)?, copy::keys_of(&view, ring)?);
+        let born = copy::cluster_of(&view)?;
+        let mut keys = copy::keys_of(&view, ring)?;
         let identity = Identity {
             cluster_id: Id::from_bytes(palyra_platform::new_ulid_bytes()),
             replica_id: born.next_replica_id,

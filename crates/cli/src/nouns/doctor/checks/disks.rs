@@ -46,7 +46,8 @@ pub(super) fn latency(facts: &Facts, found: &mut Findings) -> Option<String> {
 pub(super) fn space(facts: &Facts, found: &mut Findings) -> Option<String> {
     let known = || facts.reachable().filter(|replica| replica.disk_bytes > 0);
     for replica in known() {
-        let (free, size) = (replica.disk_free_bytes, replica.disk_bytes);
+        let free = replica.disk_free_bytes;
+        let size = replica.disk_bytes;
         // A database compaction needs about 256 MiB of free space, even on a small disk.
         let is_critical = free < 256 << 20;
         if is_critical || free < size / 10 {
@@ -63,7 +64,8 @@ pub(super) fn space(facts: &Facts, found: &mut Findings) -> Option<String> {
             .iter()
             .any(|condition| condition == "InodesLow")
         {
-            let (free, all) = (replica.disk_free_inodes, replica.disk_inodes);
+            let free = replica.disk_free_inodes;
+            let all = replica.disk_inodes;
             found.add(
                 critical_if(free < 100),
                 &replica.name,

@@ -44,7 +44,8 @@ pub(crate) fn expiring(view: &dyn Read, now: u64, replica_validity_ms: Option<u6
         .into_iter()
         .filter(cluster::Replica::is_member);
     for replica in members {
-        let (id, name) = (replica.id, &replica.name);
+        let id = replica.id;
+        let name = &replica.name;
         let authority = ca::active_authority(view, id);
         if let Some(validity) = authority.and_then(|it| validity(&it.under(issuing)?.der, 30 * DAY)) {
             let next = format!("palyra ca rotate authority --replica {name} --reason expiry");
