@@ -4,6 +4,7 @@
 //! agent only if the lock is held and its start time matches the record, so a reused process id is never signalled.
 
 use std::fs::{File, TryLockError};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use palyra_worker::files::open_append;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,16 @@ const NO_LOCKS: &str = "mount this file system with locks (NFS: version 4, or wi
 #[derive(Debug)]
 pub(crate) struct DirLock {
     file: File,
+    is_shared: AtomicBool,
+}
+
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread is starting shares the lock until it calls `exec`.
+        if !*self.is_shared.get_mut() {
+            let _ = self.file.unlock();
+        }
+    }
 }
 
 /// The process that holds the lock.
@@ -29,6 +40,7 @@ pub(crate) struct Owner(pub(crate) Started);
 impl DirLock {
     /// Returns a handle for a child process. The lock is held until every handle is closed.
     pub(crate) fn share(&self) -> std::io::Result<File> {
+        self.is_shared.store(true, Ordering::Relaxed);
         self.file.try_clone()
     }
 
@@ -37,7 +49,10 @@ impl DirLock {
         let path = data.run_dir().join("agent.lock");
         let file = open_append(&path)?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Self { file })),
+            Ok(()) => Ok(Some(Self {
+                file,
+                is_shared: AtomicBool::new(false),
+            })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(Error {
                 next: NO_LOCKS.to_owned(),
@@ -76,6 +91,20 @@ pub(crate) fn is_alive(started: &Started) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lock_outlives_its_owner_only_if_it_was_shared() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::create(dir.path()).unwrap();
+        let lock = DirLock::agent(&data).unwrap().unwrap();
+        let _inherited = lock.file.try_clone().unwrap();
+        drop(lock);
+
+        let lock = DirLock::agent(&data).unwrap().unwrap();
+        let _shared = lock.share().unwrap();
+        drop(lock);
+        assert!(DirLock::agent(&data).unwrap().is_none());
+    }
 
     #[test]
     fn data_dir_has_one_owner_until_lock_is_released() {

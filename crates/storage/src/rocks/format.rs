@@ -25,7 +25,14 @@ const TITLE: &str = "palyra data folder";
 /// A lock on a data directory, released on drop.
 #[derive(Debug)]
 pub(super) struct Lock {
-    _file: File,
+    file: File,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread is starting shares the lock until it calls `exec`.
+        let _ = self.file.unlock();
+    }
 }
 
 /// Creates the data directory `dir` if necessary, checks its format and locks it exclusively.
@@ -54,7 +61,7 @@ pub(super) fn lock(dir: &Path, writes: bool) -> Result<Lock> {
     let read = io("reading the file FORMAT");
     // Open for writing too, because NFS grants an exclusive lock only on a writable file.
     let open = File::options().read(true).write(writes).open(dir.join(FILE));
-    let mut file = open.map_err(read)?;
+    let file = open.map_err(read)?;
     let locked = if writes {
         file.try_lock()
     } else {
@@ -74,10 +81,11 @@ pub(super) fn lock(dir: &Path, writes: bool) -> Result<Lock> {
             });
         }
     }
+    let mut lock = Lock { file };
     let mut text = String::new();
-    file.read_to_string(&mut text).map_err(read)?;
+    lock.file.read_to_string(&mut text).map_err(read)?;
     accept(dir, &text)?;
-    Ok(Lock { _file: file })
+    Ok(lock)
 }
 
 /// Checks the format of a directory that this process has locked already.
@@ -136,5 +144,22 @@ fn damaged(dir: &Path, cause: &str) -> EngineError {
     EngineError::Corrupt {
         folder: dir.to_owned(),
         cause: cause.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn lock_is_released_although_a_copy_of_its_descriptor_is_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = prepare(dir.path()).unwrap();
+        let _inherited = lock.file.try_clone().unwrap();
+        assert!(matches!(prepare(dir.path()), Err(EngineError::Locked { .. })));
+        drop(lock);
+        prepare(dir.path()).unwrap();
     }
 }

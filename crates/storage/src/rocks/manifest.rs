@@ -56,7 +56,11 @@ mod tests {
             let mut damaged = intact.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, damaged).unwrap();
-            assert!(matches!(open(), Err(EngineError::Corrupt { .. })), "bit {bit}");
+            let opened = open();
+            assert!(
+                matches!(opened, Err(EngineError::Corrupt { .. })),
+                "bit {bit}: {opened:?}"
+            );
         }
         // A power loss can cut the manifest anywhere.
         for length in 0..=intact.len() {

@@ -99,10 +99,10 @@ async fn interrupted_pairing_resumes_at_new_addresses() {
     paired.unwrap_err();
     *fake.decision.lock().unwrap() = Decision::Approved;
     let here = fake.ticket.endpoints.clone();
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    // A bound socket that does not listen refuses connections, and keeps other tests from taking its port.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let nobody = closed.local_addr().unwrap();
     let pending = std::fs::read_to_string(dir.path().join(PENDING)).unwrap();
     let moved = pending.replace(&here[0], &nobody.to_string());
     assert_ne!(moved, pending);
