@@ -2,6 +2,7 @@
 
 use palyra_tests::clock::Clock;
 use palyra_tests::lab::{Lab, wait_for};
+use palyra_tests::shifted::{DAY, ShiftedLab};
 
 use crate::disks::page;
 
@@ -103,4 +104,26 @@ fn cluster_keeps_serving_and_warns_if_only_log_time_differs() {
         outcome.has("E1519: log time is * ahead")
     });
     lab.add_node("n1");
+}
+
+/// The machines were paused, and their boot clocks with them.
+#[test]
+fn cluster_keeps_serving_while_log_time_is_weeks_behind() {
+    let mut lab = ShiftedLab::new(3);
+    lab.stop_all();
+    lab.start_all();
+    lab.add_shifted_node("n1");
+
+    lab.shift(20 * DAY);
+    lab.until_shifted("cluster status", |outcome| {
+        outcome.has("E1519: log time is * behind * stop all replicas")
+    });
+    lab.await_shifted_job("n1");
+    lab.add_shifted_node("n2");
+    lab.run_shifted("device revoke n2 --reason test").ok();
+
+    lab.stop_all();
+    lab.start_all();
+    lab.await_shifted_job("n1");
+    assert!(!lab.run_shifted("cluster status").has("E1519"));
 }

@@ -4,6 +4,7 @@
 //! after its own write include that write. New domains use the narrower `handle::Handle`.
 
 pub(crate) mod background;
+mod envelope;
 pub(crate) mod handle;
 mod health;
 mod level;
@@ -142,7 +143,6 @@ struct Inner {
     enforced: watch::Sender<u64>,
     leaving: Leaving,
     endpoint_cache: EndpointCache,
-    started: platform::Instant,
     draining: AtomicBool,
     disk: watch::Sender<DiskReport>,
     defects: watch::Sender<Vec<Defect>>,
@@ -291,7 +291,6 @@ impl Control {
                 enforced: watch::Sender::new(0),
                 leaving: Leaving::default(),
                 endpoint_cache: EndpointCache::default(),
-                started: platform::now(),
                 draining: AtomicBool::new(false),
                 disk: watch::Sender::default(),
                 defects: watch::Sender::default(),
@@ -355,10 +354,6 @@ impl Control {
     #[must_use]
     pub fn attaches_waiting(&self) -> usize {
         self.admission().waiting()
-    }
-
-    pub(crate) fn running_for(&self) -> Duration {
-        self.inner.started.elapsed()
     }
 
     pub(crate) fn version(&self) -> &str {
@@ -439,7 +434,7 @@ impl Control {
         actor: Actor,
         command: impl Into<Command>,
     ) -> BoxFuture<'_, Result<Written, Error>> {
-        self.propose_boxed(Envelope::new(request_id, actor, command))
+        self.propose_boxed(self.envelope(request_id, actor, command.into()))
     }
 
     fn propose_boxed(&self, envelope: Envelope) -> BoxFuture<'_, Result<Written, Error>> {

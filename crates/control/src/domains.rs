@@ -20,6 +20,7 @@ pub(crate) mod cluster {
     pub(crate) mod other_cluster;
     pub(crate) mod peers;
     pub(crate) mod removal;
+    pub(crate) mod slow_faults;
     pub(crate) mod status;
     pub(crate) mod wall_time;
 }

@@ -307,6 +307,13 @@ impl Replica {
         self.core.machine.log_ms()
     }
 
+    /// Returns the milliseconds since this replica started, or last saw log time jump forward.
+    #[must_use]
+    pub fn steady_for_ms(&self) -> u64 {
+        let clock = self.core.machine.clock();
+        clock.steady_for(platform::wall_ms(), platform::boot_ms())
+    }
+
     /// Whether this replica believes that it is the leader. The belief may be out of date.
     #[must_use]
     pub fn leads(&self) -> bool {

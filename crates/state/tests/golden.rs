@@ -348,11 +348,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
         let name = format!("command.{}", command.name());
         (
             name,
-            Envelope {
-                request_id: id(100 + at as u64),
-                actor: actors[at % actors.len()].clone(),
-                command,
-            },
+            Envelope::new(id(100 + at as u64), actors[at % actors.len()].clone(), command),
         )
     });
     let mut named: BTreeMap<String, Envelope> = named.collect();
@@ -379,11 +375,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
         .chain((950..).zip(dispatches::cordons(world.id("n1"))));
     let later = runs.chain(admins).chain(names);
     for (at, command) in ca.chain(bans).chain(certificates).chain(later) {
-        let envelope = Envelope {
-            request_id: id(at),
-            actor: actors[at as usize % actors.len()].clone(),
-            command,
-        };
+        let envelope = Envelope::new(id(at), actors[at as usize % actors.len()].clone(), command);
         named.insert(format!("command.{}", envelope.command.name()), envelope);
     }
     named

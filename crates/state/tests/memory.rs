@@ -178,11 +178,11 @@ fn every_way_of_deleting_an_item_removes_its_text_and_key_from_the_whole_state()
 #[test]
 fn dry_run_gives_the_reply_and_rows_of_apply_but_stores_no_reply() {
     let world = cluster();
-    let envelope = palyra_state::Envelope {
-        request_id: palyra_state::Id::from_key(b"once"),
-        actor: operator("ann"),
-        command: note("", "", "text").into(),
-    };
+    let envelope = palyra_state::Envelope::new(
+        palyra_state::Id::from_key(b"once"),
+        operator("ann"),
+        note("", "", "text"),
+    );
     let next = palyra_state::Position {
         term: 1,
         index: world.index + 1,

@@ -37,7 +37,19 @@ const SWEEPS: [&str; 15] = [
 
 /// Plays a history on a fresh cluster; every step is checked by `World::apply`.
 pub(crate) fn play(steps: &[Step]) -> World {
+    play_in(fleet(), steps)
+}
+
+/// Like [`play`], but checks the invariants only for later entries, which is many times faster.
+pub(crate) fn play_unchecked(steps: &[Step]) -> World {
     let mut world = fleet();
+    world.checked = false;
+    world = play_in(world, steps);
+    world.checked = true;
+    world
+}
+
+fn play_in(mut world: World, steps: &[Step]) -> World {
     // Half of the histories run at the newest feature level.
     if steps.len().is_multiple_of(2) {
         world.raise_level(limits::FEATURE_LEVEL);

@@ -36,7 +36,7 @@ fn state_of(world: &World, run_id: Id) -> RunState {
 }
 
 /// A world in which the worker `w` has an active lease for the run `run`.
-fn stage(slots: u32) -> (World, Actor, runs::Lease) {
+pub(crate) fn stage(slots: u32) -> (World, Actor, runs::Lease) {
     let mut world = World::born();
     kit::leasing::policy(&mut world, slots);
     let node = kit::leasing::ready(&mut world, "w", &[&format!("slots {slots}")]);

@@ -84,11 +84,7 @@ fn run(world: &mut World, line: &str) -> String {
     let applied = match request {
         Some(name) => {
             let request_id = world.id(&name);
-            world.apply(&Envelope {
-                request_id,
-                actor,
-                command,
-            })
+            world.apply(&Envelope::new(request_id, actor, command))
         }
         None => world.run(actor, command),
     };

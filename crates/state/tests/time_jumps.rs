@@ -6,7 +6,7 @@ use palyra_state::clock::{self, ResetTime};
 use palyra_state::limits::{DAY, FEATURE_LEVEL, HOUR, MINUTE};
 use palyra_state::{
     Actor, Applied, Command, Envelope, Fingerprint, Position, Reply, access, apply, ca, identity, journal,
-    meta, runs, tables,
+    meta, runs, tables, workers,
 };
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -14,7 +14,7 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 
 use crate::kit::{T0, World, fingerprint, id_at, operator, replica};
 use crate::props::history::step;
-use crate::props::play;
+use crate::props::play_unchecked;
 
 fn current() -> World {
     let mut world = World::born();
@@ -169,6 +169,81 @@ fn request_ids_from_the_future_lock_nobody_out() {
 }
 
 #[test]
+fn request_id_may_be_as_late_as_the_replicas_clocks_but_not_much_later() {
+    let mut world = current();
+    for (wall_ahead, is_accepted) in [(None, false), (Some(18 * DAY), false), (Some(20 * DAY), true)] {
+        let command = access::CreateToken {
+            name: "paused".to_owned(),
+            key: token_key("paused"),
+            ttl_ms: DAY,
+            ..Default::default()
+        };
+        let mut envelope = Envelope::new(id_at(world.at + 20 * DAY, 1), operator("root"), command);
+        envelope.clocks.wall_ms = wall_ahead.map(|ahead| world.at + ahead);
+        assert_eq!(
+            world.apply(&envelope).reply.is_ok(),
+            is_accepted,
+            "{wall_ahead:?}"
+        );
+    }
+}
+
+#[test]
+fn lease_that_a_jump_has_passed_stays_with_its_worker_for_its_ttl() {
+    let endings: [fn(&runs::Lease) -> (Actor, Command); 4] = [
+        expire,
+        |lease| {
+            let revoke = runs::RevokeLease {
+                lease_id: lease.id,
+                ..Default::default()
+            };
+            (operator("root"), revoke.into())
+        },
+        |lease| {
+            let revoke = identity::RevokeDevice {
+                device_id: lease.worker_id,
+                ..Default::default()
+            };
+            (operator("root"), revoke.into())
+        },
+        |lease| {
+            let quarantine = workers::Quarantine {
+                worker_id: lease.worker_id,
+                reason: "test".to_owned(),
+            };
+            (operator("root"), quarantine.into())
+        },
+    ];
+    for ending in endings {
+        let (mut world, _, lease) = crate::runs::stage(1);
+        world.advance(lease.ttl + 1);
+        let steps = [
+            (ending(&lease), 0, runs::LeaseState::Ending),
+            (expire(&lease), lease.ttl - 1, runs::LeaseState::Ending),
+            (expire(&lease), lease.ttl, runs::LeaseState::Ended),
+        ];
+        for ((actor, command), steady_for_ms, state) in steps {
+            let mut envelope = Envelope::new(id_at(world.at, world.index), actor, command);
+            envelope.clocks.steady_for_ms = Some(steady_for_ms);
+            world.apply(&envelope).reply.unwrap();
+            assert_eq!(
+                runs::lease(&world.state, lease.id).unwrap().state(),
+                state,
+                "{envelope:?}"
+            );
+        }
+    }
+}
+
+fn expire(lease: &runs::Lease) -> (Actor, Command) {
+    let expire = runs::Expire {
+        leases: vec![lease.id],
+        runs: Vec::new(),
+    };
+    (Actor::System, expire.into())
+}
+
+#[test]
 fn revoked_certificate_returns_to_the_revocation_list() {
     let mut world = current();
     world.pair("stolen");
@@ -202,6 +277,50 @@ fn journal_is_not_trimmed_for_a_day_after_a_jump() {
     world.advance(MINUTE);
     world.accept(Actor::System, journal::Trim {});
     assert_ne!(first_row(&world), before);
+}
+
+#[test]
+fn reset_keeps_the_journal_if_no_single_jump_explains_the_error() {
+    let cases: [(u64, &[u64], bool); 3] = [
+        (20 * MINUTE, &[700 * DAY], true),
+        (0, &[700 * DAY, 2 * HOUR], true),
+        (0, &[900 * DAY, 700 * DAY], false),
+    ];
+    for (lead, jumps, keeps_tokens) in cases {
+        let mut world = current();
+        create_token(&mut world, "month", 30 * DAY);
+        create_token(&mut world, "over", 10 * MINUTE);
+        world.advance(15 * MINUTE);
+        create_token(&mut world, "last", DAY);
+        let first_row = meta(&world.state).journal_first;
+        for jump in jumps {
+            restart(&mut world, *jump, journal::Trim {});
+            let list = crate::kit::commands::crl(1, 1, world.index, world.at);
+            world.accept(replica(1), list);
+        }
+        reset(&mut world, lead + jumps.iter().sum::<u64>());
+        world.accept(Actor::System, journal::Trim {});
+        assert_eq!(meta(&world.state).journal_first, first_row, "{jumps:?}");
+        assert_eq!(is_valid(&world, "month"), keeps_tokens, "{jumps:?}");
+        assert!(!is_valid(&world, "over"), "{jumps:?}");
+    }
+}
+
+#[test]
+fn hold_survives_a_restart_but_does_not_grow_with_nightly_outages() {
+    let mut world = current();
+    let held = |world: &World| world.at - clock::deletion_time(&world.state, world.at);
+    for _ in 0..20 {
+        restart(&mut world, 16 * HOUR, journal::Trim {});
+        assert!((16 * HOUR..=48 * HOUR).contains(&held(&world)));
+        world.advance(8 * HOUR);
+        world.accept(Actor::System, journal::Trim {});
+    }
+    restart(&mut world, 700 * DAY, journal::Trim {});
+    world.advance(20 * HOUR);
+    world.accept(Actor::System, journal::Trim {});
+    restart(&mut world, 2 * HOUR, journal::Trim {});
+    assert!(held(&world) > 700 * DAY);
 }
 
 /// Collects the paths of the fields whose value `is_time`. It takes any bytes that parse as a message for one.
@@ -267,7 +386,7 @@ proptest! {
     /// The whole history counts as wrong here, so every log time in the state must go back.
     #[test]
     fn reset_corrects_every_stored_time(steps in prop::collection::vec(step(), 60..110)) {
-        let mut world = play(&steps[..steps.len() / 2 * 2]);
+        let mut world = play_unchecked(&steps[..steps.len() / 2 * 2]);
         let lease_times = |world: &World| {
             let now = palyra_state::clock(&world.state);
             let leases = tables::LEASES.list(&world.state, (), usize::MAX);
@@ -293,12 +412,12 @@ proptest! {
         prop_assert!(missed.is_empty(), "correct {missed:?} in `on_time_reset`");
     }
 
-    /// `World` checks the invariants after each entry.
+    /// `World` checks the invariants after the reset.
     #[test]
     fn reset_after_a_jump_keeps_the_invariants(mut steps in prop::collection::vec(step(), 60..110)) {
         steps.truncate(steps.len() / 2 * 2);
         steps[40].wait = 2 * DAY;
-        let mut world = play(&steps);
+        let mut world = play_unchecked(&steps);
         reset(&mut world, 2 * DAY);
         prop_assert_ne!(clock::corrections(&world.state).applied[0].last_right, 0);
     }

@@ -8,6 +8,9 @@ use palyra_pki::ca::BACKDATE_MS;
 
 /// Two clocks are far apart if a certificate that one has just signed may not be valid yet by the other.
 pub(crate) const FAR_MS: u64 = BACKDATE_MS;
+/// The rounds without any response after which all readings are dropped. The peers may have corrected their clocks, and
+/// refuse this replica until it replaces a certificate, which their old readings would forbid.
+const SILENT_ROUNDS: u32 = 10;
 
 /// The last readings of the other voters' clocks. The default, before any reading, finds no clock wrong.
 #[derive(Debug, Default)]
@@ -17,16 +20,25 @@ pub(crate) struct PeerClocks {
     pub(crate) offsets: BTreeMap<u64, u64>,
     /// The number of all voters.
     pub(crate) voters: usize,
+    /// The rounds since any voter has responded.
+    silent_rounds: u32,
 }
 
 impl PeerClocks {
     /// Stores one round of readings, which has an item for each other voter.
     pub(crate) fn update(&mut self, readings: impl Iterator<Item = (u64, Option<u64>)>, voters: usize) {
         let earlier = std::mem::take(&mut self.offsets);
+        self.silent_rounds = self.silent_rounds.saturating_add(1);
         for (id, reading) in readings {
+            if reading.is_some() {
+                self.silent_rounds = 0;
+            }
             if let Some(offset) = reading.or(earlier.get(&id).copied()) {
                 self.offsets.insert(id, offset);
             }
+        }
+        if self.silent_rounds >= SILENT_ROUNDS {
+            self.offsets.clear();
         }
         self.voters = voters;
     }
@@ -54,6 +66,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn old_readings_stop_counting_once_all_peers_are_silent() {
+        const AHEAD: u64 = 9 * FAR_MS;
+        let mut clocks = PeerClocks::default();
+        clocks.update([(2, Some(AHEAD)), (3, Some(AHEAD))].into_iter(), 3);
+        for reading in [Some(AHEAD), None] {
+            for _ in 0..SILENT_ROUNDS {
+                assert_eq!(clocks.contradiction(0, 0, 0), Some(AHEAD));
+                clocks.update([(2, reading), (3, None)].into_iter(), 3);
+            }
+        }
+        assert_eq!(clocks.contradiction(0, 0, 0), None);
+    }
+
+    #[test]
     fn clock_is_wrong_against_a_majority_or_against_all_peers_and_the_log() {
         const MINUTE: u64 = 60_000;
         let cases: [(&str, u64, &[u64], usize, bool); 10] = [
@@ -72,7 +98,12 @@ mod tests {
             let offsets = (2..)
                 .zip(peers.iter().map(|clock| (clock - 7) * MINUTE))
                 .collect();
-            let found = PeerClocks { offsets, voters }.contradiction(own * MINUTE, 100 * MINUTE, 7 * MINUTE);
+            let clocks = PeerClocks {
+                offsets,
+                voters,
+                silent_rounds: 0,
+            };
+            let found = clocks.contradiction(own * MINUTE, 100 * MINUTE, 7 * MINUTE);
             assert_eq!(found.is_some(), is_wrong, "{case}");
         }
     }

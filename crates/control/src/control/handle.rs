@@ -110,11 +110,7 @@ impl Handle {
             term: 0,
             index: view.index() + 1,
         };
-        let envelope = palyra_state::Envelope {
-            request_id: self.0.fresh_id(),
-            actor: caller.actor(),
-            command,
-        };
+        let envelope = self.0.envelope(self.0.fresh_id(), caller.actor(), command);
         Ok(palyra_state::dry_run(view, next, self.now_ms(view), &envelope).reply?)
     }
 
@@ -134,7 +130,9 @@ impl Handle {
         request_id: &str,
         command: Command,
     ) -> Result<Option<WriteInfo>, Error> {
-        let envelope = palyra_state::Envelope::new(self.0.request_id(request_id)?, caller.actor(), command);
+        let envelope = self
+            .0
+            .envelope(self.0.request_id(request_id)?, caller.actor(), command);
         let next = palyra_state::Position {
             term: 0,
             index: view.index() + 1,
@@ -217,6 +215,11 @@ impl Handle {
     pub(crate) fn replica_validity_ms(&self) -> u64 {
         let process = self.0.process().get().and_then(std::sync::Weak::upgrade);
         process.map_or(0, |it| it.vitals().certificate_life_ms)
+    }
+
+    /// See [`Control::slow_faults`].
+    pub(crate) async fn slow_faults(&self) -> BTreeMap<String, Option<Vec<String>>> {
+        Box::pin(self.0.slow_faults()).await
     }
 
     /// Sleeps for `duration`. Returns false, at once, if this replica stops.

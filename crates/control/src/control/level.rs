@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use palyra_platform as platform;
-use palyra_state::{Code, Command, Read, Reject, cluster};
+use palyra_state::{Code, Command, Feature, Read, Reject, cluster};
 
 use super::Control;
 use crate::base::error::Error;
@@ -22,6 +22,15 @@ impl Control {
             self.inner.level.fetch_max(needed, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Whether the cluster has a feature. Once it has, this does not read the state.
+    pub(super) fn has_feature(&self, feature: Feature) -> bool {
+        let known = &self.inner.level;
+        if known.load(Ordering::Relaxed) < feature.level() && self.replica().has(feature) {
+            known.fetch_max(feature.level(), Ordering::Relaxed);
+        }
+        known.load(Ordering::Relaxed) >= feature.level()
     }
 
     /// Waits for any pending increase of the feature level (as after bootstrap), then checks that the command is

@@ -10,7 +10,6 @@ use std::time::Duration;
 use palyra_platform::{self as platform, Instant};
 use palyra_state::{Id, limits, runs, workers};
 
-use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::limits::DIGEST_ATTACHING;
 use crate::control::Control;
@@ -60,9 +59,10 @@ impl Control {
                 let view = self.replica().view();
                 // Deliberate bug for the fault harness: also expire leases that are not due yet.
                 let ahead = 1_000 * u64::from(palyra_fault::planted("sweeper-decides"));
-                let mut due = runs::due(&view, self.now_ms(&view) + ahead);
+                let now = self.now_ms(&view);
+                let mut due = runs::due(&view, now + ahead);
                 due.leases
-                    .retain(|id| runs::lease(&view, *id).is_none_or(|lease| !self.may_be_held(&lease)));
+                    .retain(|id| runs::lease(&view, *id).is_none_or(|lease| !self.is_held_over(&lease, now)));
                 due
             };
             if due.leases.is_empty() && due.runs.is_empty() {
@@ -73,12 +73,9 @@ impl Control {
         Ok(ended)
     }
 
-    /// Whether a worker may still hold a lease whose deadline has passed. A start with clocks that are ahead passes the
-    /// deadline at once, while the worker counts the lease's time on its own clock.
-    fn may_be_held(&self, lease: &runs::Lease) -> bool {
-        let running_ms = millis(self.running_for());
-        let was_due_at_start = lease.deadline_at + running_ms < self.replica().log_ms();
-        was_due_at_start && running_ms < lease.ttl
+    /// Whether a lease is overdue, but perhaps only because log time has jumped. Apply would not close it.
+    fn is_held_over(&self, lease: &runs::Lease, now: u64) -> bool {
+        now >= lease.deadline_at && lease.may_be_held(now, Some(self.replica().steady_for_ms()))
     }
 
     /// Rechecks the workers' attestation statements against the current worker policy.
@@ -130,13 +127,6 @@ impl Control {
         };
         let mut ids = workers::due(&view, self.now_ms(&view), limits::LAPSE_BATCH * 4);
         ids.retain(may);
-        // Giving up a worker ends its leases.
-        let overdue = runs::due(&view, self.now_ms(&view)).leases.into_iter();
-        let held = overdue
-            .filter_map(|id| runs::lease(&view, id))
-            .filter(|lease| self.may_be_held(lease));
-        let holders: BTreeSet<Id> = held.map(|lease| lease.worker_id).collect();
-        ids.retain(|id| !holders.contains(id));
         ids.truncate(limits::LAPSE_BATCH);
         ids
     }

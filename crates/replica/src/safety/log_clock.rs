@@ -45,6 +45,10 @@ struct ClockState {
     shared: bool,
     /// The difference between timestamps, which the anchors hold, and log time.
     set_back_ms: u64,
+    /// The last time that was read.
+    last_read: Option<Anchor>,
+    /// The boot time of the first reading, or of the first one after the last jump forward.
+    steady_since: u64,
 }
 
 /// Tracks log time on one replica.
@@ -117,13 +121,33 @@ impl LogClock {
     /// Returns the log time, which deadlines are checked against.
     pub(crate) fn now(&self, wall_ms: u64, boot_ms: u64) -> u64 {
         let mut clock = self.0.locked();
-        let stamp = LogClock::advance(&mut clock, wall_ms, boot_ms);
+        let stamp = LogClock::read(&mut clock, wall_ms, boot_ms);
         stamp.saturating_sub(clock.set_back_ms)
     }
 
     /// Returns the timestamp for a new entry.
     pub(crate) fn stamp(&self, wall_ms: u64, boot_ms: u64) -> u64 {
-        LogClock::advance(&mut self.0.locked(), wall_ms, boot_ms)
+        LogClock::read(&mut self.0.locked(), wall_ms, boot_ms)
+    }
+
+    /// Returns for how many milliseconds this replica has seen log time advance without a jump.
+    pub(crate) fn steady_for(&self, wall_ms: u64, boot_ms: u64) -> u64 {
+        let mut clock = self.0.locked();
+        LogClock::read(&mut clock, wall_ms, boot_ms);
+        boot_ms.saturating_sub(clock.steady_since)
+    }
+
+    /// Returns the current timestamp, and records whether it has jumped since the last call.
+    fn read(clock: &mut ClockState, wall_ms: u64, boot_ms: u64) -> u64 {
+        let now = LogClock::advance(clock, wall_ms, boot_ms);
+        let before = clock.last_read.replace(Anchor {
+            log: now,
+            boot: boot_ms,
+        });
+        if before.is_none_or(|before| now > before.at(boot_ms) + LATE_MS) {
+            clock.steady_since = boot_ms;
+        }
+        now
     }
 
     fn advance(clock: &mut ClockState, wall_ms: u64, boot_ms: u64) -> u64 {
@@ -186,6 +210,17 @@ mod tests {
         assert_eq!(clock.now(48 * HOUR, 10), 48 * HOUR);
         assert_eq!(clock.tell(HOUR, 20), HOUR);
         assert_eq!(clock.tell(0, 30), HOUR + 10, "a shared time stays");
+    }
+
+    #[test]
+    fn log_time_is_steady_since_the_start_or_the_last_jump() {
+        let clock = LogClock::default();
+        assert_eq!(clock.steady_for(HOUR, 100), 0);
+        clock.heard(HOUR + 5_010, 5_100);
+        assert_eq!(clock.steady_for(9 * HOUR, 5_100), 5_000);
+        clock.heard(2 * HOUR, 6_000);
+        clock.now(HOUR, 6_000);
+        assert_eq!(clock.steady_for(HOUR, 6_500), 500);
     }
 
     #[test]

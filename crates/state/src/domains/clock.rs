@@ -25,8 +25,19 @@ use crate::{Feature, check, cluster, dedup, limits, tables};
 const JUMP: u64 = limits::HOUR;
 /// How long after a jump nothing is deleted for its age.
 const HOLD: u64 = limits::DAY;
+/// How much the clocks of two replicas may differ.
+const SKEW: u64 = 5 * limits::MINUTE;
 /// The number of corrections that are remembered for reading old journal rows.
 const CORRECTIONS: usize = 16;
+
+/// What the replica that proposes a command knows about log time, and apply cannot. Both fields are usually `None`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProposerClocks {
+    /// The replicas' wall time, if log time is far behind it. Clients date their request ids by wall time.
+    pub wall_ms: Option<u64>,
+    /// How long the replica has seen log time advance without a jump, if a lease can last longer than that.
+    pub steady_for_ms: Option<u64>,
+}
 
 /// Sets log time back. Actor: a replica. Reply: `Counted`, with 0 if another reset came first.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -55,7 +66,7 @@ impl Corrections {
     #[must_use]
     pub fn true_time(&self, index: u64, time: u64) -> u64 {
         let later = self.applied.iter().filter(|correction| correction.index > index);
-        later.fold(time, |time, correction| correction.expiry(time))
+        later.fold(time, |time, correction| correction.time(time))
     }
 }
 
@@ -97,11 +108,21 @@ impl Meta {
 /// Begins the hold on deletions if an entry of `term` at the time `now` is a jump. Returns whether it is.
 pub(crate) fn note_jump(r: &dyn Read, meta: &mut Meta, term: u64, now: u64) -> bool {
     let is_jump = term > meta.term && now > meta.clock + JUMP && cluster::has(r, Feature::TimeJumps);
-    if is_jump {
-        meta.jumped_from = meta.deletion_time(meta.clock);
-        meta.jumped_to = now;
+    if !is_jump {
+        return false;
     }
-    is_jump
+    // A restart continues the hold, but only for a day of running time: a cluster may be switched off each night.
+    let mut from = meta.deletion_time(meta.clock);
+    if from >= meta.held_since + HOLD {
+        from = meta.clock;
+    }
+    // A jump that is larger than all held ones together gets a day of its own.
+    if now - meta.clock > meta.clock - from {
+        meta.held_since = from;
+    }
+    meta.jumped_from = from;
+    meta.jumped_to = now;
+    true
 }
 
 pub(crate) fn reset(txn: &mut Txn<'_>, command: &ResetTime) -> Result<Reply, Reject> {
@@ -146,5 +167,6 @@ pub(crate) fn finish_reset(txn: &mut Txn<'_>, meta: &mut Meta) {
     meta.clock = txn.now;
     meta.jumped_from = 0;
     meta.jumped_to = 0;
+    meta.held_since = 0;
     dedup::forget_future(txn, meta);
 }

@@ -188,6 +188,16 @@ impl Lease {
     pub fn is_over(&self) -> bool {
         self.state() == LeaseState::Ended
     }
+
+    /// Whether the run must not go to another worker yet, because this lease's worker may be running it.
+    ///
+    /// A worker counts the TTL on its own clock, so the deadline proves nothing until log time has advanced for that
+    /// long without a jump. After the run's own deadline there is no other worker to wait for.
+    #[must_use]
+    pub fn may_be_held(&self, now: u64, steady_for_ms: Option<u64>) -> bool {
+        let may_have_jumped = steady_for_ms.is_some_and(|steady| steady < self.ttl);
+        now < self.deadline_at || (may_have_jumped && now < self.run_deadline_at)
+    }
 }
 
 /// Cluster-wide counters of runs and leases.

@@ -79,6 +79,7 @@ fn execute(
     meta.index = pos.index;
     meta.term = pos.term;
     let mut txn = Txn::new(base, pos.index, meta.clock, &envelope.actor, envelope.request_id);
+    txn.steady_for_ms = envelope.clocks.steady_for_ms;
     if has_jumped {
         // The hold on deletions applies to this entry too.
         txn.put(&tables::META, (), &meta);

@@ -7,6 +7,7 @@ use std::fmt;
 use prost::Message as _;
 
 use crate::actor::{Actor, WireActor};
+use crate::clock::ProposerClocks;
 pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
@@ -21,6 +22,8 @@ pub struct Envelope {
     pub actor: Actor,
     /// The requested change.
     pub command: Command,
+    /// The serving replica's doubts about log time. From feature level 7.
+    pub clocks: ProposerClocks,
 }
 
 impl Envelope {
@@ -31,6 +34,7 @@ impl Envelope {
             request_id,
             actor,
             command: command.into(),
+            clocks: ProposerClocks::default(),
         }
     }
 
@@ -40,6 +44,8 @@ impl Envelope {
         let head = WireEnvelope {
             request_id: self.request_id,
             actor: WireActor::from(&self.actor),
+            wall_ms: self.clocks.wall_ms,
+            steady_for_ms: self.clocks.steady_for_ms,
             command: None,
         };
         // The command is the message's last field, so it can be appended without being cloned.
@@ -104,6 +110,10 @@ pub fn decode(bytes: &[u8]) -> Result<Envelope, Undecodable> {
         request_id: wire.request_id,
         actor,
         command,
+        clocks: ProposerClocks {
+            wall_ms: wire.wall_ms,
+            steady_for_ms: wire.steady_for_ms,
+        },
     })
 }
 

@@ -56,6 +56,10 @@ macro_rules! commands {
             pub(crate) request_id: Id,
             #[prost(message, required, tag = "2")]
             pub(crate) actor: WireActor,
+            #[prost(uint64, optional, tag = "3")]
+            pub(crate) wall_ms: Option<u64>,
+            #[prost(uint64, optional, tag = "4")]
+            pub(crate) steady_for_ms: Option<u64>,
             #[prost(oneof = "Command", tags($($domain_tag),*))]
             pub(crate) command: Option<Command>,
         }

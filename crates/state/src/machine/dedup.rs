@@ -144,7 +144,8 @@ pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Look
     if id <= floor {
         return Lookup::Unusable(Reject::new(Code::RequestTooOld, [&id]));
     }
-    if id.time_ms() > txn.now.saturating_add(limits::REQUEST_AHEAD_MAX) {
+    let latest_clock = txn.now.max(envelope.clocks.wall_ms.unwrap_or(0));
+    if id.time_ms() > latest_clock.saturating_add(limits::REQUEST_AHEAD_MAX) {
         return Lookup::Unusable(Reject::new(Code::RequestAhead, [&id]));
     }
     Lookup::New

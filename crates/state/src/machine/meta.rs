@@ -48,7 +48,7 @@ pub struct Meta {
     /// Whether a team exists. Until then, no journal row needs a search for its teams.
     #[prost(bool, tag = "13")]
     pub has_teams: bool,
-    /// The milliseconds by which log time was set back in all. From feature level 7, like the next two fields.
+    /// The milliseconds by which log time was set back in all. From feature level 7, like the next three fields.
     #[prost(uint64, tag = "14")]
     pub set_back_ms: u64,
     /// The clock before its last jump, for [`crate::clock::deletion_time`].
@@ -57,6 +57,9 @@ pub struct Meta {
     /// The clock after its last jump; 0 if there was none.
     #[prost(uint64, tag = "16")]
     pub jumped_to: u64,
+    /// The deletion time at which the present hold began, perhaps several jumps ago.
+    #[prost(uint64, tag = "17")]
+    pub held_since: u64,
 }
 
 /// The bookkeeping record; all zero before the first entry.

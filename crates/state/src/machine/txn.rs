@@ -45,6 +45,8 @@ pub(crate) struct Txn<'a> {
     pub(crate) origin: Option<crate::rights::Origin>,
     /// Set once this entry has set log time back.
     pub(crate) correction: Option<crate::clock::Correction>,
+    /// See [`crate::clock::ProposerClocks::steady_for_ms`].
+    pub(crate) steady_for_ms: Option<u64>,
 }
 
 impl<'a> Txn<'a> {
@@ -59,6 +61,7 @@ impl<'a> Txn<'a> {
             request_id,
             origin: None,
             correction: None,
+            steady_for_ms: None,
         }
     }
 

@@ -267,11 +267,7 @@ pub(super) fn commands(samples: &mut BTreeMap<String, Vec<u8>>) {
             name: text("alice"),
             fingerprint: fingerprint("alice"),
         };
-        let envelope = Envelope {
-            request_id: id(at),
-            actor,
-            command,
-        };
+        let envelope = Envelope::new(id(at), actor, command);
         let bytes = envelope.encode();
         assert_eq!(decode(&bytes), Ok(envelope.clone()));
         samples.insert(format!("command.{}", envelope.command.name()), bytes);

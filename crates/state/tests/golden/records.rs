@@ -503,6 +503,7 @@ fn bookkeeping_records(all: &mut BTreeMap<String, Vec<u8>>) {
         set_back_ms: 0,
         jumped_from: 0,
         jumped_to: 0,
+        held_since: 0,
     };
     add(all, "record.meta", &meta);
     let meta = Meta {

@@ -1,7 +1,7 @@
 //! Golden samples for jumps of log time and the extension of a root CA, which feature level 7 adds.
 
-use palyra_state::clock::{Correction, Corrections, ResetTime};
-use palyra_state::{Meta, ca};
+use palyra_state::clock::{Correction, Corrections, ProposerClocks, ResetTime};
+use palyra_state::{Actor, Envelope, Id, Meta, ca, decode};
 
 use crate::kit::samples::{Samples, add, add_command};
 
@@ -13,6 +13,14 @@ pub(super) fn samples(all: &mut Samples) {
         ..Meta::default()
     };
     add(all, "record.meta.with_jumps", &meta);
+    add(
+        all,
+        "record.meta.with_hold",
+        &Meta {
+            held_since: 17,
+            ..meta
+        },
+    );
     let correction = Correction {
         by_ms: 1,
         last_right: 2,
@@ -31,5 +39,12 @@ pub(super) fn samples(all: &mut Samples) {
         number: 1,
         der: "extended root".into(),
     };
-    add_command(all, extend.into());
+    add_command(all, extend.clone().into());
+    let mut envelope = Envelope::new(Id::default(), Actor::System, extend);
+    envelope.clocks = ProposerClocks {
+        wall_ms: Some(3),
+        steady_for_ms: Some(0),
+    };
+    assert_eq!(decode(&envelope.encode()).as_ref(), Ok(&envelope));
+    all.insert("command.ca.extend_root.with_clocks".to_owned(), envelope.encode());
 }

@@ -369,7 +369,7 @@ fn clock(facts: &Facts, found: &mut Findings) -> Option<String> {
         let fix = if is_ahead {
             "if the clocks are right, on a replica's machine: palyrad reset-time --data-dir DIR"
         } else {
-            "check the clocks, then: palyra explain E1519"
+            "if the clocks are right, stop all replicas and then start them"
         };
         found.add(Warning, "", evidence, fix);
     }

@@ -193,7 +193,7 @@ impl Control {
         let command = backup::SetSchedule {
             schedule: Some(schedule.clone()),
         };
-        let envelope = Envelope::new(request_id, caller.actor(), command.clone());
+        let envelope = self.envelope(request_id, caller.actor(), command.clone().into());
         self.check_new_schedule(&envelope, schedule, force).await?;
         let written = self.propose(request_id, caller.actor(), command).await?;
         Ok(wire::SetBackupScheduleResponse {

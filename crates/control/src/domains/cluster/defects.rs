@@ -75,31 +75,29 @@ fn can_be_replaced(replica: &ReplicaStatus, all: &[ReplicaStatus]) -> bool {
     remaining.count() > voters.count() / 2 && all.iter().any(|other| is_intact_voter(&other))
 }
 
-/// Returns a warning for each defect of each replica.
-pub(crate) fn warnings(replicas: &[ReplicaStatus]) -> Vec<String> {
+/// Returns a warning for each defect of `replica`, which is one of `all`.
+pub(crate) fn warnings(replica: &ReplicaStatus, all: &[ReplicaStatus]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for replica in replicas {
-        let name = &replica.name;
-        for defect in Defect::ALL.iter().filter(|defect| defect.is_reported_by(replica)) {
-            let code = defect.code();
-            warnings.push(match defect {
-                Defect::DatabaseDamaged if can_be_replaced(replica, replicas) => {
-                    format!("{code}: {name} has a damaged database; stop it, then: palyra cluster replace {name}")
-                }
-                Defect::DatabaseDamaged => format!(
-                    "{code}: {name} has a damaged database, and the cluster cannot do without it; keep it running, \
-                     and see: palyra explain E1515"
-                ),
-                Defect::KeyUnavailable => format!(
-                    "{code}: {name} could not start again, because it cannot load its key encryption key; on its \
-                     machine: palyrad config check --config FILE"
-                ),
-                Defect::CannotRestart => format!(
-                    "{code}: {name} could not start again; see its log, or on its machine: palyrad config check \
-                     --config FILE"
-                ),
-            });
-        }
+    let name = &replica.name;
+    for defect in Defect::ALL.iter().filter(|defect| defect.is_reported_by(replica)) {
+        let code = defect.code();
+        warnings.push(match defect {
+            Defect::DatabaseDamaged if can_be_replaced(replica, all) => {
+                format!("{code}: {name} has a damaged database; stop it, then: palyra cluster replace {name}")
+            }
+            Defect::DatabaseDamaged => format!(
+                "{code}: {name} has a damaged database, and the cluster cannot do without it; keep it running, and \
+                 see: palyra explain E1515"
+            ),
+            Defect::KeyUnavailable => format!(
+                "{code}: {name} could not start again, because it cannot load its key encryption key; see its log, \
+                 or on its machine: palyrad config check --config FILE"
+            ),
+            Defect::CannotRestart => format!(
+                "{code}: {name} could not start again; see its log, or on its machine: palyrad config check \
+                 --config FILE"
+            ),
+        });
     }
     warnings
 }

@@ -6,7 +6,7 @@ use palyra_platform as platform;
 
 use crate::control::Control;
 
-/// How long a successor's call is reported. A successor calls every 30 seconds by default.
+/// How long a successor's call is reported. A successor calls at least once a minute.
 const REMEMBERED: Duration = Duration::from_secs(120);
 
 impl Control {
@@ -35,7 +35,14 @@ impl Control {
         }
     }
 
-    pub(crate) fn other_cluster_warnings(&self) -> Vec<String> {
+    /// Whether this replica has run for long enough that silence means that no other cluster is running.
+    pub(crate) fn would_have_seen_other_cluster(&self) -> bool {
+        Duration::from_millis(self.replica().steady_for_ms()) > REMEMBERED
+    }
+
+    /// Returns a warning for a running predecessor, and one for a running successor.
+    #[must_use]
+    pub fn other_cluster_warnings(&self) -> Vec<String> {
         let seen = self.liveness().other_cluster.lock();
         let mut warnings = Vec::new();
         if !seen.predecessors.is_empty() {

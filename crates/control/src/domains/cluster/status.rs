@@ -33,7 +33,7 @@ pub(crate) fn takes_part(replica: &wire::ReplicaStatus) -> bool {
 }
 
 /// Whether a replica counts towards the failures that are tolerated: it takes part, and could start again.
-fn is_dependable(replica: &wire::ReplicaStatus) -> bool {
+pub(crate) fn is_dependable(replica: &wire::ReplicaStatus) -> bool {
     let has_defect = Defect::ALL.iter().any(|defect| defect.is_reported_by(replica));
     // After a start with a wrong clock, the replica and its peers may refuse each other's certificates.
     let has_wrong_clock = replica.conditions.iter().any(|name| name == "ClockWrong");
@@ -106,7 +106,7 @@ impl Control {
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(expiry::warnings(&view, self.ca_time(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
-                .chain(defects::warnings(&replicas))
+                .chain(replicas.iter().flat_map(|one| defects::warnings(one, &replicas)))
                 .chain(self.log_time_warning())
                 .chain(self.other_cluster_warnings())
                 .chain(crate::domains::journal::retention::warnings(
@@ -322,7 +322,7 @@ fn removed(view: &dyn Read) -> Vec<wire::RemovedReplica> {
     records.into_iter().rev().take(REMOVED).map(to_wire).collect()
 }
 
-fn condition_warnings(replica: &wire::ReplicaStatus) -> impl Iterator<Item = String> {
+pub(crate) fn condition_warnings(replica: &wire::ReplicaStatus) -> impl Iterator<Item = String> {
     let (name, index) = (&replica.name, replica.diverged_index);
     let (free, size) = (replica.disk_free_bytes >> 20, replica.disk_bytes >> 20);
     let sync_ms = replica.disk_sync_us / 1_000;

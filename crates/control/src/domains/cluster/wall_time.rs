@@ -110,9 +110,9 @@ impl Control {
         let wall_ms = self.signing_time().ok()?;
         let log_ms = self.replica().log_ms();
         let next = if log_ms > wall_ms {
-            "if the clocks are right, on a replica's machine: palyrad reset-time --data-dir DIR".to_owned()
+            "if the clocks are right, on a replica's machine: palyrad reset-time --data-dir DIR"
         } else {
-            format!("palyra explain {CODE}")
+            "if the clocks are right, stop all replicas and then start them"
         };
         (log_ms.abs_diff(wall_ms) > FAR_MS).then(|| {
             let relation = relation(log_ms, wall_ms);

@@ -13,7 +13,7 @@ use palyra_platform as platform;
 use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::vault::v1 as wire;
 use palyra_state::vault::{self, Secret, SetSecret, Version};
-use palyra_state::{Code, Digest, Envelope, Feature, Id, Read, Reject, Reply, cluster, limits};
+use palyra_state::{Code, Digest, Feature, Id, Read, Reject, Reply, cluster, limits};
 use zeroize::Zeroizing;
 
 use crate::base::caller::Caller;
@@ -108,7 +108,7 @@ impl Control {
             return None;
         }
         // A retry gets its first response, and a request that apply refuses for another reason gets that refusal.
-        let (index, tried) = self.dry_run(&Envelope::new(id, caller.actor(), command.clone()));
+        let (index, tried) = self.dry_run(&self.envelope(id, caller.actor(), command.clone().into()));
         let is_refused = tried
             .reply
             .is_err_and(|reject| reject.kind() != Code::SecretChanged);

@@ -10,6 +10,7 @@ use palyra_proto::access::v1::StoppedRecord;
 use palyra_proto::bulk::v1::{BulkRequest, BulkResponse, BulkResult};
 use palyra_proto::common::v1::{self as common, Page};
 use palyra_replica::View;
+use palyra_state::clock::ProposerClocks;
 use palyra_state::{
     Actor, Code, Command, Digest, Envelope, Id, Position, Read, Reject, Reply, dispatch, identity, limits,
     nodes, runs, teams, vault, workers,
@@ -286,6 +287,7 @@ impl Control {
         }
         let plan = Plan {
             now: self.now_ms(&view),
+            clocks: self.proposer_clocks(),
             view,
             actor: caller.actor(),
             served_by: self.replica_id(),
@@ -435,6 +437,7 @@ impl Step {
 struct Plan {
     view: View,
     now: u64,
+    clocks: ProposerClocks,
     actor: Actor,
     served_by: u64,
     request_id: Id,
@@ -451,11 +454,12 @@ impl Plan {
     }
 
     fn step(&self, id: Id, hit: Option<Hit>) -> Result<Step, Reject> {
-        let envelope = Envelope::new(
-            self.request_id_of(id),
-            self.actor.clone(),
-            (self.make)(id, &self.request),
-        );
+        let envelope = Envelope {
+            request_id: self.request_id_of(id),
+            actor: self.actor.clone(),
+            command: (self.make)(id, &self.request),
+            clocks: self.clocks,
+        };
         let position = Position {
             term: 0,
             index: self.view.index() + 1,

@@ -5,6 +5,8 @@
 
 use std::ops::ControlFlow;
 
+use super::SKEW;
+use crate::limits::DAY;
 use crate::tables::{Key, Present, Table};
 use crate::txn::Txn;
 
@@ -61,6 +63,27 @@ impl Correction {
             by_ms: self.by_ms.max(self.first_wrong.saturating_sub(self.last_right)),
             ..self
         }
+    }
+
+    /// Corrects the expiry of a credential from before the jump. It stays if the jump explains the whole error.
+    pub(crate) fn earlier_expiry(self, time: u64) -> u64 {
+        let gap = self.first_wrong.saturating_sub(self.last_right);
+        let unexplained = self.by_ms.saturating_sub(gap);
+        if unexplained <= SKEW || time == 0 || time >= NEVER {
+            return time;
+        }
+        // A gap that explains so little may be a real outage, in which the credential has really expired.
+        let error = if unexplained > DAY {
+            self.by_ms
+        } else {
+            unexplained
+        };
+        time.saturating_sub(error).max(1)
+    }
+
+    /// Corrects the expiry of a credential from before the jump that may have been extended after it.
+    pub(crate) fn extendable_expiry(self, time: u64) -> u64 {
+        self.expiry(time).min(self.earlier_expiry(time))
     }
 
     /// Applies [`Correction::time`] to each of these fields.

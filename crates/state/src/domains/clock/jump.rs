@@ -5,12 +5,9 @@
 
 use std::ops::ControlFlow;
 
-use super::{Correction, corrections};
+use super::{Correction, SKEW, corrections};
 use crate::read::Read;
 use crate::{limits, tables};
-
-/// How much the clocks of two replicas may differ.
-const SKEW: u64 = 5 * limits::MINUTE;
 
 /// The field of a journal row that this module reads.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -44,9 +41,13 @@ pub fn plan_reset(r: &dyn Read, log_ms: u64, true_ms: u64) -> Correction {
     };
     // An outage after the jump would have let the true time catch up, so the last gap that is long enough is the jump.
     let mut gaps = times.windows(2).rev().map(|pair| (pair[0], pair[1]));
-    let last = gaps.find(|&(from, to)| is_outage(from, to) && to - from + SKEW >= by_ms);
+    let last = gaps
+        .clone()
+        .find(|&(from, to)| is_outage(from, to) && to - from + SKEW >= by_ms);
     let jump = last.filter(|&(from, to)| from <= true_ms + SKEW && fits(from, to));
-    let (last_right, first_wrong) = jump.unwrap_or_default();
+    // Log time may have been ahead before, or have jumped twice. Without a jump, all records would age by `by_ms`.
+    let partial = gaps.find(|&(from, to)| (limits::DAY..by_ms).contains(&(to - from)) && to > true_ms + SKEW);
+    let (last_right, first_wrong) = jump.or(partial).unwrap_or_default();
     Correction {
         by_ms,
         last_right,

@@ -4,9 +4,9 @@
 //! machines identify the secret's version by it. A test finds the times that this module forgets.
 
 use super::Correction;
-use crate::identity::CertificateStatus;
+use crate::identity::{self, CertificateKind, CertificateStatus};
 use crate::txn::Txn;
-use crate::{approvals, ca, dispatch, journal, tables as t};
+use crate::{approvals, ca, dispatch, journal, limits, tables as t};
 
 /// The length of an id in a key.
 const ID: usize = 16;
@@ -55,7 +55,7 @@ fn cluster(txn: &mut Txn<'_>, fix: Correction) {
     });
     txn.change_all(&t::RESTORATION, |it| {
         it.at = fix.time(it.at);
-        it.readmits_until = fix.expiry(it.readmits_until);
+        it.readmits_until = fix.extendable_expiry(it.readmits_until);
     });
     txn.change_all(&t::JOURNAL_LEDGERS, |it: &mut journal::Ledger| {
         fix.fields([&mut it.oldest_at, &mut it.displaced_at]);
@@ -80,18 +80,19 @@ fn credentials(txn: &mut Txn<'_>, fix: Correction) {
     txn.change_all(&t::FORGOTTEN, |it| {
         fix.fields([&mut it.created_at, &mut it.removed_at])
     });
-    // A token cannot be extended, so one from before the jump has its true expiry.
     txn.change_all(&t::TOKENS, |it| {
-        if it.created_at >= fix.wrong_since() {
-            it.expires_at = fix.strict().expiry(it.expires_at);
-        }
+        it.expires_at = if it.created_at >= fix.wrong_since() {
+            fix.strict().expiry(it.expires_at)
+        } else {
+            fix.earlier_expiry(it.expires_at)
+        };
         fix.fields([&mut it.created_at]);
     });
     txn.change_all(&t::ENROLMENT_KEYS, |it| {
         it.expires_at = if it.created_at >= fix.wrong_since() {
             fix.strict().expiry(it.expires_at)
         } else {
-            fix.expiry(it.expires_at)
+            fix.extendable_expiry(it.expires_at)
         };
         fix.fields([&mut it.created_at, &mut it.revoked_at, &mut it.last_used_at]);
         // Readers subtract the two, to get the key's lifetime.
@@ -128,8 +129,16 @@ fn devices(txn: &mut Txn<'_>, fix: Correction) {
             fix.fields([&mut rotation.fetched_at, &mut rotation.used_at]);
         }
     });
+    let now = txn.now;
     txn.change_all(&t::CERTIFICATES, |it| {
         fix.fields([&mut it.issued_at, &mut it.used_at, &mut it.superseded_at]);
+        // Such a certificate would count as an admin's way in now, and become valid when it is long forgotten. A node
+        // needs its own to get the next one.
+        let is_for_the_future = it.not_before > now + limits::DAY;
+        if is_for_the_future && it.kind() == CertificateKind::Operator && identity::works(it, now) {
+            it.set_status(CertificateStatus::Superseded);
+            it.superseded_at = now;
+        }
     });
     txn.change_all(&t::CERTIFICATE_POLICY, |it| fix.fields([&mut it.set_at]));
     txn.change_all(&t::BANS, |it| {

@@ -103,7 +103,7 @@ pub(super) fn begin(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Leas
 }
 
 /// Moves a lease that has no result to `ending`. Its run cannot be retried until the lease is closed, which happens at
-/// once if the deadline has passed.
+/// once unless it [may be held](Lease::may_be_held).
 pub(super) fn fence(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Lease {
     let ending = begin(txn, found, reason);
     if let Some(before) = run(txn, found.run_id).filter(|run| !run.state().is_terminal()) {
@@ -126,7 +126,7 @@ pub(super) fn fence(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Leas
             put_run(txn, Some(&before), &fenced);
         }
     }
-    if txn.now >= ending.deadline_at {
+    if !ending.may_be_held(txn.now, txn.steady_for_ms) {
         return close(txn, &ending);
     }
     ending
@@ -352,7 +352,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeLease) -> Result<Reply, 
     Ok(Reply::done())
 }
 
-/// Closes a lease whose deadline has passed, whether it is live or ending.
+/// Ends a lease whose deadline has passed, and closes it unless it [may be held](Lease::may_be_held).
 pub(super) fn expire_lease(txn: &mut Txn<'_>, found: &Lease) {
     if found.is_live() {
         let reason = if txn.now >= found.run_deadline_at {
@@ -361,7 +361,7 @@ pub(super) fn expire_lease(txn: &mut Txn<'_>, found: &Lease) {
             EndReason::Expired
         };
         fence(txn, found, reason);
-    } else if found.state() == LeaseState::Ending {
+    } else if found.state() == LeaseState::Ending && !found.may_be_held(txn.now, txn.steady_for_ms) {
         close(txn, found);
     }
 }

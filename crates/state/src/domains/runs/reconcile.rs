@@ -164,7 +164,7 @@ fn rebind(txn: &mut Txn<'_>, found: &Lease, session: &nodes::Session) {
 /// Closes a lease that the reconnected worker did not list. Nothing is running, so there is no need to wait for the
 /// deadline. A cleanup report is still required, unless the lease was never accepted.
 fn not_held(txn: &mut Txn<'_>, found: &Lease) {
-    if found.end_reason() == EndReason::DeviceRevoked && txn.now < found.deadline_at {
+    if found.end_reason() == EndReason::DeviceRevoked && found.may_be_held(txn.now, txn.steady_for_ms) {
         return anothers(txn, found);
     }
     let mut ending = if found.state() == LeaseState::Ending {

@@ -23,13 +23,7 @@ pub(crate) const EXTRA: Extra = Extra {
     unjournaled: &["memory.store_vectors", "memory.sweep"],
     invariants: super::invariants::check,
     on_restore: |_, _| {},
-    on_time_reset: |txn, fix| {
-        txn.change_all(&crate::tables::MEMORY_ITEMS, |it| {
-            it.created_at = fix.time(it.created_at);
-            it.expires_at = fix.expiry(it.expires_at);
-        });
-        txn.change_keys(&crate::tables::MEMORY_DUE, 0, &|time| fix.expiry(time));
-    },
+    on_time_reset: super::store::on_time_reset,
     on_rollout_end: |_, _| {},
     on_operator_removed: super::store::on_operator_removed,
 };
