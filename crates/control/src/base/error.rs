@@ -348,12 +348,12 @@ fn without(f: &mut fmt::Formatter<'_>, replica_id: u64, voters_left: u64, alive:
     if alive <= voters_left / 2 {
         write!(
             f,
-            "{alive} of {voters_left} voters respond, which is not a majority"
+            "{alive} of {voters_left} voters are healthy, which is not a majority"
         )
     } else {
         write!(
             f,
-            "{alive} of {voters_left} voters respond, so one more failure would lose the quorum"
+            "{alive} of {voters_left} voters are healthy, so one more failure would lose the quorum"
         )
     }
 }

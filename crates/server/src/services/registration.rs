@@ -286,8 +286,9 @@ pub(crate) async fn log_raft_changes(replica: Replica) {
         }
         if checks_without_leader == LEADERLESS_CHECKS {
             tracing::warn!(
-                "no leader can be reached; check that a majority of the replicas is running. If their addresses have \
-                 changed, restart this replica once with --peers HOST:PORT,HOST:PORT"
+                "no leader can be reached; check that a majority of the replicas is running, and that this \
+                 machine's clock is right. If the replicas' addresses have changed, restart this one once with --peers \
+                 HOST:PORT,HOST:PORT"
             );
         }
         let is_silent = |peer: &&Peer| peer.silent_for.is_none_or(|age| age > SILENT);

@@ -84,11 +84,7 @@ fn sample(
     let not_ready = crate::services::registration::divergence(replica).or(not_ready);
     let mut figures = raft_figures(&status);
     figures.extend(condition_figures(replica, disk));
-    figures.push(gauge((
-        "self_check_failing",
-        "1 if this replica's database is damaged, or it could not start again for another reason.",
-        u64::from(!control.defects().is_empty()),
-    )));
+    figures.extend(slow_fault_figures(control, replica));
     figures.extend(control_figures(control, replica));
     figures.extend(worker_figures(control, replica));
     figures.extend(crate::services::backup::gauges(control, replica).map(gauge));
@@ -117,6 +113,27 @@ fn sample(
         role: status.role.as_str(),
         figures,
     }
+}
+
+fn slow_fault_figures(control: &Control, replica: &Replica) -> [Figure; 3] {
+    [
+        (
+            "self_check_failing",
+            "1 if this replica's database is damaged, or it could not start again for another reason.",
+            u64::from(!control.defects().is_empty()),
+        ),
+        (
+            "log_time_skew_seconds",
+            "The difference between log time and this replica's clock.",
+            replica.log_ms().abs_diff(palyra_platform::wall_ms()) / 1_000,
+        ),
+        (
+            "other_cluster_running",
+            "1 if a cluster that this one was restored from, or that was restored from this one, is running.",
+            u64::from(!control.other_cluster_warnings().is_empty()),
+        ),
+    ]
+    .map(gauge)
 }
 
 fn raft_figures(status: &Status) -> Vec<Figure> {

@@ -30,7 +30,7 @@ Events:
   approval.waiting, worker.quarantined, backup.failing, certificate.expiring, replica.lost, receiver.failing and
   cluster.alive.
   The end of a reported problem, such as node.online, is sent too.
-  On request: job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.";
+  On request: cluster.degraded, job.failed and rollout.finished. A pattern such as 'node.*' or '*' selects several.";
 
 /// The options of `palyra notify create`.
 #[derive(Debug, Args)]

@@ -14,7 +14,7 @@ use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
 use crate::components::peer_messages::{Answer, Call, TakeVote};
 use crate::control::Control;
-use crate::domains::cluster::status::{is_voter, takes_part};
+use crate::domains::cluster::status::{is_dependable, is_voter, takes_part};
 
 /// How many leader changes a removal tolerates. A leader that is being removed first transfers leadership.
 const TRIES: u32 = 4;
@@ -22,7 +22,9 @@ const TRIES: u32 = 4;
 /// Checks that the remaining voters have a live majority plus one spare voter; with `force`, no spare is needed.
 /// Without a live majority, the membership change could not commit and would block all writes.
 fn check_majority(replica_id: u64, left: &[&wire::ReplicaStatus], force: bool) -> Result<(), Refusal> {
-    let alive = left.iter().filter(|replica| takes_part(replica)).count();
+    // A replica that could not start again helps to commit the change, but is no spare.
+    let counts = if force { takes_part } else { is_dependable };
+    let alive = left.iter().filter(|replica| counts(replica)).count();
     let spare = usize::from(!force);
     if alive > left.len() / 2 + spare {
         return Ok(());
@@ -128,5 +130,25 @@ impl Control {
             self.leaving().forget(replica_id);
         }
         demoted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replica_that_could_not_start_again_is_no_spare_voter() {
+        let healthy = wire::ReplicaStatus {
+            reachable: true,
+            ..Default::default()
+        };
+        let keyless = wire::ReplicaStatus {
+            conditions: vec!["KeyUnavailable".to_owned()],
+            ..healthy.clone()
+        };
+        assert!(check_majority(4, &[&healthy, &healthy, &healthy], false).is_ok());
+        assert!(check_majority(4, &[&healthy, &healthy, &keyless], false).is_err());
+        assert!(check_majority(3, &[&healthy, &keyless], true).is_ok());
     }
 }

@@ -66,6 +66,8 @@ pub(crate) const REPLICA_LOST: &str = "replica.lost";
 pub(crate) const REPLICA_BACK: &str = "replica.back";
 pub(crate) const RECEIVER_FAILING: &str = "receiver.failing";
 pub(crate) const RECEIVER_RECOVERED: &str = "receiver.recovered";
+pub(crate) const CLUSTER_DEGRADED: &str = "cluster.degraded";
+pub(crate) const CLUSTER_REPAIRED: &str = "cluster.repaired";
 pub(crate) const CLUSTER_ALIVE: &str = "cluster.alive";
 pub(crate) const JOURNAL_GAP: &str = "journal.gap";
 
@@ -187,6 +189,17 @@ pub const EVENT_TYPES: &[EventType] = &[
         &["notify.recovered"],
     )
     .ending(RECEIVER_FAILING),
+    EventType::new(
+        CLUSTER_DEGRADED,
+        "A replica could not start again, a clock is wrong, or a restored copy runs beside its source",
+        &["replica.degraded"],
+    ),
+    EventType::new(
+        CLUSTER_REPAIRED,
+        "A reported fault of the cluster is repaired",
+        &[],
+    )
+    .ending(CLUSTER_DEGRADED),
     EventType::new(
         CLUSTER_ALIVE,
         "The periodic sign of life",

@@ -38,6 +38,8 @@ use crate::extras::schedules::health::Checker;
 
 /// The time between passes, unless work is left over.
 const PASS: Duration = Duration::from_millis(500);
+/// The time between two rounds of asking the replicas for their faults.
+const ASK_REPLICAS: u64 = 5 * SECOND;
 
 /// The facts that a pass needs besides the state. Times are in milliseconds.
 #[derive(Clone, Debug, Default)]
@@ -61,7 +63,7 @@ struct Watch {
     selector: Selector,
     rows: Rows,
     presence: Presence,
-    trackers: [Tracker; 6],
+    trackers: [Tracker; 7],
     health: health::Watch,
 }
 
@@ -72,6 +74,8 @@ pub struct Watcher {
     schedules: ScheduleRound,
     /// When the certificates are checked next, and the last findings.
     certificates: (u64, Findings),
+    /// When the replicas were last asked for their faults, and the findings.
+    slow_faults: Option<(u64, Findings)>,
     is_behind: bool,
 }
 
@@ -146,7 +150,15 @@ impl Watcher {
         inputs: &Inputs,
     ) {
         let (view, it, now) = (batch.view, batch.receiver, batch.now);
-        let [replicas, backups, receivers, certificates, schedules, nodes] = &mut watch.trackers;
+        let [
+            replicas,
+            cluster,
+            backups,
+            receivers,
+            certificates,
+            schedules,
+            nodes,
+        ] = &mut watch.trackers;
         if conditions::REPLICAS.is_wanted(&it.spec.events) {
             // A restart for an upgrade takes less than this.
             let patience = checks::patience(it, 30 * SECOND);
@@ -155,6 +167,11 @@ impl Watcher {
                 &conditions::REPLICAS,
                 &checks::replicas(view, inputs, patience),
             );
+        }
+        if let Some((_, findings)) = &self.slow_faults
+            && conditions::CLUSTER.is_wanted(&it.spec.events)
+        {
+            cluster.step(batch, &conditions::CLUSTER, findings);
         }
         if conditions::NODES.is_wanted(&it.spec.events) {
             let findings =
@@ -180,6 +197,23 @@ impl Watcher {
             && conditions::SCHEDULES.is_wanted(&it.spec.events)
         {
             schedules.step(batch, &conditions::SCHEDULES, findings);
+        }
+    }
+
+    /// Asks the replicas for their faults, if that is due and a receiver needs it.
+    async fn check_cluster(&mut self, handle: &Handle) {
+        let now = handle.now_ms(&handle.view());
+        let mut active = notify::receivers(&handle.view())
+            .into_iter()
+            .filter(Receiver::is_active);
+        if !active.any(|receiver| conditions::CLUSTER.is_wanted(&receiver.spec.events)) {
+            self.slow_faults = None;
+        } else if self
+            .slow_faults
+            .as_ref()
+            .is_none_or(|(at, _)| now >= at + ASK_REPLICAS)
+        {
+            self.slow_faults = Some((now, checks::slow_faults(handle.slow_faults().await)));
         }
     }
 
@@ -312,6 +346,7 @@ pub(crate) async fn run(handle: Handle) {
         let before = before.filter(|(term, ..)| *term == present);
         let (term, since, mut watcher) =
             before.unwrap_or_else(|| (present, platform::now(), Watcher::default()));
+        watcher.check_cluster(&handle).await;
         let silent = status
             .peers
             .iter()

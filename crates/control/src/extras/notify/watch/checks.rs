@@ -1,6 +1,6 @@
 //! The checks of replicas, nodes, schedules, backups, certificates and receivers, and the content of the sign of life.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palyra_state::cluster::{self, ReplicaStatus};
 use palyra_state::labels::Selector;
@@ -60,6 +60,28 @@ pub(super) fn replicas(view: &dyn Read, inputs: &Inputs, patience: u64) -> Findi
         (id, finding)
     };
     voters.into_iter().map(check).collect()
+}
+
+/// Converts the result of `Control::slow_faults`.
+pub(super) fn slow_faults(found: BTreeMap<String, Option<Vec<String>>>) -> Findings {
+    let mut findings = Findings::new();
+    for (subject, warnings) in found {
+        let finding = match warnings.as_deref() {
+            None => Finding::Unknown,
+            Some([]) => {
+                let title = format!("A fault of the cluster is repaired: {subject}");
+                let report = Report::new(Severity::Info, title, "", &subject, "");
+                Finding::Fine(report.see("/cluster".to_owned(), String::new()))
+            }
+            Some([first, ..]) => {
+                let title = format!("The cluster is at risk: {subject}");
+                let report = Report::new(Severity::Critical, title, "", &subject, first);
+                Finding::Problem(report.see("/cluster".to_owned(), "palyra cluster status".to_owned()))
+            }
+        };
+        findings.insert(subject, finding);
+    }
+    findings
 }
 
 /// The voters with their silence, and how many of them are up.

@@ -40,6 +40,13 @@ pub(super) const REPLICAS: Condition = Condition {
     ],
     path: "/cluster",
 };
+pub(super) const CLUSTER: Condition = Condition {
+    events: [
+        (names::CLUSTER_DEGRADED, "faults put the cluster at risk"),
+        (names::CLUSTER_REPAIRED, "faults of the cluster are repaired"),
+    ],
+    path: "/cluster",
+};
 pub(super) const NODES: Condition = Condition {
     events: [
         (names::NODE_DEGRADED, "nodes are degraded"),
