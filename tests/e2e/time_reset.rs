@@ -88,6 +88,9 @@ fn replicas_and_backups_start_again_after_a_start_two_years_ahead() {
     lab.await_job_on("n1");
     assert_eq!(lab.json("journal ls --action pairing.")["items"], rows["items"]);
     lab.add_node("n2");
+    // The admin from the future cannot sign in, and so is no substitute.
+    lab.run("operator remove admin --reason test")
+        .exits(7, "last admin");
     // The confirmation is no longer needed, because the replicas have replaced their CAs.
     lab.until("ca status", |status| {
         status["warnings"].as_array().is_some_and(Vec::is_empty)
@@ -106,7 +109,10 @@ fn replicas_and_backups_start_again_after_a_start_two_years_ahead() {
     ];
     for (number, source) in sources.into_iter().enumerate() {
         let restore = format!("{source} --data-dir new{number} --operator new{number} {place}");
-        lab.run(restore).exits(0, "log time was * ahead");
+        lab.run(&restore)
+            .exits(2, "repeat this command with --reset-time");
+        lab.run(restore + " --reset-time")
+            .exits(0, "log time was * ahead");
         lab.serve(
             "restored",
             format!("palyrad run --config new{number}/palyrad.toml"),
@@ -115,6 +121,23 @@ fn replicas_and_backups_start_again_after_a_start_two_years_ahead() {
         assert!(!lab.run("cluster status").has("E1519"));
         lab.stop("restored");
     }
+}
+
+#[test]
+fn restore_keeps_a_log_time_that_is_ahead_until_the_clock_is_confirmed() {
+    let mut lab = ShiftedLab::new(1);
+    lab.add_node("n1");
+    lab.stop_all();
+    start_ahead(&mut lab, 2 * DAY, |lab| {
+        lab.until_shifted("backup save future.backup", |outcome| outcome.code == 0);
+    });
+    let place = format!("--data-dir new --name r1 --base-port {} --use", lab.port(1, 0));
+    lab.run(format!("backup restore future.backup --kek r1/kek.key {place}"))
+        .exits(0, "log time is * ahead*palyrad reset-time");
+    lab.serve("restored", "palyrad run --config new/palyrad.toml");
+    lab.sh("palyrad reset-time --data-dir new")
+        .exits(0, "set back by");
+    lab.await_job_on("n1");
 }
 
 #[test]

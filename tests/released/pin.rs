@@ -67,7 +67,7 @@ pub(crate) fn pinned_cluster_goes_back_to_the_release(release: &Release, stored:
     }
     assert_eq!(old.ask(&["cluster", "status"])["feature_level"], release.level);
     assert_eq!(old.ask(&["journal", "verify"])["intact"], true);
-    restore(stored, Build::Released, &backup);
+    restore(stored, Build::Released, &[&backup]);
 }
 
 /// `r1` runs the release, which knows nothing of pins, so the command has to ask the others.
@@ -81,19 +81,23 @@ fn token_sees_the_pins_through_a_released_replica(release: &Release, operator: &
 }
 
 /// Restores a backup into `r4`, and returns the new cluster's operator and the report.
-pub(crate) fn restore(stored: &StoredCluster, build: Build, backup: &str) -> (Hands, Value) {
+pub(crate) fn restore(stored: &StoredCluster, build: Build, arguments: &[&str]) -> (Hands, Value) {
     let mut operator = stored.hands(build);
     operator.home = stored.dir.join("restored-operator");
     let [kek, dir] = ["r1/kek.key", "r4"].map(|name| text(&stored.dir.join(name)));
     let place = ["--data-dir", &dir, "--name=r4", "--base-port=7470"];
-    let report = operator.ask(&[&["backup", "restore", backup, "--kek", &kek], &place[..]].concat());
+    let report = operator.ask(&[&["backup", "restore", "--kek", &kek], arguments, &place[..]].concat());
     (operator, report)
 }
 
 /// A disaster while the level is pinned does not cost the way back.
 pub(crate) fn pinned_restore_opens_with_the_release(release: &Release, stored: &mut StoredCluster) {
     stored.pin(Some(release.level));
-    let (operator, report) = restore(stored, Build::Current, &text(&stored.dir.join("cluster.backup")));
+    let (operator, report) = restore(
+        stored,
+        Build::Current,
+        &[&text(&stored.dir.join("cluster.backup"))],
+    );
     let advice = format!(
         "start palyrad with PALYRAD_UPGRADE_PIN_FEATURE_LEVEL={}",
         release.level

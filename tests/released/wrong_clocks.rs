@@ -48,7 +48,7 @@ pub(crate) fn cluster_and_backup_of_a_start_two_years_ahead_are_repaired(
     node.stop();
     stored.power_off();
 
-    let (operator, report) = restore(stored, Build::Current, &backup);
+    let (operator, report) = restore(stored, Build::Current, &[&backup, "--reset-time"]);
     assert!(report.to_string().contains("is set back"), "{report:#}");
     stored.start(4, Build::Current);
     let status = operator.until(&["cluster", "status"], |status| status["leader_id"] != 0);

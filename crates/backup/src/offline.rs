@@ -70,9 +70,23 @@ pub struct Target {
     pub operator: Option<String>,
     /// Whether to keep rejecting certificates that the restored state does not know.
     pub no_readmit: bool,
+    /// Whether to set log time back, if it is ahead of this machine's clock.
+    #[serde(default)]
+    pub reset_time: bool,
     /// The value for `kek.command`. If it is set, the KEK is not written to disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kek_command: Option<Vec<String>>,
+}
+
+impl Target {
+    /// The settings of a trial restore. It tests the file and keeps nothing, so no clock needs to be confirmed.
+    #[must_use]
+    pub fn for_trial() -> Target {
+        Target {
+            reset_time: true,
+            ..Target::default()
+        }
+    }
 }
 
 /// The result of a restore or recovery, or of a dry run.

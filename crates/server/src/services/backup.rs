@@ -4,6 +4,7 @@ mod blobs;
 mod copy;
 mod found;
 mod offline;
+mod presence;
 mod recovery;
 mod repairs;
 pub(crate) mod s3;
@@ -40,7 +41,11 @@ pub(crate) fn serve(
         scratch.clone(),
         !config.kek.command.is_empty(),
     )));
-    schedule::Runner::new(scratch, control.clone(), replica.clone()).run()
+    let running = schedule::Runner::new(scratch, control.clone(), replica.clone()).run();
+    let watching = presence::watch(control.clone(), replica.clone(), config.timers.self_check.get());
+    async move {
+        tokio::join!(running, Box::pin(watching));
+    }
 }
 
 /// Passes damage that a backup has found in this replica's database to the self-check. `scratch` is [`SCRATCH`].

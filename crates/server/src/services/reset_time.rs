@@ -134,6 +134,11 @@ fn describe(error: &Error) -> String {
         Error::Unavailable { .. } | Error::Stale { .. } => {
             "set the clocks of a majority of the replicas, and restart those".to_owned()
         }
+        // No admin may be able to sign in and remove a dead replica.
+        Error::Rejected(reject) if reject.kind() == palyra_state::Code::FeatureMissing => {
+            "upgrade and unpin every replica, or if one is lost: palyra cluster recover --reset-time"
+                .to_owned()
+        }
         _ => error.next(),
     };
     format!("{}: {error}; {next}", error.code())

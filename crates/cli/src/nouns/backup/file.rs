@@ -243,7 +243,7 @@ pub(super) async fn verify(global: &Global, path: &Path, kek: Option<&Path>) -> 
         .zip(root)
         .is_some_and(|(trust, root)| trust.roots().iter().any(|known| **known == root));
     if let Some(kek) = kek {
-        offline::restore(path, reader, offline::read_kek(kek)?, Target::default())?;
+        offline::restore(path, reader, offline::read_kek(kek)?, Target::for_trial())?;
         if let Some(session) = &session {
             found.record(&session.client, true).await;
         }

@@ -63,6 +63,9 @@ pub(crate) struct NewCluster {
     /// Reject certificates that the restored state does not know, such as those renewed after the backup
     #[arg(long)]
     no_readmit: bool,
+    /// Confirm that this machine's clock is right, and set the cluster's log time back if it is ahead
+    #[arg(long)]
+    reset_time: bool,
     /// Make the new context the current one. Default: only if there is no current context
     #[arg(long = "use")]
     make_current: bool,
@@ -114,6 +117,7 @@ impl NewCluster {
             base_port: self.base_port,
             operator: self.operator.clone(),
             no_readmit: self.no_readmit,
+            reset_time: self.reset_time,
             kek_command: None,
         })
     }

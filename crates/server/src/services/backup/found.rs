@@ -20,7 +20,7 @@ use palyra_state::{Id, Position, Row, access, limits};
 use toml::{Table, Value};
 
 use super::copy::{self, Database};
-use super::repairs::Repairs;
+use super::repairs::{Repairs, refusal};
 use crate::base::config::Config;
 use crate::base::exit::{Code, Failure, open_failure};
 use crate::data_dir::files::{self, DataDirLock};
@@ -74,7 +74,7 @@ impl Founded {
         check_kek_command(target, ring, &keys.kek)?;
         let told = config.advertised_addresses();
         (report.replica, report.endpoint) = (config.replica.name.clone(), told.node.clone());
-        let repairs = Repairs::plan(&view, ring, &mut keys, &mut report.notes)?;
+        let repairs = Repairs::plan(&view, ring, &mut keys, target.reset_time, &mut report.notes)?;
         let roots = repairs.roots;
         let issued = Issued::by(&keys, &config, &roots, &report.operator).map_err(|error| {
             Failure::new(
@@ -106,7 +106,7 @@ impl Founded {
         };
         let last = view.position().unwrap_or(Position { term: 0, index: 0 });
         let (at, applied) = backup::restore(&view, last, wall_ms(), &restore)
-            .map_err(|reject| Failure::new(Code::Usage, reject))?;
+            .map_err(|reject| refusal(&reject, repairs.uncorrected))?;
         (report.ended, report.credential) = (ended(&applied.rows), issued.credential);
         offline::refound(&database.0, identity, at, applied.writes, level)
             .map_err(|error| open_failure(&error))?;

@@ -1,22 +1,25 @@
 //! [`Repairs`]: what a restore corrects in a state that a wrong clock or an expired root CA would keep from starting.
 //!
-//! A restore already signs its certificates by this machine's clock, so it takes that clock as the true time.
+//! A clock that is behind looks like a log time that is ahead, so log time is set back only on request.
 
 use palyra_pki::Keyring;
 use palyra_pki::ca::{BACKDATE_MS, describe};
 use palyra_pki::moment::{apart, date};
 use palyra_platform::wall_ms;
 use palyra_replica::View;
+use palyra_state::Reject;
 use palyra_state::ca::{self, ExtendRoot};
 use palyra_state::clock::{Correction, plan_reset};
 
 use super::copy::{self, Keys};
-use crate::base::exit::Failure;
+use crate::base::exit::{Code, Failure};
 use crate::data_dir::expired_ca::{extended_if_expired, open_root};
 
 /// The corrections that go into a restore.
 pub(super) struct Repairs {
     pub(super) correction: Option<Correction>,
+    /// Describes how far log time is ahead, if it stays so.
+    pub(super) uncorrected: Option<String>,
     pub(super) extended_roots: Vec<ExtendRoot>,
     /// The certificates of all trusted roots after the repair, the signing one first.
     pub(super) roots: Vec<Vec<u8>>,
@@ -28,18 +31,28 @@ impl Repairs {
         view: &View,
         ring: &Keyring,
         keys: &mut Keys,
+        reset_time: bool,
         notes: &mut Vec<String>,
     ) -> Result<Repairs, Failure> {
         let now = wall_ms();
         let log_ms = palyra_state::clock(view);
-        let correction = (log_ms > now + BACKDATE_MS).then(|| plan_reset(view, log_ms, now));
-        if correction.is_some() {
-            notes.push(format!(
-                "log time was {} ahead, and is set back to this machine's clock, {}; if that is wrong, set the clock \
-                 and restore again",
+        let mut correction = None;
+        let mut uncorrected = None;
+        if log_ms > now + BACKDATE_MS {
+            let lead = format!(
+                "{} ahead of this machine's clock ({})",
                 apart(log_ms, now),
                 date(now)
-            ));
+            );
+            if reset_time {
+                correction = Some(plan_reset(view, log_ms, now));
+                notes.push(format!("log time was {lead}, and is set back"));
+            } else {
+                notes.push(format!(
+                    "log time is {lead}; set the clock, or if it is right: palyrad reset-time --data-dir DIR"
+                ));
+                uncorrected = Some(lead);
+            }
         }
         let cluster_id = copy::cluster_of(view)?.cluster_id.to_string();
         let mut extended_roots = Vec::new();
@@ -68,8 +81,20 @@ impl Repairs {
         }
         Ok(Repairs {
             correction,
+            uncorrected,
             extended_roots,
             roots,
         })
     }
+}
+
+/// Explains why the state has refused a restore. `uncorrected` is that of [`Repairs`].
+pub(super) fn refusal(reject: &Reject, uncorrected: Option<String>) -> Failure {
+    let message = match uncorrected {
+        Some(lead) if reject.kind() == palyra_state::Code::BadCertificate => format!(
+            "log time is {lead}; set the clock, or if it is right, repeat this command with --reset-time"
+        ),
+        _ => reject.to_string(),
+    };
+    Failure::new(Code::Usage, message)
 }

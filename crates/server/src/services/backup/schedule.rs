@@ -20,7 +20,7 @@ use palyra_control::Control;
 use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_pki::Keyring;
 use palyra_replica::Replica;
-use palyra_state::backup::{self, Backup, Backups, RETRY, Record, Step};
+use palyra_state::backup::{self, Backup, Backups, RETRY, Record, Schedule, Step};
 use palyra_state::{cluster, limits};
 use tokio::task::spawn_blocking;
 
@@ -179,7 +179,16 @@ impl Runner {
     }
 }
 
-fn own_name(replica: &Replica) -> String {
+/// The part of a scheduled backup's location before its file name, if this replica stores the file.
+pub(super) fn location_prefix(replica: &Replica, schedule: &Schedule) -> String {
+    let target = schedule.target.trim_end_matches('/');
+    match schedule.bucket() {
+        Some(_) => format!("{target}/"),
+        None => format!("{}:{target}/", own_name(replica)),
+    }
+}
+
+pub(super) fn own_name(replica: &Replica) -> String {
     cluster::replica(&replica.view(), replica.id())
         .unwrap_or_default()
         .name
@@ -191,6 +200,7 @@ struct Run {
     known: Backups,
     ring: Keyring,
     store: Store,
+    location_prefix: String,
     retention: Retention,
     /// See [`Runner::tested`].
     tested: Option<String>,
@@ -209,6 +219,7 @@ impl Run {
                 keep: schedule.keep as usize,
                 spare_before: if is_unexported { known.unexported_since } else { 0 },
             },
+            location_prefix: location_prefix(&runner.replica, &schedule),
             tested: runner.tested.clone(),
             scratch: Scratch::within(&runner.scratch)?,
             known,
@@ -303,16 +314,7 @@ impl Run {
             spawn_blocking(move || write(Checkpoint::take(&scratch, replica, &ring)?, &to, own_id)).await??;
         let name = store::name_of(&manifest);
         self.store.put(&name, &dir.join(&name)).await?;
-        let machine = match self.store {
-            Store::Directory(_) => own_name(&self.replica) + ":",
-            Store::Bucket(..) => String::new(),
-        };
-        let target = self
-            .known
-            .schedule
-            .as_ref()
-            .map_or("", |it| it.target.trim_end_matches('/'));
-        let location = format!("{machine}{target}/{name}");
+        let location = format!("{}{name}", self.location_prefix);
         tracing::info!(location, size, "a backup is stored");
         let backup = Backup {
             index: manifest.index,
@@ -372,7 +374,7 @@ fn trial(file: &Path, original: Option<&Path>, ring: &Keyring, scratch: &Path) -
         open()?.verify(&mut |_| {}).map_err(refused)?;
         let _ = std::fs::remove_file(original);
     }
-    offline::trial(file, open()?, ring, &Target::default(), scratch, &mut |_| {}).map(drop)
+    offline::trial(file, open()?, ring, &Target::for_trial(), scratch, &mut |_| {}).map(drop)
 }
 
 fn write(checkpoint: Checkpoint, folder: &Path, own_id: u64) -> Result<(Manifest, u64)> {

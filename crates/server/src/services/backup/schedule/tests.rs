@@ -219,6 +219,20 @@ async fn untested_backups_do_not_push_out_the_last_tested_one() {
 }
 
 #[tokio::test]
+async fn newest_backup_counts_as_lost_only_if_the_bucket_does_not_list_it() {
+    let mut cluster = Cluster::new().await;
+    let known = cluster.back_up().await;
+    let fixture = &cluster.fixture;
+    let find_loss =
+        || crate::services::backup::presence::find_loss(&fixture.control, &fixture.replica, &known);
+    assert_eq!(find_loss().await, None);
+    cluster.store.state().objects.clear();
+    assert!(find_loss().await.is_some());
+    cluster.store.state().failing = vec![(Method::GET, 403)];
+    assert_eq!(find_loss().await, None);
+}
+
+#[tokio::test]
 async fn full_store_keeps_its_tested_backup_until_a_newer_one_passes_a_trial() {
     let mut cluster = Cluster::new().await;
     cluster.set(|schedule, _| schedule.keep = 2).await.unwrap();
