@@ -49,7 +49,7 @@ fn expired_root_is_announced_and_then_extended_by_the_printed_command() {
     lab.shift(YEAR);
     for id in 1..=3 {
         let failed = lab.sh_shifted(format!("palyrad run --config r{id}/palyrad.toml"));
-        failed.exits(75, "E9125");
+        failed.exits(1, "E9125");
         lab.sh_shifted(failed.command_after("run: "))
             .exits(0, "valid until");
     }
@@ -81,4 +81,20 @@ fn extend_root_leaves_a_valid_root_alone() {
     lab.sh("palyrad extend-root --data-dir r1")
         .exits(0, "nothing was changed");
     assert_eq!(lab.sh("cat r1/tls/root.pem").ok(), before);
+}
+
+#[test]
+fn extend_root_runs_the_key_command_as_the_owner_of_the_directory() {
+    let mut lab = ShiftedLab::new(1);
+    lab.stop_all();
+    lab.sh(
+        r#"printf '\n[kek]\ncommand = ["sh", "-c", "id -u >user; cat kek.key"]\n' >>r1/palyrad.toml
+        rm -f r1/palyrad.lock
+        if [ "$(id -u)" = 0 ]; then chmod a+x .; chown -R 65534:65534 r1; fi"#,
+    )
+    .ok();
+    lab.sh("palyrad extend-root --data-dir r1").ok();
+    let owner = lab.sh("stat -c %u r1").ok();
+    assert_eq!(lab.sh("cat r1/user").ok(), owner);
+    assert_eq!(lab.sh("stat -c %u r1/palyrad.lock").ok(), owner);
 }

@@ -70,7 +70,7 @@ impl Code {
     /// Returns the documented process exit code.
     fn exit(self) -> u8 {
         match self {
-            Code::Internal => 1,
+            Code::Internal | Code::RootExpired => 1,
             Code::Usage => 2,
             Code::Auth => 3,
             Code::Unreachable => 4,
@@ -83,7 +83,6 @@ impl Code {
             Code::Address | Code::InUse | Code::Disk | Code::Clock | Code::Absent | Code::KekCommand => {
                 MAY_PASS
             }
-            Code::RootExpired => MAY_PASS,
         }
     }
 

@@ -9,9 +9,12 @@
 //! leader is elected. A root's expiry is its owner's decision, so only [`extend_roots`] overrides it. That command
 //! writes the replica's file of roots, from which the replica later proposes the new certificate.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::Context as _;
+use nix::unistd::{geteuid, setgid, setuid};
 use palyra_pki::ca::describe;
 use palyra_pki::moment::date;
 use palyra_pki::{Authority, KeyPair, Keyring, Purpose, Root, layout};
@@ -65,6 +68,7 @@ pub(crate) fn renew_if_invalid(config: &Config, files: &mut ReplicaFiles) -> Res
 /// Runs `palyrad extend-root` on the data directory of a stopped replica.
 pub(crate) fn extend_roots(dir: &Path) -> Result<(), Failure> {
     files::refuse_foreign(dir)?;
+    become_owner(dir).with_context(|| format!("cannot act as the owner of {}", dir.display()))?;
     let _lock = DataDirLock::take(dir)?;
     let config = Config::load(&dir.join(layout::CONFIG))?;
     let now = wall_ms();
@@ -94,6 +98,18 @@ pub(crate) fn extend_roots(dir: &Path) -> Result<(), Failure> {
          then     replace the root within that time: palyra ca rotate root begin"
     );
     Ok(())
+}
+
+/// Gives up root's rights for those of the directory's owner, who controls the `kek.command` and the links in it.
+fn become_owner(dir: &Path) -> std::io::Result<()> {
+    let owner = dir.metadata()?;
+    if !geteuid().is_root() || owner.uid() == 0 {
+        return Ok(());
+    }
+    #[cfg(target_os = "linux")]
+    nix::unistd::setgroups(&[])?;
+    setgid(owner.gid().into())?;
+    Ok(setuid(owner.uid().into())?)
 }
 
 /// Returns the root, with a new certificate if its own has expired.
