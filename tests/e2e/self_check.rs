@@ -6,6 +6,7 @@ use palyra_tests::lab::{Lab, wait_for};
 use serde_json::Value;
 
 use crate::disks::page;
+use crate::notify_events::Hook;
 
 const OFTEN: &str = "timers.self_check = '200ms'";
 
@@ -156,6 +157,11 @@ fn replica_that_could_not_start_again_does_not_count_until_it_is_repaired() {
             "E1517: r2",
             &format!("mv root {root}"),
         ),
+        (
+            "mkdir -p r2/tls/keys; echo damaged >r2/tls/keys/0a.sealed",
+            "E1517: r2",
+            "rm r2/tls/keys/0a.sealed",
+        ),
         (use_command, "E1516: r2", "cp service.key reply"),
     ];
     for (mishap, warning, repair) in cases {
@@ -175,4 +181,22 @@ fn replica_that_could_not_start_again_does_not_count_until_it_is_repaired() {
         lab.sh(repair).ok();
         await_tolerance(&lab);
     }
+}
+
+#[test]
+fn loss_of_the_next_key_during_a_rekey_is_reported_and_notified() {
+    let lab = Lab::with_settings(1, OFTEN);
+    lab.await_feature_level();
+    let hook = Hook::start();
+    hook.subscribe(&lab, "ops", "--on cluster.degraded");
+    lab.ok("vault rekey begin");
+    lab.repeat("vault status", |outcome| outcome.has("r1 stored"));
+
+    let next = format!("r1/{}", palyra_pki::layout::KEK_NEXT);
+    lab.sh(format!("rm {next}")).ok();
+    lab.repeat("vault status", |outcome| outcome.has("r1 missing"));
+    hook.expect("cluster.degraded", "E1516: r1");
+
+    lab.ok(format!("vault kek export --next --out {next}"));
+    hook.expect("cluster.repaired", "replica r1");
 }

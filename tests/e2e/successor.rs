@@ -11,16 +11,23 @@ fn predecessor_and_its_restored_successor_both_warn() {
     let place = format!("--data-dir new --name r1 --base-port {}", lab.port(1, 0));
     let report = lab.json(format!("backup restore one.backup --kek r1/kek.key {place}"));
     let status = format!("cluster status --context {}", report["context"].as_str().unwrap());
-    let run = "env PALYRAD_TIMERS_SELF_CHECK=500ms palyrad run --config new/palyrad.toml";
-    lab.serve("restored", run);
-    assert!(!lab.repeat(&status, |outcome| outcome.code == 0).has("E1521"));
-
+    let run = "env PALYRAD_TIMERS_PREDECESSOR_CHECK=500ms palyrad run --config new/palyrad.toml";
     lab.start_replica(2);
     lab.start_replica(3);
+    lab.serve("drill", run.replace("500ms", "0s"));
+    assert!(
+        !lab.repeat(&status, |outcome| outcome.has("r1 (replica"))
+            .has("E1521")
+    );
+    lab.stop("drill");
+    assert!(!lab.log(2).contains("E1522"));
+
+    lab.serve("restored", run);
     lab.repeat(&status, |outcome| outcome.has("E1521: * (r2 at *, r3 at *)"));
     let old = format!("--endpoint {} doctor", lab.node_addr(2));
     lab.repeat(old, |outcome| outcome.has("E1522"));
     assert!(lab.log(2).contains("E1522") && lab.output_of("restored").contains("E1521"));
+    assert!(crate::disks::page(&lab, 2, "/metrics").contains("\npalyra_other_cluster_running 1"));
 
     lab.lose(&[2, 3]);
     lab.repeat(&status, |outcome| outcome.code == 0 && !outcome.has("E1521"));

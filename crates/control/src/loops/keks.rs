@@ -68,6 +68,15 @@ impl Control {
         }
     }
 
+    /// Returns the id of the newest KEK, if the state records that this replica has stored it for its next start.
+    #[must_use]
+    pub fn acknowledged_kek(&self) -> Option<String> {
+        let keks = self.replica().look(|state| vault::keks(state));
+        keks.stored
+            .contains(&self.replica_id())
+            .then(|| keks.newest().to_owned())
+    }
+
     async fn look_at_keks(&self, done: &mut RekeyProgress) -> Result<(), Error> {
         let (keks, me) = (self.replica().look(|state| vault::keks(state)), self.replica_id());
         if keks.current.is_empty() {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_control::{Control, Defect};
+use palyra_pki::layout;
 use palyra_platform::Stopwatch;
 use palyra_storage::{EngineError, RereadCursor};
 use tokio::sync::watch;
@@ -22,7 +23,7 @@ use crate::app::startup::check_settings;
 use crate::base::config::Config;
 use crate::base::exit::{Code, Failure};
 use crate::data_dir::damage;
-use crate::data_dir::files::{FilesError, ReplicaFiles};
+use crate::data_dir::files::{FilesError, ReplicaFiles, lasting};
 use crate::data_dir::kek::KekStore;
 use crate::telemetry::health::OpenDatabase;
 
@@ -89,6 +90,7 @@ pub(super) async fn run(
         has_run_kek_command: config.kek.has_checked_command(),
         has_skipped_kek_command: false,
         keks,
+        control: control.clone(),
         running: config,
         path,
     };
@@ -230,6 +232,7 @@ struct FilesCheck {
     has_skipped_kek_command: bool,
     /// The keys of the running replica, which follow each rekey.
     keks: KekStore,
+    control: Control,
 }
 
 impl FilesCheck {
@@ -242,9 +245,17 @@ impl FilesCheck {
         }
         self.has_skipped_kek_command = skips;
         if skips {
-            self.keks.load_without_command(config)
-        } else {
-            KekStore::load(config)
+            return self.keks.load_without_command(config);
+        }
+        // During a rekey, the old key still opens this replica's files, but the state is about to need the new one.
+        let acknowledged = self.control.acknowledged_kek();
+        let keks = KekStore::load(config)?;
+        match acknowledged.filter(|id| keks.ring().get(id).is_none()) {
+            Some(id) => Err(lasting(format!(
+                "the new key {id} of the rekey is gone; put its exported copy into {}, or make kek.command print it",
+                layout::KEK_NEXT
+            ))),
+            None => Ok(keks),
         }
     }
 }

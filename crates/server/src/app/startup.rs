@@ -228,7 +228,7 @@ fn background_tasks(
     control.notify_with(Arc::new(crate::services::receivers::Http::default()));
     let extras = Box::pin(control.clone().run_extras());
     let indexing = crate::services::search::serve(dir, &config.search, &control, replica.clone());
-    let every = config.timers.self_check.get();
+    let every = config.timers.predecessor_check.get();
     let looking = Box::pin(predecessor::look_for(
         replica.clone(),
         control.clone(),
@@ -438,6 +438,7 @@ async fn open_engine(dir: &Path, meter: &Arc<Meter>) -> Result<health::OpenDatab
 
 /// Checks what a start builds from the configuration and the replica's files, without starting anything.
 pub(crate) fn check_settings(config: &Config, files: &ReplicaFiles) -> Result<(), Failure> {
+    files.keks.check_sealed_keys()?;
     let tls = tls_of(config, files)?;
     if !config.listen_addresses().http.is_empty() {
         api::check(config, &tls)?;

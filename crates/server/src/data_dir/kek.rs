@@ -105,6 +105,23 @@ impl KekStore {
         self.lock().ring.clone()
     }
 
+    /// Checks that the keys of all intermediate CAs can be decrypted. One that cannot stops all signing after a start.
+    pub(crate) fn check_sealed_keys(&self) -> Result<(), FilesError> {
+        let ring = self.ring();
+        for path in files::key_paths(&self.dir)? {
+            if ring
+                .open(Purpose::ReplicaKey, &self.context, &files::read(&path)?)
+                .is_err()
+            {
+                return Err(lasting(format!(
+                    "{} is damaged, or encrypted with another key; move it out of the data directory",
+                    path.display()
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Ensures that this KEK is available at the next start.
     pub(crate) fn store(&self, kek: &Kek) -> Result<(), FilesError> {
         let id = kek.id();

@@ -26,8 +26,11 @@ const LOOK_FOR: u64 = 90 * limits::DAY;
 /// The timeout for the TCP connection and TLS handshake together.
 const CONNECT: Duration = Duration::from_secs(3);
 
-/// Looks for running replicas of the predecessor at this interval, until it is dropped.
+/// Looks for running replicas of the predecessor at this interval, until it is dropped. Zero turns that off.
 pub(crate) async fn look_for(replica: Replica, control: Control, tls: Arc<Tls>, interval: Duration) {
+    if interval.is_zero() {
+        return;
+    }
     loop {
         let former = former_replicas(&replica);
         let answers = join_all(former.iter().map(|record| is_running(&tls, record))).await;

@@ -267,6 +267,8 @@ pub(crate) struct TimersSection {
     pub(crate) balance_after: Span<0, 86_400_000>,
     /// The interval between two checks that this replica could start again.
     pub(crate) self_check: Span<100, 86_400_000>,
+    /// How often a restored cluster dials its former replicas. 0 means never.
+    pub(crate) predecessor_check: Span<0, 60_000>,
     /// A suspect node becomes offline if it does not reconnect within this time.
     pub(crate) suspect_for: Span<1_000, 3_600_000>,
     /// An offline node becomes `gone` after this time, unless it requested another value. 0 means never.
@@ -303,6 +305,7 @@ impl Default for TimersSection {
             drain: Span::ms(4_000),
             balance_after: Span::ms(30_000),
             self_check: Span::ms(30_000),
+            predecessor_check: Span::ms(30_000),
             suspect_for: Span::ms(15_000),
             lost_after: Span::ms(86_400_000),
         };
