@@ -127,3 +127,23 @@ fn cluster_keeps_serving_while_log_time_is_weeks_behind() {
     lab.await_shifted_job("n1");
     assert!(!lab.run_shifted("cluster status").has("E1519"));
 }
+
+#[test]
+fn start_with_a_clock_that_is_ahead_does_not_free_a_lease_that_a_worker_holds() {
+    let mut lab = ShiftedLab::new(1);
+    lab.add_worker();
+    lab.repeat("worker ls", |outcome| outcome.has("available"));
+    let grant = lab.json("grant create --run new --tool csv-sum");
+    lab.ok(format!("approval decide {} --allow", grant["approval_id"]));
+    lab.sh("kill -STOP \"$(cat worker.pid)\"").ok();
+    lab.ok(format!(
+        "run start --tool csv-sum --grant {} --ttl 1m --no-wait",
+        grant["id"]
+    ));
+    lab.stop_all();
+
+    lab.shift(180);
+    lab.start_all();
+    lab.retry("worker quarantine worker --reason test --yes");
+    assert_eq!(lab.json("lease ls --state all")["items"][0]["state"], "ending");
+}

@@ -234,3 +234,15 @@ fn sizes_are_shown_in_binary_units() {
         ["0 B", "1023 B", "1 KiB", "1.5 KiB", "64 GiB", "16383.9 PiB"]
     );
 }
+
+#[test]
+fn blob_is_kept_for_a_day_after_a_jump_of_log_time() {
+    let mut world = cluster();
+    put(&mut world, "ann", "old", 1);
+    crate::time_jumps::jump(&mut world, 9 * UPLOAD_TTL);
+    world.accept(Actor::System, Sweep {});
+    assert!(has(&world, "old"));
+    world.advance(palyra_state::limits::DAY);
+    world.accept(Actor::System, Sweep {});
+    assert!(!has(&world, "old"));
+}

@@ -370,3 +370,15 @@ fn ephemeral_device_is_removed_after_its_time_offline_and_its_ban_is_purged() {
         "their certificates have expired"
     );
 }
+
+#[test]
+fn ephemeral_device_is_kept_for_a_day_after_a_jump_of_log_time() {
+    let mut world = with_key(|key| key.ephemeral_ms = 2 * DAY);
+    enrols(&mut world, "away");
+    crate::time_jumps::jump(&mut world, 9 * DAY);
+    sweep(&mut world);
+    assert!(device(&mut world, "away").is_some());
+    world.advance(DAY);
+    sweep(&mut world);
+    assert!(device(&mut world, "away").is_none());
+}

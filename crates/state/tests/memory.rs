@@ -419,3 +419,23 @@ fn memory_needs_feature_level_5() {
     assert!(world.run(operator("root"), note("", "", "x")).reply.is_err());
     assert!(world.state.iter().all(|(key, _)| key[0] < 0xF0));
 }
+
+#[test]
+fn items_keep_their_lifetimes_through_a_jump_of_log_time_and_its_reset() {
+    let mut world = cluster();
+    let lasting = |days| Remember {
+        ttl_ms: days * limits::DAY,
+        ..note("", "", "text")
+    };
+    let began = world.at;
+    let short = add(&mut world, "ann", lasting(3));
+    let long = add(&mut world, "ann", lasting(5));
+    crate::time_jumps::jump(&mut world, 4 * limits::DAY);
+    let new = add(&mut world, "ann", lasting(2));
+    world.accept(Actor::System, Sweep {});
+    crate::time_jumps::reset(&mut world, 4 * limits::DAY);
+    for (id, days) in [(short, 3), (long, 5), (new, 2)] {
+        let item = palyra_state::tables::MEMORY_ITEMS.get(&world.state, id).unwrap();
+        assert_eq!(item.expires_at, began + days * limits::DAY);
+    }
+}

@@ -585,3 +585,19 @@ fn operator_with_the_most_finished_rollouts_loses_their_oldest() {
         Some(ids[1])
     );
 }
+
+#[test]
+fn finished_rollout_is_kept_for_a_day_after_a_jump_of_log_time() {
+    let mut fleet = Fleet::of(0);
+    fleet.world.pair("n1");
+    fleet.start("echo", Pace::unlimited());
+    let cancel = kit::command(&mut fleet.world, "cancel");
+    fleet.world.accept(operator("root"), cancel);
+    let rollout_id = fleet.it().id;
+    let world = &mut fleet.world;
+    crate::time_jumps::jump(world, limits::KEPT_FOR);
+    world.accept(Actor::System, rollouts::Prune { rollout_id });
+    assert!(rollouts::rollout(&world.state, rollout_id).is_some());
+    world.advance(palyra_state::limits::DAY);
+    assert_eq!(rollouts::next_to_prune(&world.state, world.at), Some(rollout_id));
+}

@@ -23,7 +23,7 @@ fn current() -> World {
 }
 
 /// Sets log time back by `by`, as a replica would.
-fn reset(world: &mut World, by: u64) -> Applied {
+pub(crate) fn reset(world: &mut World, by: u64) -> Applied {
     let before = meta(&world.state);
     let log_ms = (world.at - before.set_back_ms).max(before.clock);
     let command = ResetTime {
@@ -45,6 +45,12 @@ fn restart(world: &mut World, later: u64, command: impl Into<Command>) {
     };
     let applied = apply(&world.state, position, world.at, &envelope, &envelope.encode());
     world.state.absorb(&applied.writes);
+}
+
+/// Raises the feature level, and starts the cluster with clocks that are ahead by `by`.
+pub(crate) fn jump(world: &mut World, by: u64) {
+    world.raise_level(FEATURE_LEVEL);
+    restart(world, by, journal::Trim {});
 }
 
 fn token_key(name: &str) -> Fingerprint {
