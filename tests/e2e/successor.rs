@@ -32,3 +32,24 @@ fn predecessor_and_its_restored_successor_both_warn() {
     lab.lose(&[2, 3]);
     lab.repeat(&status, |outcome| outcome.code == 0 && !outcome.has("E1521"));
 }
+
+#[test]
+fn root_rotation_reaches_a_node_that_has_visited_a_restored_copy() {
+    let mut lab = Lab::new(1);
+    lab.await_feature_level();
+    lab.add_node("n1");
+    lab.ok("backup save one.backup");
+    lab.kill(1);
+    let place = format!(
+        "--data-dir new --name r1 --base-port {} --context drill",
+        lab.port(1, 0)
+    );
+    lab.ok(format!("backup restore one.backup --kek r1/kek.key {place}"));
+    lab.serve("drill", "palyrad run --config new/palyrad.toml");
+    lab.repeat("ca status --context drill", |outcome| outcome.has("1/1 nodes"));
+    lab.stop("drill");
+
+    lab.start_replica(1);
+    lab.retry("ca rotate root begin --reason test");
+    lab.repeat("ca status", |outcome| outcome.has("1/1 nodes"));
+}

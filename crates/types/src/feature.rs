@@ -127,6 +127,8 @@ features! {
     SharedOwnership = 7,
     /// A jump of log time holds deletions for a day, and what was signed for the future is not handed out again.
     TimeJumps = 7,
+    /// A root rotation also reaches the nodes that have visited a restored copy of the cluster.
+    SkippedGenerations = 7,
 }
 
 /// The number of rows at released levels. It grows only when a release raises [`RELEASED_FEATURE_LEVEL`].

@@ -185,7 +185,7 @@ pub(super) fn report(
         true => (String::new(), String::new()),
         false => (
             format!(
-                ": commands go to the new cluster only with --context {context}, or after palyra context use {context}"
+                ": select the new cluster with --context {context}, or with palyra context use {context}"
             ),
             format!(" --context {context}"),
         ),

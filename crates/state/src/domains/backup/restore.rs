@@ -30,8 +30,6 @@ use crate::{
 const ENTRIES_PER_MS: u64 = 100;
 /// The minimum jump of the log index, in case the machine's clock is behind.
 const JUMP: u64 = 1_000_000;
-/// The minimum jump of the trust bundle's generation. Nodes ignore a bundle that is not newer than theirs.
-const GENERATIONS: u64 = 100;
 /// How long after a restore unknown certificates are readmitted. Equals the default recovery window for nodes.
 const READMISSION: u64 = 30 * DAY;
 const REASON: &str = "the cluster was restored, and does not know what became of it";
@@ -323,8 +321,7 @@ fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64, last_index: 
 
 fn renew_trust(txn: &mut Txn<'_>, restore: &Restore, age_ms: u64) -> Result<(), Reject> {
     let mut authorities = ca::ca(txn);
-    // Using the cluster's age gives a later restore of the same backup a higher generation.
-    authorities.generation = authorities.generation.max(age_ms) + GENERATIONS;
+    authorities.skip_generations(age_ms);
     authorities.devices_acked = 0;
     txn.put(&tables::CA, (), &authorities);
     // Abort any key rotation in progress, because only the old cluster's replicas had the next KEK.

@@ -44,6 +44,11 @@ pub(super) fn begin(txn: &mut Txn<'_>, command: &BeginRoot) -> Result<Reply, Rej
     state.other = new.number;
     state.next_root += 1;
     state.begun_by = txn.actor.to_string();
+    if let Some(born) =
+        cluster::cluster(txn).filter(|_| cluster::has(txn, crate::Feature::SkippedGenerations))
+    {
+        state.skip_generations(txn.now.saturating_sub(born.created_at));
+    }
     change_bundle(&mut state);
     enter(txn, state, Phase::Distribute);
     txn.emit(
@@ -93,6 +98,17 @@ fn make_root_room(txn: &mut Txn<'_>) {
         && let Some(oldest) = retired
     {
         txn.delete(&tables::ROOTS, oldest.number);
+    }
+}
+
+/// The least by which [`Ca::skip_generations`] advances.
+const SKIPPED: u64 = 100;
+
+impl Ca {
+    /// Moves the trust bundle's generation past that of every copy of this cluster so far, which is `age_ms` old.
+    /// A node may have visited a restored copy or its source, and ignores a bundle that is not newer than its own.
+    pub(crate) fn skip_generations(&mut self, age_ms: u64) {
+        self.generation = self.generation.max(age_ms) + SKIPPED;
     }
 }
 
