@@ -1,6 +1,9 @@
 //! Certificates expire while the cluster is off. It must start by itself or with the printed command, with its nodes.
 
+use palyra_tests::lab::wait_for;
 use palyra_tests::shifted::{DAY, ShiftedLab};
+
+use crate::disks::page;
 
 const YEAR: i64 = 365 * DAY;
 
@@ -97,4 +100,28 @@ fn extend_root_runs_the_key_command_as_the_owner_of_the_directory() {
     let owner = lab.sh("stat -c %u r1").ok();
     assert_eq!(lab.sh("cat r1/user").ok(), owner);
     assert_eq!(lab.sh("stat -c %u r1/palyrad.lock").ok(), owner);
+}
+
+#[test]
+fn running_replica_is_not_ready_while_its_certificate_authorities_are_invalid() {
+    let mut lab = ShiftedLab::new(1);
+    lab.stop_all();
+    lab.start_all();
+    lab.await_ready();
+    let cases = [
+        (-DAY, "palyrad reset-time"),
+        (400 * DAY, "stop all replicas"),
+        (11 * YEAR, "palyrad extend-root"),
+    ];
+    for (seconds, repair) in cases {
+        lab.shift(seconds);
+        let response = page(&lab, 1, "/health/ready");
+        assert!(
+            response.contains(" 503 ") && response.contains(repair),
+            "{response}"
+        );
+        wait_for(repair, || lab.output_of("shifted-r1").contains(repair));
+        lab.shift(-seconds);
+        lab.await_ready();
+    }
 }

@@ -168,7 +168,7 @@ faults! {
     node_killed: always(|cluster| cluster.lab.stop("n1"));
     key_deleted: run("rm r1/kek.key");
     store_lost: run("rm -r backups; touch backups");
-    backup_truncated: run("truncate -s 100 backups/*");
+    backup_damaged: run("for file in backups/*; do echo damage | dd of=$file bs=1 seek=9000 conv=notrunc; done");
     files_limited: run("prlimit --pid \"$(cat r1/palyrad.lock)\" --nofile=100:100");
     job_failed: always(fail_a_job);
     database_damaged: always(damage_database);

@@ -375,7 +375,9 @@ impl From<ConnectError> for Error {
             ConnectErrorKind::Unreachable => Error::new(Class::Unreachable, E_UNREACHABLE, message)
                 .with_next("is the replica running, and is the address right? see `palyra context show`"),
             _ if is_about_time => Error::new(Class::Denied, E_NOT_THIS_CLUSTER, message)
-                .with_next("set the clock that is wrong: compare `date -u` here and on the replica"),
+                .with_next(
+                "set the clock that is wrong: compare `date -u` here and on the replica; if both are right, the \
+                 replica's log and `palyra explain E9004` name the repair"),
             ConnectErrorKind::WrongServer if error.cause.starts_with(crate::connect::API_CERTIFICATE) => {
                 Error::new(Class::Denied, E_NOT_THIS_CLUSTER, message).with_next(
                     "check the address, and specify the listener's CA: --cacert FILE or PALYRA_CACERT",

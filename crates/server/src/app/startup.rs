@@ -183,7 +183,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let enrolling = ports::serve_enrol(config, &tls, sockets.enrol, &control, &stop);
     serving.run("the enrolment listener", &stop, enrolling);
     serving.run("the public port", &stop, routing);
-    let source = health::source(control.clone(), replica.clone(), meter, quic_meter, disk);
+    let source = health::source(&control, &replica, meter, quic_meter, disk, Arc::clone(&tls));
     let told = Observer::new(config, &tls, &control, &replica, source).serve(sockets.metrics, &stop_peers);
     serving.run("the metrics listener", &stop_peers, told);
     serving.supervise(

@@ -165,7 +165,7 @@ pub(crate) fn key_paths(dir: &Path) -> Result<Vec<PathBuf>, FilesError> {
 pub(crate) fn first_certificate(path: &Path) -> Result<Vec<u8>, FilesError> {
     certificates(path)?.into_iter().next().ok_or_else(|| {
         lasting(format!(
-            "{} contains no certificate; restore it from a backup",
+            "{} contains no certificate; put your copy of the file back, or replace this replica",
             path.display()
         ))
     })
@@ -414,7 +414,7 @@ fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, FilesError> {
     let parsed = layout::certificates_from_pem(&text);
     parsed.ok_or_else(|| {
         lasting(format!(
-            "{} is not valid PEM; restore it from a backup",
+            "{} is not valid PEM; put your copy of the file back, or replace this replica",
             path.display()
         ))
     })
@@ -465,7 +465,7 @@ pub(crate) fn lasting(text: String) -> FilesError {
 
 pub(crate) fn unusable(path: &Path, error: &dyn std::error::Error) -> FilesError {
     lasting(format!(
-        "{} is unusable: {error}; restore it from a backup",
+        "{} is unusable: {error}; put your copy of the file back, or replace this replica",
         path.display()
     ))
 }

@@ -71,6 +71,7 @@ pub(crate) fn serve_node(
         reporter,
         control.clone(),
         Arc::clone(disk),
+        Arc::clone(tls),
     ));
     let server = Arc::clone(&tls.node);
     let handshake = Arc::new(move || (Arc::clone(&server), None));

@@ -7,7 +7,7 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use palyra_pki::ca::HostNames;
+use palyra_pki::ca::{HostNames, describe};
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::tls::{
     ALPN_H2, ALPN_NODE, ALPN_STREAM, Clock, EnrolTls, SharedIdentity, SharedTrust, client_verified,
@@ -224,6 +224,29 @@ impl Tls {
         Duration::from_millis(self.not_after_ms().saturating_sub(now))
     }
 
+    /// Explains why no client would accept this replica's certificate now, and names the repair.
+    pub(crate) fn problem(&self) -> Option<&'static str> {
+        let now = palyra_platform::wall_ms();
+        let issuer = self.issuer.read().unwrap_or_else(PoisonError::into_inner);
+        let authority = describe(issuer.authority.der()).ok()?;
+        if now < authority.not_before_ms {
+            return Some(
+                "the intermediate CA is not valid yet; if the clock is right: palyrad reset-time --data-dir DIR",
+            );
+        }
+        if now >= authority.not_after_ms {
+            let root = describe(issuer.roots.first()?).ok()?;
+            return Some(if now >= root.not_after_ms {
+                "the root CA has expired; if the clock is right, stop this replica: palyrad extend-root --data-dir DIR"
+            } else {
+                "the intermediate CA has expired; if the clock is right, stop all replicas and then start them"
+            });
+        }
+        let issued = self.issued.borrow();
+        let is_valid = (issued.not_before_ms..issued.not_after_ms).contains(&now);
+        (!is_valid).then_some("this replica's certificate is not valid now, and is about to be replaced")
+    }
+
     /// Whether the certificate has passed half its lifetime, or was signed by a clock that has since been set back.
     fn is_due(&self) -> bool {
         let now = palyra_platform::wall_ms();
@@ -236,9 +259,15 @@ impl Tls {
     /// retried after a minute, or sooner if expiry is near.
     pub(crate) async fn renew_forever(&self, is_clock_wrong: impl Fn() -> bool) {
         self.log_certificate();
+        let mut logged = None;
         loop {
             // Check repeatedly instead of sleeping once, because the machine may suspend or its clock may change.
             tokio::time::sleep((self.left() / 8).clamp(CHECK_MIN, CHECK_MAX)).await;
+            let problem = self.problem();
+            if let Some(text) = problem.filter(|_| problem != logged) {
+                tracing::error!("no client can connect: {text}");
+            }
+            logged = problem;
             if !self.is_due() || is_clock_wrong() {
                 continue;
             }
@@ -246,7 +275,7 @@ impl Tls {
                 Ok(()) => self.log_certificate(),
                 Err(error) => {
                     let pause = (self.left() / 8).clamp(CHECK_MIN, RETRY_MAX);
-                    tracing::error!(%error, ?pause, "cannot renew the certificate; will retry");
+                    tracing::error!(%error, problem, ?pause, "cannot renew the certificate; will retry");
                     tokio::time::sleep(pause).await;
                 }
             }

@@ -12,6 +12,7 @@ use palyra_state::workers::Lifecycle;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use crate::net::tls::Tls;
 use crate::telemetry::http::{Figure, Kind, Sample, Source};
 use crate::telemetry::metered::Meter;
 use crate::telemetry::quic_meter;
@@ -22,13 +23,13 @@ pub(crate) use disk::{Disk, OpenDatabase, Watch, start_monitor};
 const REPORT: Duration = Duration::from_secs(1);
 
 /// Keeps the gRPC health status up to date with whether this replica can serve nodes, like `/health/ready`.
-pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc<Disk>) {
+pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc<Disk>, tls: Arc<Tls>) {
     let mut ticks = tokio::time::interval(REPORT);
     let mut told = None;
     loop {
         ticks.tick().await;
         control.note_disk(disk.report());
-        let fresh = control.check_fresh().is_ok() && local_problem(&control, &disk).is_none();
+        let fresh = control.check_fresh().is_ok() && local_problem(&control, &disk, &tls).is_none();
         // Notify watchers only when the status changes.
         if told.replace(fresh) == Some(fresh) {
             continue;
@@ -44,25 +45,29 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
     }
 }
 
-/// Returns the problem of the database, the disk or the clock for which clients should avoid this replica.
-fn local_problem(control: &Control, disk: &Disk) -> Option<String> {
+/// Returns the problem of the database, disk, clock or certificate for which clients should avoid this replica.
+fn local_problem(control: &Control, disk: &Disk, tls: &Tls) -> Option<String> {
     if control.is_damaged_and_has_peers() {
         return Some("the database is damaged".to_owned());
     }
     disk.trouble()
         .map(str::to_owned)
         .or_else(|| control.clock_problem())
+        .or_else(|| tls.problem().map(str::to_owned))
 }
 
 /// Returns a function that collects a [`Sample`] on demand.
 pub(crate) fn source(
-    control: Control,
-    replica: Replica,
+    control: &Control,
+    replica: &Replica,
     meter: Arc<Meter>,
     quic: Arc<quic_meter::Meter>,
     disk: Arc<Disk>,
+    tls: Arc<Tls>,
 ) -> Source {
-    Arc::new(move || sample(&control, &replica, &meter, &quic, &disk))
+    let control = control.clone();
+    let replica = replica.clone();
+    Arc::new(move || sample(&control, &replica, &meter, &quic, &disk, &tls))
 }
 
 fn sample(
@@ -71,6 +76,7 @@ fn sample(
     meter: &Meter,
     quic: &quic_meter::Meter,
     disk: &Disk,
+    tls: &Tls,
 ) -> Sample {
     let status = replica.status();
     let symptom = match (status.leader, control.check_fresh()) {
@@ -80,7 +86,7 @@ fn sample(
         (Some(_), Ok(())) => None,
     };
     // Report a disk problem first, because a hung disk soon causes the other symptoms (no leader, stale state).
-    let not_ready = local_problem(control, disk).or(symptom);
+    let not_ready = local_problem(control, disk, tls).or(symptom);
     let not_ready = crate::services::registration::divergence(replica).or(not_ready);
     let mut figures = raft_figures(&status);
     figures.extend(condition_figures(replica, disk));

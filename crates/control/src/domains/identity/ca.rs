@@ -361,7 +361,8 @@ fn warnings<'a>(
             ));
         }
         if let Some(crl) = ca::crl(view, record.replica_id, record.number) {
-            if crl.next_update < now {
+            // Other programs judge the list by wall time.
+            if crl.next_update < now.max(platform::wall_ms()) {
                 warnings.push(format!(
                     "the list of revoked certificates of {} is out of date",
                     one.replica

@@ -249,23 +249,6 @@ impl Store {
         }
     }
 
-    /// Whether a file is certainly missing or, in a directory, has another size. False if the store cannot be checked.
-    pub(super) async fn has_lost(&self, name: &str, size: u64) -> bool {
-        match self {
-            Store::Directory(dir) => match tokio::fs::metadata(dir.join(name)).await {
-                Ok(found) => found.len() != size,
-                Err(error) => matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-                ),
-            },
-            Store::Bucket(bucket, prefix) => {
-                let key = format!("{prefix}{name}");
-                bucket.list(&key).await.is_ok_and(|keys| !keys.contains(&key))
-            }
-        }
-    }
-
     /// Renames a stored file to `aside`. For a bucket, uploads the local file `copy` and deletes the original.
     pub(super) async fn set_aside(&self, name: &str, copy: &Path, aside: &str) -> Result<()> {
         match self {

@@ -11,6 +11,7 @@ use palyra_state::{Actor, Envelope, Id, vault};
 use palyra_storage::{Options, RocksEngine};
 
 use super::*;
+use crate::services::backup::presence::find_loss;
 use crate::services::backup::s3::mock::{BUCKET, Mock};
 use crate::services::backup::save::{self, Host};
 use crate::services::testing::Fixture;
@@ -223,13 +224,16 @@ async fn newest_backup_counts_as_lost_only_if_the_bucket_does_not_list_it() {
     let mut cluster = Cluster::new().await;
     let known = cluster.back_up().await;
     let fixture = &cluster.fixture;
-    let find_loss =
-        || crate::services::backup::presence::find_loss(&fixture.control, &fixture.replica, &known);
-    assert_eq!(find_loss().await, None);
+    let is_lost = async || {
+        find_loss(&fixture.control, &fixture.replica, &known, &mut None)
+            .await
+            .is_some()
+    };
+    assert!(!is_lost().await);
     cluster.store.state().objects.clear();
-    assert!(find_loss().await.is_some());
+    assert!(is_lost().await);
     cluster.store.state().failing = vec![(Method::GET, 403)];
-    assert_eq!(find_loss().await, None);
+    assert!(!is_lost().await);
 }
 
 #[tokio::test]
