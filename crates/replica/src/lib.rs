@@ -307,6 +307,13 @@ impl Replica {
         self.core.machine.log_ms()
     }
 
+    /// Whether a leader keeps reaching this replica, although the replica's state is older than `limit`.
+    #[must_use]
+    pub fn is_catching_up(&self, limit: Duration) -> bool {
+        let silence = self.core.links.freshness.leader_silence(platform::boot_ms());
+        silence.is_some_and(|silence| silence < limit / 2) && self.quorum_age().is_none_or(|age| age >= limit)
+    }
+
     /// Returns the milliseconds since this replica started, or last saw log time jump forward.
     #[must_use]
     pub fn steady_for_ms(&self) -> u64 {

@@ -131,6 +131,19 @@ fn snapshot_that_breaks_twice_is_sent_only_once() {
 }
 
 #[test]
+fn follower_knows_that_it_is_catching_up_only_while_the_leader_reaches_it() {
+    run(1, || async {
+        let limit = Duration::from_secs(1);
+        let world = lagging(3, &[3]).await;
+        break_at(&world, 15 * CHUNK_BYTES, &[3]).await;
+        assert!(world.replicas[&3].is_catching_up(limit));
+        assert!(!world.replicas[&2].is_catching_up(limit));
+        platform::sleep(limit).await;
+        assert!(!world.replicas[&3].is_catching_up(limit));
+    });
+}
+
+#[test]
 fn two_followers_resume_the_same_view() {
     let size = snapshot_size(5);
     run(1, || async {

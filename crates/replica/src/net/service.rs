@@ -453,6 +453,7 @@ fn encode_append_reply(links: &Links, result: AppendResult, claim: Option<Claim>
     use wire::append_reply::Result as Outcome;
     // Use the request's quorum age and log time only if its sender is still the leader.
     if let Some(claim) = claim.filter(|_| !matches!(result, Err(AppendError::HigherVote(_)))) {
+        links.freshness.note_leader(platform::boot_ms());
         if let (Some(commit), Some(echo), Some(age)) = (claim.commit, claim.echo, claim.age_ms) {
             links.freshness.heard(commit, echo, age);
         }

@@ -43,6 +43,8 @@ struct Contacts {
     pending: VecDeque<(u64, u64)>,
     /// The time of the newest quorum confirmation whose commit index is applied.
     contact: Option<u64>,
+    /// As follower: the time of the last request from a leader, whether or not this replica has caught up.
+    leader_heard_at: Option<u64>,
 }
 
 impl Contacts {
@@ -150,6 +152,17 @@ impl Freshness {
                 .locked()
                 .contact(commit, (echo & CLOCK).saturating_sub(age));
         }
+    }
+
+    /// As follower: records a request from a leader. It proves nothing about the state's age.
+    pub(crate) fn note_leader(&self, now: u64) {
+        self.contacts.locked().leader_heard_at = Some(now);
+    }
+
+    /// The time since the last request from a leader, or `None` if there was none.
+    pub(crate) fn leader_silence(&self, now: u64) -> Option<Duration> {
+        let heard_at = self.contacts.locked().leader_heard_at?;
+        Some(Duration::from_millis(now.saturating_sub(heard_at)))
     }
 
     /// The time since the newest quorum confirmation whose commit index is applied, or `None` if there is none.

@@ -279,7 +279,7 @@ pub(crate) async fn log_raft_changes(replica: Replica) {
         }
         // The leader's name is no evidence: after a restart, Raft names the one from before.
         let has_contact = replica.quorum_age().is_some_and(|age| age < SILENT);
-        if has_contact || replica.diverged_at().is_some() {
+        if has_contact || replica.is_catching_up(SILENT) || replica.diverged_at().is_some() {
             checks_without_leader = 0;
         } else {
             checks_without_leader += 1;

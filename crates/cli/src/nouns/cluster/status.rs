@@ -216,6 +216,9 @@ impl StatusView {
                     leader.name, self.term
                 )
             }
+            Some(leader) if !leader.reachable => {
+                format!("none that responds (last: {}), term {}", leader.name, self.term)
+            }
             Some(leader) => format!("{} (replica {}), term {}", leader.name, leader.id, self.term),
             None => format!("none, term {}", self.term),
         };
@@ -353,8 +356,22 @@ impl StatusView {
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.warnings.clone();
         let common_skew = self.common_skew();
+        let responding = self
+            .shown()
+            .filter(|replica| replica.status == "voter" && replica.reachable);
+        let has_majority = responding.count() > self.voters as usize / 2;
         for replica in self.shown().filter(|replica| replica.diverged_index == 0) {
-            if !replica.reachable {
+            if !replica.reachable && !has_majority {
+                warnings.push(format!(
+                    "replica {} ({}) cannot be reached, and no majority responds; start it, or see: palyra doctor",
+                    replica.id, replica.name
+                ));
+            } else if has_majority && replica.conditions.iter().any(|name| name == "CatchingUp") {
+                warnings.push(format!(
+                    "replica {} ({}) is catching up with the leader, and does not count yet: leave it running",
+                    replica.id, replica.name
+                ));
+            } else if !replica.reachable {
                 warnings.push(format!(
                     "replica {0} ({1}) cannot be reached; if it is lost: palyra cluster replace {1}",
                     replica.id, replica.name
@@ -531,10 +548,12 @@ mod tests {
         assert!(differing.warnings()[0].contains("differ at index 9"));
         let mut lost = view();
         lost.replicas[1].reachable = false;
-        assert!(lost.warnings()[0].contains("cannot be reached"));
+        assert!(lost.warnings()[0].contains("cannot be reached, and no majority"));
         let mut alone = view();
         alone.replicas[1].contact_age_ms = u64::MAX;
         assert!(alone.warnings()[0].contains("follows no leader"));
+        alone.replicas[1].conditions = vec!["CatchingUp".to_owned()];
+        assert!(alone.warnings()[0].contains("is catching up"));
     }
 
     #[test]

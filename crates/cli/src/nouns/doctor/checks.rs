@@ -219,7 +219,12 @@ fn status(facts: &Facts, found: &mut Findings) -> Option<String> {
     {
         found.pass_on(warning, "palyra cluster status -o wide");
     }
-    Some("no warnings".to_owned())
+    let summary = if facts.status.warnings.is_empty() {
+        "no warnings"
+    } else {
+        "no other warnings"
+    };
+    Some(summary.to_owned())
 }
 
 fn versions(facts: &Facts, found: &mut Findings) -> Option<String> {

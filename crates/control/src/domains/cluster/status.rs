@@ -200,12 +200,14 @@ impl Control {
         let status = self.replica().status();
         let renewals = self.renewal_counts();
         let (disk, diverged_at) = (self.disk(), self.replica().diverged_at());
+        let is_catching_up = self.replica().is_catching_up(self.staleness());
         let conditions = diverged_at
             .map(|_| "Diverged")
             .into_iter()
             .chain(disk.conditions())
             .chain(self.clock_problem().map(|_| "ClockWrong"))
             .chain(self.defects().into_iter().map(Defect::condition))
+            .chain(is_catching_up.then_some("CatchingUp"))
             .chain(self.arrivals().is_full().then_some("NodesRefused"));
         OwnStatus {
             role: diverged_at
