@@ -13,14 +13,16 @@ use palyra_control::Control;
 use palyra_replica::Replica;
 use palyra_state::backup::{self, Backups, Record, Step};
 
-use super::schedule::{location_prefix, own_name};
+use super::schedule::location_prefix;
 use super::store::Store;
 
 /// A bucket is checked this many times less often than a directory, because requests may cost money.
 const BUCKET_FACTOR: u32 = 10;
+/// The recorded failure. It is stored in the state, and is the only one that this check clears.
+const LOST: &str = "the newest backup is missing or damaged; set the schedule again to take a new one";
 
-/// The file whose signature was last verified, with its modification time and size.
-type Verified = Option<(PathBuf, SystemTime, u64)>;
+/// The path, modification time and size of the file that was last verified, and whether it was intact.
+type Verified = Option<((PathBuf, SystemTime, u64), bool)>;
 
 /// Checks at this interval, until it is dropped.
 pub(super) async fn watch(control: Control, replica: Replica, interval: Duration) {
@@ -28,27 +30,26 @@ pub(super) async fn watch(control: Control, replica: Replica, interval: Duration
     let mut verified = None;
     loop {
         let known = replica.look(|state| backup::backups(state));
-        let loss = find_loss(&control, &replica, &known, &mut verified).await;
+        let change = find_change(&control, &replica, &known, &mut verified).await;
         // A new run prunes the previous file before it records its own, so one finding proves nothing.
-        if let Some(record) = loss.clone().filter(|_| loss == suspected) {
-            tracing::warn!("{}", record.failure);
-            if let Err(error) = control.record_scheduled_backup(record).await {
-                tracing::warn!(%error, "cannot record the loss of the newest backup");
-            }
+        if let Some(record) = change.clone().filter(|_| change == suspected)
+            && let Err(error) = control.record_scheduled_backup(record).await
+        {
+            tracing::warn!(%error, "cannot record that the newest backup is lost, or is back");
         }
         let is_bucket = known.schedule.is_some_and(|schedule| schedule.bucket().is_some());
-        let factor = if is_bucket && loss.is_none() {
+        let factor = if is_bucket && change.is_none() {
             BUCKET_FACTOR
         } else {
             1
         };
-        suspected = loss;
+        suspected = change;
         tokio::time::sleep(interval * factor).await;
     }
 }
 
-/// Returns the record of the failure, if this replica is the one to check the newest backup, and finds it lost.
-pub(super) async fn find_loss(
+/// Returns what to record, if this replica is the one to check the newest backup, and the file was lost or is back.
+pub(super) async fn find_change(
     control: &Control,
     replica: &Replica,
     known: &Backups,
@@ -56,7 +57,8 @@ pub(super) async fn find_loss(
 ) -> Option<Record> {
     // With `keep` at 0, somebody else decides how long the files stay.
     let schedule = known.schedule.as_ref().filter(|schedule| schedule.keep != 0)?;
-    let is_between_runs = known.failure.is_empty() && replica.log_ms() < known.next_at()?;
+    let was_lost = known.failure == LOST;
+    let is_between_runs = (was_lost || known.failure.is_empty()) && replica.log_ms() < known.next_at()?;
     if !is_between_runs || (schedule.bucket().is_some() && !replica.leads()) {
         return None;
     }
@@ -65,38 +67,52 @@ pub(super) async fn find_loss(
         .location
         .strip_prefix(&location_prefix(replica, schedule))?;
     let store = Store::new(schedule, &control.prepare_backup().await.ok()?).ok()?;
-    let is_lost = match store {
+    let is_lost = !is_stored(store, name, verified).await?;
+    if is_lost == was_lost || replica.look(|state| backup::backups(state)) != *known {
+        return None;
+    }
+    let mut record = Record {
+        revision: known.revision,
+        is_retry: true,
+        ..Record::default()
+    };
+    if is_lost {
+        record.set_failed_step(Step::Trial);
+        LOST.clone_into(&mut record.failure);
+    } else {
+        record.backup = Some(newest.clone());
+    }
+    Some(record)
+}
+
+/// Whether the store has the file. `None` if it could not be checked.
+async fn is_stored(store: Store, name: &str, verified: &mut Verified) -> Option<bool> {
+    match store {
         Store::Directory(dir) => match verify_if_changed(dir.join(name), verified).await {
-            Err(Error::Io(error)) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
-            other => other.is_err(),
+            Ok(is_intact) => Some(is_intact),
+            Err(error) => {
+                matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory).then_some(false)
+            }
         },
         Store::Bucket(bucket, prefix) => {
             let key = format!("{prefix}{name}");
-            bucket.list(&key).await.is_ok_and(|keys| !keys.contains(&key))
+            Some(bucket.list(&key).await.ok()?.contains(&key))
         }
-    };
-    let is_unchanged = replica.look(|state| backup::backups(state)) == *known;
-    (is_lost && is_unchanged).then(|| Record {
-        revision: known.revision,
-        is_retry: true,
-        failed_step: Step::Trial.into(),
-        failure: format!(
-            "on {}: the newest backup is missing or damaged; set the schedule again to take a new one",
-            own_name(replica)
-        ),
-        ..Record::default()
-    })
+    }
 }
 
-async fn verify_if_changed(path: PathBuf, verified: &mut Verified) -> Result<(), Error> {
+/// Returns whether the file matches its signature. Reads it only if it differs from the one that was `verified` last.
+async fn verify_if_changed(path: PathBuf, verified: &mut Verified) -> std::io::Result<bool> {
     let metadata = tokio::fs::metadata(&path).await?;
-    let version = Some((path.clone(), metadata.modified()?, metadata.len()));
-    if version != *verified {
-        let verify = move || Reader::new(File::open(path)?)?.verify(&mut |_| {});
-        tokio::task::spawn_blocking(verify)
-            .await
-            .map_err(std::io::Error::other)??;
-        *verified = version;
+    let version = (path.clone(), metadata.modified()?, metadata.len());
+    if let Some((_, is_intact)) = verified.as_ref().filter(|(known, _)| *known == version) {
+        return Ok(*is_intact);
     }
-    Ok(())
+    let verify = move || Reader::new(File::open(path)?)?.verify(&mut |_| {});
+    let is_intact = match tokio::task::spawn_blocking(verify).await? {
+        Err(Error::Io(error)) => return Err(error),
+        verdict => verdict.is_ok(),
+    };
+    *verified = Some((version, is_intact));
+    Ok(is_intact)
 }

@@ -188,7 +188,7 @@ pub(super) fn location_prefix(replica: &Replica, schedule: &Schedule) -> String 
     }
 }
 
-pub(super) fn own_name(replica: &Replica) -> String {
+fn own_name(replica: &Replica) -> String {
     cluster::replica(&replica.view(), replica.id())
         .unwrap_or_default()
         .name

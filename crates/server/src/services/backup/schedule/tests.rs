@@ -11,7 +11,7 @@ use palyra_state::{Actor, Envelope, Id, vault};
 use palyra_storage::{Options, RocksEngine};
 
 use super::*;
-use crate::services::backup::presence::find_loss;
+use crate::services::backup::presence::find_change;
 use crate::services::backup::s3::mock::{BUCKET, Mock};
 use crate::services::backup::save::{self, Host};
 use crate::services::testing::Fixture;
@@ -220,20 +220,29 @@ async fn untested_backups_do_not_push_out_the_last_tested_one() {
 }
 
 #[tokio::test]
-async fn newest_backup_counts_as_lost_only_if_the_bucket_does_not_list_it() {
+async fn newest_backup_counts_as_lost_only_while_the_bucket_does_not_list_it() {
     let mut cluster = Cluster::new().await;
-    let known = cluster.back_up().await;
-    let fixture = &cluster.fixture;
-    let is_lost = async || {
-        find_loss(&fixture.control, &fixture.replica, &known, &mut None)
-            .await
-            .is_some()
-    };
-    assert!(!is_lost().await);
-    cluster.store.state().objects.clear();
-    assert!(is_lost().await);
-    cluster.store.state().failing = vec![(Method::GET, 403)];
-    assert!(!is_lost().await);
+    cluster.back_up().await;
+    let Fixture { control, replica, .. } = &cluster.fixture;
+    let objects = cluster.store.state().objects.clone();
+    for (has_file, can_list, is_lost) in [
+        (true, true, false),
+        (false, false, false),
+        (false, true, true),
+        (true, false, true),
+        (true, true, false),
+    ] {
+        cluster.store.state().objects = if has_file {
+            objects.clone()
+        } else {
+            Default::default()
+        };
+        cluster.store.state().failing = Vec::from_iter((!can_list).then_some((Method::GET, 403)));
+        if let Some(record) = find_change(control, replica, &cluster.runner.known(), &mut None).await {
+            control.record_scheduled_backup(record).await.unwrap();
+        }
+        assert_eq!(cluster.runner.known().failed_at().is_some(), is_lost);
+    }
 }
 
 #[tokio::test]
