@@ -222,7 +222,7 @@ fn background_tasks(
     let stop = stop.gently.clone();
     let dir = &config.replica.data_dir;
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
-    let resetting = Box::pin(reset_time::serve(dir.clone(), control.clone()));
+    let resetting = Box::pin(reset_time::serve(dir.clone(), control.clone(), replica.clone()));
     let backing_up = Box::pin(backup::serve(config, &control, &replica));
     control.call_providers_with(crate::services::providers::client());
     control.notify_with(Arc::new(crate::services::receivers::Http::default()));

@@ -10,6 +10,7 @@ use palyra_control::{Control, Error};
 use palyra_pki::layout;
 use palyra_pki::moment::{apart, date};
 use palyra_platform::{Stopwatch, wall_ms};
+use palyra_replica::Replica;
 
 use super::recover;
 use crate::base::exit::{Code, Failure};
@@ -90,7 +91,9 @@ fn await_outcome(dir: &Path) -> Result<u64, Failure> {
 }
 
 /// Carries out the confirmations that appear in the data directory, until it is dropped.
-pub(crate) async fn serve(dir: PathBuf, control: Control) {
+pub(crate) async fn serve(dir: PathBuf, control: Control, replica: Replica) {
+    // The confirmation in progress, and the total before it. An attempt that timed out may have succeeded.
+    let mut begun = None;
     loop {
         tokio::time::sleep(LOOK).await;
         let Some(before) = Confirmation::read(&dir) else {
@@ -99,7 +102,16 @@ pub(crate) async fn serve(dir: PathBuf, control: Control) {
         let stored = if !before.covers(wall_ms()) {
             Confirmation::remove(&dir)
         } else if before.set_back_ms.is_none() {
-            let after = attempt(before.clone(), &control).await;
+            begun.take_if(|(confirmed_at_ms, _)| *confirmed_at_ms != before.confirmed_at_ms);
+            let (_, earlier_ms) = *begun.get_or_insert((before.confirmed_at_ms, total_set_back(&replica)));
+            let mut after = before.clone();
+            match control.reset_time(&before.asked_by).await {
+                Ok(()) => after.set_back_ms = Some(total_set_back(&replica) - earlier_ms),
+                Err(error) => after.problem = describe(&error),
+            }
+            if after.problem != before.problem {
+                tracing::warn!("cannot set log time back yet: {}", after.problem);
+            }
             if after == before {
                 Ok(())
             } else {
@@ -114,18 +126,8 @@ pub(crate) async fn serve(dir: PathBuf, control: Control) {
     }
 }
 
-async fn attempt(mut confirmation: Confirmation, control: &Control) -> Confirmation {
-    match control.reset_time(&confirmation.asked_by).await {
-        Ok(set_back_ms) => confirmation.set_back_ms = Some(set_back_ms),
-        Err(error) => {
-            let problem = describe(&error);
-            if problem != confirmation.problem {
-                tracing::warn!("cannot set log time back yet: {problem}");
-            }
-            confirmation.problem = problem;
-        }
-    }
-    confirmation
+fn total_set_back(replica: &Replica) -> u64 {
+    palyra_state::meta(&replica.view()).set_back_ms
 }
 
 fn describe(error: &Error) -> String {
@@ -139,6 +141,7 @@ fn describe(error: &Error) -> String {
             "upgrade and unpin every replica, or if one is lost: palyra cluster recover --reset-time"
                 .to_owned()
         }
+        Error::Unknown { .. } => "wait, because a large state takes longer".to_owned(),
         _ => error.next(),
     };
     format!("{}: {error}; {next}", error.code())

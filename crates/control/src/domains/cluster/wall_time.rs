@@ -120,11 +120,10 @@ impl Control {
         })
     }
 
-    /// Sets log time back to the voters' clocks, which `asked_by` has confirmed. Returns by how many milliseconds: 0 if
-    /// log time is not ahead.
+    /// Sets log time back to the voters' clocks, which `asked_by` has confirmed. Does nothing if it is not ahead.
     ///
     /// Fails with [`Refusal::ClockWrong`], without a quorum, and below feature level 7.
-    pub async fn reset_time(&self, asked_by: &str) -> Result<u64, Error> {
+    pub async fn reset_time(&self, asked_by: &str) -> Result<(), Error> {
         self.barrier().await?;
         let wall_ms = self.measure_wall_time().await?;
         // The person has confirmed only this machine's clock.
@@ -135,7 +134,7 @@ impl Control {
         let log_ms = self.now_ms(&view);
         // Deliberate bug for the fault harness: log time is never set back.
         if log_ms < wall_ms + RESET_FROM_MS || palyra_fault::planted("log-time-stays-ahead") {
-            return Ok(0);
+            return Ok(());
         }
         let earlier_ms = palyra_state::meta(&view).set_back_ms;
         let correction = platform::blocking(move || clock::plan_reset(&view, log_ms, wall_ms)).await;
@@ -146,7 +145,7 @@ impl Control {
         };
         self.write(self.fresh_id(), self.as_replica(), reset).await?;
         tracing::warn!(asked_by, "log time was set back by {}", apart(log_ms, wall_ms));
-        Ok(correction.by_ms)
+        Ok(())
     }
 
     /// Returns the time by which CAs are signed and judged: the earlier of log time and this replica's clock. Either
