@@ -106,8 +106,15 @@ fn become_owner(dir: &Path) -> std::io::Result<()> {
     if !geteuid().is_root() || owner.uid() == 0 {
         return Ok(());
     }
+    println!(
+        "user     {}, who owns the directory and must be able to read its files",
+        owner.uid()
+    );
     #[cfg(target_os = "linux")]
-    nix::unistd::setgroups(&[])?;
+    match nix::unistd::User::from_uid(owner.uid().into())? {
+        Some(user) => nix::unistd::initgroups(&std::ffi::CString::new(user.name)?, user.gid)?,
+        None => nix::unistd::setgroups(&[])?,
+    }
     setgid(owner.gid().into())?;
     Ok(setuid(owner.uid().into())?)
 }
