@@ -419,7 +419,12 @@ impl Control {
     /// Parses a caller's request id, or returns a fresh one if the text is empty.
     pub(crate) fn request_id(&self, text: &str) -> Result<Id, Error> {
         if text.is_empty() {
-            Ok(self.fresh_id())
+            // The caller's other ids are dated by wall time. Their eviction would make one from log time too old.
+            let wall_ms = self.proposer_clocks().wall_ms;
+            Ok(wall_ms.map_or_else(
+                || self.fresh_id(),
+                |time| Id::from_bytes(platform::ulid_bytes_at(time)),
+            ))
         } else {
             crate::base::selector::parse_id("request_id", text)
         }

@@ -116,6 +116,16 @@ fn reset_without_a_visible_jump_revives_nothing() {
 }
 
 #[test]
+fn token_that_expired_in_a_real_outage_stays_expired() {
+    let mut world = current();
+    create_token(&mut world, "day", DAY);
+    restart(&mut world, 60 * HOUR, journal::Trim {});
+    // The clocks were three days ahead from the beginning.
+    reset(&mut world, 3 * DAY);
+    assert!(!is_valid(&world, "day"));
+}
+
+#[test]
 fn old_outage_is_not_taken_for_a_small_jump() {
     let mut world = current();
     world.advance(3 * DAY);

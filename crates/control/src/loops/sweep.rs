@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
-use palyra_state::{Id, limits, runs, workers};
+use palyra_state::{Id, Read, limits, runs, workers};
 
 use crate::base::error::Error;
 use crate::base::limits::DIGEST_ATTACHING;
@@ -46,6 +46,9 @@ impl Control {
 
     fn until_next_lease(&self) -> Duration {
         let view = self.replica().view();
+        if !self.held_over(&view).is_empty() {
+            return PASS;
+        }
         let nexts = [runs::next_due(&view), workers::next_due(&view)];
         let next = nexts.into_iter().flatten().min().unwrap_or(u64::MAX);
         Duration::from_millis(next.saturating_sub(self.now_ms(&view)))
@@ -59,10 +62,9 @@ impl Control {
                 let view = self.replica().view();
                 // Deliberate bug for the fault harness: also expire leases that are not due yet.
                 let ahead = 1_000 * u64::from(palyra_fault::planted("sweeper-decides"));
-                let now = self.now_ms(&view);
-                let mut due = runs::due(&view, now + ahead);
-                due.leases
-                    .retain(|id| runs::lease(&view, *id).is_none_or(|lease| !self.is_held_over(&lease, now)));
+                let mut due = runs::due(&view, self.now_ms(&view) + ahead);
+                let held = self.held_over(&view);
+                due.leases.retain(|id| held.iter().all(|lease| lease.id != *id));
                 due
             };
             if due.leases.is_empty() && due.runs.is_empty() {
@@ -73,9 +75,17 @@ impl Control {
         Ok(ended)
     }
 
-    /// Whether a lease is overdue, but perhaps only because log time has jumped. Apply would not close it.
-    fn is_held_over(&self, lease: &runs::Lease, now: u64) -> bool {
-        now >= lease.deadline_at && lease.may_be_held(now, Some(self.replica().steady_for_ms()))
+    /// Returns the leases that are overdue, but perhaps only because log time has jumped.
+    fn held_over(&self, view: &dyn Read) -> Vec<runs::Lease> {
+        let now = self.now_ms(view);
+        let steady_for_ms = Some(self.replica().steady_for_ms());
+        let overdue = runs::due(view, now)
+            .leases
+            .into_iter()
+            .filter_map(|id| runs::lease(view, id));
+        overdue
+            .filter(|lease| lease.may_be_held(now, steady_for_ms))
+            .collect()
     }
 
     /// Rechecks the workers' attestation statements against the current worker policy.
@@ -127,6 +137,9 @@ impl Control {
         };
         let mut ids = workers::due(&view, self.now_ms(&view), limits::LAPSE_BATCH * 4);
         ids.retain(may);
+        // Giving up a worker ends its leases, and below feature level 7 apply would close them at once.
+        let held = self.held_over(&view);
+        ids.retain(|id| held.iter().all(|lease| lease.worker_id != *id));
         ids.truncate(limits::LAPSE_BATCH);
         ids
     }

@@ -6,7 +6,6 @@
 use std::ops::ControlFlow;
 
 use super::SKEW;
-use crate::limits::DAY;
 use crate::tables::{Key, Present, Table};
 use crate::txn::Txn;
 
@@ -72,8 +71,8 @@ impl Correction {
         if unexplained <= SKEW || time == 0 || time >= NEVER {
             return time;
         }
-        // A gap that explains so little may be a real outage, in which the credential has really expired.
-        let error = if unexplained > DAY {
+        // If the gap fits badly, it may be a real outage, in which the credential has really expired.
+        let error = if unexplained > gap / 100 {
             self.by_ms
         } else {
             unexplained

@@ -175,16 +175,16 @@ pub(crate) fn on_project_set(txn: &mut Txn<'_>, project: &str) {
     }
 }
 
-/// Corrects the items' times. An item cannot be extended, so one from before the jump keeps its expiry.
+/// Corrects the items' times. An item cannot be extended, so each keeps its TTL.
 pub(super) fn on_time_reset(txn: &mut Txn<'_>, fix: crate::clock::Correction) {
     for before in MEMORY_ITEMS.list(txn, (), usize::MAX) {
         let mut item = before.clone();
-        if item.expires_at != 0 && item.created_at >= fix.wrong_since() {
-            item.expires_at = fix.expiry(item.expires_at);
+        item.created_at = fix.time(item.created_at);
+        if item.expires_at != 0 && item.created_at != before.created_at {
+            item.expires_at -= before.created_at - item.created_at;
             txn.delete(&MEMORY_DUE, (before.expires_at, item.id));
             txn.mark(&MEMORY_DUE, (item.expires_at, item.id));
         }
-        item.created_at = fix.time(item.created_at);
         if item != before {
             txn.put(&MEMORY_ITEMS, item.id, &item);
         }
