@@ -138,7 +138,7 @@ fn describe(error: &Error) -> String {
         }
         // No admin may be able to sign in and remove a dead replica.
         Error::Rejected(reject) if reject.kind() == palyra_state::Code::FeatureMissing => {
-            "upgrade and unpin every replica, or if one is lost: palyra cluster recover --reset-time"
+            "upgrade and unpin every replica, or if one is lost: palyra cluster recover DIR --reset-time"
                 .to_owned()
         }
         Error::Unknown { .. } => "wait, because a large state takes longer".to_owned(),
