@@ -206,7 +206,8 @@ fn request_id_may_be_as_late_as_the_replicas_clocks_but_not_much_later() {
 
 #[test]
 fn lease_that_a_jump_has_passed_stays_with_its_worker_for_its_ttl() {
-    let endings: [fn(&runs::Lease) -> (Actor, Command); 4] = [
+    type Ending = fn(&runs::Lease) -> (Actor, Command);
+    let endings: [Ending; 4] = [
         expire,
         |lease| {
             let revoke = runs::RevokeLease {
