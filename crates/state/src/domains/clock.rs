@@ -30,7 +30,7 @@ const SKEW: u64 = 5 * limits::MINUTE;
 /// The number of corrections that are remembered for reading old journal rows.
 const CORRECTIONS: usize = 16;
 
-/// What the replica that proposes a command knows about log time, and apply cannot. Both fields are usually `None`.
+/// Readings of the proposing replica's clocks, which apply cannot take itself. Both fields are usually `None`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProposerClocks {
     /// The replicas' wall time, if log time is far behind it. Clients date their request ids by wall time.
